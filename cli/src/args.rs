@@ -1,4 +1,4 @@
-//! The command line. The text here is the help.
+//! Command-line definitions. The doc comments are the `--help` text.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -32,33 +32,33 @@ mod unattended;
 
 /// Peer-to-peer replicated Nix binary cache
 ///
-/// One program: `up` runs a node; the other verbs talk to it.
+/// `up` runs a node; the other commands are its clients.
 #[derive(Debug, Parser)]
 #[command(name = "attic-node", version, max_term_width = 100, after_help = AFTER_HELP)]
 pub struct Cli {
-    /// What holds for every verb.
+    /// Global options.
     #[command(flatten)]
     pub global: GlobalArgs,
-    /// The verb.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: Verb,
 }
 
-/// Options of every verb.
+/// Global options.
 #[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Options of every verb")]
+#[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
     /// Configuration file [env: ATTIC_NODE_CONFIG] [default: $XDG_CONFIG_HOME/attic-node/config.toml,
     /// /etc/attic-node/config.toml]
     #[arg(long, global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Where the node keeps everything [env: ATTIC_NODE_DATA_DIR]
-    /// [default: $XDG_DATA_HOME/attic-node]
+    /// The node's data directory [env: ATTIC_NODE_DATA_DIR] [default: $XDG_DATA_HOME/attic-node]
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Address of the node to talk to, `http://host:port` or `unix:/path` [default: that of the node on the data directory]
+    /// Address of the node, `http://host:port` or `unix:/path` [default: the node running on the
+    /// data directory]
     ///
-    /// The admin token in the data directory is sent to whoever listens there.
+    /// The admin token in the data directory is sent to any program listening at this address.
     #[arg(
         long,
         global = true,
@@ -72,112 +72,113 @@ pub struct GlobalArgs {
     pub token_file: Option<PathBuf>,
 }
 
-/// The verbs.
+/// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// Run a node in the foreground
     ///
-    /// The first start makes the data directory, the node's keys and a public cache `main`, and
-    /// prints the two lines a nix.conf needs. SIGINT or SIGTERM stops it; requests under way are
-    /// finished.
+    /// The first start creates the data directory, the node's keys and a public cache `main`, and
+    /// prints the two lines a nix.conf needs. On SIGINT or SIGTERM the node finishes requests in
+    /// flight and stops.
     Up(UpArgs),
-    /// Push store paths, with all they refer to, to a cache
+    /// Push store paths and their closures to a cache
     Push(PushArgs),
     /// Push new paths of the local Nix store as they become valid
     ///
-    /// Runs until a signal stops it. Derivations and sources are left out. What cannot be pushed is tried
-    /// again, at longer and longer intervals, for a week. Paths that come while it does not run are not
-    /// pushed; a `hook` misses none.
+    /// Runs until a signal stops it. Derivations and sources are skipped. Failed pushes are retried
+    /// with backoff for a week. Paths added while this command is not running are not pushed; use
+    /// `hook` to catch every build.
     WatchStore(WatchArgs),
-    /// Queue what was just built: the post-build-hook of a nix.conf
+    /// Queue newly built paths (Nix's post-build-hook)
     ///
-    /// `queue hook` writes the script that calls it. Takes the paths from OUT_PATHS, as Nix gives them to it. Called by
-    /// root, it acts as the owner of the queue. Always exits with 0, as Nix would stop building; what went wrong is on
-    /// stderr.
+    /// `queue hook` writes the script that calls this command. Reads the paths from OUT_PATHS,
+    /// which Nix sets. When run by root, acts as the owner of the queue. Always exits with 0,
+    /// because Nix would otherwise stop building; errors go to stderr.
     Hook(HookArgs),
-    /// Push what `hook` queued
+    /// Push the paths queued by `hook`
     #[command(subcommand)]
     Queue(QueueVerb),
-    /// Import caches and paths from attic, or from a binary cache made of files
+    /// Import caches and paths from attic or a file-based binary cache
     #[command(subcommand)]
     Import(ImportVerb),
     /// Make the local Nix substitute from a cache
     Use(UseArgs),
-    /// Take back what `use` did
+    /// Undo `use`
     ///
-    /// Needs no node. Of nodes whose caches have the same name, --endpoint or --data-dir tells which is
-    /// meant.
+    /// Needs no running node. If several nodes have a cache of this name, select the node with
+    /// --endpoint or --data-dir.
     Unuse(UnuseArgs),
     /// Create, list, show, change and destroy caches
     #[command(subcommand)]
     Cache(CacheVerb),
     /// List the paths in a cache
     ///
-    /// As far as this node holds them: in a cluster, Nix is given those of the other nodes as well.
+    /// Lists only the paths stored on this node. In a cluster, the node also serves paths stored on
+    /// other nodes.
     Ls(LsArgs),
-    /// Show what the caches hold and what that takes on disk
+    /// Show cache sizes and disk usage
     ///
-    /// On this node, not in its whole cluster.
+    /// Covers this node only, not the whole cluster.
     Du(DuArgs),
     /// Remove paths from a cache
     ///
-    /// Disk space comes back with the next garbage collection. Paths that a pin keeps stay.
+    /// The next garbage collection frees the disk space. Pinned paths are kept.
     Rm(RmArgs),
-    /// Remove paths from a cache because something is wrong with them
+    /// Remove bad or suspect paths from a cache
     ///
-    /// In a cluster's cache they go from all nodes, and nobody brings them back by having them still. Whoever
-    /// pushes them again does.
+    /// In a cluster cache the paths are removed from all nodes, and a leftover copy does not
+    /// restore them. A new push does.
     Quarantine(QuarantineArgs),
-    /// Keep paths, with all they refer to, from being evicted or removed
+    /// Protect paths and their closures from eviction and removal
     #[command(subcommand)]
     Pin(PinVerb),
-    /// Collect garbage now, which the node does by itself every `gc.interval`
+    /// Collect garbage now (also runs automatically every `gc.interval`)
     ///
-    /// Paths expire that were neither pushed nor read for as long as their cache keeps them, in a
-    /// cluster's cache on all nodes; then what nothing needs goes from this node's disk and, on a keeper,
-    /// from the shared bucket. Exits with 1 where something keeps the bucket from being collected.
+    /// Expires paths that were neither pushed nor read within their cache's retention period, on
+    /// all nodes for a cluster cache. Then deletes unreferenced data from this node's disk and, on
+    /// a keeper, from the shared bucket. Exits with 1 if collection of the bucket is blocked.
     Gc(GcArgs),
-    /// Read everything that is stored and check its hashes
+    /// Read all stored data and check its hashes
     ///
-    /// Exits with 1 when something is damaged. Damaged paths are not served, and pushing them again
-    /// heals them. Works without a running node too.
+    /// Exits with 1 if anything is damaged. Damaged paths are not served; push them again to repair
+    /// them. Also works without a running node.
     Verify(VerifyArgs),
-    /// Show how the node is doing
+    /// Show the node's status
     Status(JsonArgs),
-    /// Make a cluster, show the one this node is in, or rebuild one from its bucket
+    /// Create a cluster, show this node's cluster, or rebuild a cluster from its bucket
     #[command(subcommand)]
     Cluster(ClusterVerb),
-    /// Look at the bucket that nodes share
+    /// Check and garbage-collect the shared bucket
     #[command(subcommand)]
     S3(S3Verb),
     /// Print a ticket that lets another node join the cluster
     ///
-    /// Makes a cluster first when the node is in none. Whoever has the ticket can use it: hand it over
-    /// like a password.
+    /// Creates a cluster first if the node is not in one. Anyone with the ticket can use it, so
+    /// treat it like a password.
     Invite(InviteArgs),
-    /// Join the cluster of a ticket
+    /// Join a cluster with a ticket
     ///
     /// When no node is running here, one is started and stays in the foreground, as with `up`.
     Join(JoinArgs),
     /// Leave the cluster
     ///
-    /// Paths that are here stay; caches of the cluster stay as caches of this node alone. Those that
-    /// another node made lose the key to sign new paths; `key rotate` makes one of their own.
+    /// Stored paths are kept, and cluster caches become local caches. Caches created by another
+    /// node lose their signing key; use `key rotate` to generate a new one.
     Leave(LeaveArgs),
-    /// List the other nodes of the cluster and how they stand
+    /// List the other nodes of the cluster and their state
     ///
-    /// BEHIND counts log segments that the peer has and this node lacks, LACKS those the other way
-    /// round, both when they last compared. STRIKES counts how often the peer misbehaved and was kept
-    /// out; one is forgiven every hour. Names are what the nodes call themselves.
+    /// BEHIND counts log segments that the peer has and this node lacks, LACKS the reverse, both as
+    /// of the last comparison. STRIKES counts the peer's bans for misbehaviour; one strike expires
+    /// every hour. Nodes choose their own names.
     Peers(JsonArgs),
-    /// Shut a node out of the cluster for good
+    /// Permanently remove a node from the cluster
     ///
-    /// Needs the cluster key, which lies on the node that made the cluster.
+    /// Needs the cluster key, which is stored on the node that created the cluster.
     Revoke(RevokeArgs),
     /// Show, import and rotate the signing keys of caches
     #[command(subcommand)]
     Key(KeyVerb),
-    /// Issue, look at and revoke tokens with which clients use caches
+    /// Issue, inspect and revoke client access tokens
     #[command(subcommand)]
     Token(TokenVerb),
     /// Show and check the configuration
@@ -185,7 +186,7 @@ pub enum Verb {
     Config(ConfigVerb),
     /// Print a completion script for a shell
     Completions {
-        /// Which shell
+        /// Target shell
         shell: Shell,
     },
 }
@@ -198,10 +199,10 @@ pub struct UpArgs {
     pub listen: Option<String>,
 }
 
-/// What a push may wait for.
+/// A condition that a push can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum PushWait {
-    /// The bucket of the cluster has all of it: it survives the loss of every node
+    /// The paths are in the cluster's bucket and survive the loss of every node
     #[value(alias = "s3")]
     Durable,
 }
@@ -215,48 +216,49 @@ pub struct PushArgs {
     pub cache: CacheName,
     /// Store paths, files in them, or links to them, as `nix path-info` takes them
     pub paths: Vec<PathBuf>,
-    /// Read more paths from standard input, one a line
+    /// Read more paths from standard input, one per line
     #[arg(long)]
     pub stdin: bool,
     /// How to push.
     #[command(flatten)]
     pub send: SendArgs,
-    /// Have the node read again what it holds of these paths, and push what has decayed there
+    /// Make the node verify its copies of these paths, and push any that are damaged
     #[arg(long)]
     pub recheck: bool,
-    /// What to wait for before the push counts as done
+    /// Condition to wait for before the push counts as done
     #[arg(long, value_enum, value_name = "WHAT", conflicts_with = "dry_run")]
     pub wait: Option<PushWait>,
-    /// How long to wait for it
+    /// Time limit for --wait
     #[arg(long, value_name = "TIME", default_value = "10m", requires = "wait")]
     pub wait_timeout: Expiry,
-    /// Say for every path whether and why it would be pushed, and push nothing
+    /// Show whether and why each path would be pushed, without pushing
     #[arg(long)]
     pub dry_run: bool,
-    /// Print events as JSON, one object a line
+    /// Print events as JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }
 
-/// How to push: what all verbs that do share.
+/// Options shared by all commands that push.
 #[derive(Args, Clone, Debug)]
 pub struct SendArgs {
-    /// Push only the paths themselves, not what they refer to
+    /// Push only the paths themselves, not their closures
     #[arg(long)]
     pub no_closure: bool,
-    /// Push paths too that the cache says are signed by an upstream cache
+    /// Also push paths signed by one of the cache's upstream caches
     #[arg(long)]
     pub ignore_upstream_cache_filter: bool,
     /// How many uploads to run at once
     #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
     pub jobs: NonZeroUsize,
-    /// Threads that compress; nothing is for a node on this machine [default: one per processor]
+    /// Compression threads; uploads to a node on this machine are not compressed [default: one per
+    /// processor]
     #[arg(long, value_name = "N", value_parser = positive)]
     pub compress_threads: Option<NonZeroUsize>,
     /// Do not push the build logs of the paths
     #[arg(long)]
     pub no_logs: bool,
-    /// Push from another store than Nix's own: the directory of a chroot store, or a URL, as `nix --store` takes them
+    /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
     #[arg(long, value_name = "ROOT")]
     pub store: Option<PathBuf>,
 }
@@ -277,42 +279,42 @@ pub struct UseArgs {
 /// Options of `unuse`.
 #[derive(Args, Debug)]
 pub struct UnuseArgs {
-    /// Cache to use no more
+    /// Cache to stop using
     pub cache: CacheName,
 }
 
-/// Verbs of `cache`.
+/// Subcommands of `cache`.
 #[derive(Debug, Subcommand)]
 pub enum CacheVerb {
     /// Create a cache
     ///
-    /// In a cluster it becomes one of the cluster's, with --local it stays on this node alone. A
-    /// private one is shared with those members whose invitation lets them read or write it: the
-    /// others learn neither its name nor what is in it.
+    /// In a cluster the cache is shared unless --local is given. A private cache is shared only
+    /// with members whose invitation grants read or write access; other members see neither its
+    /// name nor its contents.
     Create(CacheCreateArgs),
     /// List the caches
     List(JsonArgs),
     /// Show the settings of a cache
     Info {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
         /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
-    /// Change settings of a cache; those not given stay as they are
+    /// Change the given settings of a cache
     ///
-    /// The visibility of a cache of the cluster cannot be changed.
+    /// The visibility of a cluster cache cannot be changed.
     Configure(CacheConfigureArgs),
     /// Destroy a cache
     ///
-    /// Its paths and keys are gone at once; disk space comes back with the next garbage collection. A
-    /// cache of the cluster is destroyed by the node that made it, or, once that is revoked, by the node
-    /// that holds the cluster's key; all members lose it.
+    /// Its paths and keys are removed immediately; the next garbage collection frees the disk
+    /// space. A cluster cache must be destroyed by the node that created it or, if that node is
+    /// revoked, by the holder of the cluster key. It is then removed from all members.
     Destroy {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
-        /// Whether to ask.
+        /// Confirmation options.
         #[command(flatten)]
         confirm: ConfirmArgs,
         /// How to print
@@ -326,13 +328,13 @@ pub enum CacheVerb {
 pub struct CacheCreateArgs {
     /// Name of the new cache: letters, digits, `-`, `_` and `+`
     pub cache: CacheName,
-    /// Its settings.
+    /// Initial settings.
     #[command(flatten)]
     pub settings: CacheSettings,
     /// Sign with the key in this file instead of a new one
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Do not share it with the cluster this node is in
+    /// Do not share the cache with the cluster
     #[arg(long)]
     pub local: bool,
     /// How to print
@@ -343,12 +345,13 @@ pub struct CacheCreateArgs {
 /// Options of `cache configure`.
 #[derive(Args, Debug)]
 pub struct CacheConfigureArgs {
-    /// Which cache
+    /// Cache name
     pub cache: CacheName,
-    /// What to change.
+    /// Settings to change.
     #[command(flatten)]
     pub settings: CacheSettings,
-    /// Share it with the cluster: a private one with the members that may read it; cannot be undone
+    /// Share the cache with the cluster (if private, only with members that may read it); cannot be
+    /// undone
     #[arg(long)]
     pub share: bool,
     /// How to print
@@ -356,13 +359,13 @@ pub struct CacheConfigureArgs {
     pub json: JsonArgs,
 }
 
-/// Settings of a cache; what is absent is left alone.
+/// Cache settings. Omitted settings are left unchanged.
 #[derive(Args, Clone, Debug, Default)]
 pub struct CacheSettings {
-    /// Everybody who reaches the node may read
+    /// Allow anyone who can reach the node to read
     #[arg(long, conflicts_with = "private")]
     pub public: bool,
-    /// Reading takes the node's token; in a cluster only members that may read it know of it
+    /// Require a token to read; in a cluster, hide the cache from members without read access
     #[arg(long)]
     pub private: bool,
     /// Order in which Nix asks its caches, lower first
@@ -373,7 +376,7 @@ pub struct CacheSettings {
     /// An empty argument empties the list.
     #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = key_or_empty)]
     pub skip_signed_by: Vec<OptionalKey>,
-    /// Push all paths, whoever signed them [possible values: true, false]
+    /// Push all paths regardless of their signatures [possible values: true, false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
     pub cache_everything: Option<bool>,
@@ -382,25 +385,27 @@ pub struct CacheSettings {
     /// An empty argument empties the list.
     #[arg(long, value_name = "KEY", value_parser = key_or_empty)]
     pub require_signed_by: Vec<OptionalKey>,
-    /// Store directory the paths lie in
+    /// Store directory of the cache's paths
     #[arg(long, value_name = "DIR")]
     pub store_dir: Option<StoreDir>,
-    /// How long a path stays after it was pushed and read last, such as 30d; 0s is for ever
+    /// How long to keep a path after its last push or read, such as 30d; 0s is forever
     #[arg(long, value_name = "DURATION", value_parser = parse_period,
           conflicts_with = "reset_retention_period")]
     pub retention_period: Option<Duration>,
-    /// Have paths stay as long as the node's `gc.default-retention-period` says
+    /// Use the node's `gc.default-retention-period`
     #[arg(long)]
     pub reset_retention_period: bool,
-    /// Keep what a path refers to for as long as the path [default: true] [possible values: true, false]
+    /// Keep a path's references for as long as the path [default: true] [possible values: true,
+    /// false]
     ///
-    /// If not, each path expires by its own use, and Nix may find one without what it needs.
+    /// If false, each path expires independently, and Nix may find a path whose references are
+    /// missing.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
     pub keep_references: Option<bool>,
-    /// How much may be in it on this node, in bytes of NAR as `du` has them, such as 10GiB; or none
+    /// Size limit on this node, in NAR bytes as shown by `du`, such as 10GiB; or none
     ///
-    /// A push that would take it beyond that is refused. Each node of a cluster has its own.
+    /// A push that would exceed the quota is refused. Each node of a cluster has its own quota.
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     pub quota: Option<u64>,
 }
@@ -425,17 +430,17 @@ fn parse_quota(text: &str) -> Result<u64, String> {
 /// Options of `ls`.
 #[derive(Args, Debug)]
 pub struct LsArgs {
-    /// Which cache
+    /// Cache name
     pub cache: CacheName,
-    /// Only these paths: full, base name, hash part, or a link as `./result` [default: all]
+    /// Only these paths: full path, base name, hash part, or a link like `./result` [default: all]
     pub paths: Vec<PathName>,
-    /// And all they refer to
+    /// Include their closures
     #[arg(long, requires = "paths")]
     pub closure: bool,
     /// Print sizes and times too
     #[arg(short, long)]
     pub long: bool,
-    /// Print JSON, one object a line
+    /// Print JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }
@@ -453,19 +458,19 @@ pub struct DuArgs {
 /// Options of `rm`.
 #[derive(Args, Debug)]
 pub struct RmArgs {
-    /// Which cache
+    /// Cache name
     pub cache: CacheName,
-    /// Paths to remove: full path, base name, hash part, or a link as `./result`
+    /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required = true)]
     pub paths: Vec<PathName>,
-    /// Remove what they refer to as well, as far as no other path in the cache needs it, wherever in
-    /// the cluster that is
+    /// Also remove their closures, except paths needed by another path of the cache anywhere in the
+    /// cluster
     #[arg(long)]
     pub closure: bool,
-    /// Remove paths that a pin keeps, too
+    /// Also remove pinned paths
     #[arg(long)]
     pub force: bool,
-    /// Say what would be removed and remove nothing
+    /// Show what would be removed, without removing it
     #[arg(long)]
     pub dry_run: bool,
     /// Print JSON
@@ -476,18 +481,18 @@ pub struct RmArgs {
 /// Options of `quarantine`.
 #[derive(Args, Debug)]
 pub struct QuarantineArgs {
-    /// Which cache
+    /// Cache name
     pub cache: CacheName,
-    /// Paths to remove: full path, base name, hash part, or a link as `./result`
+    /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required_unless_present = "by")]
     pub paths: Vec<PathName>,
-    /// Also all that was pushed with tokens of this subject
+    /// Also remove all paths pushed with this subject's tokens
     #[arg(long, value_name = "SUB")]
     pub by: Option<String>,
-    /// Remove paths that a pin keeps, too
+    /// Also remove pinned paths
     #[arg(long)]
     pub force: bool,
-    /// Say what would be removed and remove nothing
+    /// Show what would be removed, without removing it
     #[arg(long)]
     pub dry_run: bool,
     /// Print JSON
@@ -495,16 +500,16 @@ pub struct QuarantineArgs {
     pub json: bool,
 }
 
-/// Verbs of `pin`.
+/// Subcommands of `pin`.
 #[derive(Debug, Subcommand)]
 pub enum PinVerb {
     /// Pin a path; the newest revisions of a pin are kept
     Add {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
         /// Name of the pin
         name: PinName,
-        /// Path to keep: full path, base name, or a link as `./result`; it must be in the cache
+        /// Path to pin: full path, base name, or a link like `./result`; it must be in the cache
         path: PathName,
         /// How many revisions of this pin to keep
         #[arg(long, value_name = "N", default_value = "1",
@@ -516,7 +521,7 @@ pub enum PinVerb {
     },
     /// List the pins of a cache
     List {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
         /// How to print
         #[command(flatten)]
@@ -524,7 +529,7 @@ pub enum PinVerb {
     },
     /// Remove a pin, with all its revisions
     Rm {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
         /// Name of the pin
         name: PinName,
@@ -538,13 +543,13 @@ pub enum PinVerb {
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct GcArgs {
-    /// What else to do.
+    /// Optional subcommand.
     #[command(subcommand)]
     pub verb: Option<GcVerb>,
-    /// Say what would go and be freed, and change nothing
+    /// Show what would be deleted and freed, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Let more than a fifth of the bucket's packs go at once
+    /// Allow deleting more than a fifth of the bucket's packs at once
     #[arg(long)]
     pub force: bool,
     /// Rewrite every file that holds garbage, however little
@@ -555,21 +560,21 @@ pub struct GcArgs {
     pub json: bool,
 }
 
-/// Verbs of `gc`.
+/// Subcommands of `gc`.
 #[derive(Debug, Subcommand)]
 pub enum GcVerb {
-    /// Show what the last collections came to, what holds them back, and when the next ones are
+    /// Show the results of the last collections, any blockers, and the next scheduled runs
     Status(JsonArgs),
 }
 
 /// Options of `verify`.
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
-    /// Take out what is damaged and fetch it from the cluster; what nobody there has is healed by
-    /// pushing it again
+    /// Remove damaged data and fetch it from the cluster; paths that no peer has must be pushed
+    /// again
     #[arg(long)]
     pub repair: bool,
-    /// Make the index anew from the pack files first; the node must not run
+    /// Rebuild the index from the pack files first; the node must be stopped
     #[arg(long)]
     pub rebuild_index: bool,
     /// Print JSON
@@ -577,12 +582,12 @@ pub struct VerifyArgs {
     pub json: bool,
 }
 
-/// Verbs of `key`.
+/// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyVerb {
-    /// Print the public keys of a cache: the current one first, then those it replaced
+    /// Print the public keys of a cache: the current key first, then previous keys
     Show {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
         /// How to print
         #[command(flatten)]
@@ -590,14 +595,15 @@ pub enum KeyVerb {
     },
     /// Sign with the secret key in a file
     ///
-    /// Paths in the cache are signed with it too, and keep the signatures they have. In a cluster all
-    /// nodes that may write the cache are given the key, and sign with it. The file holds one line, `name:base64`, as `nix-store --generate-binary-cache-key` writes it.
+    /// Existing paths are also signed with the key and keep their signatures. In a cluster, all
+    /// nodes with write access receive the key and sign with it. The file holds one line,
+    /// `name:base64`, as written by `nix-store --generate-binary-cache-key`.
     Import {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
         /// File of the secret key; `-` reads standard input
         file: PathBuf,
-        /// How long the old key stays good, with the signatures made with it [default: for ever]
+        /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
         keep_old: Option<Expiry>,
         /// How to print
@@ -606,15 +612,15 @@ pub enum KeyVerb {
     },
     /// Sign with a new key
     ///
-    /// Paths in the cache are signed with it too, and keep the signatures they have. In a cluster all
-    /// nodes that may write the cache are given the key, and sign with it.
+    /// Existing paths are also signed with the key and keep their signatures. In a cluster, all
+    /// nodes with write access receive the key and sign with it.
     Rotate {
-        /// Which cache
+        /// Cache name
         cache: CacheName,
-        /// How long the old key stays good, with the signatures made with it [default: for ever]
+        /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
         keep_old: Option<Expiry>,
-        /// Whether to ask.
+        /// Confirmation options.
         #[command(flatten)]
         confirm: ConfirmArgs,
         /// How to print
@@ -623,16 +629,16 @@ pub enum KeyVerb {
     },
 }
 
-/// Verbs of `config`.
+/// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigVerb {
-    /// Print every key with its meaning, its value and where that comes from
+    /// Print every key with its description, value and source
     Show {
         /// Print the defaults
         #[arg(long)]
         defaults: bool,
     },
-    /// Check the configuration; exits with 2 when it is wrong
+    /// Check the configuration; exits with 2 if it is invalid
     Check,
 }
 
@@ -644,10 +650,10 @@ pub struct JsonArgs {
     pub json: bool,
 }
 
-/// Whether to ask before what cannot be undone.
+/// Confirmation options for irreversible actions.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ConfirmArgs {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, alias = "yes")]
     pub no_confirm: bool,
 }

@@ -1,8 +1,8 @@
-//! What is still to be pushed, and when: pure bookkeeping of paths that come by and by.
+//! Tracks paths waiting to be pushed and their retry times. Does no I/O.
 //!
-//! Times are seconds since 1970, and handed in. A path is here once, however often it comes. What fails
-//! waits twice as long each time, up to an hour, and is dropped after a week. The backlog has no bound of
-//! its own: who adds to it looks at its length first, and says what happens there.
+//! Times are Unix seconds supplied by the caller. Paths are deduplicated. The retry delay doubles
+//! up to an hour, and a failing path is dropped after a week. The backlog is unbounded: callers
+//! must check its length before adding and handle overflow.
 
 use std::collections::BTreeMap;
 
@@ -18,27 +18,27 @@ pub struct Backlog {
 /// Paths that are pushed together, each once.
 pub type Batch = BTreeMap<StorePath, Entry>;
 
-/// What is known about a path that waits.
+/// State of a waiting path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// When it came.
+    /// Time the path was added.
     pub since: u64,
     /// The derivation that was built, when that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub derivation: Option<StorePath>,
-    /// How often it could not be pushed.
+    /// Number of failed attempts.
     #[serde(default)]
     pub failures: u32,
-    /// When it is to be tried next.
+    /// Time of the next attempt.
     #[serde(default)]
     pub due: u64,
-    /// Why it could not be pushed last.
+    /// Reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
 impl Entry {
-    /// A path that came at `since` and can be pushed at once.
+    /// An entry added at `since` and due immediately.
     pub fn new(since: u64) -> Entry {
         Entry {
             since,
@@ -46,7 +46,7 @@ impl Entry {
         }
     }
 
-    /// A time further ahead than any pause was set by a clock that was wrong.
+    /// A due time beyond the maximum delay came from a wrong clock and is treated as `now`.
     fn due_at(&self, now: u64) -> u64 {
         match self.due > now + PAUSE_MAX {
             true => now,
@@ -56,29 +56,29 @@ impl Entry {
 }
 
 impl Backlog {
-    /// How many paths wait.
+    /// Number of waiting paths.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether none does.
+    /// Whether no path is waiting.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// All that wait, ordered by path.
+    /// All entries, ordered by path.
     pub fn entries(&self) -> &Batch {
         &self.entries
     }
 
-    /// Adds a path. One that waits already keeps its turn.
+    /// Adds a path. An existing entry is left unchanged.
     pub fn add(&mut self, path: StorePath, entry: Entry) {
         self.entries.entry(path).or_insert(entry);
     }
 
-    /// Takes out at most `len_max` paths whose time has come, those that waited longest first.
+    /// Removes and returns at most `len_max` due paths, earliest due first.
     ///
-    /// They are the caller's: to be [settled](Backlog::settle) or [put back](Backlog::put_back).
+    /// The batch must then be [settled](Backlog::settle) or [put back](Backlog::put_back).
     pub fn take(&mut self, now: u64, len_max: usize) -> Batch {
         let due = |(path, entry): (&StorePath, &Entry)| {
             let due = entry.due_at(now);
@@ -96,16 +96,15 @@ impl Backlog {
         self.entries.values().map(|entry| entry.due_at(now)).min()
     }
 
-    /// Takes back what was not tried.
+    /// Requeues a batch that was not attempted.
     pub fn put_back(&mut self, batch: Batch) {
         for (path, entry) in batch {
             self.add(path, entry);
         }
     }
 
-    /// Takes back what could not be pushed of `batch`, with the reasons, to be tried again later. What else
-    /// it brought along and could not push is tried again as well. Returns what is given up: it has failed
-    /// for a week.
+    /// Schedules the `failed` paths for retry, including closure paths that were not in `batch`.
+    /// Returns the paths dropped after failing for a week.
     pub fn settle(
         &mut self,
         mut batch: Batch,
@@ -127,7 +126,7 @@ impl Backlog {
         given_up
     }
 
-    /// Has every path tried at once, as if it had never failed.
+    /// Resets all failure counts and makes every path due now.
     pub fn start_afresh(&mut self) {
         for entry in self.entries.values_mut() {
             entry.failures = 0;
@@ -136,7 +135,7 @@ impl Backlog {
     }
 }
 
-/// Seconds to wait after so many failures in a row.
+/// Seconds to wait after `failures` consecutive failures.
 pub fn pause(failures: u32) -> u64 {
     let doublings = failures.saturating_sub(1).min(16);
     (1 << doublings).min(PAUSE_MAX)
@@ -165,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_waits_longer_each_time_and_what_arrives_is_gone() {
+    fn failed_paths_back_off_and_pushed_paths_are_removed() {
         let mut backlog = Backlog::default();
         for number in [1, 2, 2, 1] {
             backlog.add(path(number), Entry::new(100));
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_for_a_week_is_given_up() {
+    fn path_is_dropped_after_failing_for_a_week() {
         let mut backlog = Backlog::default();
         backlog.add(path(1), Entry::new(0));
         let mut now = 0;
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_wrong_keeps_nothing_from_being_pushed() {
+    fn wrong_clock_does_not_block_pushes() {
         let mut backlog = Backlog::default();
         let batch = Batch::from([(path(1), Entry::new(u64::MAX / 2))]);
         backlog.settle(batch, failed(&[1]), u64::MAX / 2);
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_waited_longest_go_first() {
+    fn earliest_due_paths_go_first() {
         let mut backlog = Backlog::default();
         for number in 0..100 {
             let due = 100 - number;

@@ -1,9 +1,9 @@
-//! Talks to a node's admin and push API: bounded retries, time limits on silence, typed answers.
+//! Client for a node's admin and push API, with bounded retries, idle timeouts and typed responses.
 //!
-//! [`Client::call`] is the one way out. A request that fails for a passing reason (no connection, a
-//! reset, 408, 429, 500, 502, 503, 504) is repeated after a random pause, as often as its
-//! [`Patience`] allows. There is no limit on how long a request takes as long as bytes move; one
-//! that stays silent for its `silence_max` counts as failed. The routes are in [`routes`].
+//! All requests go through [`Client::call`]. Transient failures (no connection, a reset, 408, 429,
+//! 500, 502, 503, 504) are retried after a random delay, as often as [`Patience`] allows. There is
+//! no overall timeout; a request fails after being idle for its `silence_max`. The routes are in
+//! [`routes`].
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub struct Client {
     http: reqwest::Client,
     endpoint: Endpoint,
     token: Option<Token>,
-    /// Who alone may be sent the token; `None` is whoever listens at the endpoint.
+    /// The only node that may receive the token; `None` allows any listener at the endpoint.
     owner: Option<Owner>,
     patience: Patience,
 }
@@ -61,8 +61,8 @@ impl Client {
         })
     }
 
-    /// The same client, which makes sure before each request that `owner` runs, and sends nothing
-    /// while it does not.
+    /// Makes the client check before each request that `owner` is running, and send nothing
+    /// otherwise.
     pub fn only_to(self, owner: Owner) -> Client {
         Client {
             owner: Some(owner),
@@ -70,7 +70,7 @@ impl Client {
         }
     }
 
-    /// The same client, which repeats failed requests as `patience` says.
+    /// Returns a clone with different retry limits.
     pub fn with_patience(&self, patience: Patience) -> Client {
         Client {
             patience,
@@ -78,8 +78,8 @@ impl Client {
         }
     }
 
-    /// Whether the node is known to run on this machine. A loopback address alone does not say so:
-    /// a tunnel may begin there.
+    /// Whether the node is known to run on this machine. A loopback address is not proof: it may be
+    /// a tunnel.
     pub fn stays_on_this_machine(&self) -> bool {
         self.owner.is_some()
     }
@@ -89,19 +89,19 @@ impl Client {
         &self.endpoint
     }
 
-    /// Sends `call`, again if need be, and gives the body of the successful answer.
+    /// Sends `call`, retrying as needed, and returns the body of the successful response.
     ///
-    /// Dropping it abandons the request; the node may or may not have carried it out.
+    /// Dropping the future abandons the request; the node may or may not have executed it.
     ///
     /// **Errors**: any [`ClientError`] but `Setup`, of the last attempt.
     pub async fn call(&self, call: &Call) -> Result<Bytes, ClientError> {
         let mut failed = 0;
         loop {
-            // The first attempt is made without asking.
+            // Only retries are preceded by the probe.
             let question = call.asks_first.as_deref().filter(|_| failed > 0);
             let error = match self.attempt_after(question, call).await {
                 Ok(body) => return Ok(body),
-                // An earlier attempt deleted it, and its answer was lost.
+                // An earlier delete succeeded, but its response was lost.
                 Err(error) if failed > 0 && call.deletes() && error.is_unknown() => {
                     return Ok(Bytes::new());
                 }
@@ -115,7 +115,7 @@ impl Client {
         }
     }
 
-    /// How often to try in all, in view of the last failure.
+    /// Total attempts allowed, given the last error.
     fn attempts(&self, call: &Call, error: &ClientError) -> u32 {
         let Patience {
             attempts_max,
@@ -241,11 +241,10 @@ pub struct Call {
     prefix: &'static str,
     path: String,
     payload: Payload,
-    /// Whether carrying it out twice is as good as once.
+    /// Whether the request is idempotent.
     repeatable: bool,
     silence_max: Option<Duration>,
-    /// A small request that is made before each repetition: while it fails, the large one is not
-    /// sent in vain.
+    /// A small probe sent before each retry. The large request is not resent while the probe fails.
     asks_first: Option<Box<Call>>,
 }
 
@@ -271,12 +270,12 @@ impl Call {
         }
     }
 
-    /// With this body.
+    /// Sets the body.
     pub fn payload(self, payload: Payload) -> Call {
         Call { payload, ..self }
     }
 
-    /// Not to be sent again once the node may have seen it.
+    /// Disables retries once the node may have received the request.
     pub fn once(self) -> Call {
         Call {
             repeatable: false,
@@ -284,7 +283,7 @@ impl Call {
         }
     }
 
-    /// To be repeated only after asking `question`.
+    /// Requires the probe `question` to succeed before each retry.
     pub fn asks_first(self, question: Call) -> Call {
         Call {
             asks_first: Some(Box::new(question)),
@@ -292,7 +291,7 @@ impl Call {
         }
     }
 
-    /// May stay silent for this long, or for as long as it takes.
+    /// Sets the idle timeout; `None` disables it.
     pub fn silence_max(self, silence_max: Option<Duration>) -> Call {
         Call {
             silence_max,
@@ -358,7 +357,7 @@ fn seconds(header: Option<&HeaderValue>) -> Option<Duration> {
         .map(Duration::from_secs)
 }
 
-/// Uniform in 0..1; one half when the system has no randomness, which only costs spread.
+/// Uniform in 0..1. Falls back to 0.5 without system randomness, which only loses jitter.
 fn random() -> f64 {
     getrandom::u32().map_or(0.5, |bits| f64::from(bits) / (f64::from(u32::MAX) + 1.0))
 }
@@ -366,7 +365,7 @@ fn random() -> f64 {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const SILENCES_MAX: u32 = 3;
-/// Attempts while a node starts: some three seconds.
+/// Attempts while a node starts: about three seconds.
 const STARTING_MAX: u32 = 8;
 /// A page of 4096 paths with a thousand references each fits.
 const ANSWER_LEN_MAX: usize = 512 << 20;

@@ -1,5 +1,5 @@
-//! The verbs, one file each. A verb parses nothing and decides little: it asks the node, the store or
-//! a pure module, and says what came of it.
+//! The subcommands, one per file. Each is a thin layer that calls the node, the store or a pure
+//! module and prints the result.
 
 use crate::args::Verb;
 use crate::context::Context;
@@ -37,15 +37,15 @@ mod use_cache;
 mod verify;
 mod watch_store;
 
-/// Runs a verb.
+/// Runs a subcommand.
 ///
-/// **Errors**: what kept it from doing all it was asked; already said, where the verb says more.
+/// **Errors**: the reason the command did not complete. Details may already have been printed.
 pub(crate) async fn run(context: Context, verb: Verb) -> Result<(), CliError> {
     match verb {
         Verb::Up(args) => up::run(context, args).await,
         Verb::Push(args) => push::run(&context, args).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,
-        // With options before the verb: else `hook::main` was called.
+        // Only reached when options precede the subcommand; otherwise `hook::main` runs.
         Verb::Hook(args) => {
             hook::run(&context, &args);
             Ok(())

@@ -1,4 +1,4 @@
-//! What every verb needs before it begins: configuration, data directory, a way to the node.
+//! State shared by all commands: configuration, data directory and node client.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use crate::pasted;
 use crate::shell::quote;
 use crate::ui::Ui;
 
-/// The surroundings of one invocation.
+/// The context of one invocation.
 #[derive(Debug)]
 pub struct Context {
-    /// Where the program speaks.
+    /// Terminal output.
     pub ui: Ui,
     sources: Sources,
     endpoint: Option<String>,
@@ -24,8 +24,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// Takes flags and environment. Reads no file yet, so that verbs which need none cannot fail
-    /// for a bad one.
+    /// Captures flags and environment. Reads no files, so a bad file only fails the commands that
+    /// need it.
     pub fn new(args: &GlobalArgs, ui: Ui) -> Context {
         let mut flags = Vec::new();
         if let Some(dir) = &args.data_dir {
@@ -45,30 +45,30 @@ impl Context {
         }
     }
 
-    /// The same surroundings with one more key set on the command line.
+    /// Adds a configuration override from the command line.
     pub fn with_flag(mut self, key: &'static str, value: String) -> Context {
         self.sources.flags.push((key, value));
         self
     }
 
-    /// Where settings come from.
+    /// The configuration sources.
     pub fn sources(&self) -> &Sources {
         &self.sources
     }
 
-    /// Whether the node was named by its address and may be on another machine.
+    /// Whether an endpoint was given, in which case the node may be remote.
     pub fn names_endpoint(&self) -> bool {
         self.endpoint.is_some()
     }
 
-    /// The address by which the node was named, if it was.
+    /// The explicitly given endpoint, if any.
     ///
     /// **Errors**: [`CliError::Endpoint`].
     pub fn named_endpoint(&self) -> Result<Option<Endpoint>, CliError> {
         self.endpoint.as_deref().map(parse_endpoint).transpose()
     }
 
-    /// Where the node on the data directory is, or would be if it ran.
+    /// The endpoint of the data directory's node, or its configured endpoint if it is not running.
     ///
     /// **Errors**: [`CliError::Config`].
     pub fn own_endpoint(&self) -> Result<Endpoint, CliError> {
@@ -84,11 +84,10 @@ impl Context {
         Ok(Config::load(&self.sources)?)
     }
 
-    /// A client of the node, with the token that was named, or the admin token in the data directory, if there
-    /// is one.
+    /// A node client with the given token, or else the data directory's admin token, if any.
     ///
-    /// The token goes to the endpoint that was named, whoever listens there; else only to the node
-    /// that runs on the data directory.
+    /// With an explicit endpoint, the token is sent to any listener there. Otherwise it is sent
+    /// only to the node running on the data directory.
     ///
     /// **Errors**: [`CliError::Config`], [`CliError::Endpoint`]; [`CliError::DataFile`] and
     /// [`CliError::Token`] when there is a token that cannot be used.
@@ -110,7 +109,7 @@ impl Context {
 }
 
 impl Context {
-    /// The command by which a shell has the token that [`Context::client`] presents.
+    /// A shell command that prints the token [`Context::client`] uses.
     ///
     /// **Errors**: [`CliError::Config`].
     pub fn token_command(&self) -> Result<String, CliError> {
@@ -125,7 +124,7 @@ impl Context {
         Ok(format!("cat {}", quote(&file.display().to_string())))
     }
 
-    /// The token in the file that was named, or in the environment.
+    /// The token from `--token-file` or the environment.
     fn named_token(&self) -> Result<Option<Token>, CliError> {
         if let Some(file) = &self.token_file {
             let text = pasted::token(&pasted::read_private(file)?);
@@ -142,7 +141,6 @@ fn token_in_environment() -> Option<String> {
     variable.filter(|text| !text.is_empty())
 }
 
-/// A token for programs that keep theirs in the environment.
 const TOKEN_VARIABLE: &str = "ATTIC_NODE_TOKEN";
 
 /// The endpoint of a server on this machine that is bound to `address`.
@@ -150,7 +148,7 @@ pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint, CliError> {
     parse_endpoint(&format!("http://{}", reachable(address)))
 }
 
-/// The user's own `nix.conf`: the one that Nix heeds most.
+/// The user's `nix.conf` with the highest precedence.
 ///
 /// **Source**: `nixUserConfFiles` in Nix's `globals.cc`, `getConfigDir` in `users.cc`.
 ///
@@ -161,7 +159,7 @@ pub fn user_nix_conf() -> Result<PathBuf, CliError> {
             .map(PathBuf::from)
             .filter(|dir| dir.is_absolute())
     };
-    // With it Nix reads no other file of the user, and the first one counts most.
+    // If this is set, Nix reads no other user files, and the first entry takes precedence.
     let named = std::env::var_os("NIX_USER_CONF_FILES").filter(|files| !files.is_empty());
     if let Some(files) = named {
         let first = std::env::split_paths(&files).find(|file| file.is_absolute());

@@ -1,8 +1,8 @@
 //! The NAR of a file-system tree, as `nix-store --dump` writes it.
 //!
-//! Names are sorted as bytes, a file is executable when its owner may execute it, links are not
-//! followed, and nothing else of the metadata counts. Memory is one read buffer and the names of
-//! the directories on the way to the current file.
+//! Names are sorted bytewise, the owner's execute bit marks executables, links are not followed,
+//! and other metadata is ignored. Memory use is one read buffer plus the listings of the current
+//! file's ancestor directories.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -17,40 +17,40 @@ use std::vec;
 use attic_store::nar::{NarWriteError, NarWriter};
 use thiserror::Error;
 
-/// Why a tree has no NAR.
+/// An error serialising a tree.
 #[derive(Debug, Error)]
 pub enum DumpError {
     /// A file, link or directory cannot be read.
     #[error("read {}", path.display())]
     Read {
-        /// Which.
+        /// The affected path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
     /// A device, socket or pipe: a NAR cannot hold one.
     #[error("{} is a {kind}, which no NAR can hold", path.display())]
     Unsupported {
-        /// Which.
+        /// The affected path.
         path: PathBuf,
-        /// What it is.
+        /// The file type.
         kind: &'static str,
     },
     /// A file shrank or grew while it was read.
     #[error("{} changed while it was read", path.display())]
     Changed {
-        /// Which.
+        /// The affected path.
         path: PathBuf,
     },
     /// A name or link target that a NAR cannot hold.
     #[error("archive {}", path.display())]
     Unwritable {
-        /// Which.
+        /// The affected path.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         source: NarWriteError,
     },
-    /// `sink` broke off.
+    /// `sink` returned `Break`.
     #[error("stopped")]
     Stopped,
 }
@@ -60,20 +60,20 @@ pub enum DumpError {
 pub struct Dumped {
     /// Bytes of the NAR.
     pub len: u64,
-    /// A file for which Nix refuses to unpack it: it lies too deep, or its name is too long.
+    /// A file that makes Nix refuse to unpack the NAR: nested too deeply, or with too long a name.
     pub refused: Option<PathBuf>,
 }
 
-/// Passes the NAR of `root` to `sink`, piece by piece, and gives its length in bytes.
+/// Streams the NAR of `root` to `sink` and returns its length in bytes.
 ///
-/// Blocks on the file system. Ends soon after `sink` first breaks; it is not called again.
+/// Blocks on the file system. Returns soon after `sink` breaks, without calling it again.
 ///
-/// **Errors**: any [`DumpError`]; what `sink` got until then is not a whole NAR.
+/// **Errors**: any [`DumpError`]; `sink` has then received an incomplete NAR.
 pub fn dump(root: &Path, sink: impl FnMut(&[u8]) -> ControlFlow<()>) -> Result<u64, DumpError> {
     Ok(dump_and_check(root, sink)?.len)
 }
 
-/// The same, which also finds out whether Nix can unpack the NAR.
+/// Like `dump`, but also checks whether Nix can unpack the NAR.
 ///
 /// **Errors**: as [`dump`].
 pub fn dump_and_check(
@@ -137,7 +137,7 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
         Ok(Dumped { len, refused })
     }
 
-    /// Writes the node at the path: whole and leaving it again, or the beginning of a directory.
+    /// Writes a file or link and pops it from the path, or opens a directory.
     fn node(&mut self) -> Result<(), DumpError> {
         if self.stopped.get() {
             return Err(DumpError::Stopped);

@@ -1,4 +1,4 @@
-//! How the program ends: exit codes, errors, and the hint that goes with each.
+//! Exit codes, errors and their hints.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,17 +19,17 @@ use crate::queue::QueueError;
 use crate::shell::quote;
 use crate::ui::count;
 
-/// What the shell is told.
+/// The process exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Everything asked for was done; also when nobody wanted to read the rest of the output.
+    /// Success, or stdout was closed early.
     Ok = 0,
-    /// Something asked for was not done. What it was has been said on stderr; the rest was done.
+    /// Some work failed and was reported on stderr; the rest was done.
     Failed = 1,
     /// The command line or the configuration is wrong. Nothing was done.
     Usage = 2,
-    /// Interrupted by SIGINT or SIGTERM. Running the same command again goes on from there.
+    /// Interrupted by SIGINT or SIGTERM. Running the same command again resumes the work.
     Interrupted = 130,
 }
 
@@ -51,15 +51,15 @@ pub enum CliError {
     /// `--endpoint` is not an address.
     #[error("endpoint {text}")]
     Endpoint {
-        /// What was given.
+        /// The given text.
         text: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: EndpointError,
     },
-    /// The node cannot be asked.
+    /// A request to the node failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The local Nix store cannot be asked.
+    /// A query to the local Nix store failed.
     #[error(transparent)]
     Nix(#[from] NixError),
     /// A push could not begin.
@@ -68,36 +68,36 @@ pub enum CliError {
     /// The queue of paths to push cannot be used.
     #[error(transparent)]
     Queue(#[from] QueueError),
-    /// What is to be imported cannot be read at all.
+    /// The import source cannot be read at all.
     #[error(transparent)]
     Import(#[from] ImportError),
     /// A file cannot be read or written.
     #[error("{action} {}", path.display())]
     File {
-        /// What was tried: `read`, `write`.
+        /// The failed action: `read`, `write`.
         action: &'static str,
-        /// On which file.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Only root can do it, by this command.
+    /// Writing the file requires root.
     #[error("only root may write {}", path.display())]
     OnlyRoot {
         /// The file.
         path: PathBuf,
-        /// The same again, for root.
+        /// The equivalent command to run as root.
         command: String,
     },
     /// A file of the data directory cannot be used.
     #[error(transparent)]
     DataFile(#[from] FileError),
-    /// The file that should hold the admin token does not.
+    /// The admin token file is malformed.
     #[error("admin token in {}", path.display())]
     Token {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         source: TokenError,
     },
     /// A node cannot start, or its data directory cannot be used without one.
@@ -119,7 +119,7 @@ pub enum CliError {
     NotInCache {
         /// The cache.
         cache: CacheName,
-        /// As they were asked for.
+        /// The paths as given by the user.
         paths: Vec<String>,
     },
     /// Part of the work was not done; each part has been reported already.
@@ -128,36 +128,36 @@ pub enum CliError {
     /// Paths were not pushed; each has been named with its reason.
     #[error("{failed} of {} not pushed", count(*wanted, "path"))]
     NotPushed {
-        /// How many.
+        /// Number of failed paths.
         failed: u64,
-        /// How many were to be pushed.
+        /// Total number of paths to push.
         wanted: u64,
-        /// Whether some of them are not valid in the local store.
+        /// Whether any path is invalid in the local store.
         invalid: bool,
     },
     /// A destructive command was not confirmed.
     #[error("not confirmed; nothing was changed")]
     NotConfirmed,
-    /// What should be a ticket is none.
+    /// The ticket is malformed.
     #[error("{0}")]
     Ticket(String),
-    /// The ticket is for another cluster than the one that the node is in.
+    /// The node is in a different cluster than the ticket's.
     #[error("this node is in cluster \"{0}\", and the ticket is for another one")]
     OtherCluster(String),
     /// No peer goes by this name, or several do.
     #[error("{}", which_peer(text, meant))]
     WhichPeer {
-        /// As it was asked for.
+        /// The given name or id prefix.
         text: String,
-        /// Ids of those that could be meant.
+        /// Ids of the matching peers.
         meant: Vec<String>,
     },
-    /// So little of a peer's id is not taken for it.
+    /// The peer id prefix is too short.
     #[error(
         "no peer is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
     )]
     ShortId {
-        /// As it was asked for.
+        /// The given prefix.
         text: String,
     },
     /// A signal stopped the work.
@@ -169,7 +169,7 @@ pub enum CliError {
 }
 
 impl CliError {
-    /// The exit code it means.
+    /// The exit code for this error.
     pub fn exit(&self) -> Exit {
         match self {
             CliError::Usage(_) | CliError::Config(_) | CliError::Endpoint { .. } => Exit::Usage,
@@ -199,7 +199,7 @@ impl CliError {
         }
     }
 
-    /// What to do next, when that is known.
+    /// A suggested remedy, if one is known.
     pub fn hint(&self) -> Option<String> {
         match self {
             CliError::Client(error) | CliError::Push(PushError::Client(error)) => {
@@ -369,7 +369,7 @@ fn file_hint(source: &io::Error) -> Option<String> {
     managed.then(|| MANAGED_HINT.to_owned())
 }
 
-/// The first eight characters are the same in every id; a few more make a slip of the hand unlikely.
+/// All ids share their first eight characters; a few more make an accidental match unlikely.
 pub(crate) const ID_PREFIX_LEN_MIN: usize = 12;
 
 const START_HINT: &str = "start a node with: attic-node up";
@@ -391,13 +391,13 @@ const CAP_HINT: &str =
     "raise store.size-cap, or remove pins or paths; pushes under way hold space as well";
 const QUOTA_HINT: &str =
     "remove paths, or have the quota raised: attic-node cache configure CACHE --quota SIZE";
-const SPACE_HINT: &str =
-    "make room with: attic-node gc; if it has none to work in, delete something else on that disk";
-const TOKEN_HINT: &str = "where the node runs, name its data directory with --data-dir; elsewhere pass a token \
-                          with --token-file or ATTIC_NODE_TOKEN";
+const SPACE_HINT: &str = "make room with: attic-node gc; if gc has no working space, delete something else on that \
+     disk";
+const TOKEN_HINT: &str = "on the node's machine, name its data directory with --data-dir; \
+                          elsewhere pass a token with --token-file or ATTIC_NODE_TOKEN";
 const TICKET_HINT: &str = "ask for a new ticket: attic-node invite, on a node of the cluster";
 const REACH_HINT: &str =
-    "see that a node of the cluster is up and its mesh port reachable from here";
+    "check that a node of the cluster is up and its mesh port reachable from here";
 const BUCKET_HINT: &str =
     "name a bucket in the configuration: attic-node config show --defaults, section [s3]";
 const CLUSTER_HINT: &str =
@@ -405,7 +405,7 @@ const CLUSTER_HINT: &str =
 const LEAVE_HINT: &str =
     "start the node with `attic-node up`, and while it runs: attic-node leave; then join again";
 const COPY_HINT: &str = "copy the whole ticket, it is one long word";
-const CONFIRM_HINT: &str = "pass --no-confirm where nobody can be asked";
+const CONFIRM_HINT: &str = "pass --no-confirm when running non-interactively";
 const PEERS_HINT: &str = "see them with: attic-node peers";
 const BUILD_HINT: &str = "build or fetch it first, for example with: nix-store --realise PATH";
 
@@ -416,10 +416,10 @@ mod tests {
 
     use super::*;
 
-    /// Whoever may not change a cache was told to pass another token, and a revoked node to ask for
-    /// another ticket.
+    /// Regression: a client without permission to change a cache got the token hint, and a revoked
+    /// node the ticket hint.
     #[test]
-    fn a_refusal_is_hinted_at_by_its_name_and_not_by_its_status() {
+    fn hint_depends_on_error_name_not_status() {
         for (status, name, hint) in [
             (StatusCode::UNAUTHORIZED, "Unauthorized", Some(TOKEN_HINT)),
             (StatusCode::FORBIDDEN, "WrongToken", Some(TOKEN_HINT)),

@@ -1,8 +1,7 @@
-//! What other programs keep, read so that it can be pushed. Never prints, and never writes where it
-//! reads.
+//! Readers for other binary caches. Never prints, and never writes to the source.
 //!
-//! Both kinds of sources say which paths there are and give their NARs ([`Nars`](crate::push::Nars)); the
-//! rest is a push like any other, and the node checks every hash.
+//! Each source lists its paths and provides their NARs ([`Nars`](crate::push::Nars)). The rest is
+//! an ordinary push, and the node checks every hash.
 //!
 //! | source | is |
 //! |---|---|
@@ -23,21 +22,21 @@ use crate::nix::LocalPath;
 pub mod attic;
 pub mod static_cache;
 
-/// Paths that a source has, and what cannot be used of it.
+/// The usable and unusable entries of a source.
 #[derive(Debug, Default)]
 pub struct Found {
     /// The paths, each once.
     pub paths: Vec<LocalPath>,
-    /// What cannot be used.
+    /// Entries that cannot be imported.
     pub unusable: Vec<Unusable>,
 }
 
-/// Something that a source has and that cannot be imported.
+/// A source entry that cannot be imported.
 #[derive(Debug)]
 pub struct Unusable {
-    /// What it is called there.
+    /// The entry's name in the source.
     pub name: String,
-    /// What is wrong with it.
+    /// The error message.
     pub reason: String,
 }
 
@@ -47,15 +46,15 @@ pub enum ImportError {
     /// A file or directory cannot be read.
     #[error("read {}", path.display())]
     File {
-        /// Which.
+        /// The affected path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The bucket cannot be asked, whatever its server does.
+    /// The bucket client cannot be set up; not a server error.
     #[error(transparent)]
     Bucket(#[from] ObjectsError),
-    /// The file is no SQLite database.
+    /// The file is not an SQLite database.
     #[error("{} is not an SQLite database", .0.display())]
     NotSqlite(PathBuf),
     /// The database cannot be opened.
@@ -63,12 +62,12 @@ pub enum ImportError {
     Open {
         /// Its file.
         path: PathBuf,
-        /// Whether there is a log beside it that was not written back.
+        /// Whether there is a write-ahead log that has not been checkpointed.
         has_log: bool,
-        /// What SQLite said.
+        /// The SQLite error.
         source: rusqlite::Error,
     },
-    /// The database is not one that attic made since 2023, or is damaged.
+    /// The database is damaged, or lacks attic's schema of 2023 or later.
     #[error("read the database of attic")]
     Database(#[from] rusqlite::Error),
     /// Attic has no whole NAR for the path.
@@ -77,9 +76,9 @@ pub enum ImportError {
     /// A part of the NAR is gone from the storage, or was never there.
     #[error("chunk {number} of {count} is missing in attic's storage")]
     ChunkMissing {
-        /// Which, counted from 1.
+        /// Position of the chunk, counted from 1.
         number: usize,
-        /// How many the NAR has.
+        /// Number of chunks in the NAR.
         count: usize,
     },
     /// A NAR, or a part of one, cannot be read or decompressed.
@@ -87,26 +86,26 @@ pub enum ImportError {
     Nar {
         /// Its file, as the source names it.
         file: String,
-        /// What went wrong.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A server does not answer as it should.
+    /// An HTTP request failed.
     #[error("read {url}")]
     Web {
-        /// What was asked for.
+        /// The requested URL.
         url: String,
-        /// What went wrong.
+        /// The underlying error.
         source: WebError,
     },
     /// A narinfo is malformed.
     #[error(transparent)]
     NarInfo(#[from] NarInfoError),
-    /// What the source says does not fit together.
+    /// The source's data is inconsistent.
     #[error("{0}")]
     Malformed(String),
 }
 
-/// Passes all that `reader` gives to `sink`, until that breaks.
+/// Streams `reader` to `sink` until EOF or until `sink` breaks.
 fn pass(
     mut reader: impl Read,
     sink: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,

@@ -1,10 +1,10 @@
 //! The command line of attic-node.
 //!
-//! Each verb is a file in `commands` and speaks through [`ui`]; what can be decided or done
-//! without speaking is in the other modules, so that tests need no terminal. Five words: the *node*
-//! runs and stores; a *cache* is a named set of store paths in it; a *closure* is some paths with all
-//! they refer to; to *push* is to bring a closure into a cache; to *use* is to make Nix
-//! substitute from one.
+//! Each subcommand is a file in `commands` and prints through [`ui`]. Logic that needs no output is
+//! in the other modules, so tests need no terminal. Five terms: the *node* is the server that
+//! stores data; a *cache* is a named set of store paths on it; a *closure* is a set of paths with
+//! their transitive references; *push* uploads a closure to a cache; *use* makes Nix substitute
+//! from a cache.
 //!
 //! ```
 //! use attic_node_cli::nix_conf::{NixConf, Substituter};
@@ -51,7 +51,7 @@ mod sqlite;
 pub mod ui;
 pub mod watch;
 
-/// Runs the program: parses the command line, runs the verb, says why it failed.
+/// Parses the command line, runs the subcommand and prints any error.
 pub fn main() -> ExitCode {
     if hook::is_called() {
         hook::main();
@@ -63,7 +63,7 @@ pub fn main() -> ExitCode {
     let runtime = Runtime::new().map_err(CliError::Output);
     let ended = runtime.and_then(|runtime| {
         let ended = runtime.block_on(commands::run(context, cli.verb));
-        // Threads that still read files have nobody to read them for.
+        // Results of threads still reading files are no longer needed.
         runtime.shutdown_timeout(SHUTDOWN_MAX);
         ended
     });

@@ -1,7 +1,7 @@
-//! What the local Nix knows: which store path an argument means, and the closure of some paths.
+//! Queries the local Nix: resolves arguments to store paths and computes closures.
 //!
-//! Nix is asked through its command line, the one interface that has stayed since 2.8. Nothing is
-//! fetched or built: a path that is not valid in the local store is told apart from the others.
+//! Uses Nix's command line, the only interface stable since 2.8. Nothing is fetched or built;
+//! invalid paths are reported separately.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -28,17 +28,17 @@ pub mod realisations;
 /// A valid path of the local store, and where its files are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalPath {
-    /// What Nix's database says about it.
+    /// Metadata from Nix's database.
     pub info: PathInfo,
-    /// The file, link or directory itself; differs from the store path in a chroot store. Of a path that
-    /// is imported, its NAR as the cache that it comes from names it.
+    /// The physical location, which differs from the store path in a chroot store. For an imported
+    /// path, the name of its NAR in the source cache.
     pub location: PathBuf,
 }
 
-/// Some paths of the local store, usually with all they refer to.
+/// Paths of the local store, usually with their transitive references.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Closure {
-    /// Directory that the paths lie in.
+    /// The store directory of the paths.
     pub store_dir: StoreDir,
     /// Ordered by path, each once.
     pub paths: Vec<LocalPath>,
@@ -52,7 +52,7 @@ pub struct LocalStore {
     place: Place,
 }
 
-/// How much of what is named to take.
+/// Whether a query includes references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
     /// Only the paths themselves.
@@ -61,7 +61,7 @@ pub enum Extent {
     Closure,
 }
 
-/// Why the local store gives no answer.
+/// An error querying the local store.
 #[derive(Debug, Error)]
 pub enum NixError {
     /// The argument does not exist, or a link on the way to it is broken.
@@ -69,7 +69,7 @@ pub enum NixError {
     Read {
         /// The argument.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
     /// The argument is outside the store, or names nothing in it.
@@ -79,10 +79,10 @@ pub enum NixError {
         path: PathBuf,
         /// The store.
         store_dir: StoreDir,
-        /// Why its name is not that of a store path, when it is in the store's directory.
+        /// The parse error, if the argument is inside the store directory.
         source: Option<StorePathError>,
     },
-    /// Nix does not know these paths, which it knew a moment ago.
+    /// These paths became invalid during the query.
     #[error("path {} is not valid in the local store", .0.join(", "))]
     Invalid(Vec<String>),
     /// `nix` cannot be started.
@@ -91,19 +91,19 @@ pub enum NixError {
     /// `nix` failed.
     #[error("nix path-info: {0}")]
     Failed(String),
-    /// Its answer cannot be understood.
+    /// The output of `nix` cannot be parsed.
     #[error(transparent)]
     Answer(#[from] PathInfoError),
 }
 
 impl LocalStore {
-    /// The store that `nix` uses by itself. Asks Nix where that is.
+    /// The default store. Runs Nix to locate it.
     pub fn system() -> LocalStore {
         let place = Place::system();
         LocalStore { place }
     }
 
-    /// The store that `nix --store` takes `named` for: the directory of a chroot store, or a URL.
+    /// The store selected by `nix --store named`: a chroot store directory or a URL.
     ///
     /// **Errors**: [`NixError::Read`] when it is neither a URL nor an existing directory.
     pub fn named(named: &Path) -> Result<LocalStore, NixError> {
@@ -114,28 +114,28 @@ impl LocalStore {
         Ok(LocalStore { place })
     }
 
-    /// The directory that its paths are named by.
+    /// The logical store directory.
     pub fn store_dir(&self) -> &StoreDir {
         &self.place.store_dir
     }
 
-    /// Where its paths lie in the file system.
+    /// The store directory's location in the file system.
     pub fn physical_dir(&self) -> &Path {
         &self.place.physical_dir
     }
 
-    /// The logs of what was built in it.
+    /// The store's build logs.
     pub fn build_logs(&self) -> BuildLogs {
         BuildLogs::at(&self.place.log_dir)
     }
 
-    /// Where the outputs of its content-addressed derivations lie.
+    /// The store's realisations of content-addressed derivations.
     pub fn realisations(&self) -> Realisations {
         Realisations::new(&self.place.state_dir)
     }
 
-    /// The store paths that `nix path-info` takes `argument` for: one for a file, and for a flake output as
-    /// `nixpkgs#hello` or the output of a derivation those that Nix names. Builds nothing.
+    /// Resolves `argument` as `nix path-info` does. A file yields one path; Nix evaluates
+    /// derivation outputs and flake outputs such as `nixpkgs#hello`. Builds nothing.
     ///
     /// **Errors**: [`NixError::Read`], [`NixError::NotInStore`]; [`NixError::Run`] and [`NixError::Failed`] when
     /// Nix was asked.
@@ -147,7 +147,7 @@ impl LocalStore {
         }
     }
 
-    /// Has Nix say which paths an installable stands for.
+    /// Runs Nix to resolve an installable.
     fn evaluate(&self, installable: &Path) -> Result<Vec<StorePath>, NixError> {
         let mut command = Command::new("nix");
         command
@@ -168,7 +168,7 @@ impl LocalStore {
         printed.lines().map(parse).collect()
     }
 
-    /// The store path that a file is, lies in, or links to.
+    /// The store path that a file is, is inside, or links to.
     ///
     /// **Errors**: [`NixError::Read`], [`NixError::NotInStore`].
     pub fn resolve(&self, argument: &Path) -> Result<StorePath, NixError> {
@@ -187,8 +187,8 @@ impl LocalStore {
         parsed.map_err(|source| outside(Some(source)))
     }
 
-    /// Asks Nix about `paths`. Those that are not valid are set apart and cost the others nothing.
-    /// Blocks until it answers.
+    /// Queries Nix about `paths`. Invalid paths are returned separately and do not fail the query.
+    /// Blocks.
     ///
     /// **Errors**: all of [`NixError`] but `Read` and `NotInStore`.
     pub fn query(&self, paths: &BTreeSet<StorePath>, extent: Extent) -> Result<Closure, NixError> {
@@ -196,7 +196,7 @@ impl LocalStore {
             Err(refusal @ (NixError::Invalid(_) | NixError::Failed(_))) => refusal,
             answer => return answer,
         };
-        // A refusal names one of the invalid paths at most.
+        // Nix's error names at most one invalid path.
         let invalid = self.invalid(paths).unwrap_or_default();
         if invalid.is_empty() {
             return Err(refusal);
@@ -240,7 +240,7 @@ impl LocalStore {
         })
     }
 
-    /// Those of `paths` that are not valid; `None` when Nix cannot say.
+    /// The invalid subset of `paths`; `None` if the check fails.
     fn invalid(&self, paths: &BTreeSet<StorePath>) -> Option<BTreeSet<StorePath>> {
         let paths: Vec<_> = paths.iter().collect();
         let mut invalid = BTreeSet::new();
@@ -261,8 +261,8 @@ impl LocalStore {
         Some(invalid)
     }
 
-    /// Command lines of bounded length, derivations apart: without `--derivation` older Nix takes
-    /// one to mean its outputs.
+    /// Splits `paths` into command lines of bounded length. Derivations go separately: without
+    /// `--derivation`, older Nix resolves them to their outputs.
     fn questions(&self, paths: &BTreeSet<StorePath>) -> Vec<(Vec<String>, Kind)> {
         let is_derivation = |path: &&StorePath| path.name().ends_with(".drv");
         let (derivations, outputs): (Vec<_>, Vec<_>) = paths.iter().partition(is_derivation);
@@ -278,7 +278,7 @@ impl LocalStore {
 
     fn ask(&self, paths: &[String], kind: Kind, extent: Extent) -> Result<Answer, NixError> {
         match self.run(paths, kind, extent, &[]) {
-            // Nix announced that it will one day insist on being told the format.
+            // Nix has announced that `--json-format` will become mandatory.
             Err(NixError::Failed(message)) if message.contains("json-format") => {
                 self.run(paths, kind, extent, &["--json-format", "1"])
             }
@@ -314,7 +314,7 @@ impl LocalStore {
         Ok(path_info::parse(&printed)?)
     }
 
-    /// The options that tell a program of Nix which store is meant.
+    /// The options that select this store in Nix commands.
     fn store_option(&self) -> Vec<OsString> {
         self.place.option()
     }
@@ -326,7 +326,7 @@ impl LocalStore {
     }
 }
 
-/// Which of the two things a derivation's path may stand for.
+/// Whether a `.drv` path means its outputs or the derivation itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Output,
@@ -342,7 +342,7 @@ fn not_in_store(path: &Path, store_dir: &StoreDir, is_below: bool) -> String {
     }
 }
 
-/// Runs a program of Nix, and gives what it wrote to standard output.
+/// Runs a Nix command and returns its standard output.
 ///
 /// **Errors**: [`NixError::Run`], [`NixError::Failed`].
 fn printed_by(command: &mut Command) -> Result<Vec<u8>, NixError> {
@@ -354,7 +354,7 @@ fn printed_by(command: &mut Command) -> Result<Vec<u8>, NixError> {
     }
 }
 
-/// The last line Nix printed, which says what went wrong.
+/// Nix's error message: the last non-empty line of stderr.
 fn complaint(stderr: &[u8], status: std::process::ExitStatus) -> String {
     let text = String::from_utf8_lossy(stderr);
     let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());

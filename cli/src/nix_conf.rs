@@ -1,6 +1,6 @@
-//! Edits a `nix.conf` so that the edit can be taken back byte for byte.
+//! Edits a `nix.conf` so that the edit can be undone byte for byte.
 //!
-//! What is added for a cache is a block between two marker comments at the end of the file:
+//! Each cache is appended as a block between two marker comments:
 //!
 //! ```text
 //! # attic-node use main: begin
@@ -9,11 +9,10 @@
 //! # attic-node use main: end
 //! ```
 //!
-//! Caches of several nodes may have one name: a block is that of a cache at a URL.
+//! Several nodes may use the same cache name, so a block is identified by name and URL.
 //!
-//! `extra-` settings add to whatever is set before them, so the rest of the file stays as it is. The
-//! first marker remembers what had to be changed around the block: a missing line break at the end
-//! of the file, or the missing file.
+//! `extra-` settings add to earlier values, so the rest of the file is unchanged. The begin marker
+//! records whether a final line break had to be added or the file created.
 
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
@@ -22,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 use attic_store::cache_name::CacheName;
 
-/// What Nix must know to use a cache.
+/// The settings Nix needs to use a cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Substituter {
     /// URL of the cache.
@@ -75,7 +74,7 @@ enum Part {
     },
 }
 
-/// What was changed to put a block behind what precedes it.
+/// The change made to the file before appending a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seam {
     /// Nothing.
@@ -87,7 +86,7 @@ enum Seam {
 }
 
 impl NixConf {
-    /// Takes a file's text apart; `None` when there is no file.
+    /// Parses a file's text. Pass `None` for a missing file.
     pub fn parse(text: Option<&str>) -> NixConf {
         let mut parts: Vec<Part> = Vec::new();
         let mut rest = text.unwrap_or_default();
@@ -104,8 +103,8 @@ impl NixConf {
         }
     }
 
-    /// Makes `substituter` the block of `cache` at its URL: in place, or at the end where it is new or a later line
-    /// would replace what it adds. Whether that changed the file.
+    /// Sets the block for `cache` at the substituter's URL. Updates in place, or appends if the
+    /// block is new or a later line would override it. Returns whether the file changed.
     pub fn add(&mut self, cache: &CacheName, substituter: &Substituter) -> bool {
         let wanted = substituter.nix_conf_lines();
         let at = self.position(cache, &substituter.url);
@@ -138,9 +137,9 @@ impl NixConf {
         self.parts.iter().filter_map(of).collect()
     }
 
-    /// Takes the block of `cache` at `url` out. Whether there was one.
+    /// Removes the block of `cache` at `url`. Returns whether it existed.
     ///
-    /// What it changed around itself is changed back, or becomes the duty of the block behind it.
+    /// An added line break or created file is reverted too, or recorded in the following block.
     pub fn remove(&mut self, cache: &CacheName, url: &str) -> bool {
         let Some(at) = self.position(cache, url) else {
             return false;
@@ -186,7 +185,7 @@ impl Part {
         matches!(self, Part::Block { cache, .. } if cache == wanted.as_str())
     }
 
-    /// Whether it has a line that replaces the lists to which a block adds. An included file may do so too.
+    /// Whether this part overrides the lists that blocks extend, or includes a file that might.
     fn replaces_lists(&self) -> bool {
         let Part::Other(text) = self else {
             return false;
@@ -198,19 +197,19 @@ impl Part {
     }
 }
 
-/// The URL in a block; empty if somebody took it out.
+/// The URL in a block; empty if the line was deleted.
 fn url_of(body: &str) -> &str {
     let mut urls = body.lines().filter_map(|line| line.strip_prefix(URL_LINE));
     urls.next().unwrap_or_default().trim()
 }
 
-/// Reads, changes and replaces the file at `path`. Whether `edit` says that it changed something;
-/// if not, nothing is written.
+/// Applies `edit` to the file at `path` and returns its result. Writes nothing if `edit` returns
+/// false.
 ///
-/// A link is followed and stays. The new text replaces the old one at once, with its permissions.
+/// Symlinks are followed and preserved. The file is replaced atomically and keeps its permissions.
 ///
-/// **Errors**: of the system; [`io::ErrorKind::InvalidData`] for a file that is not UTF-8,
-/// [`io::ErrorKind::ReadOnlyFilesystem`] for one in the Nix store. The file is then as it was.
+/// **Errors**: I/O errors; [`io::ErrorKind::InvalidData`] for a file that is not UTF-8,
+/// [`io::ErrorKind::ReadOnlyFilesystem`] for a file in the Nix store. The file is then unchanged.
 pub fn edit(path: &Path, edit: impl FnOnce(&mut NixConf) -> bool) -> io::Result<bool> {
     let target = real_path(path)?;
     let old = match fs::read_to_string(&target) {
@@ -232,7 +231,7 @@ pub fn edit(path: &Path, edit: impl FnOnce(&mut NixConf) -> bool) -> io::Result<
     Ok(true)
 }
 
-/// Where the links at `path` lead, whether or not there is a file yet.
+/// Resolves symlinks. A path that does not exist is returned unchanged.
 fn real_path(path: &Path) -> io::Result<PathBuf> {
     match path.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(path.to_owned()),
@@ -246,7 +245,7 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     let draft = dir.join(format!(".nix.conf.{}", std::process::id()));
     let written = write_draft(&draft, path, text).and_then(|()| fs::rename(&draft, path));
     if written.is_err() {
-        // The draft is of no use to anybody; the first error is the one to report.
+        // Best-effort cleanup; report the original error.
         let _ = fs::remove_file(&draft);
     }
     written?;
@@ -272,7 +271,8 @@ fn push_other(parts: &mut Vec<Part>, text: &str) {
     }
 }
 
-/// Checks a block's seam against what really precedes it, and takes an added line break off that.
+/// Validates a block's seam against the preceding text, and strips an added line break from that
+/// text.
 fn settle(block: Block<'_>, before: &mut Vec<Part>) -> Part {
     let seam = match (block.seam, before.last_mut()) {
         (Seam::Break, Some(Part::Other(text))) if text.ends_with('\n') => {

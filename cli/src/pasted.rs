@@ -1,8 +1,8 @@
-//! Tickets, keys, tokens and lists of paths as people paste them, with the text that stood around them.
+//! Extracts tickets, keys, tokens and path lists from pasted text.
 //!
-//! Mail programs break a long word over lines and put `>` before them. Chats and web pages add quotation marks, brackets
-//! and invisible characters. Files name what they hold. So a text is searched for its ticket, key or token, and must have
-//! only one of them.
+//! Mail clients wrap long words and prefix lines with `>`. Chats and web pages add quotes, brackets
+//! and invisible characters. Files add labels. The text is therefore searched, and must contain
+//! exactly one ticket, key or token.
 
 use std::fs::File;
 use std::io;
@@ -15,19 +15,19 @@ use attic_store::signature::{KeyError, PublicKey, SecretKey};
 use data_encoding::BASE64URL_NOPAD;
 use thiserror::Error;
 
-/// Why there is no one key in a text. The text is in no message: it may be a secret.
+/// An error extracting a key. Messages never include the text, which may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum NoKey {
-    /// Nothing in it looks like one.
-    #[error("no key: one is name:base64")]
+    /// Nothing in the text looks like a key.
+    #[error("no key: expected name:base64")]
     Missing,
-    /// A word looks like a key and is none.
+    /// A word looks like a key but does not parse.
     #[error(transparent)]
     Malformed(#[from] KeyError),
-    /// It is not clear which is meant.
+    /// The text contains several keys.
     #[error("{0} keys, where one is wanted")]
     Several(usize),
-    /// The half that everybody may know.
+    /// A public key was given instead of a secret key.
     #[error(
         "public key {0}, where the secret one is wanted: that is in the first of the two files which \
          `nix-store --generate-binary-cache-key` writes"
@@ -37,7 +37,7 @@ pub enum NoKey {
 
 /// Reads a file of at most a MiB, or standard input for `-`.
 ///
-/// **Errors**: of the system; [`io::ErrorKind::InvalidData`] for what is no text.
+/// **Errors**: I/O errors; [`io::ErrorKind::InvalidData`] if the input is not text.
 pub fn read(path: &Path) -> io::Result<String> {
     match path.to_str() {
         Some("-") => text::read(io::stdin(), LEN_MAX),
@@ -45,7 +45,7 @@ pub fn read(path: &Path) -> io::Result<String> {
     }
 }
 
-/// The same for a file that must be its owner's alone.
+/// Like `read`, but the file must be accessible only to its owner.
 ///
 /// **Errors**: as [`read_secret`].
 pub fn read_private(path: &Path) -> Result<String, FileError> {
@@ -59,12 +59,12 @@ pub fn read_private(path: &Path) -> Result<String, FileError> {
     }
 }
 
-/// The ticket in `text`. Without a whole one it is the word that begins as a ticket does, or all of the text: what is
-/// wrong with that the node says.
+/// The ticket in `text`. Falls back to the first word with the ticket prefix, or the whole text, so
+/// the node can report the error.
 ///
-/// **Errors**: how many different tickets are there.
+/// **Errors**: the number of distinct tickets, if there are several.
 pub fn ticket(text: &str) -> Result<String, usize> {
-    // An equals sign is no part of a ticket: it stands before one, or at a line's end in the source of a mail.
+    // `=` is never part of a ticket: it is an assignment or a soft line break in raw mail.
     let text = text.to_ascii_lowercase().replace('=', " ");
     let words = words(&text);
     let begins = |word: &str| word.find(TICKET_PREFIX);
@@ -116,7 +116,7 @@ pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
     }
 }
 
-/// The token in `text`: the only JSON web token or admin token there, or else the text without blanks around it.
+/// The only JSON web token or admin token in `text`, or else the trimmed text.
 pub fn token(text: &str) -> String {
     let words = words(text);
     let begins = |word: &str| Some(word.rfind('=').map_or(0, |at| at + 1));
@@ -129,7 +129,7 @@ pub fn token(text: &str) -> String {
     }
 }
 
-/// The only word in `text`, or else the text without blanks around it.
+/// The only word in `text`, or else the trimmed text.
 pub fn word(text: &str) -> String {
     match &words(text)[..] {
         [word] => word.clone(),
@@ -137,8 +137,8 @@ pub fn word(text: &str) -> String {
     }
 }
 
-/// The lines of a list that say something, without quotation marks and commas around them. Lines that begin with `# `
-/// are remarks.
+/// The non-empty lines of a list, without surrounding quotes and trailing commas. Lines beginning
+/// with `# ` are comments.
 pub fn lines(text: &str) -> impl Iterator<Item = &str> {
     let lines = text.split(['\n', '\0']).map(|line| {
         let line = line.trim_matches(|c: char| c.is_whitespace() || is_invisible(c));
@@ -154,14 +154,14 @@ fn public_keys(words: &[String]) -> Vec<PublicKey> {
     find(words, begins_key, |text| text.parse().ok())
 }
 
-/// A key has a name; what stands before that, as in `KEY=name:base64`, names the key's place.
+/// Offset of the key name, skipping a label as in `KEY=name:base64`.
 fn begins_key(word: &str) -> Option<usize> {
     let name = &word[..word.find(':')?];
     let begin = name.rfind('=').map_or(0, |at| at + 1);
     (begin < name.len()).then_some(begin)
 }
 
-/// Why the first word that looks like a key is none.
+/// The parse error of the first word that looks like a key.
 fn malformed<K: std::str::FromStr<Err = KeyError>>(words: &[String]) -> NoKey {
     let mut keys = words
         .iter()
@@ -170,7 +170,8 @@ fn malformed<K: std::str::FromStr<Err = KeyError>>(words: &[String]) -> NoKey {
     error.map_or(NoKey::Missing, NoKey::Malformed)
 }
 
-/// Every different thing that `parse` makes of a word, from where that `begins`, or of several in a row.
+/// All distinct values that `parse` accepts. Each candidate starts at a word's `begins` offset and
+/// is extended with the following words.
 fn find<T: PartialEq>(
     words: &[String],
     begins: impl Fn(&str) -> Option<usize>,
@@ -201,7 +202,7 @@ fn find<T: PartialEq>(
     found
 }
 
-/// The words of a text, without what is put around them.
+/// Splits text into words, dropping surrounding punctuation.
 fn words(text: &str) -> Vec<String> {
     let around = |c: char| c.is_whitespace() || AROUND.contains(c);
     let words = text.split(around).map(|word| {
@@ -212,7 +213,7 @@ fn words(text: &str) -> Vec<String> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
-/// Characters that have no width: where a long word may be broken, and marks of byte order.
+/// Zero-width characters: word-break hints and byte order marks.
 fn is_invisible(c: char) -> bool {
     matches!(
         c,
@@ -236,11 +237,11 @@ fn is_token(text: &str) -> bool {
     is_admin || is_web_token()
 }
 
-/// Characters that mark a word in a text, and are in no ticket, key or token.
+/// Delimiters, which never occur in a ticket, key or token.
 const AROUND: &str = "\"'`<>(){}[]|\\,;*“”„‘’«»";
 const SENTENCE_ENDS: [char; 4] = ['.', ':', '!', '?'];
 const TICKET_PREFIX: &str = "attic1";
-/// Lines that one word is put together from: a ticket has at most 8 KiB.
+/// Maximum lines joined into one word; a ticket is at most 8 KiB.
 const PARTS_MAX: usize = 256;
 /// Bytes of a signature: HMAC, Ed25519 and ECDSA, and RSA.
 const SIGNATURE_LENS: [usize; 7] = [32, 48, 64, 96, 256, 384, 512];
@@ -310,7 +311,7 @@ mod tests {
         ] {
             assert_eq!(ticket(&pasted).as_deref(), Ok(TICKET), "{pasted}");
         }
-        // The node says what is wrong with a part of one.
+        // A partial ticket is passed on for the node to reject.
         assert_eq!(ticket(&format!("join {begin}")).as_deref(), Ok(begin));
         assert_eq!(ticket("no ticket\n").as_deref(), Ok("no ticket"));
     }
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_list_lose_what_is_not_theirs() {
+    fn lines_strips_quotes_commas_and_comments() {
         let list = "# built\r\n/nix/store/a\r\n\r\n \"/nix/store/b\",\n'/nix/store/c d'\u{a0}\0e";
         let wanted = ["/nix/store/a", "/nix/store/b", "/nix/store/c d", "e"];
         assert_eq!(lines(list).collect::<Vec<_>>(), wanted);

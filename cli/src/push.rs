@@ -1,21 +1,22 @@
 //! Pushing: from paths of the local store to paths in a cache. Never prints.
 //!
-//! [`Plan::make`] asks the node once which paths it lacks and decides about each; [`Plan::push`] sends
-//! what is left and tells an [`Observer`] how it goes. A NAR is read once, in windows of a few MiB:
-//! cut into chunks, named, asked about, compressed and sent while the next window is read. The node
-//! checks every hash; this side only proves that it holds what it does not send. NARs that are not made
-//! from files come from [`Nars`]: so are other caches imported ([`import`](crate::import)).
+//! [`Plan::make`] asks the node once which paths it lacks and assigns each a verdict;
+//! [`Plan::push`] uploads them and reports progress to an [`Observer`]. A NAR is read once, in
+//! windows of a few MiB. Each window is chunked, hashed, checked against the node, compressed and
+//! sent while the next is read. The node verifies every hash; the client only proves possession of
+//! the chunks it does not send. [`Nars`] supplies the NARs when importing other caches
+//! ([`import`](crate::import)).
 //!
 //! | part | does |
 //! |---|---|
 //! | [`plan`] | which paths, and why not the others (pure) |
 //! | [`batch`] | which paths together, and in which order (pure) |
-//! | `measure` | what a path takes compressed, where that decides |
+//! | `measure` | compressed size of paths that may exceed the size cap |
 //! | `window` | NARs from disk into chunks in bounded memory |
 //! | `session` | what was sent, what must be proved |
 //! | `encode` | chunks into request bodies, on bounded threads |
 //! | `upload` | one batch: rounds, commits |
-//! | `board` | what the workers know of each other |
+//! | `board` | state shared between workers |
 //! | `objects` | build logs, realisations, and where debug information is (found by `debug_info`) |
 
 use std::collections::BTreeSet;
@@ -65,119 +66,119 @@ mod window;
 /// How to send.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Batches under way at once; more than [`JOBS_MAX`] are that many.
+    /// Batches in flight at once, capped at [`JOBS_MAX`].
     pub jobs: NonZeroUsize,
-    /// Threads that compress, for a node elsewhere, or copy, for one on this machine; `None` is one
-    /// per processor.
+    /// Encoder threads, which compress for a remote node and only copy for a local node. `None` is
+    /// one per processor.
     pub compress_threads: Option<NonZeroUsize>,
-    /// Where the build logs of the paths are; `None` sends none.
+    /// Source of build logs; `None` disables sending them.
     pub logs: Option<BuildLogs>,
 }
 
 /// Which of the missing paths to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Upstream {
-    /// Not those that the cache says are signed upstream.
+    /// Skip paths signed by the cache's upstream keys.
     Skip,
     /// All.
     Send,
 }
 
-/// What to make of paths that the cache says it has.
+/// How to treat paths that the cache already has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Held {
-    /// They are there.
+    /// Assume the paths are intact.
     Trust,
-    /// They are there if the node can read them back.
+    /// Skip the paths only if the node can read them back.
     Recheck,
 }
 
-/// What is to come of a plan.
+/// Whether a plan will be executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// It is carried out.
+    /// The plan is executed.
     Push,
-    /// It is looked at, and given up.
+    /// The plan is inspected, then abandoned.
     DryRun,
 }
 
-/// What happens to a path. One that is sent begins, advances, and ends once; if it is tried again it
-/// begins again. The others end at once.
+/// A progress event. An uploaded path starts, advances and ends exactly once, but starts again on a
+/// retry. Other paths end immediately.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// Its NAR is being read.
+    /// Reading of the path's NAR has started.
     Started {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
         /// Bytes of its NAR.
         nar_size: u64,
     },
-    /// So much of its NAR has been read.
+    /// More of the NAR has been read.
     Advanced {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
-        /// Bytes from its beginning.
+        /// Total bytes read so far.
         bytes: u64,
     },
-    /// It is in the cache.
+    /// The path is now in the cache.
     Pushed {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
         /// Bytes of its NAR.
         nar_size: u64,
-        /// Plain bytes of the chunks that had to be sent; the others were there.
+        /// Uncompressed bytes of the chunks sent; the node had the rest.
         sent_bytes: u64,
-        /// From its beginning until all its chunks were with the node.
+        /// Time from the start until the node had all chunks.
         elapsed: Duration,
     },
-    /// It was in the cache already.
+    /// The path was already in the cache.
     Cached {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
         /// Bytes of its NAR.
         nar_size: u64,
     },
-    /// The cache does not want it, as this key has signed it.
+    /// The path is skipped because an upstream key signed it.
     Upstream {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
         /// Bytes of its NAR.
         nar_size: u64,
         /// Name of the key.
         key: &'a str,
     },
-    /// It is in the cache, and the node cannot tell its cluster of it. Comes once, after the path has
-    /// ended, or where nothing had to be done for it.
+    /// The path is cached, but the node cannot announce it to the cluster. Emitted once, after the
+    /// path is pushed or found cached.
     Untold {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
     },
-    /// It is being pushed, and Nix will refuse to unpack it. Comes again when its NAR is read again.
+    /// Nix will refuse to unpack the path being pushed. Emitted each time the NAR is read.
     Refused {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
-        /// A file that lies too deep in it, or whose name is too long.
+        /// The file that is nested too deeply or has too long a name.
         file: &'a Path,
     },
-    /// It could not be pushed.
+    /// The path could not be pushed.
     Failed {
-        /// Which.
+        /// The store path.
         path: &'a StorePath,
-        /// Why.
+        /// The error message.
         reason: &'a str,
     },
     /// An argument names no valid path of the local store.
     Unusable {
         /// The path meant, or the argument as it was given.
         argument: &'a str,
-        /// Why.
+        /// The error message.
         reason: &'a str,
     },
-    /// Something small that goes along with the paths could not be sent. No path fails for it.
+    /// An auxiliary object could not be sent. This does not fail any path.
     ObjectFailed {
         /// Its name in the cache, as `log/<derivation>`.
         object: &'a str,
-        /// Why.
+        /// The error message.
         reason: &'a str,
     },
 }
@@ -185,21 +186,21 @@ pub enum Event<'a> {
 /// Watches a push. Called from several tasks, in the order of events for each path; must not block
 /// for long.
 pub trait Observer: Send + Sync {
-    /// Something happened.
+    /// Handles an event.
     fn event(&self, event: &Event<'_>);
 }
 
 /// NARs that are not made from the local store.
 pub trait Nars: Debug + Send + Sync {
-    /// Whether the NAR of `path` is there, as far as that can be told without reading it. Blocks.
+    /// Checks that the NAR of `path` exists, as far as possible without reading it. Blocks.
     ///
     /// **Errors**: why it cannot be read.
     fn look(&self, path: &LocalPath) -> Result<(), ImportError>;
 
-    /// Passes the plain NAR of `path` to `sink`, piece by piece, and ends soon after that breaks. Blocks;
-    /// runs on a thread of a runtime where that is allowed. The node checks what it gets.
+    /// Streams the uncompressed NAR of `path` to `sink`, returning soon after `sink` breaks. Runs
+    /// on a runtime's blocking thread. The node verifies the data.
     ///
-    /// **Errors**: what `sink` got until then is not a whole NAR.
+    /// **Errors**: `sink` has then received an incomplete NAR.
     fn read(
         &self,
         path: &LocalPath,
@@ -210,7 +211,7 @@ pub trait Nars: Debug + Send + Sync {
 /// Why a push cannot begin. Nothing has been sent.
 #[derive(Debug, Error)]
 pub enum PushError {
-    /// The node cannot be asked, or says no.
+    /// The node is unreachable or refused the request.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The cache is for another store directory.
@@ -220,13 +221,13 @@ pub enum PushError {
         cache: CacheName,
         /// Its store directory.
         theirs: String,
-        /// That of the paths.
+        /// The store directory of the paths.
         ours: StoreDir,
     },
-    /// The node cuts chunks in a way this program does not know.
+    /// The node uses an unknown chunker version.
     #[error("node cuts chunks by rule {0}, which this program does not know")]
     Chunker(u32),
-    /// What is to be sent does not fit below the quota of the cache.
+    /// The push would exceed the cache's quota.
     #[error(
         "no space below the quota of cache {cache} on the node: {} are to be pushed, {} are left",
         bytes(*wanted),
@@ -235,14 +236,14 @@ pub enum PushError {
     Quota {
         /// The cache.
         cache: CacheName,
-        /// Bytes of NAR that are to be sent.
+        /// NAR bytes to send.
         wanted: u64,
         /// Bytes of NAR that fit.
         left: u64,
     },
 }
 
-/// What a push would do, decided and not yet done.
+/// A planned push that has not run yet.
 #[derive(Debug)]
 pub struct Plan {
     client: Client,
@@ -251,16 +252,15 @@ pub struct Plan {
     terms: PushSession,
     params: ChunkerParams,
     paths: Vec<Planned>,
-    /// Where the NARs are, unless in the local store.
+    /// The NAR source; `None` for the local store.
     nars: Option<Arc<dyn Nars>>,
-    /// Where the local store has noted the outputs of content-addressed derivations.
     realisations: Option<Realisations>,
 }
 
 impl Plan {
     /// Asks the node about all paths of `closure`, in one request unless they are very many.
     ///
-    /// Dropping it, or the plan, is safe: the session it opened at the node ends by itself.
+    /// Dropping the future or the plan is safe: the node's session expires on its own.
     ///
     /// **Errors**: any [`PushError`].
     pub async fn make(
@@ -310,14 +310,14 @@ impl Plan {
         match plan.over_quota() {
             None => Ok(plan),
             Some(error) => {
-                // It ends by itself otherwise.
+                // If this fails, the session expires on its own.
                 let _ = plan.abandon().await;
                 Err(error)
             }
         }
     }
 
-    /// Why the cache cannot have all that is to be sent, if so.
+    /// An error if the paths to send exceed the remaining quota.
     fn over_quota(&self) -> Option<PushError> {
         let left = self.terms.quota_left?;
         let is_sent = |planned: &&Planned| matches!(planned.verdict, Verdict::Send { .. });
@@ -330,8 +330,8 @@ impl Plan {
         })
     }
 
-    /// The same plan for paths of another cache, whose NARs are in `nars`. One that cannot be read costs
-    /// only itself, and no logs and debug information are looked for.
+    /// Reads NARs from `nars` instead of the local store. An unreadable NAR fails only its own
+    /// path, and no logs or debug information are sent.
     pub fn importing(self, nars: Arc<dyn Nars>) -> Plan {
         Plan {
             nars: Some(nars),
@@ -339,8 +339,8 @@ impl Plan {
         }
     }
 
-    /// The same plan, which also tells the cache which content-addressed derivations its paths are the outputs of. Without
-    /// it Nix builds these again.
+    /// Also uploads the realisations of the paths. Without them, Nix rebuilds content-addressed
+    /// derivations.
     pub fn realising(self, realisations: Realisations) -> Plan {
         Plan {
             realisations: Some(realisations),
@@ -348,7 +348,7 @@ impl Plan {
         }
     }
 
-    /// Every path and what is to be done about it, in the order of the closure.
+    /// Every path with its verdict, in closure order.
     pub fn paths(&self) -> &[Planned] {
         &self.paths
     }
@@ -358,9 +358,9 @@ impl Plan {
         Tally::of(&self.paths)
     }
 
-    /// Gives the plan up and ends its session.
+    /// Discards the plan and ends its session.
     ///
-    /// **Errors**: when the node cannot be told; the session then ends by itself.
+    /// **Errors**: the request failed; the session then expires on its own.
     pub async fn abandon(self) -> Result<(), PushError> {
         match &self.terms.session {
             Some(session) => Ok(self.client.end_session(&session.id).await?),
@@ -368,12 +368,12 @@ impl Plan {
         }
     }
 
-    /// Sends what the plan says, and gives the paths that did not arrive, with reasons, in order.
+    /// Executes the plan. Returns the failed paths with reasons, sorted.
     ///
-    /// Dropping it stops the push; what was sent stays with the node for a while, so that the same
-    /// push made again goes on from there.
+    /// Dropping the future cancels the push. The node keeps uploaded chunks for a while, so
+    /// repeating the push resumes it.
     ///
-    /// **Errors**: [`PushError::Client`] when the node's terms make no sense.
+    /// **Errors**: [`PushError::Client`] if the node's session grant is malformed.
     pub async fn push(
         mut self,
         options: &Options,
@@ -468,8 +468,8 @@ impl Plan {
             board: Board::without(lacking),
         });
         let failed = upload.run(jobs).await;
-        // After a failure the session is left to end by itself: until then it keeps what was sent
-        // for the paths that are still to come. On a full node that would only take space.
+        // After a failure, let the session expire so it keeps the uploaded chunks for a retry. On a
+        // full node they would only waste space.
         if failed.is_empty() || upload.board.starved() {
             let _ = upload.sessions.end().await;
         }
@@ -506,7 +506,7 @@ async fn ask(client: &Client, plan: &PushPlan) -> Result<PushSession, ClientErro
         terms.missing.extend(more.missing);
         terms.untold.extend(more.untold);
         terms.room = terms.room.into_iter().chain(more.room).min();
-        // Each part has what its own paths take the place of.
+        // Each response credits the space of the paths that its own part replaces.
         terms.quota_left = terms.quota_left.max(more.quota_left);
     }
     Ok(terms)
@@ -516,12 +516,12 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Most batches under way at once.
+/// Maximum batches in flight.
 pub const JOBS_MAX: usize = 64;
-/// Plain bytes of one batch that are sent and not yet answered: what is sent again, at most, when
-/// either side dies while a single large path is pushed.
+/// Maximum unacknowledged uncompressed bytes per batch. Bounds the data resent if either side
+/// crashes while pushing one large path.
 pub const BATCH_UNANSWERED_LEN_MAX: usize = upload::SENDING_MAX * window::WINDOW_LEN;
-/// The same for all batches together; or as much as one body may have, where the node's limit is less.
+/// Maximum unacknowledged bytes across all batches. The node's body limit applies if it is lower.
 pub const UNANSWERED_LEN_MAX: usize = window::WINDOWS_MAX * window::WINDOW_LEN;
-/// A request body that is filled by two windows at most, so that a lost one costs little.
+/// At most two windows, so a lost request is cheap to resend.
 const BODY_LEN_MAX: usize = 8 << 20;

@@ -1,4 +1,4 @@
-//! Paths to push, queued on disk by those who cannot wait: a post-build-hook holds up the build.
+//! An on-disk queue of paths to push, so a post-build-hook does not hold up the build.
 //!
 //! ```text
 //! incoming   what hooks add, one record a line
@@ -7,12 +7,12 @@
 //! lock       held by the worker whose turn it is
 //! ```
 //!
-//! A hook never waits. It locks `incoming` together with other hooks, and a worker renames the file before it
-//! locks it for itself: who finds it locked, or renamed, opens a new one. Whoever is killed at whatever moment,
-//! nothing is lost, and at worst a path is here twice, which the next worker sees. A power cut may take what
-//! was queued in the last seconds, as it may the paths themselves, which Nix does not sync either.
+//! A hook never waits. Hooks take a shared lock on `incoming`; a worker renames the file, then
+//! locks it exclusively. A hook that finds the file locked or renamed opens a new one. Killing any
+//! process loses nothing; at worst a path is queued twice, and the next worker deduplicates it. A
+//! power cut may lose the last seconds of records, but Nix does not sync the paths either.
 //!
-//! The directory and all in it are its owner's alone.
+//! The directory and its files are accessible only to their owner.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
@@ -34,10 +34,10 @@ pub struct Queue {
     dir: PathBuf,
 }
 
-/// The right to work on a queue, and what is in it. Dropping it leaves the queue as it is on disk.
+/// A worker's exclusive access to a queue. Dropping it discards unsaved changes.
 #[derive(Debug)]
 pub struct Turn {
-    /// What waits. [`Turn::save`] writes it back.
+    /// The queued paths. [`Turn::save`] writes them back.
     pub backlog: Backlog,
     queue: Queue,
     _lock: File,
@@ -46,28 +46,28 @@ pub struct Turn {
 /// Why a queue cannot be used.
 #[derive(Debug, Error)]
 pub enum QueueError {
-    /// The system refused.
+    /// An I/O operation failed.
     #[error("{action} {}", path.display())]
     Io {
-        /// What was tried.
+        /// The failed action.
         action: &'static str,
-        /// On what.
+        /// The affected path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Nobody has worked on it for too long. Nothing was added.
-    #[error("queue {} is full: nobody pushes what is in it", .0.display())]
+    /// No worker has drained the queue for too long. Nothing was added.
+    #[error("queue {} is full: no worker is draining it", .0.display())]
     Full(PathBuf),
-    /// Others keep its files from being used. Nothing was changed.
+    /// Other processes keep the queue's files locked. Nothing was changed.
     #[error("queue {} is in use", .0.display())]
     Busy(PathBuf),
-    /// It is another user's, who could not use what this one would write there.
+    /// The queue belongs to another user, who could not use files written by this user.
     #[error("queue {} belongs to the user with id {owner}", dir.display())]
     Owner {
         /// The directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The owner's user id.
         owner: u32,
     },
 }
@@ -81,7 +81,7 @@ struct Record {
 }
 
 impl Queue {
-    /// The one in `dir`. Does not touch disk.
+    /// The queue in `dir`. Does not touch disk.
     pub fn new(dir: impl Into<PathBuf>) -> Queue {
         Queue { dir: dir.into() }
     }
@@ -91,8 +91,8 @@ impl Queue {
         &self.dir
     }
 
-    /// The user and group that decide what lies there: those of the first file on the way to it that is not
-    /// root's, be it a link. `None` when all of it is root's.
+    /// The user and group that control the queue's location: the owner of the first path component,
+    /// symlinks included, not owned by root. `None` if root owns all components.
     ///
     /// **Errors**: [`QueueError::Io`].
     pub fn owner(&self) -> Result<Option<(u32, u32)>, QueueError> {
@@ -129,7 +129,7 @@ impl Queue {
         Ok(None)
     }
 
-    /// Makes the directory where it is missing, in one that is there.
+    /// Creates the directory if it is missing. Its parent must exist.
     ///
     /// **Errors**: [`QueueError::Io`]; [`QueueError::Owner`] when it is another user's, or would be root's
     /// among another user's files.
@@ -156,12 +156,12 @@ impl Queue {
         }
     }
 
-    /// Adds paths, in a directory that is there. Never waits for anybody.
+    /// Adds paths. The directory must exist. Never waits for a lock.
     ///
     /// **Errors**: [`QueueError::Io`], [`QueueError::Full`], and [`QueueError::Busy`] when workers come and
     /// go faster than a file can be opened. Some of the paths may have been added when the disk is full.
     pub fn add(&self, batch: &Batch) -> Result<(), QueueError> {
-        // A record that was cut off by a full disk must not take this one's beginning.
+        // Start on a new line, in case a full disk truncated the previous record.
         let mut lines = vec![b'\n'];
         write_records(&mut lines, batch).map_err(|source| io_error("write", &self.dir, source))?;
         let path = self.incoming();
@@ -192,7 +192,7 @@ impl Queue {
         Err(QueueError::Busy(self.dir.clone()))
     }
 
-    /// All that waits, whoever works on it.
+    /// All queued paths, including those a worker is pushing.
     ///
     /// **Errors**: [`QueueError::Io`].
     pub fn read(&self) -> Result<Backlog, QueueError> {
@@ -204,9 +204,9 @@ impl Queue {
         Ok(backlog)
     }
 
-    /// Takes the next turn, with all that waits; `None` while another worker has it. Blocks on the disk.
+    /// Locks and loads the queue; `None` while another worker holds the lock. Blocks on the disk.
     ///
-    /// **Errors**: [`QueueError::Io`]; [`QueueError::Busy`] when a hook does not come to an end.
+    /// **Errors**: [`QueueError::Io`]; [`QueueError::Busy`] if a hook does not release its lock.
     pub fn begin(&self) -> Result<Option<Turn>, QueueError> {
         let path = self.dir.join("lock");
         let open = OpenOptions::new()
@@ -228,7 +228,7 @@ impl Queue {
         };
         read_records(&self.pending(), &mut turn.backlog)?;
         if self.taken().exists() {
-            // Of a worker that did not come to an end.
+            // Left by an interrupted worker.
             self.read_taken(&mut turn.backlog)?;
             turn.write()?;
         }
@@ -273,9 +273,9 @@ impl Queue {
 }
 
 impl Turn {
-    /// Writes back what waits now, durably, and ends the turn.
+    /// Durably writes the backlog and ends the turn.
     ///
-    /// **Errors**: [`QueueError::Io`]; the queue is then as it was, or as it is to be.
+    /// **Errors**: [`QueueError::Io`]; the queue is then in either its old or its new state.
     pub fn save(self) -> Result<(), QueueError> {
         self.write()
     }
@@ -303,8 +303,8 @@ impl Turn {
     }
 }
 
-/// Reads the records of a file, if it is there. Lines that are none are passed over: what a full disk cut
-/// off has been reported to whom it concerned.
+/// Reads a file's records, if it exists. Skips malformed lines: the writer has already reported a
+/// truncation by a full disk.
 fn read_records(path: &Path, backlog: &mut Backlog) -> Result<(), QueueError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -341,11 +341,11 @@ fn io_error(action: &'static str, path: &Path, source: io::Error) -> QueueError 
 
 /// Name of the file that hooks write to.
 pub const INCOMING: &str = "incoming";
-/// Some ten thousand records. A hook that finds more adds nothing and says so.
+/// Tens of thousands of records. Beyond this size a hook warns and adds nothing.
 const INCOMING_LEN_MAX: u64 = 8 << 20;
-/// With as many waiting, a worker leaves alone what is incoming until there are fewer.
+/// A worker leaves `incoming` alone while this many paths are pending.
 const PENDING_MAX: usize = 100_000;
-/// A worker takes `incoming` away once a turn, so that a second try nearly always does.
+/// A worker renames `incoming` once per turn, so the second attempt nearly always succeeds.
 const OPENS_MAX: u32 = 100;
 /// As many links as Linux follows.
 const LINKS_MAX: u32 = 40;
@@ -376,7 +376,7 @@ mod tests {
         (dir, queue)
     }
 
-    /// P9: one worker at a time; what comes meanwhile is in the next turn, and nothing is there twice.
+    /// P9: one worker at a time; paths added meanwhile appear in the next turn, without duplicates.
     #[test]
     fn p9_a_turn_has_all_that_was_added_before_it() {
         let (_dir, queue) = queue();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn p9_a_record_that_was_cut_off_costs_no_other() {
+    fn p9_truncated_record_does_not_affect_others() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..1)).unwrap();
         let whole = fs::read(queue.incoming()).unwrap();
@@ -427,13 +427,13 @@ mod tests {
     }
 
     #[test]
-    fn p9_a_full_queue_takes_no_more_until_somebody_works_on_it() {
+    fn p9_full_queue_refuses_paths_until_a_worker_runs() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..200_000)).unwrap();
         assert!(matches!(queue.add(&batch(0..1)), Err(QueueError::Full(_))));
         queue.begin().unwrap().unwrap().save().unwrap();
         queue.add(&batch(300_000..300_001)).unwrap();
-        // It is longer than a worker wants it: what is incoming waits outside.
+        // The backlog exceeds `PENDING_MAX`, so `incoming` is left alone.
         let mut turn = queue.begin().unwrap().unwrap();
         assert_eq!(turn.backlog.len(), 200_000);
         turn.backlog.take(u64::MAX / 2, 150_000);

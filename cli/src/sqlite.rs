@@ -1,4 +1,4 @@
-//! SQLite databases of other programs, which are only read.
+//! Read-only access to other programs' SQLite databases.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -15,24 +15,22 @@ pub(crate) enum OpenError {
     /// The file cannot be read.
     #[error(transparent)]
     File(#[from] io::Error),
-    /// The file is something else.
     #[error("not an SQLite database")]
     NotSqlite,
-    /// SQLite does not take it.
+    /// SQLite rejected the file.
     #[error("open database")]
     Open {
-        /// Whether a write-ahead log lies beside it.
+        /// Whether a write-ahead log exists next to the database.
         has_log: bool,
-        /// The error of SQLite.
         source: rusqlite::Error,
     },
 }
 
 /// Opens a database without changing it.
 ///
-/// A database with a write-ahead log makes SQLite write two more files beside it, if only to read. Where there is no
-/// such log nobody has the database open, and it is read as from a disk that cannot be written. Where there is one, its
-/// owner runs or was killed: the files are there, and what the log says counts.
+/// In WAL mode SQLite creates two extra files even for readers. Without a log file, no process has
+/// the database open, so it is opened as immutable. With a log file, the owner is running or was
+/// killed: the extra files already exist, and the log must be read.
 ///
 /// **Errors**: any [`OpenError`].
 pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
@@ -48,14 +46,14 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
         | OpenFlags::SQLITE_OPEN_URI
         | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let opened = Connection::open_with_flags(url.as_str(), flags).and_then(|connection| {
-        // Only the first question opens the log.
+        // The log is not opened until the first query.
         connection.query_row("SELECT count(*) FROM sqlite_master", [], |_| Ok(()))?;
         Ok(connection)
     });
     opened.map_err(|source| OpenError::Open { has_log, source })
 }
 
-/// Whether changes of the database go to a write-ahead log first, as its header says.
+/// Whether the database header specifies WAL mode.
 ///
 /// **Source**: section 1.3 of SQLite's file format.
 fn uses_log(path: &Path) -> Result<bool, OpenError> {

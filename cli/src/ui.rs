@@ -1,4 +1,4 @@
-//! How the program speaks: stdout is data, stderr is talk.
+//! Terminal output: data goes to stdout, messages to stderr.
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
 
@@ -15,7 +15,7 @@ use crate::exit::CliError;
 
 pub mod progress;
 
-/// The terminal, or what stands in for it. Clones share the bars.
+/// A handle on the program's output. Clones share the progress bars.
 #[derive(Clone, Debug)]
 pub struct Ui {
     terminal: bool,
@@ -41,7 +41,7 @@ impl Ui {
         }
     }
 
-    /// Whether bars can move.
+    /// Whether progress bars can be animated.
     pub fn is_terminal(&self) -> bool {
         self.terminal
     }
@@ -51,12 +51,12 @@ impl Ui {
         self.colour
     }
 
-    /// Where bars are drawn.
+    /// The shared progress bars.
     pub fn bars(&self) -> &MultiProgress {
         &self.bars
     }
 
-    /// Shows on a terminal that `what` is going on, and for how long, until it is dropped.
+    /// On a terminal, shows a spinner with `what` and the elapsed time until the guard is dropped.
     pub fn wait(&self, what: &'static str) -> Waiting {
         let bar = self.bars.add(
             ProgressBar::new_spinner().with_style(
@@ -71,7 +71,7 @@ impl Ui {
 
     /// Writes one line of data to stdout.
     ///
-    /// **Errors**: [`CliError::Output`]; a closed pipe is one too, and ends the program well.
+    /// **Errors**: [`CliError::Output`], including a closed pipe, which exits with 0.
     pub fn data(&self, line: impl Display) -> Result<(), CliError> {
         let written = self
             .bars
@@ -118,19 +118,19 @@ impl Ui {
         Ok(())
     }
 
-    /// Says something to the person at the terminal. A closed stderr is nobody's problem.
+    /// Prints a message to stderr, ignoring write errors.
     pub fn say(&self, line: impl Display) {
         self.bars.suspend(|| {
             let _ = writeln!(io::stderr().lock(), "{line}");
         });
     }
 
-    /// Says that something odd happened and the work goes on.
+    /// Prints a warning.
     pub fn warn(&self, line: impl Display) {
         self.say(format_args!("{} {line}", self.paint(YELLOW, "warning:")));
     }
 
-    /// Says why a command failed: the chain of causes, and the next step when it is known.
+    /// Prints an error with its causes and its hint, if any.
     pub fn fail(&self, error: &CliError) {
         self.say(format_args!(
             "{} {}",
@@ -142,14 +142,14 @@ impl Ui {
         }
     }
 
-    /// Says what the next step may be.
+    /// Prints a hint.
     pub fn hint(&self, line: impl Display) {
         self.say(format_args!("{} {line}", self.paint(CYAN, "hint:")));
     }
 
-    /// Asks a question that only `yes` answers well, unless `args` say not to.
+    /// Asks the user to confirm with `yes`, unless `--no-confirm` was given.
     ///
-    /// **Errors**: [`CliError::NotConfirmed`], also when there is nobody to ask.
+    /// **Errors**: [`CliError::NotConfirmed`], also without a terminal.
     pub fn confirm(&self, args: ConfirmArgs, question: impl Display) -> Result<(), CliError> {
         match args.no_confirm || self.ask(question) {
             true => Ok(()),
@@ -157,7 +157,7 @@ impl Ui {
         }
     }
 
-    /// Whether the answer is `yes`. Without a terminal nobody can give it.
+    /// Whether the user answers `yes`. Always false without a terminal.
     fn ask(&self, question: impl Display) -> bool {
         if !self.terminal || !io::stdin().is_terminal() {
             return false;
@@ -179,12 +179,12 @@ impl Ui {
     }
 }
 
-/// Says what is waited for. Dropping it takes the line away.
+/// A spinner that is cleared on drop.
 #[derive(Debug)]
 pub struct Waiting(ProgressBar);
 
 impl Waiting {
-    /// Says something else from now on.
+    /// Replaces the message.
     pub fn say(&self, what: String) {
         self.0.set_message(what);
     }
@@ -217,7 +217,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A number of bytes for people: `29.69 MiB`.
+/// Formats a byte count: `29.69 MiB`.
 pub fn bytes(bytes: u64) -> String {
     BinaryBytes(bytes).to_string()
 }
@@ -228,7 +228,7 @@ pub fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{plural}")
 }
 
-/// A span of whole seconds in the longest unit that it is a whole number of: `30 days`.
+/// Formats a duration in the largest unit that divides it: `30 days`.
 pub fn span(seconds: u64) -> String {
     let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
     let mut fitting = units
@@ -240,7 +240,7 @@ pub fn span(seconds: u64) -> String {
     }
 }
 
-/// A time for people: `2026-11-22 18:36 UTC`.
+/// Formats a timestamp: `2026-11-22 18:36 UTC`.
 pub fn date(unix_seconds: u64) -> String {
     let (days, seconds) = (unix_seconds / 86_400, unix_seconds % 86_400);
     let (year, month, day) = civil(days);
@@ -248,7 +248,7 @@ pub fn date(unix_seconds: u64) -> String {
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02} UTC")
 }
 
-/// Until when a certificate is good, or that it was, and what to do about that.
+/// Describes a certificate's expiry, with the remedy if it has expired.
 pub fn validity(not_after: u64) -> String {
     let end = date(not_after);
     match not_after < unix_now() {
@@ -259,8 +259,7 @@ pub fn validity(not_after: u64) -> String {
     }
 }
 
-/// What a node's certificate is worth: until when it is good, or that the node is out of the cluster and how
-/// that is known.
+/// Describes a node's certificate: its expiry, or the fork or revocation and its evidence.
 pub fn standing(not_after: u64, revoked: Option<&Revoked>, forked: bool) -> String {
     if forked {
         return FORKED.to_owned();
@@ -290,8 +289,9 @@ pub fn standing(not_after: u64, revoked: Option<&Revoked>, forked: bool) -> Stri
     }
 }
 
-const FORKED: &str = "good for nothing: the node's log went on in two ways, as a copy of its data directory \
-                      makes it; after `attic-node leave` a new ticket lets this node in under another id";
+const FORKED: &str = "invalid: the node's log forked, as happens when its data directory is \
+                      copied; after `attic-node leave` a new ticket lets this node in under \
+                      another id";
 const REVOKED_WAY_BACK: &str = "the cluster's key signed it; after `attic-node leave` a new ticket lets \
                                 this node in under another id";
 
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_told_in_the_longest_unit_that_fits() {
+    fn spans_use_the_largest_exact_unit() {
         let spans = [0, 1, 90, 120, 5_400, 7_200, 86_400, 2_592_000].map(span);
         let told = [
             "0 seconds",

@@ -1,9 +1,8 @@
-//! What becomes new in a directory: a queue's, or that of the local Nix store.
+//! Watches a queue directory or the local Nix store for new entries.
 //!
-//! Nix locks a path in the store directory, as `<path>.lock`, while it makes it, and removes the lock when
-//! the path is valid. The kernel tells of that, up to a number of events that nobody has read
-//! (`fs.inotify.max_queued_events`); beyond it says that some are lost. A [`Sweep`] of the directory finds
-//! those again, by the time at which their files changed last.
+//! Nix holds `<path>.lock` while creating a path and removes it once the path is valid. Inotify
+//! reports the removal, or an overflow beyond `fs.inotify.max_queued_events` unread events. A
+//! [`Sweep`] of the directory then finds the missed paths by their ctime.
 //!
 //! **Source**: `PathLocks` in Nix's `pathlocks.cc`; inotify(7).
 
@@ -21,7 +20,7 @@ use tokio::io::unix::AsyncFd;
 
 use crate::ui::unix_now;
 
-/// Something that happens to the files in a directory.
+/// The kind of file event to watch for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A file that was written to has been closed.
@@ -30,28 +29,28 @@ pub enum Change {
     Removed,
 }
 
-/// Tells what happens to the files in a directory from now on.
+/// An inotify watch on a directory.
 #[derive(Debug)]
 pub struct DirWatch {
     inotify: AsyncFd<OwnedFd>,
-    /// When it was last seen that no event is left to be read.
+    /// The last time the event queue was seen empty.
     quiet_at: u64,
 }
 
-/// What happened since somebody last asked.
+/// Events since the previous read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
     /// Names of the files, in the order of the events; at most some thousand. Names that are not UTF-8 are
     /// left out.
     pub names: Vec<String>,
-    /// Since when, in seconds since 1970, there may have been more that nobody knows any longer.
+    /// After an overflow, the Unix time in seconds since which events may be lost.
     pub missed_since: Option<u64>,
 }
 
 impl DirWatch {
     /// Watches `dir`. Needs a runtime.
     ///
-    /// **Errors**: when it cannot be read, or the system watches enough already.
+    /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
     pub fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
         let what = match change {
             Change::Written => WatchFlags::CLOSE_WRITE,
@@ -70,7 +69,7 @@ impl DirWatch {
         })
     }
 
-    /// Returns once something has happened. Dropping it is safe: no event is lost.
+    /// Waits for events. Cancel safe: no event is lost.
     ///
     /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
     pub async fn next(&mut self) -> io::Result<News> {
@@ -120,8 +119,8 @@ fn read(inotify: &OwnedFd) -> io::Result<Events> {
     }
 }
 
-/// The store path that may have become valid as the file called `name` was removed from the store
-/// directory. Derivations and sources are none that anybody would want from a cache.
+/// The store path that may have become valid when the lock file `name` was removed. Skips
+/// derivations and sources, which are not worth caching.
 pub fn unlocked_path(name: &str) -> Option<StorePath> {
     wanted(name.strip_suffix(".lock")?)
 }
@@ -131,8 +130,8 @@ fn wanted(name: &str) -> Option<StorePath> {
     if left_out { None } else { name.parse().ok() }
 }
 
-/// Looks through a store directory for paths that changed since some time, page by page, so that a
-/// store of any size takes no memory. Some of them may not be valid.
+/// Scans a store directory for recently changed paths, in pages to bound memory. The paths may not
+/// be valid.
 #[derive(Debug)]
 pub struct Sweep {
     entries: ReadDir,
@@ -140,7 +139,7 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// Begins one over `dir`, for what has come since `since`, in seconds since 1970.
+    /// Starts scanning `dir` for paths added after `since`, in Unix seconds.
     ///
     /// **Errors**: when `dir` cannot be read.
     pub fn new(dir: &Path, since: u64) -> io::Result<Sweep> {
@@ -151,7 +150,7 @@ impl Sweep {
         })
     }
 
-    /// At most `len_max` more paths; none when it is over. Blocks on the disk.
+    /// The next at most `len_max` paths; empty at the end. Blocks on the disk.
     ///
     /// **Errors**: when the directory cannot be read any further.
     pub fn next_page(&mut self, len_max: usize) -> io::Result<Vec<StorePath>> {
@@ -161,7 +160,7 @@ impl Sweep {
         {
             let entry = entry?;
             let path = entry.file_name().to_str().and_then(wanted);
-            // One that is gone meanwhile is not wanted.
+            // Skip entries deleted in the meantime.
             let changed = || entry.metadata().map(|metadata| metadata.ctime());
             if let Some(path) = path
                 && changed().is_ok_and(|changed| changed >= self.since)
@@ -173,7 +172,7 @@ impl Sweep {
     }
 }
 
-/// Bytes of events read at once: some thousand.
+/// Read buffer size in bytes, on the order of a thousand events.
 const EVENTS_LEN: usize = 64 << 10;
 /// Seconds from the last change to the files of a path until it is valid: Nix reads it all in between.
 const VALID_AFTER_MAX: u64 = 1800;
@@ -207,7 +206,7 @@ mod tests {
         check("x.lock", None);
     }
 
-    /// P8: more events than the kernel keeps. It says so, and a sweep finds the paths.
+    /// P8: the inotify queue overflows, and a sweep finds the missed paths.
     #[tokio::test]
     async fn p8_events_that_are_lost_are_noticed_and_the_paths_found() {
         let dir = tempfile::tempdir().unwrap();
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_that_goes_is_an_error() {
+    async fn removed_directory_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let mut watch = DirWatch::new(dir.path(), Change::Removed).unwrap();
         drop(dir);

@@ -1,4 +1,4 @@
-//! Options of the verbs about clusters.
+//! Options of the cluster commands.
 
 use attic_node_core::api::Role;
 use std::path::PathBuf;
@@ -7,15 +7,15 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{ConfirmArgs, Expiry, JsonArgs};
 
-/// Verbs of `cluster`.
+/// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterVerb {
-    /// Make a cluster of this node alone
+    /// Create a cluster with this node as its only member
     ///
-    /// Its public caches become the cluster's. Private ones stay on this node alone until
-    /// `cache configure --share` shares them.
+    /// The node's public caches become cluster caches. Private caches stay local until shared with
+    /// `cache configure --share`.
     Init {
-        /// What people call it [default: the name of this host]
+        /// Display name of the cluster [default: the name of this host]
         #[arg(long)]
         name: Option<String>,
         /// How to print
@@ -24,24 +24,24 @@ pub enum ClusterVerb {
     },
     /// Show the cluster this node is in
     Info(JsonArgs),
-    /// Make this node a cluster's that has lost all its nodes, from what its bucket has
+    /// Rebuild a cluster that has lost all its nodes from its bucket
     ///
-    /// The running node must be in no cluster, and its configuration must name the bucket. It owns the
-    /// caches from then on, private ones too, and serves all their durable paths; others can join.
+    /// The running node must not be in a cluster, and its configuration must name the bucket. It
+    /// becomes the owner of all caches, including private ones, and serves their durable paths.
+    /// Other nodes can then join.
     Rebuild(RebuildArgs),
 }
 
 /// Options of `cluster rebuild`.
 #[derive(Args, Debug)]
 pub struct RebuildArgs {
-    /// From where: there is no other place yet
+    /// Rebuild from the bucket (currently the only source)
     #[arg(long, required = true)]
     pub from_s3: bool,
-    /// File with the cluster's key, `cluster/cluster.key` of the node that made it; `-` reads it from
-    /// standard input
+    /// Cluster key file, `cluster/cluster.key` on the founding node; `-` reads standard input
     #[arg(long, value_name = "FILE")]
     pub cluster_key: PathBuf,
-    /// Which cluster, where the key has founded several
+    /// Cluster to rebuild, if the key has founded several
     #[arg(long, value_name = "ID")]
     pub cluster: Option<String>,
     /// How to print
@@ -49,27 +49,28 @@ pub struct RebuildArgs {
     pub json: JsonArgs,
 }
 
-/// Verbs of `s3`.
+/// Subcommands of `s3`.
 #[derive(Debug, Subcommand)]
 pub enum S3Verb {
-    /// Try whether the server keeps what must be relied on
+    /// Check that the S3 server provides the required guarantees
     ///
-    /// Writes, lists and deletes small objects below `check/`. Exits with 1 when it does not.
+    /// Writes, lists and deletes small objects under `check/`. Exits with 1 if a check fails.
     Check(JsonArgs),
-    /// Delete from the bucket what nothing needs any more; only keepers can
+    /// Delete unreferenced data from the bucket (keepers only)
     ///
-    /// Safe while nodes push, also from several keepers at once: what somebody begins to use again
-    /// meanwhile stays, or is written anew. A pack goes when it was seen to be dead for `s3.grace`.
+    /// Safe during pushes and from several keepers at once: data that comes back into use meanwhile
+    /// is kept or uploaded again. A pack is deleted once it has been seen unreferenced for
+    /// `s3.grace`.
     Gc(S3GcArgs),
 }
 
 /// Options of `s3 gc`.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct S3GcArgs {
-    /// Say what would be deleted and delete nothing
+    /// Show what would be deleted, without deleting it
     #[arg(long)]
     pub dry_run: bool,
-    /// Let more than a fifth of the bucket go at once
+    /// Allow deleting more than a fifth of the bucket at once
     #[arg(long)]
     pub force: bool,
     /// Print JSON
@@ -80,24 +81,25 @@ pub struct S3GcArgs {
 /// Options of `invite`.
 #[derive(Args, Debug)]
 pub struct InviteArgs {
-    /// What the new node becomes; without a shared bucket there is no difference
+    /// Role of the new node; only matters with a shared bucket
     #[arg(long, value_enum, default_value = "member")]
     pub role: InviteRole,
-    /// Caches it may read, private ones too; `*` stands for any characters (repeatable)
+    /// Caches the new node may read, including private ones; `*` matches any characters
+    /// (repeatable)
     ///
-    /// All members see these patterns: one that names a private cache tells them its name.
+    /// All members see these patterns, so naming a private cache reveals its name.
     #[arg(long, value_name = "PATTERN", default_value = "*")]
     pub read: Vec<String>,
-    /// Caches it may write (repeatable) [default: none]
+    /// Caches the new node may write (repeatable) [default: none]
     #[arg(long, value_name = "PATTERN")]
     pub write: Vec<String>,
-    /// How long the ticket is good
+    /// How long the ticket is valid
     #[arg(long, value_name = "TIME", default_value = "7d")]
     pub expires: Expiry,
-    /// How many nodes it lets in [default: 1]
+    /// Number of nodes the ticket admits [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: Option<u32>,
-    /// Let in any number of nodes, through any node of the cluster
+    /// Admit any number of nodes, through any member of the cluster
     #[arg(long, conflicts_with = "uses")]
     pub open: bool,
     /// Print JSON
@@ -105,12 +107,12 @@ pub struct InviteArgs {
     pub json: bool,
 }
 
-/// Roles that can be invited to.
+/// Roles that an invitation can grant.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum InviteRole {
-    /// Reads and writes what it may
+    /// Reads and writes the caches it has access to
     Member,
-    /// Besides, writes what it may read to the shared bucket, and collects the garbage there
+    /// Also uploads the caches it may read to the shared bucket, and garbage-collects the bucket
     Keeper,
 }
 
@@ -128,7 +130,7 @@ impl From<InviteRole> for Role {
 pub struct JoinArgs {
     /// The ticket that `invite` printed, or a file with it; `-` reads it from standard input
     ///
-    /// Quotation marks, line breaks and words around it do no harm.
+    /// Quotation marks, line breaks and surrounding words are ignored.
     #[arg(required = true)]
     pub ticket: Vec<String>,
     /// How to print
@@ -139,11 +141,11 @@ pub struct JoinArgs {
 /// Options of `leave`.
 #[derive(Args, Debug)]
 pub struct LeaveArgs {
-    /// Leave though this node holds the cluster key, and delete it: nobody is let in, revoked or
-    /// renewed any more
+    /// Leave even if this node holds the cluster key, and delete the key: members can no longer be
+    /// admitted, revoked or renewed
     #[arg(long)]
     pub delete_cluster_key: bool,
-    /// Whether to ask.
+    /// Confirmation options.
     #[command(flatten)]
     pub confirm: ConfirmArgs,
     /// How to print
@@ -154,10 +156,10 @@ pub struct LeaveArgs {
 /// Options of `revoke`.
 #[derive(Args, Debug)]
 pub struct RevokeArgs {
-    /// Its id or name, as `peers` shows them; the beginning of an id will do, from 12
-    /// characters on
+    /// Id or name of the node, as shown by `peers`; an id prefix of at least 12 characters also
+    /// works
     pub peer: String,
-    /// Whether to ask.
+    /// Confirmation options.
     #[command(flatten)]
     pub confirm: ConfirmArgs,
     /// How to print

@@ -11,16 +11,16 @@ use clap::{Args, Subcommand};
 use super::{PathName, positive};
 use crate::pasted::public_key;
 
-/// Verbs of `import`.
+/// Subcommands of `import`.
 #[derive(Debug, Subcommand)]
 pub enum ImportVerb {
     /// Import caches of attic, with their keys, settings and paths
     ///
-    /// Reads attic's database and storage where they are and changes nothing there. A cache that the
-    /// node lacks is made, with attic's key, so that clients find the signatures they know; so is one that
-    /// is still empty. Run it again to import what is new since, or what could not be read.
+    /// Reads attic's database and storage in place, without modifying them. A missing or still
+    /// empty cache is set up with attic's key, so clients see the same signatures. Run again to
+    /// import new paths and retry unreadable ones.
     Attic(ImportAtticArgs),
-    /// Import paths of a binary cache made of files, as `nix copy --to file://` writes it
+    /// Import paths from a file-based binary cache, as written by `nix copy --to file://`
     NixCache(ImportNixCacheArgs),
 }
 
@@ -32,7 +32,7 @@ pub struct ImportAtticArgs {
     pub database: DatabaseFile,
     /// Directory of attic's storage, or its bucket: `s3://BUCKET?endpoint=URL&region=REGION`
     ///
-    /// The key of the bucket is found as AWS's own tools do: in AWS_ACCESS_KEY_ID and
+    /// Bucket credentials come from the standard AWS locations: AWS_ACCESS_KEY_ID and
     /// AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials.
     #[arg(long, value_name = "DIR|URL")]
     pub storage: String,
@@ -47,15 +47,16 @@ pub struct ImportAtticArgs {
 /// Options of `import nix-cache`.
 #[derive(Args, Debug)]
 pub struct ImportNixCacheArgs {
-    /// Its directory, or its http:// or https:// URL
+    /// Directory of the source cache, or its http:// or https:// URL
     #[arg(value_name = "DIR|URL")]
     pub from: String,
-    /// Only these paths, with all they refer to: full path, base name or hash part; a URL needs some
+    /// Only these paths and their closures: full path, base name or hash part; required with a URL
     pub paths: Vec<PathName>,
     /// Cache to import to
     #[arg(long, value_name = "CACHE", default_value = "main")]
     pub to: CacheName,
-    /// Import only what this key has signed, `name:base64` (repeatable) [default: all; the cache signs it]
+    /// Import only paths signed by this key, `name:base64` (repeatable) [default: all; the cache
+    /// signs them]
     #[arg(long, value_name = "KEY", value_parser = public_key)]
     pub signed_by: Vec<PublicKey>,
     /// How to import.
@@ -63,23 +64,24 @@ pub struct ImportNixCacheArgs {
     pub how: ImportHow,
 }
 
-/// Options of both.
+/// Options shared by both import commands.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ImportHow {
     /// How many uploads to run at once
     #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
     pub jobs: NonZeroUsize,
-    /// Say what would be imported, and change nothing
+    /// Show what would be imported, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Print events as JSON, one object a line
+    /// Print events as JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }
 
 /// The file of an SQLite database.
 ///
-/// **Shape**: a path, or `sqlite://` with a path and perhaps a query, as attic's configuration has it.
+/// **Shape**: a path, or `sqlite://` with a path and an optional query, as in attic's
+/// configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatabaseFile(pub PathBuf);
 

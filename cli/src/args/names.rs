@@ -10,15 +10,15 @@ use attic_store::store_path::{StorePath, StorePathHash};
 
 use crate::nix::argument::{below, follow};
 
-/// A path in a cache, as a person writes it.
+/// A path in a cache, as given by the user.
 ///
 /// **Shape**: a full store path, a base name, a hash part, or a file that stands for a store path as `nix path-info`
 /// takes it: a link to one, or a file inside. The path need not be in the local store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathName {
-    /// As it was written.
+    /// The original text.
     pub text: String,
-    /// The hash part it begins with.
+    /// The hash part.
     pub hash: StorePathHash,
     /// The whole base name, unless only the hash part was written.
     pub path: Option<StorePath>,
@@ -44,7 +44,7 @@ impl FromStr for PathName {
     }
 }
 
-/// The store path that a file stands for.
+/// Resolves a file to its store path.
 fn meant(file: &Path) -> Option<StorePath> {
     let parse = |name: OsString| name.to_str()?.parse::<StorePath>().ok();
     let in_usual_store = |path: &Path| below(path, Path::new("/nix/store")).and_then(parse);
@@ -55,7 +55,7 @@ fn meant(file: &Path) -> Option<StorePath> {
     };
     let followed = follow(file, in_usual_store).ok().flatten();
     let followed = followed.or_else(|| follow(file, in_some_store).ok().flatten());
-    // It may be a path of a store that is not on this machine.
+    // The path may belong to a store on another machine.
     let named = || {
         let mut parts = file.components();
         parts.find_map(|part| parse(part.as_os_str().to_owned()))
@@ -89,7 +89,7 @@ impl FromStr for PinName {
     }
 }
 
-/// How long a ticket is good: at least a second.
+/// A validity period or time limit of at least one second.
 ///
 /// **Shape**: a whole number and a unit, `90s`, `15m`, `24h`, `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,30 +1,31 @@
-//! Options of the verbs about tokens.
+//! Options of the token commands.
 
 use attic_node_core::api::token::{CachePattern, CacheRights, Rights, TokenId};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::{ConfirmArgs, Expiry, JsonArgs};
 
-/// Verbs of `token`.
+/// Subcommands of `token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenVerb {
     /// Issue a token and print it
     ///
-    /// Names of caches may hold `*`. What several of them allow for one cache adds up. In a cluster the
-    /// token counts on all nodes, for what this node may read and write itself; caches are made, configured
-    /// and destroyed with it on this node alone.
+    /// Cache names may contain `*`. Permissions from all patterns matching a cache are combined. In
+    /// a cluster the token is valid on all nodes, limited to this node's own read and write access;
+    /// it can create, configure and destroy caches only on this node.
     Create(TokenCreateArgs),
-    /// Print a token, good for an hour, in exchange for one of an identity provider
+    /// Exchange an identity provider's token for a token valid for one hour
     ///
-    /// For builds whose service vouches for them; the node's configuration names it in an `oidc` table.
+    /// For CI services that issue identity tokens. The provider must be listed in an `oidc` table
+    /// of the node's configuration.
     Exchange {
-        /// What the provider issued; `-` reads it from standard input
+        /// The provider's token; `-` reads it from standard input
         token: String,
         /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
-    /// Show what a token allows, and whether it counts on this node
+    /// Show a token's permissions and whether this node accepts it
     Inspect {
         /// The token; `-` reads it from standard input
         token: String,
@@ -34,19 +35,20 @@ pub enum TokenVerb {
     },
     /// List the tokens that were created on this node and have not expired
     List(JsonArgs),
-    /// Let a token, or all that somebody was given until now, count no more
+    /// Revoke a token, or all tokens issued to a subject so far
     ///
-    /// In a cluster all nodes hear of it. There it counts for the caches that this node may write.
+    /// In a cluster the revocation is replicated to all nodes, which apply it to the caches this
+    /// node may write.
     Revoke(TokenRevokeArgs),
 }
 
 /// Options of `token create`.
 #[derive(Args, Debug)]
 pub struct TokenCreateArgs {
-    /// Whom it is for
+    /// Subject of the token
     #[arg(long, value_name = "NAME")]
     pub sub: String,
-    /// How long it is good, as 90d
+    /// How long the token is valid, such as 90d
     #[arg(long, value_name = "TIME")]
     pub validity: Expiry,
     /// Caches that may be read
@@ -55,10 +57,10 @@ pub struct TokenCreateArgs {
     /// Caches that may be pushed to
     #[arg(long, value_name = "CACHE")]
     pub push: Vec<CachePattern>,
-    /// Caches of which paths may be removed
+    /// Caches from which paths may be removed
     #[arg(long, value_name = "CACHE")]
     pub delete: Vec<CachePattern>,
-    /// Caches that may be made
+    /// Caches that may be created
     #[arg(long, value_name = "CACHE")]
     pub create_cache: Vec<CachePattern>,
     /// Caches that may be configured
@@ -76,7 +78,7 @@ pub struct TokenCreateArgs {
 }
 
 impl TokenCreateArgs {
-    /// What the token is to allow; `None` for too many caches.
+    /// The requested rights; `None` if there are too many cache patterns.
     pub fn rights(&self) -> Option<CacheRights> {
         let right = |patterns: &[CachePattern], grant: fn(&mut Rights)| {
             let mut rights = Rights::default();
@@ -108,10 +110,10 @@ pub struct TokenRevokeArgs {
     /// Id of a token, as `list` and `inspect` show it
     #[arg(value_parser = parse_id)]
     pub id: Option<TokenId>,
-    /// Whose tokens, whoever issued them
+    /// Revoke this subject's tokens, regardless of issuer
     #[arg(long, value_name = "NAME")]
     pub sub: Option<String>,
-    /// Whether to ask
+    /// Confirmation options
     #[command(flatten)]
     pub confirm: ConfirmArgs,
 }

@@ -1,4 +1,4 @@
-//! Pushing without anybody who waits for it: `watch-store`, `hook`, `queue`.
+//! Options for unattended pushing: `watch-store`, `hook`, `queue`.
 
 use std::path::PathBuf;
 
@@ -15,10 +15,10 @@ pub struct WatchArgs {
     /// How to push.
     #[command(flatten)]
     pub send: SendArgs,
-    /// Write there every 15 seconds how it stands: a file `*.prom` for node_exporter's textfile collector
+    /// Write metrics to this `*.prom` file every 15 seconds, for node_exporter's textfile collector
     #[arg(long, value_name = "FILE")]
     pub metrics_file: Option<PathBuf>,
-    /// Print events as JSON, one object a line
+    /// Print events as JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }
@@ -26,12 +26,12 @@ pub struct WatchArgs {
 /// Options of `hook`.
 #[derive(Args, Debug)]
 pub struct HookArgs {
-    /// Where the queue is.
+    /// Queue location.
     #[command(flatten)]
     pub queue: QueueDirArgs,
 }
 
-/// Where a queue is.
+/// Queue location.
 #[derive(Args, Clone, Debug)]
 pub struct QueueDirArgs {
     /// Directory of the queue [env: ATTIC_NODE_QUEUE] [default: `queue` in the data directory]
@@ -44,25 +44,26 @@ pub struct QueueDirArgs {
     pub dir: Option<PathBuf>,
 }
 
-/// Verbs of `queue`.
+/// Subcommands of `queue`.
 #[derive(Debug, Subcommand)]
 pub enum QueueVerb {
-    /// Push what is queued, and what comes, until a signal stops it
+    /// Push queued paths continuously until stopped by a signal
     ///
-    /// What cannot be pushed is tried again, at longer and longer intervals, for a week.
+    /// Failed pushes are retried with backoff for a week.
     Run(QueueRunArgs),
-    /// Push what is queued now, and return
+    /// Push the currently queued paths and exit
     ///
-    /// Exits with 1 when something of it could not be pushed; that stays in the queue.
+    /// Exits with 1 if any path could not be pushed. Failed paths stay in the queue.
     Flush(QueueFlushArgs),
-    /// Write the script that Nix runs after each build, to queue what was built
+    /// Write the script that Nix runs after each build to queue its outputs
     ///
-    /// The script names this program and the queue by their full paths, and always exits with 0, as Nix would stop
-    /// building. Run this as the user who runs `queue run`: each user has a queue.
+    /// The script uses the full paths of this program and the queue. It always exits with 0,
+    /// because Nix would otherwise stop building. Run this as the user who runs `queue run`: each
+    /// user has a queue.
     Hook(QueueHookArgs),
-    /// List what is queued
+    /// List the queued paths
     List {
-        /// Where the queue is.
+        /// Queue location.
         #[command(flatten)]
         queue: QueueDirArgs,
         /// How to print
@@ -74,10 +75,10 @@ pub enum QueueVerb {
 /// Options of `queue hook`.
 #[derive(Args, Debug)]
 pub struct QueueHookArgs {
-    /// Where to write it; `-` prints it
+    /// Output file; `-` prints the script
     #[arg(default_value = "/etc/nix/attic-node-hook")]
     pub file: PathBuf,
-    /// Where the queue is.
+    /// Queue location.
     #[command(flatten)]
     pub queue: QueueDirArgs,
 }
@@ -87,13 +88,13 @@ pub struct QueueHookArgs {
 pub struct QueueRunArgs {
     /// Cache to push to
     pub cache: CacheName,
-    /// Where the queue is.
+    /// Queue location.
     #[command(flatten)]
     pub queue: QueueDirArgs,
     /// How to push.
     #[command(flatten)]
     pub send: SendArgs,
-    /// Print events as JSON, one object a line
+    /// Print events as JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }
@@ -103,19 +104,19 @@ pub struct QueueRunArgs {
 pub struct QueueFlushArgs {
     /// Cache to push to
     pub cache: CacheName,
-    /// Where the queue is.
+    /// Queue location.
     #[command(flatten)]
     pub queue: QueueDirArgs,
     /// How to push.
     #[command(flatten)]
     pub send: SendArgs,
-    /// Try again what fails, a few times, and wait for a node that is away
+    /// Retry failures a few times, and wait for an unreachable node
     #[arg(long)]
     pub wait: bool,
-    /// How long to go on in all
+    /// Overall time limit
     #[arg(long, value_name = "TIME", default_value = "1h", requires = "wait")]
     pub wait_timeout: Expiry,
-    /// Print events as JSON, one object a line
+    /// Print events as JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }

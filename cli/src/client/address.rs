@@ -1,4 +1,4 @@
-//! Where a node is, and what opens it.
+//! Node endpoints and tokens.
 
 use std::fmt::{self, Debug, Display, Formatter};
 use std::net::IpAddr;
@@ -10,19 +10,19 @@ use reqwest::Url;
 use reqwest::header::HeaderValue;
 use thiserror::Error;
 
-/// Where a node is: `http://host[:port]`, without a trailing slash, or `unix:/path`.
+/// A node's address: `http://host[:port]`, without a trailing slash, or `unix:/path`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Endpoint(Place);
 
 #[derive(Clone, PartialEq, Eq)]
 enum Place {
     Http(Url),
-    /// A socket of this machine; an absolute path.
+    /// Absolute path of a Unix socket.
     Unix(PathBuf),
 }
 
 impl Endpoint {
-    /// The substituter URL of one of its caches; `None` where Nix cannot connect to.
+    /// The substituter URL of `cache`; `None` for a Unix socket, which Nix cannot use.
     pub fn cache_url(&self, cache: &CacheName) -> Option<String> {
         match &self.0 {
             Place::Http(_) => Some(format!("{self}/{cache}")),
@@ -30,7 +30,7 @@ impl Endpoint {
         }
     }
 
-    /// What URLs of its routes begin with, without a trailing slash.
+    /// Has no trailing slash.
     pub(super) fn base_url(&self) -> &str {
         match &self.0 {
             Place::Http(url) => url.as_str().trim_end_matches('/'),
@@ -38,7 +38,6 @@ impl Endpoint {
         }
     }
 
-    /// The socket to connect to, if it is one.
     pub(super) fn unix_socket(&self) -> Option<&Path> {
         match &self.0 {
             Place::Http(_) => None,
@@ -46,7 +45,7 @@ impl Endpoint {
         }
     }
 
-    /// The name or address of its machine; `None` for a socket.
+    /// The host name or IP address; `None` for a socket.
     pub fn host(&self) -> Option<&str> {
         match &self.0 {
             Place::Http(url) => url.host_str().map(|host| host.trim_matches(['[', ']'])),
@@ -54,7 +53,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether it can only be this machine.
+    /// Whether the endpoint is a loopback address or a Unix socket.
     pub fn is_loopback(&self) -> bool {
         let Some(host) = self.host() else {
             return true;
@@ -63,7 +62,7 @@ impl Endpoint {
         host == "localhost" || address.is_ok_and(|address| address.is_loopback())
     }
 
-    /// What messages call the node: `local` on this machine, else its host.
+    /// The node's name in messages: `local` on this machine, otherwise its host.
     pub fn display_name(&self) -> &str {
         match &self.0 {
             Place::Http(url) if !self.is_loopback() => url.host_str().unwrap_or("node"),
@@ -111,7 +110,7 @@ impl Debug for Endpoint {
     }
 }
 
-/// What is wrong with the text of an endpoint.
+/// An error parsing an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum EndpointError {
     /// Neither `http://host[:port]` nor `unix:/path`.

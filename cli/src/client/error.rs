@@ -1,4 +1,4 @@
-//! Why a node gave no answer.
+//! Client errors.
 
 use std::error::Error;
 use std::fmt::{self, Display, Formatter};
@@ -13,35 +13,35 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER};
 
 use super::Endpoint;
 
-/// Why a request brought no answer, by what can be done about it.
+/// A failed request, classified by what the caller can do.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// No HTTP client can be made here.
+    /// The HTTP client could not be built.
     #[error("set up HTTP")]
     Setup(#[source] reqwest::Error),
-    /// Nothing answers at that address.
+    /// The connection could not be established.
     #[error("connect to {endpoint}")]
     Unreachable {
         /// The address.
         endpoint: Endpoint,
-        /// What the system said.
+        /// The underlying error.
         source: HttpCause,
     },
-    /// The node whose token this is does not run; nothing was sent.
+    /// The token's node is not running; nothing was sent.
     #[error("no node runs in {}", .0.display())]
     NotRunning(PathBuf),
     /// A node is starting or stopping on the data directory; nothing was sent.
     #[error("the node in {} is starting or stopping", .0.display())]
     NotServing(PathBuf),
-    /// The node started at another address than expected; nothing was sent there.
+    /// The node started at an unexpected address; nothing was sent there.
     #[error("the node serves at {now}, not at {before}")]
     Moved {
-        /// Where it was when the client was made, or would be by its configuration.
+        /// The node's address when the client was created, or its configured address.
         before: SocketAddr,
-        /// Where it is.
+        /// The current address.
         now: SocketAddr,
     },
-    /// The data directory cannot be looked at; nothing was sent.
+    /// The data directory cannot be read; nothing was sent.
     #[error(transparent)]
     DataFile(#[from] FileError),
     /// The connection broke before the answer was complete.
@@ -49,53 +49,52 @@ pub enum ClientError {
     Broken {
         /// Method and path.
         what: String,
-        /// What broke.
+        /// The underlying error.
         source: HttpCause,
     },
-    /// Nothing moved for too long.
+    /// The request was idle for too long.
     #[error("{what}: no answer for {} s", limit.as_secs())]
     Silent {
         /// Method and path.
         what: String,
-        /// For how long.
+        /// The idle timeout.
         limit: Duration,
     },
-    /// The node said no.
+    /// The node refused the request.
     #[error("{}", error.message)]
     Refused {
         /// Method and path.
         what: String,
         /// The status.
         status: StatusCode,
-        /// What the node said.
+        /// The response body.
         error: ErrorBody,
-        /// When the node asks to be left alone until.
+        /// The delay requested by `Retry-After`.
         retry_after: Option<Duration>,
     },
-    /// The answer is not what this version of the API says.
+    /// The response does not match this API version.
     #[error("{what}: answer not understood")]
     Unintelligible {
         /// Method and path.
         what: String,
-        /// Why, when it is not merely too long.
+        /// The cause; `None` if the response was too long.
         source: Option<Box<dyn Error + Send + Sync>>,
     },
 }
 
 impl ClientError {
-    /// Whether the node does not know what the path names: the session, where it names one.
+    /// Whether the requested resource, or the session in its URL, does not exist.
     pub(crate) fn is_unknown(&self) -> bool {
         let by_name = |name: &str| matches!(name, "NoSuchSession" | "NotFound");
         matches!(self, ClientError::Refused { status, error, .. }
             if *status == StatusCode::NOT_FOUND && by_name(&error.error))
     }
 
-    /// Whether the node has no cache of the name that was asked about.
     pub(crate) fn is_no_such_cache(&self) -> bool {
         matches!(self, ClientError::Refused { error, .. } if error.error == "NoSuchCache")
     }
 
-    /// Whether the node is in a cluster, and was asked to make or join one.
+    /// Whether creating or joining a cluster failed because the node is already in one.
     pub(crate) fn is_in_cluster(&self) -> bool {
         matches!(self, ClientError::Refused { error, .. } if error.error == "InCluster")
     }
@@ -108,8 +107,7 @@ impl ClientError {
     }
 }
 
-/// An error of the HTTP library, which says only what it comes from in the end: its own layers mean
-/// nothing to a person.
+/// An HTTP library error that displays only its root cause; the outer layers do not help users.
 #[derive(Debug)]
 pub struct HttpCause(pub(super) reqwest::Error);
 
@@ -154,13 +152,13 @@ pub(super) fn error_body(
     })
 }
 
-/// Whether an answer that says all is well is a page for people, which no node has.
+/// Whether the response is HTML, which a node never returns.
 pub(super) fn is_web_page(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
     kind.is_some_and(|kind| kind.to_ascii_lowercase().starts_with(b"text/html"))
 }
 
-/// The program that answered, as it calls itself.
+/// The responding program's name, from the `Server` header.
 fn sender(headers: &HeaderMap) -> String {
     let server = headers.get(SERVER).and_then(|server| server.to_str().ok());
     let server = server.unwrap_or_default().trim();

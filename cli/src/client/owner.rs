@@ -1,4 +1,4 @@
-//! The node that owns a data directory, and whether it is still the one that listens.
+//! Checks that the node owning a data directory is still the process listening at its address.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,10 +9,9 @@ use super::ClientError;
 
 /// The node that runs on a data directory of this machine.
 ///
-/// Ports are anybody's: when a node is killed, another program may listen where it did, and the
-/// `address` file that it left behind names that program. A running node holds the directory's
-/// lock, and removes the file before it stops listening. So the file counts only while the lock is
-/// held.
+/// After a node is killed, another program may take its port, and the stale `address` file then
+/// points to that program. A running node holds the directory lock and removes the file before it
+/// stops listening, so the file is trusted only while the lock is held.
 #[derive(Clone, Debug)]
 pub struct Owner {
     data: DataDir,
@@ -20,19 +19,18 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// The node that runs on `data`, else the one that would listen at `listen` if it ran.
+    /// The node running on `data`. If it is not serving, its address is assumed to be `listen`.
     pub fn of(data: DataDir, listen: SocketAddr) -> Owner {
         let address = serving_address(&data).unwrap_or(listen);
         Owner { data, address }
     }
 
-    /// Where it is reached from this machine: a server bound to every address is on the loopback
-    /// one too.
+    /// The address to connect to from this machine. A wildcard address maps to loopback.
     pub fn address(&self) -> SocketAddr {
         reachable(self.address)
     }
 
-    /// Makes sure that it runs, at that address. Two small files are looked at.
+    /// Checks that the node is running at the expected address. Accesses two small files.
     ///
     /// **Errors**: [`ClientError::NotRunning`], [`ClientError::NotServing`], [`ClientError::Moved`],
     /// [`ClientError::DataFile`].

@@ -1,4 +1,4 @@
-//! Notices when a request stands still: a pulse that beats with every piece that moves.
+//! Detects stalled requests by recording when data was last transferred.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::sleep;
 
-/// When something last moved; clones share it.
+/// Time of the last activity, shared between clones.
 #[derive(Clone, Debug)]
 pub(super) struct Pulse {
     start: Instant,
@@ -21,7 +21,7 @@ pub(super) struct Pulse {
 }
 
 impl Pulse {
-    /// Beats for the first time.
+    /// Creation counts as activity.
     pub(super) fn new() -> Pulse {
         Pulse {
             start: Instant::now(),
@@ -29,12 +29,12 @@ impl Pulse {
         }
     }
 
-    /// Something moved.
+    /// Records activity.
     pub(super) fn beat(&self) {
         self.last.store(self.elapsed_ms(), Ordering::Relaxed);
     }
 
-    /// Returns once nothing has moved for `limit`. Dropping it is safe.
+    /// Returns after `limit` without activity. Cancel safe.
     pub(super) async fn silent_for(&self, limit: Duration) {
         loop {
             let still = self
@@ -53,7 +53,7 @@ impl Pulse {
     }
 }
 
-/// A body of known length that beats whenever the connection takes a piece of it.
+/// A body of known length that records activity whenever the connection reads from it.
 #[derive(Debug)]
 pub(super) struct Paced {
     segments: VecDeque<Bytes>,
@@ -106,7 +106,7 @@ impl Body for Paced {
     }
 }
 
-/// At a link of 10 kB/s a piece still moves every few seconds.
+/// Small enough to show activity every few seconds on a 10 kB/s link.
 const PIECE_LEN: usize = 64 << 10;
 
 #[cfg(test)]

@@ -1,33 +1,33 @@
-//! When to try again: pure arithmetic.
+//! Retry limits and backoff.
 
 use std::time::Duration;
 
 /// How often a failed request is repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Patience {
-    /// Attempts in all while the node answers, if badly.
+    /// Total attempts while the node is reachable but requests fail.
     pub attempts_max: u32,
-    /// Attempts in all while nothing listens at its address.
+    /// Total attempts while the node is unreachable.
     pub connects_max: u32,
 }
 
 impl Patience {
-    /// For a person who waits: a node that does not run is reported at once.
+    /// For interactive use: reports a stopped node immediately.
     pub const PROMPT: Patience = Patience {
         attempts_max: 12,
         connects_max: 2,
     };
-    /// For work under way: sits out a restart of the node.
+    /// For work in progress: outlasts a node restart.
     pub const STEADY: Patience = Patience {
         attempts_max: 12,
         connects_max: 14,
     };
 }
 
-/// The pause after `failed` attempts: uniform between nothing and a ceiling that doubles up to
-/// [`PAUSE_MAX`], and at least what the node asked for, itself held to [`RETRY_AFTER_MAX`].
+/// The delay after `failed` attempts: `retry_after`, capped at [`RETRY_AFTER_MAX`], plus uniform
+/// jitter whose ceiling doubles up to [`PAUSE_MAX`].
 ///
-/// `random` is in 0..1. The spread keeps clients that failed together from returning together.
+/// `random` is in 0..1. Jitter keeps clients that failed together from retrying together.
 pub(super) fn pause(failed: u32, random: f64, retry_after: Option<Duration>) -> Duration {
     let ceiling = PAUSE_MIN.saturating_mul(1 << failed.min(16)).min(PAUSE_MAX);
     let floor = retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);

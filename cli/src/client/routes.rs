@@ -115,9 +115,9 @@ impl Client {
         .await
     }
 
-    /// `GET caches/{name}/paths`, page after page: passes every path to `visit`, ordered by hash part.
+    /// `GET caches/{name}/paths`, all pages: passes every path to `visit`, ordered by hash part.
     ///
-    /// **Errors**: of the node, or the first of `visit`, which ends it.
+    /// **Errors**: stops at the first error from the node or from `visit`.
     pub async fn for_each_path<E: From<ClientError>>(
         &self,
         name: &CacheName,
@@ -219,7 +219,7 @@ impl Client {
         self.call(&Call::new(Method::DELETE, path)).await.map(drop)
     }
 
-    /// `GET usage`. Takes a look at every path, however long that takes.
+    /// `GET usage`. Scans every path; no timeout.
     pub async fn usage(&self) -> Result<UsageReply, ClientError> {
         self.json(Call::new(Method::GET, "usage").silence_max(None))
             .await
@@ -230,13 +230,13 @@ impl Client {
         self.json(Call::new(Method::GET, "gc")).await
     }
 
-    /// `POST gc`. Answers when the collection is over, however long it takes.
+    /// `POST gc`. Returns when the collection finishes; no timeout.
     pub async fn gc(&self, request: &GcRequest) -> Result<GcReply, ClientError> {
         let call = Call::new(Method::POST, "gc").payload(json(request)?);
         self.json(call.silence_max(None)).await
     }
 
-    /// `POST verify`. Answers when everything has been read, however long it takes.
+    /// `POST verify`. Returns when all data has been read; no timeout.
     pub async fn verify(&self, request: &VerifyRequest) -> Result<VerifyReply, ClientError> {
         let call = Call::new(Method::POST, "verify").payload(json(request)?);
         self.json(call.silence_max(None)).await
@@ -257,7 +257,7 @@ impl Client {
         .await
     }
 
-    /// `POST cluster/rebuild`. Answers when everything in the bucket was looked at.
+    /// `POST cluster/rebuild`. Returns once the whole bucket has been scanned.
     pub async fn rebuild_cluster(
         &self,
         request: &RebuildRequest,
@@ -266,13 +266,13 @@ impl Client {
         self.json(call.once().silence_max(None)).await
     }
 
-    /// `POST bucket/check`. Answers when everything was tried.
+    /// `POST bucket/check`. Returns once all checks have run.
     pub async fn check_bucket(&self) -> Result<BucketCheck, ClientError> {
         let call = Call::new(Method::POST, "bucket/check").payload(json(&Nothing {})?);
         self.json(call.silence_max(None)).await
     }
 
-    /// `POST bucket/collect`. Answers when it is done.
+    /// `POST bucket/collect`. Returns when the collection finishes.
     pub async fn collect_bucket(
         &self,
         request: &CollectRequest,
@@ -281,7 +281,7 @@ impl Client {
         self.json(call.once().silence_max(None)).await
     }
 
-    /// `POST bucket/durable`. Answers when all are durable, or the time is over.
+    /// `POST bucket/durable`. Returns when all paths are durable or the wait times out.
     pub async fn await_durable(
         &self,
         request: &DurableRequest,
@@ -310,8 +310,8 @@ impl Client {
         .await
     }
 
-    /// `POST cluster/leave`. Answers when what only this node held has another holder, or that takes
-    /// too long.
+    /// `POST cluster/leave`. Returns once data held only by this node has been handed off, or the
+    /// handoff times out.
     pub async fn leave(&self, request: LeaveRequest) -> Result<LeaveReply, ClientError> {
         let call = Call::new(Method::POST, "cluster/leave").payload(json(&request)?);
         self.json(call.once().silence_max(None)).await
@@ -329,7 +329,7 @@ impl Client {
             .await
     }
 
-    /// `POST push`. With `recheck` it answers when all NARs have been read, however long that takes.
+    /// `POST push`. With `recheck`, waits without a timeout until the node has read all NARs.
     pub async fn plan(&self, plan: &PushPlan) -> Result<PushSession, ClientError> {
         let call = Call::new(Method::POST, "push").payload(json(plan)?);
         let call = match plan.recheck {
@@ -365,7 +365,7 @@ impl Client {
             .await
     }
 
-    /// The same where the session's grant wants proofs.
+    /// Like `missing`, for sessions whose grant requires proofs.
     pub async fn missing_or_unproven(
         &self,
         session: &str,
@@ -380,7 +380,7 @@ impl Client {
         parse_bitmap(&bitmap, count).map_err(|error| unintelligible(&call, error))
     }
 
-    /// `PUT push/{session}/chunks`: records as [`attic_node_core::api::wire`] shapes them.
+    /// `PUT push/{session}/chunks`: records in the [`attic_node_core::api::wire`] format.
     pub async fn put_chunks(
         &self,
         session: &str,
@@ -388,7 +388,8 @@ impl Client {
     ) -> Result<ChunksReply, ClientError> {
         let call = Call::new(Method::PUT, format!("push/{session}/chunks"));
         let call = call.payload(Payload::Binary(records));
-        // About chunks that nobody has, by two ids or with one proof: is the session still there?
+        // Probe whether the session still exists. The zeros parse as two ids or one proof, for
+        // nonexistent chunks.
         let question = missing(session, vec![0; CHUNK_PROOF_LEN]);
         self.json(call.asks_first(question)).await
     }
@@ -449,13 +450,13 @@ impl Client {
         member: &str,
     ) -> Result<(), ClientError> {
         let path = format!("{}/debuginfo/{build_id}.debug", segment(cache.as_str()));
-        // The node names NARs by their hash, so this holds before the path is there.
+        // The node names NARs by hash, so the URL is known before the path is pushed.
         let archive = format!("../nar/{}.nar.zst", nar_hash.nix32());
         let body = json(&serde_json::json!({ "archive": archive, "member": member }))?;
         self.call(&Call::put_object(path, body)).await.map(drop)
     }
 
-    /// `PUT /{cache}/{name}`: where the output of a content-addressed derivation lies.
+    /// `PUT /{cache}/{name}`: the output path of a content-addressed derivation.
     pub async fn put_realisation(
         &self,
         cache: &CacheName,
@@ -514,7 +515,7 @@ fn unintelligible(
     }
 }
 
-/// Commits wait for each other at the node, and the others may be large.
+/// A commit may be queued behind other large commits at the node.
 const COMMIT_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Bytes of NAR per second that even a slow disk lets a node read and hash.
 const COMMIT_SPEED_MIN: u64 = 10 << 20;

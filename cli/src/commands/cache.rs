@@ -14,7 +14,6 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::{Ui, bytes, span};
 
-/// Runs a verb on caches.
 pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<(), CliError> {
     match verb {
         CacheVerb::Create(args) => create(context, args).await,
@@ -188,14 +187,14 @@ fn sharing(view: &CacheView) -> String {
     }
 }
 
-/// Only what was given on the command line.
+/// Includes only the settings given on the command line.
 fn patch(settings: &CacheSettings) -> CachePatch {
     CachePatch {
         public: (settings.public || settings.private).then_some(settings.public),
         priority: settings.priority,
         store_dir: settings.store_dir.as_ref().map(ToString::to_string),
         skip_signed_by: keys(&settings.skip_signed_by),
-        // Keys that are named take the place of names, too.
+        // Explicit keys also replace the upstream key names.
         upstream_key_names: keys(&settings.skip_signed_by).map(|_| Vec::new()),
         cache_everything: settings.cache_everything,
         require_signed_by: keys(&settings.require_signed_by),

@@ -12,7 +12,6 @@ use crate::exit::CliError;
 use crate::pasted;
 use crate::ui::{Ui, bytes, count, standing};
 
-/// Runs a verb on the cluster.
 pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<(), CliError> {
     match verb {
         ClusterVerb::Init { name, json } => init(context, name, json).await,
@@ -31,15 +30,13 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
         .ui
         .say(format_args!("✅ Made cluster \"{}\"", made.name));
     show_port(&context.ui, &client).await;
-    context
-        .ui
-        .say("Let others in with the ticket that `attic-node invite` prints");
+    context.ui.say("Run `attic-node invite` to add other nodes");
     context.ui.data(made.cluster)
 }
 
 /// Shows the port that this node opened for the other nodes of its cluster.
 pub(super) async fn show_port(ui: &Ui, client: &Client) {
-    // The port matters to people with a firewall; no command fails for it.
+    // The port is only a hint for firewall setup, so errors are ignored.
     let Ok(cluster) = client.cluster().await else {
         return;
     };
@@ -117,12 +114,13 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<(), CliError> {
             "this node's own cache {name}, which had no paths, is gone"
         ));
     }
-    ui.say("Let others in with the ticket that `attic-node invite` prints");
+    ui.say("Run `attic-node invite` to add other nodes");
     ui.data(rebuilt.cluster)?;
     match rebuilt.refused + rebuilt.left_out {
         0 => Ok(()),
         _ => Err(CliError::Incomplete(format!(
-            "the journals in the bucket are not whole: {} damaged, {} after a gap; what they said is lost",
+            "the journals in the bucket are incomplete: {} damaged, {} after a gap; their \
+             records are lost",
             rebuilt.refused, rebuilt.left_out
         ))),
     }
@@ -174,7 +172,7 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<(), CliError> {
         .try_for_each(|(name, value)| ui.data(format_args!("{name}: {value}")))
 }
 
-/// How a bucket does, in a line.
+/// A one-line summary of the bucket's status.
 pub(super) fn bucket_line(bucket: &BucketView) -> String {
     let role = if bucket.writes { "writes" } else { "reads" };
     let waiting = count(bucket.waiting, "path");

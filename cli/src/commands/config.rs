@@ -39,8 +39,8 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<(), CliError> 
     }
 }
 
-/// Warns of caches that upstreams are for and that the node does not have, once it has any: they may
-/// come later, or be a mistake.
+/// Warns about upstreams configured for unknown caches, once the node has any caches. Not an error,
+/// because the caches may be created later.
 fn warn_of_unknown_caches(ui: &Ui, config: &Config) {
     let data = DataDir::new(&config.data_dir);
     if !data.caches().is_dir() {

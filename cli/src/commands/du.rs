@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::{Ui, bytes, count};
 
-/// Shows what the caches hold, or one of them, and what all of it takes on disk.
+/// Shows the size of one or all caches, and total disk usage.
 pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let mut usage = client.usage().await?;
@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<(), CliError
     print_store(&context.ui, &usage.store)
 }
 
-/// Prints what everything together takes on disk.
+/// Prints total disk usage.
 pub(super) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<(), CliError> {
     let limit = store
         .size_cap
@@ -56,7 +56,7 @@ pub(super) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<(), CliError> {
     ))?;
     if store.full {
         ui.data(
-            "No room: pushes are refused, and what other nodes have is passed on without being stored",
+            "No room: pushes are refused, and paths from peers are served without being stored",
         )?;
     }
     if store.damaged_nars > 0 {

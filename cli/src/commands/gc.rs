@@ -13,7 +13,6 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::{Ui, Waiting, bytes, count, date, span};
 
-/// Collects garbage, says what there is, or how it went.
 pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<(), CliError> {
     match &args.verb {
         Some(GcVerb::Status(json)) => status(context, *json).await,
@@ -28,9 +27,9 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<(), CliError> {
         force: args.force,
     };
     let waiting = context.ui.wait(if args.dry_run {
-        "Reading what is still needed"
+        "Scanning for live data"
     } else {
-        "Reading what is still needed, then deleting and rewriting packs"
+        "Scanning for live data, then deleting and rewriting packs"
     });
     let client = context.client()?;
     let reply = match context.ui.is_terminal() && !args.dry_run {
@@ -55,7 +54,7 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<(), CliError> {
     }
 }
 
-/// Collects, and says meanwhile how far that is.
+/// Runs a collection while showing its progress.
 async fn watched(
     client: &Client,
     request: &GcRequest,
@@ -127,7 +126,7 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<(), CliError> {
     match &reply.bucket {
         Some(bucket) => print_collected(ui, bucket),
         None if reply.bucket_is_keepers => {
-            ui.data("Bucket: not this node's to collect: a keeper does, see its `gc status`")
+            ui.data("Bucket: collected by a keeper; run `gc status` there")
         }
         None => Ok(()),
     }
@@ -157,7 +156,7 @@ fn print_status(ui: &Ui, status: &GcStatus) -> Result<(), CliError> {
     ui.data("")?;
     match &bucket.last {
         Some(last) => {
-            ui.data(format_args!("Bucket: looked through at {}", date(last.at)))?;
+            ui.data(format_args!("Bucket: scanned at {}", date(last.at)))?;
             print_collected(ui, &last.reply)?;
             for stop in &last.reply.stops {
                 ui.data(format_args!("Nothing was condemned: {stop}"))?;
@@ -167,7 +166,7 @@ fn print_status(ui: &Ui, status: &GcStatus) -> Result<(), CliError> {
     }
     print_failure(ui, bucket.failed.as_ref())?;
     match bucket.next_at {
-        // It was collected on demand before anybody had looked when that is due.
+        // A manual collection ran before the next run was scheduled.
         0 => Ok(()),
         at => ui.data(format_args!("Next: {}", date(at))),
     }
@@ -184,7 +183,7 @@ fn print_failure(ui: &Ui, failed: Option<&GcFailure>) -> Result<(), CliError> {
     }
 }
 
-/// Time between two looks at a collection.
+/// Progress polling interval.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -192,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn g6_progress_is_told_while_there_are_packs_to_do() {
+    fn g6_progress_is_shown_while_packs_remain() {
         let told = |packs_done, packs| {
             progress(&GcProgress {
                 packs_done,

@@ -1,7 +1,7 @@
 //! `hook`
 //!
-//! Nix stops building when its hook fails, and waits while it runs. So this one does next to nothing, and
-//! always ends well.
+//! Nix waits for its hook and stops building if the hook fails, so this command does minimal work
+//! and always exits with 0.
 
 use std::env;
 use std::fs;
@@ -25,13 +25,13 @@ use crate::exit::CliError;
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, chain, unix_now};
 
-/// Whether this program was called as a hook, however well.
+/// Whether the first argument is `hook`, even if the others are invalid.
 pub(crate) fn is_called() -> bool {
     env::args_os().nth(1).is_some_and(|verb| verb == "hook")
 }
 
-/// The program as a hook. A build waits for it, so it prepares nothing that only other verbs need, and ends in time even
-/// if the disk hangs.
+/// Entry point of the hook. A build is waiting, so this skips the setup of other commands and exits
+/// on time even if the disk hangs.
 pub(crate) fn main() {
     // If no thread can start, the hook runs without a time limit.
     let _ = thread::Builder::new().spawn(|| {
@@ -47,7 +47,7 @@ pub(crate) fn main() {
 fn parse_and_run() {
     match Line::try_parse_from(env::args_os().skip(1)) {
         Ok(line) => run(&Context::new(&line.global, Ui::new()), &line.args),
-        // Whatever is wrong with it, a hook must not fail. The whole command line says it as for other verbs.
+        // A hook must not fail. Parse the full command line only to print the usual usage error.
         Err(_) => {
             if let Err(error) = Cli::try_parse() {
                 let _ = error.print();
@@ -65,7 +65,7 @@ struct Line {
     args: HookArgs,
 }
 
-/// Queues what was built. What goes wrong is said, and concerns nobody else.
+/// Queues the built paths. Errors are printed, never propagated.
 pub(crate) fn run(context: &Context, args: &HookArgs) {
     if let Err(error) = add(context, args) {
         let ui = &context.ui;
@@ -80,7 +80,7 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
 
 /// Directory of the queue.
 ///
-/// **Errors**: [`CliError::Config`] when that has to say it, and cannot.
+/// **Errors**: [`CliError::Config`] if the configuration is needed and cannot be loaded.
 pub(super) fn queue_dir(context: &Context, args: &QueueDirArgs) -> Result<PathBuf, CliError> {
     match &args.dir {
         Some(dir) => Ok(dir.clone()),
@@ -91,7 +91,7 @@ pub(super) fn queue_dir(context: &Context, args: &QueueDirArgs) -> Result<PathBu
 /// Why nothing was queued.
 #[derive(Debug, Error)]
 enum HookError {
-    #[error("OUT_PATHS is not set: this is to be called by Nix, as its post-build-hook")]
+    #[error("OUT_PATHS is not set: Nix must call this command as its post-build-hook")]
     NoPaths,
     #[error(
         "this version of Nix does not name the output of a content-addressed derivation to its hook; push it with \
@@ -122,11 +122,11 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     Ok(queue.add(&batch)?)
 }
 
-/// Nix runs its hook as root, and a queue is mostly that of the user who runs the node. Root writes nothing
-/// among the files of others, where every name may be a link to somewhere else: from here on this thread, which
-/// does all that is left to do, is that user for good.
+/// Permanently switches this thread, which does all remaining work, to `user`. Nix runs its hook as
+/// root, but the queue usually belongs to the node's user. Root must not write in another user's
+/// directory, where any name may be a symlink.
 ///
-/// **Errors**: when that is impossible. Part of it may have been done.
+/// **Errors**: the switch failed, possibly partway through.
 fn become_user(user: u32, group: u32) -> io::Result<()> {
     let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
     set_thread_groups(&[])?;
@@ -134,14 +134,14 @@ fn become_user(user: u32, group: u32) -> io::Result<()> {
     Ok(set_thread_res_uid(user, user, user)?)
 }
 
-/// The paths that Nix says it has built.
+/// The paths that Nix reports as built.
 fn built() -> Result<Batch, HookError> {
     let text = |name| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let paths = text("OUT_PATHS").ok_or(HookError::NoPaths)?;
     let mut paths: Vec<String> = paths.split_whitespace().map(str::to_owned).collect();
     let derivation = text("DRV_PATH");
     if let Some(derivation) = derivation.as_ref().filter(|_| paths.is_empty()) {
-        // Nix 2.8, that of Debian 12, names no paths.
+        // Nix 2.8 (Debian 12) leaves `OUT_PATHS` empty.
         let read = fs::read_to_string(derivation);
         let read = read.map_err(|source| HookError::Derivation(derivation.clone(), source))?;
         paths = outputs(&read);
@@ -164,7 +164,7 @@ fn store_path(path: &str) -> Option<StorePath> {
     path.rsplit('/').next()?.parse().ok()
 }
 
-/// The paths of the outputs of a derivation, as far as they were known before it was built.
+/// The output paths of a derivation that were known before the build.
 ///
 /// **Source**: `Derivation::unparse` in Nix's `derivations.cc`: first comes a list of name, path, algorithm
 /// and hash of each output, none of which has a quotation mark in it.
@@ -176,7 +176,7 @@ fn outputs(derivation: &str) -> Vec<String> {
     known.map(|path| (*path).to_owned()).collect()
 }
 
-/// A hook takes some milliseconds.
+/// A hook normally takes a few milliseconds.
 const TIME_MAX: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::ui::{Ui, bytes, chain, count};
 
 mod attic;
 
-/// Imports, unless a signal comes first.
+/// Runs the import until it finishes or a signal arrives.
 pub(super) async fn run(context: &Context, verb: ImportVerb) -> Result<(), CliError> {
     let mut signals = Signals::new();
     let import = async {
@@ -87,20 +87,19 @@ struct Import<'a> {
     client: Client,
     how: ImportHow,
     observer: Arc<dyn Observer>,
-    /// Paths that were not in their cache and are now, or would be.
+    /// Paths imported, or that would be in a dry run.
     imported: u64,
-    /// Paths that were.
+    /// Paths that were already cached.
     cached: u64,
-    /// What was not imported, and why.
+    /// Name and reason of each failure.
     failed: Vec<(String, String)>,
 }
 
-/// Where paths go, and where they come from.
+/// The target cache and the source of its NARs.
 struct Destination {
     cache: CacheName,
-    /// False for one that a run without `--dry-run` would make.
+    /// False if the cache was not created because of `--dry-run`.
     exists: bool,
-    /// Directory that the paths lie in.
     store_dir: StoreDir,
     nars: Arc<dyn Nars>,
 }
@@ -119,7 +118,7 @@ impl<'a> Import<'a> {
         })
     }
 
-    /// Says which cache is next.
+    /// Reports the start of a cache's import.
     fn announce(&self, cache: &CacheName, status: &str, paths: u64) -> Result<(), CliError> {
         if self.how.json {
             return self.ui.json(&json!({
@@ -140,9 +139,9 @@ impl<'a> Import<'a> {
         }
     }
 
-    /// Imports what was found, or says what would be.
+    /// Imports the found paths, or lists them in a dry run.
     ///
-    /// **Errors**: those of the node that concern more than one path.
+    /// **Errors**: node errors that affect more than one path.
     async fn paths(&mut self, to: &Destination, found: Found) -> Result<(), CliError> {
         for Unusable { name, reason } in found.unusable {
             self.observer.event(&Event::Unusable {
@@ -213,7 +212,7 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// What `--dry-run` says about paths that the cache lacks.
+    /// Prints the `--dry-run` report for paths missing from the cache.
     async fn explain(&mut self, to: &Destination, paths: Vec<LocalPath>) -> Result<(), CliError> {
         let nars = Arc::clone(&to.nars);
         let look = move || {
@@ -244,7 +243,7 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Says how it went.
+    /// Prints the summary.
     ///
     /// **Errors**: [`CliError::Incomplete`] if anything was not imported.
     fn conclude(self) -> Result<(), CliError> {
@@ -283,7 +282,7 @@ impl<'a> Import<'a> {
     }
 }
 
-/// Does what takes the disk's time on a thread of its own.
+/// Runs disk I/O on a blocking thread.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImportError> + Send + 'static,
 ) -> Result<T, CliError> {
@@ -291,4 +290,4 @@ async fn blocking<T: Send + 'static>(
     Ok(done.map_err(|_| CliError::Interrupted)??)
 }
 
-const UNLISTED: &str = "a cache on the web does not say what it has; name the paths to import";
+const UNLISTED: &str = "an HTTP cache cannot be listed; name the paths to import";

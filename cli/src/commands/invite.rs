@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::{Ui, count, date};
 
-/// Prints a ticket, alone on stdout.
+/// Prints a ticket as the only output on stdout.
 pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<(), CliError> {
     let uses = (!args.open).then_some(args.uses.unwrap_or(1));
     let request = InviteRequest {
@@ -48,7 +48,7 @@ fn explain(ui: &Ui, request: &InviteRequest) {
         patterns(&request.read),
         patterns(&request.write)
     ));
-    ui.say("Whoever has it can use it: hand it over like a password. On the other machine:");
+    ui.say("Anyone can use this ticket: treat it like a password. On the other machine:");
     ui.say("attic-node join TICKET");
 }
 

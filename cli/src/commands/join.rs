@@ -22,7 +22,7 @@ use crate::nix_conf::Substituter;
 use crate::pasted;
 use crate::ui::Ui;
 
-/// Makes the running node join, or starts one that does and stays.
+/// Joins with the running node, or starts a node in the foreground and joins with that.
 pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliError> {
     let request = JoinRequest {
         ticket: read_ticket(&args.ticket.join(" "))?,
@@ -36,9 +36,10 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliErr
     }
 }
 
-/// The ticket in the text that was given, in the file of that name, or in standard input for `-`. The node checks it.
+/// Extracts the ticket from `given`, the file it names, or standard input for `-`. The node
+/// validates the ticket.
 ///
-/// **Errors**: [`CliError::File`]; [`CliError::Ticket`] for several.
+/// **Errors**: [`CliError::File`]; [`CliError::Ticket`] if there are several tickets.
 fn read_ticket(given: &str) -> Result<String, CliError> {
     let file = Path::new(given);
     let text = match given == "-" || file.is_file() {
@@ -55,15 +56,15 @@ fn read_ticket(given: &str) -> Result<String, CliError> {
 
 /// The result of using a ticket.
 enum Joined {
-    /// It let the node in.
+    /// The node was admitted.
     Now(JoinReply),
-    /// The node was in the ticket's cluster.
+    /// The node was already in the ticket's cluster.
     Before(Box<ClusterView>),
 }
 
 /// Hands the ticket to the node.
 ///
-/// **Errors**: [`CliError::Client`]; [`CliError::OtherCluster`] for a node that is in another one.
+/// **Errors**: [`CliError::Client`]; [`CliError::OtherCluster`] if the node is in another cluster.
 async fn join(client: &Client, request: &JoinRequest) -> Result<Joined, CliError> {
     match client.join(request).await {
         Err(error) if error.is_in_cluster() => {
@@ -87,9 +88,10 @@ async fn start_and_join(
     json: JsonArgs,
 ) -> Result<(), CliError> {
     let ui = &context.ui;
-    // Not for the sake of a slip of the hand.
+    // Do not start a node for a mistyped ticket.
     ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
-    // The key of the cache that a first start makes is good until the cluster's takes its place.
+    // The key of the cache created on first start is only valid until the cluster's cache replaces
+    // it.
     let mut up = Up::start(context).await?;
     up.say_where(ui);
     let client = context.client()?;
@@ -100,7 +102,7 @@ async fn start_and_join(
     let shown = match joined {
         Ok(joined) => tokio::select! {
             shown = show(ui, &client, &joined, json) => shown,
-            // It is a member, and a node like any other that is told to stop.
+            // The join succeeded, so this is a normal shutdown.
             () = up.signalled() => return up.stop_as_told(ui).await,
         },
         Err(error) => Err(error),
@@ -116,7 +118,7 @@ async fn start_and_join(
     }
 }
 
-/// Shows what the ticket brought, and for a moment which nodes connect; as JSON, only the former.
+/// Prints the join result, then briefly lists peers as they connect. JSON output omits the peers.
 async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Result<(), CliError> {
     let (caches, renamed) = match joined {
         Joined::Now(reply) => (reply.caches.clone(), &reply.renamed[..]),
@@ -140,8 +142,8 @@ async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Resu
     watch_peers(ui, client).await?;
     if matches!(joined, Joined::Now(reply) if reply.incomplete) {
         ui.warn(
-            "not all that the cluster knows is here yet; `attic-node cache list` shows its caches later, \
-             and `attic-node use CACHE --print` the keys of one",
+            "still syncing with the cluster; run `attic-node cache list` later to see its \
+             caches, and `attic-node use CACHE --print` for a cache's keys",
         );
     }
     if caches.is_empty() {
@@ -175,11 +177,11 @@ fn show_joined(ui: &Ui, reply: &JoinReply) {
         reply.name, reply.admitted_by
     ));
     if reply.new_identity {
-        ui.say("This node was revoked, which is for ever: it has another id now");
+        ui.say("This node was revoked permanently: it has another id now");
     }
     for cache in &reply.dropped {
         ui.say(format_args!(
-            "Cache \"{cache}\" had no paths; the cluster's has its place and another key"
+            "Cache \"{cache}\" had no paths; the cluster's cache replaces it, with another key"
         ));
     }
     for cache in &reply.renamed {
@@ -198,7 +200,7 @@ fn show_joined(ui: &Ui, reply: &JoinReply) {
     }
 }
 
-/// The caches of a cluster that the node is in, as joining it shows them.
+/// The cluster's caches in the form of a join reply.
 fn caches_of(client: &Client, cluster: &ClusterView) -> Vec<JoinedCache> {
     let caches = cluster.caches.iter().filter_map(|cache| {
         let mut keys = cache.public_keys.iter().cloned();
@@ -213,7 +215,7 @@ fn caches_of(client: &Client, cluster: &ClusterView) -> Vec<JoinedCache> {
     caches.collect()
 }
 
-/// A cache with every key that is good for it.
+/// A cache's substituter with all its valid keys.
 fn substituter(cache: JoinedCache) -> (CacheName, Substituter) {
     let mut public_keys = vec![cache.public_key];
     public_keys.extend(cache.old_public_keys);
@@ -221,7 +223,7 @@ fn substituter(cache: JoinedCache) -> (CacheName, Substituter) {
     (cache.name, Substituter { url, public_keys })
 }
 
-/// Says which nodes are connected, as they come, until all are or they are waited for no longer.
+/// Prints peers as they connect, until all are connected or the wait times out.
 async fn watch_peers(ui: &Ui, client: &Client) -> Result<(), CliError> {
     let started = Instant::now();
     let mut newest = started;
@@ -263,8 +265,9 @@ fn called(peer: &PeerView) -> String {
     }
 }
 
-/// Longest to wait for peers that stay away.
+/// Maximum wait for unreachable peers.
 const WATCH_MAX: Duration = Duration::from_secs(5);
-/// All are there when nobody came for this long: members are learnt of one from the other.
+/// Members are discovered through each other, so the list only counts as complete after this long
+/// without a new peer.
 const QUIET: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -11,7 +11,6 @@ use crate::exit::CliError;
 use crate::pasted;
 use crate::ui::date;
 
-/// Runs a verb on the keys of a cache.
 pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError> {
     let client = context.client()?;
     let (view, changed, json) = match &verb {
@@ -74,7 +73,7 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError
 
 /// Reads a secret key from a file, or from standard input for `-`.
 ///
-/// **Errors**: [`CliError::File`]; the key itself is in no message.
+/// **Errors**: [`CliError::File`]; messages never include the key.
 pub(super) fn read_secret_key(path: &Path) -> Result<KeyImport, CliError> {
     let find = |text: String| {
         let key = pasted::secret_key(&text);

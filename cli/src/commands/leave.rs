@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::count;
 
-/// Takes the node out of its cluster, after asking.
+/// Leaves the cluster after confirmation.
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let name = client.cluster().await?.name;
@@ -30,7 +30,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<(), CliEr
     ));
     if reply.only_here > 0 {
         context.ui.warn(format_args!(
-            "{} on no other node: the cluster has lost what this node keeps",
+            "{} on no other node: no longer available to the cluster",
             count(reply.only_here, "NAR")
         ));
     }

@@ -1,4 +1,4 @@
-//! What a node tells of itself while it runs: its log, on stderr, and spans, to a collector.
+//! Logging to stderr and span export to a collector.
 
 use attic_node_core::config::{Config, LogConfig};
 use attic_node_core::node::TRACED;
@@ -14,15 +14,15 @@ use tracing_subscriber::util::SubscriberInitExt;
 use crate::exit::CliError;
 use crate::ui::Ui;
 
-/// The log of this process, and what sends its spans.
+/// The process's logger and span exporter.
 pub(super) struct Logging {
     spans: Option<SdkTracerProvider>,
 }
 
 impl Logging {
-    /// Starts both for the process.
+    /// Installs the global subscriber.
     ///
-    /// **Errors**: [`CliError::Usage`] for a level that is none, or a collector that cannot be one.
+    /// **Errors**: [`CliError::Usage`] for an invalid log level or collector URL.
     pub(super) fn start(ui: &Ui, config: &Config) -> Result<Logging, CliError> {
         let LogConfig {
             level,
@@ -48,10 +48,10 @@ impl Logging {
         Ok(Logging { spans })
     }
 
-    /// Sends the last spans; takes some seconds at most.
+    /// Flushes pending spans; takes a few seconds at most.
     pub(super) async fn stop(self) {
         if let Some(spans) = self.spans {
-            // Nobody waits for spans that cannot be sent.
+            // Spans that cannot be sent are dropped.
             let _ = spawn_blocking(move || spans.shutdown()).await;
         }
     }
@@ -73,16 +73,16 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider, CliError> {
         .build())
 }
 
-/// The filter of the log. What a line of [`QUIET`] is about is heard more of only when `level` names it.
+/// The log filter. Targets in [`QUIET`] stay quiet unless `level` names them.
 ///
-/// **Errors**: `level` is no filter.
+/// **Errors**: `level` is not a valid filter.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
-    // Of two lines about the same, the later counts.
+    // The last directive for a target wins.
     EnvFilter::try_new(format!("{QUIET},{level}"))
 }
 
-/// Gossip writes whole messages into its warnings: one for each that a slow peer does not take. The sender of
-/// spans tells each time that it starts and stops.
+/// Gossipsub logs a warning with the full message for every message a slow peer does not accept.
+/// The span exporter logs every start and stop.
 const QUIET: &str = "libp2p_gossipsub=error,opentelemetry=warn,opentelemetry_sdk=warn";
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
     use super::filter;
 
     #[test]
-    fn gossip_is_not_written_to_the_log_unless_somebody_asks_for_it() {
+    fn gossip_is_logged_only_on_request() {
         for (level, wanted) in [
             ("info", "libp2p_gossipsub=error"),
             ("trace", "libp2p_gossipsub=error"),

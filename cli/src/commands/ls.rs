@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::{Ui, bytes, date};
 
-/// Lists all paths of a cache, or those that are named.
+/// Lists the named paths, or all paths of the cache.
 pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let store_dir = client.cache(&args.cache).await?.store_dir;
@@ -40,7 +40,7 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<(), CliError
     all_found(&args.cache, &args.paths, |hash| found.contains(hash))
 }
 
-/// What refers to what in a cache.
+/// Fetches the reference graph of a cache.
 pub(super) async fn references(client: &Client, cache: &CacheName) -> Result<References, CliError> {
     let mut references = References::default();
     let visit = |view: PathView| {
@@ -51,7 +51,7 @@ pub(super) async fn references(client: &Client, cache: &CacheName) -> Result<Ref
     Ok(references)
 }
 
-/// **Errors**: [`CliError::NotInCache`] with those of `asked` that are not `found`.
+/// **Errors**: [`CliError::NotInCache`] with the `asked` paths that are not `found`.
 pub(super) fn all_found(
     cache: &CacheName,
     asked: &[PathName],

@@ -12,7 +12,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<(), CliErro
     let client = context.client()?;
     let peers = client.peers().await?;
     if peers.is_empty() {
-        // The list is empty on a node without a cluster as well; this tells them apart.
+        // The list is also empty without a cluster; this call fails in that case.
         client.cluster().await?;
     }
     if args.json {
@@ -56,7 +56,7 @@ fn note(peer: &PeerView) -> String {
     }
     match &peer.state {
         PeerState::Connected if peer.log_too_long => {
-            "says more than is kept of one node (mesh.log-max)".to_owned()
+            "publishes more than is kept of one node (mesh.log-max)".to_owned()
         }
         PeerState::Connected => String::new(),
         PeerState::Away { reason } => reason.clone().unwrap_or_default(),

@@ -7,7 +7,6 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::date;
 
-/// Runs a verb on the pins of a cache.
 pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<(), CliError> {
     let client = context.client()?;
     match verb {

@@ -28,7 +28,7 @@ use crate::push::plan::{Planned, Tally, Verdict};
 use crate::push::{Event, Held, Observer, Plan, Purpose};
 use crate::ui::{Ui, bytes, chain, count};
 
-/// Pushes, unless a signal comes first.
+/// Runs the push until it finishes or a signal arrives.
 pub(super) async fn run(context: &Context, args: PushArgs) -> Result<(), CliError> {
     let mut signals = Signals::new();
     tokio::select! {
@@ -46,7 +46,7 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
     let Selection { closure, unusable } = select(&args, store).await?;
     if closure.paths.is_empty() && unusable.reasons.is_empty() {
         ui.say("🤷 Nothing selected.");
-        // Scripts read the same events as of any push.
+        // With `--json`, emit the usual events even for an empty push.
         if !args.json {
             return Ok(());
         }
@@ -86,7 +86,7 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
         observer.event(&Event::Failed { path, reason });
     }
     if args.wait.is_some() {
-        // Whether anything can become durable is known before anything is sent.
+        // Fail before uploading if paths cannot become durable.
         let nothing = DurableRequest {
             cache: args.cache.clone(),
             paths: Vec::new(),
@@ -130,7 +130,7 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
     }
 }
 
-/// Waits until the bucket has these paths; returns those that it has not when the time is over.
+/// Waits until the bucket has these paths. Returns the paths still missing at the timeout.
 async fn wait_until_durable(
     ui: &Ui,
     client: &Client,
@@ -167,7 +167,7 @@ async fn wait_until_durable(
     Ok(left.into_values().collect())
 }
 
-/// What the node wants of `closure`; `None` when there is nothing to ask about.
+/// Asks the node which paths it needs; `None` for an empty closure.
 async fn plan(
     client: &Client,
     args: &PushArgs,
@@ -197,23 +197,23 @@ async fn plan(
     Ok(Some(plan.await?))
 }
 
-/// What the arguments name.
+/// The paths selected by the arguments.
 struct Selection {
-    /// The valid paths, with what they refer to unless that is not wanted.
+    /// The valid paths, with their closures unless `--no-closure` is given.
     closure: Closure,
     unusable: Unusable,
 }
 
 /// Arguments that name no valid path of the local store.
 struct Unusable {
-    /// Each with the reason.
+    /// Maps each argument to its error.
     reasons: BTreeMap<String, String>,
-    /// Whether some of them are store paths.
+    /// Whether any argument is a well-formed but invalid store path.
     invalid: bool,
 }
 
 impl Unusable {
-    /// **Errors**: [`CliError::Incomplete`] when there are some, or paths that are too large.
+    /// **Errors**: [`CliError::Incomplete`] if any argument is unusable or any path too large.
     fn check(&self, too_large: u64) -> Result<(), CliError> {
         match self.reasons.len() as u64 + too_large {
             0 => Ok(()),
@@ -256,7 +256,8 @@ async fn select(args: &PushArgs, store: LocalStore) -> Result<Selection, CliErro
     read.await.map_err(|_| CliError::Interrupted)?
 }
 
-/// The paths in standard input, one a line. Several store paths in one line are as many paths.
+/// Reads paths from standard input, one per line. A line of several absolute paths is split at
+/// whitespace.
 fn read_lines() -> Result<Vec<PathBuf>, CliError> {
     let mut bytes = Vec::new();
     let read = io::stdin().lock().read_to_end(&mut bytes);
@@ -313,7 +314,7 @@ fn plan_event(cache: &CacheName, tally: Tally) -> serde_json::Value {
     })
 }
 
-/// What `--dry-run` says about every path.
+/// Prints the `--dry-run` report.
 fn explain(
     ui: &Ui,
     args: &PushArgs,
@@ -391,7 +392,7 @@ fn describe(verdict: &Verdict, cache: &CacheName) -> (&'static str, String) {
     }
 }
 
-/// Tells of a path that is not sent because it need not be.
+/// Reports a path that is skipped as cached or upstream.
 pub(super) fn tell_skipped(observer: &dyn Observer, planned: &Planned) {
     let (path, nar_size) = (&planned.path.info.path, planned.path.info.nar_size);
     match &planned.verdict {
@@ -449,5 +450,4 @@ fn conclude(
 
 /// How long one request waits.
 const WAIT_SECONDS: u64 = 20;
-/// Why a store path is no path of the local store.
 const INVALID: &str = "not valid in the local store";

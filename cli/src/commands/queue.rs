@@ -22,7 +22,6 @@ use crate::watch::{Change, DirWatch};
 
 mod script;
 
-/// Runs a verb of `queue`.
 pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<(), CliError> {
     let mut signals = Signals::new();
     match verb {
@@ -39,7 +38,7 @@ pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<(), CliErr
     }
 }
 
-/// Pushes what is queued and what comes. Dropping it costs nothing: what is under way is still queued.
+/// Pushes queued paths continuously. Cancel safe: paths in flight stay queued.
 async fn work(context: &Context, args: &QueueRunArgs) -> Result<(), CliError> {
     let queue = open(context, &args.queue)?;
     let watch = DirWatch::new(queue.dir(), Change::Written);
@@ -53,7 +52,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<(), CliError> {
     ));
     loop {
         let wait = match push_next(context, &queue, &mut courier).await {
-            // A disk that is full, say: what is queued stays as it is.
+            // For example a full disk. The queue is left unchanged.
             Err(error @ CliError::Queue(_)) => {
                 courier.hold_up(&error);
                 None
@@ -62,7 +61,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<(), CliError> {
         };
         let rest = courier.pause();
         if !rest.is_zero() {
-            // Whatever comes meanwhile.
+            // New paths do not cut the backoff short.
             sleep(rest).await;
             continue;
         }
@@ -75,7 +74,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<(), CliError> {
     }
 }
 
-/// Returns when a hook has added something. Dropping it is safe.
+/// Returns when a hook has queued paths. Cancel safe.
 async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
     loop {
         let news = watch.next().await?;
@@ -85,7 +84,7 @@ async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
     }
 }
 
-/// Pushes one batch, and tells how long nothing else is to be done; `None` when nothing is left.
+/// Pushes one batch. Returns the delay until the next, or `None` if the queue is empty.
 async fn push_next(
     context: &Context,
     queue: &Queue,
@@ -106,7 +105,7 @@ async fn push_next(
     Ok(due.map(|due| Duration::from_secs(due.saturating_sub(now))))
 }
 
-/// Pushes what is queued now.
+/// Pushes the currently queued paths.
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<(), CliError> {
     let queue = open(context, &args.queue)?;
     let courier = Courier::new(context, &args.cache, &args.send, args.json)?;
@@ -130,7 +129,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<(), CliError>
     })
 }
 
-/// Pushes all that is in the queue when it begins, each path until it has failed `failures_max` times.
+/// Pushes the paths queued at the start, trying each up to `failures_max` times.
 async fn push_queued(
     context: &Context,
     args: &QueueFlushArgs,
@@ -156,7 +155,7 @@ async fn push_queued(
             let outcome = courier.push(&batch).await;
             gone += tell_gone(&context.ui, &outcome);
             if let Outcome::Delivered { failed, .. } = &outcome {
-                // What they refer to could not be pushed, and is queued itself now.
+                // References that failed are now queued too.
                 wanted.extend(failed.iter().map(|(path, _)| path.clone()));
             }
             match outcome {
@@ -174,7 +173,7 @@ async fn push_queued(
     }
 }
 
-/// Whether something of `wanted` is still to be tried, and what of it has failed for good, with reasons.
+/// Returns whether any `wanted` path has attempts left, and the paths that ran out, with reasons.
 fn standing(
     backlog: &Backlog,
     wanted: &BTreeSet<StorePath>,
@@ -222,7 +221,7 @@ fn conclude(
     Ok(())
 }
 
-/// Says which paths were dropped, and how many.
+/// Prints the dropped paths and returns their count.
 fn tell_gone(ui: &Ui, outcome: &Outcome) -> u64 {
     let Outcome::Delivered { gone, .. } = outcome else {
         return 0;
@@ -235,7 +234,7 @@ fn tell_gone(ui: &Ui, outcome: &Outcome) -> u64 {
     gone.len() as u64
 }
 
-/// Lists what is queued, those that waited longest first.
+/// Lists queued paths, oldest first.
 fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<(), CliError> {
     let ui = &context.ui;
     let backlog = Queue::new(queue_dir(context, args)?).read()?;
@@ -277,7 +276,7 @@ async fn next_turn(ui: &Ui, queue: &Queue) -> Result<Turn, CliError> {
         if let Some(turn) = begin(queue).await? {
             return Ok(turn);
         }
-        waiting.get_or_insert_with(|| ui.wait("Another worker pushes what is queued"));
+        waiting.get_or_insert_with(|| ui.wait("Another worker is pushing the queue"));
         sleep(OTHERS_TURN).await;
     }
 }
@@ -301,7 +300,8 @@ fn watch_error(queue: &Queue, source: io::Error) -> CliError {
     }
 }
 
-/// How long to wait for another worker before looking again.
+/// Polling interval while another worker holds the queue.
 const OTHERS_TURN: Duration = Duration::from_millis(200);
-/// What has failed so often in a row, within some seconds, is not waited for.
+/// Consecutive failures, spanning several seconds, after which `flush --wait` stops retrying a
+/// path.
 const FAILURES_MAX: u32 = 5;

@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::exit::{CliError, ID_PREFIX_LEN_MIN};
 use crate::ui::count;
 
-/// Shuts a node out of the cluster, after asking.
+/// Revokes a node after confirmation.
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let node = find(&client, &args.peer).await?;
@@ -29,13 +29,13 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<(), CliE
     ));
     if reply.tickets_withdrawn > 0 {
         context.ui.say(format_args!(
-            "{} by which it came, and which would let in more nodes, withdrawn",
+            "{} that admitted this node and could admit others: withdrawn",
             count(reply.tickets_withdrawn, "ticket")
         ));
     }
     for cache in &reply.caches {
         context.ui.warn(format_args!(
-            "it made the cache \"{cache}\", and can sign for it still; nobody else can give that a new key"
+            "it made the cache \"{cache}\", and can still sign for it; no other node can rotate that key"
         ));
     }
     if let Some(cache) = reply.caches.first() {
@@ -55,14 +55,14 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<(), CliE
     Ok(())
 }
 
-/// The node meant by an id, which need not be known here, or by what `peers` shows.
+/// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
 async fn find(client: &Client, text: &str) -> Result<NodeId, CliError> {
     if let Ok(node) = text.parse() {
         return Ok(node);
     }
     let peers = client.peers().await?;
     if peers.is_empty() {
-        // The list is empty on a node without a cluster as well; this tells them apart.
+        // The list is also empty without a cluster; this call fails in that case.
         client.cluster().await?;
     }
     let begins = |peer: &PeerView| peer.node.to_string().starts_with(text);

@@ -32,7 +32,7 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<(), CliError
     removal.run(context, BTreeSet::new()).await
 }
 
-/// Removes paths with which something is wrong.
+/// Removes bad or suspect paths.
 pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Result<(), CliError> {
     let mut pushed = PushedByReply::default();
     if let Some(by) = &args.by {
@@ -59,7 +59,7 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         context.ui.say(format_args!("did not tell: {node}"));
     }
     for node in &pushed.cut {
-        let what = "knows only what was pushed lately";
+        let what = "has records of recent pushes only";
         context.ui.say(format_args!("{what}: {node}"));
     }
     removed?;
@@ -69,7 +69,7 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         (silent, _) => (silent, "run this again when they are back"),
     };
     Err(CliError::Incomplete(format!(
-        "{} may have more of it: {advice}",
+        "{} may have more matching paths: {advice}",
         count(nodes as u64, "node")
     )))
 }
@@ -78,13 +78,13 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
 struct Removal<'a> {
     cache: &'a CacheName,
     paths: &'a [PathName],
-    /// What is asked for of each part of them.
+    /// Template for each batch's request.
     options: RemoveRequest,
     json: bool,
 }
 
 impl Removal<'_> {
-    /// Removes them and `more`, of which none need be there.
+    /// Removes `self.paths` and `more`. Paths in `more` need not exist.
     async fn run(&self, context: &Context, more: BTreeSet<StorePathHash>) -> Result<(), CliError> {
         let mut named: BTreeSet<_> = self.paths.iter().map(|path| path.hash).collect();
         named.extend(more);

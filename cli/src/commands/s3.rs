@@ -9,7 +9,6 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::{Ui, bytes, count};
 
-/// Runs a verb on the bucket.
 pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<(), CliError> {
     match verb {
         S3Verb::Check(json) => check(context, json).await,
@@ -30,7 +29,7 @@ async fn check(context: &Context, args: JsonArgs) -> Result<(), CliError> {
     }
 }
 
-/// The fault of a bucket, if it has one.
+/// The error message for a failed check, if any.
 fn verdict(report: &BucketCheck) -> Option<String> {
     let name = &report.name;
     let mut open = report.steps.iter().filter(|step| !step.holds);
@@ -38,18 +37,18 @@ fn verdict(report: &BucketCheck) -> Option<String> {
     match (unknown(first), open.all(|step| unknown(step).is_some())) {
         (Some(why), true) => Some(format!("{name} could not be checked: {why}")),
         _ => Some(format!(
-            "{name} does not keep all that a bucket of attic-node must keep"
+            "{name} does not keep all the guarantees that attic-node needs"
         )),
     }
 }
 
-/// Why it is not known whether a bucket keeps something.
+/// The reason a step was inconclusive, if it was.
 fn unknown(step: &BucketCheckStep) -> Option<&str> {
     step.found.strip_prefix("unknown: ")
 }
 
 fn print(ui: &Ui, report: &BucketCheck) -> Result<(), CliError> {
-    // Nothing is left behind, and nothing more to say, where nothing could be written.
+    // If nothing could be written, omit the untried steps and the leftovers.
     let answers = report.steps.iter().any(|step| unknown(step).is_none());
     for step in report.steps.iter().filter(|step| answers || step.tries > 0) {
         let mark = match (step.holds, unknown(step)) {
@@ -92,9 +91,7 @@ async fn gc(context: &Context, args: S3GcArgs) -> Result<(), CliError> {
         dry_run: args.dry_run,
         force: args.force,
     };
-    let waiting = context
-        .ui
-        .wait("Looking what of the bucket is still needed");
+    let waiting = context.ui.wait("Scanning the bucket for live data");
     let reply = context.client()?.collect_bucket(&request).await;
     drop(waiting);
     let reply = reply?;
@@ -109,7 +106,7 @@ async fn gc(context: &Context, args: S3GcArgs) -> Result<(), CliError> {
     }
 }
 
-/// Prints what was found and done.
+/// Prints the result of a bucket collection.
 pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<(), CliError> {
     let packs = |packs: Packs| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
     ui.data(format_args!("In the bucket: {}", packs(reply.packs)))?;
@@ -121,11 +118,8 @@ pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<(), CliEr
         ))?;
     }
     for (number, what) in [
-        (
-            reply.unknown,
-            "of which it is not known here whether something needs them",
-        ),
-        (reply.young, "that nothing names yet"),
+        (reply.unknown, "that may or may not be needed"),
+        (reply.young, "not yet referenced"),
         (reply.saved, "that were about to go and are needed again"),
         (reply.sparse, "that are small or needed in part only"),
     ] {
@@ -135,7 +129,7 @@ pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<(), CliEr
     }
     if reply.rewritten > 0 {
         ui.data(format_args!(
-            "Written anew, so that some of these can go: {}",
+            "Rewritten to free some of these packs: {}",
             count(reply.rewritten, "path")
         ))?;
     }
@@ -177,9 +171,9 @@ mod tests {
         }
     }
 
-    /// A server that was switched off was said to break its promises.
+    /// Regression: an offline server was reported as violating its guarantees.
     #[test]
-    fn a_bucket_that_does_not_answer_is_not_called_a_bad_one() {
+    fn unreachable_bucket_is_not_reported_as_faulty() {
         let check = |found: &[&str]| verdict(&report(found)).unwrap_or_default();
         assert_eq!(check(&["holds", "holds"]), "");
         let silent = check(&["holds", "unknown: refused", "unknown: not tried"]);

@@ -1,4 +1,4 @@
-//! What all verbs that push share, and a [`Courier`] for those that do it with nobody at hand.
+//! Code shared by all commands that push, and a [`Courier`] for unattended pushing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(super) fn options(args: &SendArgs, store: &LocalStore) -> Options {
     }
 }
 
-/// Shows programs or people what becomes of the paths of one run, which ends with a list of failures.
+/// JSON or progress-bar output for a single run that ends with a list of failures.
 pub(super) fn observer(ui: &Ui, json: bool) -> Arc<dyn Observer> {
     match json {
         true => Arc::new(JsonLines(ui.clone())),
@@ -57,7 +57,7 @@ pub(super) fn observer(ui: &Ui, json: bool) -> Arc<dyn Observer> {
     }
 }
 
-/// The paths that the node does not take, and why not.
+/// The paths too large for the node, with reasons.
 pub(super) fn too_large(plan: &[Planned]) -> Vec<(StorePath, String)> {
     let judge = |Planned { path, verdict }: &Planned| {
         let most = match verdict {
@@ -76,7 +76,7 @@ pub(super) fn too_large(plan: &[Planned]) -> Vec<(StorePath, String)> {
     plan.iter().filter_map(judge).collect()
 }
 
-/// How many paths are left out because an upstream cache signed them, and how to push them too; `None` for none.
+/// A hint about paths skipped because an upstream cache signed them; `None` if no path was.
 pub(super) fn left_out(plan: &[Planned]) -> Option<String> {
     let key = |planned: &Planned| match &planned.verdict {
         Verdict::Upstream { key } => Some(key.clone()),
@@ -94,8 +94,8 @@ pub(super) fn left_out(plan: &[Planned]) -> Option<String> {
     })
 }
 
-/// Pushes batches of paths, one after the other, for as long as it takes: asks anew each time where the
-/// node is, and finds out which path of a batch keeps the others from being pushed.
+/// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
+/// batch to isolate the offending path.
 pub(super) struct Courier<'a> {
     context: &'a Context,
     cache: &'a CacheName,
@@ -103,34 +103,32 @@ pub(super) struct Courier<'a> {
     store: LocalStore,
     options: Options,
     observer: Arc<dyn Observer>,
-    /// Paths of the next batch, at most.
+    /// Size limit of the next batch.
     batch_max: usize,
-    /// How often in a row nothing could be pushed for a reason that is no path's.
+    /// Consecutive attempts that pushed nothing.
     failures: u32,
-    /// What was said about that.
+    /// The last warning, to avoid repeating it.
     said: Option<String>,
-    /// Whether there was a hint that paths are left out.
+    /// Whether the hint about skipped paths was shown.
     hinted_left_out: bool,
 }
 
-/// What came of a batch.
+/// The result of pushing a batch.
 pub(super) enum Outcome {
-    /// It has been pushed, as far as it could be.
+    /// The batch was pushed, except for the listed paths.
     Delivered {
-        /// Paths that could not, with reasons; such that others refer to as well.
+        /// Failed paths with reasons, including references of the batch.
         failed: Vec<(StorePath, String)>,
         /// Paths that are not valid in the local store, or no longer.
         gone: BTreeSet<StorePath>,
     },
-    /// One path or another spoils it: less of it is to be tried next.
+    /// Some path fails the whole batch; retry with a smaller one.
     TooMuch,
-    /// The node cannot be asked.
+    /// The node is unavailable.
     Away(CliError),
 }
 
 impl<'a> Courier<'a> {
-    /// One that has nothing to do yet.
-    ///
     /// **Errors**: [`CliError::Nix`] when there is no such store.
     pub(super) fn new(
         context: &'a Context,
@@ -156,7 +154,7 @@ impl<'a> Courier<'a> {
         })
     }
 
-    /// The same for a run that ends with a list of failures.
+    /// Switches output to that of a single run, which ends with a list of failures.
     pub(super) fn of_one_run(self, json: bool) -> Courier<'a> {
         Courier {
             observer: observer(&self.context.ui, json),
@@ -164,17 +162,16 @@ impl<'a> Courier<'a> {
         }
     }
 
-    /// The store it pushes from.
     pub(super) fn store(&self) -> &LocalStore {
         &self.store
     }
 
-    /// How many paths to give it next, at most.
+    /// Size limit of the next batch.
     pub(super) fn batch_max(&self) -> usize {
         self.batch_max
     }
 
-    /// How long to leave it alone before that.
+    /// Delay before the next batch.
     pub(super) fn pause(&self) -> Duration {
         match self.failures {
             0 => Duration::ZERO,
@@ -182,9 +179,7 @@ impl<'a> Courier<'a> {
         }
     }
 
-    /// Asks the node whether it would take paths for the cache.
-    ///
-    /// **Errors**: why it would not.
+    /// Checks that the node would accept a push to the cache.
     pub(super) async fn introduce(&self) -> Result<(), CliError> {
         let nothing = Closure {
             store_dir: self.store.store_dir().clone(),
@@ -194,9 +189,9 @@ impl<'a> Courier<'a> {
         self.plan(nothing, Purpose::DryRun).await.map(drop)
     }
 
-    /// The same where a node that does not answer is waited for.
+    /// Like `introduce`, but only warns if the node is unavailable.
     ///
-    /// **Errors**: why it would take none, as far as that does not pass by itself.
+    /// **Errors**: non-transient errors only.
     pub(super) async fn introduce_patiently(&mut self) -> Result<(), CliError> {
         match self.introduce().await {
             Err(error) if is_away(&error) => {
@@ -207,7 +202,8 @@ impl<'a> Courier<'a> {
         }
     }
 
-    /// Pushes a batch. Dropping it stops that; what was sent stays with the node for a while.
+    /// Pushes a batch. Dropping the future cancels the push; the node keeps uploaded data for a
+    /// while.
     pub(super) async fn push(&mut self, batch: &Batch) -> Outcome {
         let error = match self.try_push(batch).await {
             Ok(delivered) => {
@@ -224,7 +220,7 @@ impl<'a> Courier<'a> {
             return Outcome::TooMuch;
         }
         self.failures = self.failures.saturating_add(1);
-        // One path alone is the reason, or all would fail.
+        // Either the only path is at fault, or any path would fail.
         match batch.keys().next().filter(|_| concerns_paths) {
             Some(path) => {
                 let reason = chain(&error);
@@ -240,13 +236,13 @@ impl<'a> Courier<'a> {
         }
     }
 
-    /// Has it wait before the next batch, and says why.
+    /// Backs off before the next batch and prints the error.
     pub(super) fn hold_up(&mut self, error: &CliError) {
         self.failures = self.failures.saturating_add(1);
         self.complain(error);
     }
 
-    /// Notes in `backlog` what came of `batch`, which was taken from it.
+    /// Records the outcome of `batch` in the `backlog` it was taken from.
     pub(super) fn settle(&mut self, backlog: &mut Backlog, batch: Batch, outcome: Outcome) {
         match outcome {
             Outcome::Delivered { failed, .. } => {
@@ -288,14 +284,14 @@ impl<'a> Courier<'a> {
     }
 
     async fn plan(&self, closure: Closure, purpose: Purpose) -> Result<Plan, CliError> {
-        // Made anew: the node may have been started again elsewhere, with another token.
+        // Use a new client: the node may have restarted with another address or token.
         let client = self.context.client()?;
         let (upstream, held) = (upstream(self.args), Held::Trust);
         let plan = Plan::make(&client, self.cache, closure, upstream, held, purpose);
         Ok(plan.await?.realising(self.store.realisations()))
     }
 
-    /// Says what is wrong, once for as long as it is the same.
+    /// Prints a warning unless it repeats the previous one.
     fn complain(&mut self, error: &CliError) {
         let text = chain(error);
         if self.said.as_ref() != Some(&text) {
@@ -305,7 +301,7 @@ impl<'a> Courier<'a> {
     }
 }
 
-/// Whether the node does not answer, or not now, whatever it is asked.
+/// Whether the node is unavailable, regardless of the request.
 fn is_away(error: &CliError) -> bool {
     match error {
         CliError::Client(ClientError::Refused { status, .. })
@@ -317,7 +313,7 @@ fn is_away(error: &CliError) -> bool {
     }
 }
 
-/// Whether it is the surroundings of this program that keep it from asking.
+/// Whether the error comes from the local environment.
 fn is_setup(error: &CliError) -> bool {
     matches!(
         error,
@@ -329,7 +325,7 @@ fn is_setup(error: &CliError) -> bool {
     )
 }
 
-/// Paths pushed together: as many as Nix is asked about at once.
+/// Matches the number of paths in one Nix query.
 const BATCH_MAX: usize = 2000;
 /// A node that comes back is noticed within a minute.
 const PAUSE_MAX: Duration = Duration::from_secs(60);

@@ -2,13 +2,13 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Both signals, caught from now on.
+/// Handlers for SIGINT and SIGTERM.
 pub(super) struct Signals {
     caught: Option<(Signal, Signal)>,
 }
 
 impl Signals {
-    /// Catches them. Where that is impossible the system stops the program by itself.
+    /// Installs the handlers. If that fails, the default action terminates the process.
     pub(super) fn new() -> Signals {
         let interrupt = signal(SignalKind::interrupt());
         let terminate = signal(SignalKind::terminate());
@@ -17,7 +17,7 @@ impl Signals {
         }
     }
 
-    /// Returns when the next of them comes. Dropping it is safe.
+    /// Waits for the next signal. Cancel safe.
     pub(super) async fn next(&mut self) {
         match &mut self.caught {
             Some((interrupt, terminate)) => tokio::select! {

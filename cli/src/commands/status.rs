@@ -9,7 +9,6 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::ui::{Ui, bytes, count, standing, unix_now};
 
-/// Shows how the node is doing.
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<(), CliError> {
     let status = context.client()?.status().await?;
     if args.json {
@@ -86,13 +85,13 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<(), CliError> {
     match cluster.untold_paths {
         0 => Ok(()),
         paths => ui.data(format_args!(
-            "Only here: {} with too many references to tell the cluster of",
+            "Only here: {} with too many references to announce to the cluster",
             count(paths, "path")
         )),
     }
 }
 
-/// How an upstream is doing, in one line.
+/// A one-line summary of an upstream's status.
 fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     let UpstreamStatus { url, priority, .. } = upstream;
     let state = match (upstream.healthy, upstream.latency_ms) {
@@ -115,7 +114,7 @@ fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     )
 }
 
-/// A time span for people: its two largest units.
+/// Formats a duration with its two largest units.
 fn span(seconds: u64) -> String {
     let (days, hours) = (seconds / 86_400, seconds / 3600 % 24);
     let (minutes, seconds) = (seconds / 60 % 60, seconds % 60);
@@ -132,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upstream_is_one_line_that_says_what_is_wrong() {
+    fn upstream_line_reports_problems() {
         let mut upstream = UpstreamStatus {
             url: "https://cache.example/".to_owned(),
             priority: 40,

@@ -1,4 +1,4 @@
-//! The settings of Nix that hold for every user of this machine: commands by which their owner changes them.
+//! Builds the shell commands that change the system-wide Nix configuration.
 
 use std::env;
 use std::fs;
@@ -9,9 +9,9 @@ use rustix::process::geteuid;
 use crate::nix::effect::system_conf_dir;
 use crate::shell::quote;
 
-/// Where the settings are written.
+/// Location of the system-wide settings.
 pub(super) enum SystemConf {
-    /// In the configuration that the machine is made from, as on NixOS.
+    /// Generated from a system configuration, as on NixOS.
     Managed,
     /// In a file.
     File(ConfFile),
@@ -38,7 +38,7 @@ impl SystemConf {
 }
 
 impl ConfFile {
-    /// The command that adds these lines, and has the daemon read them where there is one.
+    /// The command that appends these lines and restarts the daemon, if there is one.
     pub(super) fn command(&self, lines: &str) -> String {
         let lines: Vec<String> = lines.lines().map(quote).collect();
         let add = format!(
@@ -55,7 +55,7 @@ impl ConfFile {
     }
 }
 
-/// The command that starts the daemon again; `None` where nothing looks after it.
+/// The command that restarts the daemon; `None` without a known service manager.
 pub(super) fn restart_command() -> Option<String> {
     let sudo = sudo();
     match cfg!(target_os = "macos") {
@@ -75,7 +75,7 @@ fn is_daemon_there() -> bool {
     socket.exists()
 }
 
-/// The beginning of a command that this user runs as root.
+/// The prefix this user needs to run a command as root.
 pub(super) fn sudo() -> &'static str {
     match geteuid().is_root() {
         true => "",
@@ -83,7 +83,7 @@ pub(super) fn sudo() -> &'static str {
     }
 }
 
-/// The user who runs this program as root by `sudo`.
+/// The invoking user, when running as root through `sudo`.
 pub(super) fn sudo_user() -> Option<String> {
     let user = env::var("SUDO_USER").ok()?;
     (geteuid().is_root() && user != "root").then_some(user)

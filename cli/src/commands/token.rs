@@ -12,7 +12,6 @@ use crate::exit::CliError;
 use crate::pasted;
 use crate::ui::date;
 
-/// Runs a verb on tokens.
 pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<(), CliError> {
     match verb {
         TokenVerb::Create(args) => create(context, &args).await,
@@ -57,7 +56,7 @@ fn print(context: &Context, created: &TokenCreated, json: bool) -> Result<(), Cl
     context.ui.data(&created.token)
 }
 
-/// The token in what was given, or in standard input for `-`.
+/// Extracts the token from `given`, or from standard input for `-`.
 fn read(given: String) -> Result<String, CliError> {
     if given != "-" {
         return Ok(pasted::token(&given));
@@ -73,7 +72,7 @@ async fn inspect(context: &Context, token: String, json: bool) -> Result<(), Cli
         false => show(context, &report)?,
     }
     match report.refused_because {
-        Some(why) => Err(CliError::Incomplete(format!("it does not count: {why}"))),
+        Some(why) => Err(CliError::Incomplete(format!("token is not valid: {why}"))),
         None => Ok(()),
     }
 }

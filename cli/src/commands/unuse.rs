@@ -5,13 +5,13 @@ use crate::context::{Context, user_nix_conf};
 use crate::exit::CliError;
 use crate::nix_conf::edit;
 
-/// Takes what `use` added out of the user's `nix.conf`. Needs no node: a cache that is in use from
-/// one only is that one's. Of several the endpoint names one, or else the data directory.
+/// Removes the lines that `use` added to the user's `nix.conf`. Needs no running node. If the cache
+/// is used from several nodes, the endpoint or else the data directory selects one.
 pub(super) fn run(context: &Context, args: &UnuseArgs) -> Result<(), CliError> {
     let path = user_nix_conf()?;
     let endpoint = context.named_endpoint()?;
     let named = endpoint.and_then(|endpoint| endpoint.cache_url(&args.cache));
-    // As every verb finds its node. Without a configuration that can be read it is none of them.
+    // Find the node as other commands do. An unreadable configuration matches no node.
     let own = || context.own_endpoint().ok()?.cache_url(&args.cache);
     let mut others = Vec::new();
     let removed = edit(&path, |conf| {

@@ -10,7 +10,7 @@ use crate::exit::CliError;
 use crate::nix_conf::Substituter;
 use crate::ui::Ui;
 
-/// Runs a node until a signal comes; a second signal does not wait for requests under way.
+/// Runs a node until a signal arrives. A second signal aborts requests in flight.
 pub(super) async fn run(context: Context, args: UpArgs) -> Result<(), CliError> {
     let context = match args.listen {
         Some(listen) => context.with_flag("http.listen", listen),
@@ -31,8 +31,6 @@ pub(super) struct Up {
 }
 
 impl Up {
-    /// Starts it.
-    ///
     /// **Errors**: [`CliError::Config`], [`CliError::Start`].
     pub(super) async fn start(context: &Context) -> Result<Up, CliError> {
         let ui = &context.ui;
@@ -49,7 +47,7 @@ impl Up {
         })
     }
 
-    /// Says how to use what the first start made; later ones made nothing.
+    /// On the first start, prints how to use the new cache.
     fn welcome(&self, ui: &Ui) -> Result<(), CliError> {
         let Some(first) = self.node.first_start() else {
             return Ok(());
@@ -70,7 +68,7 @@ impl Up {
         ui.text(&substituter.nix_conf_lines())
     }
 
-    /// Says where it serves.
+    /// Prints the listening addresses.
     pub(super) fn say_where(&self, ui: &Ui) {
         let addresses = self.node.addresses().join(", ");
         ui.say(format_args!(
@@ -79,7 +77,7 @@ impl Up {
         ));
     }
 
-    /// Returns when a signal to stop comes. Dropping it is safe.
+    /// Waits for a stop signal. Cancel safe.
     pub(super) async fn signalled(&mut self) {
         self.signals.next().await;
     }
@@ -92,11 +90,11 @@ impl Up {
 
     /// Stops because a signal came.
     pub(super) async fn stop_as_told(self, ui: &Ui) -> Result<(), CliError> {
-        ui.say("Stopping; once more stops at once");
+        ui.say("Stopping; a second signal stops at once");
         self.stop().await
     }
 
-    /// Stops, finishing what is under way unless a signal comes.
+    /// Stops gracefully, or immediately if a signal arrives.
     pub(super) async fn stop(mut self) -> Result<(), CliError> {
         tokio::select! {
             stopped = self.node.shutdown() => {

@@ -72,8 +72,8 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<(), CliErro
     Ok(())
 }
 
-/// Gives Nix the present keys of those caches of a node that the user's `nix.conf` names, and says which they are.
-/// A cache that was renamed is in use under its new name as well.
+/// Updates the keys of this node's caches in the user's `nix.conf` and returns the caches in use. A
+/// renamed cache is also added under its new name.
 pub(super) async fn renew(
     ui: &Ui,
     client: &Client,
@@ -85,7 +85,7 @@ pub(super) async fn renew(
     };
     let mut own = Vec::new();
     for RenamedCache { from, to } in renamed {
-        // The node has joined, even if Nix misses a cache of its own.
+        // The join succeeded, so failing to add a renamed cache is not an error.
         let Ok(view) = client.cache(to).await else {
             continue;
         };
@@ -129,7 +129,7 @@ pub(super) async fn renew(
     Ok(in_use.into_keys().collect())
 }
 
-/// The address and keys by which Nix uses a cache of the node; `None` for a node that Nix cannot connect to.
+/// A cache's substituter URL and keys; `None` if Nix cannot connect to the node.
 fn substituter(client: &Client, view: CacheView) -> Option<Substituter> {
     let mut public_keys = vec![view.public_key];
     public_keys.extend(view.old_public_keys);
@@ -137,7 +137,7 @@ fn substituter(client: &Client, view: CacheView) -> Option<Substituter> {
     Some(Substituter { url, public_keys })
 }
 
-/// Says whether Nix substitutes from a cache that is in the `nix.conf` at `path`, and what is to be done if not.
+/// Reports whether Nix uses a cache listed in the `nix.conf` at `path`, with a remedy if not.
 pub(super) async fn show_effect(
     ui: &Ui,
     cache: &CacheName,
@@ -190,7 +190,7 @@ pub(super) async fn show_effect(
     Ok(())
 }
 
-/// Where the setting may be that takes the place of one in the user's file.
+/// A hint for finding the setting that overrides the user's file.
 fn overruling() -> String {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let variables = ["NIX_CONFIG", "NIX_CONFIG_HOME"];
@@ -206,7 +206,7 @@ fn overruling() -> String {
     }
 }
 
-/// How every user of this machine gets the substituter.
+/// Instructions for adding the substituter system-wide.
 fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
     match SystemConf::find() {
         SystemConf::Managed => format!(

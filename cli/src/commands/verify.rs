@@ -36,7 +36,8 @@ pub(super) async fn run(context: &Context, args: &VerifyArgs) -> Result<(), CliE
     }
 }
 
-/// `None` when no node runs here, or none may: then the data directory can be had.
+/// `None` if no node is running or `--rebuild-index` needs it stopped; the caller then verifies
+/// offline.
 async fn ask_node(context: &Context, args: &VerifyArgs) -> Result<Option<VerifyReply>, CliError> {
     if args.rebuild_index {
         return Ok(None);

@@ -24,7 +24,7 @@ mod pulse;
 pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<(), CliError> {
     let mut signals = Signals::new();
     let mut courier = Courier::new(context, &args.cache, &args.send, args.json)?;
-    // Before anything else, so that what comes meanwhile is seen.
+    // Start watching first, so paths added during startup are seen.
     let mut arrivals = Arrivals::new(courier.store().physical_dir().to_owned())?;
     let pulse = |file| Pulse::new(file, args.cache.clone(), context.ui.clone());
     arrivals.pulse = args.metrics_file.clone().map(pulse);
@@ -69,24 +69,24 @@ async fn push_all(
     }
 }
 
-/// New paths of the local store, and what still has to be pushed of them.
+/// Tracks new paths of the local store until they are pushed.
 struct Arrivals {
     dir: PathBuf,
     watch: DirWatch,
     backlog: Backlog,
-    /// When the paths came that were taken from the backlog and are being pushed.
+    /// Arrival times of the paths in flight.
     under_way: Vec<u64>,
-    /// What came since the last batch.
+    /// Arrivals since the last batch.
     burst: Option<Burst>,
-    /// Since when paths may have come that are not in the backlog.
+    /// Paths added since this time may be missing from the backlog.
     missed_since: Option<u64>,
-    /// The search for them.
+    /// The running scan for missed paths.
     sweep: Option<Sweep>,
-    /// Shows how all this stands, where somebody wants to see it.
+    /// The metrics writer, if enabled.
     pulse: Option<Pulse>,
 }
 
-/// Paths that come one after the other, and are best pushed together.
+/// Paths arriving in quick succession, pushed as one batch.
 struct Burst {
     first: Instant,
     last: Instant,
@@ -108,7 +108,7 @@ impl Arrivals {
         })
     }
 
-    /// Waits until there is something to push, and it is time for it.
+    /// Waits until a batch is due.
     async fn next_batch(&mut self, courier: &Courier<'_>) -> Result<Batch, CliError> {
         let rest = Instant::now() + courier.pause();
         loop {
@@ -149,7 +149,7 @@ impl Arrivals {
         }
     }
 
-    /// Notes what happened in the store directory.
+    /// Records events from the store directory.
     fn note(&mut self, news: io::Result<News>) -> Result<(), CliError> {
         let news = news.map_err(|source| watch_error(&self.dir, source))?;
         self.miss(news.missed_since);
@@ -194,7 +194,7 @@ impl Arrivals {
         self.missed_since = self.missed_since.into_iter().chain(since).min();
     }
 
-    /// Looks for what was missed, as far as there is room for it.
+    /// Scans for missed paths while the backlog has room.
     async fn sweep(&mut self) -> Result<(), CliError> {
         while self.backlog.len() < WAITING_MAX / 2 {
             let sweep = match (self.sweep.take(), self.missed_since) {
@@ -225,7 +225,7 @@ impl Arrivals {
     }
 }
 
-/// Returns when the pulse is to be shown; never where nobody wants to see it. Dropping it is safe.
+/// Returns when the metrics are due, or never if they are disabled. Cancel safe.
 async fn due(pulse: &mut Option<Pulse>) {
     match pulse {
         Some(pulse) => pulse.due().await,
@@ -241,9 +241,9 @@ fn watch_error(dir: &std::path::Path, source: io::Error) -> CliError {
     }
 }
 
-/// Paths are pushed when none has come for so long, as attic does it.
+/// Idle time that ends a burst, as in attic.
 const IDLE_MAX: Duration = Duration::from_secs(2);
-/// Or when the first of them has waited for so long.
+/// Maximum duration of a burst.
 const BURST_MAX: Duration = Duration::from_secs(10);
-/// Paths that are remembered: some 10 MiB. More are looked for in the store directory when there is room.
+/// Backlog limit, about 10 MiB. Further paths are found by scanning the store once there is room.
 const WAITING_MAX: usize = 50_000;

@@ -1,11 +1,11 @@
 //! Attic's own database and storage, read in place.
 //!
-//! Attic keeps caches, the paths in them (`object`), NARs and the chunks of these in an SQL database, and
-//! each chunk, compressed by itself, as a file of its storage. A NAR is known by its hash and may be there
-//! several times, with chunks missing from one and not from another: any whole one will do.
+//! Attic records caches, paths (`object`), NARs and chunks in an SQL database, and stores each
+//! chunk as a separately compressed file. A NAR hash may have several copies, some with missing
+//! chunks; any complete copy will do.
 //!
-//! Signatures are made here with the cache's key, just as attic makes them for every answer. Ed25519 is
-//! deterministic, so they are the same ones.
+//! The importer signs paths with the cache's key, as attic does for every response. Ed25519 is
+//! deterministic, so the signatures are identical.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -29,7 +29,7 @@ use crate::push::Nars;
 mod database;
 mod storage;
 
-/// What an attic has.
+/// An attic server's database and storage.
 #[derive(Debug)]
 pub struct Attic {
     database: Database,
@@ -42,13 +42,13 @@ pub struct AtticCache {
     id: i64,
     /// Its name.
     pub name: CacheName,
-    /// What it signs with.
+    /// The signing key.
     pub key: SecretKey,
-    /// Directory that its paths lie in.
+    /// The store directory of its paths.
     pub store_dir: StoreDir,
-    /// Whether anybody may read it.
+    /// Whether reading needs no token.
     pub public: bool,
-    /// Lower ones are asked first.
+    /// Substituter priority; lower is queried first.
     pub priority: i32,
     /// Names of keys whose paths are not pushed. Attic does not know the keys themselves.
     pub upstream_key_names: Vec<String>,
@@ -57,8 +57,8 @@ pub struct AtticCache {
 }
 
 impl AtticCache {
-    /// The same settings for a cache of a node. Of upstream keys that are not among `known` it is given the names, which is
-    /// all that attic has of them.
+    /// The equivalent settings for a node's cache. Upstream keys not in `known` are passed by name,
+    /// which is all attic stores.
     pub fn settings(&self, known: &[PublicKey]) -> CachePatch {
         let (mut keys, mut unknown) = (Vec::new(), Vec::new());
         for name in &self.upstream_key_names {
@@ -80,7 +80,7 @@ impl AtticCache {
 }
 
 impl Attic {
-    /// Opens the database in a file. Blocks, as all of this does.
+    /// Opens the database file. Blocks, like all methods of this type.
     ///
     /// **Errors**: [`ImportError::File`], [`ImportError::NotSqlite`], [`ImportError::Open`].
     pub fn open(database: &Path, storage: Storage) -> Result<Attic, ImportError> {
@@ -88,7 +88,7 @@ impl Attic {
         Ok(Attic { database, storage })
     }
 
-    /// Its caches by name, and why others cannot be used.
+    /// The usable caches, ordered by name, and the unusable caches with reasons.
     ///
     /// **Errors**: [`ImportError::Database`].
     pub fn caches(&self) -> Result<(Vec<AtticCache>, Vec<Unusable>), ImportError> {
@@ -103,15 +103,15 @@ impl Attic {
         Ok((caches, unusable))
     }
 
-    /// Numbers of all paths in a cache, in an order in which each follows what it refers to.
+    /// Object ids of all paths in a cache, references first.
     ///
     /// **Errors**: [`ImportError::Database`].
     pub fn objects(&self, cache: &AtticCache) -> Result<Vec<i64>, ImportError> {
         self.database.objects(cache.id)
     }
 
-    /// Some paths of a cache, by number, and how attic's narinfos say that their NARs are compressed. Those that are
-    /// gone meanwhile are left out.
+    /// Loads paths by object id, with the NAR compression given in attic's narinfos. Skips objects
+    /// deleted in the meantime.
     ///
     /// **Errors**: [`ImportError::Database`].
     pub fn paths(
@@ -136,7 +136,7 @@ impl Attic {
         Ok((found, nars))
     }
 
-    /// The chunks of a NAR, all of which are there.
+    /// The chunks of a complete copy of the NAR.
     fn chunks(&self, hash: &NarHash) -> Result<Vec<StoredChunk>, ImportError> {
         let mut missing = ImportError::NoNar;
         for nar in self.database.nars(hash)? {
@@ -239,7 +239,7 @@ fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
         references: references
             .collect::<Result<_, _>>()
             .map_err(|error| format!("references: {error}"))?,
-        // These two are what some client said; attic looked at neither.
+        // Attic stores `deriver` and `ca` from clients without validation.
         deriver: row
             .deriver
             .as_deref()
@@ -250,7 +250,7 @@ fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
         path,
     };
     for text in signatures(&row.signatures, cache.key.name()) {
-        // Attic takes anything for a signature.
+        // Attic does not validate signatures.
         let _ = info.add_signature_text(&text);
     }
     let signature = cache.key.sign(info.fingerprint(store_dir).as_ref());
@@ -285,5 +285,5 @@ fn base_name(store_dir: &StoreDir, text: &str) -> Result<StorePath, StorePathErr
 
 /// Chunks of a NAR that are open at once.
 const OPEN_MAX: usize = 8;
-/// A node takes 64; some are left for its own.
+/// A node accepts 64; leave room for its own signatures.
 const SIGNATURES_MAX: usize = 32;

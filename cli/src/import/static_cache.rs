@@ -1,4 +1,4 @@
-//! Binary caches that are files: a narinfo for each path, and NARs, in a directory or on the web.
+//! File-based binary caches: narinfos and NARs in a directory or on an HTTP server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,7 +19,7 @@ use super::{Found, ImportError, Unusable, pass};
 use crate::nix::LocalPath;
 use crate::push::Nars;
 
-/// A binary cache that is read.
+/// A read-only binary cache.
 #[derive(Clone, Debug)]
 pub struct StaticCache {
     place: Place,
@@ -36,7 +36,7 @@ enum Place {
 impl StaticCache {
     /// The cache in a directory, or at an `http://`, `https://` or `file://` URL.
     ///
-    /// **Errors**: it cannot be reached; what it says about itself is malformed.
+    /// **Errors**: the cache is unreachable, or its `nix-cache-info` is malformed.
     pub async fn open(location: &str) -> Result<StaticCache, ImportError> {
         let place = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
@@ -61,17 +61,17 @@ impl StaticCache {
         Ok(cache)
     }
 
-    /// Directory that its paths lie in.
+    /// The store directory of the cache's paths.
     pub fn store_dir(&self) -> &StoreDir {
         &self.store_dir
     }
 
-    /// Whether it can say which paths it has.
+    /// Whether the cache's paths can be listed.
     pub fn is_listable(&self) -> bool {
         matches!(self.place, Place::Directory(_))
     }
 
-    /// The hash parts of all paths in a directory; none of a cache on the web.
+    /// The hash parts of all paths in a directory; empty for an HTTP cache.
     ///
     /// **Errors**: [`ImportError::File`].
     pub fn all(&self) -> Result<BTreeSet<StorePathHash>, ImportError> {
@@ -87,8 +87,8 @@ impl StaticCache {
         Ok(hashes)
     }
 
-    /// These paths with all they refer to, as far as the cache has them, and the hash parts of those that
-    /// it has not. Holds all narinfos in memory, about a KiB each.
+    /// The closure of `roots` in this cache, and the hash parts of missing paths. Holds all
+    /// narinfos in memory, about a KiB each.
     ///
     /// **Errors**: the first narinfo that cannot be read, unless it is merely malformed.
     pub async fn closure(
@@ -145,7 +145,8 @@ impl StaticCache {
         Ok((Found { paths, unusable }, absent))
     }
 
-    /// Whether a narinfo is what was asked for, and vouched for by one of `trusted` if there are any.
+    /// Checks that the narinfo matches `hash` and, unless `trusted` is empty, has a trusted
+    /// signature.
     fn check(
         &self,
         hash: &StorePathHash,
@@ -213,7 +214,7 @@ impl StaticCache {
 
 impl Nars for StaticCache {
     fn look(&self, path: &LocalPath) -> Result<(), ImportError> {
-        // On the web that is asked when it is wanted.
+        // Over HTTP, existence is only checked on read.
         match &self.place {
             Place::Directory(_) => self.open_nar(&path.location).map(drop),
             Place::Web(..) => Ok(()),
@@ -240,7 +241,8 @@ impl Nars for StaticCache {
     }
 }
 
-/// How a NAR is compressed. Its first bytes say so better than its narinfo; Brotli alone has no mark.
+/// Detects a NAR's compression from its first bytes, which are more reliable than its narinfo. Only
+/// Brotli has no magic number.
 fn recognise(start: &[u8]) -> Encoding {
     let plain = [&13u64.to_le_bytes()[..], b"nix-archive-1"].concat();
     match Encoding::sniff(start) {
@@ -258,7 +260,7 @@ fn read_small(path: &Path, len_max: usize) -> Result<Option<Vec<u8>>, ImportErro
     let mut bytes = Vec::new();
     let read = file.take(len_max as u64 + 1).read_to_end(&mut bytes);
     read.map_err(|source| self::file(path, source))?;
-    // Whoever parses it says that it is too long.
+    // The parser reports oversized input.
     Ok(Some(bytes))
 }
 
@@ -274,7 +276,7 @@ fn join(base: &Url, name: &str) -> Result<Url, ImportError> {
     joined.map_err(|error| ImportError::Malformed(format!("{name}: {error}")))
 }
 
-/// So that names are joined to the whole of it.
+/// Without a trailing slash, `Url::join` would replace the last segment.
 fn with_slash(mut url: Url) -> Url {
     if !url.path().ends_with('/') {
         url.set_path(&format!("{}/", url.path()));
@@ -286,7 +288,7 @@ fn stopping() -> ImportError {
     ImportError::Malformed("the program is stopping".to_owned())
 }
 
-/// Narinfos that are asked for at once.
+/// Maximum narinfo requests in flight.
 const ASKING_MAX: usize = 16;
 const BUFFER_LEN: usize = 64 << 10;
 /// Bytes that tell a plain NAR from a compressed one.

@@ -1,14 +1,15 @@
-//! Which file an argument of the command line stands for.
+//! Resolves command-line arguments through symlinks.
 
 use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-/// Follows `argument`, link by link, to the first file that `find` accepts, and gives what it found.
+/// Follows `argument` link by link and returns the first match of `find`.
 ///
-/// Links are followed as `nix path-info` follows them: only at the end of a path, and only while `find` accepts
-/// none. A program in a profile so stands for its own package, and a store path that is a link for itself. A file
-/// that is reached through a link further up, as `result/bin/x`, is tried where it really lies.
+/// As in `nix path-info`, only the last component is followed, and only until `find` matches. A
+/// program in a profile thus resolves to its own package, and a store path that is a symlink is not
+/// followed. A file under a symlinked directory, like `result/bin/x`, is tried at its canonical
+/// path.
 ///
 /// **Errors**: the argument does not exist, or its links lead nowhere.
 ///
@@ -27,7 +28,7 @@ pub(crate) fn follow<T>(
         };
         path = normal(&path.parent().unwrap_or(&path).join(target));
     }
-    // A relative link in a folder that is itself reached by a link exists only where it really lies.
+    // A relative link inside a symlinked directory only resolves from its real location.
     let real = path.canonicalize().or_else(|_| argument.canonicalize())?;
     Ok(find(&real))
 }
@@ -40,7 +41,7 @@ pub(crate) fn below(path: &Path, dir: &Path) -> Option<OsString> {
     }
 }
 
-/// An absolute path without `.` and `..`, which are taken off as text, as Nix does.
+/// Removes `.` and `..` from an absolute path lexically, as Nix does.
 fn normal(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for part in path.components() {

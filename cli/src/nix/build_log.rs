@@ -14,18 +14,18 @@ use thiserror::Error;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildLogs(PathBuf);
 
-/// Why a log that is there cannot be had.
+/// An error reading an existing log.
 #[derive(Debug, Error)]
 pub enum BuildLogError {
-    /// It cannot be read, or is not compressed as its name says.
+    /// The log is unreadable, or its compression does not match its extension.
     #[error("read {}", path.display())]
     Read {
         /// Its file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It is longer than [`LOG_LEN_MAX`].
+    /// The log is longer than [`LOG_LEN_MAX`].
     #[error("{} is longer than {LOG_LEN_MAX} bytes", path.display())]
     TooLong {
         /// Its file.
@@ -34,7 +34,7 @@ pub enum BuildLogError {
 }
 
 impl BuildLogs {
-    /// Those in `dir`.
+    /// The build logs in `dir`.
     pub fn at(dir: impl Into<PathBuf>) -> BuildLogs {
         BuildLogs(dir.into())
     }
@@ -58,8 +58,7 @@ impl BuildLogs {
         }
     }
 
-    /// Nix spreads logs over folders by the first two characters of the hash; very old ones lie in
-    /// one folder.
+    /// Nix shards logs by the first two characters of the hash; very old logs are not sharded.
     fn find(&self, derivation: &StorePath) -> Option<Found> {
         let name = derivation.to_string();
         let (start, rest) = name.split_at_checked(2)?;
@@ -91,7 +90,7 @@ fn recompress(plain: impl Read) -> io::Result<Option<Vec<u8>>> {
     Ok((len <= LOG_LEN_MAX).then_some(frame))
 }
 
-/// Longest log that is pushed, in plain bytes: what a node takes.
+/// The longest log a node accepts, in uncompressed bytes.
 pub const LOG_LEN_MAX: u64 = 64 << 20;
 /// Logs are text: a higher level costs much and wins little.
 const LEVEL: i32 = 3;

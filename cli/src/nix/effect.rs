@@ -1,7 +1,7 @@
 //! Whether a setting in a `nix.conf` has an effect.
 //!
-//! Another setting may replace it, and the daemon takes most settings only from users that it trusts. Nix itself knows
-//! about both.
+//! Another setting may override it, and the daemon accepts most settings only from trusted users.
+//! Both cases are detected by running Nix.
 
 use std::env;
 use std::path::PathBuf;
@@ -13,19 +13,19 @@ use crate::nix_conf::Substituter;
 /// The effect of a substituter that was written into a `nix.conf` of the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It substitutes from there.
+    /// Nix uses the substituter.
     Used,
     /// Nix does not read the setting, or replaces it by another.
     Overruled,
     /// The daemon does not trust the user, and follows only its own settings.
     Untrusted,
-    /// The daemon's own settings name it as well, but it was started before they did.
+    /// The system configuration lists the substituter too, but the daemon has not restarted since.
     Outdated,
-    /// Nix cannot be asked.
+    /// Nix could not be queried.
     Unknown,
 }
 
-/// Asks Nix what it makes of `substituter`.
+/// Checks whether Nix uses `substituter`.
 pub fn effect(substituter: &Substituter) -> Effect {
     let Some(ours) = Settings::ask(&[]) else {
         return Effect::Unknown;
@@ -48,7 +48,7 @@ pub fn effect(substituter: &Substituter) -> Effect {
     }
 }
 
-/// The folder of the settings that hold for every user.
+/// The system-wide Nix configuration directory.
 pub fn system_conf_dir() -> PathBuf {
     let set = env::var_os("NIX_CONF_DIR").filter(|dir| !dir.is_empty());
     set.map_or_else(|| "/etc/nix".into(), PathBuf::from)
@@ -88,7 +88,7 @@ impl Settings {
         words.any(|word| bare(word) == bare(wanted))
     }
 
-    /// Whether they name the substituter and all its keys.
+    /// Whether the settings list the substituter and all its keys.
     fn name(&self, substituter: &Substituter) -> bool {
         self.has("substituters", &substituter.url) && self.trust(substituter)
     }
@@ -99,13 +99,14 @@ impl Settings {
     }
 }
 
-/// The daemon's messages about settings that it does not take from this user; empty where none runs.
+/// The daemon's messages about settings it ignores from this user; empty without a daemon.
 ///
-/// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. Any question has the client send its settings.
+/// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. Any query makes the client send its
+/// settings.
 fn refused_settings() -> Option<String> {
     let store_dir = LocalStore::system().store_dir().clone();
     let output = Command::new("nix-store")
-        // Before 2.24, its messages about keys are for debugging.
+        // Before 2.24, messages about keys are logged at debug level.
         .args(["-vvv", "--check-validity", "--print-invalid"])
         .arg(format!("{store_dir}/{}-x", "0".repeat(32)))
         .stdin(Stdio::null())
@@ -116,7 +117,6 @@ fn refused_settings() -> Option<String> {
     Some(refused.collect::<Vec<_>>().join("\n"))
 }
 
-/// A URL without the slash that may end it.
 fn bare(url: &str) -> &str {
     url.strip_suffix('/').unwrap_or(url)
 }

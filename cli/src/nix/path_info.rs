@@ -1,4 +1,4 @@
-//! What `nix path-info --json` prints, in every format since Nix 2.8.
+//! Parses the output of `nix path-info --json` in every format since Nix 2.8.
 //!
 //! | printed by | shape |
 //! |---|---|
@@ -7,8 +7,8 @@
 //! | `--json-format 2` and `3` | the same under `info`, beside `version` and `storeDir`; keyed by base name |
 //!
 //! A hash is SRI, `sha256:<digits>` or `{algorithm, format, hash}`; a content address is Nix's text
-//! or `{method, hash}`; a signature is `name:base64` or `{keyName, sig}`; a reference is a full path
-//! or a base name. Each is taken wherever it stands, whatever the version says.
+//! or `{method, hash}`; a signature is `name:base64` or `{keyName, sig}`; a reference is a full
+//! path or a base name. Every form is accepted regardless of the declared version.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,10 @@ use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use serde_json::{Map, Value};
 use thiserror::Error;
 
-/// What Nix knows about some paths.
+/// Parsed output of `nix path-info`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// Directory that all the paths lie in.
+    /// The store directory of all the paths.
     pub store_dir: StoreDir,
     /// The valid paths, ordered by path, each once.
     pub valid: Vec<PathInfo>,
@@ -29,7 +29,7 @@ pub struct Answer {
     pub invalid: Vec<String>,
 }
 
-/// An answer of Nix that cannot be understood.
+/// An error parsing Nix's output.
 #[derive(Debug, Error)]
 pub enum PathInfoError {
     /// Not JSON.
@@ -38,7 +38,7 @@ pub enum PathInfoError {
     /// JSON of a shape no known version prints.
     #[error("output of nix path-info is neither a list nor an object of paths")]
     Shape,
-    /// The paths lie in different directories.
+    /// The paths are in different store directories.
     #[error("nix path-info names paths in {0} and in {1}")]
     StoreDirs(StoreDir, StoreDir),
     /// A store path, or the directory it is in, is malformed.
@@ -46,23 +46,23 @@ pub enum PathInfoError {
     Path {
         /// The path as printed.
         text: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: StorePathError,
     },
     /// A field is absent or has the wrong type.
-    #[error("nix path-info says nothing usable as {field} of {path}")]
+    #[error("nix path-info gives no usable {field} of {path}")]
     Field {
-        /// Whose field.
+        /// The store path.
         path: String,
-        /// Its name.
+        /// The field name.
         field: &'static str,
     },
     /// The NAR hash is not a SHA-256.
     #[error("narHash of {path}")]
     NarHash {
-        /// Whose hash.
+        /// The store path.
         path: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: HashError,
     },
 }
@@ -119,7 +119,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Skips what is neither an object nor `null`: fields that describe the document.
+    /// Skips values that are neither objects nor `null`: they are document metadata.
     fn read_map(&mut self, entries: Map<String, Value>) -> Result<(), PathInfoError> {
         for (path, entry) in entries.iter().filter(|(_, e)| e.is_object() || e.is_null()) {
             self.read_entry(path, entry)?;
@@ -174,7 +174,7 @@ impl Reader {
             other_lines: Default::default(),
         };
         for text in signatures(fields.get("signatures")) {
-            // Nix 2.8 keeps anything that it is given as a signature.
+            // Nix 2.8 does not validate signatures.
             let _ = info.add_signature_text(&text);
         }
         if let Some(provenance) = fields.get("provenance").filter(|it| !it.is_null()) {
@@ -199,7 +199,7 @@ impl Reader {
             .collect()
     }
 
-    /// Reads a full path, from which it learns the store directory, or a base name.
+    /// Parses a base name or a full path. A full path also sets the store directory.
     fn store_path(&mut self, text: &str) -> Result<StorePath, PathInfoError> {
         let base_name = match text.rsplit_once('/') {
             Some((dir, base_name)) => {

@@ -1,4 +1,4 @@
-//! Where a store of Nix keeps its paths and logs, and how Nix is told which store is meant.
+//! The directories of a Nix store, and the options that select it.
 
 use std::env;
 use std::ffi::OsString;
@@ -12,11 +12,11 @@ use reqwest::Url;
 /// A store, as `--store` names it, and its directories.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// The argument of `--store`; `None` for the store that Nix uses by itself.
+    /// The argument of `--store`; `None` for the default store.
     named: Option<OsString>,
-    /// The directory that paths are named by.
+    /// The logical store directory.
     pub(super) store_dir: StoreDir,
-    /// The directory that their files are in.
+    /// The store directory's location in the file system.
     pub(super) physical_dir: PathBuf,
     /// The directory of the build logs.
     pub(super) log_dir: PathBuf,
@@ -25,15 +25,15 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// The store that Nix uses by itself.
+    /// Nix's default store.
     pub(super) fn system() -> Place {
         let named = env::var("NIX_REMOTE").unwrap_or_default();
         Place::at(None, &parameters(&named))
     }
 
-    /// The store that Nix takes `named` for.
+    /// The store selected by `--store named`.
     ///
-    /// **Errors**: of the system, for what is neither a URL nor a directory.
+    /// **Errors**: an I/O error if `named` is neither a URL nor a directory.
     ///
     /// **Source**: `openStore` in Nix's `store-api.cc`, `LocalFSStoreConfig` in `local-fs-store.hh`.
     pub(super) fn named(named: &Path) -> io::Result<Place> {
@@ -54,7 +54,7 @@ impl Place {
         })
     }
 
-    /// The store with these parameters in its URL; Nix says what they leave open.
+    /// The store with these URL parameters. Queries Nix if they omit the store directory.
     fn at(named: Option<&str>, parameters: &[(String, String)]) -> Place {
         let parameter = |wanted: &str| {
             let mut found = parameters.iter().filter(|(name, _)| name == wanted);
@@ -83,7 +83,7 @@ impl Place {
         }
     }
 
-    /// The options that tell a program of Nix which store is meant.
+    /// The options that select this store in Nix commands.
     pub(super) fn option(&self) -> Vec<OsString> {
         option(self.named.as_ref())
     }
@@ -96,16 +96,16 @@ fn option(named: Option<&OsString>) -> Vec<OsString> {
         .collect()
 }
 
-/// Whether Nix takes this for the URL of a store, and not for the directory of one.
+/// Whether Nix parses `text` as a store URL rather than a directory.
 fn is_url(text: &str) -> bool {
     let scheme = text.split('?').next().unwrap_or(text);
     scheme.contains("://") || ["auto", "daemon", "local"].contains(&scheme)
 }
 
-/// The parameters of a store's URL. That of a chroot store may have its root in the path.
+/// The parameters of a store URL. A chroot store may give its root as the URL path.
 fn parameters(url: &str) -> Vec<(String, String)> {
     let (place, query) = url.split_once('?').unwrap_or((url, ""));
-    // A plus sign stands for itself, unlike in a form.
+    // A plus sign is literal, unlike in form encoding.
     let query = Url::parse(&format!("store:?{}", query.replace('+', "%2B")));
     let pairs = query.iter().flat_map(Url::query_pairs);
     let mut parameters: Vec<_> = pairs
@@ -118,8 +118,8 @@ fn parameters(url: &str) -> Vec<(String, String)> {
     parameters
 }
 
-/// The directory that Nix names paths by: it may have been built for another one, or configured. Without an answer it
-/// is the usual one.
+/// Asks Nix for its store directory, which depends on its build and configuration. Falls back to
+/// the environment, then the default.
 fn ask_store_dir(named: Option<&OsString>) -> StoreDir {
     let output = Command::new("nix-instantiate")
         .args(option(named))
@@ -140,8 +140,8 @@ fn store_dir_of_environment() -> StoreDir {
     set.unwrap_or_default()
 }
 
-/// The directory that a variable names, else the one that a Nix which is built for this store uses: `usual` where that is
-/// `/nix/store`, and as far from any other store.
+/// The directory in `variable`, or else `usual` with `/nix` replaced by the parent of `store_dir`,
+/// as in a Nix built for that store.
 fn system_dir(store_dir: &StoreDir, variable: &str, usual: &str) -> PathBuf {
     let set = env::var_os(variable).filter(|dir| !dir.is_empty());
     let beside = || {
@@ -152,7 +152,7 @@ fn system_dir(store_dir: &StoreDir, variable: &str, usual: &str) -> PathBuf {
     set.map_or_else(beside, PathBuf::from)
 }
 
-/// Where the paths of a chroot store lie in its root, whatever they are called.
+/// Location of a chroot store's paths under its root, regardless of the logical store directory.
 const CHROOT_STORE_DIR: &str = "/nix/store";
 const LOG_DIR: &str = "/nix/var/log/nix";
 const STATE_DIR: &str = "/nix/var/nix";
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_url_of_a_store_says_where_its_files_are() {
+    fn store_url_determines_directories() {
         let check = |url: &str, store_dir: &str, physical_dir: &str, log_dir: &str| {
             let place = Place::at(Some(url), &parameters(url));
             assert_eq!(place.store_dir.as_str(), store_dir, "{url}");

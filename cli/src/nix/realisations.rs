@@ -1,8 +1,8 @@
-//! Which paths the outputs of content-addressed derivations came to lie at.
+//! Realisations: the output paths of content-addressed derivations.
 //!
-//! The name of such an output depends on its contents, so Nix finds it only by its realisation. `nix realisation` wants
-//! the derivation, which an output does not name for sure, so this reads Nix's database. Its tables are missing where the
-//! feature `ca-derivations` was never in use.
+//! These output paths depend on their contents, so Nix finds them only through realisations. `nix
+//! realisation` needs the derivation, which an output does not reliably name, so this module reads
+//! Nix's database. The tables are missing if `ca-derivations` was never enabled.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::sqlite;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Realisations(PathBuf);
 
-/// One of them, as a binary cache holds it.
+/// A realisation in binary cache format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Realisation {
     /// The path of the output.
@@ -29,14 +29,14 @@ pub struct Realisation {
 }
 
 impl Realisations {
-    /// Those in the database of the store whose state is in `state_dir`.
+    /// The realisations in the Nix database under `state_dir`.
     pub fn new(state_dir: &Path) -> Realisations {
         Realisations(state_dir.join("db/db.sqlite"))
     }
 
-    /// All that are known, ordered by object. Blocks on the disk.
+    /// All realisations, ordered by object name. Blocks on the disk.
     ///
-    /// None where the database cannot be read: that of an older or newer Nix, or another user's.
+    /// Empty if the database is unreadable: from an older or newer Nix, or owned by another user.
     pub fn all(&self) -> Vec<Realisation> {
         let Ok(connection) = sqlite::open(&self.0) else {
             return Vec::new();
@@ -48,7 +48,8 @@ impl Realisations {
     }
 }
 
-/// Those of Nix up to 2.34: it calls a derivation by a hash that leaves out how its inputs are addressed.
+/// The schema up to Nix 2.34, which identifies a derivation by a hash that ignores how its inputs
+/// are addressed.
 ///
 /// **Source**: `Realisation::toJSON` in Nix's `realisation.cc`, `ca-specific-schema.sql`.
 fn by_hash(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> {
@@ -75,7 +76,7 @@ fn by_hash(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> {
     query(connection, REALISATIONS, realisation)
 }
 
-/// Those of Nix from 2.35 on.
+/// The schema since Nix 2.35.
 ///
 /// **Source**: `UnkeyedRealisation` in Nix's `realisation.cc`, `ca-specific-schema.sql`.
 fn by_derivation(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> {
@@ -92,7 +93,7 @@ fn by_derivation(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> 
     query(connection, BUILD_TRACES, realisation)
 }
 
-/// The realisations that a query finds, without those of no store path.
+/// Runs a query, skipping rows without a valid store path.
 fn query(
     connection: &Connection,
     sql: &str,
@@ -136,7 +137,7 @@ mod tests {
     const A: &str = "0c5b8vw40d1178xlpddw65q9gf1h2186-a";
     const B: &str = "psz32zc269jz40cx0spbf4rz4k0q39dj-b";
 
-    /// A database with these tables, as SQL.
+    /// Reads the realisations of a database created by `sql`.
     fn realisations(sql: &str) -> Vec<Realisation> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("db")).unwrap();
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_without_any_has_none() {
+    fn missing_tables_or_database_yield_no_realisations() {
         assert_eq!(realisations("CREATE TABLE ValidPaths (id INTEGER)"), []);
         assert_eq!(Realisations::new(Path::new("/nonexistent")).all(), []);
     }

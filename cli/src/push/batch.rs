@@ -1,8 +1,8 @@
 //! Groups paths into units of transfer: pure.
 //!
-//! A path with a large NAR travels alone; small ones share the price of a round trip and of a commit.
-//! Batches are in an order in which every reference of a path lies in its own or an earlier batch,
-//! and each names the batches it follows, so that a cache never shows a path before what it needs.
+//! A large NAR gets its own batch; small NARs share a round trip and a commit. A path's references
+//! are in the same or an earlier batch, and each batch lists its dependencies, so a cache never
+//! serves a path before its references.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -44,8 +44,8 @@ pub fn batches(infos: &[&PathInfo]) -> Vec<Batch> {
     groups.into_iter().enumerate().map(batch).collect()
 }
 
-/// Deals the paths out in `order`. A large one goes at once, before the small ones that are still
-/// being bundled; unless it needs one of them.
+/// Groups the paths in `order`. A large path goes ahead of the open bundle unless it refers to a
+/// path in that bundle.
 fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
     let mut groups = Vec::new();
     let mut bundle = Bundle::default();
@@ -72,7 +72,7 @@ fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
     groups
 }
 
-/// Small paths that will travel together.
+/// Small paths collected into one batch.
 #[derive(Default)]
 struct Bundle<'a> {
     paths: Vec<usize>,
@@ -96,8 +96,8 @@ impl<'a> Bundle<'a> {
     }
 }
 
-/// The numbers below `len`, those that a number refers to before it; otherwise ascending. A cycle,
-/// which no Nix store has, is broken somewhere.
+/// Sorts `0..len` topologically, references first and otherwise ascending. Cycles, which no Nix
+/// store has, are broken arbitrarily.
 pub(crate) fn references_first<R>(len: usize, references: impl Fn(usize) -> R) -> Vec<usize>
 where
     R: Iterator<Item = usize>,
@@ -127,7 +127,7 @@ where
 
 /// A larger NAR fills requests by itself.
 const BUNDLED_NAR_LEN_MAX: u64 = 2 << 20;
-/// Bytes of NAR in one bundle: what a worker reads again when something goes wrong.
+/// NAR bytes per bundle; bounds how much a retry rereads.
 const BUNDLE_NAR_LEN_MAX: u64 = 8 << 20;
 const BUNDLE_PATHS_MAX: usize = 64;
 /// References are names of up to 244 bytes in the head of a commit, whose body may be as short as a

@@ -1,5 +1,5 @@
-//! What the workers of a push know of each other: which batches are taken and finished, which paths
-//! failed, whether to go on.
+//! State shared by the workers of a push: claimed and finished batches, failed paths, and whether
+//! to stop.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +8,6 @@ use std::sync::{Mutex, MutexGuard};
 use attic_store::store_path::StorePath;
 use tokio::sync::Notify;
 
-/// Where the workers see each other's progress.
 #[derive(Default)]
 pub(super) struct Board {
     next: AtomicUsize,
@@ -26,15 +25,15 @@ struct BoardState {
 }
 
 impl Board {
-    /// A board on which `lacking` have failed already: they are not pushed, and nobody asks why.
+    /// Marks `lacking` as already failed, without listing them in `failures`.
     pub(super) fn without(lacking: BTreeSet<StorePath>) -> Board {
         let board = Board::default();
         board.lock().failed_names = lacking;
         board
     }
 
-    /// The next batch of `count` to take on. A batch waits for earlier ones only, and those have
-    /// been taken on by then, so the first of them never waits.
+    /// Claims the next of `count` batches. A batch only waits for earlier, already claimed batches,
+    /// so workers cannot deadlock.
     pub(super) fn next(&self, count: usize) -> Option<usize> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         (number < count).then_some(number)
@@ -45,7 +44,7 @@ impl Board {
         self.finished.notify_waiters();
     }
 
-    /// Returns once all `batches` are finished. Dropping it is safe.
+    /// Returns once all `batches` are finished. Cancel safe.
     pub(super) async fn wait_for(&self, batches: &BTreeSet<usize>) {
         loop {
             let finished = self.finished.notified();
@@ -75,7 +74,7 @@ impl Board {
         self.lock().stopped.get_or_insert(reason);
     }
 
-    /// Ends the push because the node has no space left, except for committing what has arrived.
+    /// Stops the push because the node is full. Fully uploaded paths are still committed.
     pub(super) fn starve(&self, reason: String) {
         let mut state = self.lock();
         state.stopped.get_or_insert(reason);

@@ -1,6 +1,6 @@
-//! Where a path holds separate debug information.
+//! Finds separate debug information in a path.
 //!
-//! Debuggers ask a cache for `debuginfo/<build id>.debug` and learn which file of which NAR to take.
+//! Debuggers fetch `debuginfo/<build id>.debug` from a cache to find the NAR and file to download.
 
 use std::fs;
 use std::path::Path;
@@ -14,13 +14,13 @@ pub(super) struct DebugFile {
     pub(super) member: String,
 }
 
-/// The files that the tree at `root` holds below `lib/debug/.build-id`, ordered. Blocks on the disk.
-/// What cannot be read counts as absent: the push itself will say so.
+/// The debug files under `lib/debug/.build-id` in `root`, sorted. Blocks on the disk. Read errors
+/// are ignored; the push itself reports them.
 ///
 /// **Source**: `index-debug-info` in Nix's `binary-cache-store.cc`.
 pub(super) fn debug_files(root: &Path) -> Vec<DebugFile> {
     let dir = root.join("lib/debug/.build-id");
-    // A link would lead to what is not in this NAR.
+    // A symlink could lead outside this NAR.
     let mut way = dir.ancestors().take(4);
     if !way.all(|dir| dir.symlink_metadata().is_ok_and(|meta| meta.is_dir())) {
         return Vec::new();

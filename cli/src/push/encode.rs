@@ -16,12 +16,12 @@ use super::window::{Piece, Window};
 pub(super) struct Encoders {
     permits: Arc<Semaphore>,
     make: fn() -> FrameEncoder,
-    /// Encoders at rest, at most one per permit: their tables are large.
+    /// Idle encoders, at most one per permit, reused because their tables are large.
     spare: Arc<Mutex<Vec<FrameEncoder>>>,
 }
 
 impl Encoders {
-    /// At most `threads` chunks are encoded at once, each by an encoder of `make`'s.
+    /// Encodes at most `threads` chunks at once, with encoders created by `make`.
     pub(super) fn new(threads: usize, make: fn() -> FrameEncoder) -> Encoders {
         Encoders {
             permits: Arc::new(Semaphore::new(threads)),
@@ -33,7 +33,7 @@ impl Encoders {
     /// Bodies of `chunks` requests with the records of `pieces`, each in segments to be sent one
     /// after the other. None is longer than `body_max` as long as every single record is shorter.
     ///
-    /// Dropping it stops after the groups that are being compressed.
+    /// Dropping the future stops encoding after the groups in progress.
     ///
     /// **Errors**: when the runtime stops.
     pub(super) async fn encode(
@@ -145,8 +145,7 @@ mod tests {
         fn event(&self, _: &Event<'_>) {}
     }
 
-    /// P4: an encoder is made only when none is at rest, so their number is that of the chunks that
-    /// were ever compressed at once.
+    /// P4: an encoder is created only when none is idle, so their number is the peak concurrency.
     async fn encoders_used(threads: usize) -> usize {
         let dir = tempfile::tempdir().unwrap();
         let location = dir.path().join("text");

@@ -1,4 +1,4 @@
-//! The disk space that a path takes on a node, where its plain NAR does not fit below the size cap.
+//! Measures the stored size of paths whose uncompressed NAR exceeds the room under the size cap.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -11,7 +11,7 @@ use super::plan::{Planned, Verdict};
 use crate::dump::dump;
 use crate::nix::LocalPath;
 
-/// Has the paths sent that fit once they are compressed. Reads each of these until it is known, and blocks for that.
+/// Changes `NoRoom` to `Send` for paths that fit once compressed. Blocks while reading them.
 pub(super) fn reconsider(paths: &mut [Planned], params: ChunkerParams) {
     for planned in paths {
         if let Verdict::NoRoom { room } = planned.verdict
@@ -47,5 +47,5 @@ fn fits(path: &LocalPath, room: u64, params: ChunkerParams) -> bool {
     read.is_ok() && len <= room
 }
 
-/// Bytes that a pack and the index need for a chunk besides its frame, about.
+/// Approximate pack and index overhead per chunk, in bytes.
 const RECORD_LEN: u64 = 128;

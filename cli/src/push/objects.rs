@@ -26,19 +26,19 @@ pub(super) struct Objects {
     sources: Vec<Source>,
 }
 
-/// What may have objects; that is found out when it is its turn.
+/// A possible source of objects, inspected at send time.
 #[derive(Clone)]
 enum Source {
     /// A derivation that was perhaps built here.
     Derivation(BuildLogs, StorePath),
     /// A path that perhaps holds debug information.
     Path(Arc<LocalPath>),
-    /// Where the output of a content-addressed derivation lies.
+    /// The output path of a content-addressed derivation.
     Realisation(Realisation),
 }
 
 impl Objects {
-    /// Those of `paths`; without `logs`, no build logs.
+    /// The debug information of `paths`, and their build logs if `logs` is given.
     pub(super) fn of(
         paths: &[Arc<LocalPath>],
         logs: Option<&BuildLogs>,
@@ -77,10 +77,10 @@ impl Objects {
         }
     }
 
-    /// Sends them, [`SENDING_MAX`] at a time, and gives up at the first failure that the next one
-    /// would only repeat.
+    /// Sends the objects, [`SENDING_MAX`] at a time. Stops at the first failure that would also
+    /// affect the rest.
     ///
-    /// Dropping it is safe.
+    /// Cancel safe.
     pub(super) async fn send(self, observer: &dyn Observer) {
         let mut sending = JoinSet::new();
         let mut sources = self.sources.into_iter();
@@ -182,7 +182,7 @@ impl Cause {
         }
     }
 
-    /// Whether the next object would fare no better.
+    /// Whether later objects would fail the same way.
     fn is_lasting(&self) -> bool {
         match self {
             Cause::Log(_) => false,
@@ -195,5 +195,5 @@ impl Cause {
     }
 }
 
-/// Objects under way at once; a log takes memory, compressed.
+/// Objects in flight at once; each compressed log is held in memory.
 const SENDING_MAX: usize = 4;

@@ -1,4 +1,4 @@
-//! Which paths to send, and why the others need not be: pure decisions over the node's answer.
+//! Decides from the node's response which paths to send. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -10,39 +10,39 @@ use attic_store::store_path::StoreDir;
 use crate::nix::LocalPath;
 use crate::push::Upstream;
 
-/// A path and what is to be done about it.
+/// A path and its verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
     /// The path.
     pub path: LocalPath,
-    /// What is to be done.
+    /// The decision for this path.
     pub verdict: Verdict,
 }
 
-/// What is to be done about a path, and why.
+/// Whether to send a path, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send it: the cache lacks it.
+    /// The cache lacks the path.
     Send {
-        /// Key whose name is on one of its signatures, though none of this name is good: such a
-        /// path is not known to be upstream.
+        /// An upstream key named by a signature that does not verify. The path is therefore not
+        /// known to be upstream.
         unproven: Option<String>,
     },
-    /// The cache has it.
+    /// The cache has the path.
     Cached,
-    /// The cache does not want what this key has signed.
+    /// An upstream key signed the path.
     Upstream {
         /// Name of the key.
         key: String,
     },
-    /// The node takes no NAR of this size.
+    /// The NAR exceeds the node's size limit.
     TooLarge {
-        /// The largest it takes, in bytes.
+        /// The limit in bytes.
         nar_size_max: u64,
     },
     /// A NAR of this size does not fit below the size cap of the node.
     NoRoom {
-        /// The largest that does, in bytes.
+        /// The remaining room in bytes.
         room: u64,
     },
 }
@@ -51,14 +51,14 @@ pub enum Verdict {
 #[derive(Clone, Debug)]
 pub struct Filter {
     upstream: TrustedKeys,
-    /// Names of more upstream keys, which cannot be checked.
+    /// Upstream keys known only by name, whose signatures cannot be verified.
     names: BTreeSet<String>,
     in_force: bool,
 }
 
 impl Filter {
-    /// What the cache's settings say; `upstream` may overrule them. Keys that cannot be read filter
-    /// nothing.
+    /// Builds the filter from the cache's settings, which `upstream` may override. Malformed keys
+    /// are ignored.
     pub fn new(session: &PushSession, upstream: Upstream) -> Filter {
         let keys = session.skip_signed_by.iter();
         Filter {
@@ -70,8 +70,8 @@ impl Filter {
         }
     }
 
-    /// Judges one path that the cache lacks. Only a signature that verifies counts, unless nothing but the name of its key
-    /// is known.
+    /// The verdict for a missing path. Signatures must verify, unless their key is known only by
+    /// name.
     fn judge(&self, path: &LocalPath, store_dir: &StoreDir) -> Verdict {
         let signatures = &path.info.signatures;
         match self
@@ -96,7 +96,7 @@ impl Filter {
         }
     }
 
-    /// Takes off the signatures that bear the name of an upstream key which did not make them.
+    /// Removes signatures that name an upstream key but do not verify.
     fn strip(&self, info: &mut PathInfo, store_dir: &StoreDir) {
         let fingerprint = info.fingerprint(store_dir);
         let good = |signature: &Signature| {
@@ -115,8 +115,8 @@ impl Filter {
     }
 }
 
-/// Judges every path, keeping their order. Signatures that only bear an upstream key's name are
-/// taken off: they are worth nothing to anybody.
+/// Assigns each path a verdict, preserving order. Removes signatures that name an upstream key but
+/// do not verify.
 pub fn decide(
     paths: Vec<LocalPath>,
     store_dir: &StoreDir,
@@ -152,9 +152,9 @@ pub struct Tally {
     pub send: u64,
     /// In the cache.
     pub cached: u64,
-    /// Not wanted.
+    /// Signed upstream.
     pub upstream: u64,
-    /// Not taken.
+    /// Too large for the node.
     pub too_large: u64,
 }
 

@@ -1,9 +1,8 @@
-//! A push session of the node, and what this program knows to have sent in it.
+//! Push sessions and the client's record of the chunks sent in them.
 //!
-//! The node makes a client prove that it holds the chunks it did not send in the session. Both sides
-//! must therefore agree on which those are, and [`Ledger`] is this side's record. Where it cannot
-//! know – a request broke off and the node may or may not have taken it in – the chunk is
-//! *unsure* and is sent again, after which both sides agree.
+//! The node requires proof of possession for chunks not sent in the session, so both sides must
+//! agree on which were sent. [`Ledger`] is the client's record. Chunks of an interrupted request
+//! may or may not have arrived; they are marked *unsure* and resent, which restores agreement.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicBool;
@@ -16,7 +15,6 @@ use tokio::sync::{Notify, OnceCell};
 
 use crate::client::{Client, ClientError};
 
-/// One session.
 #[derive(Debug)]
 pub(super) struct Session {
     /// Its name in URLs.
@@ -25,11 +23,11 @@ pub(super) struct Session {
     pub(super) challenge: [u8; 32],
     /// Whether the node wants a proof for every chunk it is asked about.
     pub(super) prove_chunks: bool,
-    /// Counts the sessions of a push.
+    /// Sequence number within the push.
     pub(super) generation: u64,
-    /// What was sent in it.
+    /// Chunks sent in this session.
     pub(super) ledger: Arc<Ledger>,
-    /// The node did not know it when it was last sent something.
+    /// Set when an upload finds that the node no longer has the session.
     pub(super) lost: AtomicBool,
 }
 
@@ -57,12 +55,12 @@ impl Session {
 #[derive(Debug)]
 pub(super) struct Sessions {
     client: Client,
-    /// All that is to be sent.
+    /// All paths to send.
     plan: PushPlan,
     current: Mutex<Arc<Slot>>,
 }
 
-/// Place of one session, which the first to need it opens.
+/// A session opened lazily by its first user.
 #[derive(Debug)]
 struct Slot {
     generation: u64,
@@ -86,7 +84,7 @@ impl Sessions {
 
     /// The session to work in; `None` when the cache already has everything.
     ///
-    /// Dropping it is safe.
+    /// Cancel safe.
     ///
     /// **Errors**: when a new session is needed and cannot be opened. The next call tries again.
     pub(super) async fn current(&self) -> Result<Option<Arc<Session>>, ClientError> {
@@ -146,7 +144,7 @@ impl Sessions {
     }
 }
 
-/// What the node means by a challenge that is no key.
+/// The error for a challenge that is not a valid key.
 pub(super) fn bad_challenge() -> ClientError {
     ClientError::Unintelligible {
         what: "challenge of push session".to_owned(),
@@ -163,7 +161,7 @@ pub(super) struct Ledger {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Somebody is sending it.
+    /// In flight.
     Flying,
     /// The node has it from this session.
     Landed,
@@ -171,19 +169,19 @@ enum State {
     Unsure,
 }
 
-/// What to do with one occurrence of a chunk.
+/// The action for one occurrence of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// Send it: nobody else does.
+    /// Send the chunk; no other task is sending it.
     Send,
-    /// Another occurrence is sent or on its way.
+    /// Another occurrence was sent or is in flight.
     Lean,
-    /// The node has it from elsewhere: prove that it is here too.
+    /// The node has the chunk from elsewhere; prove possession.
     Prove,
 }
 
 impl Ledger {
-    /// Those of `ids`, each once, of which only the node can say whether it wants them.
+    /// The distinct `ids` not in the ledger, which must be checked with the node.
     pub(super) fn unknown<'a>(&self, ids: impl Iterator<Item = &'a ChunkId>) -> Vec<ChunkId> {
         let chunks = self.lock();
         let mut seen = HashSet::new();
@@ -192,8 +190,8 @@ impl Ledger {
             .collect()
     }
 
-    /// Decides about `ids` in order, `wanted` being those that the node misses. The caller answers
-    /// for the ones to send through the claims.
+    /// Assigns each of `ids` a fate, in order. `wanted` holds the chunks the node lacks. The caller
+    /// must send the claimed chunks.
     pub(super) fn decide<'a>(
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
@@ -218,7 +216,7 @@ impl Ledger {
         (fates, claims)
     }
 
-    /// The node lacks these, whatever was thought: they must be sent.
+    /// Marks chunks that the node reported missing, so they are resent.
     pub(super) fn doubt<'a>(&self, ids: impl Iterator<Item = &'a ChunkId>) {
         let mut chunks = self.lock();
         for id in ids {
@@ -229,9 +227,9 @@ impl Ledger {
         }
     }
 
-    /// Waits until none of `ids` is on its way. Whether all arrived.
+    /// Waits for `ids` in flight and returns whether all arrived.
     ///
-    /// Dropping it is safe. It returns, because claims end when their holder does.
+    /// Cancel safe. Always finishes, because claims are released on drop.
     pub(super) async fn landed(&self, ids: &HashSet<ChunkId>) -> bool {
         loop {
             let changed = self.changed.notified();
@@ -246,7 +244,7 @@ impl Ledger {
         }
     }
 
-    /// Waits until none of `ids` is on its way, wherever it ended. Dropping it is safe.
+    /// Waits until none of `ids` is in flight, regardless of outcome. Cancel safe.
     pub(super) async fn settled(&self, ids: &HashSet<ChunkId>) {
         loop {
             let changed = self.changed.notified();
@@ -273,7 +271,7 @@ impl Ledger {
     }
 }
 
-/// The duty to send some chunks. Dropping it without [`Claims::landed`] leaves them unsure.
+/// Chunks the holder must send. Dropping this without [`Claims::landed`] marks them unsure.
 #[derive(Debug)]
 pub(super) struct Claims {
     ids: Vec<ChunkId>,
@@ -281,7 +279,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// The node has taken them all in.
+    /// Marks all claimed chunks as received by the node.
     pub(super) fn landed(mut self) {
         let ids = std::mem::take(&mut self.ids);
         self.settle(ids, State::Landed);
@@ -337,9 +335,10 @@ mod tests {
         assert_eq!(decide(&ledger, &[a], &[a]).0, [Fate::Lean]);
     }
 
-    /// A request that broke off may have been carried out: proving such a chunk could be wrong.
+    /// An interrupted request may have been executed, so including its chunks in a proof could be
+    /// wrong.
     #[test]
-    fn what_a_dropped_claim_may_have_sent_is_sent_again() {
+    fn chunks_of_a_dropped_claim_are_resent() {
         let ledger = Arc::<Ledger>::default();
         let [a] = ids(0..1)[..] else {
             unreachable!("one id")
@@ -350,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_node_lost_is_sent_again() {
+    fn chunks_lost_by_the_node_are_resent() {
         let ledger = Arc::<Ledger>::default();
         let [a, b] = ids(0..2)[..] else {
             unreachable!("two ids")
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn leaning_waits_for_the_sender_and_learns_how_it_went() {
+    async fn landed_waits_for_the_sender_and_reports_the_outcome() {
         let ledger = Arc::<Ledger>::default();
         let [a, b] = ids(0..2)[..] else {
             unreachable!("two ids")

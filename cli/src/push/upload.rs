@@ -1,11 +1,11 @@
 //! Sends batches: read once, ask, compress, send what is missing, commit.
 //!
-//! A batch is sent in rounds. A round that fails for a passing reason – the session is lost, the node
-//! lost chunks, a chunk that another batch was sending did not arrive – is followed by another
-//! one, which reads the NARs again and sends only what is not there yet.
+//! A batch is sent in rounds. After a transient failure (a lost session, lost chunks, or a chunk
+//! that another batch failed to send), the next round rereads the NARs and sends only the missing
+//! chunks.
 //!
-//! A node that has no space left ends the push, but not before the paths are committed that have
-//! wholly arrived, in this batch and in the others under way.
+//! If the node runs out of space, the push stops after committing the fully uploaded paths of all
+//! batches in flight.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem;
@@ -33,12 +33,12 @@ use crate::client::{Client, ClientError};
 use crate::nix::LocalPath;
 use crate::ui::chain;
 
-/// One push under way.
+/// A push in progress.
 pub(super) struct Upload {
     pub(super) client: Client,
     pub(super) sessions: Sessions,
     pub(super) paths: Vec<Arc<LocalPath>>,
-    /// Where their NARs are, unless in the local store.
+    /// The NAR source; `None` for the local store.
     pub(super) nars: Option<Arc<dyn Nars>>,
     pub(super) batches: Vec<Batch>,
     pub(super) params: ChunkerParams,
@@ -52,9 +52,9 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Sends all batches, `jobs` at a time, and gives the paths that did not arrive, with reasons.
+    /// Sends all batches, `jobs` at a time. Returns the failed paths with reasons.
     ///
-    /// Dropping it stops everything; what was sent stays with the node for a while.
+    /// Dropping the future cancels all workers; the node keeps uploaded chunks for a while.
     pub(super) async fn run(self: &Arc<Self>, jobs: usize) -> Vec<(StorePath, String)> {
         let mut workers = JoinSet::new();
         for _ in 0..jobs.min(self.batches.len()) {
@@ -102,20 +102,20 @@ impl Upload {
             rounds += 1;
             let stopped = self.board.stopped();
             if rounds >= ROUNDS_MAX || stopped.is_some() {
-                // What ended the push says more than what it did to this batch.
+                // Prefer the reason the push stopped over its effect on this batch.
                 let reason = stopped.unwrap_or(trouble);
                 todo.drain(..).for_each(|at| self.fail(at, &reason));
             }
         }
     }
 
-    /// One attempt at the paths `todo`. Those that succeed or are refused for good leave it.
+    /// Makes one attempt, removing from `todo` the paths that succeed or fail permanently.
     async fn round(self: &Arc<Self>, batch: &Batch, todo: &mut Vec<usize>) -> Result<(), Trouble> {
         if let Some(reason) = self.board.stopped() {
             return Err(Trouble::Stopped(reason));
         }
         let Some(session) = self.sessions.current().await? else {
-            // Committed by an earlier round whose answer was lost, or by somebody else.
+            // Committed by an earlier round whose response was lost, or by another client.
             todo.drain(..)
                 .for_each(|at| self.succeed(at, 0, Duration::ZERO));
             return Ok(());
@@ -163,7 +163,7 @@ impl Upload {
                     todo.push(at);
                 }
                 CommitOutcome::Rejected { message } => {
-                    // Of the last body the node may have kept chunks that it knows nothing of.
+                    // A full node may have kept chunks of the last body without recording them.
                     let starved = self.board.stopped().filter(|_| self.board.starved());
                     self.fail(at, &starved.unwrap_or(message));
                 }
@@ -172,7 +172,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Brings all chunks of the paths `todo` to the node, except those it has.
+    /// Uploads the chunks of `todo` that the node lacks.
     async fn transfer(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -185,7 +185,7 @@ impl Upload {
             Err(Trouble::SessionLost) => Err(cause_of_loss(sending).await),
             Err(Trouble::Client(error)) if is_full(&error) => {
                 self.board.starve(chain(&error));
-                // What is on its way may still find space.
+                // Requests in flight may still fit.
                 sending.join_all().await;
                 Err(Trouble::Client(error))
             }
@@ -193,7 +193,7 @@ impl Upload {
         }
     }
 
-    /// The same; what is still being sent when it fails is left in `sending`.
+    /// Implements `transfer`. On failure, requests in flight remain in `sending`.
     async fn transfer_by(
         self: &Arc<Self>,
         sending: &mut JoinSet<Result<(), Trouble>>,
@@ -237,11 +237,10 @@ impl Upload {
         }
     }
 
-    /// After `trouble` with a node that has no space left, fails the paths that were not read to their
-    /// end, so that the others can be committed: of a body that was refused the node may have kept the
-    /// beginning, and it knows best which paths have wholly arrived.
+    /// If the node is full, fails the partly read paths so the rest can be committed. The node may
+    /// have kept the start of a refused body, so only it knows which paths are complete.
     ///
-    /// **Errors**: the trouble, when it has another cause.
+    /// **Errors**: `trouble` itself, if it has another cause.
     async fn salvage(
         &self,
         trouble: Trouble,
@@ -270,7 +269,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Asks the node about the chunks nothing is known of, and decides about all.
+    /// Queries the node for unknown chunks, then assigns every chunk a fate.
     async fn decide(
         &self,
         session: &Session,
@@ -358,7 +357,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Sends a body when there is room for it, and unless another one just found the session gone.
+    /// Sends a body once the in-flight limit allows, unless the session was lost meanwhile.
     async fn put(&self, session: &Session, body: Vec<Bytes>) -> Result<(), Trouble> {
         let _room = self.unanswered.room_for(&body).await;
         let _permit = self.permit().await;
@@ -402,7 +401,7 @@ impl Upload {
             .collect())
     }
 
-    /// Sends the chunk lists ahead that are too long for the body of a commit.
+    /// Uploads in advance the chunk lists too long for a commit body.
     async fn list(
         &self,
         session: &Session,
@@ -421,8 +420,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Fails the paths that would refer to one that failed. Not those that are imported: what another
-    /// cache had without a reference is worth having all the same.
+    /// Fails paths that refer to a failed path. Imports are exempt: a path is worth keeping even if
+    /// its source lacks a reference.
     fn leave_out_dangling(&self, todo: &mut Vec<usize>, drafts: &mut Vec<Draft>) {
         if self.nars.is_some() {
             return;
@@ -467,8 +466,8 @@ impl Upload {
     }
 }
 
-/// Bounds the bytes of bodies that are sent and not yet answered: they are what is sent again when
-/// either side dies, and shall be no more than one body may have.
+/// Limits unacknowledged bytes to the maximum body size, which bounds the data resent if either
+/// side crashes.
 pub(super) struct Unanswered {
     len_max: u32,
     room: Semaphore,
@@ -484,8 +483,7 @@ impl Unanswered {
         }
     }
 
-    /// Waits for room, which is taken until the permit is dropped. A body that is too long for the node
-    /// goes alone.
+    /// Reserves room until the permit is dropped. An oversized body reserves all of it.
     async fn room_for(&self, body: &[Bytes]) -> SemaphorePermit<'_> {
         let len: usize = body.iter().map(Bytes::len).sum();
         let len = u32::try_from(len).unwrap_or(u32::MAX).min(self.len_max);
@@ -515,8 +513,8 @@ async fn join(sending: &mut JoinSet<Result<(), Trouble>>) -> Result<(), Trouble>
     }
 }
 
-/// Why a session is gone, as far as what is still being sent in it is told: a node that refuses a
-/// body for good may end the session with it, and then every other request merely finds none.
+/// Looks for the cause of a lost session among the requests in flight. The node may end the session
+/// when it permanently refuses a body; the other requests then only see a missing session.
 async fn cause_of_loss(mut sending: JoinSet<Result<(), Trouble>>) -> Trouble {
     while let Some(sent) = sending.join_next().await {
         match sent.expect("senders do not panic") {
@@ -529,7 +527,7 @@ async fn cause_of_loss(mut sending: JoinSet<Result<(), Trouble>>) -> Trouble {
     Trouble::SessionLost
 }
 
-/// What is known about one path of a round.
+/// State of one path in a round.
 struct Draft {
     chunks: Vec<ChunkId>,
     proof: Option<Possession>,
@@ -537,7 +535,7 @@ struct Draft {
     /// Plain bytes of the chunks that were sent for it.
     sent_bytes: u64,
     begun: Instant,
-    /// From its first chunk until all were with the node; without waiting for other paths.
+    /// Time from the first chunk until the node had all chunks, excluding waits for other paths.
     took: Duration,
 }
 
@@ -580,7 +578,7 @@ enum Trouble {
     Stale,
     /// The push is over.
     Stopped(String),
-    /// A request failed, however often it was repeated.
+    /// A request failed after all retries.
     Client(ClientError),
 }
 
@@ -601,13 +599,13 @@ impl From<ClientError> for Trouble {
     }
 }
 
-/// What an error makes pointless.
+/// The scope that an error aborts.
 enum Reach {
-    /// Going on with this round.
+    /// The current round.
     Round,
-    /// Trying this batch again.
+    /// The batch, without retries.
     Batch,
-    /// Everything else, too.
+    /// The whole push.
     Push,
 }
 

@@ -1,8 +1,8 @@
 //! Reads NARs into windows: runs of whole chunks, a few MiB long, in memory.
 //!
-//! A window is the unit in which a push asks what is missing, compresses and sends. All windows of a
-//! push come from one pool, which bounds its memory: who finds the pool empty waits until somebody
-//! drops a window. A window in use never waits for another one, so the pool cannot lock up.
+//! A push queries, compresses and sends one window at a time. All windows come from one pool, which
+//! bounds memory: a reader waits while the pool is empty. A window's holder never waits for another
+//! window, so the pool cannot deadlock.
 
 use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
@@ -35,7 +35,6 @@ pub(super) struct Window {
 pub(super) struct Piece {
     /// Position of its path in the list that is read.
     pub(super) path: usize,
-    /// Its name.
     pub(super) id: ChunkId,
     range: Range<usize>,
 }
@@ -66,7 +65,7 @@ impl Drop for Window {
     }
 }
 
-/// The memory of a push.
+/// Bounds the memory of a push.
 #[derive(Debug)]
 pub(super) struct WindowPool {
     permits: Arc<Semaphore>,
@@ -97,7 +96,7 @@ impl WindowPool {
     }
 }
 
-/// A path could not be read as what Nix says it is.
+/// A path that is unreadable or does not match Nix's metadata.
 #[derive(Debug)]
 pub(super) struct Unreadable {
     /// Position of the path.
@@ -108,16 +107,16 @@ pub(super) struct Unreadable {
 /// Why a path could not be read.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// Its tree has no NAR.
+    /// The tree cannot be serialised as a NAR.
     #[error(transparent)]
     Dump(#[from] DumpError),
-    /// Its NAR has another length than Nix's database says: it was changed after it was built.
+    /// The NAR's length differs from Nix's database: the path changed after it was built.
     #[error("NAR does not have the {expected} bytes that Nix knows; the path was changed")]
     Length {
-        /// What Nix's database says.
+        /// The length in Nix's database.
         expected: u64,
     },
-    /// The cache that it is imported from does not give its NAR.
+    /// The import source cannot provide the NAR.
     #[error(transparent)]
     Import(#[from] ImportError),
 }
@@ -209,7 +208,7 @@ struct Filler {
     pool: Arc<WindowPool>,
     runtime: Handle,
     sender: Sender<Result<Window, Unreadable>>,
-    /// Nobody receives any more.
+    /// The receiver was dropped.
     stopped: bool,
 }
 
@@ -264,5 +263,5 @@ const _: () = assert!(WINDOW_LEN >= CHUNK_LEN_MAX);
 const WINDOWS_MIN: usize = 4;
 /// With the frames made from them: 48 MiB.
 pub(super) const WINDOWS_MAX: usize = 6;
-/// Windows that are read and not yet looked at.
+/// Windows read but not yet processed.
 const QUEUED_WINDOWS: usize = 1;

@@ -1,4 +1,4 @@
-//! How a push looks: a bar per path on a terminal, a line per path elsewhere, JSON for programs.
+//! Push progress: a bar per path on a terminal, a line per path elsewhere, or JSON.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -22,7 +22,7 @@ pub struct Bars {
 }
 
 impl Bars {
-    /// Shows on `ui` a push without an end, each failure as it comes.
+    /// For a continuous push: prints each failure immediately.
     pub fn new(ui: Ui) -> Bars {
         Bars {
             ui,
@@ -31,7 +31,7 @@ impl Bars {
         }
     }
 
-    /// The same for a push that ends with a list of failures.
+    /// For a single push, whose caller lists the failures at the end.
     pub fn of_one_run(ui: Ui) -> Bars {
         Bars {
             lists_failures: true,
@@ -69,7 +69,7 @@ impl Bars {
         }
     }
 
-    /// Takes the bar of a path away.
+    /// Removes a path's bar.
     fn end(&self, path: &StorePath) {
         let bar = self
             .shown
@@ -98,13 +98,14 @@ impl Observer for Bars {
                 let line = pushed_line(path, nar_size, sent_bytes, elapsed);
                 self.ui.say(line);
             }
-            // The last line counts them.
+            // Counted in the summary line.
             Event::Cached { .. } | Event::Upstream { .. } => {}
             Event::Untold { path } => self.ui.warn(format_args!(
-                "{path} has too many references to tell the cluster of it: only this node serves it"
+                "{path} has too many references to announce to the cluster: only this node \
+                 serves it"
             )),
             Event::Refused { path, file } => self.ui.warn(format_args!(
-                "Nix 2.34.7 and later cannot fetch {path}: {} lies 64 levels deep, or its name is longer than 255 bytes",
+                "Nix 2.34.7 and later cannot fetch {path}: {} is 64 levels deep, or its name is longer than 255 bytes",
                 file.display()
             )),
             Event::Failed { path, reason } => {
@@ -119,12 +120,12 @@ impl Observer for Bars {
     }
 }
 
-/// Objects on stdout, one a line, when a path is done.
+/// Prints one JSON object per line to stdout as paths finish.
 #[derive(Debug)]
 pub struct JsonLines(pub Ui);
 
 impl Observer for JsonLines {
-    /// A reader that went away does not stop the push.
+    /// A closed stdout does not stop the push.
     fn event(&self, event: &Event<'_>) {
         let object = match *event {
             Event::Started { .. } | Event::Advanced { .. } => return,
@@ -199,14 +200,14 @@ fn style() -> ProgressStyle {
     )
 }
 
-/// More than fit a small terminal are of no use.
+/// Fits a small terminal.
 const BARS_MAX: usize = 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// P6: attic's words.
+    /// P6: the wording matches attic's.
     #[test]
     fn p6_lines_are_attics() {
         let path: StorePath = "psz32zc269jz40cx0spbf4rz4k0q39dj-libgcc-12"

@@ -15,7 +15,7 @@ use crate::import::attic::{Attic, AtticCache, Storage};
 use crate::push::Event;
 use crate::ui::chain;
 
-/// Imports cache after cache. One that cannot be made costs the others nothing.
+/// Imports each cache in turn. Failing to create one cache does not affect the others.
 pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<(), CliError> {
     let mut import = Import::new(context, args.how)?;
     let (database, storage) = (args.database.0, args.storage);
@@ -49,22 +49,22 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<(), 
     import.conclude()
 }
 
-/// Keys that attic may mean when it names an upstream: that of cache.nixos.org, and those of its own
-/// caches.
+/// Keys that attic's upstream key names may refer to: the key of cache.nixos.org and the keys of
+/// attic's own caches.
 fn known_keys(caches: &[AtticCache]) -> Vec<PublicKey> {
     let nixos = NIXOS_KEY.parse().ok();
     let own = caches.iter().map(|cache| cache.key.public());
     nixos.into_iter().chain(own).collect()
 }
 
-/// What becomes of a cache of attic on the node.
+/// State of the node's cache that an attic cache is imported into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
-    /// It is made.
+    /// Missing; will be created.
     New,
-    /// It is there and has no path: it is given attic's key and settings.
+    /// Exists but has no paths; receives attic's key and settings.
     Empty,
-    /// It is there, and stays as it is.
+    /// Exists; keeps its key and settings.
     There,
 }
 
@@ -95,7 +95,7 @@ impl Import<'_> {
         known: &[PublicKey],
     ) -> Result<(), CliError> {
         let target = match self.prepare(&cache, known).await {
-            // That is about this cache alone.
+            // These errors affect only this cache.
             Err(error @ CliError::Client(ClientError::Refused { .. }))
             | Err(error @ CliError::Incomplete(_)) => {
                 self.fail_cache(cache.name.as_str(), &chain(&error));
@@ -124,7 +124,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Sees to it that the node has the cache, with attic's key and settings unless it is in use.
+    /// Ensures that the cache exists, with attic's key and settings unless it is already in use.
     async fn prepare(&self, cache: &AtticCache, known: &[PublicKey]) -> Result<Target, CliError> {
         let target = match self.client.cache(&cache.name).await {
             Err(error) if error.is_no_such_cache() => Target::New,
@@ -179,7 +179,7 @@ impl Import<'_> {
         Ok(self.client.create_cache(&create).await?)
     }
 
-    /// What to make of a cache of the node that has the same name.
+    /// Classifies the node's existing cache of the same name.
     ///
     /// **Errors**: [`CliError::Incomplete`] if attic's signatures would be refused there.
     async fn judge(&self, cache: &AtticCache, view: &CacheView) -> Result<Target, CliError> {
@@ -197,8 +197,8 @@ impl Import<'_> {
         }
         if !view.old_public_keys.contains(&ours) {
             self.ui.warn(format_args!(
-                "cache {} has paths here and a key of its own: what is imported bears attic's \
-                 signature too, what is pushed later does not",
+                "cache {} has paths here and a key of its own: imported paths also carry attic's \
+                 signature, but paths pushed later will not",
                 cache.name
             ));
         }
@@ -206,7 +206,7 @@ impl Import<'_> {
     }
 }
 
-/// Paths that are in memory at once: one request asks which of them the node lacks.
+/// Paths held in memory at once and checked against the node in one request.
 const GROUP_LEN: usize = 8192;
 const OTHER_KEY: &str = "the node's cache of this name has paths, and another key of the same name";
 const NIXOS_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";

@@ -15,7 +15,7 @@ use crate::nix::effect::setting;
 use crate::queue::Queue;
 use crate::shell::quote;
 
-/// Writes the script, and shows the command that has Nix call it.
+/// Writes the script and shows how to configure Nix to call it.
 pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<(), CliError> {
     let ui = &context.ui;
     let dir = queue_dir(context, &args.queue)?;
@@ -71,7 +71,7 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<(), CliEr
         };
         ui.hint(format_args!("Nix does not call it yet: {remedy}"));
     }
-    ui.say("Push what is queued, and what comes, with: attic-node queue run CACHE");
+    ui.say("Push queued paths continuously with: attic-node queue run CACHE");
     Ok(())
 }
 
@@ -115,7 +115,7 @@ fn install(file: &Path, script: &str) -> io::Result<()> {
     fs::set_permissions(file, fs::Permissions::from_mode(0o755))
 }
 
-/// Makes the data directory where no node has run yet.
+/// Creates the data directory if no node has run yet.
 fn make_parent(dir: &Path) -> Result<(), CliError> {
     let parent = dir.parent().unwrap_or(dir);
     let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);

@@ -1,7 +1,7 @@
-//! The pulse of a watcher: a file that node_exporter's textfile collector shows to Prometheus.
+//! Watcher metrics, written to a file for node_exporter's textfile collector.
 //!
-//! The node's own `/metrics` is no place for it: anybody may read that, so it names no caches, and a watcher whose
-//! node is away could say nothing there.
+//! The node's `/metrics` is unsuitable: it is public, so it must not name caches, and it is
+//! unavailable while the node is down.
 
 use std::fs;
 use std::io;
@@ -13,27 +13,27 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::ui::Ui;
 
-/// Writes the file again and again.
+/// Writes the metrics file periodically.
 pub(super) struct Pulse {
     file: PathBuf,
     cache: CacheName,
     ui: Ui,
     tick: Interval,
-    /// Whether the file could not be written last.
+    /// Whether the last write failed.
     failed: bool,
 }
 
-/// How a watcher stands. Times are seconds since 1970.
+/// A watcher's state. Times are Unix seconds.
 pub(super) struct Standing {
     pub(super) now: u64,
-    /// What came before has been pushed, or given up.
+    /// All paths added before this time have been pushed or dropped.
     pub(super) pushed_until: u64,
     /// Paths that are not pushed yet.
     pub(super) waiting: usize,
 }
 
 impl Pulse {
-    /// One that is due at once. Needs a runtime.
+    /// The first write is due immediately. Needs a runtime.
     pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> Pulse {
         let mut tick = interval(EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -46,12 +46,12 @@ impl Pulse {
         }
     }
 
-    /// Returns when the file is to be written. Dropping it is safe.
+    /// Waits until the next write is due. Cancel safe.
     pub(super) async fn due(&mut self) {
         self.tick.tick().await;
     }
 
-    /// Writes the file. That it cannot be written is said once: a disk may be full for a while.
+    /// Writes the file. Consecutive failures warn only once, as a disk may be full for a while.
     pub(super) fn beat(&mut self, standing: &Standing) {
         let written = replace(&self.file, &text(&self.cache, standing));
         if let Err(error) = &written
@@ -64,7 +64,7 @@ impl Pulse {
     }
 }
 
-/// Puts the text where the one before was, whole at every moment.
+/// Replaces the file atomically.
 fn replace(file: &Path, text: &str) -> io::Result<()> {
     let mut draft = file.as_os_str().to_owned();
     draft.push(".tmp");
@@ -98,7 +98,7 @@ fn text(cache: &CacheName, standing: &Standing) -> String {
     lines.concat()
 }
 
-/// As often as Prometheus mostly looks.
+/// A typical Prometheus scrape interval.
 const EVERY: Duration = Duration::from_secs(15);
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn p8_the_text_is_what_the_collector_reads() {
+    fn p8_metrics_use_the_textfile_format() {
         let standing = Standing {
             now: 1_789_000_015,
             pushed_until: 1_789_000_000,

@@ -1,7 +1,7 @@
-//! Attic's database: the SQL, and rows as they are.
+//! SQL queries and raw rows of attic's database.
 //!
-//! Written for attic's own SQLite files since 2023, and for tables that were copied from PostgreSQL as
-//! text: there a number is text, a truth value `t` or `f`, and NULL is empty.
+//! Supports attic's SQLite files since 2023, and tables copied from PostgreSQL as text, where
+//! numbers are strings, booleans are `t` or `f`, and NULL is empty.
 //!
 //! **Source**: `server/src/database` of attic: `migration` for the tables, `entity` for what is in them.
 
@@ -17,7 +17,7 @@ use crate::import::ImportError;
 use crate::push::batch::references_first;
 use crate::sqlite::{self, OpenError};
 
-/// An open database, which is only read.
+/// A read-only connection.
 #[derive(Debug)]
 pub(super) struct Database(Mutex<Connection>);
 
@@ -55,7 +55,7 @@ pub(super) struct ChunkRow {
     /// `sha256:<hex>` of the plain chunk.
     pub(super) hash: String,
     pub(super) compression: String,
-    /// Where its file is, as JSON.
+    /// The file's location, as JSON.
     pub(super) remote_file: String,
 }
 
@@ -117,7 +117,7 @@ impl Database {
             let Some(number) = number.and_then(|hash| numbers.get(&hash)) else {
                 continue;
             };
-            // One that is malformed is told of when its turn comes.
+            // A malformed list is reported when the object is imported.
             let names = serde_json::from_str::<Vec<String>>(&row.get::<_, String>(2)?);
             let names = names.unwrap_or_default();
             let hashes = names.iter().filter_map(|name| hash_part(name));
@@ -127,7 +127,7 @@ impl Database {
         Ok(order.into_iter().map(|at| ids[at]).collect())
     }
 
-    /// Objects by id, in that order. Those that are gone are left out.
+    /// Objects in the order of `ids`, skipping deleted objects.
     pub(super) fn paths(&self, ids: &[i64]) -> Result<Vec<ObjectRow>, ImportError> {
         let row = |row: &Row<'_>| {
             Ok(ObjectRow {
@@ -160,7 +160,7 @@ impl Database {
         Ok(rows.collect::<Result<_, _>>()?)
     }
 
-    /// The chunks of a NAR in order; `None` for those that attic has forgotten.
+    /// The chunks of a NAR in order; `None` for a missing row.
     pub(super) fn chunks(&self, nar: i64) -> Result<Vec<Option<ChunkRow>>, ImportError> {
         let connection = self.lock();
         let mut statement = connection.prepare(CHUNKS)?;

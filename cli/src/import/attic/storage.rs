@@ -1,7 +1,7 @@
 //! Attic's storage: the files of chunks.
 //!
-//! Attic writes a file `<uuid>.chunk` for each chunk, into a bucket, or into a directory below the first
-//! one and the first two characters of its name; before 2025 into the directory itself.
+//! Attic writes one `<uuid>.chunk` file per chunk, to a bucket or a directory. Directories are
+//! sharded by the first and then the first two characters of the name; before 2025 they were flat.
 //!
 //! **Source**: `server/src/storage` of attic.
 
@@ -17,7 +17,7 @@ use serde::Deserialize;
 use super::database::ChunkRow;
 use crate::import::ImportError;
 
-/// Where the files of chunks are.
+/// The location of attic's chunk files.
 #[derive(Clone, Debug)]
 pub struct Storage(Place);
 
@@ -27,16 +27,16 @@ enum Place {
     Bucket(Objects),
 }
 
-/// A chunk whose file is there. Of one in a bucket that shows when it is read.
+/// A located chunk file. In a bucket, existence is only checked on read.
 pub(super) struct StoredChunk {
     /// The file, as attic calls it.
     pub(super) name: String,
     pub(super) encoding: Encoding,
-    /// In a directory.
+    /// Only used with directory storage.
     path: PathBuf,
 }
 
-/// How attic's database says where a file is.
+/// A file location in attic's database.
 #[derive(Deserialize)]
 enum RemoteFile {
     Local { name: String },
@@ -62,7 +62,7 @@ impl Storage {
 
     /// The file of a chunk, if it is there.
     ///
-    /// **Errors**: the row makes no sense, or the directory cannot be read.
+    /// **Errors**: the row is malformed, or the directory cannot be read.
     pub(super) fn find(&self, row: &ChunkRow) -> Result<Option<StoredChunk>, ImportError> {
         let compression = row.compression.parse::<Compression>();
         let compression = compression.map_err(|error| ImportError::Malformed(error.to_string()))?;
@@ -78,9 +78,9 @@ impl Storage {
         }))
     }
 
-    /// Opens the file of a chunk. Of several in a bucket that are open, all are on their way at once.
+    /// Opens a chunk file. Open bucket objects download concurrently.
     ///
-    /// **Errors**: it is gone meanwhile, or cannot be read.
+    /// **Errors**: the file has disappeared or cannot be read.
     pub(super) fn read(&self, chunk: &StoredChunk) -> Result<Reader, ImportError> {
         let reader: Box<dyn Read> = match &self.0 {
             Place::Directory(_) => {
@@ -99,7 +99,7 @@ impl Storage {
 /// Compressed bytes of a chunk.
 pub(super) type Reader = BufReader<Box<dyn Read>>;
 
-/// A file by its name, in either place where attic has put such.
+/// Looks for a file in the sharded layout, then the flat layout.
 fn find_file(dir: &Path, name: &str) -> Result<Option<PathBuf>, ImportError> {
     let nested = || Some(dir.join(name.get(..1)?).join(name.get(..2)?).join(name));
     for path in nested().into_iter().chain([dir.join(name)]) {
@@ -114,7 +114,7 @@ fn find_file(dir: &Path, name: &str) -> Result<Option<PathBuf>, ImportError> {
 
 /// The name of a file below the storage.
 fn file_name(json: &str) -> Result<String, ImportError> {
-    let malformed = |why: String| ImportError::Malformed(format!("place of a chunk: {why}"));
+    let malformed = |why: String| ImportError::Malformed(format!("chunk location: {why}"));
     let name = match serde_json::from_str(json).map_err(|error| malformed(error.to_string()))? {
         RemoteFile::Local { name } | RemoteFile::S3 { key: name } => name,
         RemoteFile::Http { url } => return Err(malformed(format!("{url} is not a file"))),
@@ -122,7 +122,7 @@ fn file_name(json: &str) -> Result<String, ImportError> {
     let is_name = |part| matches!(part, Component::Normal(_));
     match Path::new(&name).components().all(is_name) {
         true => Ok(name),
-        false => Err(malformed(format!("{name:?} is no file name"))),
+        false => Err(malformed(format!("{name:?} is not a file name"))),
     }
 }
 
