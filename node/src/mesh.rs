@@ -1,14 +1,13 @@
-//! What a node in a cluster has beyond a lone one.
+//! The parts of a node that run only in a cluster.
 //!
-//! A [`Mesh`] exists while the node is in a cluster and runs: it can come and go at run time. It
-//! owns the network, this node's copy of the cluster's logs, and the tasks between them:
+//! A [`Mesh`] exists while a running node is in a cluster, and can start and stop at run time. It
+//! owns the network, the local replica of the cluster's logs, and these tasks:
 //!
 //! - the [`runtime`] drives the replica;
-//! - the reactor (here) takes its news: what others said is done here ([`announce`]), questions of
-//!   peers are answered, streams go to the [`offer`];
-//! - the keeper looks after what needs time: certificates, remembered addresses, what was noted
-//!   and not said, copies on other nodes ([`replicate`](mod@replicate)), members that this node is not
-//!   connected to ([`peer_exchange`]).
+//! - the reactor (this module) handles runtime events: it applies remote records ([`announce`]),
+//!   answers peer queries and passes streams to the [`offer`];
+//! - periodic tasks renew certificates, save addresses, retry pending announcements, copy paths to
+//!   other nodes ([`replicate`](mod@replicate)) and find unconnected members ([`peer_exchange`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -127,49 +126,49 @@ pub(crate) struct Mesh {
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) exchange: Exchange,
     pub(crate) offer: tokio::sync::Mutex<Option<Offer>>,
-    /// The rate at which chunks may leave this node.
+    /// Rate limit for outgoing chunks.
     pace: Arc<Pace>,
-    /// Turns to ask peers for what they have of upstreams.
+    /// Per-peer limit on concurrent requests for upstream paths.
     pulls: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     /// Paths that nodes sign for each other.
     signings: Signings,
     pub(crate) counters: watch::Receiver<Counters>,
-    /// The cluster's bucket, where this node was told of one.
+    /// The cluster's bucket, if configured.
     pub(crate) bucket: Option<Arc<SharedBucket>>,
-    /// What this node, a keeper, is to make durable.
+    /// On a keeper, the paths waiting to be made durable.
     pub(crate) backlog: Backlog,
-    /// What this node, a keeper, learnt to collect the bucket.
+    /// On a keeper, the state of bucket garbage collection.
     pub(crate) collection: Collection,
-    /// Takes what the bucket has of logs that no peer told of.
+    /// Passes log segments found in the bucket to the runtime.
     found: mpsc::Sender<Found>,
-    /// Told when a keeper called something durable.
+    /// Notified when a keeper announces records as durable.
     pub(crate) durable_changed: Notify,
-    /// Marked when somebody may hold more than before.
+    /// Marked when a NAR may have new sources.
     sources_changed: watch::Sender<()>,
-    /// What to publish here once its NAR has landed.
+    /// Paths to publish locally once their NAR is fetched.
     landing: Mutex<Landing>,
-    /// Told when caches appeared or changed.
+    /// Notified when caches appear or change.
     pub(crate) caches_changed: Notify,
-    /// Told when a peer came.
+    /// Notified when a peer connects.
     peer_came: Notify,
-    /// Told when a peer came whose name is to be remembered.
+    /// Notified when a peer connects, so that its name is saved.
     name_due: Notify,
-    /// Told when a peer came, or somebody became a member or is none any more.
+    /// Notified when a peer connects or membership changes.
     peers_changed: Notify,
     addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
-    /// Told when a node was reached at an address that was not known.
+    /// Notified when a node is reached at a new address.
     address_learnt: Notify,
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// Paths whose NARs are on their way.
+/// Paths whose NARs are in flight.
 type Landing = BTreeMap<Object, Vec<Arc<PathRecord>>>;
 
-/// Where the mesh is, when there is one.
+/// Holds the current mesh, if any.
 #[derive(Default)]
 pub(crate) struct MeshSlot {
     mesh: RwLock<Option<Arc<Mesh>>>,
-    /// Whether the node serves already, and does not know yet whether it is in a cluster.
+    /// True while the node is serving but has not yet determined whether it is in a cluster.
     is_awaited: watch::Sender<bool>,
 }
 
@@ -179,7 +178,7 @@ impl MeshSlot {
         self.mesh.read().expect("no panic under this lock").clone()
     }
 
-    /// The mesh, while the node is in a cluster. While the node starts, waits until that is known.
+    /// Like `get`, but during startup waits until membership is known.
     pub(crate) async fn started(&self) -> Option<Arc<Mesh>> {
         let mut is_awaited = self.is_awaited.subscribe();
         // The sender lives as long as `self`.
@@ -187,7 +186,7 @@ impl MeshSlot {
         self.get()
     }
 
-    /// Has who asks for the mesh wait for it: until [`MeshSlot::set`].
+    /// Makes `started` wait until [`MeshSlot::set`] is called.
     pub(crate) fn await_start(&self) {
         self.is_awaited.send_replace(true);
     }
@@ -198,7 +197,7 @@ impl MeshSlot {
         !*self.is_awaited.borrow() && self.get().is_none_or(has_met)
     }
 
-    /// Puts a mesh there, or takes it away; returns what was there.
+    /// Replaces the mesh and returns the previous one.
     pub(crate) fn set(&self, mesh: Option<Arc<Mesh>>) -> Option<Arc<Mesh>> {
         let mut slot = self.mesh.write().expect("no panic under this lock");
         let before = std::mem::replace(&mut *slot, mesh);
@@ -209,10 +208,10 @@ impl MeshSlot {
 }
 
 impl Mesh {
-    /// Starts this node's part of a cluster. One that was let in just now is told addresses of
-    /// members, and caches whose name is taken here wait for [`Announcer::settle`].
+    /// Starts the mesh. For a node that has just joined, `newcomer` holds member addresses, and
+    /// caches whose name is taken locally wait for [`Announcer::settle`].
     ///
-    /// **Errors**: [`MeshError`]; nothing runs then.
+    /// **Errors**: [`MeshError`]; nothing is left running.
     pub(crate) async fn start(
         app: &Arc<App>,
         identity: &Identity,
@@ -256,7 +255,7 @@ impl Mesh {
         let (outbox, last_copies, remembered, names) = kept;
         let members = Arc::new(Members::of_member(identity, files.clone(), charter)?);
         members.take_revocations(replica.directory());
-        // An issuer that slept for long would be refused by all others.
+        // Peers would refuse an issuer whose certificate expired while it was offline.
         let renewing = Arc::clone(&members);
         joined(spawn_blocking(move || renewing.renew_own()).await)?;
         let topic = Topic::new(format!("attic-node/{cluster}/log"));
@@ -397,16 +396,16 @@ impl Mesh {
         Ok(mesh)
     }
 
-    /// Folds segments of logs that the bucket has, as far as they fit.
+    /// Folds log segments from the bucket into the replica, as far as they fit.
     pub(crate) async fn take_found(&self, segments: Vec<Bytes>) {
         let (folded, done) = oneshot::channel();
-        // Neither fails but when the mesh ends.
+        // The channels close only when the mesh stops.
         if self.found.send(Found { segments, folded }).await.is_ok() {
             let _ = done.await;
         }
     }
 
-    /// Stops everything and waits for it.
+    /// Stops all tasks and waits for them.
     pub(crate) async fn stop(&self) {
         self.flights.shutdown().await;
         if let Some(offer) = self.offer.lock().await.take() {
@@ -421,20 +420,20 @@ impl Mesh {
         tasks.shutdown().await;
     }
 
-    /// Runs something until it is over or the mesh is stopped.
+    /// Spawns a task that is cancelled when the mesh stops.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock().expect("no panic under this lock");
         while tasks.try_join_next().is_some() {}
         tasks.spawn(work);
     }
 
-    /// Stops everything, without waiting.
+    /// Aborts all tasks without waiting.
     pub(crate) fn abort(&self) {
         let mut tasks = self.tasks.lock().expect("no panic under this lock");
         tasks.abort_all();
     }
 
-    /// For metrics, in the order of [`MESH_NUMBERS`].
+    /// Metric values, in the order of [`MESH_NUMBERS`].
     pub(crate) fn numbers(&self) -> [u64; MESH_NUMBERS.len()] {
         let (stats, segments, bytes) = self.view.sizes();
         let counters = *self.counters.borrow();
@@ -497,25 +496,24 @@ impl Mesh {
         ]
     }
 
-    /// Members that are kept out for what they did. Who was revoked is no member, and not counted.
+    /// Number of members banned for misbehaviour. Revoked nodes are not counted.
     pub(crate) fn kept_out(&self, status: &NetworkStatus) -> u64 {
         let bans = status.bans.iter();
         bans.filter(|ban| !self.view.is_revoked(ban.node)).count() as u64
     }
 
-    /// Addresses at which other nodes can reach this one, the best first: what was configured, what
-    /// it listens at, and through which relays.
+    /// This node's addresses, best first: configured, listening, then relayed.
     pub(crate) fn addresses(&self, config: &MeshConfig) -> Vec<Multiaddr> {
         let announced = config.announce.iter().filter_map(|text| text.parse().ok());
         let announced: Vec<Multiaddr> = announced.collect();
-        // What is announced is among those the network knows.
+        // The network's list includes the announced addresses.
         let mut others = self.network.listen_addresses();
         others.retain(|address| !announced.contains(address));
         reachable(announced.into_iter().chain(others).collect())
     }
 
-    /// Addresses of this node and, in turn, of connected ones, with and without a relay: any of them
-    /// can let somebody in who has an open ticket.
+    /// This node's best address, then a direct and a relayed address of each peer. Any of these
+    /// nodes can admit the holder of an open ticket.
     pub(crate) fn addresses_of_all(&self, config: &MeshConfig) -> Vec<(NodeId, Multiaddr)> {
         let own = self.addresses(config).into_iter().take(1);
         let own = own.map(|address| (self.me, address));
@@ -539,13 +537,12 @@ impl Mesh {
         }
     }
 
-    /// Where a node was reached last, since this one's start.
+    /// The address at which `node` was last reached since startup.
     pub(crate) fn address_of(&self, node: &NodeId) -> Option<String> {
         let addresses = self.addresses.lock().expect("no panic under this lock");
         addresses.get(node).map(ToString::to_string)
     }
 
-    /// When this node's certificate ends.
     pub(crate) fn certificate_expires(&self) -> u64 {
         let certificate = self.members.certificate();
         certificate.map_or(0, |signed| signed.value().not_after.0)
@@ -563,13 +560,13 @@ impl Mesh {
 
 /// Addresses at which others can reach a peer, the best first.
 fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
-    // The first is that of the connection, which is none to dial when the peer made it.
+    // The first address is the connection's, which cannot be dialed if it is inbound.
     let not_dialed = usize::from(peer.direction == Direction::Inbound);
     reachable(peer.addresses.iter().skip(not_dialed).cloned().collect())
 }
 
-/// The addresses in the order in which they should be tried, each once. Those that only this machine
-/// or this link reaches are left out where there are others.
+/// Sorts addresses in dial order and deduplicates them. Drops loopback and link-local addresses if
+/// wider ones exist.
 fn reachable(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     addresses.sort_by_key(Reach::of);
     addresses.dedup();
@@ -578,7 +575,7 @@ fn reachable(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     addresses
 }
 
-/// From where an address leads to its node, the widest first.
+/// The scope of an address, widest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
     Routed,
@@ -616,7 +613,7 @@ fn network_options(
     let configured = configured.filter_map(|text| text.parse::<Multiaddr>().ok());
     let mut listen = Vec::new();
     if let Some(address) = config.listen {
-        // A socket of one family each: whether the other comes along differs between systems.
+        // One socket per family: dual-stack behaviour differs between systems.
         if address.ip().is_unspecified() {
             listen.push(multiaddr(&format!("/ip4/0.0.0.0/tcp/{}", address.port()))?);
         }
@@ -657,7 +654,7 @@ fn multiaddr(text: &str) -> Result<Multiaddr, MeshError> {
         .map_err(|_| MeshError::Address(text.to_owned()))
 }
 
-/// Takes the runtime's news until there are none any more.
+/// Handles runtime events until the channel closes.
 async fn react(app: Arc<App>, mesh: Arc<Mesh>, mut news: mpsc::Receiver<News>) {
     while let Some(next) = news.recv().await {
         match next {
@@ -677,7 +674,7 @@ async fn react(app: Arc<App>, mesh: Arc<Mesh>, mut news: mpsc::Receiver<News>) {
             News::Reached(node, address) => mesh.remember(node, address),
             News::Asked { from, query, reply } => {
                 let (app, mesh) = (Arc::clone(&app), Arc::clone(&mesh));
-                // Bounded by the requests that peers may have open.
+                // Bounded by the limit on peers' requests in flight.
                 tokio::spawn(async move { answer(&app, &mesh, from, query, reply).await });
             }
             News::Bulk(stream) => {
@@ -692,7 +689,7 @@ async fn react(app: Arc<App>, mesh: Arc<Mesh>, mut news: mpsc::Receiver<News>) {
                     mesh.announcer.take_reader_keys()?;
                     mesh.announcer.found_again(app)?;
                     mesh.announcer.adopt_caches(app)?;
-                    // An older version did not give all of them.
+                    // An older version did not issue all grants.
                     log_failure(mesh.announcer.grant_to_all(app));
                     mesh.announcer.finish_coming_back(app)?;
                     mesh.announcer.announce_noted(app)?;
@@ -706,8 +703,8 @@ async fn react(app: Arc<App>, mesh: Arc<Mesh>, mut news: mpsc::Receiver<News>) {
     }
 }
 
-/// Does here what others say. Caches and pins before paths: by them it is seen what paths are needed for.
-/// What fails is logged, and the rest is done.
+/// Applies directory changes locally. Caches and pins come first because they determine which paths
+/// are needed. A failed step is logged and the rest still run.
 async fn changed(app: &Arc<App>, mesh: &Arc<Mesh>, changes: Vec<Change>) {
     blocking(app, mesh, move |app, mesh| {
         let announcer = &mesh.announcer;
@@ -723,7 +720,7 @@ async fn changed(app: &Arc<App>, mesh: &Arc<Mesh>, changes: Vec<Change>) {
             mesh.members_changed();
             mesh.peers_changed.notify_one();
         }
-        // Of a cache that was made while somebody joined the log may have come to know after him.
+        // A cache created during a join may appear in the log after the new member.
         if members || everything || is_any(|change| matches!(change, Change::Cache(_))) {
             log_failure(announcer.grant_to_all(app));
         }
@@ -789,7 +786,7 @@ async fn changed(app: &Arc<App>, mesh: &Arc<Mesh>, changes: Vec<Change>) {
 }
 
 impl Mesh {
-    /// Why nobody heeds what this node says, if that is certain.
+    /// The reason the cluster ignores this node's records, if it is known to.
     pub(crate) fn why_out(&self) -> Option<&'static str> {
         match () {
             () if self.view.is_quarantined(self.me) => Some(FORKED),
@@ -798,12 +795,12 @@ impl Mesh {
         }
     }
 
-    /// Whether it is this node's business to make paths durable.
+    /// Whether this node is responsible for making paths durable.
     pub(crate) fn is_writing_behind(&self) -> bool {
         self.bucket.is_some() && self.view.is_keeper(self.me)
     }
 
-    /// Drops those who were taken out of the cluster, and forgets where those were who left.
+    /// Bans revoked peers and drops the addresses of members that left.
     fn members_changed(&self) {
         for peer in self.network.peers() {
             if self.view.is_revoked(peer.node) {
@@ -823,7 +820,7 @@ impl Mesh {
     }
 }
 
-/// Does something that may wait for the disk, and logs if it fails.
+/// Runs `work` on the blocking pool and logs a failure.
 async fn blocking<F>(app: &Arc<App>, mesh: &Arc<Mesh>, work: F)
 where
     F: FnOnce(&App, &Mesh) -> Result<(), ShareError> + Send + 'static,
@@ -841,12 +838,11 @@ fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Opti
     outcome
         .inspect_err(|error| {
             let cause = chain(error);
-            tracing::error!(cause, "what the cluster says could not be done here");
+            tracing::error!(cause, "cannot apply a change from the cluster");
         })
         .ok()
 }
 
-/// Answers a question of a peer.
 async fn answer(
     app: &Arc<App>,
     mesh: &Arc<Mesh>,
@@ -913,7 +909,7 @@ async fn answer(
             let shared = mesh.bucket.as_ref().filter(|_| mesh.is_writing_behind())?;
             shared.hear_suspicion(packs).then_some(Reply::Damaged)
         }
-        // Answered above, and by the replica.
+        // Answered above or by the replica.
         Query::Hold { .. }
         | Query::PushedBy(_)
         | Query::Pull(_)
@@ -921,14 +917,14 @@ async fn answer(
         | Query::Sync(_) => None,
     });
     if let Some(answer) = joined(answered.await) {
-        // Whoever asked may be gone.
+        // The requester may be gone.
         let _ = reply.send(answer.encode());
     }
 }
 
 impl Mesh {
-    /// How far this machine's clock is ahead: on a keeper of the bucket's, else of those of some peers, in
-    /// the middle. `None` if nobody said.
+    /// How far the local clock is ahead of the bucket's (on a keeper), or else of the median of a
+    /// few peers. `None` if there is no reply.
     pub(crate) async fn clock_ahead(&self) -> Option<Duration> {
         let ahead = |theirs: u64| unix_now().saturating_sub(theirs);
         let bucket = self.bucket.as_ref().filter(|_| self.is_writing_behind());
@@ -949,12 +945,12 @@ impl Mesh {
         let answers = futures::future::join_all(asked).await.into_iter();
         let mut all: Vec<u64> = answers.filter_map(|answer| answer.ok().flatten()).collect();
         all.sort_unstable();
-        // Of two the lower: who is slow says that others are ahead.
+        // Take the lower median: a peer with a slow clock makes this node look ahead.
         let middle = all.get(all.len().checked_sub(1)? / 2);
         middle.copied().map(Duration::from_secs)
     }
 
-    /// Whether there is room for the NAR of a path of the cluster, beside all that is on its way. In doubt not.
+    /// Whether the path's NAR fits in the store along with all NARs in flight. False on error.
     pub(crate) async fn has_room_for(&self, record: &PathRecord) -> bool {
         let flights = self.flights.clone();
         let (nar, len) = (record.info.nar_hash, record.file_size);
@@ -962,16 +958,16 @@ impl Mesh {
         joined(has_room.await).unwrap_or_else(|error| {
             tracing::error!(
                 cause = chain(&error),
-                "it is not known what there is room for"
+                "cannot check whether there is room for a NAR"
             );
             false
         })
     }
 
-    /// Begins to fetch the NAR of a path of the cluster for a client. Where there is no room for it the client gets
-    /// it all the same, and nothing is stored.
+    /// Starts fetching a path's NAR for a client. If there is no room, the NAR is streamed to the
+    /// client without being stored.
     ///
-    /// **Errors**: the flight's; nothing is fetched then.
+    /// **Errors**: the flight cannot start; nothing is fetched.
     pub(crate) async fn fetch_for_client(
         &self,
         record: Arc<PathRecord>,
@@ -982,10 +978,9 @@ impl Mesh {
         }
     }
 
-    /// Begins to fetch, or joins in fetching, the NAR of a path of the cluster. When it has landed
-    /// the path is published here.
+    /// Starts or joins the fetch of a path's NAR. The path is published locally on completion.
     ///
-    /// **Errors**: the flight's; nothing is fetched then.
+    /// **Errors**: the flight cannot start; nothing is fetched.
     pub(crate) fn fetch(
         &self,
         record: Arc<PathRecord>,
@@ -995,7 +990,7 @@ impl Mesh {
         {
             let mut landing = self.landing.lock().expect("no panic under this lock");
             if landing.len() >= LANDING_MAX {
-                // Kept without a name, these are fetched again when they are asked for again.
+                // These NARs end up stored without a path; the next request fetches them again.
                 landing.clear();
             }
             let records = landing.entry(wanted.object()).or_default();
@@ -1007,17 +1002,17 @@ impl Mesh {
     }
 }
 
-/// Peers that are asked for the time.
+/// Maximum number of peers asked for the time.
 const WITNESSES_MAX: usize = 5;
 const WITNESS_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Publishes here what has landed, until the mesh is stopped.
+/// Publishes paths locally as their fetches complete.
 async fn land(app: Arc<App>, mesh: Arc<Mesh>) {
     let mut landings = mesh.flights.landings();
     loop {
         let objects = match landings.recv().await {
             Ok(object) => vec![object],
-            // Missed some: look at all that is waited for.
+            // Events were missed, so check every pending NAR.
             Err(RecvError::Lagged(_)) => {
                 let landing = mesh.landing.lock().expect("no panic under this lock");
                 landing.keys().copied().collect()
@@ -1037,7 +1032,7 @@ async fn land(app: Arc<App>, mesh: Arc<Mesh>) {
 impl Mesh {
     fn keep_landed(&self, app: &App, object: &Object) {
         let nar = &object.nar;
-        // That the NAR is here is not enough: it may have come for another cache.
+        // Having the NAR is not enough: it may have been fetched for another cache.
         let has_come = self.provenance.has_come(object);
         if !has_come || !matches!(app.store.nar(nar), Ok(Some(_))) {
             return;
@@ -1050,7 +1045,7 @@ impl Mesh {
             let Some(cache) = app.caches.find_shared(&record.cache) else {
                 continue;
             };
-            // It may have been removed while it was on its way.
+            // The path may have been removed during the fetch.
             if !self.view.is_said(record.cache, record.info.path.hash())
                 && !self.finder.has_heard(&record)
             {
@@ -1060,14 +1055,14 @@ impl Mesh {
                 Ok(true) => self.announcer.hold(&cache, record.cache, nar),
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(cause = chain(&error), "a fetched path is not kept");
+                    tracing::warn!(cause = chain(&error), "cannot store a fetched path");
                 }
             }
         }
     }
 }
 
-/// Who holds a NAR, for flights.
+/// Provides flights with the holders of a NAR.
 struct ClusterSources {
     finder: Arc<Finder>,
     view: DirectoryView,
@@ -1097,7 +1092,7 @@ impl Sources for ClusterSources {
         if self.bucket.is_none() {
             return Vec::new();
         }
-        // All nodes ask the same ones first. Who may not know of the NAR is not asked.
+        // All nodes use the same ranking. Peers without read access are not asked.
         let fellows = rank(wanted.nar.as_bytes(), self.finder.connected()).into_iter();
         fellows
             .filter(|node| self.view.may_read(*node, wanted.cache))
@@ -1119,12 +1114,12 @@ impl Sources for ClusterSources {
     }
 }
 
-/// Looks after what needs time, until it is stopped.
+/// Runs periodic maintenance.
 async fn keep(app: Arc<App>, mesh: Arc<Mesh>) {
     let mut remembered = Vec::new();
     loop {
-        // A revocation is for the log at once: whoever is told of its own may be alone after a start. So
-        // may be who was killed right after it met others, if it does not know where.
+        // Persist revocations and new addresses immediately. After a restart, a node that was
+        // revoked, or killed before it saved its peers' addresses, may have no peers.
         let news = async {
             tokio::select! {
                 () = mesh.members.learnt_news.notified() => {}
@@ -1153,13 +1148,12 @@ async fn keep(app: Arc<App>, mesh: Arc<Mesh>) {
     }
 }
 
-/// Remembers what peers call themselves, soon after they came: they may be away when this node starts
-/// again. Until it is stopped.
+/// Saves peers' names soon after they connect, as they may be offline when this node restarts.
 async fn keep_names(app: Arc<App>, mesh: Arc<Mesh>) {
     loop {
         let _ = timeout(KEEP_EVERY, mesh.name_due.notified()).await;
         for _ in 0..NAME_TRIES {
-            // They say it a moment after they came.
+            // The name arrives shortly after the connection.
             sleep(NAME_PAUSE).await;
             mesh.names.note(&mesh.network.peers());
             if let Some(names) = mesh.names.take_unwritten() {
@@ -1172,7 +1166,7 @@ async fn keep_names(app: Arc<App>, mesh: Arc<Mesh>) {
     }
 }
 
-/// Why a mesh does not start.
+/// An error starting the mesh.
 #[derive(Debug, Error)]
 pub enum MeshError {
     /// A log cannot be read.
@@ -1184,11 +1178,11 @@ pub enum MeshError {
     /// The network does not start.
     #[error(transparent)]
     Network(#[from] StartError),
-    /// Not an address.
+    /// An address is invalid.
     #[error("{0} is not an address")]
     Address(String),
-    /// What is known of the cluster's bucket cannot be kept.
-    #[error("keep what is known of the bucket")]
+    /// The local index of the cluster's bucket cannot be opened.
+    #[error("open the bucket index")]
     Bucket(#[from] attic_store::LocatorError),
 }
 
@@ -1200,26 +1194,26 @@ impl MeshError {
     }
 }
 
-/// Batches of records that wait for the replica.
+/// Maximum record batches queued for the replica.
 const RECORDS_MAX: usize = 64;
-/// News that wait for the reactor.
+/// Maximum events queued for the reactor.
 const NEWS_MAX: usize = 256;
-/// Nodes whose address is remembered.
+/// Maximum nodes with a saved address.
 const ADDRESSES_MAX: usize = 1024;
-/// Nodes that are asked whether they fetch the same NAR.
+/// Maximum peers asked whether they are fetching the same NAR.
 const FELLOWS_MAX: usize = 32;
-/// NARs on their way whose paths are remembered.
+/// Maximum NARs in flight whose paths are tracked.
 const LANDING_MAX: usize = 4096;
 const KEEP_EVERY: Duration = Duration::from_secs(15);
-/// How often, and how long apart, peers that came are asked for their names.
+/// Number and interval of polls for a new peer's name.
 const NAME_TRIES: u32 = 10;
 const NAME_PAUSE: Duration = Duration::from_millis(200);
 /// A revoked node is refused by the gate anyway.
 const REVOKED_BAN: Duration = Duration::from_secs(3600);
-const FORKED: &str = "nothing that this node says counts in the cluster any more, as its log went on in two ways (a copy \
-                      of its data directory does that): leave, and join with a new ticket";
-const REVOKED: &str = "this node was revoked, and nothing that it says counts in the cluster any more: leave, and join \
-                       with a new ticket";
+const FORKED: &str = "the cluster ignores this node because its log has forked (running a copy \
+                      of its data directory causes this): leave, and join with a new ticket";
+const REVOKED: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \
+                       new ticket";
 
 #[cfg(test)]
 mod tests;

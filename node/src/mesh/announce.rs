@@ -1,23 +1,23 @@
-//! From what happens here to records, and from others' records to what is here.
+//! Turns local changes into records, and applies remote records locally.
 //!
-//! Published here: noted in the outbox, committed, said, crossed out once the log has it. Removed
-//! here: said as a removal of exactly the records this node knows. Said by others: caches appear
-//! and change, removed paths go from the local rows, keys that were granted are taken on.
+//! A locally published path is added to the outbox, committed, announced, and cleared from the
+//! outbox once the log has it. A local removal names exactly the records known to this node. Remote
+//! records create and update caches, delete local rows and grant keys.
 //!
-//! Pushed here again while it is here: said again, also where this node has said it. A removal is of
-//! the records that its author knew, so one that crosses the push may be of all there were, and must
-//! not be of this one. Hence there is a record for every push; only pushes that come before that of an
-//! earlier one is written share it. One is 300 to 500 bytes in the log and in gossip, and takes the
-//! place of this node's record before it, which the next checkpoint drops. A plan is one note in the
-//! outbox, synced before its answer, and its records fill segments together; who pushes faster than
-//! the log is written waits. A node that may not write the cache says nothing: nobody would heed it.
+//! Pushing an existing path announces it again, even if this node announced it before. A concurrent
+//! removal may cover all earlier records, and the new push must survive it. So each push gets its
+//! own record, unless that of an earlier push is still unwritten. A record takes 300 to 500 bytes
+//! in the log and in gossip, and supersedes this node's previous one, which the next checkpoint
+//! drops. A plan is one outbox entry, synced before the response, and its records share segments. A
+//! client that pushes faster than the log is written waits. A node without write access announces
+//! nothing, since peers would ignore it.
 //!
-//! What is said of a private cache is said under its seal ([`private`](crate::mesh::private)), and not
-//! at all as long as its key is not here: the outbox keeps it.
+//! Records of a private cache are sealed ([`private`](crate::mesh::private)). Its paths stay in the
+//! outbox until the key is available.
 //!
-//! A local row of a shared cache that nobody says any more is one that was removed, unless the
-//! outbox has it. That is looked at when the directory says that a path changed, and never without
-//! such a word: a node that lost its logs must not take its paths for removed ones.
+//! A local row of a shared cache counts as removed if it has no live record and is not in the
+//! outbox. This is checked only when the directory reports a change to the path: a node that lost
+//! its logs must not treat its paths as removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,7 +57,7 @@ use crate::mesh::view::DirectoryView;
 use crate::publish::Publisher;
 use crate::retention::{Needed, Unused};
 
-/// Says what happens here, and does here what others say. All of it blocks.
+/// Announces local changes and applies remote ones. All methods block.
 pub(crate) struct Announcer {
     pub(crate) me: NodeId,
     pub(crate) files: ClusterFiles,
@@ -69,41 +69,42 @@ pub(crate) struct Announcer {
     last_copies: Arc<LastCopies>,
     records: mpsc::Sender<Vec<Record>>,
     outbox: Mutex<Outbox>,
-    /// Those of the noted paths that the cluster cannot be told of, since the start: their records are
-    /// too long. They stay noted, so that they are not taken for removed ones.
+    /// Paths whose records were found too long to announce since startup. They stay in the outbox
+    /// so that they are not treated as removed.
     untold: Mutex<BTreeSet<(CacheId, StorePathHash)>>,
-    /// Those of the noted paths that were not pushed: their signatures changed.
+    /// Paths that are in the outbox for a signature change rather than a push.
     renewing: Mutex<BTreeSet<(CacheId, StorePathHash)>>,
-    /// Caches of which a path changed before the log said what they are: this node's own, after a crash.
+    /// Caches in which a path changed before the log had their configuration. This happens to a
+    /// node's own caches after a crash.
     unjudged: Mutex<BTreeSet<CacheId>>,
-    /// Whether this node has said that it leaves.
+    /// Whether this node has announced that it is leaving.
     is_leaving: AtomicBool,
-    /// Whether caches of the cluster whose name is taken here get another one. Until then those of this
-    /// node may still make way.
+    /// Whether cluster caches whose name is taken locally get another name. Until then, the local
+    /// cache may still free the name.
     is_settled: AtomicBool,
-    /// Told when something was crossed out.
+    /// Notified when outbox entries are cleared.
     crossed_out: Condvar,
-    /// Held while local caches are made what the cluster says: of two that did so at a time, the one
-    /// that has looked first would undo what the other one has done.
+    /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
+    /// newer one.
     adopting: Mutex<()>,
-    /// The highest version said of each cache that this node owns, since the start: the directory shows
-    /// them a moment later, and of two of one version not the newer counts.
+    /// The highest version announced for each owned cache since startup. The directory lags, and if
+    /// a version were reused the newer record might not win.
     versions: Mutex<BTreeMap<CacheId, u64>>,
-    /// Told when the directory shows another version of a cache.
+    /// Notified when the directory has a new version of a cache.
     version_shown: Condvar,
-    /// How long a path stays that nobody uses, where its cache does not say.
+    /// Retention of unused paths in caches that set no period.
     default_retention: Duration,
-    /// Held while paths expire here, and while pins are set: what is pinned has not expired since.
+    /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     lifetimes: Mutex<()>,
     pub(crate) unused: Mutex<BTreeMap<(CacheId, Needed), Unused>>,
-    /// When paths were read here that were evicted before that was told.
+    /// Access times of paths that were evicted before the access was announced.
     pub(crate) evicted: Mutex<BTreeMap<(CacheId, StorePathHash), u64>>,
 }
 
-/// A cache of the cluster whose local side was there, before and after it was looked at.
+/// An existing local cache before and after an update from the directory.
 type Adopted = (CacheId, Arc<Cache>, Arc<Cache>);
 
-/// What an [`Announcer`] is made of.
+/// Inputs for an [`Announcer`].
 pub(crate) struct Parts {
     pub(crate) me: NodeId,
     pub(crate) files: ClusterFiles,
@@ -113,7 +114,7 @@ pub(crate) struct Parts {
     pub(crate) keys: PrivateKeys,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) last_copies: Arc<LastCopies>,
-    /// To the replica.
+    /// Channel to the replica.
     pub(crate) records: mpsc::Sender<Vec<Record>>,
     pub(crate) outbox: Outbox,
     /// Whether this node was a member before: see [`Announcer::settle`].
@@ -159,10 +160,10 @@ impl Announcer {
         self.outbox.lock().expect("no panic under this lock")
     }
 
-    /// Notes, before they are committed or looked for, paths that will have to be announced. Returns
-    /// those of which no announcement is under way.
+    /// Adds paths to the outbox. Call this before committing them or looking them up. Returns the
+    /// paths with no announcement in flight.
     ///
-    /// **Errors**: it could not be written down; they must not be committed then.
+    /// **Errors**: the outbox cannot be written; the paths must not be committed.
     pub(crate) fn note(
         &self,
         cache: CacheId,
@@ -173,25 +174,25 @@ impl Announcer {
         self.outbox().note(cache, hashes, end)
     }
 
-    /// Whether it is of use to say what is in a cache: whether this node may write it, as far as
-    /// that is known.
+    /// Whether peers accept this node's records for the cache, which takes write access. True if
+    /// the cache is unknown.
     pub(crate) fn is_heeded(&self, cache: CacheId) -> bool {
         let config = self.view.cache(cache);
         config.is_none_or(|config| self.may_found(&config.genesis.name))
     }
 
-    /// How many noted paths were not announced yet, and are still to be.
+    /// Number of paths waiting to be announced.
     pub(crate) fn noted(&self) -> usize {
         let noted = self.outbox().len();
         noted.saturating_sub(self.untold().len())
     }
 
-    /// How many paths the cluster cannot be told of, as far as that was tried.
+    /// Number of paths found too long to announce so far.
     pub(crate) fn untold_paths(&self) -> u64 {
         self.untold().len() as u64
     }
 
-    /// Whether the cluster cannot be told of a path.
+    /// Whether the path's record is too long to announce.
     pub(crate) fn is_untold(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.untold().contains(&(cache, *hash))
     }
@@ -200,19 +201,20 @@ impl Announcer {
         self.untold.lock().expect("no panic under this lock")
     }
 
-    /// Whether a path is noted and may not be said yet.
+    /// Whether the path is in the outbox, and so possibly unannounced.
     pub(crate) fn is_noted(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.outbox().contains(cache, hash)
     }
 
-    /// Whether all paths of a cache, and its pins, are yet to be said.
+    /// Whether all paths and pins of the cache are waiting to be announced.
     pub(crate) fn is_all_noted(&self, cache: CacheId) -> bool {
         self.outbox().caches().contains(&cache)
     }
 
-    /// Notes and announces paths whose signatures changed. Those that were pushed, and are not said yet, are said as that.
+    /// Queues and announces paths whose signatures changed. A path with an unannounced push is
+    /// announced as a push.
     ///
-    /// **Errors**: they cannot be noted.
+    /// **Errors**: the outbox cannot be written.
     fn renew(
         &self,
         app: &App,
@@ -234,7 +236,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// Notes that these paths do not wait to have new signatures said any more: that was done, or they were pushed.
+    /// Clears the renewal mark of paths that have been announced or pushed.
     fn forget_renewing(&self, cache: CacheId, hashes: &[StorePathHash]) {
         let mut renewing = self.renewing();
         for hash in hashes {
@@ -246,7 +248,7 @@ impl Announcer {
         self.renewing.lock().expect("no panic under this lock")
     }
 
-    /// Announces noted paths that were committed.
+    /// Announces outbox paths after their commit.
     pub(crate) fn announce(
         &self,
         store: &Store,
@@ -282,7 +284,7 @@ impl Announcer {
                         if !self.can_be_told(local, cache, &path) {
                             if self.untold().insert((cache, *hash)) {
                                 let cache = &local.name;
-                                tracing::warn!(%hash, %cache, "a path has too many references to be told of");
+                                tracing::warn!(%hash, %cache, "a path has too many references to be announced");
                             }
                             continue;
                         }
@@ -290,7 +292,7 @@ impl Announcer {
                         told.push(*hash);
                         records.extend([Record::Hold(vec![tag]), path]);
                     }
-                    // Gone again: nothing to announce.
+                    // Already deleted: nothing to announce.
                     Ok(None) => self.cross_out(cache, &[*hash]),
                     Err(error) => {
                         tracing::error!(cause = chain(&error), "a path cannot be announced yet");
@@ -302,11 +304,11 @@ impl Announcer {
         }
     }
 
-    /// Whether a record of a cache is short enough to be said, under its seal if it has one.
+    /// Whether the record fits the length limit, after sealing if the cache is private.
     fn can_be_told(&self, local: &Cache, cache: CacheId, record: &Record) -> bool {
         match record.encode() {
             Err(_) => false,
-            // Others fit with any seal.
+            // Short records always fit once sealed.
             Ok(encoded) if local.settings.public || encoded.len() < RECORD_LEN_MAX / 2 => true,
             Ok(_) => {
                 let sealed = self.keys.seal(cache, std::slice::from_ref(record));
@@ -315,7 +317,7 @@ impl Announcer {
         }
     }
 
-    /// What is said of a path that is here; `None` if it is not.
+    /// Builds the record of a path. `None` if the path is not stored locally.
     pub(crate) fn path_record(
         &self,
         store: &Store,
@@ -343,13 +345,13 @@ impl Announcer {
         }))
     }
 
-    /// Says that this node holds a NAR, to those who may read this cache.
+    /// Announces to the cache's readers that this node holds a NAR.
     pub(crate) fn hold(&self, local: &Cache, cache: CacheId, nar: &NarHash) {
         self.say_of(local, cache, vec![Record::Hold(vec![NarTag::of(nar)])]);
     }
 
-    /// Says that paths were removed here, and why. Waits for what is being said of them, which would outlive
-    /// their removal.
+    /// Announces the removal of paths. First waits for their pending announcements, which would
+    /// otherwise survive the removal.
     pub(crate) fn removed(&self, cache: CacheId, hashes: &[StorePathHash], reason: DelReason) {
         let is_noted = |outbox: &mut Outbox| {
             let mut told = hashes.iter().filter(|hash| !self.is_untold(cache, hash));
@@ -360,7 +362,7 @@ impl Announcer {
             .crossed_out
             .wait_timeout_while(outbox, WRITE_PATIENCE, is_noted);
         drop(waited.expect("no panic under this lock"));
-        // What could not be said must not be said later.
+        // Announcements that are still pending must not be sent later.
         self.cross_out(cache, hashes);
         let dots: Vec<_> = hashes
             .iter()
@@ -369,7 +371,7 @@ impl Announcer {
         self.say_gone(&dots, reason);
     }
 
-    /// Says that these records of paths are removed.
+    /// Announces the removal of these path records.
     pub(crate) fn say_gone(&self, dots: &[Dot], reason: DelReason) {
         for dots in dots.chunks(DOTS_MAX) {
             let dots = dots.to_vec();
@@ -377,7 +379,7 @@ impl Announcer {
         }
     }
 
-    /// Says which tokens were revoked here, as far as this node did not say so yet.
+    /// Announces local token revocations that this node has not announced yet.
     pub(crate) fn say_revoked_tokens(&self, tokens: &TokenBook) {
         let is_said = |mark: &TokenId, at: u64| {
             let revokers = self.view.token_revokers(mark);
@@ -395,12 +397,11 @@ impl Announcer {
         }
     }
 
-    /// Says these records.
     pub(crate) fn say_all(&self, records: Vec<Record>) {
         self.say(records);
     }
 
-    /// Says what is known of a cache, to those who may read it.
+    /// Publishes records to the cache's readers.
     pub(crate) fn say_of(&self, local: &Cache, cache: CacheId, records: Vec<Record>) {
         if local.settings.public {
             return self.say(records);
@@ -408,7 +409,10 @@ impl Announcer {
         match self.keys.seal(cache, &records) {
             Ok(sealed) => self.say(sealed),
             Err(error) => {
-                tracing::error!(cause = chain(&error), "what is private is not said");
+                tracing::error!(
+                    cause = chain(&error),
+                    "cannot seal records of a private cache"
+                );
             }
         }
     }
@@ -419,8 +423,8 @@ impl Announcer {
         }
     }
 
-    /// Makes a local cache one of the cluster's, a private one for those who may read it. All its
-    /// paths will be announced.
+    /// Shares a local cache with the cluster (a private one only with its readers) and announces
+    /// all its paths.
     ///
     /// **Errors**: [`ShareError`]; a second attempt finishes the work.
     pub(crate) fn share(&self, app: &App, cache: &Cache) -> Result<CacheId, ShareError> {
@@ -438,7 +442,7 @@ impl Announcer {
         Ok(id)
     }
 
-    /// Says that there is a cache that this node founded, and gives its key to those who write it.
+    /// Announces a cache created by this node and grants its key to the writers.
     fn say_founded(
         &self,
         cache: &Cache,
@@ -453,10 +457,10 @@ impl Announcer {
         self.give_keys(cache, &config, seed)
     }
 
-    /// Says once more which caches this node founded of which no log says it: a crash came before the
-    /// log took it. All their paths are announced.
+    /// Announces again, with all their paths, caches that this node created but that a crash kept
+    /// out of the log.
     ///
-    /// **Errors**: [`ShareError`]; the next start goes on with it.
+    /// **Errors**: [`ShareError`]; the next start resumes the work.
     pub(crate) fn found_again(&self, app: &App) -> Result<(), ShareError> {
         for cache in app.caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
@@ -470,20 +474,20 @@ impl Announcer {
             if self.view.cache(id).is_some() || genesis.cache_id() != id {
                 continue;
             }
-            tracing::warn!(cache = %cache.name, "the cluster had not heard of a cache; it is told again");
+            tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
             self.outbox().note_all(id).map_err(ShareError::Outbox)?;
             self.say_founded(cache, id, genesis, &seed)?;
         }
         Ok(())
     }
 
-    /// Whether this node may write a cache of this name, or make one.
+    /// Whether this node may write or create a cache with this name.
     pub(crate) fn may_found(&self, name: &CacheName) -> bool {
         let own = self.members.certificate();
         own.is_some_and(|own| own.value().scopes.may_write(name))
     }
 
-    /// Announces all paths of a cache, and crosses it out.
+    /// Announces all paths of a cache and clears its outbox entry.
     fn announce_all(&self, app: &App, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
         each_page(app, cache, |page| {
             let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
@@ -493,8 +497,8 @@ impl Announcer {
         self.outbox().cross_out_all(id).map_err(ShareError::Outbox)
     }
 
-    /// Announces what was noted and is not said yet: after a start, and now and then, because the
-    /// log does not take records at all times.
+    /// Announces pending outbox entries. Runs at startup and periodically, because the log is not
+    /// always writable.
     pub(crate) fn announce_noted(&self, app: &App) -> Result<(), ShareError> {
         let caches = self.outbox().caches();
         for id in caches {
@@ -521,7 +525,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// Crosses out a path that the cluster was not told of, if it is not here any more.
+    /// Clears an unannounceable path from the outbox if it is no longer stored.
     fn forget_untold(
         &self,
         app: &App,
@@ -538,18 +542,18 @@ impl Announcer {
         Ok(())
     }
 
-    /// Whether a path is noted, and the log has not said it since.
+    /// Whether the path is in the outbox and has not been logged since it was added.
     fn is_unsaid(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let noted_at = self.outbox().noted_at(cache, hash);
         noted_at.is_some_and(|end| self.view.said_at(cache, hash) <= Some(end))
     }
 
-    /// Whether a path is noted by itself: it was pushed here, and the log may not say so yet.
+    /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
     pub(crate) fn is_noted_by_itself(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.outbox().noted_at(cache, hash).is_some() && !self.is_untold(cache, hash)
     }
 
-    /// Whether this node says that a cache has a path.
+    /// Whether this node has a live record for the path.
     pub(crate) fn is_said_by_me(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let dots = self.view.dots(cache, hash);
         dots.iter().any(|dot| dot.node == self.me)
@@ -568,15 +572,15 @@ impl Announcer {
         self.crossed_out.notify_all();
     }
 
-    /// Whether this node made a cache of the cluster, and so may change it.
+    /// Whether this node created the cache and so may change it.
     ///
     /// **Errors**: a file is damaged.
     pub(crate) fn owns(&self, id: &CacheId) -> Result<bool, ClusterFileError> {
         Ok(self.files.owner_seed(id)?.is_some())
     }
 
-    /// Says anew how a cache that this node owns is set up, and gives its key to those who write it.
-    /// Waits until that is in the log, if it is soon: who joins after this hears of it.
+    /// Announces the settings of an owned cache and grants its key to the writers. Waits briefly
+    /// for the log, so that a node joining afterwards sees the change.
     ///
     /// **Errors**: [`ShareError::NotOwner`] if another node owns it.
     pub(crate) fn reconfigure(
@@ -600,11 +604,11 @@ impl Announcer {
         Ok(())
     }
 
-    /// Ends a cache for all with the cluster's key. For one whose makers are all revoked: nobody else
-    /// can change it, and they may sign for it still. Waits until that is in the log, if it is soon.
+    /// Revokes a cache with the cluster key. Meant for a cache whose creators are all revoked: no
+    /// member can change it, yet they may still sign for it. Waits briefly for the log.
     ///
-    /// **Errors**: [`ShareError::NotOwner`] if it is not orphaned, [`ShareError::Orphaned`] if the
-    /// cluster's key is not here.
+    /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, [`ShareError::Orphaned`]
+    /// if this node lacks the cluster key.
     pub(crate) fn end_cache(&self, id: CacheId) -> Result<(), ShareError> {
         if !self.is_orphaned(id) {
             return Err(ShareError::NotOwner);
@@ -620,10 +624,10 @@ impl Announcer {
         Ok(())
     }
 
-    /// Whether all who made a cache are revoked, so that nobody can change it.
+    /// Whether all creators of the cache are revoked, so that no member can change it.
     fn is_orphaned(&self, id: CacheId) -> bool {
         let makers = self.view.makers(id);
-        // The log may not say yet what was revoked here.
+        // Local revocations may not be in the log yet.
         let revocations = &self.members.view().revocations;
         let is_out = |node: &NodeId| {
             revocations.of(Subject::Node(*node)).is_some() || self.view.is_revoked(*node)
@@ -631,7 +635,7 @@ impl Announcer {
         !makers.is_empty() && makers.iter().all(is_out)
     }
 
-    /// Why this node, which does not own a cache, cannot change it.
+    /// The error for changing a cache that this node does not own.
     pub(crate) fn why_not(&self, id: CacheId) -> ShareError {
         match self.is_orphaned(id) {
             true => ShareError::Orphaned,
@@ -639,7 +643,7 @@ impl Announcer {
         }
     }
 
-    /// Says how a cache that this node owns is set up. Returns the version said.
+    /// Announces the settings of an owned cache and returns their version.
     fn say_settings(
         &self,
         app: &App,
@@ -654,7 +658,7 @@ impl Announcer {
             let said = versions.get(&id).copied().unwrap_or(0);
             let version = said.max(current.version).saturating_add(1);
             versions.insert(id, version);
-            // Who gets the higher version says the newer settings.
+            // Read under the lock, so that the higher version has the newer settings.
             (version, app.caches.find_shared(&id))
         };
         let cache = newest.as_deref().unwrap_or(cache);
@@ -669,7 +673,7 @@ impl Announcer {
         Ok(version)
     }
 
-    /// How the directory says that a cache is set up. It may have been said a moment ago.
+    /// The cache's configuration in the directory. Waits briefly in case it was just announced.
     fn shown(&self, id: CacheId) -> Option<CacheConfig> {
         let is_awaited = |_: &mut _| self.view.cache(id).is_none();
         let waited =
@@ -682,7 +686,7 @@ impl Announcer {
         self.versions.lock().expect("no panic under this lock")
     }
 
-    /// A cache's settings as the cluster is told.
+    /// A cache's settings in their announced form.
     fn config_of(&self, cache: &Cache, genesis: CacheGenesis, version: u64) -> CacheConfig {
         let current = cache.public_key().into_iter();
         let old = cache.settings.old_public_keys.iter().cloned();
@@ -702,7 +706,7 @@ impl Announcer {
 
     /// Announces all paths of a cache once more, because their signatures changed.
     ///
-    /// **Errors**: [`ShareError`]; a restart goes on with it.
+    /// **Errors**: [`ShareError`]; a restart resumes the work.
     pub(crate) fn announce_again(&self, app: &App, cache: &Cache) -> Result<(), ShareError> {
         let Some(id) = cache.settings.shared_as else {
             return Ok(());
@@ -711,9 +715,9 @@ impl Announcer {
         self.announce_all(app, id, cache)
     }
 
-    /// Changes signatures of a cache's paths, and announces once more those that this node announced.
+    /// Changes the signatures of a cache's paths and renews this node's records for them.
     ///
-    /// **Errors**: [`ShareError`]; a restart goes on with it.
+    /// **Errors**: [`ShareError`]; a restart resumes the work.
     fn sign_anew(
         &self,
         app: &App,
@@ -727,8 +731,8 @@ impl Announcer {
         }
     }
 
-    /// Announces all paths of a cache that this node announced before, and crosses it out. What others
-    /// pushed is not this node's to say: who says a path is taken to have had it pushed there.
+    /// Renews this node's records in a cache and clears the cache's outbox entry. Paths pushed
+    /// elsewhere are skipped, because a record implies that its author received the push.
     fn announce_own(&self, app: &App, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
         let mut own = Vec::new();
         each_row(app, cache, |row| {
@@ -742,8 +746,8 @@ impl Announcer {
         self.outbox().cross_out_all(id).map_err(ShareError::Outbox)
     }
 
-    /// Shows this node's certificate in its log, when the log does not show it yet: others count it
-    /// as a member from then on, again if it had left.
+    /// Publishes this node's certificate if its log lacks it. Peers then count the node as a
+    /// member, even if it had left.
     pub(crate) fn introduce(&self) {
         let Some(certificate) = self.members.certificate() else {
             return;
@@ -757,15 +761,14 @@ impl Announcer {
         }
     }
 
-    /// Says that this node is no member from now on.
+    /// Announces that this node is leaving the cluster.
     pub(crate) fn say_leaving(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
         self.say(vec![Record::Left(Left { at: now() })]);
     }
 
-    /// Gives the keys of the caches this node owns to every member that may have them and has not:
-    /// those to sign with to writers, those of private caches to readers; and to whoever has the cluster's
-    /// key, see [`escrow`](crate::mesh::escrow).
+    /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
+    /// readers, and both to the holder of the cluster key (see [`escrow`](crate::mesh::escrow)).
     pub(crate) fn grant_to_all(&self, app: &App) -> Result<(), ShareError> {
         for cache in app.caches.snapshot().values() {
             self.grant_all(cache)?;
@@ -782,12 +785,12 @@ impl Announcer {
         };
         match self.view.cache(id) {
             Some(config) => self.give_keys(cache, &config, &seed),
-            // Its keys were given when it was shared, as far as they could be.
+            // All grants possible at the time were issued when the cache was shared.
             None => Ok(()),
         }
     }
 
-    /// Gives the keys of a cache, which this node owns, to those who are to have them.
+    /// Grants the keys of an owned cache to the nodes entitled to them.
     fn give_keys(
         &self,
         cache: &Cache,
@@ -799,14 +802,14 @@ impl Announcer {
             true => Vec::new(),
             false => self.keys.grants(&config.genesis, seed)?,
         };
-        // First: who was given the key of an epoch, and makes durable what is said under it, knows of this.
+        // Escrow comes first, so that a keeper with an epoch's key has also seen its escrow record.
         self.put_into_escrow(&config.genesis, seed);
         self.say(grants);
         let Some(secret) = &cache.secret else {
             return Ok(());
         };
         let owner = Identity::from_seed(*seed);
-        // Grows with every change of the key, and with others: then the same key is given again.
+        // Grows with every key change. Other changes bump it too and grant the same key again.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let name = &config.genesis.name;
         let writers = self.view.members().into_iter().filter(|member| {
@@ -828,7 +831,7 @@ impl Announcer {
             let text = secret.to_text();
             let sealed = sealing_key.and_then(|key| key.seal(&context, text.as_bytes(), random()));
             let Ok(sealed) = sealed else {
-                tracing::warn!(%node, "a member's key to seal to is of no use");
+                tracing::warn!(%node, "a member's sealing key is invalid");
                 continue;
             };
             let grant = Grant {
@@ -838,34 +841,33 @@ impl Announcer {
                 epoch,
                 sealed,
             };
-            tracing::info!(%node, cache = %cache.name, "gave the key of a cache");
+            tracing::info!(%node, cache = %cache.name, "granted a cache's signing key");
             self.say(vec![Record::Grant(Signed::new(grant, &owner))]);
         }
         Ok(())
     }
 
-    /// Takes on the keys of private caches that this node was given. Says whether they opened
-    /// anything.
+    /// Installs the private cache keys granted to this node. Returns whether they unsealed any
+    /// records.
     ///
-    /// **Errors**: [`ShareError`]; the next attempt takes the others.
+    /// **Errors**: [`ShareError`]; the next attempt installs the remaining keys.
     pub(crate) fn take_reader_keys(&self) -> Result<bool, ShareError> {
         Ok(!self.keys.take_granted()?.is_empty())
     }
 
-    /// Takes on the keys to sign with that this node was given. What is there is signed with them soon
-    /// after: see [`resign`](crate::resign).
+    /// Installs the signing keys granted to this node. Existing paths are signed soon after: see
+    /// [`resign`](crate::resign).
     pub(crate) fn take_keys(&self, app: &App) -> Result<(), ShareError> {
         for cache in app.caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
                 continue;
             };
-            // It may have been given when this node was a member with other rights.
+            // The grant may date from an earlier membership with other rights.
             let config = self.view.cache(id);
             if !config.is_some_and(|config| self.may_found(&config.genesis.name)) {
                 continue;
             }
-            // Only the key that the cache's configuration names: anything else would sign for
-            // nobody.
+            // Clients trust only the key named in the cache's configuration.
             let fits = |secret: &SecretKey| Some(secret.public()) == cache.settings.public_key;
             match self.keys_given(id).find(fits) {
                 Some(secret)
@@ -875,7 +877,7 @@ impl Announcer {
                         .is_none_or(|old| old.public() != secret.public()) =>
                 {
                     app.caches.give_key(&cache.name, secret)?;
-                    tracing::info!(cache = %cache.name, "was given the key of a cache");
+                    tracing::info!(cache = %cache.name, "received a cache's signing key");
                 }
                 Some(_) | None => {}
             }
@@ -883,8 +885,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// The keys to sign for a cache that were sealed to this node last, and to the cluster's key where that
-    /// is here.
+    /// The cache's latest signing keys sealed to this node and, if available, to the cluster key.
     fn keys_given(&self, cache: CacheId) -> impl Iterator<Item = SecretKey> {
         let cluster = self.members.view().genesis.cluster_id();
         let own = (self.me, self.opening_key.clone());
@@ -901,14 +902,14 @@ impl Announcer {
         })
     }
 
-    /// Makes the local caches be what the cluster says.
+    /// Updates the local caches to match the directory.
     ///
-    /// A cache whose name another one has here gets one that tells it apart ([`told_apart`]), and keeps
-    /// it. One that this node left with its cluster is that cache again.
+    /// A cache whose name is taken locally gets a permanent distinct name ([`told_apart`]). A cache
+    /// that was detached when this node left the cluster is reattached.
     ///
-    /// **Errors**: [`ShareError`]; what was done until then stays.
+    /// **Errors**: [`ShareError`]; earlier changes remain.
     pub(crate) fn adopt_caches(&self, app: &App) -> Result<(), ShareError> {
-        // Whoever waits for it holds this while looking, or waits already.
+        // Take the lock so that no waiter misses the notification between its check and its wait.
         drop(self.versions());
         self.version_shown.notify_all();
         self.destroy_gone(app)?;
@@ -921,7 +922,7 @@ impl Announcer {
         adopted
     }
 
-    /// Destroys the local side of caches that are gone: others may have their names then.
+    /// Destroys the local side of deleted caches, freeing their names.
     fn destroy_gone(&self, app: &App) -> Result<(), CacheError> {
         let _adopting = self.adopting.lock().expect("no panic under this lock");
         for cache in app.caches.snapshot().values() {
@@ -931,7 +932,7 @@ impl Announcer {
                 .is_some_and(|id| self.view.is_gone(id))
             {
                 match app.caches.destroy(&cache.name, &app.store) {
-                    // By whoever had it destroyed.
+                    // The caller that requested the deletion got there first.
                     Err(CacheError::Absent(_)) => {}
                     destroyed => drop(destroyed?),
                 }
@@ -941,8 +942,8 @@ impl Announcer {
         Ok(())
     }
 
-    /// Gives the local caches the settings that the cluster says. Adds those that were there, before and
-    /// after.
+    /// Applies the directory's settings to the local caches. Appends the old and new state of each
+    /// existing cache to `changed`.
     fn adopt_all(&self, app: &App, changed: &mut Vec<Adopted>) -> Result<(), ShareError> {
         let _adopting = self.adopting.lock().expect("no panic under this lock");
         for (id, name, config) in self.readable_caches() {
@@ -969,7 +970,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// The living caches of the cluster that this node may read, with the name each goes by there.
+    /// The live caches that this node may read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let me = self.members.certificate();
         let Some(me) = me else {
@@ -980,8 +981,8 @@ impl Announcer {
         caches
     }
 
-    /// Whether names of the cluster's caches are worth keeping. A newcomer that knows one of several of
-    /// one name would take it for the one that has the name.
+    /// Whether cache names are reliable enough to persist. A newcomer that has seen only one of
+    /// several caches with the same name would give it that name.
     fn knows_names(&self) -> bool {
         self.is_settled.load(Ordering::Relaxed) || self.view.has_caught_up()
     }
@@ -991,7 +992,7 @@ impl Announcer {
         self.is_settled.store(true, Ordering::Relaxed);
     }
 
-    /// `None` if all its names are taken here.
+    /// Returns `None` if every candidate name is taken locally.
     fn adopt(
         &self,
         app: &App,
@@ -1025,9 +1026,9 @@ impl Announcer {
         }
     }
 
-    /// The cache of this node that was this one of the cluster when this node left, if it can be that
-    /// again: nobody changed meanwhile who may see it, where its paths lie, or its key, unless by a
-    /// change that its owner can say.
+    /// Finds the local cache that was detached from `id` when this node left, if it can be
+    /// reattached. Visibility, store directory and key must be unchanged, except for a key change
+    /// that this node can announce as the owner.
     ///
     /// **Errors**: a file is damaged.
     pub(crate) fn left_behind(
@@ -1046,7 +1047,7 @@ impl Announcer {
         let fits = |cache: &Arc<Cache>| {
             let settings = &cache.settings;
             let key_fits = match owns {
-                // Its secret key may be in another cache: one that could not be this one again.
+                // The secret key may be in another local cache that could not be reattached.
                 true => current.is_some_and(|key| {
                     cache.public_key().as_ref() == Some(key)
                         || settings.old_public_keys.contains(key)
@@ -1061,8 +1062,7 @@ impl Announcer {
         Ok(left.into_iter().find(fits))
     }
 
-    /// Makes a cache that this node left one of the cluster's again. What is in it is looked at later:
-    /// see [`Announcer::finish_coming_back`].
+    /// Reattaches a detached cache. [`Announcer::finish_coming_back`] reconciles its paths later.
     fn bring_back(
         &self,
         app: &App,
@@ -1077,14 +1077,13 @@ impl Announcer {
             }
             settings.founded_as = (here != founded).then(|| founded.clone());
         })?;
-        tracing::info!(cache = %cache.name, "a cache that this node left is the cluster's again");
+        tracing::info!(cache = %cache.name, "reattached a cache to the cluster");
         app.narinfos.clear();
         Ok(cache)
     }
 
-    /// Compares what is in caches that came back with what the cluster says since, once this node has
-    /// heard all that another member has to say: what was removed goes, what nobody knows is
-    /// announced.
+    /// Reconciles reattached caches once this node has caught up with a member: deletes removed
+    /// paths and announces unknown ones.
     ///
     /// **Errors**: [`ShareError`]; the next attempt begins again.
     pub(crate) fn finish_coming_back(&self, app: &App) -> Result<(), ShareError> {
@@ -1103,7 +1102,7 @@ impl Announcer {
             let mine = self.config_of(cache, config.genesis.clone(), config.version);
             let is_changed = self.owns(&id)? && mine != config;
             if is_changed {
-                // Not waited for: who does this also passes on what the log shows.
+                // Do not wait: this task is also the one that signals log changes.
                 self.say_settings(app, id, cache, false)?;
             }
             self.compare(app, id, cache)?;
@@ -1116,7 +1115,7 @@ impl Announcer {
         Ok(self.tell_holdings(app)?)
     }
 
-    /// Prunes what the cluster said something of, and announces what it did not, if that is of use.
+    /// Prunes paths known to the cluster, and announces the rest if peers would accept them.
     fn compare(&self, app: &App, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
         let is_heeded = self.is_heeded(id);
         let (mut removed, mut announced) = (0, 0);
@@ -1137,11 +1136,11 @@ impl Announcer {
             }
             Ok::<_, ShareError>(())
         })?;
-        tracing::info!(cache = %cache.name, removed, announced, "a cache came back to the cluster");
+        tracing::info!(cache = %cache.name, removed, announced, "reconciled a reattached cache");
         Ok(())
     }
 
-    /// Takes off the signatures of keys that a cache does not have any more.
+    /// Removes signatures by keys that the cache no longer has.
     fn give_up_keys(
         &self,
         app: &App,
@@ -1160,8 +1159,7 @@ impl Announcer {
         })
     }
 
-    /// Looks at one path after the directory changed: what was removed goes from the local rows, and
-    /// what was signed anew is signed anew in them.
+    /// Applies a directory change to one local row: deletes it or updates its signatures.
     pub(crate) fn path_changed(&self, app: &App, id: CacheId, hash: &StorePathHash) {
         self.follow_removal(id, hash);
         let is_noted = self.outbox().noted_at(id, hash).is_some();
@@ -1179,12 +1177,13 @@ impl Announcer {
         }
     }
 
-    /// Removes records that only changed signatures of others, which were removed where that was not known yet:
-    /// nobody pushed the path again. Whoever removed the others does that, and whoever said these, as long as the removal
-    /// is remembered: until all that was removed has left its author's log, and the remover's log was compacted.
+    /// Removes signature renewals whose original records were removed concurrently, since a renewal
+    /// is not a new push. Both the remover and the renewal's author do this while the removal is
+    /// retained: until all removed records have left their authors' logs and the remover's log is
+    /// compacted.
     fn follow_removal(&self, id: CacheId, hash: &StorePathHash) {
         for outlived in self.view.outlived(id, hash) {
-            // What this node says of others' records counts only if it may write the cache.
+            // Removing another node's record requires write access.
             let is_remover =
                 outlived.removed_by.contains(&self.me) && self.view.may_write(self.me, id);
             if outlived.dot.node == self.me || is_remover {
@@ -1195,11 +1194,12 @@ impl Announcer {
 
     fn prune(&self, app: &App, id: CacheId, hash: &StorePathHash) -> Result<(), StoreError> {
         match app.caches.find_shared(&id) {
-            // What it has may not be known yet.
+            // The directory may not have the cache's paths yet.
             Some(cache) if is_coming_back(&cache) => Ok(()),
-            // Nothing that it said counts any more. It says it again when it comes back as somebody else.
+            // This node's records are void. It announces them again after rejoining with a new
+            // identity.
             Some(_) if self.view.is_quarantined(self.me) => Ok(()),
-            // Nobody is known to have a say then, so everything would look removed.
+            // No writers are known yet, so every path would look removed.
             Some(_) if self.view.cache(id).is_none() => {
                 self.unjudged().insert(id);
                 Ok(())
@@ -1209,9 +1209,9 @@ impl Announcer {
         }
     }
 
-    /// Looks at the rows of a cache of which the cluster has said what it is, if paths of it changed before.
+    /// Prunes a cache whose paths changed before its configuration was known.
     ///
-    /// **Errors**: the store's; what was done until then stays.
+    /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn judge(&self, app: &App, id: CacheId) -> Result<(), StoreError> {
         let is_known = self.view.cache(id).is_some();
         if !is_known || !self.unjudged().remove(&id) {
@@ -1227,7 +1227,7 @@ impl Announcer {
         self.unjudged.lock().expect("no panic under this lock")
     }
 
-    /// Whether the row went.
+    /// Returns whether the row was deleted.
     fn prune_row(
         &self,
         app: &App,
@@ -1238,9 +1238,9 @@ impl Announcer {
         let Some(row) = app.store.path(&cache.name, hash)? else {
             return Ok(false);
         };
-        // Looked at before the outbox is locked, for which pushes wait.
+        // Checked before locking the outbox, because that lock blocks pushes.
         let is_needed = self.is_needed_yet(app, (id, cache), hash)?;
-        // Held until the row is gone: what is pushed again is noted first, and looked for then.
+        // Held until the row is deleted: a push writes the outbox first and then looks up the row.
         let outbox = self.outbox();
         if outbox.contains(id, hash) {
             return Ok(false);
@@ -1248,7 +1248,7 @@ impl Announcer {
         let said = self.view.path(id, hash);
         let stays = match &said {
             Some(record) => record.info.nar_hash == row.info.nar_hash,
-            // Said, but not believed yet: a key or a certificate may still be on its way.
+            // Announced but unverified: a key or certificate may not have arrived yet.
             None => self.view.is_said(id, hash),
         };
         if !stays && is_needed {
@@ -1271,7 +1271,7 @@ impl Announcer {
         }
     }
 
-    /// Whether a path that nobody says any more is to be said again.
+    /// Whether a path with no live record should be announced again.
     fn is_needed_yet(
         &self,
         app: &App,
@@ -1284,21 +1284,19 @@ impl Announcer {
         match self.view.why_removed(id, hash) {
             Some(DelReason::Expired) => self.knows_better(app, (id, cache), hash, Needed::ByUse),
             Some(_) => Ok(false),
-            // Why is not known any more. Nobody removes what is pinned, as far as that was heard.
+            // The reason is no longer known, but no node removes a path that it knows to be pinned.
             None => self.knows_better(app, (id, cache), hash, Needed::ByPins),
         }
     }
 
-    /// Looks at all local rows of shared caches: more changed than could be listed.
+    /// Prunes all rows of shared caches. Used when there are too many changes to list.
     ///
-    /// **Errors**: the store's; what was done until then stays.
+    /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn prune_all(&self, app: &App) -> Result<(), StoreError> {
         each_shared(app, |id, _, row| self.prune(app, id, row.info.path.hash()))
     }
 
-    /// Paths of shared caches whose NAR nobody else says to hold.
-    ///
-    /// **Errors**: the store's.
+    /// Paths of shared caches whose NAR has no other announced holder.
     pub(crate) fn sole_holdings(
         &self,
         app: &App,
@@ -1313,12 +1311,12 @@ impl Announcer {
         Ok(sole)
     }
 
-    /// Says anew what this node holds, as far as that is not what it said; and sees to the copies of
-    /// what it said itself.
+    /// Announces changes in the NARs that this node holds, and queues the paths it announced for
+    /// replication.
     ///
-    /// **Errors**: the store's; what was done until then stays.
+    /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn tell_holdings(&self, app: &App) -> Result<(), StoreError> {
-        // What is held for public caches is said to everybody, once.
+        // NARs of public caches are announced once, to all members.
         let mut held = BTreeMap::from([(None, BTreeSet::new())]);
         let snapshot = app.caches.snapshot();
         let private = snapshot.values().filter(|cache| !cache.settings.public);
@@ -1349,7 +1347,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// What is to be said so that what this node says to hold is what it holds.
+    /// The records that make the announced holdings match `held`.
     fn difference(&self, private: Option<CacheId>, held: &BTreeSet<NarTag>) -> Vec<Record> {
         let said: BTreeSet<NarTag> = self.view.held_here(private).into_iter().collect();
         let new: Vec<NarTag> = held.difference(&said).copied().collect();
@@ -1383,7 +1381,7 @@ pub(crate) fn each_row(
     each_page(app, cache, |page| page.iter().try_for_each(&mut work))
 }
 
-/// Runs `work` for the rows of a cache, some at a time.
+/// Runs `work` for each page of a cache's rows.
 fn each_page<E: From<StoreError>>(
     app: &App,
     cache: &Cache,
@@ -1400,19 +1398,19 @@ fn each_page<E: From<StoreError>>(
     }
 }
 
-/// Whether a cache came back with this node, and what is in it was not looked at since.
+/// Whether the cache is reattached but not yet reconciled.
 fn is_coming_back(cache: &Cache) -> bool {
     cache.settings.shared_as.is_some() && cache.settings.left.is_some()
 }
 
-/// Whether a key of the cache signed what is in a row.
+/// Whether the row is signed by one of the cache's keys.
 fn is_vouched_for(cache: &Cache, row: &PathRow) -> bool {
     let fingerprint = row.info.fingerprint(&cache.settings.store_dir);
     let signed = cache.own_keys.verify(&fingerprint, &row.info.signatures);
     signed.is_some()
 }
 
-/// What the cluster says of a cache, in its settings here.
+/// Copies the cluster's configuration into the local settings.
 fn follow_config(settings: &mut Settings, config: &CacheConfig) {
     settings.public = config.public;
     settings.priority = config.priority.cast_signed();
@@ -1424,7 +1422,7 @@ fn follow_config(settings: &mut Settings, config: &CacheConfig) {
     settings.old_public_keys = keys.collect();
 }
 
-/// What founds the cache that belongs to a seed: the same whenever it is made.
+/// Derives a cache's genesis deterministically from its name and seed.
 fn genesis_of(name: &CacheName, seed: &[u8; 32]) -> CacheGenesis {
     let nonce = blake3::derive_key("attic-node nonce of a cache 1", seed);
     CacheGenesis {
@@ -1434,53 +1432,45 @@ fn genesis_of(name: &CacheName, seed: &[u8; 32]) -> CacheGenesis {
     }
 }
 
-/// Why a path is said.
+/// The reason for announcing a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Word {
-    /// It was pushed.
     Pushed,
-    /// Its signatures changed.
+    /// The path's signatures changed.
     Renewed,
 }
 
 /// Why a cache was not shared or changed.
 #[derive(Debug, Error)]
 pub(crate) enum ShareError {
-    /// Another node made the cache.
     #[error("another node of the cluster owns this cache: change it there")]
     NotOwner,
-    /// Nobody can change the cache any more.
     #[error(
-        "the node that made this cache is revoked, and nobody else can change it: destroy it on the node \
-         that holds the cluster's key, and create another"
+        "the node that made this cache is revoked, and no other node can change it: destroy it \
+         on the node that holds the cluster's key, and create another"
     )]
     Orphaned,
     /// The cache was made just now, and the log does not have it yet.
-    #[error("the log does not take this cache now")]
+    #[error("this cache is not in the log yet")]
     Unshown,
     /// Pins that were set before are not in the log yet.
-    #[error("the log does not take pins now")]
+    #[error("earlier pins are not in the log yet")]
     Pins,
-    /// The outbox cannot be written.
     #[error("write the outbox")]
     Outbox(#[source] std::io::Error),
-    /// A file of the cluster cannot be used.
     #[error(transparent)]
     File(#[from] ClusterFileError),
-    /// The keys of a private cache.
     #[error(transparent)]
     Keys(#[from] PrivateKeyError),
-    /// The local side of the cache.
     #[error(transparent)]
     Cache(#[from] CacheError),
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
 /// Paths announced at a time: about a segment.
 pub(crate) const GROUP: usize = 16;
-/// How long a removal waits for the log to take what was pushed before.
+/// How long a removal waits for earlier pushes to reach the log.
 const WRITE_PATIENCE: Duration = Duration::from_secs(2);
 /// Rows read at a time.
 const PAGE: usize = 512;

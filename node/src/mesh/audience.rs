@@ -1,13 +1,13 @@
-//! Who may be asked for a path.
+//! Selects the peers that may be queried for a path.
 //!
-//! A question tells whoever is asked what is asked for. Nix asks all its caches for every path, also
-//! a public cache for what only a private one has; passed on to everybody, the question would tell
-//! outsiders what the private cache has. So a path that is in a private cache, as far as is known
-//! here, is asked for among the readers of that cache alone, whichever cache it is asked of; and one
-//! that is in a private cache of this node alone is asked of nobody.
+//! A query reveals the path to its recipient. Nix asks all its caches for every path, so public
+//! caches get requests for private paths, and forwarding them to all peers would leak the private
+//! cache's contents. A path known to be in a private cache is therefore looked up only among that
+//! cache's readers, whichever cache the client asked. If the private cache is not shared, no peer
+//! is queried.
 //!
-//! What this cannot hide is a path that is asked for before this node knows that it is private: in
-//! the moment that news of it takes, or because it is not pushed yet.
+//! This cannot hide a path requested before it is known to be private, because its announcement is
+//! in flight or it has not been pushed yet.
 
 use std::sync::Weak;
 
@@ -18,7 +18,6 @@ use crate::app::App;
 use crate::caches::Cache;
 use crate::mesh::view::DirectoryView;
 
-/// Tells who may be asked.
 #[derive(Clone)]
 pub(crate) struct Audience {
     app: Weak<App>,
@@ -30,7 +29,7 @@ impl Audience {
         Audience { app, view }
     }
 
-    /// Those of `peers` who may be asked for a path of a cache, in their order. Blocks.
+    /// Filters `peers` to the nodes that may be queried for the path, preserving order. Blocks.
     pub(crate) fn of(
         &self,
         (cache, hash): (CacheId, StorePathHash),
@@ -52,7 +51,7 @@ impl Audience {
         peers.into_iter().filter(|node| is_in(*node)).collect()
     }
 
-    /// Whether a cache has a path, here or elsewhere. In doubt it has.
+    /// Whether the cache has the path on any node. True on error.
     fn has(&self, app: &App, local: &Cache, hash: &StorePathHash) -> bool {
         let here = app.store.path(&local.name, hash);
         let elsewhere = |cache| self.view.is_said(cache, hash);

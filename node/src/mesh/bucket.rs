@@ -1,9 +1,8 @@
-//! The cluster's bucket, as this node sees it: which packs it has, what lies where in them, and reads.
+//! The local view of the cluster's bucket: its packs, their contents, and reads.
 //!
-//! What is known of the bucket is on this node's disk, so that to look something up costs no request. It
-//! is learnt from the ends of packs, by a listing at the start and now and then, and between those from
-//! what keepers say to have made durable. It may be out of date: what is read may be gone, and is
-//! checked before anybody gets it.
+//! The bucket index is on local disk, so lookups cost no request. It is built from pack trailers.
+//! Packs are discovered by listing at startup and periodically, and in between from keepers'
+//! durability announcements. The index may be stale: data may be gone, and is verified before use.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -40,45 +39,43 @@ pub(crate) mod scrub;
 pub(crate) mod source;
 pub(crate) mod write_behind;
 
-/// A bucket, and what is known of it.
+/// A bucket and its local index.
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
-    /// For people: `s3://bucket/prefix`.
+    /// Display name: `s3://bucket/prefix`.
     pub(crate) name: String,
     cluster: ClusterId,
     index: BucketIndex,
     outage: Outage,
-    /// The last entry that was read of each keeper's journal.
+    /// The last entry read from each keeper's journal.
     read: Mutex<BTreeMap<NodeId, String>>,
     damage: Mutex<Damage>,
-    /// Told when damage is found, or suspected.
+    /// Notified when damage is found or suspected.
     damage_news: Notify,
-    /// How long packs were when they were seen first since the start: 24 bytes for each.
+    /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
     lens: Mutex<HashMap<PackId, u64>>,
-    /// Told when a keeper said what it made durable, or something is missed.
+    /// Notified on a durability announcement or an index miss.
     pub(crate) news: Notify,
-    /// Told when something is missed.
+    /// Notified on an index miss.
     missed: Notify,
-    /// What was looked for and not known lately, and since when.
+    /// Recent index misses and when each first occurred.
     sought: Mutex<Recent<ManifestId, Instant>>,
-    /// NARs of which something turned out to be missing or damaged, and one such chunk of each.
+    /// NARs with missing or damaged chunks, and one affected chunk of each.
     incomplete: Mutex<Recent<ManifestId, ChunkId>>,
-    /// When the last look at what is new there began, of those that came to their end; `None` until the
-    /// bucket was listed.
+    /// Start time of the last completed index refresh. `None` until the first listing.
     looked: watch::Sender<Option<Instant>>,
 }
 
-/// Why something cannot be had of a bucket.
 #[derive(Debug, Error)]
 pub(crate) enum ReadError {
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    #[error("what is known of the bucket cannot be read")]
+    #[error("read the bucket index")]
     Index(#[from] LocatorError),
 }
 
 impl SharedBucket {
-    /// The bucket of a cluster; what is known of it is in `dir`. Blocks on the disk.
+    /// Opens a cluster's bucket with its index in `dir`. Blocks on the disk.
     ///
     /// **Errors**: `dir` cannot be used.
     pub(crate) fn open(
@@ -88,11 +85,8 @@ impl SharedBucket {
         dir: &Path,
     ) -> Result<SharedBucket, LocatorError> {
         let index = BucketIndex::open(dir).or_else(|error| {
-            tracing::warn!(
-                cause = chain(&error),
-                "what is known of the bucket is learnt anew"
-            );
-            // Nothing is lost: the bucket says it again.
+            tracing::warn!(cause = chain(&error), "rebuilding the bucket index");
+            // Nothing is lost: the index is rebuilt from the bucket.
             let _ = std::fs::remove_dir_all(dir);
             BucketIndex::open(dir)
         })?;
@@ -122,32 +116,31 @@ impl SharedBucket {
         })
     }
 
-    /// What is known to be where. Its methods block on the disk.
+    /// The local index. Its methods block on the disk.
     pub(crate) fn index(&self) -> &BucketIndex {
         &self.index
     }
 
-    /// Asks the bucket something that costs next to nothing.
+    /// Probes the bucket with a cheap request.
     ///
-    /// **Errors**: the bucket's: it does not answer, or refuses.
+    /// **Errors**: the bucket is unreachable or refuses the request.
     pub(crate) async fn ask(&self) -> Result<(), BucketError> {
         self.remote.head(NO_OBJECT).await.map(drop)
     }
 
-    /// Whether the bucket was reached lately, as far as is known.
+    /// Whether recent requests reached the bucket.
     pub(crate) fn is_reachable(&self) -> bool {
         let health = self.remote.health();
         let open_until = health.breaker_open_until;
         health.failing_since.is_none() && open_until.is_none_or(|until| until <= SystemTime::now())
     }
 
-    /// Where a copy of something is that is not known to be damaged; `None` if none is known. Blocks on the
-    /// disk.
+    /// Locates a copy of `key` that is not known to be damaged. Blocks on the disk.
     pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<Place>, LocatorError> {
         self.index.find(key)
     }
 
-    /// Whether the bucket has a NAR, by its manifest, as far as is known. Blocks on the disk.
+    /// Whether the bucket has the manifest's NAR, according to the index. Blocks on the disk.
     pub(crate) fn has(&self, manifest: &ManifestId) -> bool {
         let is_known = |key: &[u8; 32]| matches!(self.find(key), Ok(Some(_)));
         let missing = { self.incomplete() }
@@ -156,17 +149,16 @@ impl SharedBucket {
         is_known(manifest.as_bytes()) && missing.is_none_or(|chunk| is_known(chunk.as_bytes()))
     }
 
-    /// Notes that this chunk of a NAR cannot be had of the bucket.
+    /// Records that a chunk of this NAR cannot be read from the bucket.
     pub(crate) fn note_incomplete(&self, manifest: ManifestId, missing: ChunkId) {
         let now = Instant::now();
         self.incomplete().keep(manifest, missing, 1, now);
     }
 
-    /// Whether the bucket has a manifest that it is not known to have, once somebody has looked at what is
-    /// new there.
+    /// Like `has`, but refreshes the index on a miss.
     ///
-    /// Takes as long as the bucket does. Dropping the future leaves the look: who asks again finds what it
-    /// brought.
+    /// Has no timeout. Dropping the future does not cancel the refresh, so a later call sees its
+    /// result.
     pub(crate) async fn has_by_now(self: &Arc<Self>, manifest: ManifestId) -> bool {
         let since = self.sought_since(manifest);
         let mut looked = self.looked.subscribe();
@@ -186,7 +178,7 @@ impl SharedBucket {
         }
     }
 
-    /// Since when a manifest is looked for: a look that began later finds it, or it is not there.
+    /// The time of the manifest's first miss. Any refresh started later is conclusive.
     fn sought_since(&self, manifest: ManifestId) -> Instant {
         let now = Instant::now();
         let mut sought = self.sought.lock().expect("no panic under this lock");
@@ -197,13 +189,13 @@ impl SharedBucket {
         now
     }
 
-    /// Where all chunks of a manifest are, those of its listing last. Blocks on the disk.
+    /// Locates all chunks of a manifest, listing chunks last. Blocks on the disk.
     pub(crate) fn places(&self, manifest: &Manifest) -> Result<Vec<Option<Place>>, LocatorError> {
         let find = |id: &ChunkId| self.find(id.as_bytes());
         manifest.all_chunks().map(|entry| find(&entry.id)).collect()
     }
 
-    /// An encoded manifest, checked; `None` if the bucket has it no more.
+    /// Reads and verifies an encoded manifest. `None` if the bucket no longer has it.
     pub(crate) async fn manifest(
         self: &Arc<Self>,
         id: ManifestId,
@@ -226,7 +218,8 @@ impl SharedBucket {
         }
     }
 
-    /// Bytes of a pack; `None` if it is gone, which is noted, ends before them, or is in cold storage.
+    /// Reads a range of a pack. `None` if the pack is too short, in cold storage, or gone (it is
+    /// then dropped from the index).
     pub(crate) async fn read(
         &self,
         pack: &PackId,
@@ -236,14 +229,15 @@ impl SharedBucket {
         match self.remote.get_range(&key, range).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(BucketError::NotFound { .. }) => {
-                // A keeper may have collected it. Of one that is lost the next collection tells.
+                // A keeper may have collected the pack. If it was lost, the next collection reports
+                // it.
                 tracing::debug!(%pack, "a pack is not in the bucket any more");
                 self.index.forget(*pack);
                 Ok(None)
             }
             Err(BucketError::Truncated { .. } | BucketError::Archived { .. }) => Ok(None),
             Err(error) => {
-                // A server breaks off where it cannot make out any more what it has.
+                // A server aborts the response when it reaches data that it cannot read.
                 if matches!(error, BucketError::Lied { .. }) {
                     self.suspect(*pack);
                 }
@@ -252,7 +246,7 @@ impl SharedBucket {
         }
     }
 
-    /// Notes that something in a pack is damaged: no keeper is to rely on it.
+    /// Marks a pack as damaged so that keepers do not rely on it.
     pub(crate) fn note_damaged(&self, pack: PackId) {
         if self.damage().note(pack) {
             tracing::error!(%pack, "a pack in the bucket is damaged");
@@ -260,7 +254,7 @@ impl SharedBucket {
         }
     }
 
-    /// Notes how long a pack is. As each is written once, one that had another length is damaged.
+    /// Records a pack's length. Packs are immutable, so a changed length means damage.
     pub(crate) fn note_len(&self, pack: PackId, len: u64) {
         let mut lens = self.lens.lock().expect("no panic under this lock");
         let before = *lens.entry(pack).or_insert(len);
@@ -270,24 +264,22 @@ impl SharedBucket {
         }
     }
 
-    /// Packs of which something is known to be damaged.
     pub(crate) fn damaged_packs(&self) -> BTreeSet<PackId> {
         self.damage().packs.clone()
     }
 
-    /// How many these are.
     pub(crate) fn damaged_count(&self) -> usize {
         self.damage().packs.len()
     }
 
-    /// Waits until the bucket was listed since the start: what it has is not written again.
+    /// Waits for the first listing since startup, so that existing data is not uploaded again.
     pub(crate) async fn known(&self) {
         let mut looked = self.looked.subscribe();
         // The sender lives as long as `self`.
         let _ = looked.wait_for(Option::is_some).await;
     }
 
-    /// Adds a pack that is in the bucket.
+    /// Indexes a pack that is in the bucket.
     pub(crate) async fn add(self: &Arc<Self>, pack: PackId, contents: PackContents) {
         let shared = Arc::clone(self);
         let added = spawn_blocking(move || {
@@ -301,10 +293,7 @@ impl SharedBucket {
         let shared = Arc::clone(self);
         let flushed = spawn_blocking(move || {
             if let Err(error) = shared.index.flush() {
-                tracing::warn!(
-                    cause = chain(&error),
-                    "what is known of the bucket is not written"
-                );
+                tracing::warn!(cause = chain(&error), "cannot write the bucket index");
             }
         });
         joined(flushed.await);
@@ -316,10 +305,7 @@ impl SharedBucket {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => {
-                    tracing::warn!(
-                        cause = chain(&error),
-                        "what is known of the bucket is not written"
-                    );
+                    tracing::warn!(cause = chain(&error), "cannot write the bucket index");
                     return;
                 }
             }
@@ -340,17 +326,15 @@ impl SharedBucket {
 }
 
 /// The keys of all objects that begin with `prefix`, in order.
-///
-/// **Errors**: the bucket's.
 pub(crate) async fn keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, BucketError> {
     let mut keys = Vec::new();
     each_object(remote, prefix, None, |object| keys.push(object.key)).await?;
     Ok(keys)
 }
 
-/// An entry of a keeper's journal; `None` if it is not that, which is logged.
+/// Reads an entry of a keeper's journal. Logs and returns `None` if it is invalid.
 ///
-/// **Errors**: the bucket's; that there is none is one.
+/// **Errors**: bucket errors, including a missing object.
 pub(crate) async fn read_entry(
     remote: &dyn Bucket,
     cluster: &ClusterId,
@@ -366,9 +350,9 @@ pub(crate) async fn read_entry(
     Ok(entry)
 }
 
-/// Opens the bucket of a cluster as the node is configured to; `None` without one.
+/// Opens the cluster's bucket, if one is configured.
 ///
-/// **Errors**: what is known of it cannot be kept.
+/// **Errors**: the index cannot be opened.
 pub(crate) fn configured(
     app: &App,
     cluster: ClusterId,
@@ -382,11 +366,11 @@ pub(crate) fn configured(
     )?)))
 }
 
-/// Nobody writes that.
+/// A key that is never written.
 const NO_OBJECT: &str = "check/none";
 /// An entry with its signature.
 const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;
-/// How long what was looked for in vain is not looked for again, and how much of that is remembered.
+/// Lifetime and maximum number of cached index misses.
 const SOUGHT_FOR: Duration = Duration::from_secs(30);
 const SOUGHT_MAX: usize = 4096;
 const INCOMPLETE_FOR: Duration = Duration::from_secs(24 * 60 * 60);

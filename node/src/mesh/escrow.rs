@@ -1,12 +1,12 @@
-//! Caches that outlive all nodes of the cluster.
+//! Key escrow, which lets caches survive the loss of all nodes.
 //!
-//! What owns a cache lies on the node that made it, and what is said of a private one only nodes can open
-//! that may read it. So the owner seals its key to the cluster's key, too, which somebody keeps in a safe:
-//! in its log, which keepers write into the bucket. `cluster rebuild` opens that, and its node owns the
-//! caches from then on.
+//! A cache's owner key is stored on the node that created it, and only readers can unseal a private
+//! cache's records. So the owner also seals its key to the cluster key, which the operator keeps
+//! safe, and publishes it in its log, which keepers copy to the bucket. `cluster rebuild` unseals
+//! it, and the rebuilding node becomes the owner.
 //!
-//! A cache that was made before there was escrow gets there when the node that made it starts. Until the
-//! bucket has it, no path of a private cache is called durable to whoever waits for that.
+//! A cache that predates escrow is added when its owner starts. Paths of a private cache are not
+//! reported as durable to waiting clients until the bucket has its escrow record.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::mesh::announce::Announcer;
 use crate::mesh::view::DirectoryView;
 
 impl Announcer {
-    /// Puts a cache that this node owns into escrow, unless it is there as it is now.
+    /// Puts an owned cache into escrow, unless its escrow is current.
     pub(crate) fn put_into_escrow(&self, genesis: &CacheGenesis, owner_seed: &[u8; 32]) {
         let cache = genesis.cache_id();
         if self.is_in_escrow(cache) {
@@ -32,14 +32,14 @@ impl Announcer {
         }
     }
 
-    /// Whether a cache is in escrow, by all keys to read it that this node has.
+    /// Whether the cache's escrow covers the newest epoch known to this node.
     pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
         let heir = self.members.view().genesis.cluster_key;
         let epoch = self.keys.epoch(cache);
         self.view.has_grant(cache, heir, Right::Own, epoch)
     }
 
-    /// Whether the bucket has that.
+    /// Whether the bucket has the cache's current escrow record.
     pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
         let epoch = self.keys.epoch(cache);
         self.view.with_directory(|directory| {
@@ -51,8 +51,7 @@ impl Announcer {
 }
 
 impl DirectoryView {
-    /// The records that put caches into escrow, of those that a journal carries and that nobody called
-    /// durable.
+    /// Escrow records that are journaled but not yet announced as durable.
     pub(crate) fn escrows_carried(&self, carried: &BTreeMap<NodeId, u64>) -> Vec<Dot> {
         self.with_directory(|directory| {
             let caches = directory.caches().into_iter();

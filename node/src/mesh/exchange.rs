@@ -1,8 +1,7 @@
-//! The asking side of the exchange: one stream to each peer that is asked for something.
+//! The client side of the chunk exchange, with one stream per peer.
 //!
-//! Streams are opened on demand and close when they rest. A peer to which none can be opened is left
-//! alone for a while, twice as long each time. What is learnt about peers is in one [`PeerTable`]
-//! for all downloads.
+//! Streams open on demand and close when idle. Failures to open one back off exponentially. All
+//! downloads share one [`PeerTable`].
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -27,7 +26,7 @@ use crate::mesh::link::{
 /// Bytes of chunks that all downloads together hold in memory.
 pub(crate) const MEMORY_LEN_MAX: usize = 256 << 20;
 
-/// The asking side. Cheap to clone.
+/// The exchange client. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Exchange {
     inner: Arc<Inner>,
@@ -48,7 +47,7 @@ struct Inner {
     bucket: OnceLock<BucketSource>,
 }
 
-/// How a peer is reached.
+/// A peer's link and backoff state.
 #[derive(Default)]
 struct Way {
     link: Option<Arc<Link>>,
@@ -56,27 +55,27 @@ struct Way {
     retry_at: Option<Instant>,
 }
 
-/// Why a peer is not asked.
+/// The reason a request cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum Unreachable {
     #[error("the peer is kept out")]
     Banned,
-    #[error("no stream to the peer could be opened lately")]
+    #[error("backing off after a failed stream to the peer")]
     Resting,
     #[error("the exchange is shut down")]
     Shutdown,
 }
 
-/// Why a peer was kept out, for metrics.
+/// The reason for a ban, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BanCause {
-    /// It sent bytes that are not what they claim to be.
+    /// The peer sent bytes that failed verification.
     WrongBytes,
-    /// It does not follow the protocol.
+    /// The peer violated the protocol.
     Protocol,
-    /// It passed on what no honest node has in its logs.
+    /// The peer forwarded records that no honest node would store.
     Records,
-    /// It does without measure what costs this node time.
+    /// The peer caused excessive work.
     Flood,
 }
 
@@ -90,7 +89,7 @@ impl BanCause {
 }
 
 impl Exchange {
-    /// An exchange that has no stream yet. Runs in the tokio runtime it is used in.
+    /// Creates an exchange. Its tasks run in the caller's tokio runtime.
     pub(crate) fn new(network: Network, me: NodeId, cluster: ClusterId) -> Exchange {
         Exchange {
             inner: Arc::new(Inner {
@@ -109,21 +108,20 @@ impl Exchange {
         }
     }
 
-    /// Has a bucket answer for [`BUCKET`]. Only the first one does.
+    /// Registers the bucket behind [`BUCKET`]. Later calls are ignored.
     pub(crate) fn add_bucket(&self, shared: Arc<SharedBucket>) {
         let memory = Arc::clone(&self.inner.memory);
         let _ = self.inner.bucket.set(BucketSource::new(shared, memory));
     }
 
-    /// This node.
     pub(crate) fn me(&self) -> NodeId {
         self.inner.me
     }
 
-    /// Asks a peer; answers go to `listener`, and the last may be that the stream is gone. Never
+    /// Sends a request. Answers go to `listener`; the last may report a closed stream. Never
     /// blocks.
     ///
-    /// **Errors**: [`Unreachable`]; nothing is heard then.
+    /// **Errors**: [`Unreachable`]; `listener` receives nothing.
     pub(crate) fn ask(
         &self,
         node: NodeId,
@@ -146,19 +144,18 @@ impl Exchange {
             .map_err(|_| Unreachable::Resting)
     }
 
-    /// Uses what is known of peers; `f` also gets the time as the table counts it. `f` must be
-    /// short.
+    /// Calls `f` with the table's current time and the locked peer table. `f` must be quick.
     pub(crate) fn with_peers<R>(&self, f: impl FnOnce(Duration, &mut PeerTable) -> R) -> R {
         let mut peers = self.inner.peers.lock().expect("no panic under this lock");
         f(self.inner.epoch.elapsed(), &mut peers)
     }
 
-    /// Keeps out a peer that did what no honest one does.
+    /// Bans a misbehaving peer.
     pub(crate) fn ban(&self, node: NodeId, cause: BanCause, why: &str) {
         self.inner.ban(node, cause, why);
     }
 
-    /// Keeps out a peer as the table has noted already.
+    /// Enforces a ban already recorded in the peer table.
     pub(crate) fn shun(&self, node: NodeId, time: Duration, cause: BanCause, why: &str) {
         self.inner.shun(node, time, cause, why);
     }
@@ -168,17 +165,17 @@ impl Exchange {
         &self.inner.traffic
     }
 
-    /// Times a peer was kept out since the start.
+    /// Number of bans since startup.
     pub(crate) fn bans(&self, cause: BanCause) -> u64 {
         self.inner.bans[cause as usize].load(Ordering::Relaxed)
     }
 
-    /// Misdeeds of a peer that are not forgiven yet: each makes its next ban longer.
+    /// A peer's unexpired strikes. Each lengthens its next ban.
     pub(crate) fn strikes(&self, node: &NodeId) -> u32 {
         self.with_peers(|now, peers| peers.strikes(now, node))
     }
 
-    /// Ends all streams and waits for them. Nothing can be asked afterwards.
+    /// Closes all streams and waits for them. Later requests fail.
     pub(crate) async fn shutdown(&self) {
         self.inner.memory.close();
         let mut tasks = std::mem::take(&mut *self.inner.tasks());
@@ -188,14 +185,14 @@ impl Exchange {
 }
 
 impl Inner {
-    /// The stream to a peer, opened if there is none.
+    /// Returns the link to a peer, opening it if needed.
     fn link(self: &Arc<Inner>, node: NodeId) -> Result<Arc<Link>, Unreachable> {
         if self.memory.is_closed() {
             return Err(Unreachable::Shutdown);
         }
         let mut links = self.links();
         let now = Instant::now();
-        // The table holds whoever is asked or was lately.
+        // Keep only peers with a link or a running backoff.
         if links.len() >= WAYS_MAX {
             links.retain(|_, way| way.is_of_use(now));
         }
@@ -254,7 +251,7 @@ impl Inner {
         let time = {
             let mut peers = self.peers.lock().expect("no panic under this lock");
             let now = self.epoch.elapsed();
-            // What was still on its way when it was banned is the same misdeed.
+            // Data in flight at the time of the ban is part of the same offence.
             if peers.banned_until(now, &node).is_some() {
                 return;
             }
@@ -275,7 +272,7 @@ impl Inner {
         self.spawn(async move { network.ban(node, time, why).await });
     }
 
-    /// Runs a task until it ends, or the exchange does. Their number is bounded by that of peers.
+    /// Spawns a task that is cancelled on shutdown. Bounded by the number of peers.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks();
         while tasks.try_join_next().is_some() {}
@@ -292,7 +289,7 @@ impl Inner {
 }
 
 impl Way {
-    /// When to try again after a link ended: at once if there was a stream at all.
+    /// Updates the backoff after a link ends. Only a failed open or a stuck stream backs off.
     fn rest(&mut self, outcome: &Result<(), LinkError>) {
         let failed = matches!(
             outcome,
@@ -313,8 +310,8 @@ impl Way {
     }
 }
 
-/// Peers beyond which those that are of no use are forgotten.
+/// Table size at which idle peers are dropped.
 const WAYS_MAX: usize = 256;
-/// After the first failure; doubled with each.
+/// Initial backoff, doubled after each failure.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);

@@ -1,8 +1,7 @@
-//! Leaving in good order: the others are told, so that they do not wait for this node.
+//! Graceful departure: notifies the members so that they do not wait for this node.
 //!
-//! What is said last is a record in the own log that names nobody: its author has left. It spreads
-//! like any other; before this node goes it makes sure that some peers have it, because nobody can
-//! ask for it later.
+//! The node's last record states that its author has left, and spreads like any other. The node
+//! waits until some peers have the record, because they cannot request it afterwards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +17,13 @@ use crate::mesh::Mesh;
 use crate::mesh::query::{Query, Reply};
 
 impl Mesh {
-    /// Says that this node leaves, and waits until some peers have that, as far as there are any and
-    /// it does not take too long. Nothing is said of its membership after that.
+    /// Announces the departure and waits briefly until some peers, if any, have it. The node
+    /// publishes no membership records afterwards.
     pub(crate) async fn say_farewell(&self) {
         let announcer = Arc::clone(&self.announcer);
         joined(spawn_blocking(move || announcer.say_leaving()).await);
         if timeout(FAREWELL_MAX, self.farewell_heard()).await.is_err() {
-            tracing::warn!("not all who were to hear that this node leaves have heard it");
+            tracing::warn!("some peers did not confirm this node's departure");
         }
     }
 
@@ -58,7 +57,7 @@ impl Mesh {
     }
 }
 
-/// Peers that are asked whether they have heard: each tells all others.
+/// Maximum peers polled for the record. Each forwards it to the rest.
 const HEARERS_MAX: usize = 8;
 const FAREWELL_MAX: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);

@@ -1,4 +1,4 @@
-//! What a node keeps on disk of its cluster.
+//! A node's on-disk cluster state.
 //!
 //! ```text
 //! cluster/genesis        the record that founded the cluster
@@ -15,9 +15,9 @@
 //! cluster/certificate    this node's certificate; the node is in a cluster when it is there
 //! ```
 //!
-//! The keys of caches that this node owns exist elsewhere only under the seal of the cluster's key. A node that
-//! leaves keeps them, and those to read these caches, in `left/<cluster id>/owners` and `readers`, and has them
-//! again when it comes back.
+//! The only other copy of an owner key is sealed to the cluster key. A node that leaves keeps the
+//! owner and reader keys of its own caches in `left/<cluster id>/owners` and `readers`, and
+//! restores them when it rejoins.
 //!
 //! Small files hold one line of base64 each. The certificate is written last and removed first: a
 //! crash in between leaves a node that is in no cluster.
@@ -49,7 +49,7 @@ pub(crate) struct ClusterFiles {
     left: PathBuf,
 }
 
-/// What makes a node a member.
+/// A node's membership credentials.
 #[derive(Clone, Debug)]
 pub(crate) struct Charter {
     pub(crate) genesis: Genesis,
@@ -66,7 +66,7 @@ impl ClusterFiles {
         }
     }
 
-    /// What is kept of a cluster that this node left.
+    /// The files retained from a cluster that this node left.
     fn left(&self, cluster: ClusterId) -> ClusterFiles {
         ClusterFiles {
             dir: self.left.join(cluster.to_string()),
@@ -74,10 +74,10 @@ impl ClusterFiles {
         }
     }
 
-    /// What makes this node a member; `None` if it is in no cluster.
+    /// Loads the charter. `None` if this node is not in a cluster.
     ///
-    /// **Errors**: a file is missing or damaged. The node must not start then: it would be taken for
-    /// another.
+    /// **Errors**: a file is missing or damaged. The node must not start, as it would be mistaken
+    /// for a different node.
     pub(crate) fn load(&self) -> Result<Option<Charter>, ClusterFileError> {
         let Some(certificate) = absent_is_none(read_file(&self.certificate()))? else {
             return Ok(None);
@@ -126,16 +126,16 @@ impl ClusterFiles {
         Ok(replace_file(&self.certificate(), &text, Secrecy::Public)?)
     }
 
-    /// Keeps for later what owns caches of the cluster, before this node leaves it.
+    /// Saves the keys of owned caches before this node leaves the cluster.
     ///
     /// **Errors**: a file cannot be read or written; nothing is removed then.
     pub(crate) fn keep_owned(&self, cluster: ClusterId) -> Result<(), ClusterFileError> {
         self.copy_owned(&self.left(cluster))
     }
 
-    /// Takes back what [`ClusterFiles::keep_owned`] kept, when this node is a member again.
+    /// Restores the keys saved by [`ClusterFiles::keep_owned`] after rejoining.
     ///
-    /// **Errors**: a file cannot be read or written; what was kept stays then.
+    /// **Errors**: a file cannot be read or written; the saved keys remain.
     pub(crate) fn take_back_owned(&self, cluster: ClusterId) -> Result<(), ClusterFileError> {
         let left = self.left(cluster);
         left.copy_owned(self)?;
@@ -157,7 +157,7 @@ impl ClusterFiles {
         })
     }
 
-    /// The seeds of the keys that own caches. What is named after no cache is left alone.
+    /// The seeds of all owner keys. Ignores files not named after a cache.
     fn owned(&self) -> Result<BTreeMap<CacheId, Zeroizing<[u8; 32]>>, ClusterFileError> {
         let mut owned = BTreeMap::new();
         for cache in caches_in(&self.owners())? {
@@ -168,7 +168,7 @@ impl ClusterFiles {
         Ok(owned)
     }
 
-    /// Makes this node a member of nothing. Everything about the cluster is removed.
+    /// Ends the membership and removes all cluster state.
     pub(crate) fn leave(&self) -> Result<(), ClusterFileError> {
         remove_file(&self.certificate())?;
         remove_dir(&self.dir)
@@ -184,7 +184,7 @@ impl ClusterFiles {
         };
         let invites = decode(&text).and_then(|bytes| postcard::from_bytes(&bytes).ok());
         Ok(invites.unwrap_or_else(|| {
-            tracing::warn!(file = %file.display(), "damaged: tickets made here count no more");
+            tracing::warn!(file = %file.display(), "damaged: tickets issued by this node are no longer valid");
             Invites::default()
         }))
     }
@@ -206,7 +206,7 @@ impl ClusterFiles {
         seed.map(Some).ok_or(ClusterFileError::Damaged(path))
     }
 
-    /// Keeps the seed of the key that owns a cache, durably.
+    /// Durably stores the seed of a cache's owner key.
     pub(crate) fn write_owner_seed(
         &self,
         cache: &CacheId,
@@ -231,10 +231,10 @@ impl ClusterFiles {
         })
     }
 
-    /// The keys to read private caches, the newest of each. One that is damaged is left out: the cluster's logs
-    /// have it, or the key that owns the cache. So is what is named after no cache.
+    /// The newest reader key of each private cache. Skips files not named after a cache, and
+    /// damaged keys, which can be recovered from the logs or the owner key.
     ///
-    /// **Errors**: one cannot be read.
+    /// **Errors**: a file cannot be read.
     pub(crate) fn epoch_keys(&self) -> Result<Vec<(CacheId, EpochKey)>, ClusterFileError> {
         let dir = self.readers();
         let mut keys = Vec::new();
@@ -253,7 +253,7 @@ impl ClusterFiles {
         Ok(keys)
     }
 
-    /// Keeps the newest key to read a private cache, durably.
+    /// Durably stores the newest reader key of a private cache.
     pub(crate) fn write_epoch_key(
         &self,
         cache: &CacheId,
@@ -266,8 +266,7 @@ impl ClusterFiles {
         Ok(replace_file(&path, &text, Secrecy::Secret)?)
     }
 
-    /// Addresses under which others were reached, most recent first. What is no address is left
-    /// out: these are hints.
+    /// Saved peer addresses. They are only hints, so invalid lines are skipped.
     pub(crate) fn peers(&self) -> Vec<Multiaddr> {
         let text = read_file(&self.peers_file()).unwrap_or_default();
         text.lines().filter_map(|line| line.parse().ok()).collect()
@@ -279,12 +278,12 @@ impl ClusterFiles {
         Ok(replace_file(&self.peers_file(), &text, Secrecy::Public)?)
     }
 
-    /// What others called themselves, as it was written. Nothing if it cannot be read.
+    /// The saved peer names, unparsed. Empty if unreadable.
     pub(crate) fn names(&self) -> String {
         read_file(&self.names_file()).unwrap_or_default()
     }
 
-    /// Replaces what others call themselves.
+    /// Replaces the saved peer names.
     pub(crate) fn write_names(&self, text: &str) -> Result<(), ClusterFileError> {
         Ok(replace_file(&self.names_file(), text, Secrecy::Public)?)
     }
@@ -304,13 +303,12 @@ impl ClusterFiles {
         self.dir.join("log")
     }
 
-    /// Directory of what is known of the cluster's bucket.
+    /// Directory of the bucket index.
     pub(crate) fn bucket(&self) -> PathBuf {
         self.dir.join("bucket")
     }
 
-    /// File of the paths that are not announced yet.
-    /// Paths that this node promised to keep.
+    /// File of the paths that this node promised to keep.
     pub(crate) fn promised(&self) -> PathBuf {
         self.dir.join("promised")
     }
@@ -352,7 +350,7 @@ impl ClusterFiles {
     }
 }
 
-/// The caches that files in `dir` are named after, ascending. None if there is no such directory.
+/// The cache ids among the file names in `dir`. Empty if `dir` does not exist.
 fn caches_in(dir: &Path) -> Result<BTreeSet<CacheId>, FileError> {
     let list = |source| FileError::new("list", dir, source);
     let entries = match fs::read_dir(dir) {
@@ -367,7 +365,7 @@ fn caches_in(dir: &Path) -> Result<BTreeSet<CacheId>, FileError> {
     Ok(caches)
 }
 
-/// Removes a directory and what is in it; none is fine.
+/// Removes a directory recursively, if it exists.
 fn remove_dir(dir: &Path) -> Result<(), ClusterFileError> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -395,14 +393,14 @@ fn absent_is_none(read: Result<String, FileError>) -> Result<Option<String>, Fil
 /// A file of the cluster cannot be used.
 #[derive(Debug, Error)]
 pub enum ClusterFileError {
-    /// It does not hold what it should.
+    /// The file is missing or its contents are invalid.
     #[error(
-        "{} is missing or damaged, and nobody else has it: put back a copy of it, or move its folder `cluster` away, start the \
-         node, and join the cluster again",
+        "{} is missing or damaged, and no other node has it: put back a copy of it, or move its \
+         folder `cluster` away, start the node, and join the cluster again",
         .0.display()
     )]
     Damaged(PathBuf),
-    /// The system refused.
+    /// A file operation failed.
     #[error(transparent)]
     File(FileError),
 }
@@ -431,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_one_after_a_restart_and_none_after_leaving() {
+    fn membership_survives_a_restart_and_ends_on_leaving() {
         let tmp = tempfile::tempdir().unwrap();
         let data = DataDir::new(tmp.path());
         let files = ClusterFiles::new(&data);
@@ -452,9 +450,9 @@ mod tests {
         files.leave().unwrap();
     }
 
-    /// Whoever leaves keeps what nobody else has: what owns its caches.
+    /// A departing node keeps its owner keys, which no other node has.
     #[test]
-    fn what_owns_caches_is_there_again_after_a_return_and_nothing_else() {
+    fn rejoining_restores_only_keys_of_owned_caches() {
         let tmp = tempfile::tempdir().unwrap();
         let files = ClusterFiles::new(&DataDir::new(tmp.path()));
         let [one, other] = [1, 2].map(|n| ClusterId::from_bytes([n; 16]));
@@ -470,7 +468,7 @@ mod tests {
         assert_eq!(files.owner_seed(&own).unwrap(), None);
         files.take_back_owned(other).unwrap();
         assert_eq!(files.owner_seed(&own).unwrap(), None, "of another cluster");
-        // A second attempt finds that the first has done it.
+        // Restoring is idempotent.
         for _ in 0..2 {
             files.take_back_owned(one).unwrap();
             assert_eq!(files.owner_seed(&own).unwrap(), Some([5; 32]));
@@ -482,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_private_caches_are_kept_and_nobody_else_reads_them() {
+    fn private_cache_keys_are_stored_with_mode_0600() {
         let tmp = tempfile::tempdir().unwrap();
         let files = ClusterFiles::new(&DataDir::new(tmp.path()));
         assert!(files.epoch_keys().unwrap().is_empty());
@@ -504,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_invitations_are_none() {
+    fn damaged_invitations_read_as_empty() {
         let tmp = tempfile::tempdir().unwrap();
         let files = ClusterFiles::new(&DataDir::new(tmp.path()));
         make_dir(&files.dir).unwrap();

@@ -1,18 +1,18 @@
-//! Downloads of NARs from peers: one at a time for each NAR of a cache, however many wait for it.
+//! NAR downloads from peers. All requests for one NAR of a cache share one *flight*.
 //!
-//! A flight gets the manifest, keeps chunks that are here already, as far as the cache may have them
-//! ([`provenance`](crate::mesh::provenance)), fetches the others from all peers that hold some, and makes
-//! the NAR of them. Every chunk is verified before it is stored, and stored before it counts; the whole
-//! is hashed before the flight has *landed*. Whoever wants the NAR holds a [`Follower`]: a client reads
-//! chunks as they land, a replication just waits. A flight that nobody followed for a while ends; one
-//! follower leaving disturbs no other.
+//! A flight fetches the manifest, reuses local chunks if the cache is entitled to them
+//! ([`provenance`](crate::mesh::provenance)), fetches the rest from all peers that hold some, and
+//! assembles the NAR. Each chunk is verified, then stored, then counted. The flight has *landed*
+//! once the whole NAR is hashed. Each caller holds a [`Follower`]: a client reads chunks as they
+//! arrive, and replication just waits. Dropping a follower does not affect the others. A flight
+//! without followers ends after a delay.
 //!
-//! Where there is no room for a NAR it is passed on to each client without being stored ([`Flights::pass`]).
+//! A NAR that does not fit is streamed to each client without being stored ([`Flights::pass`]).
 //!
-//! What is on the way can be offered to others: [`Flights::view`]. Nodes that fetch the same NAR at the
-//! same time find each other at the nodes that hold it: whoever asks a holder what it has is told who
-//! else did, and asks those; and whoever is asked about a NAR in flight asks back. So nothing is
-//! broadcast, nothing has to expire, and only who may read a NAR learns who fetches it.
+//! A NAR in flight can be served to peers ([`Flights::view`]). Nodes fetching the same NAR find
+//! each other through its holders: a holder's reply lists the other requesters, the node queries
+//! them, and they query it back. This needs no broadcast or expiry, and only a NAR's readers can
+//! see which nodes fetch it.
 
 pub(crate) mod body;
 mod course;
@@ -44,48 +44,48 @@ pub(crate) use state::FlightView;
 use state::{Shared, Stage};
 use window::Window;
 
-/// The most flights at a time. Whoever wants one more is refused.
+/// Maximum concurrent flights. Further ones are refused.
 pub(crate) const FLIGHTS_MAX: usize = 256;
-/// Of these, how many may be for nobody but a replication.
+/// Maximum concurrent flights that serve only replication.
 pub(crate) const BACKGROUND_MAX: usize = 32;
-/// NARs that are passed on without being stored, at a time: each takes some MiB of memory.
+/// Maximum NARs streamed at once without being stored. Each takes a few MiB of memory.
 const PASSING_MAX: usize = 32;
 /// A flight without followers ends after this long.
 pub(crate) const LINGER: Duration = Duration::from_secs(2);
 
-/// Who may have a NAR: what the directory knows.
+/// The possible sources of a NAR, according to the directory.
 ///
-/// Methods are called often and must not block, but for those that say so.
+/// Methods are called often and must not block unless documented otherwise.
 pub(crate) trait Sources: Send + Sync + 'static {
-    /// Connected nodes that hold the NAR, best first, without this one.
+    /// Connected peers that hold the NAR, best first.
     fn of(&self, nar: &NarHash) -> Vec<(NodeId, Tier)>;
 
     /// How near a node is; `None` if it is not connected.
     fn tier(&self, node: &NodeId) -> Option<Tier>;
 
-    /// Connected nodes that may be fetching the same NAR just now, from where everything comes from:
-    /// nobody can tell who they are. None, where they meet at its holders.
+    /// Peers that may be fetching the same NAR from the origin, which cannot list its requesters.
+    /// Empty if nodes find each other through holders.
     fn fellows(&self, _wanted: &Wanted) -> Vec<(NodeId, Tier)> {
         Vec::new()
     }
 
-    /// Whether chunks that are here already may become a part of the NAR, and those from where everything
-    /// comes from. May block; asked once, when a flight begins.
+    /// Whether the NAR may use local chunks and chunks from the origin. May block. Called once,
+    /// when the flight starts.
     fn may_reuse(&self, _wanted: &Wanted) -> bool {
         true
     }
 
-    /// Told when the NAR is in the store, before anybody else is.
+    /// Called when the NAR is stored, before any other notification.
     fn came(&self, _wanted: &Wanted) {}
 
-    /// Marked as changed whenever `of` may say something new.
+    /// Marked whenever the result of `of` may have changed.
     fn changes(&self) -> watch::Receiver<()>;
 }
 
 /// A NAR to fetch, as a signed record announces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    /// The cache that is said to have it.
+    /// The cache in which the NAR was announced.
     pub(crate) cache: CacheId,
     pub(crate) nar: NarHash,
     pub(crate) manifest: ManifestId,
@@ -107,7 +107,7 @@ impl Wanted {
         }
     }
 
-    /// Bytes of its frames; of the NAR, which are about as many or more, if that was not announced.
+    /// Compressed size in bytes. If unannounced, the NAR size, which is a rough upper bound.
     fn file_len(&self) -> u64 {
         self.file.map_or(self.nar_size, |(_, len)| len)
     }
@@ -121,16 +121,16 @@ impl Wanted {
     }
 }
 
-/// News of a NAR in flight, for who serves it to others.
+/// Progress of a flight, for the side that serves peers.
 #[derive(Debug)]
 pub(crate) enum Gained {
-    /// It is known how it is cut: from now on there is a [`Flights::view`] of it.
+    /// The layout is known, so [`Flights::view`] is now available.
     Begun(Object),
-    /// These segments of it can be had here.
+    /// These segments are now available locally.
     Segments { object: Object, segments: Vec<u32> },
 }
 
-/// Between flights and the offer.
+/// The channel from flights to the offer.
 pub(crate) fn gains() -> (mpsc::Sender<Gained>, mpsc::Receiver<Gained>) {
     mpsc::channel(GAINS_MAX)
 }
@@ -150,7 +150,7 @@ struct Inner {
     passing: Arc<Semaphore>,
 }
 
-/// What a flight works with.
+/// The dependencies of a flight.
 #[derive(Clone)]
 struct Parts {
     store: Store,
@@ -167,7 +167,7 @@ struct Table {
 }
 
 impl Table {
-    /// Takes a flight out, unless another one took its place or it never was there.
+    /// Removes `flight`, unless it was replaced or never inserted.
     fn remove(&mut self, flight: &Shared) {
         let object = flight.wanted.object();
         let here = self.flights.get(&object);
@@ -187,7 +187,7 @@ struct Counters {
     wasted: AtomicU64,
 }
 
-/// What flights did since the start, and how many there are.
+/// The number of active flights and totals since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FlightStats {
     pub(crate) flying: usize,
@@ -196,28 +196,28 @@ pub(crate) struct FlightStats {
     pub(crate) failed: u64,
     /// Bytes of chunks that arrived and were needed.
     pub(crate) arrived: u64,
-    /// Bytes asked of a second peer because the first was late.
+    /// Bytes requested from a second peer because the first was late.
     pub(crate) hedged: u64,
     /// Bytes that arrived twice.
     pub(crate) wasted: u64,
 }
 
-/// Why there is no NAR.
+/// An error fetching a NAR.
 #[derive(Clone, Debug, Error)]
 pub(crate) enum FlightError {
-    /// What is missing cannot be had from anybody.
+    /// No source has the missing chunks.
     #[error(transparent)]
     Fetch(#[from] FetchError),
-    /// It could not be promised in time; the flight goes on.
-    #[error("not known in time to be complete")]
+    /// Availability was not confirmed in time. The flight continues.
+    #[error("availability was not confirmed in time")]
     Late,
-    /// The manifest is not the NAR's, or contradicts what was announced.
-    #[error("the manifest is not that of what was announced")]
+    /// The manifest is for another NAR or contradicts the announcement.
+    #[error("the manifest does not match the announcement")]
     Announced,
-    /// The chunks are those of the manifest, and the whole is not the NAR.
-    #[error("the whole is not the NAR that was announced")]
+    /// The chunks match the manifest but do not add up to the NAR.
+    #[error("the assembled NAR does not match the announcement")]
     WrongNar,
-    /// The same is in flight, as somebody announced it who contradicts this.
+    /// The NAR is already in flight under a conflicting announcement.
     #[error("the NAR is in flight as something else")]
     Conflict,
     /// [`FLIGHTS_MAX`] or [`BACKGROUND_MAX`].
@@ -226,16 +226,15 @@ pub(crate) enum FlightError {
     /// A chunk was lost after it was stored.
     #[error("chunk {0} is lost")]
     Lost(ChunkId),
-    /// The flight was ended from this side.
+    /// The flight was cancelled locally.
     #[error("the download was ended")]
     Ended,
-    /// The store failed.
     #[error("store")]
     Store(#[source] Arc<ImportError>),
 }
 
 impl Flights {
-    /// No flights yet. They run in the tokio runtime in which they are begun.
+    /// Flights run in the tokio runtime that starts them.
     pub(crate) fn new(
         store: Store,
         exchange: Exchange,
@@ -287,8 +286,8 @@ impl Flights {
         Ok(follower)
     }
 
-    /// Begins to fetch a NAR for one client, to whom it is passed on without being stored. Waits while as many are
-    /// as may be at a time. Has one [`FlightReader`](body::FlightReader) at most.
+    /// Starts streaming a NAR to one client without storing it. Waits for a free slot. Supports at
+    /// most one [`FlightReader`](body::FlightReader).
     ///
     /// **Errors**: [`FlightError::Ended`] after a shutdown.
     pub(crate) async fn pass(&self, wanted: Wanted) -> Result<Follower, FlightError> {
@@ -321,10 +320,8 @@ impl Flights {
         follower
     }
 
-    /// Whether a NAR of so many bytes is here, is on its way, or can be taken in beside all that are.
+    /// Whether a NAR of `len` bytes is stored, is in flight, or fits along with all NARs in flight.
     /// Blocks on the disk.
-    ///
-    /// **Errors**: the store's.
     pub(crate) fn has_room_for(&self, nar: &NarHash, len: u64) -> Result<bool, StoreError> {
         let store = &self.inner.parts.store;
         let table = self.inner.table();
@@ -340,22 +337,21 @@ impl Flights {
         Ok(store.nar(nar)?.is_some() || store.admits(flying.saturating_add(len))?)
     }
 
-    /// What can be had of an object that is in flight.
+    /// The available part of an object in flight.
     pub(crate) fn view(&self, object: &Object) -> Option<FlightView> {
         let flight = Arc::clone(self.inner.table().flights.get(object)?);
         FlightView::of(flight)
     }
 
-    /// Notes that a peer asks about an object, which it may read: if it is in flight here, both fetch
-    /// it.
+    /// Records an authorized peer's query. If the object is in flight, both nodes are fetching it.
     pub(crate) fn met(&self, object: &Object, node: NodeId) {
         if let Some(flight) = self.inner.table().flights.get(object) {
-            // Whoever is too much for the flight now asks another time, or others.
+            // If the queue is full, the peer asks again later or asks other nodes.
             let _ = flight.met.try_send(node);
         }
     }
 
-    /// Tells of everything that lands from now on. Who is slow misses some.
+    /// Subscribes to completed flights. A slow receiver misses some.
     pub(crate) fn landings(&self) -> broadcast::Receiver<Object> {
         self.inner.landings.subscribe()
     }
@@ -374,7 +370,7 @@ impl Flights {
         }
     }
 
-    /// Ends all flights; followers hear [`FlightError::Ended`].
+    /// Ends all flights. Followers get [`FlightError::Ended`].
     pub(crate) async fn shutdown(&self) {
         let mut tasks = {
             let mut table = self.inner.table();
@@ -390,7 +386,7 @@ impl Inner {
         self.table.lock().expect("no panic under this lock")
     }
 
-    /// Takes a flight that has come to its end out of the table.
+    /// Removes a finished flight from the table.
     fn remove(&self, flight: &Shared) {
         self.table().remove(flight);
         if !matches!(flight.stage(), Stage::Landed(_)) {
@@ -398,7 +394,7 @@ impl Inner {
         }
     }
 
-    /// Takes a flight out of the table if nobody follows it; whether it did.
+    /// Removes a flight if it has no followers, and returns whether it did.
     fn remove_unfollowed(&self, flight: &Shared) -> bool {
         let mut table = self.table();
         let unfollowed = flight.followers() == 0;
@@ -416,20 +412,19 @@ impl Inner {
     }
 }
 
-/// Somebody who wants a flight to go on. What it fetches is not collected while there is one.
+/// A handle that keeps a flight running and protects its chunks from collection.
 pub(crate) struct Follower {
     flight: Arc<Shared>,
     who: Priority,
 }
 
 impl Follower {
-    /// Only under the table's lock: a flight that nobody follows is taken out under it.
+    /// Call only under the table lock, which also guards the removal of unfollowed flights.
     fn new(flight: Arc<Shared>, who: Priority) -> Follower {
         flight.joined(who);
         Follower { flight, who }
     }
 
-    /// What is fetched.
     pub(crate) fn wanted(&self) -> &Wanted {
         &self.flight.wanted
     }
@@ -439,11 +434,11 @@ impl Follower {
         self.flight.plan().map(|plan| &plan.manifest)
     }
 
-    /// Waits until every chunk is here or has a source that is connected, so that the NAR can be
-    /// promised. May be dropped and called again.
+    /// Waits until every chunk is local or has a connected source, so that the NAR can be promised.
+    /// Cancel safe.
     ///
-    /// **Errors**: [`FlightError::Late`] when `deadline` passes; the flight goes on. Whatever else
-    /// ended the flight.
+    /// **Errors**: [`FlightError::Late`] when `deadline` passes (the flight continues), or the
+    /// error that ended the flight.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<&Manifest, FlightError> {
         let reached = self
             .flight
@@ -457,9 +452,9 @@ impl Follower {
         }
     }
 
-    /// Waits until the NAR is in the store. May be dropped and called again.
+    /// Waits until the NAR is in the store. Cancel safe.
     ///
-    /// **Errors**: why it will not be.
+    /// **Errors**: the error that ended the flight.
     pub(crate) async fn landed(&self) -> Result<Imported, FlightError> {
         let over = |stage: &Stage| matches!(stage, Stage::Landed(_) | Stage::Failed(_));
         match self.flight.reached(over).await {
@@ -476,9 +471,9 @@ impl Drop for Follower {
     }
 }
 
-/// News of flights that the offer has not taken; more wait in their flights.
+/// Maximum progress events queued for the offer. Further ones wait in their flights.
 const GAINS_MAX: usize = 1024;
-/// Peers that asked about a NAR in flight and are not asked back yet.
+/// Maximum peers waiting to be queried back by a flight.
 const MET_MAX: usize = 64;
-/// Landings that a listener has not taken.
+/// Maximum completions queued for a subscriber.
 const LANDINGS_MAX: usize = 1024;

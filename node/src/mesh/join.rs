@@ -1,7 +1,7 @@
-//! From a ticket to a charter: finding somebody who lets this node in.
+//! Redeems a ticket for a charter at a member that admits this node.
 //!
-//! The newcomer dials the addresses of its ticket over a network of its own that listens nowhere.
-//! The whole admission happens in the handshake; when a dial succeeds the node is a member.
+//! The newcomer dials the ticket's addresses from a temporary network with no listeners. Admission
+//! happens in the handshake, so a successful dial makes the node a member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +22,12 @@ use crate::auth::random;
 use crate::mesh::files::{Charter, ClusterFiles};
 use crate::mesh::members::{Door, JOIN_PATIENCE, Members, now};
 
-/// A node that was let in.
+/// A successful admission.
 pub(crate) struct Admitted {
     pub(crate) charter: Charter,
-    /// Who let it in.
+    /// The admitting member.
     pub(crate) by: NodeId,
-    /// Where members can be found.
+    /// Addresses of members.
     pub(crate) addresses: Vec<Multiaddr>,
 }
 
@@ -55,12 +55,12 @@ pub(crate) async fn ask_in(
     let gate = MemberGate::new(Door(Arc::clone(&members)));
     let through_relays = |address: &Address| address.multiaddr().contains("/p2p-circuit");
     let options = NetworkOptions {
-        // Whoever wrote the ticket says that there is no other way.
+        // A relay address in the ticket implies that the relay is needed.
         relay_client: ticket.addresses().iter().any(through_relays),
         seed: u64::from_le_bytes(random()),
         ..NetworkOptions::default()
     };
-    // Its events wait in their queue: nobody is listened to here.
+    // Events stay queued: this network serves no requests.
     let (network, _events) = Network::start(options, Arc::new(gate), identity.clone())?;
     let asked = timeout(
         JOIN_PATIENCE,
@@ -84,7 +84,7 @@ pub(crate) async fn ask_in(
     })
 }
 
-/// Dials until one lets us in. Those that an issuer's name is heard from are asked last.
+/// Dials until a member admits this node. Issuers named in refusals are tried last.
 async fn ask_all(
     network: &Network,
     members: &Members,
@@ -99,7 +99,7 @@ async fn ask_all(
         let Some(target) = dialable(&address) else {
             continue;
         };
-        // One address that swallows everything must not take the time of the others.
+        // An unresponsive address must not use up the time of the others.
         let dialed = timeout(DIAL_PATIENCE, network.dial(target)).await;
         match dialed.unwrap_or(Err(DialError::Unavailable)) {
             Ok(node) => return Ok(node),
@@ -123,7 +123,7 @@ fn reason_of(members: &Members, node: NodeId) -> Option<Refusal> {
     of_node.map(|(_, refusal)| refusal)
 }
 
-/// The address with the name of the node that must answer there.
+/// The address with the expected peer id appended.
 fn dialable(address: &Address) -> Option<Multiaddr> {
     let peer = address.node().peer_id()?;
     format!("{}/p2p/{peer}", address.multiaddr()).parse().ok()
@@ -136,7 +136,7 @@ fn texts(addresses: &[Address]) -> Vec<String> {
         .collect()
 }
 
-/// For one address, where [`JOIN_PATIENCE`] is for all.
+/// Timeout per address. [`JOIN_PATIENCE`] bounds the total.
 const DIAL_PATIENCE: Duration = Duration::from_secs(6);
 
 /// Most addresses that are tried for one ticket.
@@ -145,17 +145,16 @@ const ADDRESSES_MAX: usize = 12;
 /// Why a node was not let in.
 #[derive(Debug, Error)]
 pub(crate) enum JoinError {
-    /// The ticket is of no use any more.
+    /// The ticket is no longer valid.
     #[error(transparent)]
     Ticket(#[from] TicketError),
-    /// Somebody answered, and said no.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// Somebody answered, and said no in a way that was not understood.
+    /// A node refused with an unrecognized reason.
     #[error("refused: {0}")]
     Unclear(String),
-    /// Nobody of the cluster answers.
-    #[error("nobody of the cluster answers at {}", .0.join(", "))]
+    /// No member is reachable.
+    #[error("no member of the cluster answers at {}", .0.join(", "))]
     Nobody(Vec<String>),
     /// The network cannot be used.
     #[error(transparent)]

@@ -1,17 +1,16 @@
-//! What must not be evicted, because nobody else may have it.
+//! Prevents the eviction of a path's last copy.
 //!
-//! A node that pushed a path keeps it until the bucket has it, or another node has promised to keep it in
-//! its place, or an upstream has it, as its signature shows. Whoever only fetched a copy, to serve it or as
-//! one of `mesh.replicas`, may evict that. The rules are [`attic_p2p::promise`]'s; here they meet the store,
-//! the logs and the other nodes:
+//! The node that received a push keeps the path until the bucket has it, another node promises to
+//! keep it, or its signature shows that an upstream has it. A copy fetched for a client or for
+//! `mesh.replicas` may be evicted. This module applies the rules of [`attic_p2p::promise`] to the
+//! store, the logs and the peers:
 //!
-//! - A holder is asked that may write the cache: such a one could remove the path anyway, whatever it
-//!   promises.
-//! - A node promises what it holds whole, as long as its own disk is not nearly full. Its promises are in a
-//!   file, and bind until the path is durable or known to be removed, or gone because somebody else has
-//!   promised.
-//! - The promise of a node that is no member any more, or that does not say to hold the path, does not count.
-//! - A node that leaves the cluster asks for promises for all that it is bound to.
+//! - Only holders with write access are asked, since they could remove the path anyway.
+//! - A node promises only complete paths, and only while its store is not nearly full. Promises are
+//!   persisted and bind until the path is durable, known to be removed, or evicted after another
+//!   node's promise.
+//! - A promise is void if its node is no longer a member or an announced holder.
+//! - A departing node requests promises for every path that it is bound to keep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,18 +37,18 @@ use crate::http::ingest::joined;
 /// A path of a cache.
 type Key = (CacheId, StorePathHash);
 
-/// Promises of this node, and what it is about to let go.
+/// This node's promises and the paths it is handing over.
 pub(crate) struct LastCopies {
     state: Mutex<State>,
-    /// Rounds of questions: of several holders each is asked in turn.
+    /// Request round, used to rotate through holders.
     round: AtomicUsize,
 }
 
 struct State {
     promised: Outbox,
-    /// The paths that are leaving.
+    /// Paths being handed over.
     leaving: BTreeMap<Key, Bond>,
-    /// Promises given since it was last looked at which of them are over.
+    /// Promises given since the last sweep for obsolete ones began.
     renewed: BTreeSet<Key>,
 }
 
@@ -59,7 +58,7 @@ impl State {
         leaving.unwrap_or_else(|| Bond::restored(self.promised.contains(key.0, &key.1)))
     }
 
-    /// What it has become, but for whether it is promised.
+    /// Stores a bond's handover state. `promised` is not updated.
     fn set(&mut self, key: Key, bond: Bond) {
         match bond.is_leaving() {
             true => drop(self.leaving.insert(key, bond)),
@@ -69,9 +68,7 @@ impl State {
 }
 
 impl LastCopies {
-    /// Reads what was promised.
-    ///
-    /// **Errors**: those of the disk.
+    /// Loads the saved promises.
     pub(crate) fn open(path: &Path) -> io::Result<LastCopies> {
         let state = State {
             promised: Outbox::open(path, 0)?,
@@ -97,14 +94,14 @@ impl LastCopies {
         self.state().promised.len()
     }
 
-    /// Binds this node again: these paths are pushed here.
+    /// Cancels the handover of paths that are being pushed here.
     pub(crate) fn stay(&self, cache: CacheId, hashes: &[StorePathHash]) {
         self.change(hashes.iter().map(|hash| (cache, *hash)), Bond::stay);
     }
 
-    /// Gives this node's promise for those paths of a cache that are not leaving; which these are.
+    /// Promises the paths that are not being handed over, and returns them.
     ///
-    /// **Errors**: none could be written down, and none is given.
+    /// **Errors**: the file cannot be written; no promise is given.
     fn promise(&self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>> {
         let mut state = self.state();
         let staying = |hash: &&StorePathHash| state.bond(&(cache, **hash)).promise();
@@ -122,7 +119,7 @@ impl LastCopies {
         self.change(keys.iter().copied(), Bond::ask);
     }
 
-    /// Takes note of who promised. What is not marked any more stays bound.
+    /// Records which node promised. A path whose handover was cancelled stays bound.
     fn answered(&self, key: Key, keeper: Option<NodeId>) {
         self.change([key], |bond| bond.answered(keeper));
     }
@@ -136,7 +133,7 @@ impl LastCopies {
         }
     }
 
-    /// Forgets what needs no bond any more.
+    /// Drops obsolete promises and handovers.
     fn forget(&self, is_over: impl Fn(&Key) -> bool, is_gone: impl Fn(&Key) -> bool) {
         let (promised, leaving) = {
             let mut state = self.state();
@@ -151,13 +148,13 @@ impl LastCopies {
             if state.renewed.contains(&key) {
                 continue;
             }
-            // One that is not crossed out binds longer than it must.
+            // On failure the promise only binds longer than needed.
             if let Err(error) = state.promised.cross_out(key.0, &[key.1]) {
                 tracing::warn!(%error, "promises cannot be written");
             }
         }
         for key in gone {
-            // What is asked for is looked at by who asks.
+            // A request in flight is resolved by its sender.
             if state.bond(&key).keeper().is_some() {
                 state.leaving.remove(&key);
             }
@@ -165,7 +162,7 @@ impl LastCopies {
     }
 }
 
-/// Whether a path of a cache must not be evicted from here. In doubt it must not.
+/// Whether a path must not be evicted from this node. True when in doubt.
 pub(crate) fn is_bound(app: &App, cache: &CacheName, hash: &StorePathHash) -> bool {
     let Some(local) = app.caches.find(cache.as_str()) else {
         return false;
@@ -174,16 +171,16 @@ pub(crate) fn is_bound(app: &App, cache: &CacheName, hash: &StorePathHash) -> bo
         return false;
     };
     let is_bound = match app.mesh.get() {
-        // What was said of what is here is yet to be heard.
+        // The cache has not been reconciled since this node rejoined.
         Some(_) if local.settings.left.is_some() => true,
         Some(mesh) => mesh.is_bound((id, *hash)),
-        // It is being started.
+        // The mesh is starting.
         None => true,
     };
     is_bound && !is_upstream(app, &local, hash)
 }
 
-/// Whether an upstream has a path, too: it would be fetched there again.
+/// Whether the path could be fetched again from an upstream.
 fn is_upstream(app: &App, cache: &Cache, hash: &StorePathHash) -> bool {
     let row = app.store.path(&cache.name, hash);
     row.is_ok_and(|row| row.is_some_and(|row| app.upstreams.has_signed(cache, &row.info)))
@@ -215,12 +212,12 @@ impl Mesh {
         is_in && self.view.may_write(node, cache) && self.view.may_read(node, cache)
     }
 
-    /// Whether nobody else could have anything: then this is a node like one in no cluster.
+    /// With no bucket and no other member, the node evicts like a standalone one.
     fn is_alone(&self) -> bool {
         self.bucket.is_none() && self.view.is_only_member(self.me)
     }
 
-    /// Promises to keep paths in a peer's place; says which.
+    /// Promises to keep paths for a peer. Returns one result per hash.
     pub(crate) fn promise(
         &self,
         app: &App,
@@ -248,7 +245,7 @@ impl Mesh {
         let Some(local) = local.filter(|_| may && fill_percent(app) < PROMISE_PERCENT) else {
             return Ok(Vec::new());
         };
-        // Nothing of it is evicted between the look and the promise.
+        // No path may be evicted between the check and the promise.
         app.store.while_nothing_is_evicted(|| {
             let mut whole = Vec::new();
             for hash in hashes {
@@ -271,7 +268,7 @@ impl Mesh {
     }
 }
 
-/// Finds others for what this node is bound to keep and has no room for, until the mesh is stopped.
+/// Hands bound paths over to peers when the store fills up. Runs until the mesh stops.
 pub(crate) async fn find_keepers(app: Arc<App>, mesh: Arc<Mesh>) {
     let (mut pause, mut looked) = (LOOK_EVERY, Instant::now());
     loop {
@@ -292,7 +289,10 @@ pub(crate) async fn find_keepers(app: Arc<App>, mesh: Arc<Mesh>) {
             asking.to_hand_on(&looking)
         });
         let questions = joined(found.await).unwrap_or_else(|error| {
-            tracing::error!(cause = chain(&error), "it is not known what may be evicted");
+            tracing::error!(
+                cause = chain(&error),
+                "cannot determine which paths may be evicted"
+            );
             Questions::new()
         });
         pause = match mesh.ask_all_to_promise(questions).await {
@@ -302,7 +302,7 @@ pub(crate) async fn find_keepers(app: Arc<App>, mesh: Arc<Mesh>) {
     }
 }
 
-/// Who is asked to promise to keep which paths of which cache.
+/// The paths to request promises for, by peer and cache.
 type Questions = BTreeMap<(NodeId, CacheId), Vec<StorePathHash>>;
 
 /// How full the store is, in percent of its cap.
@@ -320,14 +320,14 @@ impl Mesh {
         };
         let is_over = |key: &Key| {
             let (cache, hash) = *key;
-            // That nobody says it any more may be for lack of the end of a log.
+            // A missing record is not enough: the end of a log may be missing.
             let was_removed = || self.view.why_removed(cache, &hash).is_some();
             is_gone(key) || self.view.is_durable(cache, hash) || was_removed()
         };
         self.last_copies.forget(is_over, is_gone);
     }
 
-    /// What is to be evicted soon and cannot be, each with a holder that may promise to keep it.
+    /// Bound paths that are due for eviction, each with a holder to ask for a promise.
     fn to_hand_on(&self, app: &App) -> Result<Questions, StoreError> {
         let usage = app.store.usage();
         let bytes = usage.pack_bytes + usage.derived_bytes;
@@ -338,7 +338,7 @@ impl Mesh {
         let mut questions = Questions::new();
         let candidates = self.candidates();
         let wanted = bytes - cap / 100 * END_PERCENT;
-        // What nobody can promise stays, and others go in its place.
+        // A path with no candidate stays, and other paths are evicted instead.
         let evictable = app.store.evictable(wanted, |name, hash, nar| {
             if !is_bound(app, name, hash) {
                 return true;
@@ -355,15 +355,15 @@ impl Mesh {
         evictable.map(|_| questions)
     }
 
-    /// Asks others to promise what this node is bound to keep, because it leaves the cluster. How many
-    /// paths nobody promised.
+    /// Requests promises for all bound paths before leaving the cluster. Returns the number left
+    /// without one.
     pub(crate) async fn hand_bonds_over(self: &Arc<Self>, app: &Arc<App>) -> u64 {
         let mut unpromised = 0;
         for _ in 0..ROUNDS_OF_LEAVER {
             let (looking, asking) = (Arc::clone(self), Arc::clone(app));
             let bound = spawn_blocking(move || looking.all_bound(&asking));
             let (questions, count) = joined(bound.await).unwrap_or_else(|error| {
-                tracing::error!(cause = chain(&error), "it is not known what is promised");
+                tracing::error!(cause = chain(&error), "cannot list the promised paths");
                 (Questions::new(), 0)
             });
             let is_asking = !questions.is_empty();
@@ -376,8 +376,8 @@ impl Mesh {
         unpromised
     }
 
-    /// All that this node is bound to keep, each with a holder that may promise to keep it, if there is
-    /// one; and how much that is.
+    /// Returns the requests for bound paths that have a candidate, and the count of all bound
+    /// paths.
     fn all_bound(&self, app: &App) -> Result<(Questions, u64), StoreError> {
         let (mut questions, mut count) = (Questions::new(), 0);
         let candidates = self.candidates();
@@ -394,7 +394,7 @@ impl Mesh {
         Ok((questions, count))
     }
 
-    /// Those who may be asked for a promise in this round.
+    /// Starts a new round with the connected peers.
     fn candidates(&self) -> Candidates {
         let peers = self.network.peers().into_iter();
         Candidates {
@@ -440,7 +440,7 @@ struct Candidates {
 }
 
 impl Candidates {
-    /// One that says to hold a NAR of a cache and whose promise would count: another one each round.
+    /// Picks a holder of the NAR whose promise would count, rotating each round.
     fn of(&self, mesh: &Mesh, cache: CacheId, nar: &NarHash) -> Option<NodeId> {
         let mut holders = mesh.view.holders(nar);
         holders.retain(|node| self.connected.contains(node) && mesh.may_keep(*node, cache));
@@ -454,18 +454,17 @@ fn shared_as(app: &App, cache: &CacheName) -> Option<CacheId> {
 }
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often it is looked when nobody promised anything.
+/// Maximum check interval while no promises are obtained.
 const LOOK_SELDOM: Duration = Duration::from_secs(8);
 const FORGET_EVERY: Duration = Duration::from_secs(10);
-/// How often a node that leaves asks for what was not promised.
+/// Request rounds of a departing node.
 const ROUNDS_OF_LEAVER: usize = 4;
-/// How full the store is, in percent of its cap, when others are asked; and how full it would be with all
-/// that is asked for gone. Eviction begins above both.
+/// Store usage, in percent of the cap, at which handover starts, and its target. Eviction starts
+/// above both.
 const BEGIN_PERCENT: u64 = 70;
 const END_PERCENT: u64 = 60;
-/// How full a store is that can keep nothing in others' place.
+/// Store usage, in percent, at which a node stops giving promises.
 const PROMISE_PERCENT: u64 = 90;
-/// Promises that bind a node at most.
 const PROMISED_MAX: usize = 1 << 20;
 
 #[cfg(test)]
@@ -485,7 +484,7 @@ mod tests {
         copies.promise(key.0, &[key.1]).unwrap() == [key.1]
     }
 
-    /// Whether a promise binds it, and who has promised in its place.
+    /// Whether this node promised the path, and which node took it over.
     fn bond(copies: &LastCopies, key: Key) -> (bool, Option<NodeId>) {
         let bond = copies.bond(&key);
         (bond.is_promised(), bond.keeper())
@@ -493,7 +492,7 @@ mod tests {
 
     /// Row G7
     #[test]
-    fn g7_what_is_leaving_is_promised_to_nobody() {
+    fn g7_a_path_being_handed_over_is_not_promised() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
         let keeper = NodeId::from_bytes([7; 32]);
@@ -503,7 +502,7 @@ mod tests {
         assert_eq!(bond(&copies, key(1)), (false, None));
         assert!(promise(&copies, key(1)));
         assert_eq!(bond(&copies, key(1)), (true, None));
-        // It is handed on.
+        // Hand the path over.
         copies.ask(&[key(1)]);
         assert_eq!(bond(&copies, key(1)), (true, None), "bound while it asks");
         copies.answered(key(1), Some(keeper));
@@ -542,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn g7_a_promise_given_anew_while_the_old_one_is_looked_at_stays() {
+    fn g7_a_promise_renewed_during_a_sweep_stays() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
         assert!(promise(&copies, key(1)));

@@ -1,13 +1,12 @@
-//! One bulk stream on which this node asks a peer.
+//! A bulk stream carrying this node's requests to one peer.
 //!
-//! A link numbers its questions, and hands every answer to whoever asked. Nothing is repeated: when
-//! a link ends, everybody who waits hears [`Answer::Gone`] and asks anew, on another link or another
-//! peer.
+//! A link numbers its requests and routes each answer to the caller. It never retries: when it
+//! ends, waiting callers receive [`Answer::Gone`] and retry on another link or peer.
 //!
-//! A peer can make a link remember no more than was asked: answers to nothing, more answers than
-//! chunks, and more bytes than it has credit for end the link and are [`Misdeed`]s. Credit is given
-//! when a chunk's [`Received`] is dropped, so what lies in this node's memory is bounded whatever
-//! the peer does; beyond the memory all links share, a link stops reading.
+//! A peer cannot make a link buffer more than was requested. Unsolicited answers, excess answers
+//! and bytes beyond its credit are [`Misdeed`]s and end the link. Credit is returned when a chunk's
+//! [`Received`] is dropped, which bounds memory whatever the peer does. A link stops reading when
+//! the memory budget shared by all links is exhausted.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -28,14 +27,13 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-/// What is asked of a peer.
+/// A request to a peer.
 #[derive(Clone, Debug)]
 pub(crate) enum Question {
-    /// What it holds, now and from now on.
+    /// The segments that the peer holds, with later updates.
     Have(Object),
     /// The encoded manifest.
     Manifest(Object),
-    /// Chunks.
     Chunks {
         object: Object,
         ranges: Vec<ChunkRange>,
@@ -44,7 +42,7 @@ pub(crate) enum Question {
     },
 }
 
-/// A question's name, unique in this process.
+/// A request id, unique in this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AskId(u64);
 
@@ -63,15 +61,14 @@ pub(crate) struct Heard {
     pub(crate) answer: Answer,
 }
 
-/// What a peer says.
 #[derive(Debug)]
 pub(crate) enum Answer {
     Have(Have),
     /// More segments.
     Gained(Vec<u32>),
-    /// Who else is fetching it.
+    /// Other nodes fetching the object.
     Others(Vec<NodeId>),
-    /// A frame that was asked for; nothing about it is verified.
+    /// A requested frame, not yet verified.
     Chunk {
         chunk: u32,
         bytes: Received,
@@ -84,7 +81,7 @@ pub(crate) enum Answer {
     },
     Busy(Duration),
     NotFound(Option<u32>),
-    /// The peer could not or would not.
+    /// The peer failed or refused.
     Error,
     /// The link ended; nothing more will come.
     Gone,
@@ -103,7 +100,7 @@ impl Received {
         &self.bytes
     }
 
-    /// A frame that no peer sent.
+    /// A frame read from the bucket, which needs no credit.
     pub(crate) fn of_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> Received {
         Received {
             bytes,
@@ -119,7 +116,7 @@ impl Drop for Received {
     }
 }
 
-/// Bytes that left this node's memory and for which no credit was given.
+/// Freed bytes whose credit has not been returned yet.
 #[derive(Debug, Default)]
 struct Consumed {
     bytes: AtomicU64,
@@ -133,14 +130,14 @@ impl Consumed {
     }
 }
 
-/// A question that was asked. Dropping it withdraws it; answers already heard may still be taken.
+/// A request in flight. Dropping it cancels the request; queued answers remain readable.
 #[derive(Debug)]
 pub(crate) struct Asked {
     id: AskId,
     of: AskedOf,
 }
 
-/// Who answers.
+/// The source of the answers.
 #[derive(Debug)]
 enum AskedOf {
     Link(Arc<Link>, RequestNumber),
@@ -170,7 +167,7 @@ impl Drop for Asked {
     }
 }
 
-/// Where answers go. Its receiver must be drained: links wait for it.
+/// The channel for answers. Its receiver must be drained, or links block.
 pub(crate) type Listener = mpsc::Sender<Heard>;
 
 /// A stream to one peer, open or being opened.
@@ -189,7 +186,7 @@ pub(crate) struct Link {
 struct Routes {
     open: BTreeMap<RequestNumber, Route>,
     next: RequestNumber,
-    /// Answers that may still come to questions that were withdrawn.
+    /// Answers still allowed for cancelled requests.
     late: u64,
     closed: bool,
     used: Instant,
@@ -204,7 +201,7 @@ struct Route {
     left: u32,
 }
 
-/// What kind of answer fits.
+/// The kind of answer that a request accepts.
 #[derive(Debug)]
 enum Expects {
     Have,
@@ -212,7 +209,7 @@ enum Expects {
     Chunks(Vec<ChunkRange>),
 }
 
-/// What a link needs from the node.
+/// The dependencies of a link.
 pub(crate) struct LinkParts {
     pub(crate) network: Network,
     pub(crate) cluster: ClusterId,
@@ -244,13 +241,12 @@ impl Traffic {
         self.count(node, |moved| moved.received += bytes);
     }
 
-    /// What was moved to and from one peer.
     pub(crate) fn of(&self, node: &NodeId) -> Moved {
         let by_peer = self.by_peer.lock().expect("no panic under this lock");
         by_peer.get(node).copied().unwrap_or_default()
     }
 
-    /// What was moved to and from all peers.
+    /// Totals over all peers.
     pub(crate) fn all(&self) -> Moved {
         let by_peer = self.by_peer.lock().expect("no panic under this lock");
         let add = |sum: Moved, moved: &Moved| Moved {
@@ -271,12 +267,12 @@ impl Traffic {
 /// Peers whose bytes are counted.
 const TRAFFIC_PEERS_MAX: usize = 4096;
 
-/// Why no question can be asked on a link.
+/// The link accepts no more requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the stream has ended")]
 pub(crate) struct Closed;
 
-/// How a link ended, unless it rested for long.
+/// The reason a link ended, other than being idle.
 #[derive(Debug, Error)]
 pub(crate) enum LinkError {
     #[error("open bulk stream")]
@@ -285,7 +281,7 @@ pub(crate) enum LinkError {
     OpenDeadline,
     #[error(transparent)]
     Stream(#[from] BulkError),
-    #[error("the peer takes nothing")]
+    #[error("the peer is unresponsive")]
     Stuck,
     #[error("the peer ended the stream")]
     Ended,
@@ -293,7 +289,7 @@ pub(crate) enum LinkError {
     Misdeed(#[from] Misdeed),
 }
 
-/// What no peer does that follows the protocol.
+/// A protocol violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum Misdeed {
     #[error(transparent)]
@@ -302,14 +298,14 @@ pub(crate) enum Misdeed {
     Greeting,
     #[error("greeting of another cluster")]
     Cluster,
-    #[error("answer to nothing that was asked")]
+    #[error("unsolicited answer")]
     Unasked,
     #[error("more bytes than it had credit for")]
     Overrun,
 }
 
 impl Link {
-    /// A link whose [`Link::run`] is yet to be run, with what it needs.
+    /// Creates a link and the queue to pass to [`Link::run`].
     pub(crate) fn new(node: NodeId) -> (Arc<Link>, mpsc::Receiver<Encoded>) {
         let (outbox, queue) = mpsc::channel(OUTBOX_MAX);
         let routes = Routes {
@@ -330,9 +326,9 @@ impl Link {
         (Arc::new(link), queue)
     }
 
-    /// Asks; answers go to `listener`. Never blocks.
+    /// Sends a request. Answers go to `listener`. Never blocks.
     ///
-    /// **Errors**: the link has ended, or ends now because the peer takes no questions.
+    /// **Errors**: the link is closed, or closes now because its send queue is full.
     pub(crate) fn ask(
         self: &Arc<Link>,
         question: Question,
@@ -365,7 +361,6 @@ impl Link {
         Ok(Asked { id, of })
     }
 
-    /// Whether it takes no more questions.
     pub(crate) fn is_closed(&self) -> bool {
         self.routes().closed
     }
@@ -375,10 +370,9 @@ impl Link {
         self.closing.notify_one();
     }
 
-    /// Opens the stream and serves it to its end; then all who wait hear of it.
+    /// Opens the stream and serves it until it ends, then notifies all waiting callers.
     ///
-    /// **Cancellation**: those who wait hear nothing if this is dropped. Only the end of the
-    /// whole exchange does so.
+    /// **Cancellation**: callers are not notified. Only a shutdown of the exchange cancels this.
     pub(crate) async fn run(
         &self,
         parts: &LinkParts,
@@ -436,7 +430,7 @@ impl Link {
                     match meter.consumed(u32::try_from(bytes).unwrap_or(u32::MAX)) {
                         None => continue,
                         Some(bytes) => {
-                            // Before the peer can know of it.
+                            // Count the credit before the peer can use it.
                             self.granted.fetch_add(bytes.into(), Ordering::Relaxed);
                             Frame::Credit { bytes }.encode()
                         }
@@ -474,7 +468,7 @@ impl Link {
         }
     }
 
-    /// Hands an answer to whoever asked.
+    /// Routes an answer to its caller.
     async fn take(
         &self,
         frame: Frame,
@@ -513,12 +507,12 @@ impl Link {
                 }
             }
         };
-        // Whoever stopped listening has dropped its `Asked` or is about to.
+        // A caller that stopped listening has dropped its `Asked` or is about to.
         let _ = listener.send(self.heard(ask, answer)).await;
         Ok(())
     }
 
-    /// Returns once nothing was asked for a while; nothing can be asked then.
+    /// Waits until the link has been idle for a while, then marks it closed.
     async fn rest(&self) {
         loop {
             sleep(REST_AFTER / 4).await;
@@ -567,7 +561,7 @@ impl Routes {
         }
     }
 
-    /// Who asked; `None` if they no longer want to know.
+    /// Finds the caller for an answer. `None` if the request was cancelled.
     fn route(
         &mut self,
         number: RequestNumber,
@@ -592,14 +586,14 @@ impl Routes {
     }
 }
 
-/// A frame of an answerer, before there is room for its bytes.
+/// A response frame for which no memory is reserved yet.
 enum Said {
     Chunk { chunk: u32, bytes: Bytes },
     Other(Answer),
 }
 
-/// Takes an answer apart: its number, what it says, whether it is the last. `None` for frames of an
-/// asker, which mean nothing here.
+/// Splits a response into request number, content and whether it is final. `None` for request
+/// frames, which are ignored.
 fn said(frame: Frame) -> Option<(RequestNumber, Said, bool)> {
     Some(match frame {
         Frame::Have { req, have } => (req, Said::Other(Answer::Have(have)), false),
@@ -666,7 +660,7 @@ impl Expects {
     }
 }
 
-/// What answers fit a question, and how many of them.
+/// The kind and maximum number of answers to a request.
 fn expectation(question: &Question) -> (Expects, u32) {
     match question {
         Question::Have(_) => (Expects::Have, HAVES_MAX),
@@ -699,7 +693,7 @@ fn frame(req: RequestNumber, question: Question) -> Frame {
     }
 }
 
-/// What either side of a stream says first.
+/// The first frame that each side sends.
 pub(crate) fn greeting(cluster: ClusterId) -> Frame {
     Frame::Hello(Hello {
         protocol: PROTOCOL,
@@ -709,9 +703,9 @@ pub(crate) fn greeting(cluster: ClusterId) -> Frame {
     })
 }
 
-/// Whether a greeting is the one to expect.
+/// Validates a greeting.
 ///
-/// **Errors**: it is a second one, or of another cluster or no known protocol.
+/// **Errors**: the greeting is repeated, or has the wrong cluster or an unsupported protocol.
 pub(crate) fn check_greeting(
     hello: &Hello,
     cluster: ClusterId,
@@ -733,19 +727,19 @@ async fn send(sender: &mut BulkSender, frame: Encoded) -> Result<(), LinkError> 
 
 /// Bytes that one permit of the shared memory stands for.
 pub(crate) const MEMORY_UNIT: usize = 1024;
-/// For the first frame of a stream.
+/// Timeout for the first frame of a stream.
 pub(crate) const HELLO_DEADLINE: Duration = Duration::from_secs(10);
-/// For a frame to leave.
+/// Timeout for sending a frame.
 pub(crate) const SEND_DEADLINE: Duration = Duration::from_secs(30);
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 /// A stream without questions is closed after this long.
 const REST_AFTER: Duration = Duration::from_secs(60);
-/// Questions that wait to be sent. With one more the peer counts as stuck.
+/// Maximum queued requests. Beyond this the peer counts as stuck.
 const OUTBOX_MAX: usize = 4096;
-/// Answers to one query of what is held: a segment is gained once.
+/// Maximum answers to one `Have` query. Each segment is reported once.
 const HAVES_MAX: u32 = 1 << 16;
 /// A manifest comes in parts of 64 KiB or more.
 const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX >> 16) as u32;
-/// Answers that all withdrawn questions excuse, and those of them about what is held.
+/// Late answers tolerated in total, and per cancelled `Have` query.
 const LATE_MAX: u64 = 1 << 20;
 const DELTAS_LATE_MAX: u32 = 1024;

@@ -2,8 +2,8 @@
 //!
 //! One file per node, `log/<peer id>.log`; its form is in [`file`](mod@file).
 //!
-//! Segments of this node are synced before anybody hears of them; those of others can be fetched
-//! again and are not.
+//! This node's segments are synced before they are published. Other nodes' segments can be fetched
+//! again and are not synced.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -22,7 +22,7 @@ mod file;
 /// All logs. Every call blocks on the disk.
 pub(crate) struct LogFiles {
     dir: PathBuf,
-    /// Whose segments are synced.
+    /// The node whose segments are synced.
     own: NodeId,
     logs: BTreeMap<NodeId, LogFile>,
 }
@@ -60,7 +60,7 @@ impl LogFiles {
         self.logs.values().map(|log| log.entries.len() as u64).sum()
     }
 
-    /// The log of `node`, made durable as a file when it is this node's.
+    /// Opens or creates the log of `node`. Syncs the directory when creating this node's log.
     fn of(&mut self, node: NodeId) -> io::Result<&mut LogFile> {
         if !self.logs.contains_key(&node) {
             let log = LogFile::open(&self.path(&node), node)?;
@@ -85,7 +85,7 @@ impl LogFiles {
         self.replace(node, path, kept)
     }
 
-    /// Puts a rewritten log in the place of the one there is.
+    /// Atomically replaces a log with its rewritten version.
     fn replace(&mut self, node: NodeId, path: PathBuf, mut log: LogFile) -> io::Result<()> {
         log.file.sync_all()?;
         fs::rename(&log.path, &path)?;
@@ -95,7 +95,7 @@ impl LogFiles {
         Ok(())
     }
 
-    /// Puts a segment where one decayed or was lost.
+    /// Restores a corrupt or lost segment.
     fn mend_in(&mut self, node: NodeId, seq: u64, segment: &[u8]) -> io::Result<()> {
         let path = self.path(&node);
         let Some(log) = self.logs.get(&node) else {
@@ -133,13 +133,13 @@ impl Log for LogFiles {
             .map_err(|source| LogError { node, seq, source })
     }
 
-    /// In its place if it has the length of what is there, else by rewriting the file. Durable.
+    /// Overwrites in place if the length matches, otherwise rewrites the file. Durable.
     fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         self.mend_in(node, seq, &bytes)
             .map_err(|source| LogError { node, seq, source })
     }
 
-    /// Rewrites the file once half of it is to be forgotten.
+    /// Rewrites the file only if at least half of it is dropped.
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
         let Some(log) = self.logs.get(&node) else {
             return Ok(());

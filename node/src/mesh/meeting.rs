@@ -1,6 +1,7 @@
-//! The first moments of a mesh, in which nobody is connected yet.
+//! The startup phase of a mesh, before peers are connected.
 //!
-//! A path that another node has must not be called absent meanwhile: Nix remembers that for an hour.
+//! A path held by another node must not be reported missing in this phase, because Nix caches the
+//! miss for an hour.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +12,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::mesh::Mesh;
 
-/// Whether this node has met the others since its start, as far as they could be reached soon.
+/// Whether this node has contacted the promptly reachable members since startup.
 #[derive(Clone)]
 pub(crate) struct Meeting(watch::Receiver<bool>);
 
 impl Meeting {
-    /// One that is not over, and what to end it with.
+    /// Returns an unfinished meeting and the sender that ends it.
     pub(super) fn new() -> (watch::Sender<bool>, Meeting) {
         let (end, is_over) = watch::channel(false);
         (end, Meeting(is_over))
@@ -26,21 +27,21 @@ impl Meeting {
         *self.0.borrow()
     }
 
-    /// Waits for its end, [`MEETING_MAX`] at most.
+    /// Waits until the meeting ends, at most [`MEETING_MAX`].
     pub(crate) async fn over(&self) {
         // Fails when the mesh has ended.
         let _ = self.0.clone().wait_for(|is_over| *is_over).await;
     }
 }
 
-/// Connects to the members whose addresses are known, and hears what they know; `end` is told when that is done.
+/// Waits until known members are connected and the logs have caught up, then sets `end`.
 pub(super) async fn meet(mesh: Arc<Mesh>, end: watch::Sender<bool>) {
     let is_alone = mesh
         .view
         .members()
         .iter()
         .all(|member| member.node == mesh.me);
-    // With other addresses than before they are found a moment later, or find this node.
+    // Members whose addresses changed are discovered, or dial in, a moment later.
     let has_met = move |status: &Status| status.tried_all && (is_alone || !status.peers.is_empty());
     let met = async {
         mesh.network.until(has_met).await;
@@ -48,7 +49,7 @@ pub(super) async fn meet(mesh: Arc<Mesh>, end: watch::Sender<bool>) {
             sleep(PAUSE).await;
         }
     };
-    // A member that is switched off is not waited for any longer.
+    // Limit the wait for offline members.
     let _ = timeout(MEETING_MAX, met).await;
     end.send_replace(true);
 }

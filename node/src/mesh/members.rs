@@ -1,4 +1,4 @@
-//! This node's side of the cluster's membership: what the transport's gate asks, and issuing.
+//! Local membership state: backs the transport's gate and issues credentials.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, RwLock};
@@ -31,23 +31,23 @@ use crate::clock::unix_now;
 use crate::http::error::chain;
 use crate::mesh::files::{Charter, ClusterFileError, ClusterFiles};
 
-/// What this node knows of who belongs to its cluster, and what it may say about that itself.
+/// This node's view of the membership, and its authority to change it.
 pub(crate) struct Members {
     files: ClusterFiles,
     cluster_key: Option<ClusterKey>,
     view: RwLock<Arc<GateView>>,
     invites: Mutex<Invites>,
-    /// Learnt by handshake, until the log takes them.
+    /// Revocations received in handshakes and not yet logged.
     learnt: Mutex<Vec<Signed<Revocation>>>,
-    /// Why nodes that were dialled did not let this one in, the latest last.
+    /// Refusals of outgoing dials, newest last.
     refusals: Mutex<VecDeque<Refused>>,
-    /// Of those who were met, the certificate they have.
+    /// Certificate details of the peers seen.
     met: Mutex<BTreeMap<NodeId, Met>>,
-    /// Told when something was learnt, adopted or refused.
+    /// Notified on a revocation, a new certificate or a refusal.
     pub(crate) news: Notify,
-    /// Told when this member has another certificate.
+    /// Notified when this member's certificate is replaced.
     pub(crate) renewed: Notify,
-    /// Told when there is something for [`Members::take_learnt`].
+    /// Notified when [`Members::take_learnt`] has revocations to return.
     pub(crate) learnt_news: Notify,
 }
 
@@ -55,11 +55,11 @@ pub(crate) struct Members {
 struct Refused {
     node: NodeId,
     refusal: Refusal,
-    /// Whose word it is.
+    /// The side that refused.
     by: RefusedBy,
 }
 
-/// What a node showed when it was met.
+/// Details of the certificate that a peer presented.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Met {
     pub(crate) role: Role,
@@ -67,9 +67,9 @@ pub(crate) struct Met {
 }
 
 impl Members {
-    /// Of a node that is in a cluster.
+    /// Creates the state for a member.
     ///
-    /// **Errors**: the file of open invitations is damaged.
+    /// **Errors**: the file of open invitations cannot be read.
     pub(crate) fn of_member(
         identity: &Identity,
         files: ClusterFiles,
@@ -86,7 +86,7 @@ impl Members {
         self.view().genesis.clone()
     }
 
-    /// Of a node that wants into a cluster. Nothing is written until it is a member.
+    /// Creates the state for a joining node. Writes nothing until the node is a member.
     pub(crate) fn of_joiner(
         identity: &Identity,
         files: ClusterFiles,
@@ -117,7 +117,7 @@ impl Members {
         }
     }
 
-    /// What is known now.
+    /// The current snapshot.
     pub(crate) fn view(&self) -> Arc<GateView> {
         Arc::clone(&self.view.read().expect("no panic under this lock"))
     }
@@ -135,27 +135,26 @@ impl Members {
         self.cluster_key.is_some()
     }
 
-    /// What opens secrets that were sealed to the cluster's key, if that is here, and what it is called as
-    /// their recipient.
+    /// The recipient id and opening key of the cluster key, if this node holds it.
     pub(crate) fn cluster_opening_key(&self) -> Option<(NodeId, OpeningKey)> {
         let key = self.cluster_key.as_ref()?;
         Some((key.public(), OpeningKey::of_cluster(key)))
     }
 
-    /// Takes what handshakes taught since the last call.
+    /// Drains the revocations received in handshakes.
     pub(crate) fn take_learnt(&self) -> Vec<Signed<Revocation>> {
         std::mem::take(&mut self.learnt.lock().expect("no panic under this lock"))
     }
 
-    /// Why nodes did not let this one in, the latest last.
+    /// Refusals of outgoing dials, newest last.
     pub(crate) fn refusals(&self) -> Vec<(NodeId, Refusal)> {
         let refusals = self.refusals.lock().expect("no panic under this lock");
         let why = |refused: &Refused| (refused.node, refused.refusal.clone());
         refusals.iter().map(why).collect()
     }
 
-    /// Who said last that this node is revoked, when it was dialled. Whether they are members is not
-    /// looked at.
+    /// Nodes whose latest refusal claimed that this node is revoked. Their membership is not
+    /// checked.
     pub(crate) fn shut_out_by(&self) -> Vec<NodeId> {
         let refusals = self.refusals.lock().expect("no panic under this lock");
         let says_so = |refused: &&Refused| {
@@ -175,21 +174,21 @@ impl Members {
         found.map(|revocation| revocation.value().clone())
     }
 
-    /// What a node showed when it was met last, since this one's start.
+    /// Details of the last certificate that `node` presented since startup.
     pub(crate) fn met(&self, node: &NodeId) -> Option<Met> {
         let met = self.met.lock().expect("no panic under this lock");
         met.get(node).copied()
     }
 
-    /// Whether this node's certificate should be renewed by somebody else now.
+    /// This node's certificate, if it is due for renewal by another node.
     pub(crate) fn wants_renewal(&self) -> Option<Signed<Certificate>> {
         let certificate = self.certificate()?;
         let due = now() >= certificate.value().renew_after();
         (due && !self.issues()).then_some(certificate)
     }
 
-    /// The next certificate of a connected member that shows the one it has; `None` if it should
-    /// have none, or not yet, or not from here.
+    /// Renews a connected member's certificate. `None` if it is ineligible or not due, or if this
+    /// node cannot issue.
     pub(crate) fn renew(
         &self,
         member: NodeId,
@@ -199,19 +198,19 @@ impl Members {
         self.certify(holder.ok().flatten()?)
     }
 
-    /// Takes on a certificate that somebody handed to this node on its request, durably if it can.
+    /// Installs a requested renewal and tries to persist it.
     ///
-    /// **Errors**: it is none for this node; nothing has changed.
+    /// **Errors**: the certificate is not valid for this node; nothing changes.
     pub(crate) fn take_renewed(&self, renewed: Signed<Certificate>) -> Result<(), Refusal> {
         judge_renewed(&self.view(), now(), &renewed)?;
         if let Err(error) = self.files.write_certificate(&renewed) {
-            tracing::warn!(cause = chain(&error), "the new certificate was not kept");
+            tracing::warn!(cause = chain(&error), "cannot save the new certificate");
         }
         self.set_certificate(renewed);
         Ok(())
     }
 
-    /// Takes in a revocation that the directory holds; true if it was news.
+    /// Adds a revocation from the directory. Returns whether it is new.
     pub(crate) fn revoke_known(&self, revocation: &Signed<Revocation>) -> bool {
         let mut view = self.view.write().expect("no panic under this lock");
         let mut revocations = view.revocations.clone();
@@ -228,7 +227,7 @@ impl Members {
         }
     }
 
-    /// Takes in what the directory knows of revocations.
+    /// Adds all revocations in the directory.
     pub(crate) fn take_revocations(&self, directory: &Directory) {
         for revocation in directory.revocations() {
             self.revoke_known(revocation);
@@ -247,10 +246,10 @@ impl Members {
         Ok(Signed::new(Revocation::new(cluster, subject, now()), key))
     }
 
-    /// Takes back the counted tickets by which a node came, as far as they are good for more: it could
-    /// come again under another key. Returns how many. Blocks on the disk.
+    /// Withdraws the counted tickets that `node` redeemed and that have uses left, so that it
+    /// cannot rejoin under another key. Returns their number. Blocks on the disk.
     ///
-    /// **Errors**: it could not be written down; all are as they were.
+    /// **Errors**: the file cannot be written; nothing changes.
     pub(crate) fn withdraw_tickets_of(&self, node: NodeId) -> Result<u64, ClusterFileError> {
         let mut invites = self.invites.lock().expect("no panic under this lock");
         let of_node = invites.list().filter(|invite| {
@@ -268,8 +267,8 @@ impl Members {
         Ok(withdrawn as u64)
     }
 
-    /// Makes a ticket: good for `uses` nodes, redeemed here; or, without, for whoever has it, at any
-    /// member. Blocks on the disk.
+    /// Issues a ticket for `uses` nodes, redeemable at this node. Without `uses`, any holder can
+    /// redeem it at any member. Blocks on the disk.
     ///
     /// **Errors**: [`IssueError`]; no ticket exists then.
     pub(crate) fn invite(
@@ -374,7 +373,7 @@ impl Members {
     }
 }
 
-/// What the transport's gate asks.
+/// Exposes the membership state to the transport's gate.
 pub(crate) struct Door(pub(crate) Arc<Members>);
 
 impl GateState for Door {
@@ -422,7 +421,7 @@ impl GateState for Door {
             let files = self.0.files.clone();
             spawn_blocking(move || {
                 if let Err(error) = files.write_certificate(&certificate) {
-                    tracing::warn!(cause = chain(&error), "the new certificate was not kept");
+                    tracing::warn!(cause = chain(&error), "cannot save the new certificate");
                 }
             });
         }
@@ -476,7 +475,7 @@ fn view(
     }
 }
 
-/// What makes the founder of a cluster its first member: a keeper that may do everything.
+/// The charter of a cluster's founder: a keeper with all scopes.
 pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) -> Charter {
     let holder = Holder {
         node: identity.node_id(),
@@ -509,12 +508,11 @@ pub(crate) enum IssueError {
     /// The ticket contradicts itself.
     #[error(transparent)]
     Ticket(#[from] TicketError),
-    /// It could not be written down.
     #[error(transparent)]
     File(#[from] ClusterFileError),
 }
 
-/// Most revocations that wait for the log; gossip brings the others.
+/// Maximum revocations waiting for the log. Gossip delivers the rest.
 const LEARNT_MAX: usize = 256;
 /// Most nodes whose certificate is remembered.
 const MET_MAX: usize = 1024;
@@ -532,7 +530,7 @@ mod tests {
         Identity::from_seed([seed; 32]).node_id()
     }
 
-    /// A member with the cluster's key, and what its gate asks.
+    /// The gate state of a member that holds the cluster key.
     fn founded(dir: &std::path::Path) -> (Door, ClusterKey) {
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.found("office".parse().unwrap(), [2; 16]);
@@ -545,13 +543,13 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_others_is_no_proof_of_a_revocation_and_goes_when_they_let_us_in() {
+    fn a_refusal_does_not_prove_revocation_and_clears_on_admission() {
         let dir = tempfile::tempdir().unwrap();
         let (door, key) = founded(dir.path());
         let members = &door.0;
         door.refused(node(7), &Refusal::Revoked, RefusedBy::Listener);
         door.refused(node(8), &Refusal::Revoked, RefusedBy::Listener);
-        // It is the other that is out.
+        // Here the remote node is the revoked one.
         door.refused(node(9), &Refusal::Revoked, RefusedBy::Us);
         let mut said = members.shut_out_by();
         said.sort();
@@ -578,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_that_this_node_is_out_is_remembered_of_a_few() {
+    fn stored_refusals_are_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let (door, _) = founded(dir.path());
         for seed in 10..200 {
@@ -588,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn tickets_of_who_is_revoked_are_good_for_nobody_any_more() {
+    fn tickets_redeemed_by_a_revoked_node_are_withdrawn() {
         let dir = tempfile::tempdir().unwrap();
         let (door, _) = founded(dir.path());
         let members = &door.0;

@@ -1,8 +1,7 @@
-//! What nodes call themselves.
+//! Self-reported node names.
 //!
-//! A node says its name and version to whoever it is connected to. It proves nothing: names are for
-//! people to read, ids to act on. Whatever a node says, what is kept of it is short and harmless to
-//! a terminal.
+//! Each node sends its name and version to its peers. Names are unverified and only for display;
+//! decisions use ids. Stored values are truncated and safe to print on a terminal.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -12,15 +11,15 @@ use attic_p2p::network::PeerInfo;
 
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
 
-/// Names of nodes, also of those that are away.
+/// Names of nodes, including offline ones.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     cards: Mutex<BTreeMap<NodeId, Card>>,
-    /// As the file has it.
+    /// The current contents of the file.
     written: Mutex<String>,
 }
 
-/// What a node says about itself.
+/// A node's self-reported name and version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Card {
     /// At most [`NAME_LEN_MAX`] of `[0-9A-Za-z ._-]`.
@@ -30,7 +29,7 @@ pub(crate) struct Card {
 }
 
 impl Names {
-    /// The names that a file of an earlier run has. What is none is left out.
+    /// Parses the saved names, skipping invalid lines.
     pub(crate) fn read(text: &str) -> Names {
         let cards = text.lines().filter_map(|line| {
             let (node, name) = line.split_once(' ')?;
@@ -44,7 +43,7 @@ impl Names {
         }
     }
 
-    /// What the file should have, if it has something else. It is taken to be written then.
+    /// Returns the new file contents if they changed, and marks them as written.
     pub(crate) fn take_unwritten(&self) -> Option<String> {
         let text = self.text();
         let mut written = self.written.lock().expect("no panic under this lock");
@@ -63,7 +62,7 @@ impl Names {
         lines.collect()
     }
 
-    /// Takes note of who is connected.
+    /// Records the names of connected peers.
     pub(crate) fn note(&self, peers: &[PeerInfo]) {
         let mut cards = self.cards.lock().expect("no panic under this lock");
         for peer in peers.iter().filter(|peer| !peer.agent.is_empty()) {
@@ -73,7 +72,7 @@ impl Names {
         }
     }
 
-    /// What a node says about itself, or said last.
+    /// A node's current or last known card.
     pub(crate) fn of(&self, node: &NodeId, peer: Option<&PeerInfo>) -> Card {
         match peer.filter(|peer| !peer.agent.is_empty()) {
             Some(peer) => Card::of(&peer.agent),
@@ -100,19 +99,19 @@ impl Card {
     }
 }
 
-/// What this node says about itself.
+/// This node's agent string.
 pub(crate) fn agent(name: Option<&str>) -> String {
     let name = name.map_or_else(host_name, str::to_owned);
     format!("{PROGRAM}{} {name}", env!("CARGO_PKG_VERSION"))
 }
 
-/// The name of this machine, as far as it is fit to be shown.
+/// The sanitized host name.
 pub(crate) fn host_name() -> String {
     let name = rustix::system::uname();
     name_of(&name.nodename().to_string_lossy()).unwrap_or_else(|| "node".to_owned())
 }
 
-/// What of a text can be a name.
+/// Sanitizes a name. `None` if nothing remains.
 fn name_of(text: &str) -> Option<String> {
     let chars = text.chars().filter(|c| is_name_char(*c));
     let name: String = chars.take(NAME_LEN_MAX).collect();
@@ -131,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_a_node_says_is_short_and_harmless() {
+    fn agent_strings_are_truncated_and_sanitized() {
         let long = format!("attic-node/1 {}", "x".repeat(200));
         for (agent, name, version) in [
             ("attic-node/1.2.3 desk 4", Some("desk 4"), Some("1.2.3")),
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_reads_what_another_says() {
+    fn the_agent_string_round_trips() {
         let card = Card::of(&agent(Some("build-1")));
         assert_eq!(card.name.as_deref(), Some("build-1"));
         assert_eq!(card.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));

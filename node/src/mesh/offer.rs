@@ -1,12 +1,12 @@
-//! The answering side of the exchange: sends chunks to peers that ask.
+//! The server side of the exchange: sends requested chunks to peers.
 //!
-//! One task owns the [`Provider`], which decides whom to send what. Streams feed it frames and take
-//! frames from it; look-ups and reads run on blocking threads. NARs of the store are read in large
-//! runs ahead of what is asked; chunks of a NAR in flight one by one.
+//! One task owns the [`Provider`], which schedules the responses. Streams exchange frames with that
+//! task; lookups and reads run on blocking threads. Stored NARs are read ahead in large runs, and
+//! NARs in flight chunk by chunk.
 //!
-//! A peer can make this side hold no more than [`QUEUE_MAX`] short frames and what the provider lets
-//! be unsent: if it does not read its answers its stream ends. While [`JOBS_MAX`] look-ups and
-//! reads are under way no frames are taken from anybody.
+//! Memory per peer is limited to [`QUEUE_MAX`] short frames plus the provider's allowance of unsent
+//! data. A peer that does not read its answers loses its stream. No frames are accepted while
+//! [`JOBS_MAX`] lookups and reads are in flight.
 
 mod serving;
 mod stream;
@@ -33,38 +33,37 @@ use serving::{Ahead, Done, Found, Run, Served, in_flight, look_up, read_run};
 pub(crate) use stream::Pace;
 use stream::{StreamParts, serve_stream};
 
-/// What peers may read.
+/// Access control for peers.
 pub(crate) trait Permission: Send + Sync + 'static {
     /// Called on a blocking thread, for every request.
     fn access(&self, peer: NodeId, object: &Object) -> Access;
 }
 
-/// What a peer may read of an object.
+/// A peer's access to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Nothing, nor whether there is any.
+    /// No access, not even to whether the object exists.
     Nothing,
-    /// What is on its way here for the cache for which it is asked. What the store has of the NAR came for
-    /// others.
+    /// Only chunks in flight for the requested cache. Any stored copy came from other caches.
     Coming,
-    /// All that is here.
+    /// All local chunks.
     Everything,
 }
 
-/// What an offer works with.
+/// The dependencies of an offer.
 pub(crate) struct OfferParts {
     pub(crate) cluster: ClusterId,
     pub(crate) store: Store,
     pub(crate) flights: Flights,
-    /// Told of peers that break the protocol.
+    /// Used to ban peers that violate the protocol.
     pub(crate) exchange: Exchange,
     pub(crate) permission: Arc<dyn Permission>,
     pub(crate) pace: Arc<Pace>,
-    /// From [`gains`](crate::mesh::flight::gains), as the flights'.
+    /// The receiving end of the flights' [`gains`](crate::mesh::flight::gains) channel.
     pub(crate) gained: mpsc::Receiver<Gained>,
 }
 
-/// The running answering side. It ends when this is dropped.
+/// The running chunk server. Stops when dropped.
 pub(crate) struct Offer {
     inbox: mpsc::Sender<Incoming>,
     stats: watch::Receiver<ProviderStats>,
@@ -72,7 +71,7 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
-    /// Starts it in the tokio runtime this is called in.
+    /// Starts the server in the current tokio runtime.
     pub(crate) fn start(parts: OfferParts) -> Offer {
         let (inbox, incoming) = mpsc::channel(INBOX_MAX);
         let (told, stats) = watch::channel(ProviderStats::default());
@@ -82,33 +81,33 @@ impl Offer {
         Offer { inbox, stats, task }
     }
 
-    /// Serves a stream that a peer opened. A stream of the same peer that is still open ends.
+    /// Serves an incoming stream, closing any earlier stream of the same peer.
     pub(crate) async fn accept(&self, stream: BulkStream) {
         let _ = self.inbox.send(Incoming::Stream(stream)).await;
     }
 
-    /// How busy it is, a second ago at most.
+    /// Load statistics, at most a second old.
     pub(crate) fn stats(&self) -> ProviderStats {
         *self.stats.borrow()
     }
 
-    /// Ends all streams, and waits for it.
+    /// Closes all streams and waits for the task.
     pub(crate) async fn shutdown(mut self) {
         self.task.shutdown().await;
     }
 }
 
-/// What reaches the task.
+/// A message to the server task.
 pub(super) enum Incoming {
     Stream(BulkStream),
     Frame(StreamId, Frame),
-    /// Bytes of chunks and manifests that left.
+    /// Chunk and manifest bytes sent.
     Sent(StreamId, u64),
     /// The stream ended.
     Over(StreamId),
 }
 
-/// One stream of a peer, among all it ever opened.
+/// Distinguishes successive streams of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StreamId {
     peer: NodeId,
@@ -122,7 +121,7 @@ struct Asker {
     task: AbortHandle,
 }
 
-/// What the task holds.
+/// The state of the server task.
 struct Desk {
     parts: OfferParts,
     inbox: mpsc::WeakSender<Incoming>,
@@ -133,11 +132,11 @@ struct Desk {
     next_stream: u64,
     streams: JoinSet<()>,
     jobs: JoinSet<Done>,
-    /// Lets so many jobs use a blocking thread at a time.
+    /// Limits the jobs running on blocking threads.
     threads: Arc<Semaphore>,
-    /// What was looked up lately, and when it was used last.
+    /// Recently opened objects and their last use.
     served: BTreeMap<Object, (Served, Instant)>,
-    /// Done without a thread, to be told to the provider.
+    /// Jobs completed without a thread and not yet reported to the provider.
     ready: VecDeque<Done>,
     ahead: Ahead,
 }
@@ -252,7 +251,7 @@ impl Desk {
         self.told.send_replace(self.provider.stats());
     }
 
-    /// Lets the provider handle an event and does what it says.
+    /// Passes an event to the provider and performs the resulting actions.
     fn step(&mut self, event: Event) {
         let actions = self.provider.handle(self.epoch.elapsed(), event);
         for action in actions {
@@ -321,7 +320,7 @@ impl Desk {
         });
     }
 
-    /// Keeps what was found for the reads to come, instead of what was not used for longest.
+    /// Caches an open object for later reads, evicting the least recently used.
     fn keep(&mut self, object: Object, served: Served) {
         self.served.insert(object, (served, Instant::now()));
         let len = |served: &BTreeMap<Object, (Served, Instant)>| -> usize {
@@ -358,20 +357,20 @@ impl Desk {
     }
 }
 
-/// What waits for the task. Streams with more wait.
+/// Maximum messages queued for the task. Streams wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// Look-ups and reads under way beyond which no more is taken on.
+/// Lookups and reads in flight at which input pauses.
 const JOBS_MAX: usize = 512;
-/// Frames that wait for a stream: more than there are chunks in what the provider lets be unsent.
-/// One more ends it.
+/// Maximum frames queued per stream, above the provider's allowance of unsent chunks. Overflow
+/// closes the stream.
 const QUEUE_MAX: usize = 64 << 10;
-/// NARs kept open to be read, and bytes of their manifests. A read of one that had to make room is
-/// answered as not found, and asked for again.
+/// Maximum open NARs and total manifest bytes. A read of an evicted NAR is answered as not found,
+/// and the peer retries.
 const SERVED_MAX: usize = 256;
 const SERVED_LEN_MAX: usize = 128 << 20;
-/// A NAR that is not read for so long is closed: open ones cannot be collected.
+/// Idle time after which a NAR is closed. Open NARs cannot be collected.
 const KEPT_FOR: Duration = Duration::from_secs(30);
-/// The same where somebody may be waiting for the room that they take.
+/// The idle time near the size cap, when writers may be waiting for space.
 const KEPT_FOR_NEAR_CAP: Duration = Duration::from_secs(2);
 /// Blocking threads at work for peers.
 const THREADS: usize = 8;

@@ -1,11 +1,10 @@
-//! Paths that were published here and that the cluster may not have heard of yet.
+//! Locally published paths that may not have been announced yet.
 //!
-//! A path is noted before it is committed and crossed out once the log has it. So a crash in
-//! between loses no announcement; and a path that is here, was said by nobody, and is not noted,
-//! is one that somebody removed.
+//! A path is added before its commit and cleared once the log has it, so a crash loses no
+//! announcement. A local path with neither a live record nor an outbox entry has been removed.
 //!
-//! With a path goes the end of this node's log at that time: the log has it once a segment beyond
-//! that says it. What was said before may be named in a removal that is on its way here.
+//! Each entry stores the end of this node's log when it was added. Only a later record clears it,
+//! because a removal in flight may cover the earlier ones.
 //!
 //! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
 //! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache. A torn last line is ignored.
@@ -20,11 +19,11 @@ use std::path::{Path, PathBuf};
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
-/// The noted paths. Every call blocks on the disk.
+/// Pending announcements. Every call blocks on the disk.
 pub(crate) struct Outbox {
     path: PathBuf,
     file: File,
-    /// With the end of the log when each was noted.
+    /// Each path with the end of the log when it was added.
     paths: BTreeMap<(CacheId, StorePathHash), u64>,
     caches: BTreeSet<CacheId>,
     /// Lines in the file.
@@ -32,10 +31,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Reads what was noted. Notes of earlier versions, which do not say where the log ended, count
-    /// as made now that it ends at `end`.
-    ///
-    /// **Errors**: those of the disk.
+    /// Loads the outbox. Entries from older versions have no log position and get `end`.
     pub(crate) fn open(path: &Path, end: u64) -> io::Result<Outbox> {
         let mut file = OpenOptions::new()
             .read(true)
@@ -45,7 +41,7 @@ impl Outbox {
             .open(path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        // A line that decayed says nothing.
+        // Corrupt lines are ignored.
         let text = String::from_utf8_lossy(&bytes);
         let mut outbox = Outbox {
             path: path.to_owned(),
@@ -65,8 +61,8 @@ impl Outbox {
         Ok(outbox)
     }
 
-    /// Notes, durably, paths that the log, which ends at `end`, is to say beyond that. Returns those
-    /// that were not noted so already.
+    /// Durably adds paths that need a record after log position `end`. Returns the paths not
+    /// already pending at that position or later.
     pub(crate) fn note(
         &mut self,
         cache: CacheId,
@@ -89,7 +85,7 @@ impl Outbox {
         Ok(new)
     }
 
-    /// Notes all paths of a cache, durably.
+    /// Durably marks all paths of a cache as pending.
     pub(crate) fn note_all(&mut self, cache: CacheId) -> io::Result<()> {
         self.write(&format!("*{cache}\n"), 1)?;
         self.file.sync_data()?;
@@ -97,7 +93,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Crosses paths out. May be lost in a crash: then they are announced once more.
+    /// Clears paths without syncing. After a crash they may be announced again.
     pub(crate) fn cross_out(&mut self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
         for hash in hashes {
             self.paths.remove(&(cache, *hash));
@@ -115,33 +111,32 @@ impl Outbox {
         self.shrink()
     }
 
-    /// Crosses a whole cache out.
+    /// Clears the whole-cache entry.
     pub(crate) fn cross_out_all(&mut self, cache: CacheId) -> io::Result<()> {
         self.caches.remove(&cache);
         self.rewrite()
     }
 
-    /// Whether a path is noted, by itself or with its cache.
+    /// Whether a path is pending, individually or with its cache.
     pub(crate) fn contains(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.caches.contains(&cache) || self.noted_at(cache, hash).is_some()
     }
 
-    /// Where the log ended when a path was noted by itself; `None` if it is not.
+    /// The log position of the path's own entry, if it has one.
     pub(crate) fn noted_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         self.paths.get(&(cache, *hash)).copied()
     }
 
-    /// How many paths are noted by themselves.
+    /// Number of individual path entries.
     pub(crate) fn len(&self) -> usize {
         self.paths.len()
     }
 
-    /// The noted paths.
     pub(crate) fn paths(&self) -> Vec<(CacheId, StorePathHash)> {
         self.paths.keys().copied().collect()
     }
 
-    /// The caches of which all paths are noted.
+    /// The caches with a whole-cache entry.
     pub(crate) fn caches(&self) -> Vec<CacheId> {
         self.caches.iter().copied().collect()
     }
@@ -169,8 +164,8 @@ impl Outbox {
         }
     }
 
-    /// Adds lines. What was written of them when the disk was full is taken back: the next ones must not
-    /// be torn by it.
+    /// Appends lines. Rolls back a partial write, as on a full disk, so that later lines stay
+    /// intact.
     fn write(&mut self, text: &str, lines: usize) -> io::Result<()> {
         let len = self.file.metadata()?.len();
         if let Err(error) = self.file.write_all(text.as_bytes()) {
@@ -214,7 +209,7 @@ impl Outbox {
     }
 }
 
-/// Below so many lines the file is not worth rewriting.
+/// Line count below which the file is not worth rewriting.
 const LINES_MIN: usize = 1024;
 
 #[cfg(test)]
@@ -223,7 +218,7 @@ mod tests {
 
     const CACHE: CacheId = CacheId::from_bytes([7; 16]);
 
-    /// Of the log, when the outbox is opened.
+    /// The end of the log when the outbox is opened.
     const END: u64 = 9;
 
     fn hash(n: u8) -> StorePathHash {
@@ -231,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_noted_and_not_crossed_out_is_there_after_a_crash() {
+    fn pending_paths_survive_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("outbox");
         let mut outbox = Outbox::open(&path, END).unwrap();
@@ -247,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_noted_again_is_new_once_the_log_went_on() {
+    fn a_path_added_again_is_new_once_the_log_has_advanced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("outbox");
         let mut outbox = Outbox::open(&path, END).unwrap();
@@ -263,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_of_an_earlier_version_counts_as_made_now() {
+    fn an_old_format_entry_gets_the_current_log_position() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("outbox");
         let (one, two) = (hash(1), hash(2));

@@ -1,13 +1,13 @@
-//! Members tell each other where members are.
+//! Exchange of peer addresses between members.
 //!
-//! A ticket names a few nodes, and mDNS reaches one network. What else there is a node learns from
-//! those it is connected to: while members are missing, it asks whoever came, and one peer at random
-//! each minute and after members changed, whom they are connected to and where those listen. What it
-//! is told it tries, as it tries what mDNS discovers; who is reached is remembered like anybody.
+//! A ticket names only a few nodes, and mDNS covers one network. While some members are
+//! unconnected, a node asks its peers for the listen addresses of their peers: each new peer, and a
+//! random one every minute and after membership changes. The addresses are dialed like mDNS
+//! results, and saved on success.
 //!
-//! A member may lie. Taken are addresses of members only, a bounded number of them since the start,
-//! and none that lead to this machine or link unless the teller is on this machine. A lie costs an
-//! attempt now and then, whose handshake fails; nobody is banned for one, since addresses age.
+//! Replies are untrusted. Only members' addresses are accepted, up to a limit since startup, and
+//! loopback or link-local ones only from a peer on this host. A false address costs an occasional
+//! failed handshake. It causes no ban, since addresses go stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::http::ingest::joined;
 use crate::mesh::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
 use crate::mesh::{Mesh, Reach, addresses_of, is_circuit};
 
-/// Asks peers for others until the mesh is stopped.
+/// Requests addresses from peers until the mesh stops.
 pub(crate) async fn exchange_peers(mesh: Arc<Mesh>) {
     let mut asked = BTreeMap::new();
     let mut told = Told::default();
@@ -81,7 +81,7 @@ impl Mesh {
     }
 }
 
-/// Whom to ask: those that came since the last time, or else one of all, which `lot` chooses.
+/// The peers to ask: all that connected since the last call, or else one chosen by `lot`.
 fn tellers(asked: &mut BTreeMap<NodeId, Instant>, peers: &[PeerInfo], lot: usize) -> Vec<PeerInfo> {
     let is_new = |peer: &&PeerInfo| asked.get(&peer.node) != Some(&peer.since);
     let mut tellers: Vec<_> = peers.iter().filter(is_new).cloned().collect();
@@ -92,8 +92,8 @@ fn tellers(asked: &mut BTreeMap<NodeId, Instant>, peers: &[PeerInfo], lot: usize
     tellers
 }
 
-/// What to tell `asker`: other peers with the addresses at which they listen, as far as these are
-/// known. Of more than [`PEERS_MAX`], `lot` chooses which.
+/// The reply for `asker`: other peers and their known listen addresses. If there are more than
+/// [`PEERS_MAX`], `lot` selects a subset.
 pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], lot: usize) -> Vec<PeerAddresses> {
     let first = lot % peers.len().max(1);
     let turned = peers[first..].iter().chain(&peers[..first]);
@@ -105,7 +105,7 @@ pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], lot: usize) -> Vec<Pe
     listening.take(PEERS_MAX).collect()
 }
 
-/// As many addresses as are told of one node: some through relays, if there are any.
+/// Truncates one node's addresses to the limit, reserving room for relayed ones.
 fn best(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     let (circuits, direct): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_circuit);
     let circuits: Vec<_> = circuits.into_iter().take(CIRCUITS_MAX).collect();
@@ -113,18 +113,18 @@ fn best(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     direct.chain(circuits).collect()
 }
 
-/// A number by chance.
+/// A random number.
 pub(crate) fn lot() -> usize {
     usize::from(u16::from_le_bytes(random()))
 }
 
-/// Addresses that peers told since the start, each with who told it first.
+/// Addresses received since startup, each with its first sender.
 #[derive(Default)]
 struct Told(BTreeMap<Multiaddr, NodeId>);
 
 impl Told {
-    /// Those addresses of an answer that lead to who is missing. None beyond [`TOLD_MAX`], nor
-    /// beyond [`TOLD_BY_ONE_MAX`] of one teller, is taken until this node starts anew.
+    /// Returns a reply's addresses of `missing` members. Accepts at most [`TOLD_MAX`] in total and
+    /// [`TOLD_BY_ONE_MAX`] per peer until a restart.
     fn take(
         &mut self,
         teller: &PeerInfo,
@@ -156,9 +156,9 @@ impl Told {
 
 /// How often one peer is asked while members are missing.
 const ASK_EVERY: Duration = Duration::from_secs(60);
-/// After a change: by then peers have said where they listen, and logs were compared.
+/// Delay after a change, so that peers can report their addresses and compare logs.
 const SETTLE: Duration = Duration::from_secs(2);
-/// Addresses through relays that are told of one node.
+/// Maximum relayed addresses sent per node.
 const CIRCUITS_MAX: usize = 2;
 /// Addresses taken from all peers since the start.
 const TOLD_MAX: usize = 4 * TOLD_BY_ONE_MAX;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn told_are_addresses_to_dial_of_everybody_but_the_asker() {
+    fn a_reply_lists_dialable_addresses_except_the_requesters() {
         let listens = "/ip4/10.0.0.2/tcp/7746";
         let peers = [
             peer(1, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_peers_each_has_its_turn() {
+    fn replies_rotate_through_all_peers() {
         let peers: Vec<_> = (0..200)
             .map(|seed| peer(seed, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]))
             .collect();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn who_came_is_asked_and_then_one_at_random() {
+    fn new_peers_are_asked_first_then_a_random_one() {
         let one = peer(1, Direction::Inbound, &[]);
         let two = peer(2, Direction::Inbound, &[]);
         let mut asked = BTreeMap::new();

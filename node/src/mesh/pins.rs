@@ -1,12 +1,12 @@
 //! Pins of the cluster's caches.
 //!
-//! The logs say which there are. Every node that has a cache keeps a copy of its pins in its store, which
-//! heeds them when it evicts and removes, also while the mesh is not up. A pin is set once this node's
-//! log, on disk, has it.
+//! The logs are authoritative. Each node copies a cache's pins into its store, which honours them
+//! during eviction and removal even while the mesh is down. A pin is set once it is on disk in this
+//! node's log.
 //!
-//! Somebody else may have what is pinned expire before hearing of the pin. Whoever knows of the pin and has
-//! the path says it again then ([`retention`](crate::retention)). So of what is not here connected nodes
-//! that have it must have heard of the pin; of what only the bucket has, keepers, which would delete it.
+//! Another node may expire a pinned path before it receives the pin. A node with both the pin and
+//! the path then announces the path again ([`retention`](crate::retention)). So for a path that is
+//! not local, the pin must reach its connected holders, or the keepers if only the bucket has it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,10 +27,10 @@ use crate::app::App;
 use crate::caches::Cache;
 
 impl Announcer {
-    /// Sets a pin for all, and withdraws the generations of its name beyond those it keeps. False if the
-    /// log does not take it now.
+    /// Sets a pin cluster-wide and withdraws its surplus generations. Returns false if the pin is
+    /// not logged in time.
     ///
-    /// **Errors**: the store's; the pin is set then.
+    /// **Errors**: store errors; the pin is still set.
     pub(crate) fn pin(
         &self,
         app: &App,
@@ -40,7 +40,7 @@ impl Announcer {
         let _alone = self.lifetimes();
         let mut older = self.view.pins(id);
         older.retain(|(_, other)| other.name == pin.name);
-        // The newest of its name, whatever the clocks of others said.
+        // Make this the newest generation regardless of other nodes' clocks.
         let newest = older
             .iter()
             .map(|(_, other)| other.created_at.0.saturating_add(1))
@@ -67,10 +67,10 @@ impl Announcer {
         Ok(true)
     }
 
-    /// Withdraws a pin for all, with its generations: how many there were. `None` if the log does not
-    /// take that now.
+    /// Withdraws all generations of a pin cluster-wide and returns their number. `None` if the
+    /// withdrawal is not logged in time.
     ///
-    /// **Errors**: the store's; the pin is withdrawn then.
+    /// **Errors**: store errors; the pin is still withdrawn.
     pub(crate) fn unpin(
         &self,
         app: &App,
@@ -99,21 +99,19 @@ impl Announcer {
         }
     }
 
-    /// Gives the store the pins of a cache that the logs have.
-    ///
-    /// **Errors**: the store's.
+    /// Copies a cache's pins from the logs to the store.
     pub(crate) fn follow_pins(&self, app: &App, id: CacheId) -> Result<(), StoreError> {
         let Some(local) = app.caches.find_shared(&id) else {
             return Ok(());
         };
-        // What it has may not be said yet.
+        // The local pins may not be announced yet.
         if local.settings.left.is_some() || self.is_all_noted(id) || self.view.cache(id).is_none() {
             return Ok(());
         }
         let mut pins = BTreeMap::new();
         for (_, pin) in self.view.pins(id) {
             let pin = kept(&local.name, pin);
-            // Two that were set at once.
+            // Keep the newer of two concurrent pins.
             let newest = pins.entry((pin.name.clone(), pin.path.clone()));
             let newest: &mut record::Pin = newest.or_insert_with(|| pin.clone());
             if newest.created_at < pin.created_at {
@@ -126,9 +124,9 @@ impl Announcer {
         Ok(())
     }
 
-    /// Does so for all caches.
+    /// Runs `follow_pins` for all shared caches.
     ///
-    /// **Errors**: the store's; the others wait.
+    /// **Errors**: store errors; the remaining caches are skipped.
     pub(crate) fn follow_all_pins(&self, app: &App) -> Result<(), StoreError> {
         let snapshot = app.caches.snapshot();
         let caches = snapshot.values();
@@ -136,10 +134,10 @@ impl Announcer {
         shared.try_for_each(|id| self.follow_pins(app, id))
     }
 
-    /// Says pins that are in the store and of which no log ever said anything: the cache was this node's
-    /// alone when they were set.
+    /// Announces local pins that never appeared in a log, because the cache was not shared when
+    /// they were set.
     ///
-    /// **Errors**: [`ShareError::Pins`] if the log does not take them now.
+    /// **Errors**: [`ShareError::Pins`] if they are not logged in time.
     pub(crate) fn say_pins(&self, app: &App, id: CacheId, local: &Cache) -> Result<(), ShareError> {
         let known = self.view.pins(id);
         let mut unsaid = app.store.pins(&local.name)?;
@@ -167,11 +165,11 @@ impl Announcer {
 }
 
 impl Mesh {
-    /// Those connected that must have heard of a pin of this path before it counts: they have what it keeps
-    /// and what is not here, or see to the bucket that has.
+    /// The peers that must receive a pin of `root` before it is effective: holders of the closure's
+    /// non-local paths, and keepers for paths that only the bucket has.
     ///
-    /// **Errors**: [`Unkept::OutOfReach`] if nobody connected has some of it, nor the bucket;
-    /// [`Unkept::NoKeeper`] if only the bucket has; the store's.
+    /// **Errors**: [`Unkept::OutOfReach`] if neither a peer nor the bucket has some path;
+    /// [`Unkept::NoKeeper`] if only the bucket has it and no keeper is connected; store errors.
     pub(crate) fn hearers_of_pin(
         &self,
         app: &App,
@@ -213,7 +211,7 @@ impl Mesh {
         Ok(hearers)
     }
 
-    /// Waits until nodes have heard all that this one's log says now. False if one has not for long.
+    /// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
     pub(crate) async fn is_heard_by(&self, nodes: BTreeSet<NodeId>) -> bool {
         let seq = self.view.log_end();
         let heard = join_all(nodes.into_iter().map(|node| self.log_reaches(node, seq)));
@@ -222,16 +220,15 @@ impl Mesh {
     }
 }
 
-/// Why nothing may be pinned.
+/// The reason a pin is refused.
 #[derive(Debug, Error)]
 pub(crate) enum Unkept {
-    /// It may be gone already where it is.
+    /// The path's holders may already have deleted it.
     #[error("{0} is not here, and no node is connected that has it")]
     OutOfReach(StorePath),
-    /// Whoever may delete it from the bucket would not know of the pin.
+    /// The keepers could delete the path without seeing the pin.
     #[error("only the bucket has {0}, and no keeper is connected that could be told to keep it")]
     NoKeeper(StorePath),
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -256,7 +253,7 @@ fn kept(cache: &CacheName, pin: Pin) -> record::Pin {
     }
 }
 
-/// Waits for something that the log is about to show.
+/// Polls a condition on the log. Returns false on timeout.
 fn soon(is_so: impl Fn() -> bool) -> bool {
     let started = Instant::now();
     loop {

@@ -1,11 +1,10 @@
-//! Private caches of the cluster on this node: their keys, and who else gets them.
+//! Stores and distributes the keys of private caches.
 //!
-//! What is said of a private cache is sealed ([`attic_p2p::private`]). The node that made the cache
-//! makes its keys, from the seed of the key that owns the cache; it gives the newest to every member
-//! whose scopes say that it may read or write the cache, and makes the next one when somebody who
-//! has it may not any more. All others find theirs in the log, sealed to them.
+//! Records of a private cache are sealed ([`attic_p2p::private`]). The cache's creator derives its
+//! keys from the owner seed, grants the newest to every member with read or write scope, and
+//! rotates it when a recipient loses access. Members find their grants in the log, sealed to them.
 //!
-//! Each key is in a file before it is used, so that a restart opens what was sealed.
+//! Each key is written to disk before use, so that records can be unsealed after a restart.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -28,7 +27,7 @@ use crate::mesh::files::{ClusterFileError, ClusterFiles};
 use crate::mesh::members::Members;
 use crate::mesh::view::DirectoryView;
 
-/// The keys of the private caches that this node may read. All of it blocks.
+/// The keys of the private caches that this node may read. All methods block.
 pub(crate) struct PrivateKeys {
     me: NodeId,
     cluster: ClusterId,
@@ -36,20 +35,20 @@ pub(crate) struct PrivateKeys {
     files: ClusterFiles,
     view: DirectoryView,
     members: Arc<Members>,
-    /// Held while keys change; the directory has the same or is about to.
+    /// Locked while keys change. The directory has the same keyring or is about to.
     keyring: Mutex<Arc<Keyring>>,
-    /// Whom keys were given since the start: the log may not show it yet.
+    /// Grants issued since startup, which may not be in the log yet.
     given: Mutex<BTreeSet<(CacheId, NodeId, u32)>>,
 }
 
-/// What [`PrivateKeys`] are made of.
+/// Inputs for [`PrivateKeys`].
 pub(crate) struct Parts {
     pub(crate) me: NodeId,
     pub(crate) opening_key: OpeningKey,
     pub(crate) files: ClusterFiles,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
-    /// As the directory has it.
+    /// The keyring that the directory uses.
     pub(crate) keyring: Arc<Keyring>,
 }
 
@@ -78,19 +77,19 @@ impl PrivateKeys {
         }
     }
 
-    /// Whether this node can speak of a private cache.
+    /// Whether this node has a key for the private cache.
     pub(crate) fn has(&self, cache: CacheId) -> bool {
         self.keyring().newest(cache).is_some()
     }
 
-    /// The newest epoch of which this node has the key; 0 if it has none, as of a public cache.
+    /// The epoch of this node's newest key, or 0 without a key, as for a public cache.
     pub(crate) fn epoch(&self, cache: CacheId) -> u32 {
         self.keyring().newest(cache).map_or(0, EpochKey::epoch)
     }
 
-    /// The records as the readers of a private cache are told them.
+    /// Seals records for the readers of a private cache.
     ///
-    /// **Errors**: the first that cannot be sealed; nothing may be said then.
+    /// **Errors**: a record cannot be sealed; the caller must not publish any of them.
     pub(crate) fn seal(
         &self,
         cache: CacheId,
@@ -113,9 +112,7 @@ impl PrivateKeys {
         self.take(cache, first).map(drop)
     }
 
-    /// Takes the keys that this node was given. What they open may have changed everything.
-    ///
-    /// **Errors**: [`PrivateKeyError`].
+    /// Installs the keys granted to this node. Returns the changes from newly unsealed records.
     pub(crate) fn take_granted(&self) -> Result<Vec<Change>, PrivateKeyError> {
         let keyring = Arc::clone(&self.keyring());
         let grants = self.view.read_grants(self.me);
@@ -131,17 +128,15 @@ impl PrivateKeys {
             };
             let own = self.members.certificate();
             if own.is_some_and(|own| may_know(&own.value().scopes, &genesis.name)) {
-                tracing::info!(cache = %genesis.name, "was given the key to read a private cache");
+                tracing::info!(cache = %genesis.name, "received the key to read a private cache");
                 changes.extend(self.take(genesis.cache_id(), key)?);
             }
         }
         Ok(changes)
     }
 
-    /// The grants that a cache of this node is short of. Makes the next key first when one who has
-    /// the newest may not read the cache any more.
-    ///
-    /// **Errors**: [`PrivateKeyError`].
+    /// Creates the missing read grants of an owned cache. Rotates the key first if a holder of the
+    /// newest key has lost access.
     pub(crate) fn grants(
         &self,
         genesis: &CacheGenesis,
@@ -173,7 +168,7 @@ impl PrivateKeys {
         Ok(records)
     }
 
-    /// The key that readers are to have: the newest, or the next.
+    /// The key to grant to readers, rotated if necessary.
     fn current_key(
         &self,
         genesis: &CacheGenesis,
@@ -194,13 +189,13 @@ impl PrivateKeys {
         let next = EpochKey::derive(owner_seed, epoch + u32::from(lost));
         let key = next.ok_or(PrivateKeyError::UsedUp(cache))?;
         if lost {
-            tracing::info!(cache = %genesis.name, "a reader is none any more: the cache has a new key");
+            tracing::info!(cache = %genesis.name, "a reader lost access: the cache has a new key");
         }
         self.take(cache, key.clone())?;
         Ok(key)
     }
 
-    /// Keeps a key, if it is news, and opens with it what can be opened.
+    /// Stores a key if it is new, and unseals records with it.
     fn take(&self, cache: CacheId, key: EpochKey) -> Result<Vec<Change>, PrivateKeyError> {
         let mut current = self.keyring();
         let mut next = Keyring::clone(&current);
@@ -222,8 +217,8 @@ impl PrivateKeys {
         may_know(&member.scopes, name) && !self.is_shut_out(member.node, name)
     }
 
-    /// Whether it is certain that a node may not read a cache. Of one without a certificate it is
-    /// not: its log may be on its way.
+    /// Whether a node definitely may not read a cache. A missing certificate is not enough, since
+    /// the node's log may not have arrived yet.
     pub(crate) fn is_shut_out(&self, node: NodeId, name: &CacheName) -> bool {
         let revocations = &self.members.view().revocations;
         revocations.of(Subject::Node(node)).is_some()
@@ -243,21 +238,20 @@ impl PrivateKeys {
     }
 }
 
-/// Whether scopes let a node know what is in a private cache: who writes it has to.
+/// Whether scopes allow reading a private cache. Write access implies read access.
 pub(crate) fn may_know(scopes: &Scopes, name: &CacheName) -> bool {
     scopes.may_read(name) || scopes.may_write(name)
 }
 
-/// Keys could not be taken or made.
+/// An error installing or deriving keys.
 #[derive(Debug, Error)]
 pub(crate) enum PrivateKeyError {
-    /// Its readers changed too often.
+    /// The cache's readers changed too often.
     #[error("cache {0} has no keys left: make another")]
     UsedUp(CacheId),
-    /// A file of the cluster cannot be used.
     #[error(transparent)]
     File(#[from] ClusterFileError),
     /// The logs cannot be read again.
-    #[error("open what is sealed")]
+    #[error("open sealed records")]
     Log(#[from] LogError),
 }

@@ -1,24 +1,23 @@
-//! Which caches came by the bytes of a NAR.
+//! Tracks which caches are entitled to a NAR's bytes.
 //!
-//! Chunks are stored once for all caches, and a record names the NAR of a path by hashes alone. So who may
-//! write any cache could say there what a private one has, without ever having had it, and a node that made
-//! the NAR of its own chunks would give it to all who read the other cache. Instead:
+//! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of any
+//! cache could thus announce a private cache's NAR without having it, and a node that assembled it
+//! from local chunks would leak it to that cache's readers. Two rules prevent this:
 //!
-//! - Who asks for a NAR says for which cache, and gets what a path of that cache has here, or what is on its
-//!   way here for it.
-//! - A path is here only if its bytes were shown for its cache: they were pushed, or came from peers that were
-//!   asked for this cache. Chunks that are here, and the bucket, count as shown only if who says that the cache
-//!   has the NAR could have read all that they hold, or if a keeper has called the path durable, which goes by
-//!   the same rule.
+//! - A NAR request names a cache. It is served only if a local path of that cache has the NAR, or
+//!   the NAR is in flight for that cache.
+//! - A path is stored only if its bytes were supplied for its cache, by a push or by peers asked
+//!   for that cache. Local chunks and the bucket qualify only if the announcer could read all their
+//!   contents, or if a keeper, which follows the same rule, announced the path as durable.
 //!
-//! So what the readers of a cache get was had by somebody who gave it to them, or could have. No question more
-//! is asked for it. The price is bytes: of what a member says who may not read every private cache of this node,
-//! also chunks are fetched that are here. To ask for proofs of them instead would save these, and cost reading
-//! them on both sides.
+//! So a cache's readers get only data that a contributor had or could read. This needs no extra
+//! requests but costs bandwidth: if the announcer may not read every private cache on this node,
+//! even local chunks are fetched again. Proofs of possession would save the transfer, but both
+//! sides would have to read the chunks.
 //!
-//! What is public is no secret. What is left of a private cache that was destroyed is guarded while there is
-//! another one here, until it is collected. Nodes of earlier versions do not say for which cache they ask, and
-//! answer for any that the asker may read: as long as there are some, they can be led on.
+//! Public data is not protected. Leftover chunks of a destroyed private cache are protected until
+//! collection only if the node has another private cache. Older versions name no cache in requests
+//! and serve from any cache that the requester may read, so they remain open to this attack.
 
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
@@ -33,12 +32,12 @@ use crate::mesh::offer::{Access, Permission};
 use crate::mesh::view::DirectoryView;
 use crate::recent::{Bounds, Recent};
 
-/// Tells what may be read through which cache.
+/// Decides which NARs may be read through which cache.
 pub(crate) struct Provenance {
     me: NodeId,
     app: Weak<App>,
     view: DirectoryView,
-    /// What was shown for a cache lately: its path may not be here yet.
+    /// NARs recently supplied for a cache. Their paths may not be stored yet.
     came: Mutex<Recent<Object, ()>>,
 }
 
@@ -57,18 +56,18 @@ impl Provenance {
         }
     }
 
-    /// Notes that a NAR was shown for a cache: it was fetched for it, or a keeper wrote it to the bucket.
+    /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
     pub(crate) fn note(&self, object: Object) {
         self.came().keep(object, (), 1, Instant::now());
     }
 
-    /// Whether that was so lately.
+    /// Whether `note` was recently called for the object.
     pub(crate) fn has_come(&self, object: &Object) -> bool {
         let now = Instant::now();
         self.came().find(object, now).is_some()
     }
 
-    /// Whether chunks that are here, and in the bucket, may become a part of what a cache is said to have. Blocks.
+    /// Whether local and bucket chunks may be used to assemble the wanted NAR. Blocks.
     pub(crate) fn may_reuse(&self, wanted: &Wanted) -> bool {
         let (cache, object) = (wanted.cache, wanted.object());
         self.app.upgrade().is_some_and(|app| {
@@ -78,7 +77,7 @@ impl Provenance {
         })
     }
 
-    /// Whether a NAR that is here may be taken for what a cache is said to have. Blocks.
+    /// Whether a locally stored NAR may be used for the wanted cache. Blocks.
     pub(crate) fn may_take(&self, wanted: &Wanted) -> bool {
         let (cache, object) = (wanted.cache, wanted.object());
         self.app.upgrade().is_some_and(|app| {
@@ -86,13 +85,13 @@ impl Provenance {
         })
     }
 
-    /// Whether who says that a cache has an object could have read all that can be had here, or nothing of that
-    /// is secret; or whether a keeper has made sure.
+    /// Whether an announcer of the object may read all data available to this node, or no data is
+    /// private, or a keeper has checked the object.
     fn is_entrusted(&self, app: &App, cache: CacheId, object: &Object) -> bool {
         let snapshot = app.caches.snapshot();
         let private = snapshot.values().filter(|local| !local.settings.public);
         let private: Vec<&Arc<Cache>> = private.collect();
-        // The bucket also has what is in private caches of which this node has no key.
+        // The bucket also holds private caches for which this node has no key.
         let knows_all = app.bucket.get().is_none() || self.view.unopened_caches() == 0;
         if private.is_empty() && knows_all {
             return true;
@@ -107,8 +106,8 @@ impl Provenance {
         said.any(|dot| can_read_all(dot.node) || is_durable(dot))
     }
 
-    /// Whether a NAR, if it is here, is one of a cache: a path of the cache has it here, or who says that the
-    /// cache has it can read it here through another one. Blocks.
+    /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
+    /// can read it here through another cache. Blocks.
     fn is_of(&self, app: &App, cache: CacheId, object: &Object) -> bool {
         let object = &Object {
             cache: Some(cache),
@@ -148,7 +147,7 @@ impl Permission for Provenance {
         let snapshot = app.caches.snapshot();
         let local = snapshot.values();
         let shared = local.filter_map(|local| local.settings.shared_as);
-        // Nodes of earlier versions do not say for which cache they ask.
+        // Older versions name no cache in their requests.
         let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
         let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
         let mut of = readable.iter();
@@ -160,13 +159,13 @@ impl Permission for Provenance {
     }
 }
 
-/// Whether a NAR is made here of just the chunks that an object names. Another manifest could name any others,
-/// which would be handed on before the whole turns out to be something else.
+/// Whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary
+/// chunks, which would be served before the NAR hash is checked.
 fn is_made_so(app: &App, object: &Object) -> bool {
     let manifest = app.store.manifest(&object.nar).ok().flatten();
     manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
 }
 
-/// How long it is remembered what was shown, and how much of it. What is forgotten sooner is fetched again.
+/// Lifetime and maximum number of `came` entries. A NAR whose entry is dropped is fetched again.
 const CAME_FOR: Duration = Duration::from_secs(10 * 60);
 const CAME_MAX: usize = 1 << 14;

@@ -1,20 +1,20 @@
 //! One download from an upstream for the whole cluster.
 //!
-//! Nodes that want the same NAR of an upstream at once rank themselves for it
-//! ([`rank`]), and each reads it from the first in rank that has it or fetches it, as it lands there;
-//! the first of all asks the upstream. Whoever is asked is higher in rank than who asks, so nobody waits
-//! for himself, whatever each knows of the others. A node whose delegates do not deliver asks the
-//! upstream: that costs a download, and nothing else. One that fetches the NAR for clients of its own is
-//! not left because the upstream is slow: it would be as slow again, and the line has to do for both.
+//! Nodes that want the same upstream NAR rank themselves for it ([`rank`]). Each streams it from
+//! the highest-ranked node that has it or is fetching it, and the top node asks the upstream.
+//! Requests only go up in rank, so there are no cycles even if nodes see different peers. A node
+//! whose delegates fail asks the upstream, which only costs a download. A delegate that is fetching
+//! for its own clients is not abandoned over a slow upstream: a second download would be as slow
+//! and share the link.
 //!
-//! Chunks travel as the frames they are stored as, and are believed as little as the upstream is: the
-//! reader hashes the whole. The last chunk is held back until the sender has done so.
+//! Chunks are sent as their stored frames and trusted no more than the upstream: the receiver
+//! hashes the whole NAR. The sender withholds the last chunk until it has done the same.
 //!
-//! In the same way a node that is to sign a path reads its NAR from the one to which it was pushed
+//! A signing node uses the same mechanism to read a NAR from the node that received the push
 //! ([`signing`](crate::mesh::signing)).
 //!
-//! It is for NARs whose manifest nobody knows yet. When a path is published, it is fetched from all who
-//! hold it ([`flight`](crate::mesh::flight)).
+//! This is for NARs with no known manifest. A published path is fetched from all its holders
+//! ([`flight`](crate::mesh::flight)).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,28 +45,27 @@ use crate::upstream::{Follower, PullError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) cache: CacheId,
-    /// The path whose NAR it is.
+    /// The path that the NAR belongs to.
     pub(crate) hash: StorePathHash,
     pub(crate) nar: NarHash,
-    /// Where in the NAR the first chunk begins.
+    /// Offset of the first chunk in the NAR.
     pub(crate) from: u64,
 }
 
-/// What there is of a NAR.
+/// The reply to a pull.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Pulled {
-    /// Nothing will come from here.
+    /// The peer cannot supply the NAR.
     Nothing,
-    /// Chunks side by side; none if none has landed by now.
+    /// Consecutive chunks. Empty if no chunk is ready yet.
     Chunks(Vec<PulledChunk>),
-    /// The same, and all that has landed by now. More is coming, for clients of who answers.
+    /// Like `Chunks`, but the peer has no more yet and is still fetching for its own clients.
     AllSoFar(Vec<PulledChunk>),
 }
 
-/// A chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PulledChunk {
-    /// Bytes of the NAR.
+    /// Uncompressed length in bytes.
     pub(crate) raw_len: u32,
     /// The chunk's zstd frame.
     pub(crate) frame: Bytes,
@@ -84,24 +83,23 @@ impl Pulled {
     }
 }
 
-/// A NAR that one peer is to give as a whole.
+/// The transfer of a whole NAR from one peer.
 pub(crate) struct Transfer<'a> {
     pub(crate) node: NodeId,
-    /// From where on.
+    /// The first request.
     pub(crate) pull: Pull,
     /// Bytes of the NAR.
     pub(crate) nar_size: u64,
-    /// Where its frames go.
+    /// Receives the frames.
     pub(crate) pieces: &'a Sender<Piece>,
-    /// Counts their bytes.
+    /// Counts frame bytes.
     pub(crate) received: &'a AtomicU64,
-    /// How long it may take, if that matters. What the peer itself waits for, and would without this node,
-    /// does not count.
+    /// Optional time limit. Excludes time that the peer would spend waiting anyway.
     pub(crate) time_max: Option<Duration>,
 }
 
 impl Mesh {
-    /// Who is to be asked for a NAR of an upstream before the upstream is, the best first. Blocks.
+    /// The peers to ask for an upstream NAR before the upstream itself, best first. Blocks.
     pub(crate) fn delegates(
         &self,
         cache: CacheId,
@@ -118,8 +116,8 @@ impl Mesh {
         before.take(DELEGATES_MAX).collect()
     }
 
-    /// Asks a peer for the next chunks of a NAR, once not too many others are asked of it. The answer takes
-    /// [`REQUEST_DEADLINE`] at most.
+    /// Requests the next chunks of a NAR, after waiting for a per-peer slot. The request takes at
+    /// most [`REQUEST_DEADLINE`].
     ///
     /// `None` if there is no answer.
     pub(crate) async fn pull(&self, node: NodeId, pull: Pull) -> Option<Pulled> {
@@ -127,7 +125,7 @@ impl Mesh {
         let _turn = turns.acquire().await;
         let answer = self.network.request(node, Query::Pull(pull).encode()).await;
         let answer = match answer {
-            // Others had something to ask.
+            // Other requests use all of the peer's slots.
             Err(RequestError::TooMany) => return Some(Pulled::Chunks(Vec::new())),
             answer => answer.ok()?,
         };
@@ -140,9 +138,9 @@ impl Mesh {
         }
     }
 
-    /// Brings a whole NAR from a peer to a reader, until it is there or the reader has gone.
+    /// Streams a NAR from a peer until it is complete or the reader is gone.
     ///
-    /// **Errors**: why it broke off.
+    /// **Errors**: the reason the transfer was aborted.
     pub(crate) async fn transfer(&self, transfer: Transfer<'_>) -> Result<(), &'static str> {
         let (mut pull, nar_size) = (transfer.pull, transfer.nar_size);
         let mut course = Course::new(Instant::now(), pull.from, nar_size);
@@ -150,16 +148,16 @@ impl Mesh {
         while pull.from < nar_size {
             let is_late = |max| course.is_too_slow(Instant::now(), max);
             if transfer.time_max.is_some_and(is_late) {
-                return Err("it would take too long");
+                return Err("the transfer would take too long");
             }
             let (chunks, is_all) = match self.pull(transfer.node, pull).await {
-                None if failures == FAILURES_MAX => return Err("it does not answer"),
+                None if failures == FAILURES_MAX => return Err("the peer does not answer"),
                 None => {
                     failures += 1;
                     sleep(PAUSE).await;
                     continue;
                 }
-                Some(Pulled::Nothing) => return Err("it does not have it"),
+                Some(Pulled::Nothing) => return Err("the peer does not have it"),
                 Some(Pulled::Chunks(chunks)) => (chunks, false),
                 Some(Pulled::AllSoFar(chunks)) => (chunks, true),
             };
@@ -169,7 +167,7 @@ impl Mesh {
                 let is_chunk = (1..=CHUNK_LEN_MAX).contains(&(chunk.raw_len as usize));
                 pull.from += u64::from(chunk.raw_len);
                 if !is_chunk || pull.from > nar_size {
-                    return Err("it gives what is no chunk of it");
+                    return Err("the peer sent an invalid chunk");
                 }
                 let len = chunk.frame.len() as u64;
                 transfer.received.fetch_add(len, Ordering::Relaxed);
@@ -180,7 +178,7 @@ impl Mesh {
             }
             course.answered(Instant::now(), pull.from, is_all);
             if course.is_stalled(Instant::now()) {
-                return Err("nothing comes from it");
+                return Err("the transfer stalled");
             }
             if is_empty {
                 sleep(PAUSE).await;
@@ -190,7 +188,7 @@ impl Mesh {
         Ok(())
     }
 
-    /// Turns to ask one peer: what else is asked of it must find room, too.
+    /// The per-peer limit on pulls, which leaves room for other requests.
     fn pull_turns(&self, node: NodeId) -> Arc<Semaphore> {
         let mut turns = self.pulls.lock().expect("no panic under this lock");
         turns.retain(|_, turns| Arc::strong_count(turns) > 1);
@@ -198,8 +196,8 @@ impl Mesh {
         Arc::clone(turns.entry(node).or_insert_with(new))
     }
 
-    /// Answers a peer: with chunks that are here, or have landed within [`PATIENCE`]. Begins to fetch
-    /// the NAR if that is not begun.
+    /// Answers a pull with chunks that are stored or arrive within [`PATIENCE`]. Starts the
+    /// upstream fetch if needed.
     pub(crate) async fn pulled(&self, app: &Arc<App>, from: NodeId, pull: Pull) -> Pulled {
         let deadline = Instant::now() + PATIENCE;
         let Some(pulled) = self.chunks_for(app, from, pull, deadline).await else {
@@ -228,7 +226,7 @@ impl Mesh {
         let cache = app.caches.find_shared(&pull.cache).filter(|_| may_read)?;
         let known = app.upstreams.nar(&cache, &pull.nar);
         let known = known.filter(|found| *found.info.path.hash() == pull.hash);
-        // That the asker knows the hash of a NAR says nothing: an upstream of the cache must have it.
+        // Knowing a NAR's hash grants no access: an upstream of the cache must have the NAR.
         let found = match known {
             Some(found) => found,
             None => {
@@ -257,7 +255,7 @@ impl Mesh {
     }
 }
 
-/// What has landed of a NAR in flight by `deadline`; `None` if nothing will.
+/// The chunks of a NAR in flight that arrive by `deadline`. `None` on failure.
 async fn landed(
     store: &Store,
     flight: &Follower,
@@ -288,7 +286,8 @@ fn logged<T>(outcome: Result<T, StoreError>) -> Option<T> {
     outcome.inspect_err(log).ok()
 }
 
-/// Chunks of a NAR that is in the store, if one begins at `from`; `None` if it is not there. Blocks.
+/// Reads chunks of a stored NAR. `None` if it is not stored, `Some(None)` if no chunk starts at
+/// `from` or a chunk is lost. Blocks.
 fn whole(
     store: &Store,
     nar: &NarHash,
@@ -316,8 +315,8 @@ fn whole(
     }
 }
 
-/// Frames of chunks side by side: as many as there is room for, and one at least. `None` if one is
-/// lost. Blocks.
+/// Reads as many consecutive frames as fit in `room`, but at least one. `None` if a chunk is lost.
+/// Blocks.
 fn frames(
     store: &Store,
     chunks: impl Iterator<Item = (ChunkId, u32)>,
@@ -338,16 +337,16 @@ fn frames(
     Ok(Some(read))
 }
 
-/// How a NAR comes from a peer. Pure: time is an argument.
+/// The progress of a transfer. Pure: time is an argument.
 struct Course {
     /// Bytes of the NAR.
     size: u64,
-    /// How many of them are here, or lie before what was asked for.
+    /// Current offset in the NAR.
     at: u64,
-    /// When something came last, to this node or to the peer.
+    /// When this node or the peer last received data.
     moved: Instant,
-    /// When this node last had all that the peer had, and how much that was. What came since tells how
-    /// quick the peer is.
+    /// Time and offset at which this node last caught up with the peer. Progress since then
+    /// measures the peer's speed.
     level: (Instant, u64),
 }
 
@@ -361,7 +360,7 @@ impl Course {
         }
     }
 
-    /// Notes an answer after which `at` bytes are here, and whether that is all that the peer has so far.
+    /// Records a reply that ends at offset `at`. `is_all` means that the peer has no more yet.
     fn answered(&mut self, now: Instant, at: u64, is_all: bool) {
         if is_all || at > self.at {
             self.moved = now;
@@ -372,38 +371,38 @@ impl Course {
         self.at = at;
     }
 
-    /// Whether nothing has come for too long.
+    /// Whether there has been no progress for too long.
     fn is_stalled(&self, now: Instant) -> bool {
         now - self.moved > STALLED_MAX
     }
 
-    /// Whether the peer would need longer than `max` for what it had not given when it was last waited for.
+    /// Whether the bytes outstanding at the last catch-up would take longer than `max`.
     fn is_too_slow(&self, now: Instant, max: Duration) -> bool {
         let (since, from) = self.level;
         is_too_slow(now - since, self.at - from, self.size - from, max)
     }
 }
 
-/// Whether a NAR of which so much came in this time will take longer than `max`. Pure.
+/// Whether `size` bytes will take longer than `max`, given `came` bytes in `took`.
 fn is_too_slow(took: Duration, came: u64, size: u64, max: Duration) -> bool {
     let needed = took.as_secs_f64() * size as f64 / (came.max(1)) as f64;
     took > STALLED_MAX && needed > max.as_secs_f64()
 }
 
-/// Questions in a row without an answer: the peer is asked no more.
+/// Consecutive retries before a peer is abandoned.
 const FAILURES_MAX: u32 = 2;
-/// Between questions that brought nothing.
+/// Delay after an empty or failed request.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A peer from which nothing comes for so long is left.
+/// Time without progress after which a peer is abandoned.
 const STALLED_MAX: Duration = Duration::from_secs(20);
-/// Questions to one peer at a time; other questions are asked of it besides.
+/// Maximum pulls in flight per peer, leaving room for other requests.
 const PULLS_PER_PEER: usize = REQUESTS_PER_PEER_MAX / 2;
-/// How long an answer waits for something to tell.
+/// How long a reply waits for chunks.
 const PATIENCE: Duration = Duration::from_secs(2);
 const _: () = assert!(PATIENCE.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
 /// Peers that are asked, one after the other, before the upstream is.
 const DELEGATES_MAX: usize = 2;
-/// Bytes of frames in one answer, and how many. One of any chunk fits.
+/// Maximum frame bytes and frames per reply. Any single frame fits.
 const CHUNKS_LEN_MAX: usize = frame_len_max(CHUNK_LEN_MAX);
 const CHUNKS_MAX: usize = 512;
 const _: () = assert!(CHUNKS_LEN_MAX + 16 * CHUNKS_MAX <= RESPONSE_LEN_MAX);
@@ -413,7 +412,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nar_that_comes_too_slowly_is_noticed_once_that_is_certain() {
+    fn a_slow_transfer_is_detected_after_a_grace_period() {
         let (mib, seconds) = (1 << 20, Duration::from_secs);
         let is_too_slow = |took, came, size| is_too_slow(seconds(took), came, size, seconds(150));
         assert!(!is_too_slow(5, 0, mib), "it may yet come");
@@ -425,7 +424,7 @@ mod tests {
 
     /// Row S10: a download from a slow upstream is not made twice because it is slow.
     #[test]
-    fn s10_a_peer_is_not_left_for_what_it_waits_for_itself() {
+    fn s10_a_peer_is_not_abandoned_over_a_slow_upstream() {
         let (size, max) = (24_000_000, Duration::from_secs(150));
         let begun = Instant::now();
         let after = |seconds| begun + Duration::from_secs(seconds);
@@ -435,7 +434,7 @@ mod tests {
         };
         let slowly = |is_all| {
             let mut course = Course::new(begun, 0, size);
-            // The peer tells of nothing before 2 MB are there.
+            // The peer sends nothing until it has 2 MB.
             let mut answers = (1..=200).map(|second: u64| {
                 let at = (second * 100_000).saturating_sub(2_000_000);
                 course.answered(after(second), at, is_all);
@@ -447,7 +446,7 @@ mod tests {
         assert_eq!(slowly(false).0, Some(20), "it fetches it for nobody else");
         let (left, mut course) = slowly(true);
         assert_eq!(left, None);
-        // It has all of it now, and the way from there is slow.
+        // The peer now has the whole NAR, but the link to it is slow.
         course.answered(after(221), 18_010_000, false);
         assert!(is_left(&course, 221));
         let (_, mut course) = slowly(true);

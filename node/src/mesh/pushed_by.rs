@@ -1,4 +1,4 @@
-//! What somebody pushed, whichever node it was pushed to.
+//! Lists the paths that a token subject pushed, across all nodes.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -17,17 +17,18 @@ use crate::mesh::query::{Query, Reply};
 use crate::mesh::{Mesh, log_failure};
 use crate::pushers::Pushed;
 
-/// Asks what a subject pushed to a cache with tokens.
+/// A request for the paths that a token subject pushed to a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PushedBy {
     pub(crate) cache: CacheId,
     pub(crate) subject: String,
-    /// What comes after this one is wanted.
+    /// The page starts after this hash.
     pub(crate) after: Option<StorePathHash>,
 }
 
 impl Mesh {
-    /// What a subject pushed to each other member that may read the cache; `None` for one that does not tell.
+    /// Queries every other member that may read the cache. A member that fails to reply gets
+    /// `None`.
     pub(crate) async fn pushed_by(
         &self,
         cache: CacheId,
@@ -44,7 +45,7 @@ impl Mesh {
         join_all(asked).await
     }
 
-    /// All that one node tells; `None` if it does not.
+    /// Fetches all pages from one node. `None` on failure.
     async fn pushed_to(&self, node: NodeId, cache: CacheId, subject: &str) -> Option<Pushed> {
         let mut pushed = Pushed::default();
         let mut after = None;
@@ -74,7 +75,8 @@ impl Mesh {
         Some(pushed)
     }
 
-    /// Tells another member what a subject pushed here, a page at a time; `None` if it may not know.
+    /// Returns a page of the paths that a subject pushed here. `None` if the peer is not
+    /// authorized.
     pub(crate) async fn tell_pushed(
         &self,
         app: &Arc<App>,
@@ -86,10 +88,10 @@ impl Mesh {
             subject,
             after,
         } = question;
-        // Who may take away what is there may know whose it is.
+        // A member that may remove paths may also see who pushed them.
         let may = self.view.may_write(from, cache);
         let cache = app.caches.find_shared(&cache).filter(|_| may)?;
-        // After that nobody waits for the answer.
+        // The requester stops waiting after this deadline.
         let turn = timeout(REQUEST_DEADLINE, app.pushers.told.lock());
         let mut told = turn.await.ok()?;
         let last = told.take().filter(|(by, of, _)| {
@@ -120,5 +122,5 @@ impl Mesh {
 
 /// Paths in one answer.
 const PAGE_LEN: usize = 32 << 10;
-/// Answers of one node: more paths than its files have, each with a line of 80 bytes at least.
+/// Maximum pages per node: more paths than its files can hold at 80 or more bytes per line.
 const PAGES_MAX: usize = 96;

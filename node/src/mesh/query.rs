@@ -1,6 +1,6 @@
-//! What nodes ask each other in one small message, and the answers.
+//! Small requests between nodes, and their replies.
 //!
-//! **Shape**: postcard; unknown questions are not answered, which the asker takes for a failure.
+//! **Shape**: postcard. An unknown request gets no reply, which the sender treats as a failure.
 
 use attic_p2p::Multiaddr;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
@@ -14,85 +14,85 @@ use crate::mesh::pull::{Pull, Pulled};
 use crate::mesh::pushed_by::PushedBy;
 use crate::mesh::signing::{SignReply, SignRequest};
 
-/// A question.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Query {
-    /// One of the replica's.
+    /// A log sync request for the replica.
     Sync(Bytes),
-    /// What is in a cache under these hash parts. At most [`HASHES_MAX`].
+    /// Looks up paths by hash part. At most [`HASHES_MAX`].
     Paths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Please hold these paths' NARs: somebody pushed them and wants a second copy.
+    /// Asks the peer to replicate these paths' NARs.
     Hold {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// My certificate is near its end, or beyond: may I have the next one?
+    /// Requests the renewal of an expiring or expired certificate.
     Renew {
-        /// The one I have, signed, in wire form.
+        /// The sender's current signed certificate, in wire form.
         certificate: Bytes,
     },
-    /// Whom are you connected to, and where do they listen?
+    /// Requests the peer's own peers and their listen addresses.
     Peers,
-    /// What do you have of a NAR of an upstream?
+    /// Requests chunks of an upstream NAR.
     Pull(Pull),
-    /// What time is it?
+    /// Requests the peer's time.
     Clock,
-    /// Please keep these paths until the bucket has them: I am about to evict them. At most
-    /// [`HASHES_MAX`].
+    /// Asks the peer to keep paths until the bucket has them, so that the sender can evict them. At
+    /// most [`HASHES_MAX`].
     Promise {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Please sign and publish this path, which was pushed to me.
+    /// Asks the peer to sign and publish a path that was pushed to the sender.
     Sign(SignRequest),
-    /// What did somebody push to you?
+    /// Requests the paths that a subject pushed to the peer.
     PushedBy(PushedBy),
-    /// I read damaged bytes in these packs of the bucket: please see to them. At most [`PACKS_MAX`].
+    /// Reports damaged bucket packs to a keeper. At most [`PACKS_MAX`].
     Damaged(Vec<PackId>),
-    /// Please sign these paths with the newest key of their cache. At most [`HASHES_MAX`].
+    /// Requests signatures by the cache's newest key. At most [`HASHES_MAX`].
     Vouch {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
 }
 
-/// An answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// One of the replica's; empty if there is none.
+    /// The replica's response, possibly empty.
     Sync(Bytes),
     /// For each hash part a path record in its wire form, if there is one.
     Paths(Vec<Option<Bytes>>),
-    /// How many of them will be held.
-    Hold { accepted: u32 },
-    /// The next certificate, signed, in wire form; `None` if it is not due, or not made here.
+    /// The number of paths accepted for replication.
+    Hold {
+        accepted: u32,
+    },
+    /// The renewed signed certificate, in wire form. `None` if it is not due or the peer cannot
+    /// issue.
     Renew(Option<Bytes>),
-    /// Some of them. At most [`PEERS_MAX`].
+    /// At most [`PEERS_MAX`] peers.
     Peers(Vec<PeerAddresses>),
-    /// The next chunks of it.
+    /// The next chunks of the NAR.
     Pull(Pulled),
     /// In seconds since 1970.
     Clock(u64),
     /// For each path, whether it will be kept.
     Promise(Vec<bool>),
-    /// What came of it.
     Sign(SignReply),
-    /// Some paths, in order; the next ones are after them.
+    /// A sorted page of paths.
     PushedBy(Vec<StorePathHash>),
-    /// The same, where what was pushed long ago is forgotten.
+    /// Like `PushedBy`, but the oldest pushes are no longer on record.
     PushedLately(Vec<StorePathHash>),
-    /// They will be read through, unless they were lately.
+    /// The packs will be verified, unless they were recently.
     Damaged,
 }
 
-/// Where a node listens, as another says.
+/// A node's listen addresses, as reported by a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerAddresses {
     pub(crate) node: NodeId,
-    /// Multiaddrs in binary, without the node's name. At most [`PEER_ADDRESSES_MAX`].
+    /// Binary multiaddrs without the peer id. At most [`PEER_ADDRESSES_MAX`].
     addresses: Vec<Bytes>,
 }
 
@@ -106,7 +106,7 @@ impl PeerAddresses {
         }
     }
 
-    /// Those of its addresses at which a node can be, each with the node's name.
+    /// The valid node addresses, with the peer id appended.
     pub(crate) fn multiaddrs(&self) -> impl Iterator<Item = Multiaddr> {
         self.addresses.iter().filter_map(|bytes| {
             let address = Multiaddr::try_from(bytes.to_vec()).ok()?;
@@ -122,7 +122,7 @@ impl Query {
         postcard::to_stdvec(self).expect("plain data").into()
     }
 
-    /// Reads a question; `None` for what is none, or too long a list.
+    /// Returns `None` for malformed input or an overlong list.
     pub(crate) fn decode(bytes: &Bytes) -> Option<Query> {
         if bytes.len() > REQUEST_LEN_MAX {
             return None;
@@ -159,7 +159,7 @@ impl Reply {
         postcard::to_stdvec(self).expect("plain data").into()
     }
 
-    /// Reads an answer; `None` for what is none, or too long a list.
+    /// Returns `None` for malformed input or an overlong list.
     pub(crate) fn decode(bytes: &Bytes) -> Option<Reply> {
         if bytes.len() > RESPONSE_LEN_MAX {
             return None;
@@ -186,13 +186,13 @@ impl Reply {
     }
 }
 
-/// Most hash parts in one question.
+/// Maximum hash parts per request.
 pub(crate) const HASHES_MAX: usize = 128;
-/// Most packs in one question.
+/// Maximum packs per request.
 pub(crate) const PACKS_MAX: usize = 256;
-/// Most nodes in one answer.
+/// Maximum nodes per reply.
 pub(crate) const PEERS_MAX: usize = 64;
-/// Most addresses of each: as many as a dialer keeps.
+/// Maximum addresses per node: as many as a dialer keeps.
 pub(crate) const PEER_ADDRESSES_MAX: usize = 8;
 
 #[cfg(test)]
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_of_nodes_are_read_and_with_the_name() {
+    fn only_node_addresses_are_accepted_and_get_the_peer_id() {
         let node = Identity::from_seed([3; 32]).node_id();
         let name = node.peer_id().unwrap();
         let relay = Identity::from_seed([4; 32]).node_id().peer_id().unwrap();

@@ -1,9 +1,8 @@
-//! A new certificate in time, for a node that is connected so long that it never dials an issuer.
+//! Certificate renewal for nodes that stay connected and so never dial an issuer.
 //!
-//! Whoever dials an issuer is handed the next certificate with the handshake. This is for everybody
-//! else: once a certificate is due, each connected peer is asked, since who issues is not announced;
-//! those who do not are quick to say so. A node whose certificate ran out is refused by all but
-//! issuers, so the first peer it meets then is one.
+//! A node that dials an issuer is renewed in the handshake. Otherwise it asks every peer once its
+//! certificate is due, because issuers are not announced; non-issuers decline quickly. Only issuers
+//! accept an expired certificate, so the first peer of an expired node is an issuer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use crate::mesh::Mesh;
 use crate::mesh::members::now;
 use crate::mesh::query::{Query, Reply};
 
-/// Sees to this node's certificate until the mesh is stopped.
+/// Keeps this node's certificate current until the mesh stops.
 pub(crate) async fn renew(mesh: Arc<Mesh>) {
     loop {
         tokio::select! {
@@ -29,25 +28,24 @@ pub(crate) async fn renew(mesh: Arc<Mesh>) {
     }
 }
 
-/// Shows the new certificate to those who have never met this node, and to those who refused the
-/// old one.
+/// Publishes the new certificate and redials the nodes that refused the old one.
 async fn show(mesh: &Mesh) {
     let announcer = Arc::clone(&mesh.announcer);
     joined(spawn_blocking(move || announcer.introduce()).await);
     mesh.network.retry().await;
 }
 
-/// Asks around if that is due; rests before it returns. Harmless to drop.
+/// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
 async fn ask_when_due(mesh: &Mesh) {
     match mesh.members.wants_renewal() {
         None => sleep(until_due(mesh)).await,
         Some(certificate) if ask_all(mesh, &certificate).await => {}
-        // Ends early when somebody comes, who may be an issuer.
+        // Wake early for a new peer, which may be an issuer.
         Some(_) => drop(timeout(ASK_AGAIN_AFTER, mesh.peer_came.notified()).await),
     }
 }
 
-/// How long to rest while nothing is due: clocks change, so it is looked at now and then.
+/// Time until the next check. Capped, because the clock may change.
 fn until_due(mesh: &Mesh) -> Duration {
     let due = mesh
         .members
@@ -57,7 +55,7 @@ fn until_due(mesh: &Mesh) -> Duration {
     left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
 }
 
-/// Asks one peer after the other for the next certificate; whether one gave it.
+/// Asks each peer in turn for a renewal. Returns whether one succeeded.
 async fn ask_all(mesh: &Mesh, certificate: &Signed<Certificate>) -> bool {
     let query = Query::Renew {
         certificate: certificate.encode().into(),
@@ -89,7 +87,7 @@ async fn take(mesh: &Mesh, from: NodeId, renewed: Signed<Certificate>) -> bool {
             true
         }
         Err(refusal) => {
-            tracing::warn!(%from, %refusal, "a certificate that is none for this node");
+            tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
             false
         }
     }
@@ -97,5 +95,5 @@ async fn take(mesh: &Mesh, from: NodeId, renewed: Signed<Certificate>) -> bool {
 
 const LOOK_EVERY: Duration = Duration::from_secs(3600);
 const LOOK_SOON: Duration = Duration::from_secs(1);
-/// Between rounds among the same peers.
+/// Retry interval while no new peer connects.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);

@@ -1,9 +1,8 @@
-//! Keeps copies of what was pushed here on other nodes.
+//! Replicates locally pushed paths to other nodes.
 //!
-//! Each path that is announced here waits in a queue until enough members say to hold its NAR. As
-//! long as they do not, the members whom rendezvous hashing chooses are asked to; they fetch it like
-//! anything else. The queue is in memory: after a start it is filled from what is said and not held
-//! elsewhere.
+//! Each path announced here stays queued until its NAR has enough announced holders. Until then,
+//! members chosen by rendezvous hashing are asked to fetch it. The queue is in memory and is
+//! rebuilt from the announced paths at startup.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -35,7 +34,7 @@ pub(crate) struct Replicas {
 
 struct Waiting {
     key: Key,
-    /// Not looked at before.
+    /// Earliest time of the next check.
     due: Instant,
 }
 
@@ -60,7 +59,7 @@ impl Replicas {
         self.queue().len()
     }
 
-    /// Some of those that are due.
+    /// Takes a batch of due paths.
     fn take_due(&self) -> Vec<Key> {
         let now = Instant::now();
         let mut queue = self.queue();
@@ -94,7 +93,7 @@ impl Replicas {
     }
 }
 
-/// Sees to the copies until the mesh is stopped.
+/// Replicates queued paths until the mesh stops.
 pub(crate) async fn replicate(app: Arc<App>, mesh: Arc<Mesh>) {
     let wanted = app.config.mesh.replicas;
     loop {
@@ -110,7 +109,7 @@ pub(crate) async fn replicate(app: Arc<App>, mesh: Arc<Mesh>) {
             lacking.extend(hashes.iter().map(|hash| (cache, *hash)));
             if let Some(node) = node {
                 let question = Query::Hold { cache, hashes }.encode();
-                // Whether it did, the directory will tell.
+                // The directory shows later whether the copy was made.
                 let answer = mesh.network.request(node, question).await;
                 let accepted = answer.ok().and_then(|bytes| Reply::decode(&bytes));
                 tracing::debug!(%node, ?accepted, "asked for copies");
@@ -122,25 +121,25 @@ pub(crate) async fn replicate(app: Arc<App>, mesh: Arc<Mesh>) {
     }
 }
 
-/// Whom to ask to hold which paths of a cache; nobody, where nobody is there to be asked.
+/// Paths to replicate, by target node and cache. The node is `None` if there is no candidate.
 type Plan = BTreeMap<(Option<NodeId>, CacheId), Vec<StorePathHash>>;
 
-/// What came of handing over, in NARs.
+/// The result of a handover.
 pub(crate) struct HandOver {
-    /// Another member holds them now.
+    /// NARs that another member now holds.
     pub(crate) handed_off: u64,
-    /// No other member says to hold them.
+    /// NARs with no other announced holder.
     pub(crate) left: u64,
 }
 
 struct HandOverPlan {
     lacking: Plan,
-    /// What the cluster has not heard of.
+    /// Paths that are not announced.
     unsaid: Vec<Key>,
 }
 
 impl HandOverPlan {
-    /// Paths that nobody else holds yet, each once.
+    /// The distinct paths that have no other holder yet.
     fn left(&self) -> Vec<Key> {
         let lacking = self.lacking.iter();
         let lacking =
@@ -161,7 +160,7 @@ impl Mesh {
             .collect();
         for (cache, hash) in due {
             let Some(record) = self.view.path(cache, &hash) else {
-                // Removed, or not said yet: then the outbox announces it, and it comes back.
+                // Removed or not yet announced. Announcing the path queues it again.
                 continue;
             };
             let holders = self.view.holders(&record.info.nar_hash);
@@ -182,15 +181,15 @@ impl Mesh {
         plan
     }
 
-    /// Sees to it that what only this node holds is held by another, as far as there is one and it
-    /// does not take too long. Returns how many NARs found another holder, and how many did not.
+    /// Replicates the NARs that only this node holds, within a time limit. Returns how many found
+    /// another holder and how many did not.
     pub(crate) async fn hand_over(self: &Arc<Self>, app: &Arc<App>) -> HandOver {
         let (looking, asking) = (Arc::clone(self), Arc::clone(app));
         let sole = spawn_blocking(move || looking.announcer.sole_holdings(&asking));
         let sole = joined(sole.await).unwrap_or_else(|error| {
             tracing::error!(
                 cause = chain(&error),
-                "what only this node holds is not known"
+                "cannot list the paths that only this node holds"
             );
             Vec::new()
         });
@@ -207,7 +206,7 @@ impl Mesh {
                 for hashes in hashes.chunks(HASHES_MAX) {
                     let hashes = hashes.to_vec();
                     let question = Query::Hold { cache, hashes }.encode();
-                    // Whether it does is seen in the next round.
+                    // The next round checks the outcome.
                     let _ = self.network.request(node, question).await;
                 }
             }
@@ -221,7 +220,7 @@ impl Mesh {
         if unpromised > 0 {
             tracing::warn!(
                 paths = unpromised,
-                "nobody promised to keep paths that are not durable"
+                "no member promised to keep paths that are not durable"
             );
         }
         HandOver {
@@ -230,7 +229,7 @@ impl Mesh {
         }
     }
 
-    /// Who is to take which of the paths `due`. Nobody takes what no log says.
+    /// Assigns the `due` paths to peers. Unannounced paths cannot be assigned.
     fn plan_hand_over(&self, due: Vec<Key>) -> HandOverPlan {
         let is_said = |(cache, hash): &Key| self.view.path(*cache, hash).is_some();
         let (said, unsaid) = due.into_iter().partition(is_said);
@@ -266,7 +265,7 @@ impl Mesh {
                 break;
             };
             accepted += 1;
-            // Ends with the flight; there are only so many in the background.
+            // Ends with the flight. Background flights are bounded.
             tokio::spawn(async move {
                 if let Err(error) = flight.landed().await {
                     tracing::debug!(%error, "a copy was not made");
@@ -280,11 +279,11 @@ impl Mesh {
 /// How long a node that leaves waits for others to take over.
 const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 const HAND_OVER_PAUSE: Duration = Duration::from_millis(250);
-/// Paths that wait at most.
+/// Maximum queued paths.
 const QUEUE_MAX: usize = 100_000;
-/// How long gossip gets to tell of a path before copies are asked for.
+/// Time for gossip to spread a path before copies are requested.
 const SETTLE: Duration = Duration::from_millis(300);
-/// How long a node gets to make a copy before anybody is asked again.
+/// Time allowed for a copy before the request is repeated.
 const RETRY: Duration = Duration::from_secs(10);
-/// How often the queue is looked at.
+/// Poll interval of the queue.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -26,25 +26,23 @@ use crate::mesh::exchange::{BanCause, Exchange};
 use crate::mesh::log::LogFiles;
 use crate::mesh::query::{Query, Reply};
 
-/// The replica, for whoever asks its directory.
+/// The replica, shared with directory readers.
 pub(crate) type SharedReplica = Arc<Mutex<Replica<LogFiles>>>;
 
 pub(crate) fn lock(replica: &SharedReplica) -> MutexGuard<'_, Replica<LogFiles>> {
     replica.lock().expect("no panic under this lock")
 }
 
-/// What else happens to the mesh than the replica's business.
+/// An event for the reactor.
 #[derive(Debug)]
 pub(crate) enum News {
     /// The directory changed.
     Changed(Vec<Change>),
-    /// A peer came.
     PeerUp(NodeId),
-    /// A peer went.
     PeerDown(NodeId),
-    /// Somebody was reached at this address.
+    /// A node was reached at this address.
     Reached(NodeId, attic_p2p::Multiaddr),
-    /// A peer asks something that is not the replica's.
+    /// A peer request that the replica does not handle.
     Asked {
         from: NodeId,
         query: Query,
@@ -52,15 +50,15 @@ pub(crate) enum News {
     },
     /// A peer opened a bulk stream.
     Bulk(attic_p2p::bulk::BulkStream),
-    /// The log takes records now.
+    /// The log now accepts records.
     Writable,
 }
 
-/// Segments of logs that the bucket has and this node has not.
+/// Log segments that are in the bucket but missing locally.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) segments: Vec<Bytes>,
-    /// Told once those that fit are folded.
+    /// Signalled once the segments that fit are folded.
     pub(crate) folded: oneshot::Sender<()>,
 }
 
@@ -76,7 +74,7 @@ pub(crate) struct Runtime {
     news: mpsc::Sender<News>,
     untold: Untold,
     answers: (mpsc::Sender<Answer>, mpsc::Receiver<Answer>),
-    /// Who waits for the replica's response to a request.
+    /// Reply channels of requests that the replica has not answered yet.
     asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
     next_id: u64,
     asking: JoinSet<()>,
@@ -87,9 +85,9 @@ pub(crate) struct Runtime {
     counters: watch::Sender<Counters>,
 }
 
-/// News that nobody has taken yet.
+/// Events not yet delivered to the reactor.
 ///
-/// The runtime never waits for whoever takes news: that one may be waiting for the runtime to take records.
+/// The runtime never waits for the reactor, which may itself be waiting to submit records.
 #[derive(Default)]
 struct Untold {
     queue: VecDeque<News>,
@@ -106,9 +104,9 @@ impl Untold {
                     last.extend(next);
                 }
             }
-            // Whoever asks or sends is told by the end of its request or stream.
+            // The peer sees its request or stream fail.
             (_, News::Asked { .. } | News::Bulk(_)) if is_full => {
-                tracing::debug!("a question or stream was dropped: too many wait");
+                tracing::debug!("dropped a request or stream: the queue is full");
             }
             (_, news) => self.queue.push_back(news),
         }
@@ -123,7 +121,7 @@ impl Untold {
     }
 }
 
-/// What a peer answered to a request of the replica.
+/// A peer's response to a request from the replica.
 struct Answer {
     from: NodeId,
     id: u64,
@@ -142,11 +140,11 @@ pub(crate) struct Counters {
     pub(crate) rejected_records: u64,
 }
 
-/// What a runtime is made of.
+/// Inputs for a runtime.
 pub(crate) struct Setup {
     pub(crate) replica: SharedReplica,
     pub(crate) network: Network,
-    /// Told of peers that misbehave.
+    /// Used to ban misbehaving peers.
     pub(crate) exchange: Exchange,
     pub(crate) topic: Topic,
     pub(crate) events: mpsc::Receiver<NetworkEvent>,
@@ -180,7 +178,7 @@ impl Runtime {
         }
     }
 
-    /// Runs until the network or everybody with records is gone.
+    /// Runs until the network stops or all record senders are dropped.
     pub(crate) async fn run(mut self) {
         self.handle(Event::Tick, None).await;
         loop {
@@ -196,7 +194,7 @@ impl Runtime {
                 },
                 Some(Found { segments, folded }) = self.found.recv() => {
                     self.handle(Event::Found(segments), None).await;
-                    // Whoever found them may be gone.
+                    // The caller may be gone.
                     let _ = folded.send(());
                 }
                 Some(answer) = self.answers.1.recv() => {
@@ -212,7 +210,7 @@ impl Runtime {
                             room.send(news);
                         }
                     }
-                    // Nobody takes news any more: the mesh ends.
+                    // The reactor is gone, so the mesh is stopping.
                     Err(_) => return,
                 },
                 () = sleep_until(wake.into()) => {
@@ -263,12 +261,12 @@ impl Runtime {
                 self.handle(Event::Request { from, id, bytes }, None).await;
             }
             Some(query) => self.tell(News::Asked { from, query, reply }),
-            // Dropping `reply` says that it failed.
-            None => tracing::debug!(%from, "a question nobody knows"),
+            // Dropping `reply` fails the request.
+            None => tracing::debug!(%from, "unknown request"),
         }
     }
 
-    /// Hands an event to the replica and does what it says.
+    /// Passes an event to the replica and performs the resulting actions.
     async fn handle(&mut self, event: Event, token: Option<GossipToken>) {
         let now = self.clock.now();
         let replica = Arc::clone(&self.replica);
@@ -292,20 +290,20 @@ impl Runtime {
         }
     }
 
-    /// Tells people what the replica found.
+    /// Logs new damage and repairs.
     fn tell_repairs(&mut self, repairs: Repairs) {
         let before = std::mem::replace(&mut self.repairs, repairs);
         if repairs.damaged > before.damaged {
             tracing::error!(
                 segments = repairs.damaged,
-                "parts of the cluster's logs decayed"
+                "parts of the cluster's logs are corrupt"
             );
         }
         if repairs.mended > before.mended {
-            tracing::warn!(left = repairs.damaged, "a decayed segment came again");
+            tracing::warn!(left = repairs.damaged, "restored a corrupt segment");
         }
         if repairs.healed > before.healed {
-            tracing::error!("what was folded from the logs was wrong, and was folded anew");
+            tracing::error!("the directory did not match the logs and was rebuilt");
         }
         if repairs.contradicted > before.contradicted {
             tracing::warn!("a peer's state does not follow from the logs");
@@ -321,7 +319,7 @@ impl Runtime {
                 if let Some(reply) = self.asked.remove(&id) {
                     let len = bytes.len() as u64;
                     self.count(|counters| counters.sync_sent_bytes += len);
-                    // Whoever asked may be gone.
+                    // The requester may be gone.
                     let _ = reply.send(Reply::Sync(bytes).encode());
                 }
             }
@@ -352,7 +350,7 @@ impl Runtime {
     async fn publish(&mut self, bytes: Bytes) {
         match self.network.publish(&self.topic, bytes).await {
             Ok(()) => self.count(|counters| counters.gossip_sent += 1),
-            // Anti-entropy brings it to whoever comes.
+            // Anti-entropy delivers it to peers that connect later.
             Err(PublishError::NoPeers | PublishError::Duplicate) => {}
             Err(error) => tracing::debug!(%error, "gossip not sent"),
         }
@@ -401,7 +399,7 @@ impl Runtime {
     }
 }
 
-/// The time in milliseconds since 1970 that does not go back while the program runs.
+/// Unix time in milliseconds, monotonic within the process.
 struct Clock {
     start: Instant,
     start_millis: u64,
@@ -426,15 +424,15 @@ impl Clock {
     }
 }
 
-/// Changes that are told one by one.
+/// Maximum queued changes before they collapse into `Change::Everything`.
 const CHANGES_MAX: usize = 4096;
-/// News with which no question or stream is added to the queue.
+/// Queue length at which new requests and streams are dropped.
 const UNTOLD_MAX: usize = 1024;
-/// Requests of the replica under way are fewer by far.
+/// Well above the number of replica requests in flight.
 const ANSWERS_MAX: usize = 64;
-/// How often the replica is asked when it has no wish.
+/// Tick interval when the replica has requested no wake-up.
 const IDLE: Duration = Duration::from_secs(60);
-/// A year: later wishes are forgotten ones.
+/// Wake-up times are capped at one year after startup, in milliseconds.
 const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;
 
 #[cfg(test)]
@@ -445,7 +443,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_that_nobody_takes_come_together() {
+    fn undelivered_changes_are_coalesced() {
         let change = |number: u8| Change::Path {
             cache: CacheId::from_bytes([1; 16]),
             hash: StorePathHash::from_bytes([number; 20]),

@@ -1,18 +1,18 @@
-//! Has another node sign what is pushed to this one, which has no key of the cache.
+//! Delegates signing to another node when this node lacks the cache's key.
 //!
-//! Who may push to a cache has a token, and may show it to any member that reads the cache. One without
-//! the key stores what comes, and hands the path and the token on to one with it. That one judges the token
-//! as if it had been shown there, reads the whole NAR from the node that asks ([`Mesh::transfer`]), compares
-//! it with what is said of it, signs it and publishes it. So nobody signs what he has not read, and who has
-//! a path signed had all of its bytes: knowing the hash of what the signer stores for others is not enough.
-//! The key stays where it is.
+//! A client may push with its token to any member that reads the cache. A member without the key
+//! stores the NAR and forwards the path and token to a signer. The signer checks the token as if it
+//! were presented directly, reads the whole NAR from the requester ([`Mesh::transfer`]), verifies
+//! it, then signs and publishes the path. So a signer signs only data it has read, and the
+//! requester must have every byte: knowing the hash of a NAR on the signer is not enough. The key
+//! never moves.
 //!
-//! A token is as good as a password: it is shown to who issued it, and to others only if it gives them
-//! nothing that they do not have.
+//! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
 //!
-//! An answer takes a moment at most: as long as the work goes on it is asked for again, within bounds.
+//! The signer always replies promptly. The requester polls until the work is done or times out.
 //!
-//! Both ends are in this file, who asks and then who signs: what one does the other relies on.
+//! The two sides depend on each other, so both are in this file: first the requester, then the
+//! signer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
@@ -50,36 +50,36 @@ use crate::publish::{Arrival, PublishError, is_signed};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SignRequest {
     pub(crate) cache: CacheId,
-    /// Of whoever pushed it.
+    /// The pushing client's token.
     pub(crate) token: TokenText,
-    /// The path, as a record in wire form. Its NAR can be pulled from who asks.
+    /// The path record in wire form. Its NAR can be pulled from the requester.
     pub(crate) path: Bytes,
-    /// Whether it takes the place of other contents, see [`Arrival`].
+    /// Whether the path replaces different contents; see [`Arrival`].
     pub(crate) replaces: bool,
 }
 
-/// What came of it.
+/// The status of a signing request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SignReply {
-    /// Nothing yet: ask again.
+    /// In progress; ask again.
     Working,
-    /// The cache has it now, as this record in wire form says.
+    /// Published. Holds the signed record in wire form.
     Signed(Bytes),
-    /// It is not signed here, for this reason.
+    /// Refused, with the reason.
     Refused(String),
-    /// Nothing is signed here for who asks, or not by this token.
+    /// The node does not sign for this requester or token.
     NotHere,
-    /// It could not be signed here this time, for this reason.
+    /// A temporary failure, with the reason.
     Failed(String),
 }
 
 /// Paths that nodes sign for each other.
 pub(crate) struct Signings {
-    /// What others asked for, by who and what.
+    /// Running jobs for peers.
     jobs: Mutex<BTreeMap<JobKey, watch::Receiver<SignReply>>>,
-    /// NARs that others may read because they are to sign what has them.
+    /// Reference counts of the NARs that each signer may read.
     lent: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
-    /// One permit per request of a client whose paths others are to sign.
+    /// One permit per client request that needs remote signing.
     requests: Arc<Semaphore>,
 }
 
@@ -93,7 +93,7 @@ impl Default for Signings {
     }
 }
 
-/// Who asks, and the hash of the question.
+/// The requester and the hash of its request.
 type JobKey = (NodeId, [u8; 32]);
 
 impl Signings {
@@ -106,13 +106,13 @@ impl Signings {
         }
     }
 
-    /// Whether a node is to sign something that has this NAR.
+    /// Whether `node` may read the NAR in order to sign it.
     pub(crate) fn is_lent(&self, node: NodeId, nar: &NarHash) -> bool {
         self.lent().contains_key(&(node, *nar))
     }
 
-    /// Does what was asked for, which blocks, and tells what came of it. The entry goes in any case: it would
-    /// say for good that the work goes on.
+    /// Runs a blocking job and publishes its reply. Always removes the entry, which would otherwise
+    /// report `Working` forever.
     async fn run(
         &self,
         key: JobKey,
@@ -120,7 +120,7 @@ impl Signings {
         work: impl FnOnce() -> SignReply + Send + 'static,
     ) {
         let reply = spawn_blocking(work).await;
-        // The log tells of a panic.
+        // A panic is already logged.
         let failed = |_| SignReply::Failed("the node failed; its log says why".to_owned());
         tell.send_replace(reply.unwrap_or_else(failed));
         self.jobs().remove(&key);
@@ -153,18 +153,19 @@ impl Drop for Loan<'_> {
     }
 }
 
-/// What becomes of paths that a client pushed.
-#[must_use = "what others are to sign is not published yet"]
+/// The outcome of publishing a client's paths.
+#[must_use = "paths that need remote signing are not published yet"]
 pub(crate) enum Publication {
-    /// What became of them here, in their order.
+    /// The local results, in input order.
     Over(Vec<Result<(), PublishError>>),
-    /// Others have to sign them first.
+    /// Another node must sign the paths first.
     Unsigned(Asking, Vec<PathInfo>),
 }
 
 impl Publication {
-    /// What became of each path, in their order. Waits for those who sign, so nothing that others wait for
-    /// may be held meanwhile. They are asked from the first poll on, also when the future is dropped.
+    /// The result for each path, in input order. Waits for the signers, so the caller must hold
+    /// nothing that other tasks wait for. Signing starts at the first poll and continues if the
+    /// future is dropped.
     pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
         match self {
             Publication::Over(results) => results,
@@ -174,9 +175,9 @@ impl Publication {
 }
 
 impl App {
-    /// Publishes what `caller` pushed, like [`Publisher::publish`](crate::publish::Publisher::publish); where
-    /// this node has no key of the cache, others are to sign it that trust the caller's token. Blocks, and waits
-    /// for no other node.
+    /// Publishes the caller's paths like
+    /// [`Publisher::publish`](crate::publish::Publisher::publish). Without the cache's key, defers
+    /// to signers that trust the caller's token. Blocks, but never on another node.
     pub(crate) fn publish(
         self: &Arc<App>,
         caller: &Caller,
@@ -184,8 +185,8 @@ impl App {
         infos: Vec<PathInfo>,
         arrival: Arrival,
     ) -> Publication {
-        // Looked at again when it is published here. What others sign at one time may pass the quota
-        // together: nobody is to wait for them.
+        // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
+        // so that no request has to wait for a signer.
         let noted = self.publisher.check_quota(cache, &infos);
         let noted = noted.and_then(|()| self.note_pusher(caller, cache, &infos));
         if let Err(error) = noted {
@@ -197,7 +198,7 @@ impl App {
                 let lease = self.store.lease();
                 self.store
                     .hold(&lease, infos.iter().map(|info| info.nar_hash));
-                // Their real sizes, whatever is said of them.
+                // Use the stored sizes, not the claimed ones.
                 let stored = |info: &PathInfo| Some(self.store.nar(&info.nar_hash).ok()??.nar_size);
                 let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
                 let asking = Asking {
@@ -217,7 +218,7 @@ impl App {
     }
 }
 
-/// Paths of one caller that others are to sign.
+/// One caller's request for remote signing.
 pub(crate) struct Asking {
     app: Arc<App>,
     mesh: Arc<Mesh>,
@@ -225,18 +226,17 @@ pub(crate) struct Asking {
     id: CacheId,
     token: Box<Token>,
     replaces: bool,
-    /// Holds their NARs.
+    /// Protects the NARs from collection.
     lease: Lease,
-    /// For all of them together.
+    /// Time limit for all paths together.
     time_max: Duration,
 }
 
-/// A path and its place among those of its caller.
+/// A path and its index in the caller's list.
 type Placed = (usize, PathInfo);
 
 impl Asking {
-    /// Has the paths signed by a task of the mesh: a client that waits no longer, and comes again, finds what
-    /// was signed meanwhile.
+    /// Signs in a mesh task, so that a client that gives up and retries keeps the progress.
     async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
         let (mesh, count) = (Arc::clone(&self.mesh), infos.len());
         let not_now = |why: &str| vec![Err(PublishError::NotNow(why.to_owned())); count];
@@ -246,26 +246,26 @@ impl Asking {
         let (tell, told) = oneshot::channel();
         mesh.spawn(async move {
             let _permit = permit;
-            // Nobody may be waiting any more.
+            // The client may be gone.
             let _ = tell.send(self.all(infos).await);
         });
         told.await
             .unwrap_or_else(|_| not_now("the node stopped asking for signatures"))
     }
 
-    /// Has paths signed, what they refer to before them, and keeps them here. Results are in the order of
+    /// Has the paths signed, references first, and stores them. Results are in the order of
     /// `infos`.
     async fn all(&self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
         let name = &self.cache.name;
         let late = format!("no node with the key of cache {name} signed it in time");
         let late: Result<(), PublishError> = Err(PublishError::NotNow(late));
         let mut results = vec![late; infos.len()];
-        // What has no other result by then is late.
+        // Unfinished paths keep the timeout error.
         let _ = timeout(self.time_max, self.in_turn(infos, &mut results)).await;
         results
     }
 
-    /// Goes no further than to the first that cannot be signed or kept just now: the others share its error.
+    /// Stops at the first temporary failure. The remaining paths get the same error.
     async fn in_turn(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
         let mut left: Vec<Placed> = infos.into_iter().enumerate().collect();
         let mut refused: BTreeSet<StorePath> = BTreeSet::new();
@@ -299,7 +299,7 @@ impl Asking {
         }
     }
 
-    /// Asks those that can sign a path, one after the other, until one does.
+    /// Tries each signer in turn until one signs the path.
     async fn one(&self, info: PathInfo, refused: &BTreeSet<StorePath>) -> Result<(), PublishError> {
         let mut references = info.references.iter();
         if let Some(path) = references.find(|path| refused.contains(*path)) {
@@ -321,7 +321,7 @@ impl Asking {
                     }
                     outage = outage.or(Some(self.unanswered()));
                 }
-                // Nobody knows better what the token is worth.
+                // A refusal by the token's issuer is final.
                 Some(SignReply::Refused(why)) if self.token.issuer == Issuer::Node(signer) => {
                     return Err(PublishError::NotSigned(why));
                 }
@@ -329,7 +329,7 @@ impl Asking {
                     refusal = refusal.or(Some(PublishError::NotSigned(why)));
                 }
                 Some(SignReply::Failed(why)) => {
-                    let why = format!("the node that is to sign it could not: {why}");
+                    let why = format!("the signing node failed: {why}");
                     outage = Some(PublishError::NotNow(why));
                 }
                 Some(SignReply::NotHere) => {}
@@ -338,14 +338,14 @@ impl Asking {
                 }
             }
         }
-        // Who did not answer may sign what another one refused.
+        // An unreachable signer might accept a path that another refused.
         Err(outage.or(refusal).unwrap_or_else(|| match is_one_away {
             true => self.unanswered(),
             false => self.no_key(),
         }))
     }
 
-    /// What is asked of those that are to sign a path.
+    /// Encodes the signing request for a path.
     async fn question(&self, info: &PathInfo) -> Result<Bytes, PublishError> {
         let (store, id, wanted) = (self.app.store.clone(), self.id, info.clone());
         let record = joined(spawn_blocking(move || record_of(&store, id, wanted)).await)?;
@@ -364,11 +364,10 @@ impl Asking {
         }
     }
 
-    /// Members that may have the key and see the token, in the order in which they are asked, and whether
-    /// there is one that cannot be asked just now. The same are the first for all paths, so that a closure is
-    /// in one place.
+    /// Returns the members that may have the key and see the token, in request order, and whether
+    /// any is unreachable. The order is the same for all paths, which keeps a closure on one node.
     ///
-    /// **Errors**: no member may have the key, or none of those may see the token.
+    /// **Errors**: no member may both have the key and see the token.
     async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
         let (view, me, cache) = (self.mesh.view.clone(), self.mesh.me, self.id);
         let find = move || {
@@ -390,7 +389,7 @@ impl Asking {
         Ok((signers, !away.is_empty()))
     }
 
-    /// What a node answers in the end; `None` if it does not. As long as it works the answer is waited for.
+    /// Polls a signer for its final reply. `None` if it stops responding.
     async fn ask(&self, signer: NodeId, question: &Bytes) -> Option<SignReply> {
         let mut failures = 0;
         loop {
@@ -407,12 +406,12 @@ impl Asking {
         }
     }
 
-    /// Keeps here what another node signed and published.
+    /// Stores a path that another node signed and published.
     async fn keep(&self, info: PathInfo) -> Result<(), PublishError> {
         let (app, mesh) = (Arc::clone(&self.app), Arc::clone(&self.mesh));
         let (cache, id, lease) = (Arc::clone(&self.cache), self.id, self.lease.clone());
         let keep = move || -> Result<(), PublishError> {
-            // Also when nobody waits for it any more.
+            // Keep the lease even if the caller is cancelled.
             let _lease = lease;
             let nar = info.nar_hash;
             if app.publisher.keep(&cache, info)? {
@@ -423,7 +422,7 @@ impl Asking {
         joined(spawn_blocking(keep).await)
     }
 
-    /// For want of an answer: there may be one another time.
+    /// The temporary error for when no signer replied.
     fn unanswered(&self) -> PublishError {
         let (name, hint) = (&self.cache.name, self.hint());
         PublishError::NotNow(format!(
@@ -431,13 +430,13 @@ impl Asking {
         ))
     }
 
-    /// For want of a node that signs.
+    /// The error for when there is no signer.
     fn no_key(&self) -> PublishError {
         let no_key = PublishError::NoKey(self.cache.name.clone());
         PublishError::NotSigned(format!("{no_key}{}", self.hint()))
     }
 
-    /// Why fewer nodes may be asked than have the key, if that is so.
+    /// An explanation to append if the token's scope restricts the choice of signers.
     fn hint(&self) -> &'static str {
         match is_good_for_no_more(&self.token.caches, &self.cache.name) {
             true => "",
@@ -446,9 +445,8 @@ impl Asking {
     }
 }
 
-/// The path as a node says to have signed it, if that is what was `asked` for, with the same contents, and
-/// a key of the cache vouches for it. With others it would open to the readers of this cache what is here for
-/// those of another one.
+/// Accepts a signer's record if it matches `asked` and is signed by a key of the cache. Different
+/// contents could expose another cache's NAR to this cache's readers.
 fn signed(cache: &Cache, asked: &PathInfo, record: &[u8]) -> Option<PathInfo> {
     let Ok(Record::Path(record)) = Record::decode(record) else {
         return None;
@@ -458,7 +456,7 @@ fn signed(cache: &Cache, asked: &PathInfo, record: &[u8]) -> Option<PathInfo> {
     (is_same && is_signed(cache, &record.info)).then_some(record.info)
 }
 
-/// Parts those that refer to no other of them from the rest.
+/// Splits `left` into the paths that reference no other path in it, and the rest.
 fn part(left: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
     let waiting: BTreeSet<_> = left.iter().map(|(_, info)| info.path.clone()).collect();
     let waits = |info: &PathInfo| {
@@ -467,13 +465,13 @@ fn part(left: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
     };
     let (later, now): (Vec<_>, Vec<_>) = left.into_iter().partition(|(_, info)| waits(info));
     match now.is_empty() {
-        // Paths that refer to each other in a circle: no store has such.
+        // A reference cycle, which no real store has.
         true => (later, now),
         false => (now, later),
     }
 }
 
-/// Those that may see a token, of nodes that may write a cache. Who issued it knows it, and comes first.
+/// The writers that may see the token. Its issuer already knows it and comes first.
 fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<NodeId> {
     let is_issuer = |node: &NodeId| token.issuer == Issuer::Node(*node);
     match is_good_for_no_more(&token.caches, cache) {
@@ -483,7 +481,7 @@ fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<N
     writers
 }
 
-/// Whether rights give nothing that who may write the cache does not have.
+/// Whether `rights` grant nothing beyond those of a writer of the cache.
 fn is_good_for_no_more(rights: &CacheRights, cache: &CacheName) -> bool {
     let of_writer = Rights {
         pull: true,
@@ -497,7 +495,7 @@ fn is_good_for_no_more(rights: &CacheRights, cache: &CacheName) -> bool {
     })
 }
 
-/// What is said of a path whose NAR is here.
+/// Builds the record of a path whose NAR is stored locally.
 fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord, PublishError> {
     let nar = store.nar(&info.nar_hash)?;
     let manifest = store.manifest(&info.nar_hash)?;
@@ -508,14 +506,14 @@ fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord
         file_hash: nar.file_hash,
         file_size: nar.file_size,
         manifest: ManifestId::of(&manifest.encode()),
-        // Not now: who asks again must ask the same, and finds the work under way.
+        // Constant, so that a retry is identical and finds the running job.
         used_at: UnixTime(0),
         renews: Vec::new(),
     })
 }
 
 impl Mesh {
-    /// Signs and publishes what a path of another node has, if its token allows that here.
+    /// Signs and publishes a peer's path, if the forwarded token allows it on this node.
     pub(crate) async fn sign_for(
         self: &Arc<Mesh>,
         app: &Arc<App>,
@@ -532,7 +530,7 @@ impl Mesh {
         }
     }
 
-    /// The work on a request, begun if it is not; `None` if there is too much for who asks.
+    /// Finds or starts the job for a request. `None` if the requester has too many jobs.
     fn signing_job(
         self: &Arc<Mesh>,
         app: &Arc<App>,
@@ -563,9 +561,9 @@ impl Mesh {
         Some(job)
     }
 
-    /// Blocks until the path is published; what is said of it then.
+    /// Blocks until the path is published, and returns its encoded record.
     ///
-    /// **Errors**: what to answer instead.
+    /// **Errors**: the reply to send instead.
     fn sign(
         self: &Arc<Mesh>,
         app: &App,
@@ -578,7 +576,7 @@ impl Mesh {
         let cache = cache.ok_or(SignReply::NotHere)?;
         let caller = app.doorkeeper.know(request.token.as_bytes());
         if caller == Caller::Stranger(TokenError::UnknownKey) {
-            // Another one may know it.
+            // Another signer may know the token's key.
             return Err(SignReply::NotHere);
         }
         let is_token = matches!(caller, Caller::Holder(_));
@@ -618,11 +616,11 @@ impl Mesh {
         let record = record.map_err(refused_by)?;
         let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
         let record = Record::Path(record.ok_or_else(removed)?).encode();
-        // It is longer by the signature.
+        // The signature may push the record over the length limit.
         record.map(Bytes::from).map_err(|_| refused(TOO_LONG))
     }
 
-    /// Reads a path's NAR from the node that has it, and compares it with what is said of it.
+    /// Reads a path's NAR from the requester and verifies its hash and size.
     fn take_nar(
         self: &Arc<Mesh>,
         app: &App,
@@ -654,22 +652,24 @@ impl Mesh {
                 time_max: None,
             };
             if let Err(why) = mesh.transfer(transfer).await {
-                tracing::debug!(peer = %from, nar = %pull.nar, why, "a NAR to be signed broke off");
+                tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
             }
         };
         tokio::spawn(transfer);
         let plain = Decoder::new(Encoding::Zstd, body);
         let plain = plain.map_err(|error| refused_by(Failure::internal(error)))?;
-        // Its length is compared below; more than one byte too much is not read.
+        // One extra byte is enough for the length check below.
         let mut plain = std::io::Read::take(plain, nar_size.saturating_add(1));
         let imported = app.store.import(lease, &mut plain);
         let imported = imported.map_err(|error| match error {
-            ImportError::Source(_) => SignReply::Failed("its NAR did not come whole".to_owned()),
+            ImportError::Source(_) => {
+                SignReply::Failed("its NAR transfer was incomplete".to_owned())
+            }
             error => refused_by(error),
         })?;
         match (imported.nar_hash, imported.nar_size) == (info.nar_hash, nar_size) {
             true => Ok(()),
-            false => Err(refused("its NAR has another hash or size than was said")),
+            false => Err(refused("its NAR has another hash or size than declared")),
         }
     }
 }
@@ -678,10 +678,10 @@ fn refused(why: &str) -> SignReply {
     SignReply::Refused(why.to_owned())
 }
 
-/// For an error: the other node is told as much as a client would be, and whether it is this node's.
+/// Converts an error to a reply with the detail a client would get. Local faults become `Failed`.
 fn refused_by(error: impl Into<Failure>) -> SignReply {
     let failure = error.into();
-    // A quota stays as it is, unlike a full disk.
+    // An exceeded quota is permanent, unlike a full disk.
     let is_own = matches!(
         failure.kind(),
         Kind::DiskFull | Kind::CapReached | Kind::Internal
@@ -696,16 +696,15 @@ fn refused_by(error: impl Into<Failure>) -> SignReply {
 /// How long an answer waits for the work to be done.
 const PATIENCE: Duration = Duration::from_secs(2);
 const _: () = assert!(PATIENCE.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
-/// Before a question that was not answered, or not yet, is asked again.
+/// Delay before a request is repeated.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Questions in a row without an answer: the node is asked no more.
+/// Consecutive retries before a signer is abandoned.
 const FAILURES_MAX: u32 = 2;
-/// How long others may take to sign what came with one request: this, and as long as its NARs take at
-/// [`SPEED_MIN`].
+/// Base time limit for signing one request's paths. The transfer time at [`SPEED_MIN`] is added.
 const TIME_MIN: Duration = Duration::from_secs(300);
-/// Bytes of NAR a second that reach who signs even over a slow line.
+/// Assumed minimum speed to a signer, in NAR bytes per second.
 const SPEED_MIN: u64 = 1 << 20;
-/// Requests of clients whose paths others are to sign, at a time. Who comes then is told to come again.
+/// Maximum concurrent client requests that need remote signing. Further clients must retry.
 const REQUESTS_MAX: usize = 128;
 /// Nodes that are asked, one after the other.
 const SIGNERS_MAX: usize = 3;

@@ -1,11 +1,10 @@
 //! Finding a path in the cluster: directory first, live peers and the bucket second, one deadline.
 //!
-//! The directory answers for everything that gossip has brought. For what it has not, or what nobody who
-//! is connected has, peers are asked, and the bucket is looked at; one look-up per path at a time,
-//! whoever waits for it. When the deadline has passed the answer is "not here", and the look-up goes on:
-//! a retry finds what it brought.
+//! The directory covers all paths received by gossip. If it lacks a path or no holder is connected,
+//! peers are queried and the bucket is checked. Concurrent callers share one lookup per path. At
+//! the deadline the caller gets a miss, but the lookup continues so that a retry sees its result.
 //!
-//! A question names a path. It is put to those only who may know of it: see [`Audience`].
+//! A query reveals its path, so it goes only to authorized peers: see [`Audience`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -41,23 +40,23 @@ pub(crate) struct Finder {
 pub(crate) struct Parts {
     pub(crate) view: DirectoryView,
     pub(crate) network: Network,
-    /// Until it is over nothing is absent.
+    /// No miss is reported until the meeting is over.
     pub(crate) meeting: Meeting,
     pub(crate) audience: Audience,
-    /// For one look-up.
+    /// Time limit per lookup.
     pub(crate) deadline: Duration,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Look-ups under way, and what they found.
+    /// Lookups in flight.
     probes: BTreeMap<Key, watch::Receiver<Probe>>,
-    /// What peers answered, the latest last; the directory will know it soon.
+    /// Peer replies that the directory may not reflect yet, newest last.
     heard: VecDeque<Heard>,
-    /// What was removed here; the directory will know it soon.
+    /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<Key, Instant>,
-    /// Connected nodes of which nothing came that a client waited for, until they answer a question.
+    /// Peers that failed to deliver a NAR to a waiting client and have not answered a query since.
     silent: BTreeMap<NodeId, Instant>,
 }
 
@@ -73,14 +72,14 @@ impl State {
     }
 }
 
-/// How a look-up stands.
+/// The state of a lookup.
 #[derive(Clone, Debug)]
 enum Probe {
     UnderWay,
     Over(Option<Arc<PathRecord>>),
 }
 
-/// What a peer said.
+/// A path record received from a peer.
 #[derive(Clone)]
 struct Heard {
     record: Arc<PathRecord>,
@@ -96,10 +95,10 @@ impl Finder {
         }
     }
 
-    /// The path, if somebody who is connected has it, or the bucket.
+    /// Finds a path that a connected peer or the bucket has.
     ///
-    /// Takes at most the deadline, whoever is asked; in the first moments after a start, as long as it takes to
-    /// meet the others. Dropping the future does not stop a look-up.
+    /// Returns within the deadline, except just after startup, when it also waits for the first
+    /// peer connections. Dropping the future does not stop the lookup.
     #[instrument(target = TRACED, level = "debug", name = "cluster lookup", skip_all)]
     pub(crate) async fn path(
         &self,
@@ -142,7 +141,7 @@ impl Finder {
         {
             return Some(record);
         }
-        // Nobody who is connected, and answers, is known to have it.
+        // No connected, responsive holder is known.
         let in_bucket = async {
             let ((record, _), bucket) = known.zip(bucket)?;
             let is_there = bucket.has_by_now(record.manifest).await;
@@ -158,7 +157,7 @@ impl Finder {
         timeout_at(deadline, found).await.ok().flatten()
     }
 
-    /// The path, if a connected node says that it has it.
+    /// Queries connected peers for the path.
     async fn ask(&self, key: Key) -> Option<Arc<PathRecord>> {
         let mut probe = self.probe(key);
         let over = probe.wait_for(|probe| matches!(probe, Probe::Over(_)));
@@ -168,7 +167,7 @@ impl Finder {
         }
     }
 
-    /// A path of the cache with this NAR, if the directory or a peer told of one.
+    /// Finds a path of the cache with this NAR in the directory or in recent peer replies.
     pub(crate) async fn nar(&self, cache: CacheId, nar: NarHash) -> Option<Arc<PathRecord>> {
         let was_over = self.parts.meeting.is_over();
         let found = self.known_nar(cache, nar).await;
@@ -188,12 +187,11 @@ impl Finder {
         (!self.state().is_removed(&key)).then_some(record)
     }
 
-    /// Who may be asked for what.
     pub(crate) fn audience(&self) -> &Audience {
         &self.parts.audience
     }
 
-    /// Connected nodes that say to hold a NAR.
+    /// The connected holders of a NAR.
     pub(crate) fn sources(&self, nar: &NarHash) -> Vec<NodeId> {
         let status = self.parts.network.status();
         let is_connected = |node: &NodeId| status.peers.iter().any(|peer| peer.node == *node);
@@ -211,16 +209,16 @@ impl Finder {
         sources
     }
 
-    /// Whether a connected node says to hold a NAR, and did not leave a client without an answer lately.
+    /// Whether the NAR has a connected holder that has not recently failed a client.
     pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
         let sources = self.sources(nar);
         let state = self.state();
         sources.iter().any(|node| !state.is_silent(node))
     }
 
-    /// Notes that nothing came of a NAR that a client waited for. A node that stands still stays connected
-    /// for up to a minute: until it answers, what only such nodes have is not here, and no other client
-    /// waits for it.
+    /// Marks a NAR's holders as unresponsive after a client received nothing. A frozen node stays
+    /// connected for up to a minute. Until it answers, paths with no other holder are misses, so
+    /// that more clients do not wait.
     pub(crate) fn nothing_came_of(&self, nar: &NarHash) {
         let sources = self.sources(nar);
         let now = Instant::now();
@@ -231,24 +229,22 @@ impl Finder {
             .extend(sources.into_iter().map(|node| (node, now)));
     }
 
-    /// All connected nodes.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let status = self.parts.network.status();
         status.peers.iter().map(|peer| peer.node).collect()
     }
 
-    /// Whether a node is connected.
     pub(crate) fn is_connected(&self, node: &NodeId) -> bool {
         let status = self.parts.network.status();
         status.peers.iter().any(|peer| peer.node == *node)
     }
 
-    /// Whether a peer told of this record, and the directory may know it later.
+    /// Whether a peer recently returned this record. The directory may not have it yet.
     pub(crate) fn has_heard(&self, record: &PathRecord) -> bool {
         self.heard(|heard| heard == record).is_some()
     }
 
-    /// Forgets what peers told of a path, because the directory has a word on it.
+    /// Drops cached replies for a path once the directory has an update for it.
     pub(crate) fn forget(&self, cache: CacheId, hash: &StorePathHash) {
         let other =
             |heard: &Heard| heard.record.cache != cache || heard.record.info.path.hash() != hash;
@@ -257,7 +253,7 @@ impl Finder {
         state.removed.remove(&(cache, *hash));
     }
 
-    /// Answers as if paths that were removed here were gone already.
+    /// Hides locally removed paths until the directory reflects the removal.
     pub(crate) fn hide(&self, cache: CacheId, hashes: &[StorePathHash]) {
         let mut state = self.state();
         let now = Instant::now();
@@ -274,7 +270,7 @@ impl Finder {
         }
     }
 
-    /// A path that a peer told of lately.
+    /// Finds a path in recent peer replies.
     pub(crate) fn heard_of(&self, cache: CacheId, hash: &StorePathHash) -> Option<Arc<PathRecord>> {
         self.heard(|record| record.cache == cache && record.info.path.hash() == hash)
     }
@@ -324,7 +320,7 @@ impl Finder {
         probe
     }
 
-    /// Who can be asked, the nearest first.
+    /// Connected peers, nearest first.
     fn peers(&self) -> Vec<NodeId> {
         let mut peers = self.parts.network.peers();
         peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
@@ -391,11 +387,11 @@ fn believed(view: &DirectoryView, key: Key, record: &[u8]) -> Option<PathRecord>
 
 /// Peers asked about one path.
 const ASKED_MAX: usize = 8;
-/// Look-ups under way; beyond, a path that the directory does not know is not here.
+/// Maximum lookups in flight. Beyond this, a path missing from the directory is a miss.
 const PROBES_MAX: usize = 1024;
-/// How long an answer counts: gossip is late by less.
+/// Lifetime of a cached reply. Exceeds the gossip delay.
 const HEARD_FOR: Duration = Duration::from_secs(30);
-/// Longer than a connection lasts whose other end does not answer.
+/// Longer than a connection to an unresponsive peer lasts.
 const SILENT_FOR: Duration = Duration::from_secs(60);
-/// Answers that are remembered until the directory knows them.
+/// Maximum cached replies.
 const HEARD_MAX: usize = 1024;

@@ -1,4 +1,4 @@
-//! What the node asks its copy of the cluster's directory.
+//! Queries on the local replica of the cluster's directory.
 //!
 //! Every call may wait for the disk: bodies of records are read back from the logs.
 
@@ -25,7 +25,7 @@ use crate::mesh::bucket::journal::Beyond;
 use crate::mesh::private::may_know;
 use crate::mesh::runtime::{SharedReplica, lock};
 
-/// The directory, to be asked.
+/// A handle for querying the directory.
 #[derive(Clone)]
 pub(crate) struct DirectoryView {
     replica: SharedReplica,
@@ -42,8 +42,7 @@ impl DirectoryView {
         work(lock(&self.replica).directory())
     }
 
-    /// The path that the cluster's cache has under this hash part. A log that cannot be read has
-    /// nothing.
+    /// Looks up a path by hash part. An unreadable log yields `None`.
     pub(crate) fn path(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let replica = lock(&self.replica);
         let found = replica.directory().path(replica.log(), cache, *hash);
@@ -57,7 +56,7 @@ impl DirectoryView {
         logged(found).map(|(_, record)| record)
     }
 
-    /// The records that say that a cache has this very object, of the path that [`DirectoryView::nar`] finds.
+    /// The records that announce exactly this object for the path found by [`DirectoryView::nar`].
     pub(crate) fn dots_of(&self, cache: CacheId, object: &Object) -> Vec<Dot> {
         let Some(path) = self.nar(cache, &object.nar) else {
             return Vec::new();
@@ -69,7 +68,7 @@ impl DirectoryView {
         dots
     }
 
-    /// Whether anybody says that the cache has something under this hash part.
+    /// Whether the path has any live record.
     pub(crate) fn is_said(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         !lock(&self.replica)
             .directory()
@@ -77,7 +76,7 @@ impl DirectoryView {
             .is_empty()
     }
 
-    /// Who of the cluster revoked a token, or all of a subject, and since when.
+    /// The members that revoked a token or subject, and the revocation times.
     pub(crate) fn token_revokers(&self, mark: &TokenId) -> Vec<(NodeId, UnixTime)> {
         lock(&self.replica)
             .directory()
@@ -89,7 +88,7 @@ impl DirectoryView {
         lock(&self.replica).directory().why_removed(cache, *hash)
     }
 
-    /// Looks at every path that a cache is said to have, and when it was used.
+    /// Visits each announced path of a cache with its last use.
     ///
     /// **Errors**: a log cannot be read.
     pub(crate) fn each_use(
@@ -112,7 +111,7 @@ impl DirectoryView {
         }
     }
 
-    /// When one path was used, if the cache is said to have it.
+    /// The last use of a path, if it is announced.
     ///
     /// **Errors**: a log cannot be read.
     pub(crate) fn path_use(
@@ -124,7 +123,7 @@ impl DirectoryView {
         replica.directory().path_use(replica.log(), cache, *hash)
     }
 
-    /// When a path was read, as far as nodes said.
+    /// A path's last announced access time.
     pub(crate) fn touched_at(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
         lock(&self.replica).directory().touched_at(cache, *hash)
     }
@@ -147,17 +146,17 @@ impl DirectoryView {
         lock(&self.replica).directory().unopened_caches().len() as u64
     }
 
-    /// Whether this node has had all that a peer had, at some time since the mesh started.
+    /// Whether this node has caught up with any peer since the mesh started.
     pub(crate) fn has_caught_up(&self) -> bool {
         lock(&self.replica).has_caught_up()
     }
 
-    /// The records to name to remove a path.
+    /// The live records of a path.
     pub(crate) fn dots(&self, cache: CacheId, hash: &StorePathHash) -> Vec<Dot> {
         lock(&self.replica).directory().dots(cache, *hash)
     }
 
-    /// What this node says of a path, unless it was removed. A log that cannot be read has nothing.
+    /// This node's live record for a path. An unreadable log yields `None`.
     pub(crate) fn said_here(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let replica = lock(&self.replica);
         let directory = replica.directory();
@@ -169,8 +168,8 @@ impl DirectoryView {
         }
     }
 
-    /// The records of a path that are pushes, of those that live: what a record that only changes signatures renews.
-    /// Empty if there are too many to name.
+    /// The original pushes behind a path's live records, for a signature renewal to name. Empty if
+    /// there are too many.
     pub(crate) fn renewed(&self, cache: CacheId, hash: &StorePathHash) -> Vec<Dot> {
         let mut pushes = BTreeSet::new();
         for dot in self.dots(cache, hash) {
@@ -185,12 +184,12 @@ impl DirectoryView {
         }
     }
 
-    /// What to name to remove a path: the records that live, and what these renew, which somebody may be renewing
-    /// again.
+    /// The records that a removal must name: the live ones and the pushes they renew, which another
+    /// node may be renewing concurrently.
     pub(crate) fn to_remove(&self, cache: CacheId, hash: &StorePathHash) -> BTreeSet<Dot> {
         let mut dots: BTreeSet<Dot> = self.dots(cache, hash).into_iter().collect();
         let mut renewed = self.renewed(cache, hash);
-        // What a record renews is its author's word: it may name anything.
+        // `renews` is untrusted and may name any record.
         renewed.retain(|dot| {
             let path = (!dots.contains(dot)).then(|| self.path_of(*dot)).flatten();
             path.is_some_and(|path| path.cache == cache && path.info.path.hash() == hash)
@@ -199,7 +198,7 @@ impl DirectoryView {
         dots
     }
 
-    /// Records of a path that outlived what they renew; see [`Directory::outlived`].
+    /// Renewals of a path that outlived their originals; see [`Directory::outlived`].
     pub(crate) fn outlived(&self, cache: CacheId, hash: &StorePathHash) -> Vec<Outlived> {
         let replica = lock(&self.replica);
         let found = replica.directory().outlived(replica.log(), cache, *hash);
@@ -214,13 +213,13 @@ impl DirectoryView {
         lock(&self.replica).directory().seq(self.me)
     }
 
-    /// Number of the segment in which this node said a path last, removed since or not.
+    /// The segment in which this node last announced a path, even if it was removed since.
     pub(crate) fn said_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         let replica = lock(&self.replica);
         replica.directory().said_at(self.me, cache, *hash)
     }
 
-    /// The keepers, this node among them if it is one; none that left.
+    /// The keepers that have not left, possibly including this node.
     pub(crate) fn keepers(&self) -> Vec<NodeId> {
         let replica = lock(&self.replica);
         let directory = replica.directory();
@@ -230,12 +229,11 @@ impl DirectoryView {
             .collect()
     }
 
-    /// Whether a node is a keeper.
     pub(crate) fn is_keeper(&self, node: NodeId) -> bool {
         lock(&self.replica).directory().is_keeper(node)
     }
 
-    /// Paths of a cache of which a record is not durable, by hash part.
+    /// Paths of a cache that have a non-durable record, ordered by hash part.
     pub(crate) fn not_durable(
         &self,
         cache: CacheId,
@@ -254,7 +252,7 @@ impl DirectoryView {
         dots
     }
 
-    /// The path that a record says there is, be it removed.
+    /// The path record at `dot`, even if removed.
     pub(crate) fn path_of(&self, dot: Dot) -> Option<PathRecord> {
         let replica = lock(&self.replica);
         match logged(replica.directory().record(replica.log(), dot))? {
@@ -263,8 +261,8 @@ impl DirectoryView {
         }
     }
 
-    /// Whether another record has taken the place of this one, of the same content, that no keeper made durable
-    /// yet: as when paths are signed again.
+    /// Whether a record with the same content that is not yet durable supersedes this one, as after
+    /// re-signing.
     pub(crate) fn is_said_again(&self, dot: Dot) -> bool {
         let Some(path) = self.path_of(dot) else {
             return false;
@@ -274,7 +272,8 @@ impl DirectoryView {
         others.any(|other| other.manifest == path.manifest)
     }
 
-    /// A node of whose log there is more than was heard here; none whose log ended against its will.
+    /// Finds a node whose log is shorter locally than in `logs`. Ignores revoked and quarantined
+    /// nodes.
     pub(crate) fn behind(&self, logs: &BTreeMap<NodeId, u64>) -> Option<NodeId> {
         let replica = lock(&self.replica);
         let mut logs = logs.iter();
@@ -282,20 +281,19 @@ impl DirectoryView {
         behind.map(|(node, _)| *node)
     }
 
-    /// Whether a log goes up to `seq` at least and was heard less far here; never of one that ended against
-    /// its author's will.
+    /// Whether the local copy of a log ends before `seq`. False for revoked and quarantined nodes.
     pub(crate) fn lacks(&self, node: NodeId, seq: u64) -> bool {
         lacks(lock(&self.replica).directory(), node, seq)
     }
 
-    /// Whether the record of a path lives. In doubt that is not known.
+    /// The liveness of a path record. `Unknown` on error.
     pub(crate) fn life(&self, dot: Dot) -> Life {
         let replica = lock(&self.replica);
         let life = logged(replica.directory().life(replica.log(), dot).map(Some));
         life.unwrap_or(Life::Unknown)
     }
 
-    /// All records of paths that live, and whether they are durable.
+    /// All live path records and whether each is durable.
     pub(crate) fn living(&self) -> HashMap<Dot, bool> {
         let mut living = HashMap::new();
         self.with_directory(|directory| {
@@ -306,7 +304,7 @@ impl DirectoryView {
         living
     }
 
-    /// Whether the bucket has a path as this node said it; as anybody said it, if this one did not.
+    /// Whether this node's records for a path are all durable or, if it has none, any record is.
     pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let replica = lock(&self.replica);
         let dots = replica.directory().dots(cache, hash);
@@ -318,7 +316,7 @@ impl DirectoryView {
         }
     }
 
-    /// Segments of all logs beyond what is `carried`, of about `len_max` bytes at most.
+    /// Log segments after the positions in `carried`, up to about `len_max` bytes.
     pub(crate) fn segments_beyond(
         &self,
         carried: &BTreeMap<NodeId, u64>,
@@ -342,7 +340,7 @@ impl DirectoryView {
                     beyond.is_all = false;
                     return beyond;
                 }
-                // What decayed here is carried when it has come again.
+                // A corrupt segment is journaled once it has been repaired.
                 let Some(bytes) = logged(log.read(node, seq)) else {
                     break;
                 };
@@ -371,14 +369,14 @@ impl DirectoryView {
         }
     }
 
-    /// Who else says to hold a NAR.
+    /// The announced holders of a NAR, excluding this node.
     pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
         let mut holders = lock(&self.replica).directory().holders(NarTag::of(nar));
         holders.retain(|node| *node != self.me);
         holders
     }
 
-    /// What this node says to hold, to everybody or to the readers of a private cache.
+    /// This node's announced holdings, either public or for one private cache.
     pub(crate) fn held_here(&self, private: Option<CacheId>) -> Vec<NarTag> {
         let replica = lock(&self.replica);
         match private {
@@ -411,7 +409,7 @@ impl DirectoryView {
         destroyed || directory.is_ended(cache)
     }
 
-    /// The nodes that say how a cache is set up.
+    /// The nodes that published a cache's configuration.
     pub(crate) fn makers(&self, cache: CacheId) -> BTreeSet<NodeId> {
         lock(&self.replica).directory().makers(cache)
     }
@@ -425,12 +423,12 @@ impl DirectoryView {
         made.map(|view| (view.id, view.name)).collect()
     }
 
-    /// What a node may do.
+    /// A member's certificate.
     pub(crate) fn member(&self, node: NodeId) -> Option<Certificate> {
         lock(&self.replica).directory().member(node).cloned()
     }
 
-    /// All members, this node among them; none that left.
+    /// All current members, including this node.
     pub(crate) fn members(&self) -> Vec<Certificate> {
         let replica = lock(&self.replica);
         let directory = replica.directory();
@@ -441,7 +439,7 @@ impl DirectoryView {
             .collect()
     }
 
-    /// Whether nobody else is a member.
+    /// Whether there is no current member other than `node`.
     pub(crate) fn is_only_member(&self, node: NodeId) -> bool {
         let replica = lock(&self.replica);
         let directory = replica.directory();
@@ -449,7 +447,7 @@ impl DirectoryView {
         !members.any(|member| member.node != node && is_in(directory, member.node))
     }
 
-    /// Who was a member and left, and when, as they said.
+    /// Former members and their self-reported departure times.
     pub(crate) fn members_left(&self) -> Vec<(Certificate, UnixTime)> {
         let replica = lock(&self.replica);
         let directory = replica.directory();
@@ -461,7 +459,7 @@ impl DirectoryView {
         left.collect()
     }
 
-    /// When a node said that it leaves, if it has shown no certificate since.
+    /// When a node announced its departure, unless it has published a certificate since.
     pub(crate) fn left_at(&self, node: NodeId) -> Option<UnixTime> {
         lock(&self.replica).directory().left_at(node)
     }
@@ -480,13 +478,13 @@ impl DirectoryView {
         granted.cloned().collect()
     }
 
-    /// Grants by which somebody claims to make a node a reader of private caches.
+    /// Unverified read grants addressed to `node`.
     pub(crate) fn read_grants(&self, node: NodeId) -> Vec<Signed<Grant>> {
         let replica = lock(&self.replica);
         replica.directory().read_grants(node).cloned().collect()
     }
 
-    /// The key of a cache that a node was given last, sealed to it.
+    /// The latest signing key of a cache that was sealed to `node`.
     pub(crate) fn key_for(&self, cache: CacheId, node: NodeId) -> Option<Vec<u8>> {
         let replica = lock(&self.replica);
         let grants = replica.directory().grants(cache, node, Right::Sign);
@@ -494,8 +492,7 @@ impl DirectoryView {
         Some(grant.value().sealed.clone())
     }
 
-    /// How many paths a cache of the cluster has. Looks at all of them, a page at a time so that
-    /// nobody waits long for the directory.
+    /// Counts a cache's paths with a full scan, paged to keep the directory lock short.
     pub(crate) fn count_paths(&self, cache: CacheId) -> u64 {
         let mut count = 0;
         let mut after = None;
@@ -509,8 +506,8 @@ impl DirectoryView {
         }
     }
 
-    /// How many paths no keeper has made durable yet, whoever pushed them. Looks at all paths, as
-    /// [`count_paths`](Self::count_paths) does.
+    /// Counts the paths from all nodes that have no durable record. A full scan, like
+    /// [`count_paths`](Self::count_paths).
     pub(crate) fn count_not_durable(&self) -> u64 {
         let mut count = 0;
         for (cache, ..) in self.caches() {
@@ -540,44 +537,43 @@ impl DirectoryView {
         lock(&self.replica).lag(peer)
     }
 
-    /// Whether it is known what this node's log says.
+    /// Whether the state of this node's own log is known, so that it accepts records.
     pub(crate) fn is_writable(&self) -> bool {
         !lock(&self.replica).is_starting()
     }
 
-    /// Whether this node has all that one of the peers connected now had when they compared.
+    /// Whether this node has caught up with a connected peer as of their last comparison.
     pub(crate) fn has_all_of_a_peer(&self) -> bool {
         lock(&self.replica).has_all_of_a_peer()
     }
 
-    /// Whether a node wrote two logs.
+    /// Whether a node forked its log.
     pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
         lock(&self.replica).directory().is_quarantined(node)
     }
 
-    /// Whether a node said more than is kept of it.
+    /// Whether a node's log exceeds the size limit.
     pub(crate) fn is_too_long(&self, node: NodeId) -> bool {
         lock(&self.replica).is_too_long(node)
     }
 
-    /// How many nodes said more than is kept of them.
+    /// Number of logs that exceed the size limit.
     pub(crate) fn too_long(&self) -> u64 {
         lock(&self.replica).too_long() as u64
     }
 
-    /// Opens what is sealed with these keys, and says what may be different now.
+    /// Unseals records with these keys and returns the possible changes.
     ///
-    /// **Errors**: the logs cannot be read; the mesh must be started anew then.
+    /// **Errors**: the logs cannot be read; the mesh must be restarted.
     pub(crate) fn set_keys(&self, keyring: Arc<Keyring>) -> Result<Vec<Change>, LogError> {
         lock(&self.replica).set_keys(keyring)
     }
 
-    /// Whether a node was taken out of the cluster.
     pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
         lock(&self.replica).directory().is_revoked(node)
     }
 
-    /// Whether a node was taken out of the cluster, or took itself out by writing two logs.
+    /// Whether a node is revoked or has forked its log.
     pub(crate) fn is_out(&self, node: NodeId) -> bool {
         let replica = lock(&self.replica);
         let directory = replica.directory();
@@ -589,7 +585,7 @@ impl DirectoryView {
         self.with_scopes(node, cache, may_know)
     }
 
-    /// Whether a member may read any cache, whatever it is called.
+    /// Whether a member may read every cache.
     pub(crate) fn may_read_any(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| {
             let scopes = &member.scopes;
@@ -603,7 +599,7 @@ impl DirectoryView {
         self.with_scopes(node, cache, Scopes::may_write)
     }
 
-    /// Whether a member may write a cache called so, if there is one.
+    /// Whether a member may write a cache with this name, existing or not.
     pub(crate) fn may_write_name(&self, node: NodeId, name: &CacheName) -> bool {
         let replica = lock(&self.replica);
         let directory = replica.directory();
@@ -639,7 +635,7 @@ impl DirectoryView {
         !directory.is_revoked(node) && may(&member.scopes, &config.genesis.name)
     }
 
-    /// What was found damaged, and mended.
+    /// Counters of log damage and repairs.
     pub(crate) fn repairs(&self) -> attic_p2p::replica::Repairs {
         lock(&self.replica).repairs()
     }
@@ -660,7 +656,7 @@ fn lacks(directory: &Directory, node: NodeId, seq: u64) -> bool {
     directory.seq(node) < seq && !directory.is_revoked(node) && !directory.is_quarantined(node)
 }
 
-/// Whether a member is still one: neither taken out nor gone by itself.
+/// Whether a member has neither been revoked nor left.
 fn is_in(directory: &Directory, node: NodeId) -> bool {
     !directory.is_revoked(node) && directory.left_at(node).is_none()
 }
@@ -672,7 +668,7 @@ fn logged<T>(outcome: Result<Option<T>, LogError>) -> Option<T> {
     })
 }
 
-/// Paths whose records are read at a time, while nobody else asks the directory.
+/// Paths read per acquisition of the directory lock.
 const USES_PAGE: usize = 256;
 /// Hash parts read at a time.
 const PAGE: usize = 1 << 12;

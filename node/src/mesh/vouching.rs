@@ -1,8 +1,8 @@
-//! Signatures of a cache's newest key for paths that bear older ones alone, because those who could sign them are away
-//! since the key was changed.
+//! Signs paths on demand with a cache's newest key, when the nodes that would re-sign them have
+//! been offline since the key changed.
 //!
-//! A node that has the key signs what it shows. One that may only read the cache asks one that has it. Nobody signs
-//! what no key in force vouches for, so nothing is gained by asking but what everybody who reads the cache may know.
+//! A node with the key signs the paths it serves. A read-only node asks a node with the key. Only
+//! paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
 
 use std::collections::BTreeSet;
 use std::slice;
@@ -25,8 +25,7 @@ use crate::mesh::query::{Query, Reply};
 use crate::publish::vouched;
 
 impl Mesh {
-    /// A path of the cluster as it is shown here, with a signature of the newest key if some connected node can make
-    /// one soon.
+    /// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
     pub(crate) async fn vouched(&self, cache: &Cache, record: &PathRecord) -> PathInfo {
         let info = vouched(cache, record.info.clone());
         let fingerprint = info.fingerprint(&cache.settings.store_dir);
@@ -39,7 +38,7 @@ impl Mesh {
         answer.unwrap_or(info)
     }
 
-    /// The path with the signatures of the first node that has one of the `newest` key.
+    /// Adds the signatures from the first reply that includes the `newest` key.
     async fn ask_to_vouch(
         &self,
         (id, hash): (CacheId, StorePathHash),
@@ -98,7 +97,8 @@ impl Mesh {
         joined(spawn_blocking(find).await)
     }
 
-    /// Answers a peer: paths of a cache as the cluster says them, signed with the keys that are here. Blocks.
+    /// Answers a peer with the directory's records for these paths, signed with the local keys.
+    /// Blocks.
     pub(super) fn vouch(
         &self,
         app: &App,
@@ -120,5 +120,5 @@ impl Mesh {
 
 /// Nodes that are asked at a time.
 const SIGNERS_MAX: usize = 3;
-/// Then the path is shown with the signatures that it has.
+/// After this long the path is served with its existing signatures.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -1,11 +1,11 @@
-//! Takes out of the bucket what nothing needs any more, when somebody asks for it.
+//! On-demand garbage collection of the bucket.
 //!
-//! The order of requests is the [`Collector`]'s; here it gets its answers. What it learnt of journals is
-//! kept from one run to the next: their entries never change.
+//! The [`Collector`] orders the requests; this module performs them. Journal entries are immutable,
+//! so their contents are cached between runs.
 //!
-//! A pack that no record needs any more, as the last one died or was written anew, is not condemned before
-//! it was seen so for `s3.grace`, by this node's clock: somebody may be reading it. That is kindness, and
-//! safety does not depend on it.
+//! A pack whose last record died or was rewritten is condemned only after it has been seen
+//! unreferenced for `s3.grace` by the local clock, as reads may be in flight. Safety does not
+//! depend on this delay.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;
@@ -42,7 +42,7 @@ use crate::data_dir::{Secrecy, read_file, replace_file};
 use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 
-/// What is known of journals, between runs. One run at a time holds it.
+/// Journal state cached between runs. Locked for the duration of a run.
 #[derive(Default)]
 pub(crate) struct Collection(Mutex<Known>);
 
@@ -51,63 +51,61 @@ struct Known {
     references: References,
     /// Entries that were read.
     read: HashSet<String>,
-    /// Objects among them that are none.
+    /// Journal objects that are not valid entries.
     damaged: BTreeSet<String>,
-    /// How far the logs go that they carry.
+    /// The highest sequence number of each log in the journals.
     carried: BTreeMap<NodeId, u64>,
-    /// Segments that they carry and this node has not heard, by author and number. Whose author was away or
-    /// is gone tells it nobody else.
+    /// Journal segments missing from the local replica, by author and sequence number. If the
+    /// author is offline or gone, the bucket may be their only source.
     ///
-    /// **Memory**: what the node's own copy of the logs will take on its disk.
+    /// **Memory**: as much as these segments will take on disk.
     unheard: BTreeMap<(NodeId, u64), Bytes>,
 }
 
-/// What a run is to do.
+/// Options for a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Order {
-    /// Say what would go, and change nothing.
+    /// Report without changing anything.
     pub(crate) dry_run: bool,
-    /// Let more go than is plausible.
+    /// Lift the safety limit on the share of the bucket that is deleted.
     pub(crate) force: bool,
 }
 
-/// What a run found and did.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Collected {
-    /// Packs of the bucket, and their bytes.
+    /// All packs, as count and bytes.
     pub(crate) packs: (u64, u64),
-    /// What goes.
+    /// Packs eligible for deletion.
     pub(crate) going: (u64, u64),
-    /// Of what goes, what waits for the grace to be over.
+    /// Eligible packs still in their grace period.
     pub(crate) in_grace: (u64, u64),
-    /// What went.
     pub(crate) deleted: (u64, u64),
-    /// What was to go, and is needed again.
+    /// Condemned packs that are needed again.
     pub(crate) saved: u64,
-    /// Packs that stay because it is not known whether they are needed, or nobody named them and they are
-    /// young.
+    /// Packs kept because their use is unknown, or because they are unreferenced but young.
     pub(crate) unknown: u64,
     pub(crate) young: u64,
-    /// Packs that are worth being written anew.
+    /// Packs worth repacking.
     pub(crate) sparse: u64,
-    /// Paths that were written anew, without packs of which little is needed: these go later.
+    /// Paths moved out of sparse packs, which a later run deletes.
     pub(crate) rewritten: u64,
-    /// Paths of which something was lost, and that were written again.
+    /// Paths that lost data and were uploaded again.
     pub(crate) healed: u64,
-    /// Paths of which something was lost, and of which no node that answers has a copy.
+    /// Paths that lost data and have no copy on a reachable node.
     pub(crate) lost: Vec<StorePath>,
-    /// Why nothing went.
+    /// Reasons why nothing was deleted.
     pub(crate) stops: Vec<Stop>,
 }
 
-/// Why a run ended early. What it began the next one goes on with.
+/// An error that ended a run. The next run resumes the work.
 #[derive(Debug, Error)]
 pub(crate) enum CollectError {
-    #[error("this node is no keeper of the bucket, or it is not known yet what is there")]
+    #[error("this node is not a keeper of the bucket, or the bucket's contents are not known yet")]
     NotReady,
-    /// What the bucket has of it does not fit to what is here. What lives is not known then: what was removed
-    /// may have come back.
-    #[error("the bucket has more of the log of {0} than this node can make out")]
+    /// The bucket has log segments that do not fit the local replica. Liveness is then unknown: a
+    /// removed path may have been added again.
+    #[error("the bucket has segments of the log of {0} that this node cannot apply")]
     Behind(NodeId),
     #[error(transparent)]
     Bucket(#[from] BucketError),
@@ -115,15 +113,13 @@ pub(crate) enum CollectError {
     Write(#[from] WriteError),
     #[error(transparent)]
     Full(#[from] ReferencesFull),
-    #[error("when packs died cannot be noted")]
+    #[error("write the list of dead packs")]
     Noted(#[source] crate::data_dir::FileError),
     #[error("{0} packs are still there after they were deleted")]
     Left(usize),
 }
 
-/// Collects, or says what would be. Records that are `gone` count as dead: that is for a dry run.
-///
-/// **Errors**: any [`CollectError`].
+/// Runs a collection. Records in `gone` count as dead, for use in dry runs.
 pub(crate) async fn collect(
     app: &Arc<App>,
     mesh: &Arc<Mesh>,
@@ -152,7 +148,7 @@ pub(crate) async fn collect(
         plan = run.plan(&known, &others, &noted, order).await?;
     }
     if !order.dry_run {
-        // So that none of the removals on which the plan relies is lost with this node.
+        // The removals that the plan relies on must survive the loss of this node.
         mesh.carry(shared).await?;
     }
     let mut collected = summary(&plan);
@@ -162,7 +158,7 @@ pub(crate) async fn collect(
     }
     let going = match plan.going() {
         Ok(_) => ripe,
-        // What was begun is ended all the same: it was safe to begin it.
+        // Condemn nothing new, but finish earlier deletions: they were safe to start.
         Err(_) => BTreeSet::new(),
     };
     let lens: HashMap<PackId, u64> = plan
@@ -181,7 +177,7 @@ pub(crate) async fn collect(
     Ok(collected)
 }
 
-/// Whether something durable has lost packs.
+/// Whether a durable record has lost packs.
 fn is_lost(plan: &Plan) -> bool {
     let mut stops = plan.stops.iter();
     stops.any(|stop| matches!(stop, Stop::Lost { .. }))
@@ -192,14 +188,14 @@ struct Run<'a> {
     mesh: &'a Arc<Mesh>,
     shared: &'a Arc<SharedBucket>,
     grace: Duration,
-    /// Since when packs are known to be dead.
+    /// Records when each pack was first seen dead.
     dead_file: PathBuf,
     /// Records that count as dead.
     gone: HashSet<Dot>,
 }
 
 impl Run<'_> {
-    /// What other keepers condemn, and where this one's collector stands.
+    /// Returns the packs condemned by other keepers and this keeper's resumed collector.
     async fn all_condemnations(&self) -> Result<(Vec<PackId>, Collector), CollectError> {
         let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
         let (mut others, mut own) = (Vec::new(), Collector::resume(0, []));
@@ -217,13 +213,12 @@ impl Run<'_> {
         Ok((others, own))
     }
 
-    /// Reads what journals have that was not read yet, by a listing that begins now, and hears what they
-    /// carry of logs.
+    /// Lists the journals, reads new entries and folds their log segments.
     async fn read_journals(&self, known: &mut Known) -> Result<(), CollectError> {
         let keys = keys(&*self.shared.remote, JOURNALS).await?;
-        // Somebody may have seen to what was damaged.
+        // Damaged entries may have been repaired.
         known.damaged.clear();
-        // Tools that show directories make objects for them.
+        // Some tools create placeholder objects for directories.
         let is_new = |key: &String| !known.read.contains(key) && !key.ends_with('/');
         let mut keys = { keys.into_iter() }
             .filter(is_new)
@@ -268,9 +263,9 @@ impl Run<'_> {
         }
     }
 
-    /// Notes how far an entry carries logs, and what of them is news.
+    /// Records an entry's log positions and keeps the segments missing locally.
     fn note_logs(&self, known: &mut Known, entry: Entry) {
-        // Who is no keeper could make up logs, to stop all collection.
+        // A non-keeper could forge logs to block collection.
         let counts = self.mesh.view.is_keeper(entry.keeper);
         let segments = entry.segments.into_iter();
         for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
@@ -285,7 +280,7 @@ impl Run<'_> {
         }
     }
 
-    /// Folds what journals carry of logs that was not heard from peers. What does not fit is kept.
+    /// Folds journal segments that peers have not delivered. Keeps any that do not fit yet.
     async fn hear(&self, known: &mut Known) {
         let mut before = usize::MAX;
         loop {
@@ -323,7 +318,7 @@ impl Run<'_> {
             }
         };
         each_object(&*self.shared.remote, PACKS, None, look).await?;
-        // After the listing: who wrote something anew that is listed had marked the damage before.
+        // Read after listing: damage is marked before its replacement pack is written.
         self.shared.read_marks().await?;
         let server = server_time(self.shared).await?;
         let mut limits = Limits::default();
@@ -353,7 +348,7 @@ impl Run<'_> {
         }))
     }
 
-    /// Which records live, by all that journals carry and more.
+    /// Determines the live records from a replica at least as current as the journals.
     ///
     /// **Errors**: [`CollectError::Behind`].
     async fn lives(&self, known: &Known) -> Result<Lives<'_>, CollectError> {
@@ -373,8 +368,8 @@ impl Run<'_> {
         })
     }
 
-    /// Which of the packs that would go have not been needed for long enough. Notes since when the others are,
-    /// and what the operator lets go, unless it is a dry run.
+    /// Returns the deletable packs whose grace period is over. Except in a dry run, persists when
+    /// each pack died and whether it is exempt from the safety limit.
     fn ripe(
         &self,
         plan: &Plan,
@@ -387,7 +382,8 @@ impl Run<'_> {
         let going = plan.packs.iter().filter(|(_, fate)| fate.goes());
         for (listed, fate) in going {
             let known = before.get(&listed.pack);
-            // Contents that were seen in other packs are no loss, though the records that named both are gone later.
+            // Deleting a replaced pack loses nothing, even after the records naming both copies are
+            // gone.
             let is_allowed = order.force || *fate == Fate::Replaced;
             let dead = Dead {
                 since: known.map_or(now, |dead| now.min(dead.since)),
@@ -405,7 +401,7 @@ impl Run<'_> {
         Ok(ripe)
     }
 
-    /// Takes the collector through all its states until it rests and nothing is left to condemn.
+    /// Runs the collector until it is idle with nothing left to condemn.
     async fn drive(
         &self,
         mut collector: Collector,
@@ -416,7 +412,7 @@ impl Run<'_> {
     ) -> Result<(), CollectError> {
         let mut going = going.into_iter().peekable();
         let mut looks = 0;
-        // What was asked about, until the answer is written.
+        // The packs under review, until the outcome is written.
         let mut asked = BTreeSet::new();
         loop {
             collector = match collector {
@@ -442,7 +438,7 @@ impl Run<'_> {
                     self.read_journals(known).await?;
                     let lives = self.lives(known).await?;
                     asked.clone_from(look.condemned());
-                    // As before: what is dead must be so for whoever has nothing but the bucket.
+                    // Dead records must also be dead to a node that has only the bucket.
                     self.mesh.carry(self.shared).await?;
                     match known.damaged.is_empty() {
                         true => tokio::task::block_in_place(|| {
@@ -494,11 +490,11 @@ impl Run<'_> {
         }
     }
 
-    /// Writes anew what is needed of packs of which little is, or that are small and many. They have no use
-    /// then, and a later run deletes them. Returns how many paths were written.
+    /// Repacks the live data of sparse packs, and of small packs if there are many. A later run
+    /// deletes the old packs. Returns the number of paths written.
     async fn rewrite_sparse(&self, plan: &Plan, known: &Known) -> Result<u64, CollectError> {
         let small = plan.repack().filter(|(_, why)| *why == Repack::Small);
-        // One for another would never end.
+        // Replacing one small pack with another would never end.
         let are_small_many = small.count() >= SMALL_MIN;
         let is_worth_it = |(_, why): &(PackId, Repack)| *why == Repack::Sparse || are_small_many;
         let without = plan.repack().filter(is_worth_it);
@@ -515,8 +511,8 @@ impl Run<'_> {
         Ok(written.len() as u64)
     }
 
-    /// Notes packs that nothing needs any more because all of it was written again. The next plan may not see
-    /// why: when paths are signed again, the records that named these packs are dead.
+    /// Records packs as fully replaced. The next plan may not detect this, because re-signing a
+    /// path kills the records that named them.
     fn note_replaced(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
         let mut noted = read_dead(&self.dead_file);
         let (since, is_allowed) = (unix_now(), true);
@@ -524,8 +520,8 @@ impl Run<'_> {
         note_dead(&self.dead_file, &noted).map_err(CollectError::Noted)
     }
 
-    /// Writes durable paths again of which the bucket has lost something, as far as this node or another has
-    /// them. Returns how many were written, and the others.
+    /// Uploads durable paths that lost data again, if any node has them. Returns the number written
+    /// and the paths still lost.
     async fn heal(&self, plan: &Plan) -> Result<(u64, Vec<StorePath>), CollectError> {
         let (view, broken) = (self.mesh.view.clone(), plan.broken.clone());
         let found = spawn_blocking(move || {
@@ -538,7 +534,7 @@ impl Run<'_> {
         });
         let mut left: BTreeMap<Key, StorePath> = joined(found.await);
         let mut written = 0;
-        // Packs that turn out to be gone in one round are not relied on in the next.
+        // Each round avoids the packs found missing in the previous one.
         for _ in 0..HEAL_ROUNDS {
             let keys = left.keys().copied().collect();
             let done = rewrite(self.app, self.mesh, self.shared, &keys, &BTreeSet::new()).await?;
@@ -551,12 +547,12 @@ impl Run<'_> {
         tracing::error!(
             written,
             left = left.len(),
-            "the bucket has lost something; paths were written again"
+            "the bucket has lost data; paths were written again"
         );
         Ok((written, left.into_values().collect()))
     }
 
-    /// The paths that these records say there are, as far as they live.
+    /// The paths of the live records among `dots`.
     async fn living_paths(&self, dots: impl IntoIterator<Item = Dot>) -> BTreeSet<Key> {
         let view = self.mesh.view.clone();
         let dots: Vec<Dot> = dots.into_iter().collect();
@@ -590,7 +586,7 @@ impl Run<'_> {
         }
     }
 
-    /// Which of these packs a listing shows.
+    /// The subset of `packs` that appears in a listing.
     async fn listed(&self, packs: &BTreeSet<PackId>) -> Result<BTreeSet<PackId>, CollectError> {
         let mut there = BTreeSet::new();
         let look = |object: Object| {
@@ -604,7 +600,7 @@ impl Run<'_> {
         Ok(there)
     }
 
-    /// Deletes versions that nobody looks at any more.
+    /// Deletes outdated condemnations and damage marks.
     async fn clear_away(&self) -> Result<(), CollectError> {
         let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
@@ -616,9 +612,7 @@ impl Run<'_> {
     }
 }
 
-/// What time the server has: it dates what it is given.
-///
-/// **Errors**: the server's.
+/// Reads the server's clock from the timestamp of a probe object.
 pub(crate) async fn server_time(shared: &SharedBucket) -> Result<UnixTime, BucketError> {
     let number = u64::from_le_bytes(random());
     let key = format!("check/clock-{number:016x}");
@@ -626,20 +620,20 @@ pub(crate) async fn server_time(shared: &SharedBucket) -> Result<UnixTime, Bucke
     let mut modified = None;
     let look = |object: Object| modified = Some(object.modified);
     each_object(&*shared.remote, &key, None, look).await?;
-    // It does no harm there.
+    // A leftover probe is harmless.
     let _ = shared.remote.delete(&key).await;
     let gone = BucketError::NotFound { key };
     Ok(unix_time(modified.ok_or(gone)?))
 }
 
-/// Which records live.
+/// A snapshot of record liveness.
 struct Lives<'a> {
     view: crate::mesh::view::DirectoryView,
-    /// All that do, and whether they are durable.
+    /// Each live record and whether it is durable.
     living: HashMap<Dot, bool>,
-    /// Whether all of these are.
+    /// Whether all live records are durable.
     are_durable: bool,
-    /// Those that are taken for dead.
+    /// Records treated as dead.
     gone: &'a HashSet<Dot>,
 }
 
@@ -652,7 +646,7 @@ impl Lives<'_> {
             Some(true) => Life::Durable,
             Some(false) => Life::Live,
             None => match self.view.life(*dot) {
-                // A keeper is about to find that the record in its place needs the same packs.
+                // The superseding record is about to reference the same packs.
                 Life::Dead if !self.are_durable && self.view.is_said_again(*dot) => Life::Lingering,
                 life => life,
             },
@@ -695,11 +689,11 @@ fn unix_time(at: SystemTime) -> UnixTime {
 struct Dead {
     /// In seconds since 1970.
     since: u64,
-    /// Whether it may go however many go with it: the operator said so, or all of it is in other packs.
+    /// Exempt from the safety limit: the operator forced it, or other packs hold all its data.
     is_allowed: bool,
 }
 
-/// What is noted of dead packs. If that was lost they have died just now.
+/// Reads the list of dead packs. If the file is lost, their grace periods restart.
 fn read_dead(file: &Path) -> BTreeMap<PackId, Dead> {
     let text = read_file(file).unwrap_or_default();
     let lines = text.lines().filter_map(|line| {
@@ -726,21 +720,21 @@ fn note_dead(file: &Path, dead: &BTreeMap<PackId, Dead>) -> Result<(), crate::da
     )
 }
 
-/// Said in the file of a dead pack that may go however many do.
+/// Marks a dead pack as exempt from the safety limit.
 const ALLOWED: &str = "allowed";
-/// Segments that are folded while nobody else asks the directory.
+/// Segments folded per acquisition of the directory lock.
 const HEARD_AT_ONCE: usize = 256;
 /// Entries of journals that are read at once.
 const READS_MAX: usize = 16;
-/// Small packs with which it is worth it to make larger ones of them.
+/// Minimum number of small packs worth merging.
 const SMALL_MIN: usize = 8;
-/// Packs that one run makes needless.
+/// Maximum packs repacked per run.
 const REPACKED_MAX: usize = 64;
-/// Paths that one run writes again.
+/// Maximum paths repaired per run.
 const HEALED_MAX: usize = 1024;
 const HEAL_ROUNDS: usize = 3;
 /// Packs that are deleted at once.
 const DELETES_MAX: usize = 16;
-/// Times it is looked whether doomed packs are gone.
+/// Maximum checks that doomed packs are gone.
 const LOOKS_MAX: u32 = 10;
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

@@ -22,17 +22,16 @@ use crate::http::error::chain;
 use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 
-/// This keeper's journal in the bucket.
 pub(super) struct Journal {
     identity: Identity,
     next: u64,
-    /// How far each log is in it.
+    /// The last journaled sequence number of each log.
     carried: BTreeMap<NodeId, u64>,
     path: PathBuf,
 }
 
 impl Journal {
-    /// Finds out how far the journal goes. Returns once the bucket has answered.
+    /// Finds the end of the journal. Retries until the bucket responds.
     pub(super) async fn begin(app: &App, mesh: &Arc<Mesh>, shared: &SharedBucket) -> Journal {
         let mut pause = RETRY_MIN;
         let last = loop {
@@ -59,7 +58,7 @@ impl Journal {
         journal
     }
 
-    /// Writes which cluster this is where [`crate::http::bucket`] looks for it, if nobody has.
+    /// Writes the cluster's genesis for [`crate::http::bucket`] to find, unless it exists.
     async fn publish_genesis(app: &App, mesh: &Mesh, shared: &SharedBucket) {
         let Some((whole, _)) = app.open_bucket("") else {
             return;
@@ -100,7 +99,7 @@ impl Journal {
         }))
     }
 
-    /// The notes about the logs count only if the bucket still has the entry it was noted with.
+    /// Loads the saved log positions, which are valid only if saved for entry `last`.
     fn read_carried(&mut self, last: &str) {
         let text = read_file(&self.path).unwrap_or_default();
         let mut lines = text.lines();
@@ -114,7 +113,7 @@ impl Journal {
         self.carried = carried.collect();
     }
 
-    /// Carries what logs said since the last entry; whether there was anything.
+    /// Journals new log segments. Returns whether there were any.
     pub(super) async fn carry(
         &mut self,
         mesh: &Arc<Mesh>,
@@ -123,7 +122,7 @@ impl Journal {
         self.write(mesh, shared, Vec::new()).await
     }
 
-    /// Writes entries until the journal has these references and all of the logs; whether there were any.
+    /// Journals all new log segments and `references`. Returns whether any entry was written.
     pub(super) async fn write(
         &mut self,
         mesh: &Arc<Mesh>,
@@ -137,7 +136,7 @@ impl Journal {
             let looked =
                 spawn_blocking(move || looking.view.segments_beyond(&carried, SEGMENTS_LEN_MAX));
             let beyond = joined(looked.await);
-            // References come last: what they are about is in the journal then.
+            // References come last, so that their records are already in the journal.
             let said = match beyond.is_all {
                 true => take_some(&mut references),
                 false => Vec::new(),
@@ -166,7 +165,7 @@ impl Journal {
         Ok(self.next > before)
     }
 
-    /// Calls durable what puts caches into escrow, now that the journal has all that logs say.
+    /// Announces escrow records as durable, now that the journal is up to date.
     async fn tell_escrows(&self, mesh: &Arc<Mesh>) {
         let (mesh, carried) = (Arc::clone(mesh), self.carried.clone());
         let told = spawn_blocking(move || {
@@ -178,7 +177,7 @@ impl Journal {
         joined(told.await);
     }
 
-    /// Notes how far the logs are in the journal. If that is lost, they are carried once more.
+    /// Saves the log positions. If they are lost, the logs are journaled again.
     fn note(&self, last: &str) {
         let lines = self
             .carried
@@ -186,10 +185,7 @@ impl Journal {
             .map(|(node, seq)| format!("{node} {seq}\n"));
         let text = format!("{last}\n{}", lines.collect::<String>());
         if let Err(error) = replace_file(&self.path, &text, Secrecy::Public) {
-            tracing::warn!(
-                cause = chain(&error),
-                "how far the journal goes is not noted"
-            );
+            tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
     }
 }
@@ -206,16 +202,16 @@ fn take_some(references: &mut Vec<Reference>) -> Vec<Reference> {
     references.split_off(references.len() - count)
 }
 
-/// Segments of logs that a journal does not carry yet.
+/// Log segments that are not journaled yet.
 pub(crate) struct Beyond {
     pub(crate) segments: Vec<Vec<u8>>,
-    /// How far each log is with these.
+    /// The position of each log after these segments.
     pub(crate) carried: BTreeMap<NodeId, u64>,
-    /// Whether that is all there is.
+    /// Whether no further segments remain.
     pub(crate) is_all: bool,
 }
 
-/// Where, below the prefix of the configuration, it says which clusters there are.
+/// Key prefix of genesis objects, below the configured prefix.
 pub(crate) const GENESES: &str = "cluster/";
 
 /// The key of a cluster's genesis.
@@ -225,7 +221,7 @@ pub(crate) fn genesis_key(cluster: &ClusterId) -> String {
 
 /// Bytes of segments in one entry.
 const SEGMENTS_LEN_MAX: usize = 8 << 20;
-/// Bytes of references in one entry, and of one at most, with that for each pack.
+/// Maximum bytes of references per entry, then per reference and per referenced pack.
 const REFERENCES_LEN_MAX: usize = 4 << 20;
 const REFERENCE_LEN: usize = 64;
 const NEED_LEN: usize = 24;

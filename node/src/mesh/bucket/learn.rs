@@ -1,4 +1,4 @@
-//! Learns which packs the bucket has, and what lies where in them.
+//! Builds and refreshes the index of the bucket's packs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 
 impl SharedBucket {
-    /// Notes the end of a look that began at `begun`.
+    /// Records the completion of a refresh started at `begun`.
     fn has_looked(&self, begun: Instant) {
         self.looked
             .send_modify(|looked| *looked = (*looked).max(Some(begun)));
     }
 
-    /// Learns which packs there are from a listing.
+    /// Refreshes the index from a full listing.
     ///
-    /// **Errors**: the bucket's; what was learnt stays.
+    /// **Errors**: bucket errors; progress is kept.
     pub(crate) async fn learn_all(self: &Arc<Self>) -> Result<(), ReadError> {
         let begun = Instant::now();
         let looking = Arc::clone(self);
@@ -46,14 +46,14 @@ impl SharedBucket {
         };
         each_object(&*self.remote, PACKS, None, look).await?;
         self.learn(unknown).await?;
-        // Packs that came while it was listed are not among those that were known before.
+        // Packs added during the listing are not in `before`, so they stay.
         let gone: Vec<&PackId> = before.difference(&listed).collect();
         gone.iter().for_each(|pack| self.index.forget(**pack));
         if !gone.is_empty() {
-            // The first listing since the start meets packs again that left long ago.
+            // The first listing after startup also reports packs deleted long ago.
             tracing::debug!(
                 packs = gone.len(),
-                "packs that were known are not in the bucket"
+                "indexed packs are missing from the bucket"
             );
         }
         for pack in damaged.difference(&listed) {
@@ -64,9 +64,9 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Learns of packs that journals of `keepers` name and that are not known yet.
+    /// Indexes new packs named in the journals of `keepers`.
     ///
-    /// **Errors**: the bucket's; what was learnt stays.
+    /// **Errors**: bucket errors; progress is kept.
     pub(crate) async fn learn_new(
         self: &Arc<Self>,
         keepers: impl IntoIterator<Item = NodeId>,
@@ -76,7 +76,7 @@ impl SharedBucket {
         let known = joined(spawn_blocking(move || looking.index.packs()).await);
         let mut keepers = keepers.into_iter().peekable();
         if keepers.peek().is_none() {
-            // Nothing else is asked then, and this is how an outage is noticed, and its end.
+            // No other request follows, so probe to detect the start or end of an outage.
             self.ask().await?;
         }
         for keeper in keepers {
@@ -115,15 +115,15 @@ impl SharedBucket {
         Ok(packs.map(|(pack, _)| *pack).collect())
     }
 
-    /// Reads the ends of packs. Those that cannot be read although the bucket answers are left out, until the
-    /// next listing.
+    /// Indexes packs from their trailers. If the bucket responds, unreadable packs are skipped
+    /// until the next listing.
     ///
-    /// **Errors**: the bucket's, if it does not answer; what was learnt stays.
+    /// **Errors**: the bucket does not respond; progress is kept.
     async fn learn(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
         let unread = self.read_ends(packs).await;
         let (mut left_out, failed): (Vec<_>, Vec<_>) =
             { unread.into_iter() }.partition(|unread| unread.error.is_of_object());
-        // Once more: a pack whose turn came in a short outage is as good as the others.
+        // Retry once, in case of a brief outage.
         let failed = failed.into_iter().map(|unread| (unread.pack, unread.len));
         left_out.extend(self.read_ends(failed.collect()).await);
         let Some(first) = left_out.first() else {
@@ -142,7 +142,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Reads the ends of packs, and returns those where that failed.
+    /// Reads pack trailers and returns the failures.
     async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<Unread> {
         let mut packs = packs.into_iter();
         let mut reading = JoinSet::new();
@@ -159,7 +159,7 @@ impl SharedBucket {
             };
             match joined(read) {
                 (pack, _, Ok(contents)) => self.add(pack, contents).await,
-                // It was deleted since it was listed.
+                // Deleted since the listing.
                 (_, _, Err(BucketError::NotFound { .. })) => {}
                 (pack, len, Err(error)) => unread.push(Unread { pack, len, error }),
             }
@@ -168,7 +168,7 @@ impl SharedBucket {
 
     /// The contents of a pack of `len` bytes.
     ///
-    /// **Errors**: the bucket's; [`BucketError::Lied`] if it is no whole pack.
+    /// **Errors**: bucket errors; [`BucketError::Lied`] if the object is not a complete pack.
     async fn contents(&self, pack: PackId, len: u64) -> Result<PackContents, BucketError> {
         let key = pack.object_key();
         let mut from = len.saturating_sub(PACK_END_LEN);
@@ -183,19 +183,19 @@ impl SharedBucket {
         Err(BucketError::Lied {
             operation: Operation::Get,
             key,
-            reason: "it is no whole pack".to_owned(),
+            reason: "not a complete pack".to_owned(),
         })
     }
 }
 
-/// A pack whose end could not be read.
+/// A pack whose trailer could not be read.
 struct Unread {
     pack: PackId,
     len: u64,
     error: BucketError,
 }
 
-/// Keeps what is known of the bucket up to date, until the mesh is stopped.
+/// Keeps the bucket index up to date until the mesh stops.
 pub(crate) async fn tend(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     let mut pause = PAUSE_MIN;
     loop {
@@ -212,19 +212,19 @@ pub(crate) async fn tend(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     tracing::info!(
         bucket = shared.name,
         objects = shared.index.len(),
-        "the bucket is known"
+        "indexed the bucket"
     );
     mesh.sources_changed.send_replace(());
     let mut listed = Instant::now();
     let mut is_down = false;
     loop {
-        // While nothing can be had of it nobody asks, so it is for this to see that it is back.
+        // Fetches skip an unreachable bucket, so this task has to detect its recovery.
         let every = match is_down {
             false => LEARN_EVERY,
             true => LOOK_AFTER_FAILURE,
         };
         let _ = timeout(every, shared.news.notified()).await;
-        // One word is often followed by others; who misses something does not wait for them.
+        // Announcements come in bursts, so wait for more. An index miss ends the wait.
         let _ = timeout(LEARN_PAUSE, shared.missed.notified()).await;
         let keepers = mesh
             .view
@@ -254,14 +254,14 @@ pub(crate) async fn tend(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     }
 }
 
-/// Ends of packs that are read at once.
+/// Maximum concurrent trailer reads.
 const ENDS_AT_ONCE: usize = 16;
-/// After a bucket could not be read.
+/// Backoff after a failed listing.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// How often a bucket that fails is looked at.
+/// Poll interval during an outage.
 const LOOK_AFTER_FAILURE: Duration = Duration::from_secs(5);
-/// How often journals are looked at without a word of their keepers.
+/// Poll interval for journals when no announcement arrives.
 const LEARN_EVERY: Duration = Duration::from_secs(5 * 60);
 const LEARN_PAUSE: Duration = Duration::from_millis(300);
 /// How often all packs are listed.

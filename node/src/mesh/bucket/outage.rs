@@ -1,5 +1,4 @@
-//! Log lines about a bucket that does not answer: a line at the beginning, one at the end, and a summary now
-//! and then between.
+//! Logs a bucket outage: one line at the start, one at the end, and periodic summaries.
 
 use std::error::Error;
 use std::sync::{Mutex, MutexGuard};
@@ -7,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::http::error::chain;
 
-/// Whether the bucket answers, as far as the log has it.
+/// The current outage, if any.
 #[derive(Default)]
 pub(super) struct Outage(Mutex<Option<Began>>);
 
@@ -24,12 +23,12 @@ struct Began {
     /// When the last line was logged.
     logged: Instant,
     failures: u64,
-    /// Whether writes failed: that the bucket can be read is not the end then.
+    /// If writes failed, a successful read does not end the outage.
     writes_fail: bool,
 }
 
 impl Outage {
-    /// Notes that the bucket did not answer.
+    /// Records a failed request.
     pub(super) fn goes_on(&self, bucket: &str, asked: Asked, cause: &(dyn Error + 'static)) {
         let cause = chain(cause);
         match note(&mut self.state(), asked, Instant::now()) {
@@ -41,7 +40,7 @@ impl Outage {
         }
     }
 
-    /// Notes that the bucket answered.
+    /// Records a successful request.
     pub(super) fn is_over(&self, bucket: &str, asked: Asked) {
         let ends = |began: &mut Began| asked == Asked::ToWrite || !began.writes_fail;
         let Some(began) = self.state().take_if(ends) else {
@@ -56,7 +55,7 @@ impl Outage {
     }
 }
 
-/// Counts a failure; how many there were, if that is to be logged.
+/// Counts a failure. Returns the total if a log line is due.
 fn note(state: &mut Option<Began>, asked: Asked, now: Instant) -> Option<u64> {
     let began = state.get_or_insert(Began {
         at: now,
@@ -79,9 +78,9 @@ const SUMMARY_EVERY: Duration = Duration::from_secs(10 * 60);
 mod tests {
     use super::*;
 
-    /// 115 warnings in three minutes.
+    /// Regression: an outage logged 115 warnings in three minutes.
     #[test]
-    fn an_outage_is_a_line_at_its_beginning_and_a_summary_now_and_then() {
+    fn an_outage_is_logged_at_its_start_and_then_periodically() {
         let (mut state, start) = (None, Instant::now());
         let logged = (0..1500).filter_map(|second| {
             let failures = note(

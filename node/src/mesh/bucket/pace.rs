@@ -1,19 +1,19 @@
-//! How large packs are, and how many are sent at once, by the speed of the line. Pure.
+//! Chooses pack size and upload concurrency from the link speed. Does no I/O.
 
 use attic_store::bucket::pack::PACK_LEN_TARGET;
 
-/// How packs are sent. Over a slow line they are small and go one after another, so that little has to be
-/// sent again when an upload fails.
+/// Upload settings. A slow link gets small, sequential packs, so that a failed upload wastes
+/// little.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pace {
-    /// Bytes from which on a pack is sent.
+    /// Size in bytes at which a pack is uploaded.
     pub(super) pack_len: usize,
-    /// Packs on their way.
+    /// Maximum uploads in flight.
     pub(super) uploads_max: usize,
 }
 
 impl Pace {
-    /// The pace for a line of this speed. One that is not known yet may be slow.
+    /// An unknown speed is treated as slow.
     pub(super) fn of(bytes_per_second: Option<u64>) -> Pace {
         let len = bytes_per_second.unwrap_or(0).saturating_mul(UPLOAD_SECONDS);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
@@ -24,15 +24,15 @@ impl Pace {
         }
     }
 
-    /// Bytes of new packs after which their paths are called durable.
+    /// Bytes of new packs after which their paths are announced as durable.
     pub(super) fn batch_len(self) -> usize {
         self.pack_len * BATCH_PACKS
     }
 }
 
-/// How long one upload takes at best.
+/// Target duration of one upload.
 const UPLOAD_SECONDS: u64 = 16;
-/// A collection writes smaller packs again, together with others.
+/// Collection merges packs smaller than this.
 const PACK_LEN_MIN: usize = 4 << 20;
 const BATCH_PACKS: usize = 8;
 
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packs_are_as_large_as_the_line_carries_in_some_seconds() {
+    fn pack_size_follows_link_speed() {
         for (speed, pack_len, uploads_max) in [
             (None, 4 << 20, 1),
             (Some(8 << 10), 4 << 20, 1),

@@ -1,4 +1,4 @@
-//! Packs that are being made and written.
+//! Builds and uploads packs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use crate::app::App;
 use crate::auth::random;
 use crate::http::ingest::joined;
 
-/// Packs that are being made and written.
+/// The packs of one batch.
 pub(super) struct Packing {
     app: Arc<App>,
     shared: Arc<SharedBucket>,
-    /// Packs that are not to be relied on, as they are to go.
+    /// Packs that must not be referenced because they will be deleted.
     without: Arc<BTreeSet<PackId>>,
     builder: PackBuilder,
     /// The pack into which this batch puts each chunk and manifest.
@@ -46,7 +46,7 @@ impl Packing {
         }
     }
 
-    /// Sees to it that all of a NAR is in packs; returns these, with the bytes it needs of each.
+    /// Ensures that the whole NAR is in packs. Returns the bytes it uses in each.
     pub(super) async fn add(&mut self, item: &Item) -> Result<BTreeMap<PackId, u32>, WriteError> {
         let mut needs = BTreeMap::new();
         let mut need = |pack: PackId, len: u32| {
@@ -69,7 +69,7 @@ impl Packing {
                             return Ok((entry, Chunk::In(pack)));
                         }
                         match shared.find(entry.id.as_bytes())? {
-                            // Another version may have compressed it to something else.
+                            // Another version may have compressed the chunk differently.
                             Some(Place { pack, len, .. })
                                 if len == entry.frame_len && !without.contains(&pack) =>
                             {
@@ -98,7 +98,7 @@ impl Packing {
                     }
                     Chunk::New(frame) => {
                         let key = *entry.id.as_bytes();
-                        // It may occur twice in a group.
+                        // A chunk may occur twice in a group.
                         if let Some(pack) = self.placed.get(&key) {
                             need(*pack, entry.frame_len);
                             continue;
@@ -134,7 +134,7 @@ impl Packing {
         Pace::of(self.shared.remote.health().upload_bytes_per_second)
     }
 
-    /// Whether so much was written that its paths are to be called durable.
+    /// Whether enough is written to end the batch and announce its paths as durable.
     pub(super) fn is_batch(&self) -> bool {
         self.written >= self.pace().batch_len()
     }
@@ -146,7 +146,7 @@ impl Packing {
         Ok(())
     }
 
-    /// Begins to write the pack that is being made; waits if too many are on their way.
+    /// Starts uploading the current pack. Waits if too many uploads are in flight.
     async fn write_one(&mut self) -> Result<(), WriteError> {
         while self.writing.len() >= self.pace().uploads_max {
             self.next_written().await?;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use attic_store::bucket::{Answer, Bucket, Counters, Health, Page};
 use bytes::Bytes;
 
-/// What of a bucket lies below a prefix.
 pub(crate) struct Prefixed {
     whole: Arc<dyn Bucket>,
     prefix: String,

@@ -1,13 +1,13 @@
-//! Finds what decayed in the bucket, and has it written anew.
+//! Detects and repairs corruption in the bucket.
 //!
-//! Whoever reads damaged bytes there does not use that copy for a while, and tells a keeper. A keeper believes
-//! what it reads itself, twice in a row, as the network or a disk may have erred: so it reads the whole pack. It
-//! reads each pack once in `s3.scrub-period`, too, or its share of them where there are other keepers. A pack that
-//! has another length than before is damaged without that.
+//! A node that reads damaged bytes avoids that copy for a while and reports it to a keeper. The
+//! keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because
+//! network and disk errors can be transient. Keepers also divide up all packs and read each once
+//! per `s3.scrub-period`. A pack whose length changed counts as damaged without a read.
 //!
-//! A pack in which a keeper found damage gets a mark in the bucket, an empty object, and keeps it until it is gone,
-//! or turns out to be whole: no keeper relies on such a pack, or takes it for a better copy of what was written anew.
-//! Then the bucket is collected, which writes anew what is needed of it ([`super::collect`]).
+//! The keeper marks a damaged pack with an empty object, which stays until the pack is deleted or
+//! proves intact. No keeper relies on a marked pack or prefers it to a rewritten copy. A collection
+//! then rewrites its live data ([`super::collect`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -35,19 +35,19 @@ use crate::mesh::Mesh;
 use crate::mesh::query::{PACKS_MAX, Query, Reply};
 use crate::recent::{Bounds, Recent};
 
-/// What is known of damage in a bucket.
+/// Known and suspected damage in a bucket.
 pub(super) struct Damage {
-    /// Packs of which something is damaged: found here, or marked by a keeper.
+    /// Damaged packs, found locally or marked by a keeper.
     pub(super) packs: BTreeSet<PackId>,
-    /// Of these, those that no keeper has heard of.
+    /// Damaged packs not yet reported to a keeper.
     untold: BTreeSet<PackId>,
-    /// Of these, those that are marked.
+    /// Damaged packs that are marked in the bucket.
     marked: BTreeSet<PackId>,
-    /// Packs that a keeper is to read through, and how often that went wrong.
+    /// Packs awaiting verification by a keeper, with their failure counts.
     suspects: BTreeMap<PackId, u32>,
-    /// Packs of which some copies are not used, and since when.
+    /// Packs with copies that are being avoided, and since when.
     doubted: BTreeMap<PackId, Instant>,
-    /// Packs that were read through lately.
+    /// Recently verified packs.
     examined: Recent<PackId, ()>,
 }
 
@@ -67,7 +67,7 @@ impl Damage {
         }
     }
 
-    /// Notes damage that was found here; whether it is news.
+    /// Records locally found damage. Returns whether it is new.
     pub(super) fn note(&mut self, pack: PackId) -> bool {
         self.suspects.remove(&pack);
         let is_news = self.packs.insert(pack);
@@ -77,7 +77,7 @@ impl Damage {
         is_news
     }
 
-    /// Notes a pack that is to be read through; whether that is news.
+    /// Queues a pack for verification. Returns whether the suspicion is new.
     fn suspect(&mut self, pack: PackId) -> bool {
         let is_news = !self.packs.contains(&pack) && !self.suspects.contains_key(&pack);
         if is_news && self.suspects.len() < SUSPECTS_MAX {
@@ -86,7 +86,7 @@ impl Damage {
         is_news
     }
 
-    /// Notes packs that are to be read through because it is their turn, however many.
+    /// Queues packs for their scheduled scrub, ignoring the queue limit.
     fn have_turns(&mut self, packs: Vec<PackId>) {
         for pack in packs {
             if !self.packs.contains(&pack) {
@@ -95,20 +95,20 @@ impl Damage {
         }
     }
 
-    /// Notes that a pack was not read well while others could be; how often that was so.
+    /// Counts a failed verification outside an outage. Returns the pack's total.
     fn failed(&mut self, pack: PackId) -> u32 {
         let failures = self.suspects.entry(pack).or_default();
         *failures += 1;
         *failures
     }
 
-    /// Notes that a pack was read through.
+    /// Records that a pack was verified.
     fn examined(&mut self, pack: PackId) {
         self.suspects.remove(&pack);
         self.examined.keep(pack, (), 1, Instant::now());
     }
 
-    /// Forgets a pack that is gone, or was found to be whole.
+    /// Drops a pack that is deleted or proved intact.
     pub(super) fn forget(&mut self, pack: &PackId) {
         self.packs.remove(pack);
         self.untold.remove(pack);
@@ -116,7 +116,7 @@ impl Damage {
         self.suspects.remove(pack);
     }
 
-    /// Takes on the marks of all keepers. One that is gone was taken back.
+    /// Applies all keepers' marks. A mark that disappeared was withdrawn.
     fn take_marks(&mut self, marked: BTreeSet<PackId>) {
         let gone = self.marked.difference(&marked);
         let gone: Vec<PackId> = gone
@@ -128,7 +128,7 @@ impl Damage {
         self.marked = marked;
     }
 
-    /// Packs that were doubted for long enough by now, or are whole by what was read of them.
+    /// Removes and returns the packs whose doubt expired without confirmed damage.
     fn doubted_no_more(&mut self) -> Vec<PackId> {
         let is_over = |(pack, since): &(&PackId, &Instant)| {
             !self.packs.contains(pack) && since.elapsed() >= DOUBTED_FOR
@@ -140,26 +140,26 @@ impl Damage {
     }
 }
 
-/// How reading suspects went.
+/// The outcome of a verification round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Examined {
-    /// All were read.
+    /// All suspects were read.
     All,
-    /// Something was wrong with some: they are to be read again.
+    /// Some suspects failed and need another read.
     Again,
     /// The bucket does not answer.
     Unanswered,
 }
 
-/// What a pack turned out to be.
+/// The result of verifying a pack.
 enum Finding {
-    /// It is whole, or gone.
+    /// Intact or deleted.
     Whole,
-    /// These copies are damaged; all of it if there are none.
+    /// The damaged copies. Empty if the whole pack is damaged.
     Damaged(Vec<([u8; 32], Place)>),
 }
 
-/// Looks after damage, until the mesh is stopped.
+/// Scrubs the bucket and repairs or reports damage until the mesh stops.
 pub(crate) async fn scrub(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     shared.known().await;
     let period = app.config.s3.as_ref().map(|s3| s3.scrub_period);
@@ -178,7 +178,7 @@ pub(crate) async fn scrub(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<SharedBuck
                     (true, Examined::All) => sweep.pause(),
                     (true, Examined::Again) => READ_AGAIN_AFTER,
                     (false, _) | (_, Examined::Unanswered) => {
-                        // Not whenever somebody says something: each time costs a look at the whole bucket.
+                        // Do not wake for new reports: each attempt lists the whole bucket.
                         sleep(TRY_AGAIN_AFTER).await;
                         continue;
                     }
@@ -198,20 +198,20 @@ pub(crate) async fn scrub(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<SharedBuck
 }
 
 impl SharedBucket {
-    /// Leaves a copy alone that is not what it should be, and has a keeper read its pack through.
+    /// Stops using a bad copy and queues its pack for verification by a keeper.
     pub(crate) fn doubt(&self, key: &[u8; 32], at: &Place) {
-        // It may have been collected.
+        // The pack may have been collected.
         if !self.index.packs().contains(&at.pack) {
             return;
         }
         self.index.forget_copy(key, at);
         self.damage().doubted.insert(at.pack, Instant::now());
         if self.suspect(at.pack) {
-            tracing::error!(pack = %at.pack, offset = at.offset, "other bytes in the bucket than expected");
+            tracing::error!(pack = %at.pack, offset = at.offset, "unexpected bytes in the bucket");
         }
     }
 
-    /// Has a keeper read a pack through that may be damaged; whether that is news.
+    /// Queues a pack for verification by a keeper. Returns whether the suspicion is new.
     pub(crate) fn suspect(&self, pack: PackId) -> bool {
         let is_news = self.damage().suspect(pack);
         if is_news {
@@ -220,8 +220,8 @@ impl SharedBucket {
         is_news
     }
 
-    /// Has packs read through that a member suspects, but for those that were lately, and those that the bucket
-    /// does not have as far as is known. `false` if there is no room for all. Blocks on the disk.
+    /// Queues packs reported by a member, except recently verified or unindexed ones. Returns
+    /// `false` if not all fit. Blocks on the disk.
     pub(crate) fn hear_suspicion(&self, mut packs: Vec<PackId>) -> bool {
         let known = self.index.packs();
         let now = Instant::now();
@@ -237,9 +237,9 @@ impl SharedBucket {
         all
     }
 
-    /// Reads suspects through, each once. What was found by then is not kept waiting for the rest.
+    /// Verifies each suspect once. Ends a long round early so that confirmed damage gets repaired.
     ///
-    /// Takes ten times as long as reading them does: members could suspect the whole bucket.
+    /// Reads only a tenth of the time, because members could report the whole bucket.
     async fn examine_suspects(self: &Arc<Self>) -> Examined {
         let round: Vec<PackId> = self.damage().suspects.keys().copied().collect();
         let until = Instant::now() + ROUND_MIN;
@@ -249,14 +249,15 @@ impl SharedBucket {
             let found = match self.examine(pack).await {
                 Ok(Finding::Whole) => None,
                 Ok(Finding::Damaged(copies)) => Some(copies),
-                // A server breaks off, or answers with some error, where it cannot read its own disk any more.
+                // A server that cannot read its own disk aborts the response or returns an
+                // arbitrary error.
                 Err(error)
                     if !matches!(error, BucketError::Busy { .. }) && self.gives_back().await =>
                 {
                     Some(Vec::new())
                 }
                 Err(error) => {
-                    tracing::debug!(%pack, cause = chain(&error), "a pack was not read through");
+                    tracing::debug!(%pack, cause = chain(&error), "cannot read a pack to verify it");
                     return Examined::Unanswered;
                 }
             };
@@ -281,10 +282,7 @@ impl SharedBucket {
         examined
     }
 
-    /// Reads packs again that are taken for damaged, and takes that back of those that are whole; how many these
-    /// are.
-    ///
-    /// **Errors**: the bucket's.
+    /// Verifies damaged packs again and clears the intact ones. Returns their number.
     pub(super) async fn acquit(self: &Arc<Self>) -> Result<usize, BucketError> {
         let mut acquitted = 0;
         for pack in self.damaged_packs().into_iter().take(ACQUITTED_MAX) {
@@ -298,7 +296,7 @@ impl SharedBucket {
         Ok(acquitted)
     }
 
-    /// Whether the bucket gives back what it was given just now.
+    /// Whether a probe object can be written and read back.
     async fn gives_back(&self) -> bool {
         if let Some(until) = self.remote.health().breaker_open_until {
             let left = until.duration_since(SystemTime::now());
@@ -310,17 +308,17 @@ impl SharedBucket {
             return false;
         }
         let back = self.remote.get(&key, given.len() as u64).await;
-        // It does no harm there.
+        // A leftover probe is harmless.
         let _ = self.remote.delete(&key).await;
         back.is_ok_and(|back| back == given)
     }
 
-    /// Reads a pack through.
+    /// Reads and verifies a whole pack.
     async fn examine(self: &Arc<Self>, pack: PackId) -> Result<Finding, BucketError> {
         let bytes = match self.remote.get(&pack.object_key(), EXAMINED_LEN_MAX).await {
-            // That it is gone, a listing tells.
+            // Missing packs are detected by listing.
             Err(BucketError::NotFound { .. }) => return Ok(Finding::Whole),
-            // Also one in cold storage: nothing that relies on it can be restored.
+            // Includes a pack in cold storage: paths that rely on it cannot be restored.
             Err(error) if error.is_of_object() => return Ok(Finding::Damaged(Vec::new())),
             read => read?,
         };
@@ -332,7 +330,7 @@ impl SharedBucket {
         })
     }
 
-    /// Tells a keeper of damage, and of what may be some; whether one heard of it.
+    /// Reports damaged and suspect packs to a keeper. Returns `false` if no keeper accepts them.
     async fn tell(&self, mesh: &Mesh) -> bool {
         let untold = {
             let damage = self.damage();
@@ -361,7 +359,7 @@ impl SharedBucket {
         false
     }
 
-    /// Marks what was found, and has written anew what is needed of it; whether that went well.
+    /// Marks newly damaged packs and rewrites their live data. Returns whether this succeeded.
     async fn heal(self: &Arc<Self>, app: &Arc<App>) -> bool {
         let found = self.untold();
         if found.is_empty() {
@@ -376,12 +374,12 @@ impl SharedBucket {
         }
         match collect_bucket(app, CollectRequest::default()).await {
             Ok(reply) => {
-                tracing::info!(healed = reply.healed, "damage in the bucket was seen to");
+                tracing::info!(healed = reply.healed, "finished a repair run on the bucket");
                 self.forget_untold(&found);
                 true
             }
             Err(failure) => {
-                tracing::warn!(%failure, "damage in the bucket is not seen to yet");
+                tracing::warn!(%failure, "cannot repair the bucket yet");
                 false
             }
         }
@@ -397,9 +395,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Learns which packs keepers found to be damaged.
-    ///
-    /// **Errors**: the bucket's.
+    /// Reads all keepers' damage marks.
     pub(super) async fn read_marks(&self) -> Result<BTreeSet<PackId>, BucketError> {
         let marks = keys(&*self.remote, DAMAGED).await?;
         let marks = marks.iter().filter_map(|key| marked_pack(key));
@@ -408,9 +404,7 @@ impl SharedBucket {
         Ok(marked)
     }
 
-    /// Forgets damage in packs that are gone.
-    ///
-    /// **Errors**: the bucket's.
+    /// Clears the damage marks of deleted packs.
     pub(super) async fn clear_marks(&self) -> Result<(), BucketError> {
         let marked = self.read_marks().await?;
         for pack in self.damaged_packs() {
@@ -425,7 +419,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// The first packs that no keeper has heard of.
+    /// The next batch of unreported damaged packs.
     fn untold(&self) -> Vec<PackId> {
         let damage = self.damage();
         damage.untold.iter().copied().take(PACKS_MAX).collect()
@@ -437,7 +431,7 @@ impl SharedBucket {
     }
 }
 
-/// Keepers that are connected.
+/// Connected keepers.
 fn keepers(mesh: &Mesh) -> Vec<NodeId> {
     let peers = mesh.network.peers();
     let is_connected = |node: &NodeId| peers.iter().any(|peer| peer.node == *node);
@@ -448,13 +442,13 @@ fn keepers(mesh: &Mesh) -> Vec<NodeId> {
         .collect()
 }
 
-/// Goes through all packs by their names, which are random, once in a period. All keepers are at the same
-/// name at the same time.
+/// Visits all packs once per period in the order of their random ids. All keepers reach the same id
+/// at the same time.
 struct Sweep {
     period: Duration,
-    /// Up to which time packs had their turn.
+    /// The time up to which packs have been scheduled.
     done: Duration,
-    /// Where that is noted, in seconds since 1970: what came up while the node was off has its turn later.
+    /// Persists `done` in Unix seconds, so that packs due during downtime are scrubbed later.
     file: PathBuf,
 }
 
@@ -469,7 +463,7 @@ impl Sweep {
         }
     }
 
-    /// Notes that all packs were read whose turn came.
+    /// Records that all due packs have been verified.
     fn note(&self) {
         if self.period.is_zero() {
             return;
@@ -478,7 +472,7 @@ impl Sweep {
         if let Err(error) = replace_file(&self.file, &text, Secrecy::Public) {
             tracing::debug!(
                 cause = chain(&error),
-                "how far the bucket was read through is not noted"
+                "cannot save the scrub's read position"
             );
         }
     }
@@ -491,7 +485,7 @@ impl Sweep {
         }
     }
 
-    /// This keeper's packs whose turn came since the last call.
+    /// This keeper's share of the packs that became due since the last call.
     async fn turns(&mut self, mesh: &Arc<Mesh>, shared: &Arc<SharedBucket>) -> Vec<PackId> {
         let now = since_1970();
         let since = std::mem::replace(&mut self.done, now);
@@ -510,12 +504,12 @@ impl Sweep {
     }
 }
 
-/// Whether the turn of a pack is between these two times.
+/// Whether a pack becomes due between `since` and `now`.
 fn has_turn(pack: &PackId, period: Duration, since: Duration, now: Duration) -> bool {
     let period = period.as_millis();
     let name = pack.as_bytes().first_chunk().expect("16 bytes");
     let turn = (u128::from(u64::from_be_bytes(*name)) * period) >> 64;
-    // Turns until then, with those before 1970 of a whole period.
+    // Turns up to `at`, counted from one period before 1970 to avoid underflow.
     let turns = |at: Duration| (at.as_millis() + period - turn).checked_div(period);
     turns(now) > turns(since)
 }
@@ -534,24 +528,24 @@ fn marked_pack(key: &str) -> Option<PackId> {
     key.strip_prefix(DAMAGED)?.parse().ok()
 }
 
-/// Where keepers mark damaged packs: one empty object for each.
+/// Key prefix of damage marks: one empty object per pack.
 const DAMAGED: &str = "damaged/";
-/// The longest object that is read through: beyond a full pack there is room for one record.
+/// Maximum size of a verified object: a full pack plus one record.
 const EXAMINED_LEN_MAX: u64 = 160 << 20;
-/// Packs that wait to be read through because somebody suspects them.
+/// Maximum suspects awaiting verification.
 const SUSPECTS_MAX: usize = 4096;
-/// Times that a pack is not read well, while others are, until it counts as damaged.
+/// Failed verifications, outside an outage, after which a pack counts as damaged.
 const FAILURES_MAX: u32 = 2;
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// How long copies are not used that were wrong once, unless a keeper finds more.
+/// How long a bad copy is avoided if no keeper confirms the damage.
 const DOUBTED_FOR: Duration = Duration::from_secs(5 * 60);
-/// Packs that one collection reads again because something needs them that is lost.
+/// Maximum damaged packs verified again by a collection that finds lost data.
 const ACQUITTED_MAX: usize = 64;
-/// How long a pack is not read again because a member suspects it.
+/// How long members' reports about a verified pack are ignored.
 const EXAMINED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
-/// Packs that are remembered as read.
+/// Maximum packs tracked as recently verified.
 const EXAMINED_MAX: usize = 1 << 16;
-/// How long more suspects are read before what was found is mended.
+/// How long a round continues before confirmed damage is repaired.
 const ROUND_MIN: Duration = Duration::from_secs(60);
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
 const TELL_AGAIN_AFTER: Duration = Duration::from_secs(5);
@@ -588,7 +582,7 @@ mod tests {
 
     /// A server that cannot read an object any more answers with an error, each time.
     #[tokio::test]
-    async fn what_cannot_be_read_while_others_can_is_damaged_in_the_end() {
+    async fn a_repeatedly_unreadable_pack_counts_as_damaged() {
         let dir = TempDir::new().unwrap();
         let (remote, shared, [first, _]) = suspicious(&dir).await;
         for round in 1..=FAILURES_MAX {
@@ -607,9 +601,9 @@ mod tests {
         assert_eq!(shared.damaged_count(), 0);
     }
 
-    /// Nothing after it was read through any more.
+    /// Regression: an archived pack blocked verification of all later packs.
     #[tokio::test]
-    async fn a_pack_in_cold_storage_is_damaged_and_keeps_no_other_waiting() {
+    async fn an_archived_pack_counts_as_damaged_and_does_not_block_others() {
         let dir = TempDir::new().unwrap();
         let (remote, shared, [first, second]) = suspicious(&dir).await;
         remote.archive(&first.object_key());
@@ -634,7 +628,7 @@ mod tests {
         assert_eq!(shared.damaged_count(), 0);
     }
 
-    /// A member that suspects healthy packs has each of them read once a day, and what there is not, never.
+    /// Reports cause at most one read per day of a healthy pack, and no read of an unknown one.
     #[tokio::test]
     async fn members_cannot_have_packs_read_again_and_again() {
         let dir = TempDir::new().unwrap();

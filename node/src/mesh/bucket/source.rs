@@ -1,8 +1,7 @@
 //! The bucket as one more source of a download: asked like a peer, last, and never banned.
 //!
-//! What it answers is what it claims to be: frames are compared with the manifest before they are handed
-//! on, so that damage costs another copy and is laid to nobody. Chunks that lie close together in a
-//! pack are read with one request.
+//! Frames are checked against the manifest before they are passed on, so damage causes a read of
+//! another copy rather than a ban. Nearby chunks in a pack are read with one request.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,7 +23,7 @@ use crate::http::error::chain;
 use crate::http::ingest::joined;
 use crate::mesh::link::{Answer, AskId, Asked, Heard, Listener, MEMORY_UNIT, Question, Received};
 
-/// What the bucket is called among peers. Nobody has that key.
+/// The bucket's pseudo node id. No node has this key.
 pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
 
 /// Answers downloads from a bucket. Cheap to clone.
@@ -33,15 +32,15 @@ pub(crate) struct BucketSource {
     shared: Arc<SharedBucket>,
     /// Bytes of chunks in memory, shared with the links to peers.
     memory: Arc<Semaphore>,
-    /// Requests for chunks at a time.
+    /// Limits chunk requests in flight.
     reads: Arc<Semaphore>,
     located: Arc<Mutex<Recent>>,
 }
 
-/// NARs that were asked for lately, the latest last.
+/// Recently requested NARs, newest last.
 type Recent = VecDeque<(Object, Arc<Located>)>;
 
-/// A NAR of which it is known where its chunks lie.
+/// A NAR with the locations of its chunks.
 struct Located {
     encoded: Bytes,
     manifest: Manifest,
@@ -51,13 +50,13 @@ struct Located {
 }
 
 impl Located {
-    /// Whether it need not be looked for again: what is missing may come.
+    /// Whether this entry is still valid. Incomplete entries expire, as missing chunks may appear.
     fn counts(&self) -> bool {
         self.have == Have::Complete || self.at.elapsed() < INCOMPLETE_FOR
     }
 }
 
-/// Chunks that lie close together.
+/// Nearby chunks that are read with one request.
 struct Run {
     pack: PackId,
     range: Range<u64>,
@@ -74,7 +73,7 @@ impl BucketSource {
         }
     }
 
-    /// Asks; answers go to `listener`.
+    /// Starts a request. Answers go to `listener`.
     pub(crate) fn ask(&self, question: Question, listener: &Listener) -> Asked {
         let ask = AskId::next();
         let reply = Reply {
@@ -165,7 +164,7 @@ impl BucketSource {
         };
         let units =
             ((run.range.end - run.range.start) as usize / MEMORY_UNIT + run.chunks.len()) as u32;
-        // What is read may lie in memory.
+        // Reserve memory for the response.
         let Ok(mut memory) = Arc::clone(&self.memory).acquire_many_owned(units).await else {
             return Ok(());
         };
@@ -203,7 +202,7 @@ impl BucketSource {
         Ok(())
     }
 
-    /// Where the chunks of a NAR lie; `None` if the bucket does not have its manifest.
+    /// Locates a NAR's chunks. `None` if the bucket lacks its manifest.
     async fn locate(&self, object: Object) -> Result<Option<Arc<Located>>, ReadError> {
         let known = {
             let located = self.located.lock().expect("no panic under this lock");
@@ -250,14 +249,14 @@ impl BucketSource {
         Ok(Some(located))
     }
 
-    /// Has a NAR looked for anew.
+    /// Drops a NAR's cached locations.
     fn forget(&self, object: &Object) {
         let mut located = self.located.lock().expect("no panic under this lock");
         located.retain(|(known, _)| known != object);
     }
 }
 
-/// What can be had of a NAR; `None` if it has no layout.
+/// The available segments of a NAR. `None` if it has no layout.
 fn have(manifest: &Manifest, places: &[Option<Place>]) -> Option<Have> {
     if places.iter().all(Option::is_some) {
         return Some(Have::Complete);
@@ -276,7 +275,7 @@ fn have(manifest: &Manifest, places: &[Option<Place>]) -> Option<Have> {
     })
 }
 
-/// Puts together what lies close together, in the order of the first chunk of each run.
+/// Groups nearby chunks into runs, ordered by each run's first chunk.
 fn runs(chunks: Vec<(u32, Place)>) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::new();
     for (chunk, place) in chunks {
@@ -302,7 +301,7 @@ fn runs(chunks: Vec<(u32, Place)>) -> Vec<Run> {
     runs
 }
 
-/// To whom answers go.
+/// The destination of answers.
 #[derive(Clone)]
 struct Reply {
     ask: AskId,
@@ -316,22 +315,22 @@ impl Reply {
             ask: self.ask,
             answer,
         };
-        // Whoever asked may be gone.
+        // The requester may be gone.
         let _ = self.listener.send(heard).await;
     }
 }
 
-/// Requests for chunks at a time.
+/// Maximum chunk requests in flight.
 const READS_MAX: usize = 48;
-/// Bytes between two chunks that are read along rather than skipped with a request of their own.
+/// Largest gap between chunks, in bytes, that one request spans.
 const GAP_MAX: u64 = 128 << 10;
 /// Bytes of one request.
 const RUN_LEN_MAX: u64 = 4 << 20;
 /// Runs that a chunk may continue: chunks of a few packs may alternate.
 const RUNS_LOOKED_AT: usize = 4;
-/// NARs whose chunks' places are kept.
+/// Maximum NARs with cached chunk locations.
 const LOCATED_MAX: usize = 64;
-/// How long it is believed that some of a NAR is missing.
+/// How long an incomplete lookup is cached.
 const INCOMPLETE_FOR: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -349,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_close_together_is_read_at_once() {
+    fn nearby_chunks_share_a_request() {
         let chunks = vec![
             (0, place(1, 100, 50)),
             (1, place(2, 0, 10)),

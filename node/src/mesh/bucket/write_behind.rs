@@ -1,25 +1,23 @@
-//! Makes paths durable: a keeper's work.
+//! The keeper task that makes paths durable.
 //!
-//! What is to be written follows from the logs: every record of a path that no keeper has called durable.
-//! So nothing has to be remembered across a crash but what the bucket itself remembers, and an outage of
-//! the bucket costs no disk. Records wait in a queue in memory, which is filled from the directory at the
-//! start and now and then; a keeper takes its own and those that rendezvous hashing gives it at once, and
-//! the others when nobody else did for a while.
+//! The work is derived from the logs: every path record that no keeper has announced as durable. So
+//! a crash needs no state beyond the bucket's, and a bucket outage costs no disk. An in-memory
+//! queue is filled from the directory at startup and periodically. A keeper immediately handles its
+//! own records and its share by rendezvous hashing, and takes over the rest after a delay.
 //!
-//! A batch goes through these steps, and each begins only when the one before was answered, as
-//! [`attic_p2p::collector::Writer`] has it:
+//! A batch follows the steps of [`attic_p2p::collector::Writer`]. Each starts only after the
+//! previous one is acknowledged:
 //!
-//! 1. Chunks that are not known to be in the bucket go into new packs, each under a name of its own.
-//! 2. An [entry](attic_p2p::journal) says which record needs which packs. It also carries what the logs
-//!    said since the entry before.
-//! 3. All keepers' condemnations are read.
-//! 4. Every pack that is needed is seen to be there.
-//! 5. The records are called durable in this node's log.
+//! 1. Write chunks not known to be in the bucket to new, uniquely named packs.
+//! 2. Write an [entry](attic_p2p::journal) with the packs each record needs and the log segments
+//!    added since the previous entry.
+//! 3. Read all keepers' condemnations.
+//! 4. Check that every needed pack exists.
+//! 5. Announce the records as durable in this node's log.
 //!
-//! Where 3 or 4 fail for a pack, that pack is forgotten and the records that need it begin again, with
-//! other packs. A pack or entry whose upload was not answered is not tried again: its name is burnt, and
-//! what it was to hold goes under another one. If it did arrive, a listing finds it, and the chunks in it
-//! are known from then on.
+//! A pack that fails step 3 or 4 is dropped from the index, and its records start over with other
+//! packs. The name of an unacknowledged pack or entry is never reused; the contents are written
+//! under a new name. If the upload did succeed, a listing finds it and indexes its chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,26 +52,26 @@ use crate::mesh::flight::Wanted;
 /// A path of a cache of the cluster.
 pub(super) type Key = (CacheId, StorePathHash);
 
-/// Paths that may have to be made durable, and how that goes.
+/// The queue of paths that may need to be made durable, and its progress.
 #[derive(Default)]
 pub(crate) struct Backlog {
     state: Mutex<State>,
     news: Notify,
-    /// Whether the node stops.
+    /// Set when the node is shutting down.
     ends: AtomicBool,
-    /// Told when what logs said last is in the journal.
+    /// Notified after the final journal write.
     ended: Notify,
-    /// This keeper's journal, once it is known how far it goes.
+    /// This keeper's journal, once its end has been found.
     journal: OnceCell<AsyncMutex<Journal>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// When each is looked at next.
+    /// Queued paths and when each is due.
     waiting: BTreeMap<Key, Waiting>,
-    /// Whether some are not among these.
+    /// Whether paths may be missing from `waiting`.
     overflowed: bool,
-    /// Records called durable since the start.
+    /// Records made durable since startup.
     written: u64,
     /// Why the last attempt failed.
     trouble: Option<String>,
@@ -85,17 +83,16 @@ struct Waiting {
     failures: u32,
 }
 
-/// How far a keeper is.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
-    /// Records called durable since the start.
+    /// Records made durable since startup.
     pub(crate) written: u64,
     /// Why the last attempt failed.
     pub(crate) trouble: Option<String>,
 }
 
 impl Backlog {
-    /// Has a path looked at soon.
+    /// Queues a path as due now.
     pub(crate) fn add(&self, key: Key) {
         self.add_at(key, Instant::now());
         self.news.notify_one();
@@ -114,22 +111,21 @@ impl Backlog {
         waiting.due = waiting.due.min(due);
     }
 
-    /// Has the whole directory looked through soon.
+    /// Schedules a scan of the whole directory.
     pub(crate) fn rescan(&self) {
         self.state().overflowed = true;
         self.news.notify_one();
     }
 
-    /// Has the journal carry what logs said last, as far as that takes no longer than [`LAST_MAX`].
+    /// Journals the remaining log segments, waiting at most [`LAST_MAX`].
     pub(crate) async fn finish(&self) {
         self.ends.store(true, Ordering::Relaxed);
         self.news.notify_one();
         if timeout(LAST_MAX, self.ended.notified()).await.is_err() {
-            tracing::warn!("what was said last is not in the bucket's journal");
+            tracing::warn!("the latest records are not in the bucket's journal");
         }
     }
 
-    /// How far it is.
     pub(crate) fn progress(&self) -> Progress {
         let state = self.state();
         Progress {
@@ -175,7 +171,7 @@ impl Backlog {
             .min()
     }
 
-    /// Has what failed looked at soon: it goes together then, in few requests.
+    /// Makes all failed paths due now, so that they are retried together in few requests.
     pub(super) fn retry(&self) {
         let now = Instant::now();
         let mut state = self.state();
@@ -186,7 +182,7 @@ impl Backlog {
         self.news.notify_one();
     }
 
-    /// Notes that something was written.
+    /// Records a successful write.
     fn went_well(&self, shared: &SharedBucket, written: usize) {
         self.state().written += written as u64;
         let was_in_trouble = self.state().trouble.take().is_some();
@@ -196,14 +192,14 @@ impl Backlog {
         }
     }
 
-    /// Notes why something was not written, and logs it once.
+    /// Records a write failure and logs it once.
     pub(super) fn went_wrong(&self, shared: &SharedBucket, error: &WriteError) {
         let why = chain(error).to_string();
         let before = self.state().trouble.replace(why.clone());
         match error {
             WriteError::Bucket(error) if error.is_passing() => {
                 shared.outage.goes_on(&shared.name, Asked::ToWrite, error);
-                // Its task asks the bucket until that answers again.
+                // The index task polls the bucket until it recovers.
                 shared.news.notify_one();
             }
             _ if before.as_ref() == Some(&why) => {}
@@ -221,9 +217,7 @@ impl Backlog {
 }
 
 impl Mesh {
-    /// Has the journal carry all that logs say. False if it is not known yet how far it goes.
-    ///
-    /// **Errors**: any [`WriteError`].
+    /// Journals all new log segments. Returns false if the journal is not open yet.
     pub(super) async fn carry(
         self: &Arc<Mesh>,
         shared: &Arc<SharedBucket>,
@@ -241,7 +235,7 @@ impl Mesh {
 pub(crate) enum WriteError {
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    #[error("what is known of the bucket cannot be read")]
+    #[error("read the bucket index")]
     Index(#[from] LocatorError),
     #[error("store")]
     Store(#[from] StoreError),
@@ -260,7 +254,7 @@ impl From<ReadError> for WriteError {
     }
 }
 
-/// Makes durable what is not, until the mesh is stopped.
+/// Makes paths durable until the mesh stops.
 pub(crate) async fn write_behind(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     while !mesh.is_writing_behind() {
         sleep(LOOK_EVERY).await;
@@ -328,7 +322,7 @@ pub(crate) async fn write_behind(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<Sha
                         .put_back(key, failures.get(&key).copied().unwrap_or(0));
                 }
                 if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
-                    // It may have arrived: then it need not be written again.
+                    // The upload may have succeeded. If so, indexing it avoids a second one.
                     let _ = shared.learn_all().await;
                 }
                 sleep(RETRY_MIN).await;
@@ -337,7 +331,7 @@ pub(crate) async fn write_behind(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<Sha
     }
 }
 
-/// Puts into the queue what the directory knows and nobody called durable.
+/// Queues all paths in the directory that are not durable.
 async fn fill(mesh: &Arc<Mesh>) {
     let looking = Arc::clone(mesh);
     let filled = spawn_blocking(move || {
@@ -359,7 +353,7 @@ async fn fill(mesh: &Arc<Mesh>) {
 }
 
 impl Mesh {
-    /// Sees to it that records of a path are made durable, by this keeper or, first, by another.
+    /// Queues a path, with a delay if another keeper should go first.
     pub(crate) fn want_durable(&self, key: Key, dots: &[Dot]) {
         let own = dots.iter().any(|dot| dot.node == self.me);
         let due = match own || self.is_first_keeper(&key, dots) {
@@ -370,8 +364,8 @@ impl Mesh {
         self.backlog.news.notify_one();
     }
 
-    /// Whether of the keepers that are connected this one is first in rank for a path that others said.
-    /// A keeper sees to its own.
+    /// Whether this node ranks first among connected keepers for a path announced elsewhere. False
+    /// if a connected keeper announced it, since keepers handle their own paths.
     fn is_first_keeper(&self, key: &Key, dots: &[Dot]) -> bool {
         let peers = self.network.peers();
         let connected = |node: &NodeId| peers.iter().any(|peer| peer.node == *node);
@@ -385,17 +379,17 @@ impl Mesh {
     }
 }
 
-/// A path of which records are to be made durable.
+/// A path with records to make durable.
 pub(super) struct Item {
     key: Key,
     dots: Vec<Dot>,
     pub(super) manifest: Arc<Manifest>,
     pub(super) encoded: Vec<u8>,
-    /// Keeps its chunks here.
+    /// Protects the chunks from local collection.
     _lease: attic_store::Lease,
 }
 
-/// Finds what of these paths is to be made durable, and fetches what is not here.
+/// Returns the paths that are ready to write, and fetches missing NARs.
 async fn gather(
     app: &Arc<App>,
     mesh: &Arc<Mesh>,
@@ -436,7 +430,7 @@ async fn gather(
             }
         }
     }
-    // What comes is made durable with the next batch; this one does not wait for it.
+    // Fetched paths join a later batch; this batch does not wait for them.
     if items.is_empty() {
         while fetching.join_next().await.is_some() {}
     } else {
@@ -447,9 +441,9 @@ async fn gather(
 
 enum Found {
     Here(Box<Item>),
-    /// It is to be fetched first.
+    /// The NAR must be fetched first.
     Elsewhere(Arc<PathRecord>),
-    /// It is durable, removed, or none of this node's business.
+    /// The path is durable, removed, or not this node's responsibility.
     Nothing,
 }
 
@@ -459,17 +453,17 @@ impl Mesh {
         self.item_of(app, key, self.view.dots_not_durable(cache, hash))
     }
 
-    /// What is to be written for these records of a path.
+    /// Prepares these records of a path for writing.
     fn item_of(&self, app: &App, key: Key, mut dots: Vec<Dot>) -> Result<Found, StoreError> {
         let (cache, hash) = key;
         if dots.is_empty() || app.caches.find_shared(&cache).is_none() {
             return Ok(Found::Nothing);
         }
-        // What nobody trusts need not last.
+        // Untrusted records need not be durable.
         let Some(record) = self.view.path(cache, &hash) else {
             return Ok(Found::Nothing);
         };
-        // Of one path there may be two NARs; it is the one that is served that lasts.
+        // A path may have two NARs. Only the served one is made durable.
         let is_served = |path: PathRecord| path.manifest == record.manifest;
         dots.retain(|dot| self.view.path_of(*dot).is_some_and(is_served));
         if dots.is_empty() {
@@ -477,7 +471,7 @@ impl Mesh {
         }
         let lease = app.store.lease();
         app.store.hold(&lease, [record.info.nar_hash]);
-        // Others rely on a keeper's word: what came for another cache need not be this one's.
+        // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
         let here = app.store.nar(&record.info.nar_hash)?.is_some()
             && self.provenance.may_take(&Wanted::of(&record));
         let manifest = match here {
@@ -489,7 +483,7 @@ impl Mesh {
         };
         let encoded = manifest.encode();
         if ManifestId::of(&encoded) != record.manifest {
-            tracing::error!(%hash, "a path is stored here in another form than it was told of");
+            tracing::error!(%hash, "a path is stored with one manifest but announced with another");
             return Ok(Found::Nothing);
         }
         Ok(Found::Here(Box::new(Item {
@@ -502,8 +496,8 @@ impl Mesh {
     }
 }
 
-/// Writes durable paths anew, without some packs, so that these can go. What is not here is fetched first,
-/// and what cannot be had is left as it is. Returns the paths that were written.
+/// Rewrites durable paths so that the packs in `without` can be deleted. Fetches missing NARs and
+/// skips unavailable ones. Returns the paths written.
 ///
 /// **Errors**: any [`WriteError`]; the paths are as durable as before.
 pub(super) async fn rewrite(
@@ -518,7 +512,7 @@ pub(super) async fn rewrite(
     };
     let mut items = Vec::new();
     for key in keys {
-        // Once more when it was fetched.
+        // The second pass follows a fetch.
         for _ in 0..2 {
             let (asking, looking, key) = (Arc::clone(app), Arc::clone(mesh), *key);
             let found = spawn_blocking(move || {
@@ -549,10 +543,10 @@ pub(super) async fn rewrite(
     Ok(written)
 }
 
-/// Makes paths durable, by other packs than those `without` and damaged ones; returns those whose packs were condemned or
-/// gone.
+/// Makes paths durable, avoiding damaged packs and `without`. Returns the paths whose packs were
+/// condemned or missing.
 ///
-/// **Errors**: any [`WriteError`]; none of the paths is called durable then.
+/// **Errors**: any [`WriteError`]; no path of the failed batch is announced as durable.
 async fn write(
     app: &Arc<App>,
     mesh: &Arc<Mesh>,
@@ -570,7 +564,8 @@ async fn write(
         for item in items.by_ref() {
             match packing.add(&item).await {
                 Ok(needs) => batch.push((item, needs)),
-                // It decayed here just now. The others need not wait until it was fetched again.
+                // A local chunk is corrupt. The other paths need not wait for it to be fetched
+                // again.
                 Err(WriteError::Store(StoreError::Chunk(_))) => conflicts.push(item.key),
                 Err(error) => return Err(error),
             }
@@ -595,7 +590,7 @@ async fn write(
             unreliable,
         } = conclude(mesh, shared, journal, references).await?;
         for pack in &unreliable {
-            // It was collected, or is about to be.
+            // The pack was collected or is about to be.
             tracing::debug!(%pack, "a pack is not relied on; its chunks are written again");
             shared.index().forget(*pack);
         }
@@ -617,9 +612,9 @@ async fn write(
     Ok(conflicts)
 }
 
-/// Writes references, and looks which of them can be relied on.
+/// Writes references and checks which are reliable.
 ///
-/// **Errors**: any [`WriteError`]; none of them can then.
+/// **Errors**: any [`WriteError`]; no reference is reliable then.
 async fn conclude(
     mesh: &Arc<Mesh>,
     shared: &Arc<SharedBucket>,
@@ -652,7 +647,7 @@ async fn conclude(
     }
 }
 
-/// What a keeper condemns, by an object that was listed.
+/// Reads a keeper's condemnations from a listed object.
 pub(super) async fn condemnations(
     shared: &SharedBucket,
     keeper: &NodeId,
@@ -660,7 +655,7 @@ pub(super) async fn condemnations(
 ) -> Result<Condemnations, WriteError> {
     let bytes = match shared.remote.get(key, CONDEMNATIONS_LEN_MAX).await {
         Ok(bytes) => bytes,
-        // A newer version has taken its place, and this one was cleared away.
+        // Superseded and deleted since the listing.
         Err(BucketError::NotFound { .. }) => {
             return Err(WriteError::Condemnations(key.to_owned()));
         }
@@ -671,7 +666,7 @@ pub(super) async fn condemnations(
     sets.ok_or_else(|| WriteError::Condemnations(key.to_owned()))
 }
 
-/// Which of these packs are there, and not damaged as far as any keeper knows.
+/// The subset of `packs` that exists and that no keeper knows to be damaged.
 async fn present(
     shared: &Arc<SharedBucket>,
     packs: &BTreeSet<PackId>,
@@ -698,11 +693,11 @@ async fn present(
     }
 }
 
-/// Paths that wait.
+/// Maximum queued paths.
 const WAITING_MAX: usize = 200_000;
 /// Paths that are made durable together.
 const BATCH_PATHS_MAX: usize = 1000;
-/// Packs that are looked for at once.
+/// Maximum concurrent HEAD requests.
 const HEADS_MAX: usize = 16;
 /// NARs that are fetched at once, to be made durable.
 const FETCHES_MAX: usize = 8;
@@ -710,16 +705,16 @@ const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 /// Hash parts read at a time.
 const PAGE: usize = 1 << 12;
 const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
-/// Records called durable in one record.
+/// Maximum dots per `Durable` record.
 pub(super) const DOTS_MAX: usize = 256;
-/// How long another keeper has for what is its to do.
+/// Delay before taking over another keeper's paths.
 const OTHERS_FIRST: Duration = Duration::from_secs(30);
 pub(super) const RETRY_MIN: Duration = Duration::from_secs(1);
 pub(super) const RETRY_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often the whole directory is looked through.
+/// Interval between full directory scans.
 const SCAN_EVERY: Duration = Duration::from_secs(10 * 60);
-/// How long a stop waits for the journal.
+/// How long shutdown waits for the journal.
 const LAST_MAX: Duration = Duration::from_secs(3);
-/// How often what no path waits for is carried: removals, keys, pins.
+/// Interval for journaling records that trigger no batch: removals, keys, pins.
 const CARRY_EVERY: Duration = Duration::from_secs(30);

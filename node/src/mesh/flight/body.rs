@@ -1,4 +1,4 @@
-//! Reading a NAR while it lands.
+//! Reads a NAR while it is being fetched.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,17 +16,15 @@ use crate::metrics::Source;
 
 /// A range of a NAR in flight: of its `.nar.zst`, or of the plain bytes.
 ///
-/// Yields what the manifest pins, each chunk as soon as it has landed and all before it have.
-/// The last chunk of the NAR is held back until the whole is known to be what was announced: who
-/// gets to the end has the right bytes. Reads a block ahead.
+/// Yields the manifest's chunks in order as they arrive. The last chunk is withheld until the whole
+/// NAR is verified, so a reader that reaches the end has the right bytes. Reads one block ahead.
 pub(crate) struct FlightReader {
     follower: Follower,
     plan: Arc<Plan>,
     landings: watch::Receiver<()>,
     form: Form,
-    /// This reader's number.
     number: u64,
-    /// What is yet to be yielded.
+    /// The remaining bytes.
     range: Range<u64>,
     /// The next chunk to read.
     chunk: u32,
@@ -41,7 +39,7 @@ type Block = Result<Vec<Bytes>, FlightError>;
 #[derive(Clone)]
 enum Form {
     Frames,
-    /// With where each chunk begins in the NAR, and where the last one ends.
+    /// Holds each chunk's offset in the NAR, followed by the total length.
     Plain(Arc<[u64]>),
 }
 
@@ -55,7 +53,7 @@ impl Form {
         Form::Plain(std::iter::once(0).chain(ends).collect())
     }
 
-    /// Where a chunk begins; where the last one ends for the number of chunks.
+    /// A chunk's offset, or the total length if `chunk` is the chunk count.
     fn offset(&self, plan: &Plan, chunk: u32) -> u64 {
         match self {
             Form::Frames => plan.layout.offset(chunk),
@@ -63,7 +61,7 @@ impl Form {
         }
     }
 
-    /// The chunk in which a byte lies; the last one beyond the end.
+    /// The chunk containing `position`, clamped to the last chunk.
     fn chunk_at(&self, plan: &Plan, position: u64) -> u32 {
         let (mut low, mut high) = (0, plan.layout.chunks() - 1);
         while low < high {
@@ -78,13 +76,12 @@ impl Form {
 }
 
 impl FlightReader {
-    /// A reader of these bytes of the `.nar.zst`, clipped to what there is; `None` as long as the manifest
-    /// is not known.
+    /// Reads a range of the `.nar.zst`, clipped to its size. `None` until the manifest is known.
     pub(crate) fn frames(follower: Follower, range: Range<u64>) -> Option<FlightReader> {
         FlightReader::new(follower, |_| Form::Frames, range)
     }
 
-    /// The same of the plain NAR.
+    /// Like `frames`, for the uncompressed NAR.
     pub(crate) fn plain(follower: Follower, range: Range<u64>) -> Option<FlightReader> {
         FlightReader::new(follower, Form::plain, range)
     }
@@ -119,8 +116,8 @@ impl FlightReader {
     ///
     /// **Cancellation**: may be dropped and called again.
     ///
-    /// **Errors**: why the flight ended; [`FlightError::Lost`] if a chunk cannot be read back. The
-    /// bytes before were right.
+    /// **Errors**: the error that ended the flight, or [`FlightError::Lost`] if a chunk cannot be
+    /// read back. Earlier bytes are valid.
     pub(crate) async fn next(&mut self) -> Result<Option<(Source, Bytes)>, FlightError> {
         self.begun().await?;
         Ok(self.ready.pop_front())
@@ -224,7 +221,7 @@ impl Drop for FlightReader {
     }
 }
 
-/// Chunks that have landed. Blocks.
+/// Reads fetched chunks. Blocks.
 fn read(flight: &Shared, plan: &Plan, form: &Form, chunks: Range<u32>) -> Block {
     let mut decoder = FrameDecoder::new();
     let mut read = |chunk| -> Result<Bytes, FlightError> {
@@ -249,5 +246,5 @@ fn read(flight: &Shared, plan: &Plan, form: &Form, chunks: Range<u32>) -> Block 
     chunks.map(&mut read).collect()
 }
 
-/// Chunks read at a time, up to one more than this many bytes.
+/// Bytes read at a time, rounded up to whole chunks.
 const BLOCK_LEN: u64 = 1 << 20;

@@ -1,4 +1,4 @@
-//! The scheduler of one flight, with what its numbers stand for.
+//! Drives one flight's scheduler and maps its ids to real requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,16 +28,15 @@ pub(super) struct Course {
     fetch: Fetch,
     /// Requests that were sent and not answered in full.
     requests: BTreeMap<RequestId, Request>,
-    /// What the answers of links belong to. An entry outlives its request, so that what arrives
-    /// late still counts.
+    /// Maps link answers to requests. An entry outlives its request so that late answers count.
     asks: BTreeMap<AskId, RequestId>,
     /// Frames to be verified. Bounded by the memory that all links share.
     pub(super) arrivals: VecDeque<Arrival>,
-    /// Segments that nobody was told of yet.
+    /// Completed segments not yet reported.
     pub(super) gained: Vec<u32>,
-    /// Whether sources are wanted that are not known.
+    /// Whether the scheduler needs more sources.
     pub(super) searching: bool,
-    /// Chunks before this one need not come any more.
+    /// Chunks before this index are no longer needed.
     passed: u32,
     over: Option<Result<(), FetchError>>,
 }
@@ -45,7 +44,7 @@ pub(super) struct Course {
 /// A request for chunks.
 struct Request {
     asked: Asked,
-    /// Chunks of which nothing was heard yet.
+    /// Number of unanswered chunks.
     left: u32,
 }
 
@@ -81,7 +80,7 @@ impl Course {
         }
     }
 
-    /// Takes chunks for held that are in the store.
+    /// Marks chunks that are already in the store as held.
     pub(super) fn hold(&mut self, chunks: Vec<u32>) {
         self.fetch.hold(chunks.iter().copied());
         let here = chunks.into_iter().map(|chunk| (chunk, Source::Local));
@@ -93,17 +92,16 @@ impl Course {
         }
     }
 
-    /// How it ended, if it has.
+    /// The outcome, once finished.
     pub(super) fn over(&self) -> Option<Result<(), FetchError>> {
         self.over
     }
 
-    /// Segments of which everything is here.
+    /// The complete segments.
     pub(super) fn held(&self) -> &SegmentSet {
         self.fetch.held()
     }
 
-    /// What it cost.
     pub(super) fn stats(&self) -> FetchStats {
         self.fetch.stats()
     }
@@ -138,14 +136,14 @@ impl Course {
     pub(super) fn readers_moved(&mut self) {
         let chunk = self.flight.needed();
         if self.flight.window.is_some() && chunk > self.passed {
-            // Its only reader began or is behind them.
+            // The only reader is past these chunks.
             self.fetch.hold(self.passed..chunk);
             self.passed = chunk;
         }
         self.step(Event::Reader { chunk });
     }
 
-    /// Takes an answer to a request for chunks; answers to others mean nothing here.
+    /// Handles an answer to a chunk request. Ignores other answers.
     pub(super) fn answer(&mut self, node: NodeId, ask: AskId, answer: Answer) {
         let Some(&request) = self.asks.get(&ask) else {
             return;
@@ -183,7 +181,7 @@ impl Course {
                 self.ended(request);
                 self.step(Event::Error { node, request });
             }
-            // That the source is gone is heard from its query as well.
+            // The source's `Have` query reports the disconnect too.
             Answer::Gone => self.ended(request),
             Answer::Have(_) | Answer::Gained(_) | Answer::Others(_) | Answer::Manifest { .. } => {}
         }
@@ -223,7 +221,7 @@ impl Course {
                 }
             }
         }
-        // What a reader needs first may be another chunk now.
+        // The first chunk that a reader needs may have changed.
         self.readers_moved();
     }
 
@@ -244,7 +242,7 @@ impl Course {
         }
     }
 
-    /// Lets the scheduler handle an event and does what it says.
+    /// Passes an event to the scheduler and performs the resulting actions.
     fn step(&mut self, event: Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
@@ -258,7 +256,7 @@ impl Course {
         }
     }
 
-    /// Does one thing; what fails at once is an event again.
+    /// Performs an action. Returns an immediate failure as an event.
     fn act(&mut self, action: Action) -> Option<Event> {
         match action {
             Action::Request {
@@ -312,7 +310,7 @@ impl Course {
 }
 
 impl Drop for Course {
-    /// Gives back what the table counts as under way; the requests withdraw themselves.
+    /// Releases the in-flight counts in the peer table. Requests cancel themselves on drop.
     fn drop(&mut self) {
         let fetch = &mut self.fetch;
         self.exchange.with_peers(|_, peers| fetch.stop(peers));

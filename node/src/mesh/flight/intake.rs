@@ -1,4 +1,4 @@
-//! From frames of strangers to chunks in the store. Blocks; runs on a blocking thread.
+//! Verifies untrusted frames and stores their chunks. Runs on a blocking thread.
 
 use attic_p2p::fetch::RequestId;
 use attic_p2p::ids::NodeId;
@@ -7,7 +7,7 @@ use attic_store::{ChunkId, ImportError};
 use super::state::{Plan, Shared, is_pinned};
 use crate::mesh::link::Received;
 
-/// Frames stored at a time: as many as the store works on side by side, twice.
+/// Frames stored per batch: twice the store's parallelism.
 pub(super) const BATCH_MAX: usize = 32;
 
 /// A frame that a peer sent for a chunk.
@@ -19,7 +19,6 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    /// The result of its check.
     pub(super) fn checked(&self, good: bool) -> Checked {
         Checked {
             node: self.node,
@@ -30,21 +29,21 @@ impl Arrival {
     }
 }
 
-/// What came of an arrival.
+/// The result of verifying an arrival.
 pub(super) struct Checked {
     pub(super) node: NodeId,
     pub(super) request: RequestId,
     pub(super) chunk: u32,
-    /// Whether it was the chunk, which has landed now.
+    /// Whether the frame was valid. If so, the chunk is now available.
     pub(super) good: bool,
 }
 
-/// Verifies frames and stores the good ones, or keeps them in memory if the NAR is not to be stored. Gives credit
-/// for all of them when it returns.
+/// Verifies frames and stores the good ones, in memory if the NAR is only streamed. Releases the
+/// credit of all frames on return.
 ///
 /// A frame is good if it is the very frame the manifest names and holds the chunk it names.
 ///
-/// **Errors**: the store failed; nothing is said of any arrival then.
+/// **Errors**: the store failed; no arrival gets a result.
 pub(super) fn take_in(
     flight: &Shared,
     plan: &Plan,

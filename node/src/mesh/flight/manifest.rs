@@ -1,4 +1,4 @@
-//! From parts to a manifest. Pure.
+//! Reassembles a manifest from its parts. Does no I/O.
 
 use attic_p2p::ids::ManifestId;
 use attic_p2p::wire::{Layout, MANIFEST_LEN_MAX};
@@ -8,24 +8,24 @@ use bytes::{Bytes, BytesMut};
 use super::Wanted;
 use super::state::Plan;
 
-/// A manifest on its way from one peer.
+/// A manifest being received from one peer.
 #[derive(Debug, Default)]
 pub(super) struct Parts {
     bytes: BytesMut,
     total: Option<u32>,
 }
 
-/// What a part leads to.
+/// The result of adding a part.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Joined {
     More,
     Whole(Bytes),
-    /// No honest peer sends such a part.
+    /// The part violates the protocol.
     Bad,
 }
 
 impl Parts {
-    /// Takes the next part. Memory grows with what arrived, not with what is announced.
+    /// Appends the next part. Memory grows with the bytes received, not the announced total.
     pub(super) fn join(&mut self, wanted: &Wanted, offset: u32, total: u32, part: &[u8]) -> Joined {
         let end = self.bytes.len() + part.len();
         let fits = *self.total.get_or_insert(total) == total
@@ -48,9 +48,9 @@ impl Parts {
     }
 }
 
-/// What the bytes of a wanted manifest mean; `None` if it is not the manifest of the wanted NAR.
+/// Decodes a manifest. `None` if it does not describe the wanted NAR.
 ///
-/// They have the id that was announced, so it is whoever announced it that is wrong.
+/// The bytes match the announced id, so a mismatch is the announcer's fault.
 pub(super) fn plan(wanted: &Wanted, encoded: Bytes) -> Option<Plan> {
     let manifest = Manifest::decode(&encoded).ok()?;
     let file = (*manifest.file_hash(), manifest.file_size());
@@ -61,17 +61,17 @@ pub(super) fn plan(wanted: &Wanted, encoded: Bytes) -> Option<Plan> {
     Some(Plan::new(manifest, encoded, layout))
 }
 
-/// The longest manifest a NAR of this size can have: no cutting makes chunks shorter on average.
+/// Upper bound on the manifest length for a NAR of this size, under any chunking.
 fn len_max(wanted: &Wanted) -> usize {
     let chunks = wanted.nar_size / CHUNK_LEN_MEAN_MIN + CHUNKS_EXTRA;
     usize::try_from(chunks.saturating_mul(ENTRY_LEN))
         .map_or(MANIFEST_LEN_MAX, |len| len.min(MANIFEST_LEN_MAX))
 }
 
-/// Half of the shortest chunk of any cutting, since a manifest lists the chunks of the NAR and those
-/// of its listing, which is hardly longer.
+/// Half the minimum chunk length of any chunking, since a manifest lists the chunks of both the NAR
+/// and its listing, which is at most slightly longer.
 const CHUNK_LEN_MEAN_MIN: u64 = 8 << 10;
-/// For heads and last chunks.
+/// Allowance for headers and short final chunks.
 const CHUNKS_EXTRA: u64 = 16;
 const ENTRY_LEN: u64 = 48;
 
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_join_in_order_and_only_to_what_was_announced() {
+    fn parts_must_add_up_to_the_announced_manifest() {
         let whole = [7; 500];
         let wanted = wanted(&whole);
         let mut parts = Parts::default();

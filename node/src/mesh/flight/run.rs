@@ -24,10 +24,9 @@ use crate::http::ingest::joined;
 use crate::mesh::exchange::BanCause;
 use crate::mesh::link::{Answer, AskId, Asked, Heard, Listener, Question};
 
-/// Flies to the end, or until nobody has followed for a while, and takes the flight out of the
-/// table.
+/// Runs a flight until it finishes or is abandoned, then removes it from the table.
 ///
-/// `asking` are peers that fetch the same, as they are met.
+/// `asking` yields peers found to be fetching the same NAR.
 pub(super) async fn run(flights: Arc<Inner>, flight: Arc<Shared>, asking: mpsc::Receiver<NodeId>) {
     let _undecided = Undecided {
         flights: Arc::clone(&flights),
@@ -47,7 +46,7 @@ pub(super) async fn run(flights: Arc<Inner>, flight: Arc<Shared>, asking: mpsc::
             flights.counters.landed.fetch_add(1, Ordering::Relaxed);
             if flight.window.is_none() {
                 flights.parts.sources.came(&flight.wanted);
-                // Nobody may be listening.
+                // There may be no subscribers.
                 let _ = flights.landings.send(flight.wanted.object());
             }
             flight.advance(Stage::Landed(imported));
@@ -59,7 +58,7 @@ pub(super) async fn run(flights: Arc<Inner>, flight: Arc<Shared>, asking: mpsc::
     }
 }
 
-/// Sees to it that no follower waits for a flight that is gone, whatever ended it.
+/// Fails an unfinished flight on drop, so that followers never wait for a dead task.
 struct Undecided {
     flights: Arc<Inner>,
     flight: Arc<Shared>,
@@ -72,11 +71,11 @@ impl Drop for Undecided {
     }
 }
 
-/// Returns when nobody has followed for a while; the flight is out of the table then.
+/// Waits until the flight has had no followers for a while, then removes it from the table.
 async fn abandoned(flights: &Inner, flight: &Shared) {
     loop {
         flight.unfollowed().await;
-        // Nobody can join in what is not stored.
+        // A flight that only streams cannot be joined.
         if flight.window.is_none() {
             sleep(LINGER).await;
         }
@@ -86,7 +85,7 @@ async fn abandoned(flights: &Inner, flight: &Shared) {
     }
 }
 
-/// What a flight's task holds.
+/// The state of a flight's task.
 struct Run {
     parts: Parts,
     flight: Arc<Shared>,
@@ -95,11 +94,11 @@ struct Run {
     changes: watch::Receiver<()>,
     asking: mpsc::Receiver<NodeId>,
     peers: BTreeMap<NodeId, Peer>,
-    /// Who is fetching the same, or was.
+    /// Peers that are or were fetching the same NAR.
     crowd: BTreeSet<NodeId>,
-    /// Whether what is here already may be used, and where everything comes from.
+    /// Whether local chunks and the origin may be used.
     reuses: bool,
-    /// Whether the offer knows of the flight.
+    /// Whether the offer has been notified of this flight.
     begun: bool,
     /// Frames being verified and stored.
     batch: Option<JoinHandle<Result<Vec<Checked>, ImportError>>>,
@@ -143,7 +142,8 @@ impl Run {
         self.reuses = joined(may_reuse.await);
         let mut plan = self.find_manifest().await?;
         if self.flight.window.is_some() {
-            // Another place may be far behind this one, and the frame would wait for it.
+            // A duplicate chunk may occur much later, and its frame would stay in memory until
+            // then.
             plan.forget_twins();
         }
         let plan = Arc::new(plan);
@@ -169,7 +169,7 @@ impl Run {
         }
     }
 
-    /// Asks peers for the manifest, a second one when the first lets us wait.
+    /// Requests the manifest from one peer, and from a second if the first is slow.
     async fn find_manifest(&mut self) -> Result<Plan, FlightError> {
         let mut asked: BTreeMap<AskId, Informant> = BTreeMap::new();
         let mut refused: BTreeMap<NodeId, Instant> = BTreeMap::new();
@@ -209,7 +209,7 @@ impl Run {
         }
     }
 
-    /// Asks one more peer for the manifest: one that is said to be near, and was not asked.
+    /// Requests the manifest from one more peer, preferring near peers that report chunks.
     fn ask_manifest(
         &mut self,
         asked: &BTreeMap<AskId, Informant>,
@@ -237,7 +237,7 @@ impl Run {
         })
     }
 
-    /// Takes what a peer says about the manifest.
+    /// Handles an answer to a manifest request.
     fn part(&self, informant: &mut Informant, answer: Answer) -> Told {
         match answer {
             Answer::Manifest {
@@ -252,7 +252,7 @@ impl Run {
                         Told::Plan(Box::new(plan(wanted, whole).ok_or(FlightError::Announced)))
                     }
                     Joined::Bad => {
-                        let why = "sent a manifest that is not what was asked for";
+                        let why = "sent a manifest that does not match the request";
                         let exchange = &self.parts.exchange;
                         exchange.ban(informant.node, BanCause::WrongBytes, why);
                         Told::Nothing(RETRY_AFTER_NOTHING)
@@ -270,8 +270,8 @@ impl Run {
         }
     }
 
-    /// The chunks that are in the store and may be used; the lease holds them from now on. Where one
-    /// chunk of the NAR decayed others may have: then each is looked at.
+    /// Finds and leases the reusable chunks in the store. If the NAR is damaged, each chunk is
+    /// verified, since more than one may be corrupt.
     async fn find_here(&self, plan: &Arc<Plan>) -> Result<Vec<u32>, FlightError> {
         if !self.reuses {
             return Ok(Vec::new());
@@ -291,7 +291,7 @@ impl Run {
         Ok(joined(spawn_blocking(find).await)?)
     }
 
-    /// Fetches what is missing.
+    /// Fetches the missing chunks.
     async fn fetch(&mut self, course: &mut Course) -> Result<(), FlightError> {
         for (node, peer) in &self.peers {
             if let Some(have) = &peer.have {
@@ -326,7 +326,7 @@ impl Run {
         }
     }
 
-    /// Hands the next frames to be verified and stored, if none are.
+    /// Starts verifying and storing the next batch, unless one is running.
     fn store_arrivals(&mut self, course: &mut Course) {
         let Some(plan) = self.flight.plan().filter(|_| self.batch.is_none()) else {
             return;
@@ -340,7 +340,7 @@ impl Run {
         self.batch = Some(spawn_blocking(move || take_in(&flight, &plan, arrivals)));
     }
 
-    /// Says that the NAR will be complete, once every segment is here or at a source.
+    /// Advances to `Promised` once every segment is local or has a source.
     fn promise(&self, course: &Course) {
         if !matches!(self.flight.stage(), Stage::Searching) {
             return;
@@ -360,8 +360,8 @@ impl Run {
         }
     }
 
-    /// Tells the offer that there is a flight, then of new segments. What it cannot take now, it is
-    /// told next time.
+    /// Reports the flight's start, then new segments, to the offer. If its queue is full, the next
+    /// call retries.
     fn tell_gained(&mut self, course: &mut Course) {
         let has_news = !(self.begun && course.gained.is_empty());
         if !has_news || self.flight.window.is_some() {
@@ -370,7 +370,7 @@ impl Run {
         if let Ok(slot) = self.parts.gains.try_reserve() {
             let object = self.flight.wanted.object();
             let segments = std::mem::take(&mut course.gained);
-            // Whoever hears of the beginning looks what there is already.
+            // On `Begun`, the receiver looks up the segments already present.
             slot.send(match std::mem::replace(&mut self.begun, true) {
                 true => Gained::Segments { object, segments },
                 false => Gained::Begun(object),
@@ -378,7 +378,7 @@ impl Run {
         }
     }
 
-    /// Asks peers that are said to have something what they have.
+    /// Sends a `Have` query to each possible source.
     fn find_peers(&mut self) {
         self.changes.mark_unchanged();
         let wanted = &self.flight.wanted;
@@ -392,7 +392,7 @@ impl Run {
         }
     }
 
-    /// Asks peers that fetch the same what they have, now and, if they are lost, again.
+    /// Queries peers that fetch the same NAR, and keeps them for a retry after a disconnect.
     fn meet(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             if self.crowd.len() < PEERS_MAX {
@@ -404,7 +404,7 @@ impl Run {
         }
     }
 
-    /// Asks a peer what it has, unless it was asked.
+    /// Sends a `Have` query, unless one is open to this peer.
     fn ask_have(&mut self, node: NodeId, tier: Tier) {
         let asked = node == self.parts.exchange.me() || self.peers.contains_key(&node);
         let is_barred = tier == Tier::Origin && !self.reuses;
@@ -422,7 +422,7 @@ impl Run {
         }
     }
 
-    /// Notes what a peer says, for the scheduler too if there is one yet.
+    /// Handles a peer's answer and passes it to the scheduler, if that has started.
     fn note(&mut self, heard: Heard, course: Option<&mut Course>) {
         let node = heard.node;
         let known = self.peers.get_mut(&node);
@@ -441,7 +441,7 @@ impl Run {
             }
             Answer::Gained(segments) => self.gained(node, segments, course),
             Answer::Others(nodes) => self.meet(nodes),
-            // A peer that cannot say is asked again when sources are looked for.
+            // The next search for sources queries this peer again.
             Answer::Gone | Answer::NotFound(_) | Answer::Error | Answer::Busy(_) => {
                 self.peers.remove(&node);
                 if let Some(course) = course {
@@ -452,7 +452,7 @@ impl Run {
         }
     }
 
-    /// Notes that a peer holds more. One that held nothing has begun to fetch.
+    /// Records a peer's new segments. A peer that had none has started fetching.
     fn gained(&mut self, node: NodeId, gained: Vec<u32>, course: Option<&mut Course>) {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
@@ -477,7 +477,7 @@ impl Run {
                     course.source(node, peer.tier, Have::Partial(have));
                 }
             }
-            // How many segments there are is not known: it is asked again once it is.
+            // The segment count is still unknown, so query the peer again later.
             (Some(Have::Nothing), None) => {
                 self.peers.remove(&node);
             }
@@ -485,7 +485,6 @@ impl Run {
         }
     }
 
-    /// Makes the NAR of its chunks.
     async fn assemble(&self, plan: &Arc<Plan>) -> Result<Imported, FlightError> {
         let (flight, of) = (Arc::clone(&self.flight), Arc::clone(plan));
         let assemble = move || {
@@ -508,15 +507,15 @@ impl Run {
     }
 }
 
-/// What a peer told about the manifest.
+/// The effect of an answer to a manifest request.
 enum Told {
     More,
     Plan(Box<Result<Plan, FlightError>>),
-    /// It is not asked again for so long.
+    /// Do not ask this peer again for this long.
     Nothing(Duration),
 }
 
-/// The outcome of a batch; never, if there is none.
+/// Waits for the running batch. Never resolves if no batch is running.
 async fn done(
     batch: &mut Option<JoinHandle<Result<Vec<Checked>, ImportError>>>,
 ) -> Result<Vec<Checked>, ImportError> {
@@ -542,13 +541,13 @@ impl From<StoreError> for FlightError {
     }
 }
 
-/// Answers that wait for the flight; links wait when there are more.
+/// Maximum answers queued for a flight. Links wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// Peers that are asked what they have of one NAR.
+/// Maximum peers queried per NAR.
 const PEERS_MAX: usize = SOURCES_MAX;
 /// Peers that are asked for a manifest at a time.
 const INFORMANTS_MAX: usize = 2;
 const SECOND_INFORMANT_AFTER: Duration = Duration::from_millis(150);
 const RETRY_AFTER_NOTHING: Duration = Duration::from_millis(500);
-/// Sources are looked for at least this often: links that failed are tried again.
+/// Maximum interval between searches for sources, which also retry failed links.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);

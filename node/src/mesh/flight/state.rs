@@ -1,4 +1,4 @@
-//! What a flight's task, its followers and the offer share.
+//! State shared by a flight's task, its followers and the offer.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -19,9 +19,9 @@ use crate::metrics::Source;
 pub(super) struct Shared {
     pub(super) wanted: Wanted,
     pub(super) store: Store,
-    /// Holds what was found here and what arrived, as long as anybody refers to the flight.
+    /// Protects reused and fetched chunks while the flight is referenced.
     pub(super) lease: Lease,
-    /// Takes what arrives if that is not to be stored.
+    /// Buffers the frames of a NAR that is not stored.
     pub(super) window: Option<Window>,
     plan: OnceLock<Arc<Plan>>,
     held: Mutex<Held>,
@@ -30,39 +30,37 @@ pub(super) struct Shared {
     landings: watch::Sender<()>,
     followers: watch::Sender<Followers>,
     readers: Mutex<Readers>,
-    /// Told when a reader has moved.
+    /// Notified when a reader moves.
     pub(super) moved: Notify,
-    /// Takes peers that fetch the same.
+    /// Passes on peers that are fetching the same NAR.
     pub(super) met: mpsc::Sender<NodeId>,
 }
 
-/// What is known once the manifest is.
+/// The manifest and the data derived from it.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) manifest: Manifest,
     pub(super) encoded: Bytes,
     pub(super) layout: Arc<Layout>,
-    /// All places of chunks that occur more than once.
+    /// All positions of chunks that occur more than once.
     twins: HashMap<ChunkId, Vec<u32>>,
 }
 
-/// How far a flight is.
 #[derive(Clone, Debug)]
 pub(super) enum Stage {
-    /// Something has no source that is known.
+    /// Some chunk has no known source.
     Searching,
-    /// Everything is here or has a source.
+    /// Every chunk is local or has a source.
     Promised,
     /// The NAR is in the store.
     Landed(Imported),
-    /// It is given up.
     Failed(FlightError),
 }
 
-/// What of the NAR is stored. Empty until the manifest is known.
+/// The stored parts of the NAR. Empty until the manifest is known.
 #[derive(Default)]
 struct Held {
-    /// Where each chunk that is here, or went through here, came from.
+    /// The source of each chunk that is stored or was streamed.
     chunks: Vec<Option<Source>>,
     segments: Option<SegmentSet>,
 }
@@ -73,7 +71,7 @@ struct Followers {
     background: usize,
 }
 
-/// Where clients read, as the first chunk they need.
+/// The next chunk that each reader needs.
 #[derive(Default)]
 struct Readers {
     next: u64,
@@ -95,7 +93,7 @@ impl Plan {
         }
     }
 
-    /// Has every place of a chunk fetched by itself.
+    /// Makes the flight fetch each occurrence of a chunk separately.
     pub(super) fn forget_twins(&mut self) {
         self.twins.clear();
     }
@@ -104,7 +102,7 @@ impl Plan {
         &self.manifest.chunks()[chunk as usize]
     }
 
-    /// Where the chunk at `chunk` occurs: there, and elsewhere.
+    /// All positions of the chunk at `chunk`, including `chunk` itself.
     pub(super) fn places(&self, chunk: u32) -> Vec<u32> {
         let twins = self.twins.get(&self.entry(chunk).id);
         twins.cloned().unwrap_or_else(|| vec![chunk])
@@ -143,7 +141,7 @@ impl Shared {
         self.plan.get()
     }
 
-    /// Notes the manifest. Called once.
+    /// Sets the plan. Called once.
     pub(super) fn planned(&self, plan: Arc<Plan>) {
         let mut held = self.held();
         held.chunks = vec![None; plan.layout.chunks() as usize];
@@ -152,7 +150,7 @@ impl Shared {
         self.plan.get_or_init(|| plan);
     }
 
-    /// Notes chunks that are stored now, and where they came from.
+    /// Records newly stored chunks and their sources.
     pub(super) fn land(&self, chunks: impl IntoIterator<Item = (u32, Source)>) {
         let mut held = self.held();
         for (chunk, source) in chunks {
@@ -162,7 +160,7 @@ impl Shared {
         self.landings.send_replace(());
     }
 
-    /// Notes segments of which everything is stored.
+    /// Records fully stored segments.
     pub(super) fn complete(&self, complete: impl IntoIterator<Item = u32>) {
         if let Some(segments) = &mut self.held().segments {
             for segment in complete {
@@ -175,7 +173,7 @@ impl Shared {
         self.held().chunks[chunk as usize].is_some()
     }
 
-    /// Where a chunk came from that is held.
+    /// The source of a held chunk.
     pub(super) fn source(&self, chunk: u32) -> Source {
         self.held().chunks[chunk as usize].unwrap_or(Source::Local)
     }
@@ -187,7 +185,7 @@ impl Shared {
         rest.take_while(|held| held.is_some()).count() as u32
     }
 
-    /// Says when chunks landed, or the flight ended.
+    /// Marked when chunks arrive or the flight ends.
     pub(super) fn landings(&self) -> watch::Receiver<()> {
         self.landings.subscribe()
     }
@@ -196,7 +194,7 @@ impl Shared {
         self.stage.borrow().clone()
     }
 
-    /// Goes on to a stage; what has landed or failed stays so.
+    /// Moves to a stage. `Landed` and `Failed` are final.
     pub(super) fn advance(&self, to: Stage) {
         self.stage.send_if_modified(|stage| match (&stage, &to) {
             (Stage::Landed(_) | Stage::Failed(_), _) | (Stage::Promised, Stage::Promised) => false,
@@ -230,7 +228,6 @@ impl Shared {
         self.followers.borrow().count()
     }
 
-    /// For whom it flies.
     pub(super) fn priority(&self) -> Priority {
         match self.followers.borrow().clients {
             0 => Priority::Background,
@@ -238,14 +235,14 @@ impl Shared {
         }
     }
 
-    /// Waits until nobody follows.
+    /// Waits until there are no followers.
     pub(super) async fn unfollowed(&self) {
         let mut followers = self.followers.subscribe();
         // The sender lives as long as `self`.
         let _ = followers.wait_for(|followers| followers.count() == 0).await;
     }
 
-    /// A reader needs `chunk` next; returns the reader's number.
+    /// Registers a reader at `chunk` and returns its number.
     pub(super) fn reads(&self, chunk: u32) -> u64 {
         let mut readers = self.readers();
         let number = readers.next;
@@ -256,7 +253,7 @@ impl Shared {
         number
     }
 
-    /// A reader needs another chunk next, or, with `None`, no more.
+    /// Moves a reader to `chunk`. `None` unregisters it.
     pub(super) fn reads_on(&self, reader: u64, chunk: Option<u32>) {
         let mut readers = self.readers();
         match chunk {
@@ -267,8 +264,8 @@ impl Shared {
         self.moved.notify_one();
     }
 
-    /// The first chunk that a reader needs and that is not here; the number of chunks if there is
-    /// none. A NAR that is not stored is fetched as its reader takes it: then it is the reader's next chunk.
+    /// The first missing chunk that a reader needs, or else the chunk count. A NAR that is not
+    /// stored is fetched at its reader's pace, so there it is the reader's next chunk.
     pub(super) fn needed(&self) -> u32 {
         let readers = self.readers();
         if self.window.is_some() {
@@ -284,8 +281,8 @@ impl Shared {
         readers.at.values().filter_map(missing).min().unwrap_or(all)
     }
 
-    /// The frame of a chunk that has landed, for a reader that goes through the NAR. One that is not stored is
-    /// here for one reader, once.
+    /// The frame of a fetched chunk, for a sequential reader. A frame that is not stored can be
+    /// taken only once.
     ///
     /// Reads the disk, so it may block.
     pub(super) fn frame_at(&self, plan: &Plan, chunk: u32) -> Result<Option<Bytes>, StoreError> {
@@ -296,7 +293,7 @@ impl Shared {
         }
     }
 
-    /// The frame of a chunk that has landed, as the manifest pins it; `None` if it is lost.
+    /// The frame of a fetched chunk, checked against the manifest. `None` if it is lost.
     ///
     /// Reads the disk, so it may block.
     pub(super) fn frame(&self, entry: &ManifestEntry) -> Result<Option<Bytes>, StoreError> {
@@ -313,7 +310,7 @@ impl Shared {
     }
 }
 
-/// Whether a frame is the very one that a manifest names.
+/// Whether a frame matches its manifest entry.
 pub(super) fn is_pinned(frame: &[u8], entry: &ManifestEntry) -> bool {
     frame.len() as u64 == u64::from(entry.frame_len) && check(frame) == entry.frame_check
 }
@@ -331,7 +328,7 @@ impl Followers {
     }
 }
 
-/// What can be had of a NAR in flight. Keeps that from being collected.
+/// The available chunks of a NAR in flight. Protects them from collection.
 #[derive(Clone)]
 pub(crate) struct FlightView {
     flight: Arc<Shared>,

@@ -1,7 +1,7 @@
 //! A NAR that is passed on to one client without being stored, because there is no room for it.
 //!
-//! Its frames wait in memory until the client takes them, in order and each once. Not more are fetched than
-//! [`AHEAD_MAX`] beyond the client. Chunks that the store has already are read from there.
+//! Frames stay in memory until the client takes them, in order and once each. Fetching runs at most
+//! [`AHEAD_MAX`] ahead of the client. Chunks already in the store are read from it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -16,21 +16,21 @@ use super::FlightError;
 use super::intake::{Arrival, Checked};
 use super::state::{Plan, is_pinned};
 
-/// Frames on their way through this node.
+/// Frames buffered for the client.
 pub(super) struct Window {
     state: Mutex<State>,
     _turn: OwnedSemaphorePermit,
 }
 
 struct State {
-    /// By the places of their chunks.
+    /// Keyed by chunk index.
     frames: BTreeMap<u32, Bytes>,
     /// The next chunk to hash, and the hash of all before it. `None` for a client that begins in the middle.
     digest: Option<(u32, Sha256)>,
 }
 
 impl Window {
-    /// An empty one. `turn` is one of a few: together they bound the memory.
+    /// `turn` is a permit that limits the number of windows, and so their memory.
     pub(super) fn new(turn: OwnedSemaphorePermit) -> Window {
         let state = State {
             frames: BTreeMap::new(),
@@ -42,7 +42,7 @@ impl Window {
         }
     }
 
-    /// Verifies frames and takes in the good ones: those that the manifest names, with the chunks that it names.
+    /// Verifies frames and their chunks against the manifest, and buffers the good ones.
     pub(super) fn take_in(&self, plan: &Plan, arrivals: &[Arrival]) -> Vec<Checked> {
         let mut decoder = FrameDecoder::new();
         let check = |arrival: &Arrival| {
@@ -60,14 +60,14 @@ impl Window {
         arrivals.iter().map(check).collect()
     }
 
-    /// The frame of a chunk that waits here. It does not any more.
+    /// Removes and returns a buffered frame.
     pub(super) fn take(&self, chunk: u32) -> Option<Bytes> {
         self.state().frames.remove(&chunk)
     }
 
     /// Hashes the next chunk that the client gets.
     ///
-    /// **Errors**: [`FlightError::WrongNar`] with the last one, if the whole is not the NAR.
+    /// **Errors**: [`FlightError::WrongNar`] at the last chunk if the NAR hash does not match.
     pub(super) fn check(
         &self,
         nar: &NarHash,
@@ -93,7 +93,7 @@ impl Window {
     }
 }
 
-/// The result of a NAR of which everything has come, from its manifest. Nothing is stored.
+/// The import result of a fully streamed NAR, from its manifest. Nothing is stored.
 pub(super) fn passed_on(plan: &Plan) -> Imported {
     let manifest = &plan.manifest;
     Imported {
@@ -106,7 +106,7 @@ pub(super) fn passed_on(plan: &Plan) -> Imported {
     }
 }
 
-/// Bytes of frames that are fetched beyond the client, and up to a segment more.
+/// Compressed bytes fetched ahead of the client, plus up to one segment.
 pub(super) const AHEAD_MAX: u64 = 2 << 20;
 
 #[cfg(test)]
@@ -121,9 +121,9 @@ mod tests {
 
     use super::*;
 
-    /// A manifest may name chunks of something else.
+    /// A manifest may list the chunks of a different NAR.
     #[test]
-    fn the_last_chunk_of_a_wrong_nar_goes_to_nobody() {
+    fn the_last_chunk_of_a_wrong_nar_is_withheld() {
         let entry = |chunk: &&[u8]| {
             let frame = FrameEncoder::new().encode(chunk).unwrap();
             ManifestEntry {

@@ -3,12 +3,12 @@
 //! **Shape** of an entry: length of the segment as u32, its number as u64, both big-endian, the
 //! first 8 bytes of the BLAKE3 of number and segment, the segment.
 //!
-//! **Damage**: an end that was torn off while it was written is cut off when the file is opened.
-//! An entry that decayed stays, unreadable, and so does all that follows it: for a node's own log
-//! that is the only witness of how far it went. Mending puts the segment back in its place.
+//! **Damage**: a torn tail is truncated on open. A corrupt entry stays in the file, unreadable, and
+//! later entries are kept too: in a node's own log they are the only evidence of its length. Repair
+//! restores the segment in place.
 //!
-//! Where the next entry begins after one whose length decayed has to be searched for, among bytes
-//! that their author chose. What is found counts only if it is a segment that the author signed.
+//! After a corrupt length field, the next entry must be found by scanning bytes that the author
+//! controls. A match counts only if it is a segment signed by the author.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -26,13 +26,13 @@ pub(super) struct LogFile {
     author: NodeId,
     pub(super) path: PathBuf,
     pub(super) file: File,
-    /// Where the entries lie, by number, decayed ones included. Numbers ascend; those of a compacted
-    /// log have gaps.
+    /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in
+    /// a compacted log.
     pub(super) entries: BTreeMap<u64, Entry>,
     pub(super) len: u64,
 }
 
-/// Where a segment lies in its file.
+/// A segment's location in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     offset: u64,
@@ -40,12 +40,12 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// With its head.
+    /// Length including the header.
     pub(super) fn whole_len(&self) -> u64 {
         HEAD_LEN as u64 + u64::from(self.len)
     }
 
-    /// Where the next one begins.
+    /// Offset of the next entry.
     fn end(&self) -> u64 {
         self.offset + u64::from(self.len)
     }
@@ -71,7 +71,7 @@ impl LogFile {
         Ok(log)
     }
 
-    /// Finds the entries, and cuts off an end that was torn off.
+    /// Indexes the entries and truncates a torn tail.
     fn scan(&mut self) -> io::Result<()> {
         let end = self.file.metadata()?.len();
         while self.len < end {
@@ -92,12 +92,12 @@ impl LogFile {
                 None => self.note_decayed_end(at, end)?,
             }
             let lost = self.len - at;
-            tracing::error!(file = %self.path.display(), at, lost, "a part of a log decayed");
+            tracing::error!(file = %self.path.display(), at, lost, "a part of a log is corrupt");
         }
         Ok(())
     }
 
-    /// The entry at `offset`, if it is one that can follow and is what was written.
+    /// The entry at `offset`, if it is intact and in sequence.
     fn whole_at(&self, offset: u64, end: u64) -> io::Result<Option<(u64, Entry, Bytes)>> {
         let Some(head) = self.head_at(offset, end)? else {
             return Ok(None);
@@ -115,8 +115,7 @@ impl LogFile {
         Ok(segment.map(|segment| (seq, entry, segment)))
     }
 
-    /// Offset and number of the first whole entry at or after `from`: one with a segment that was
-    /// signed.
+    /// Offset and number of the first intact, signed entry at or after `from`.
     fn find_whole(&self, mut from: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
         let mut window = vec![0; SEARCH_LEN];
         while from + HEAD_LEN as u64 <= end {
@@ -124,7 +123,7 @@ impl LogFile {
             self.file.read_exact_at(&mut window[..len], from)?;
             for (at, head) in (from..).zip(window[..len].windows(HEAD_LEN)) {
                 let (len, seq, _) = split(head.first_chunk().expect("that long"));
-                // Cheap, and right for one in 10^9 places only.
+                // A cheap filter that passes only about one offset in 10^9.
                 let may_be = len <= SEGMENT_LEN_MAX && self.last() < seq && seq <= SEQ_MAX;
                 if !may_be {
                     continue;
@@ -148,7 +147,7 @@ impl LogFile {
         })
     }
 
-    /// Whether what begins at `at` and ends the file is an entry that was being written.
+    /// Whether the bytes from `at` to the end of the file are a partially written entry.
     fn is_torn(&self, at: u64, end: u64) -> io::Result<bool> {
         let Some(head) = self.head_at(at, end)? else {
             return Ok(true);
@@ -157,7 +156,7 @@ impl LogFile {
         let left = end - at - HEAD_LEN as u64;
         let reaches_end = len <= SEGMENT_LEN_MAX && u64::from(len) >= left;
         if reaches_end || head == [0; HEAD_LEN] {
-            // A page that the system gave and never filled.
+            // A page that was allocated but never written.
             let page = at.max((end - 1) / PAGE_LEN * PAGE_LEN);
             let mut last = vec![0; (end - page) as usize];
             self.file.read_exact_at(&mut last, page)?;
@@ -170,17 +169,17 @@ impl LogFile {
         }
         let mut rest = vec![0; left as usize];
         self.file.read_exact_at(&mut rest, at + HEAD_LEN as u64)?;
-        // A whole segment whose length decayed ends where the file does.
+        // A complete segment with a corrupt length ends exactly at the end of the file.
         Ok(check(seq, &rest) != written_check)
     }
 
-    /// Takes note of entries that cannot be read, from `at` up to the whole one of number `seq` at
-    /// `next`: numbers have no gaps.
+    /// Records the unreadable entries between `at` and the intact entry `seq` at `next`, assuming
+    /// consecutive numbers.
     fn note_decayed(&mut self, at: u64, next: u64, seq: u64) -> io::Result<()> {
         let room = (next - at) / HEAD_LEN as u64;
         let first = match self.entries.is_empty() {
             false => self.last() + 1,
-            // How far the log went back, the first head says if it is not the one that decayed.
+            // The first header gives the log's first number, unless it is corrupt.
             true => {
                 let head = self.head_at(at, next)?.map(|head| split(&head).1);
                 let told = head.filter(|first| *first < seq && seq - first <= room);
@@ -191,7 +190,7 @@ impl LogFile {
         self.note_lost(at, next, first.max(seq.saturating_sub(room))..seq)
     }
 
-    /// As [`LogFile::note_decayed`] where no whole entry follows: at least one was there.
+    /// Like [`LogFile::note_decayed`] when no intact entry follows. Records at least one entry.
     fn note_decayed_end(&mut self, at: u64, end: u64) -> io::Result<()> {
         let first = self.last() + 1;
         let (mut after, mut offset) = (first + 1, at);
@@ -206,11 +205,10 @@ impl LogFile {
         self.note_lost(at, end, first..after)
     }
 
-    /// These numbers lie between two offsets and cannot be read, unless there is one of them and
-    /// nothing but its length decayed: that is written again.
+    /// Records `seqs` as unreadable. Repairs a single entry in which only the length is corrupt.
     fn note_lost(&mut self, at: u64, next: u64, seqs: Range<u64>) -> io::Result<()> {
         let offset = at + HEAD_LEN as u64;
-        // Where each of several ends is not known.
+        // The boundaries between several entries are unknown.
         let alone = (seqs.end - seqs.start == 1).then_some(seqs.start);
         let len = next.checked_sub(offset).filter(|_| alone.is_some());
         let len = len.and_then(|len| u32::try_from(len).ok());
@@ -234,13 +232,13 @@ impl LogFile {
         Ok(Some(head))
     }
 
-    /// The highest number; 0 if there is none.
+    /// The highest sequence number, or 0 if the log is empty.
     fn last(&self) -> u64 {
         self.entries.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// A draft of this log from `first` on, with one segment replaced or added. What cannot be read
-    /// stays known by its number.
+    /// Copies this log from `first` on to a temporary file, optionally replacing or adding one
+    /// segment. Unreadable entries keep their numbers.
     pub(super) fn rewritten(
         &self,
         first: u64,
@@ -268,7 +266,7 @@ impl LogFile {
         Ok(log)
     }
 
-    /// Writes a segment over what is there, durably; false if that has another length.
+    /// Durably overwrites a segment in place. Returns false if the length differs.
     pub(super) fn overwrite(&self, seq: u64, segment: &[u8]) -> io::Result<bool> {
         let entry = self.entries.get(&seq);
         let Some(entry) = entry.filter(|entry| entry.len as usize == segment.len()) else {
@@ -281,7 +279,7 @@ impl LogFile {
         Ok(true)
     }
 
-    /// The segment of this number, if it is there and what was written.
+    /// Reads segment `seq`, if it is present and intact.
     pub(super) fn read(&self, seq: u64) -> io::Result<Option<Bytes>> {
         match self.entries.get(&seq) {
             Some(entry) => read_entry(&self.file, seq, *entry),
@@ -302,7 +300,7 @@ impl LogFile {
         };
         let bytes = entry_bytes(seq, segment, check);
         if let Err(error) = self.file.write_all_at(&bytes, self.len) {
-            // What was written of it would be cut off at the next start as well.
+            // If this fails, the next start truncates the partial entry.
             let _ = self.file.set_len(self.len);
             return Err(error);
         }
@@ -312,7 +310,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Makes what was appended durable, or takes the last segment back.
+    /// Syncs the file. On failure, rolls back the last segment.
     pub(super) fn sync_last(&mut self) -> io::Result<()> {
         let synced = self.file.sync_data();
         if synced.is_err()
@@ -339,7 +337,7 @@ impl LogFile {
     }
 }
 
-/// Head and segment, as they lie in the file. `segment` is not too long.
+/// Encodes an entry. `segment` must be within the length limit.
 pub(super) fn entry_bytes(seq: u64, segment: &[u8], check: [u8; 8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEAD_LEN + segment.len());
     bytes.extend_from_slice(&(segment.len() as u32).to_be_bytes());
@@ -349,7 +347,7 @@ pub(super) fn entry_bytes(seq: u64, segment: &[u8], check: [u8; 8]) -> Vec<u8> {
     bytes
 }
 
-/// A segment, if it is what was written.
+/// Reads a segment, if it is intact.
 fn read_entry(file: &File, seq: u64, entry: Entry) -> io::Result<Option<Bytes>> {
     let mut bytes = vec![0; HEAD_LEN + entry.len as usize];
     match file.read_exact_at(&mut bytes, entry.offset - HEAD_LEN as u64) {
@@ -383,13 +381,13 @@ pub(super) fn check(seq: u64, segment: &[u8]) -> [u8; 8] {
 }
 
 pub(super) const HEAD_LEN: usize = 20;
-/// Far above what a segment may be: a longer one is a damaged length.
+/// Far above the real limit, so a larger value means a corrupt length.
 const SEGMENT_LEN_MAX: u32 = 1 << 20;
-/// A higher number is a damaged one: places of records have 32 bits.
+/// Record positions have 32 bits, so a higher number is corrupt.
 const SEQ_MAX: u64 = u32::MAX as u64;
-/// What the system writes as one.
+/// The unit in which the OS writes.
 const PAGE_LEN: u64 = 4096;
 /// Bytes that are searched for an entry at a time.
 const SEARCH_LEN: usize = 64 << 10;
-/// Of an entry that could not be read when the file was rewritten: no segment has it.
+/// Checksum of the placeholder for an unreadable entry in a rewritten file. Matches no segment.
 const NO_CHECK: [u8; 8] = [0; 8];

@@ -10,7 +10,7 @@ fn node(n: u8) -> NodeId {
     Identity::from_seed([n; 32]).node_id()
 }
 
-/// A segment that says this.
+/// A segment containing `text`.
 fn segment(who: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
     let cluster = ClusterId::from_bytes([1; 16]);
     let place = Place {
@@ -44,7 +44,7 @@ fn get(log: &LogFiles, who: u8, seq: u64) -> Option<String> {
 }
 
 #[test]
-fn what_was_appended_is_there_after_a_restart() {
+fn appended_segments_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     (1..=3).for_each(|seq| put(&mut log, 1, seq, &format!("one {seq}")));
@@ -115,7 +115,7 @@ fn an_end_of_which_a_page_was_never_written_is_cut_off() {
         let mut log = open(dir.path());
         assert_eq!(log.range(node(1)), Some((1, 1)), "{zeros} bytes");
         put(&mut log, 1, 2, "again");
-        // Zeros inside are decay, not the end of what was written.
+        // Zeros inside an entry are corruption, not a torn tail.
         let mut bytes = fs::read(&path).unwrap();
         bytes[before as usize + HEAD_LEN..][..50].fill(0);
         fs::write(&path, &bytes).unwrap();
@@ -123,10 +123,10 @@ fn an_end_of_which_a_page_was_never_written_is_cut_off() {
     }
 }
 
-/// A segment may have anything in it, entries of a log too; when its own head decays they are no more
-/// believed than before.
+/// A segment may embed bytes that look like log entries. They must be ignored even when the
+/// segment's header is corrupt.
 #[test]
-fn what_an_author_put_into_a_segment_is_no_entry() {
+fn entries_embedded_in_a_segment_are_ignored() {
     for inner in [
         Bytes::from_static(b"nobody signed this"),
         segment(3, 1, "somebody else signed this"),
@@ -139,7 +139,7 @@ fn what_an_author_put_into_a_segment_is_no_entry() {
         put(&mut log, 2, 2, "second");
         let path = log.path(&node(2));
         let mut bytes = fs::read(&path).unwrap();
-        // Its length, and the check of what it says.
+        // Corrupt the length and the checksum.
         bytes[3] ^= 1;
         bytes[13] ^= 1;
         fs::write(&path, &bytes).unwrap();
@@ -150,8 +150,8 @@ fn what_an_author_put_into_a_segment_is_no_entry() {
     }
 }
 
-/// Wherever a byte decays: what is whole stays, what is not is known to be missing, and nothing
-/// can be written in its place but by mending it.
+/// Whichever byte is corrupted, intact segments survive, and the damaged one keeps its number and
+/// can be replaced only by repair.
 #[test]
 fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
     let texts = ["first", "the second segment", "third"];
@@ -193,7 +193,7 @@ fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
 }
 
 #[test]
-fn what_cannot_be_read_stays_known_when_the_file_is_rewritten() {
+fn unreadable_entries_keep_their_numbers_in_a_rewrite() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     (1..=9).for_each(|seq| put(&mut log, 1, seq, &seq.to_string().repeat(40)));
@@ -250,7 +250,7 @@ fn forgetting_the_end_frees_its_numbers() {
 }
 
 #[test]
-fn decay_after_opening_is_not_served() {
+fn a_segment_corrupted_after_opening_is_not_served() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     put(&mut log, 1, 1, "segment");

@@ -1,4 +1,4 @@
-//! Finding and reading what is offered. All reading blocks.
+//! Looks up and reads NARs for peers. All reads block.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::http::error::chain;
 use crate::mesh::flight::{FlightView, Flights};
 
-/// Something that can be read for peers.
+/// A NAR opened for peers.
 #[derive(Clone)]
 pub(super) enum Served {
     Whole(Arc<Whole>),
@@ -44,14 +44,14 @@ pub(super) struct Found {
     pub(super) holding: Holding,
 }
 
-/// What was done on a blocking thread.
+/// The result of a job.
 pub(super) enum Done {
     LookUp {
         job: JobId,
         object: Object,
         found: Option<Found>,
     },
-    /// The peer may not read what it asks for.
+    /// The peer may not read the object.
     Refused {
         job: JobId,
     },
@@ -100,7 +100,7 @@ pub(super) fn in_flight(flights: &Flights, object: &Object) -> Option<Found> {
     Some(Found { served, holding })
 }
 
-/// The NAR, if it is whole and cut and framed as the object says.
+/// Opens the NAR if it is complete and its manifest matches the object.
 fn open(store: &Store, object: &Object) -> Result<Option<Arc<Whole>>, StoreError> {
     let Some(reader) = store.open_nar(&object.nar)? else {
         return Ok(None);
@@ -122,7 +122,7 @@ fn open(store: &Store, object: &Object) -> Result<Option<Arc<Whole>>, StoreError
 pub(super) struct Run {
     object: Object,
     chunks: Range<u32>,
-    /// Of the first chunks; fewer than there are if a chunk could not be read.
+    /// The frames read, up to the first unreadable chunk.
     frames: Vec<Bytes>,
 }
 
@@ -147,7 +147,7 @@ impl Run {
     }
 }
 
-/// Reads a run. What cannot be read is logged, and missing from it.
+/// Reads a run. A read error is logged and truncates the run.
 pub(super) fn read_run(served: &Served, mut run: Run) -> Run {
     let outcome = match served {
         Served::Whole(whole) => read_whole(whole, &mut run),
@@ -177,7 +177,7 @@ fn read_whole(whole: &Whole, run: &mut Run) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Runs being read, and lately read.
+/// The read-ahead cache: runs in flight and recently read.
 #[derive(Default)]
 pub(super) struct Ahead {
     reading: Vec<Reading>,
@@ -200,7 +200,7 @@ impl Ahead {
         frame.cloned()
     }
 
-    /// Lets a job wait for a chunk that is being read; whether it is.
+    /// Attaches a job to a running read of the chunk. Returns whether there is one.
     pub(super) fn wait(&mut self, object: &Object, chunk: u32, job: JobId) -> bool {
         let of =
             |reading: &&mut Reading| reading.object == *object && reading.chunks.contains(&chunk);
@@ -242,7 +242,7 @@ impl Ahead {
         answers
     }
 
-    /// Drops runs of which nobody wanted the rest.
+    /// Drops expired runs.
     pub(super) fn forget_old(&mut self) {
         self.read.retain(|(_, read)| read.elapsed() < AHEAD_FOR);
     }

@@ -1,4 +1,4 @@
-//! One stream of an asking peer.
+//! Serves one peer's request stream.
 
 use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use crate::mesh::link::{
     HELLO_DEADLINE, LinkError, Misdeed, SEND_DEADLINE, check_greeting, greeting,
 };
 
-/// What a stream needs of the rest.
+/// The dependencies of a stream.
 pub(super) struct StreamParts {
     pub(super) id: StreamId,
     pub(super) cluster: ClusterId,
@@ -26,7 +26,7 @@ pub(super) struct StreamParts {
     pub(super) inbox: mpsc::Sender<Incoming>,
 }
 
-/// Serves a stream to its end, and says so.
+/// Serves a stream until it ends, then notifies the server task.
 pub(super) async fn serve_stream(
     stream: BulkStream,
     frames: mpsc::Receiver<Frame>,
@@ -50,7 +50,7 @@ pub(super) async fn serve_stream(
     let _ = parts.inbox.send(Incoming::Over(parts.id)).await;
 }
 
-/// Hands questions to the provider until there are no more.
+/// Forwards requests to the provider until the stream ends.
 async fn read(mut receiver: BulkReceiver, parts: &StreamParts) -> Result<(), LinkError> {
     let mut decoder = Decoder::new();
     let mut greeted = false;
@@ -82,7 +82,7 @@ async fn read(mut receiver: BulkReceiver, parts: &StreamParts) -> Result<(), Lin
     }
 }
 
-/// Sends what the provider wants sent, until it wants no more.
+/// Sends the provider's frames until the channel closes.
 async fn write(
     mut sender: BulkSender,
     mut frames: mpsc::Receiver<Frame>,
@@ -117,8 +117,7 @@ async fn send(sender: &mut BulkSender, frame: &Frame) -> Result<(), LinkError> {
 
 /// The rate at which all streams together send.
 ///
-/// Everybody takes a slice of time in the order they come; time not used for a while is lost but for
-/// a [`BURST`].
+/// Senders reserve time slices in arrival order. Unused time accumulates up to [`BURST`].
 pub(crate) struct Pace {
     rate: Option<NonZeroU64>,
     /// When the next bytes may leave.
@@ -126,18 +125,18 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// At most `rate` bytes a second; `None`: as fast as can be.
+    /// Limits sending to `rate` bytes per second. `None` is unlimited.
     pub(crate) fn new(rate: Option<NonZeroU64>) -> Pace {
         let free_at = Mutex::new(Instant::now());
         Pace { rate, free_at }
     }
 
-    /// Bytes that may leave in a second, at most.
+    /// The limit in bytes per second.
     pub(crate) fn per_second(&self) -> u64 {
         self.rate.map_or(u64::MAX, NonZeroU64::get)
     }
 
-    /// Waits until `bytes` may leave. Dropping it wastes the slice.
+    /// Waits until `bytes` may be sent. Cancelling wastes the slice.
     pub(crate) async fn wait(&self, bytes: u64) {
         if let Some(rate) = self.rate {
             sleep_until(self.slice(Instant::now(), bytes, rate)).await;
@@ -154,7 +153,7 @@ impl Pace {
     }
 }
 
-/// Time saved up at most.
+/// Maximum accumulated idle time.
 const BURST: Duration = Duration::from_millis(50);
 
 #[cfg(test)]

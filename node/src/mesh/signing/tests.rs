@@ -15,7 +15,6 @@ fn path(number: u8) -> StorePath {
     StorePath::new(StorePathHash::from_bytes([number; 20]), "file").unwrap()
 }
 
-/// A path that refers to these.
 fn info(number: u8, references: &[u8]) -> PathInfo {
     PathInfo {
         path: path(number),
@@ -57,7 +56,7 @@ fn a_nar_is_lent_to_one_node_for_as_long_as_any_path_needs_it() {
     assert!(signings.lent().is_empty());
 }
 
-/// Its entry stayed, and said for good that the work goes on.
+/// Regression: the job's entry stayed and reported `Working` forever.
 #[tokio::test]
 async fn work_that_panics_has_failed_and_can_be_asked_for_again() {
     let signings = Signings::default();
@@ -70,7 +69,7 @@ async fn work_that_panics_has_failed_and_can_be_asked_for_again() {
 }
 
 #[test]
-fn a_token_is_good_for_no_more_if_it_only_lets_use_what_is_in_the_cache() {
+fn a_narrow_token_has_only_writer_rights_on_one_cache() {
     let main: CacheName = "main".parse().unwrap();
     let rows = [
         (r#"{"main":{"w":1}}"#, true),
@@ -90,7 +89,7 @@ fn a_token_is_good_for_no_more_if_it_only_lets_use_what_is_in_the_cache() {
     }
 }
 
-/// Each of the writers got the whole token, whatever it was good for.
+/// Regression: every writer received the token, whatever its scope.
 #[test]
 fn a_token_is_shown_to_its_issuer_first_and_to_others_if_it_gives_them_nothing() {
     let main: CacheName = "main".parse().unwrap();
@@ -123,7 +122,7 @@ fn paths_come_after_those_that_they_refer_to() {
         assert_eq!(turns, wanted);
     };
     check(Vec::new(), &[]);
-    // To itself, and to what is not among them.
+    // A self-reference and a reference outside the batch.
     check(vec![info(1, &[1, 9]), info(2, &[])], &[&[0, 1]]);
     let chain = vec![info(3, &[2, 1]), info(1, &[]), info(2, &[1])];
     check(chain, &[&[1], &[2], &[0]]);
@@ -131,9 +130,9 @@ fn paths_come_after_those_that_they_refer_to() {
     check(circle, &[&[2], &[0, 1]]);
 }
 
-/// Who signs could answer with the hash of a NAR that is here for others, and have it served by that.
+/// Otherwise a signer could reply with the hash of another cache's NAR and get it served.
 #[test]
-fn only_what_was_asked_for_is_taken_for_signed_and_only_with_the_caches_key() {
+fn a_signed_reply_must_match_the_request_and_the_cache_key() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::new(dir.path());
     data.create().unwrap();
