@@ -1,11 +1,11 @@
-//! Base64 with one text for each byte string.
+//! Canonical base64: each byte string has exactly one encoding.
 
 use data_encoding::BASE64;
 
-/// Bytes of padded base64.
+/// Decodes padded base64.
 ///
-/// The encoding itself takes several padded texts one after another; here padding ends the text, so
-/// that nobody can write a key, hash or signature in two ways.
+/// `BASE64` accepts concatenated padded strings. Here padding must end the input, so a key, hash or
+/// signature has only one encoding.
 pub(crate) fn decode(digits: &str) -> Option<Vec<u8>> {
     if digits.trim_end_matches('=').contains('=') {
         return None;

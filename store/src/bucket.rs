@@ -1,12 +1,12 @@
-//! Buckets: what is asked of an object store, and two that answer.
+//! The object store interface and its two implementations.
 //!
-//! [`Bucket`] is all that the durable floor needs of S3: whole objects that are written once, read in
-//! ranges, listed and deleted. No conditional write, no multipart upload, no version. [`s3`] is a real
-//! server's; [`memory`] is its twin for tests, which fails as it is told to. [`conformance`] is what
-//! both are held to, [`check`] what a server is tried for before its bucket is collected.
+//! [`Bucket`] is the subset of S3 that durable storage needs: write-once objects, range reads,
+//! listing and deletion. It uses no conditional writes, multipart uploads or versions. [`s3`] talks
+//! to a real server; [`memory`] is a test double with fault injection. Both must pass
+//! [`conformance`]. [`check`] tests a server before its bucket is garbage-collected.
 //!
-//! Objects are *written once*: a name is never reused, so an upload whose answer was lost is not
-//! repeated, and a late one overwrites nothing.
+//! Objects are *written once*: keys are never reused, so an upload whose response was lost is not
+//! retried, and a delayed upload overwrites nothing.
 
 use std::fmt;
 use std::future::Future;
@@ -27,64 +27,65 @@ mod index;
 
 pub use index::BucketIndex;
 
-/// What a bucket answers, some time.
+/// The future returned by a bucket operation.
 pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send + 'a>>;
 
 /// Objects under one prefix of one bucket.
 ///
-/// **Keys** are relative to that prefix, and made as [`is_key`] says; another key is
-/// [`BucketError::Key`] and asks nobody.
+/// **Keys** are relative to that prefix and must satisfy [`is_key`]. An invalid key fails with
+/// [`BucketError::Key`] without a request.
 ///
-/// **Order**: requests under way at once take effect in any order. An answer that came is followed by
-/// every request that starts after it, as far as the server keeps its promises ([`check`]).
+/// **Order**: concurrent requests take effect in any order. A completed request is visible to all
+/// later requests, provided the server is consistent ([`check`]).
 ///
-/// **Cancellation**: dropping an answer of a read does nothing. A write whose answer is dropped is in
-/// the state of [`BucketError::Unclear`].
+/// **Cancellation**: dropping a read has no effect. A dropped write has an unknown outcome, as with
+/// [`BucketError::Unclear`].
 pub trait Bucket: Send + Sync {
-    /// Writes an object in one attempt, which is never repeated.
+    /// Writes an object. Never retries.
     ///
-    /// **Errors**: [`Unclear`](BucketError::Unclear) when it may or may not have been written, or may
-    /// yet be: the name is burnt. [`Unreachable`](BucketError::Unreachable) when nothing was sent.
-    /// With any other the server said that it did not write it.
+    /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been written, or may
+    /// still be: the key must not be reused. [`Unreachable`](BucketError::Unreachable) if nothing
+    /// was sent. Any other error means the write was rejected.
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()>;
 
-    /// Exactly these bytes of an object; tried again by policy. An empty range asks nobody.
+    /// Reads exactly this range of an object, with retries. An empty range sends no request.
     ///
     /// **Errors**: [`Truncated`](BucketError::Truncated) when the object ends before the range does.
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes>;
 
-    /// A whole object of at most `len_max` bytes; tried again by policy.
+    /// Reads a whole object of at most `len_max` bytes, with retries.
     ///
-    /// **Errors**: [`TooLong`](BucketError::TooLong) when it has more; they are not read.
+    /// **Errors**: [`TooLong`](BucketError::TooLong) if the object is longer; the body is not read.
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes>;
 
-    /// The length of an object in bytes, `None` if there is none; tried again by policy.
+    /// Fetches an object's length in bytes, with retries. `None` if the object does not exist.
     ///
-    /// A server that has no such bucket at all may say `None` as well.
+    /// May also return `None` if the bucket does not exist.
     fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>>;
 
-    /// One page of the objects whose keys begin with `prefix` and are greater than `after`, ascending
-    /// by the bytes of their keys; tried again by policy.
+    /// Lists one page of objects whose keys start with `prefix` and sort after `after`, in
+    /// ascending byte order, with retries.
     ///
-    /// `prefix` need not end at a slash; empty, it is all of them. `after` may be any text: a page can end
-    /// with a key that somebody else made.
+    /// `prefix` need not end at a slash, and may be empty. `after` may be any string, because a
+    /// page can end with a key written by another program.
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page>;
 
-    /// Deletes an object; that there is none is success. Tried again by policy.
+    /// Deletes an object, with retries. Succeeds if the object does not exist.
     ///
-    /// **Errors**: [`Unclear`](BucketError::Unclear) when it may or may not be gone, or may yet go.
+    /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been deleted, or may
+    /// still be.
     fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()>;
 
-    /// What was asked and answered since the start.
+    /// Request counters since startup.
     fn counters(&self) -> Counters;
 
-    /// How the server does.
+    /// The server's health.
     fn health(&self) -> Health;
 }
 
-/// Looks at all objects whose keys begin with `prefix` and are greater than `after`, in order.
+/// Visits, in order, every object whose key starts with `prefix` and sorts after `after`.
 ///
-/// **Errors**: the bucket's; some were looked at then.
+/// **Errors**: any bucket error. Some objects may already have been visited.
 pub async fn each_object(
     bucket: &dyn Bucket,
     prefix: &str,
@@ -108,15 +109,15 @@ pub async fn each_object(
 pub struct Page {
     /// Objects by ascending key.
     pub objects: Vec<Object>,
-    /// Whether nothing follows. Otherwise the next page begins after the last key of this one, which
-    /// then has at least one.
+    /// Whether this is the last page. If not, this page is non-empty and the next one starts after
+    /// its last key.
     pub is_last: bool,
 }
 
-/// An object, as a listing names it.
+/// An entry of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// Its key below the prefix of the bucket. Whoever else writes there need not keep to [`is_key`].
+    /// The key, relative to the bucket's prefix. Keys from other programs may violate [`is_key`].
     pub key: String,
     /// Its length in bytes.
     pub len: u64,
@@ -124,23 +125,23 @@ pub struct Object {
     pub modified: SystemTime,
 }
 
-/// A request of a kind.
+/// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Operation {
     /// Writes an object.
     Put,
-    /// Reads one, or a part.
+    /// Reads all or part of an object.
     Get,
-    /// Asks for a length.
+    /// Reads an object's length.
     Head,
-    /// Asks for a page of a listing.
+    /// Reads a page of a listing.
     List,
     /// Deletes an object.
     Delete,
 }
 
 impl Operation {
-    /// All of them.
+    /// All operations.
     pub const ALL: [Operation; 5] = [
         Operation::Put,
         Operation::Get,
@@ -162,23 +163,23 @@ impl fmt::Display for Operation {
     }
 }
 
-/// What was asked and answered since the start, by operation.
+/// Request counters since startup, by operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Of [`Bucket::put`].
+    /// Counters for [`Bucket::put`].
     pub put: OperationCounters,
-    /// Of [`Bucket::get`] and [`Bucket::get_range`].
+    /// Counters for [`Bucket::get`] and [`Bucket::get_range`].
     pub get: OperationCounters,
-    /// Of [`Bucket::head`].
+    /// Counters for [`Bucket::head`].
     pub head: OperationCounters,
-    /// Of [`Bucket::list`].
+    /// Counters for [`Bucket::list`].
     pub list: OperationCounters,
-    /// Of [`Bucket::delete`].
+    /// Counters for [`Bucket::delete`].
     pub delete: OperationCounters,
 }
 
 impl Counters {
-    /// Those of an operation.
+    /// The counters for `operation`.
     pub fn of(&self, operation: Operation) -> &OperationCounters {
         match operation {
             Operation::Put => &self.put,
@@ -200,40 +201,40 @@ impl Counters {
     }
 }
 
-/// What was asked and answered of one operation.
+/// Request counters for one operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperationCounters {
-    /// Requests sent, those that were repeated included.
+    /// Requests sent, including retries.
     pub requests: u64,
     /// Bytes of objects written or read.
     pub bytes: u64,
-    /// Requests that repeated one.
+    /// Retries sent.
     pub retries: u64,
-    /// Operations that ended in an error; that there is no such object is none.
+    /// Failed operations. A missing object does not count.
     pub failures: u64,
     /// Requests that the server refused because it was busy.
     pub throttled: u64,
 }
 
-/// How the server does.
+/// The health of a bucket's server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// The last error, in words.
+    /// The last error message.
     pub last_error: Option<String>,
-    /// Since when every operation has failed; `None` after one that the server did its part in.
+    /// Start of the current run of failures. Reset by a success or an object-specific error.
     pub failing_since: Option<SystemTime>,
-    /// Until when the breaker is open: nothing is asked, since nothing was answered lately.
+    /// The circuit breaker blocks requests until this time, because recent requests failed.
     pub breaker_open_until: Option<SystemTime>,
-    /// How far the server's clock was from this machine's at its last answer, in seconds: positive
-    /// when it is ahead. `None` before the first.
+    /// The server's clock offset at its last response, in seconds; positive if the server is ahead.
+    /// `None` before the first response.
     pub clock_ahead_seconds: Option<i64>,
-    /// The speed of the last upload that tells; `None` before the first, and after one that failed.
+    /// Speed of the last measurable upload. `None` initially and after a failed upload.
     pub upload_bytes_per_second: Option<u64>,
     /// Whether the bucket keeps old versions: a deletion frees no space there.
     pub keeps_versions: bool,
 }
 
-/// A bucket did not do what was asked. No text holds credentials.
+/// A bucket operation failed. Messages never contain credentials.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum BucketError {
     /// There is no such object.
@@ -250,14 +251,14 @@ pub enum BucketError {
         /// Its key.
         key: String,
     },
-    /// The server knows these credentials not, or not for this.
+    /// The credentials are unknown to the server or lack permission.
     #[error(
         "bucket {bucket} refuses access: {reason}\nhint: check the key id, the secret, the region and the rights on the bucket"
     )]
     Denied {
         /// The bucket.
         bucket: String,
-        /// What the server said.
+        /// The server's error message.
         reason: String,
     },
     /// The server has no bucket of that name.
@@ -273,10 +274,10 @@ pub enum BucketError {
     ClockSkew {
         /// The bucket.
         bucket: String,
-        /// How far apart the clocks are, in words.
+        /// The clock offset, as text.
         ahead: String,
     },
-    /// The server asked for patience at every attempt. Nothing was changed.
+    /// The server throttled every attempt. Nothing was changed.
     #[error("bucket {bucket} is busy")]
     Busy {
         /// The bucket.
@@ -287,70 +288,70 @@ pub enum BucketError {
     Unreachable {
         /// The bucket.
         bucket: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// The answer to a write or a deletion was lost: it may or may not have been applied, or may yet
-    /// be.
+    /// The response to a write or deletion was lost. The request may have been applied, or may
+    /// still be.
     #[error("no answer to {operation} {key}: {reason}")]
     Unclear {
-        /// What was asked.
+        /// The operation.
         operation: Operation,
-        /// Of which object.
+        /// The object's key.
         key: String,
-        /// What came instead of an answer.
+        /// The cause.
         reason: String,
     },
-    /// An object is shorter than it must be.
+    /// An object is shorter than expected.
     #[error("object {key} ends at {len} bytes, wanted {wanted}")]
     Truncated {
         /// Its key.
         key: String,
         /// Its length in bytes.
         len: u64,
-        /// The bytes up to which it was asked for.
+        /// The end of the requested range, in bytes.
         wanted: u64,
     },
-    /// The server contradicts itself.
+    /// The server's response is inconsistent.
     #[error("bucket answers {operation} {key} with a contradiction: {reason}")]
     Lied {
-        /// What was asked.
+        /// The operation.
         operation: Operation,
-        /// Of which object or prefix.
+        /// The key or prefix.
         key: String,
-        /// What does not fit.
+        /// The inconsistency.
         reason: String,
     },
-    /// An object is longer than was asked for.
+    /// An object exceeds the caller's size limit.
     #[error("object {key} has {len} bytes, more than {len_max}")]
     TooLong {
         /// Its key.
         key: String,
         /// Its length in bytes.
         len: u64,
-        /// The most that was asked for, in bytes.
+        /// The limit in bytes.
         len_max: u64,
     },
-    /// Not a key that every server takes.
-    #[error("{key:?} is no key of an object")]
+    /// The key is not portable across servers.
+    #[error("{key:?} is not a valid object key")]
     Key {
-        /// The text.
+        /// The invalid key.
         key: String,
     },
     /// The server refused for a reason that has no variant. Nothing was changed.
     #[error("bucket refuses {operation} {key}: {reason}")]
     Other {
-        /// What was asked.
+        /// The operation.
         operation: Operation,
-        /// Of which object or prefix.
+        /// The key or prefix.
         key: String,
-        /// What the server said.
+        /// The server's error message.
         reason: String,
     },
 }
 
 impl BucketError {
-    /// Whether the server did its part, and the object is what is wrong.
+    /// Whether the error concerns the object rather than the server.
     pub fn is_of_object(&self) -> bool {
         matches!(
             self,
@@ -361,7 +362,7 @@ impl BucketError {
         )
     }
 
-    /// Whether the same may well succeed later, with nobody changing anything.
+    /// Whether the error is transient, so a later retry may succeed.
     pub fn is_passing(&self) -> bool {
         matches!(
             self,
@@ -372,16 +373,15 @@ impl BucketError {
     }
 }
 
-/// Whether `text` is a key that every server takes as it is.
+/// Whether `text` is a key that every server accepts unchanged.
 ///
-/// **Shape**: 1 to 512 of the characters `a`–`z`, `A`–`Z`, `0`–`9`, `-`, `.`, `_` and `/`; between
-/// slashes, and before and after them, something other than `.` and `..`.
+/// **Shape**: 1 to 512 of the characters `a`–`z`, `A`–`Z`, `0`–`9`, `-`, `.`, `_` and `/`. No
+/// slash-separated segment is empty, `.` or `..`.
 pub fn is_key(text: &str) -> bool {
     let is_segment = |segment: &str| !matches!(segment, "" | "." | "..");
     text.len() <= KEY_LEN_MAX && is_key_text(text) && text.split('/').all(is_segment)
 }
 
-/// Whether keys may begin with `text`.
 pub(crate) fn is_key_prefix(text: &str) -> bool {
     text.len() <= KEY_LEN_MAX && is_key_text(text)
 }
@@ -392,7 +392,7 @@ fn is_key_text(text: &str) -> bool {
     text.bytes().all(is_plain)
 }
 
-/// S3 takes 1,024 bytes; the prefix of the bucket may have as many.
+/// Half of S3's 1,024-byte limit, leaving the rest for the bucket's prefix.
 const KEY_LEN_MAX: usize = 512;
 
 #[cfg(test)]
@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_what_every_server_takes() {
+    fn only_portable_keys_are_valid() {
         for good in [
             "a",
             "pack/0f/0f",

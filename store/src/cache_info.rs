@@ -1,4 +1,4 @@
-//! `nix-cache-info`: what a cache says about itself.
+//! `nix-cache-info`: a binary cache's metadata file.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::store_path::{StoreDir, StorePathError};
 pub struct CacheInfo {
     /// The store directory its paths belong to.
     pub store_dir: StoreDir,
-    /// Whether clients may ask about many paths at once without need.
+    /// Whether clients may query paths in bulk.
     pub want_mass_query: bool,
     /// Rank among caches: the lowest is asked first.
     pub priority: i32,
@@ -19,9 +19,8 @@ impl CacheInfo {
     /// Longest text that [`CacheInfo::parse`] reads, in bytes.
     pub const LEN_MAX: usize = 64 << 10;
 
-    /// Reads the text as Nix does: unknown lines are skipped, values are trimmed, the last of equal
-    /// names counts. An absent `StoreDir` is `client`'s own, an absent `WantMassQuery` is no, an
-    /// absent `Priority` is 0.
+    /// Parses like Nix: unknown lines are skipped, values are trimmed and the last duplicate wins.
+    /// `StoreDir` defaults to `client`, `WantMassQuery` to false and `Priority` to 0.
     pub fn parse(text: &[u8], client: &StoreDir) -> Result<Self, CacheInfoError> {
         if text.len() > Self::LEN_MAX {
             return Err(CacheInfoError::TooLong { len: text.len() });
@@ -60,7 +59,7 @@ impl fmt::Display for CacheInfo {
 /// Why a text is not a `nix-cache-info`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CacheInfoError {
-    /// Longer than [`CacheInfo::LEN_MAX`]; nothing was looked at.
+    /// Longer than [`CacheInfo::LEN_MAX`]; nothing was parsed.
     #[error("nix-cache-info has {len} bytes, more than {max}", max = CacheInfo::LEN_MAX)]
     TooLong {
         /// Bytes given.
@@ -77,5 +76,5 @@ pub enum CacheInfoError {
     Priority,
 }
 
-/// What Nix takes when the cache names no priority.
+/// Nix's default priority.
 const PRIORITY_ABSENT: i32 = 0;

@@ -7,13 +7,13 @@ use crate::text_form::serde_as_text;
 
 /// The name of a cache: one segment of its URL.
 ///
-/// **Shape** a letter or digit, then up to 49 of `[A-Za-z0-9-_+]`: attic's rule, so that names move
-/// between the two. Serialised as this text.
+/// **Shape** a letter or digit, then up to 49 of `[A-Za-z0-9-_+]`. This is attic's rule, so names
+/// are portable. Serialised as this text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CacheName(Box<str>);
 
 impl CacheName {
-    /// Longest name, in characters, which are bytes.
+    /// Maximum length in bytes (names are ASCII).
     pub const LEN_MAX: usize = 50;
 
     /// The name's text.
@@ -62,7 +62,7 @@ impl FromStr for CacheName {
 
 serde_as_text!(CacheName, "a cache name");
 
-/// What is wrong with the text of a cache name.
+/// An invalid cache name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CacheNameError {
     /// Empty or longer than [`CacheName::LEN_MAX`].

@@ -1,15 +1,15 @@
 //! Content-defined chunking of a NAR stream.
 //!
 //! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the plain NAR, fed in
-//! pieces of any size. [`ChunkerParams`] are versioned and named in every manifest: a change of the
-//! parameters is a new version, and what was cut by an old one stays readable.
+//! pieces of any size. [`ChunkerParams`] are versioned and recorded in every manifest, so NARs
+//! chunked with older parameters stay readable.
 //!
 //! See the crate documentation for the measurement that chose the parameters.
 
 use fastcdc::v2020::FastCDC;
 use serde::{Deserialize, Serialize};
 
-/// The most bytes a chunk of any version can have; a bound for buffers and for untrusted lengths.
+/// Maximum chunk length in bytes for any version. Bounds buffers and untrusted lengths.
 pub const CHUNK_LEN_MAX: usize = 1 << 20;
 
 /// A version of the chunking parameters.
@@ -24,7 +24,7 @@ impl ChunkerParams {
     /// The parameters new NARs are cut with.
     pub const CURRENT: ChunkerParams = ChunkerParams::V1;
 
-    /// The parameters a stored byte names, if they are known.
+    /// Decodes a stored version byte. `None` if unknown.
     pub fn from_byte(byte: u8) -> Option<ChunkerParams> {
         (byte == ChunkerParams::V1 as u8).then_some(ChunkerParams::V1)
     }
@@ -45,9 +45,9 @@ impl ChunkerParams {
 pub struct Chunker {
     params: ChunkerParams,
     pending: Vec<u8>,
-    /// Where in `pending` the next chunk starts.
+    /// Offset of the next chunk in `pending`.
     start: usize,
-    /// So many of its bytes were looked at, and no cut is among them. Even, as the scan is by pairs.
+    /// Bytes of the next chunk scanned without finding a cut. Even, as the scan reads pairs.
     scanned: usize,
 }
 
@@ -88,8 +88,8 @@ impl Chunker {
         }
     }
 
-    /// Passes on the chunks that no later byte can change: those that end before the end of what is
-    /// pending, or because they are as long as a chunk may be.
+    /// Emits the chunks that later input cannot change: a chunk is final if it ends before the
+    /// pending data does or has the maximum length.
     fn cut_certain(&mut self, emit: &mut impl FnMut(&[u8])) {
         let (_, _, max) = self.params.lens();
         loop {
@@ -108,17 +108,17 @@ impl Chunker {
         (self.start, self.scanned) = (end, 0);
     }
 
-    /// Length of the next chunk if the stream ended with what is pending.
+    /// Length of the next chunk if the stream ended now.
     ///
-    /// Goes on where the last scan ended: the hash at a byte depends on that byte and the 63 before it
-    /// alone, as older ones are shifted out of its 64 bits.
+    /// Resumes the previous scan. The hash at a byte depends only on that byte and the 63 before
+    /// it, because older bytes are shifted out of its 64 bits.
     fn next_len(&self) -> usize {
         let (min, avg, max) = self.params.lens();
         let chunk = &self.pending[self.start..];
         let len_from = |from| FastCDC::new(chunk, from, avg, max).cut(0, chunk.len()).1;
         let from = self.scanned.saturating_sub(HASH_WINDOW_LEN).max(min);
         match len_from(from) {
-            // The hash was not whole yet: there is no cut.
+            // A false cut: the hash window was not yet full.
             len if from > min && len < self.scanned => len_from(min),
             len => len,
         }
@@ -134,9 +134,8 @@ impl Chunker {
     }
 }
 
-/// New bytes that are worth a scan.
+/// Minimum new bytes before scanning again.
 const SCAN_LEN_MIN: usize = 32 << 10;
-/// Bytes that the hash at a place depends on.
 const HASH_WINDOW_LEN: usize = 64;
 
 #[cfg(test)]
@@ -211,7 +210,7 @@ mod tests {
         assert_eq!(ids.finalize().to_hex().as_str(), GOLDEN_IDS);
     }
 
-    /// S9: what a slow source has sent is not held back for what it has not.
+    /// S9: complete chunks from a slow source are emitted without waiting for more input.
     #[test]
     fn s9_a_chunk_is_passed_on_once_its_end_is_certain() {
         let ends = GOLDEN_LENS.iter().scan(0, |end, len| {
@@ -231,10 +230,9 @@ mod tests {
         assert_eq!(lens, GOLDEN_LENS);
     }
 
-    /// At the first two places a hash that begins 64 bytes before them sees a cut, and the whole one
-    /// does not.
+    /// At the first two offsets, a hash restarted 64 bytes earlier finds a false cut.
     #[test]
-    fn a_scan_that_goes_on_finds_what_a_whole_one_finds() {
+    fn resumed_scan_matches_a_full_scan() {
         for scanned in [134_402, 164_226, 150_000] {
             let chunker = Chunker {
                 params: ChunkerParams::CURRENT,

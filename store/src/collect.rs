@@ -1,17 +1,16 @@
-//! Local garbage collection: what nothing refers to goes, and the disk stays below its cap.
+//! Local garbage collection: deletes unreferenced data and enforces the size cap.
 //!
-//! 1. **Evict** (only near the size cap): least recently used paths leave their caches, referrers
-//!    before their references, never a pinned closure ([`crate::liveness`]) or what the node must keep
-//!    ([`Store::guard_eviction`]), nor for bytes that are garbage already.
-//! 2. **Drop** NARs that no path refers to: at once if they were published, else after the grace
-//!    that an upload has to be published.
-//! 3. **Condemn** packs with enough dead bytes, unless a lease pins them; *then* read again what
-//!    lives and what leases hold, so that nothing found or published meanwhile is missed
-//!    ([`crate::lease`]).
-//! 4. **Rewrite**: copy what lives into a new pack, make it durable, delete the old pack.
+//! 1. **Evict** (only near the size cap) the least recently used paths, referrers before their
+//!    references. Pinned closures ([`crate::liveness`]) and guarded paths
+//!    ([`Store::guard_eviction`]) are exempt, and existing garbage counts as freed.
+//! 2. **Drop** unreferenced NARs: immediately if they were published, otherwise after the upload
+//!    grace period.
+//! 3. **Condemn** packs with enough dead bytes, unless a lease pins them. *Then* re-read the live
+//!    and leased data, so concurrent lookups and publishes are not missed ([`crate::lease`]).
+//! 4. **Rewrite**: copy live records into a new pack, make it durable, delete the old pack.
 //!
-//! A crash at any point leaves copies, never a gap: the next collection removes them. Any read
-//! error ends the run before something is deleted.
+//! A crash never loses data; it may leave duplicates, which the next collection removes. Any read
+//! error aborts the run before it deletes anything.
 
 mod live;
 mod pace;
@@ -31,16 +30,16 @@ use crate::store_path::StorePathHash;
 
 pub(crate) use live::LiveSet;
 
-/// What a collection is to do.
+/// Options for a collection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CollectOptions {
-    /// Change nothing, only say what would be done.
+    /// Only report what would be done.
     pub dry_run: bool,
-    /// Rewrite every pack with anything dead in it, not only those worth it.
+    /// Rewrite every pack with any dead bytes, ignoring the threshold.
     pub full: bool,
 }
 
-/// What a collection did, or would do.
+/// The results of a collection or dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CollectReport {
     /// Paths evicted to get below the size cap.
@@ -63,34 +62,34 @@ pub struct CollectReport {
     pub bytes_after: u64,
 }
 
-/// How far a collection is with the packs it deletes or rewrites.
+/// A collection's progress in deleting and rewriting packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CollectProgress {
-    /// Packs that are gone.
+    /// Packs removed so far.
     pub packs_done: u64,
-    /// Those and the ones that are chosen to go; more may be chosen after them.
+    /// Packs selected for removal, including finished ones. May still grow.
     pub packs: u64,
     /// Bytes of disk freed, copies subtracted.
     pub freed_bytes: u64,
 }
 
-/// How far a collection has to bring the store down.
+/// Size thresholds for collection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pressure {
-    /// Nothing is taken above this.
+    /// Writes are refused above this size.
     pub(crate) cap: u64,
-    /// Above this, collection begins: below it there is room to copy what lives in a pack.
+    /// Collection starts above this size. Below it there is room to rewrite a pack.
     pub(crate) start: u64,
-    /// Up to here garbage that cannot be freed yet is waited for: above it, there might soon be no
-    /// room to copy what lives in a pack, and then nothing could be freed but whole packs.
+    /// Up to this size, eviction waits for garbage that cannot be freed yet. Above it there may
+    /// soon be no room to rewrite a pack, and only fully dead packs could be freed.
     brink: u64,
-    /// Below this, it ends.
+    /// Collection stops below this size.
     target: u64,
 }
 
 impl Pressure {
-    /// The pressure of a store that must stay below `cap` bytes, with packs of this length: two fit
-    /// between start and cap, since a pack may be longer by one record.
+    /// Thresholds for a cap of `cap` bytes. Two packs fit between start and cap, since a pack may
+    /// exceed `pack_len` by one record.
     pub(crate) fn below(cap: u64, pack_len: u64) -> Pressure {
         let start = cap - (2 * pack_len).min(cap / 8);
         Pressure {
@@ -101,10 +100,10 @@ impl Pressure {
         }
     }
 
-    /// Bytes to be evicted from a store of `total` bytes that `len` more are to come to.
+    /// Bytes to evict from a store of `total` bytes before writing `len` more.
     ///
-    /// Of the total, `held_back` bytes are garbage in packs that somebody uses just now. They go when
-    /// the use ends, so nothing is evicted in their place below the brink.
+    /// `held_back` is the garbage in packs currently in use. It will be freed later, so below the
+    /// brink nothing is evicted in its place.
     fn wanted(&self, total: u64, len: u64, held_back: u64) -> u64 {
         let excess = total.saturating_sub(self.target);
         let beyond = match total + len > self.brink {
@@ -116,10 +115,9 @@ impl Pressure {
 }
 
 impl Store {
-    /// Collects garbage. Uploads, publishes and downloads go on meanwhile.
+    /// Collects garbage, concurrently with uploads, publishes and downloads.
     ///
-    /// # Errors
-    /// [`StoreError`]; what was done until then is complete in itself.
+    /// **Errors**: [`StoreError`]. Work completed before the error remains valid.
     pub fn collect(&self, options: &CollectOptions) -> Result<CollectReport, StoreError> {
         let _turn = self
             .inner
@@ -132,7 +130,7 @@ impl Store {
         self.inner.with_ballast(|| self.inner.collect(options))
     }
 
-    /// What a collection would do if these paths were gone. Changes nothing.
+    /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
     ///
     /// # Errors
     /// Any [`StoreError`].
@@ -146,7 +144,7 @@ impl Store {
         self.inner.foresee(options, without)
     }
 
-    /// How far the collection under way is, or what the last one came to. Does not wait for it.
+    /// Progress of the running or most recent collection. Does not wait for it.
     pub fn collect_progress(&self) -> CollectProgress {
         let progress = &self.inner.collect_progress;
         *progress.lock().expect("no panic under this lock")
@@ -154,8 +152,8 @@ impl Store {
 }
 
 impl Store {
-    /// From now on the node says which paths must not be evicted. It is asked while paths are, and must
-    /// not publish, remove or pin anything then. Only the first one counts.
+    /// Installs a callback that protects paths from eviction. It runs during eviction and must not
+    /// publish, remove or pin anything. Only the first call has an effect.
     pub fn guard_eviction(
         &self,
         must_keep: impl Fn(&CacheName, &StorePathHash) -> bool + Send + Sync + 'static,
@@ -163,8 +161,8 @@ impl Store {
         let _ = self.inner.guard.set(Box::new(must_keep));
     }
 
-    /// The least recently used paths of those that `may` go whose files add up to `bytes`, and their NARs.
-    /// The node's own guard is not asked.
+    /// The least recently used paths accepted by `may` whose files add up to `bytes`, with their
+    /// NARs. Ignores the eviction guard.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -176,7 +174,7 @@ impl Store {
         self.inner.evictable(bytes, may)
     }
 
-    /// Runs `work` while nothing is evicted or expires.
+    /// Runs `work` with eviction and expiry blocked.
     pub fn while_nothing_is_evicted<T>(&self, work: impl FnOnce() -> T) -> T {
         let publishing = &self.inner.publishing;
         let _shared = publishing.read().expect("no panic under this lock");
@@ -211,8 +209,7 @@ impl Inner {
         freed.fetch_add(report.freed_bytes, Ordering::Relaxed);
     }
 
-    /// What [`Inner::collect`] would do without these paths. Estimates evictions as the first round of them
-    /// does.
+    /// Predicts [`Inner::collect`] without these paths. Estimates only the first eviction round.
     fn foresee(
         &self,
         options: &CollectOptions,
@@ -246,9 +243,9 @@ impl Inner {
         Ok(report)
     }
 
-    /// The pressure of the size cap, if there is one.
+    /// The thresholds for the size cap, if one is set.
     ///
-    /// A little below the cap: the index grows between two measurements, packs get footers.
+    /// Leaves a margin for pack footers and for index growth between measurements.
     pub(crate) fn pressure(&self) -> Option<Pressure> {
         let pack_len = self.options.pack_len_target;
         let cap = self.options.size_cap?;
@@ -278,9 +275,9 @@ impl Inner {
         Ok(report)
     }
 
-    /// Rewrites the packs worth it. A full collection looks again for as long as that frees
-    /// something: a removal record is dead once no other pack holds a row as old as what it removes,
-    /// and packs with both keep each other's records until those lie in one pack.
+    /// Rewrites the packs with enough garbage. A full collection repeats while it frees space: a
+    /// removal record is dead only once no other pack holds a row as old as the removed one, so
+    /// packs with both rows and removals keep each other's removals alive until merged.
     fn collect_packs(
         &self,
         options: &CollectOptions,
@@ -291,7 +288,7 @@ impl Inner {
         for _ in 0..rounds {
             self.seal_for_collection()?;
             let freed_before = report.freed_bytes;
-            // Those that were in use then are met again.
+            // Each round counts the leased packs again.
             report.leased_packs = 0;
             self.rewrite_packs(options, dropped, None, report)?;
             if report.freed_bytes == freed_before {
@@ -301,7 +298,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Seals what is idle. What cannot be sealed for want of space is not collected this time.
+    /// Seals idle packs. A pack that cannot be sealed for lack of space is skipped this time.
     fn seal_for_collection(&self) -> Result<(), StoreError> {
         match self.seal_idle() {
             Err(StoreError::NoSpace { what, .. }) => {
@@ -312,12 +309,11 @@ impl Inner {
         }
     }
 
-    /// Frees what is garbage, then evicts for as long as the target is not reached, that helps, and
-    /// there is something to evict.
+    /// Frees garbage, then evicts until the target is reached or eviction stops freeing space.
     ///
-    /// Garbage in packs that somebody uses (one being written, one being read) counts as freed: until
-    /// the use ends the store may stay above the target by so much. It counts so only up to a quarter
-    /// of the way from where collection begins to the cap, and on disk never passes the cap.
+    /// Garbage in packs being written or read counts as freed, so the store may temporarily exceed
+    /// the target by that much. This applies only up to a quarter of the way from `start` to the
+    /// cap; disk usage never exceeds the cap.
     fn make_way(
         &self,
         pressure: Pressure,
@@ -364,7 +360,7 @@ impl Inner {
 
     /// Removes the least recently used paths whose files add up to `excess` bytes.
     fn evict(&self, excess: u64) -> Result<u64, StoreError> {
-        // What is published or pinned meanwhile waits, and is not evicted by an older plan.
+        // Block publishing and pinning, so a stale plan cannot evict their paths.
         let _alone = self.publishing.write().expect("no panic under this lock");
         let mut gone: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
         for (cache, hash) in self.eviction_plan(excess)? {
@@ -390,16 +386,16 @@ impl Inner {
         Ok(count)
     }
 
-    /// The least recently used paths whose files add up to `excess` bytes, without those that must not
-    /// be evicted.
+    /// The least recently used unprotected paths whose files add up to `excess` bytes.
     fn eviction_plan(&self, excess: u64) -> Result<Doomed, StoreError> {
         let order = self.evictable(excess, |cache, hash, _| !self.must_keep(cache, hash))?;
         let paths = order.into_iter().map(|(cache, hash, _)| (cache, hash));
         Ok(paths.collect())
     }
 
-    /// The least recently used paths of those that `may` go, whose files add up to `excess` bytes. Those
-    /// whose NAR a lease holds stay: a push under way has just published them, and nothing would be freed.
+    /// The least recently used paths accepted by `may` whose files add up to `excess` bytes. Skips
+    /// paths with a leased NAR: a push in flight just published them, and evicting them frees
+    /// nothing.
     fn evictable(
         &self,
         excess: u64,
@@ -425,13 +421,12 @@ impl Inner {
         Ok(order)
     }
 
-    /// Whether the node says that a path must not be evicted.
     fn must_keep(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
         self.guard.get().is_some_and(|guard| guard(cache, hash))
     }
 
-    /// All evictable paths of all caches, least recently used first. A path whose NAR is `held` stays
-    /// like a pinned one, with all it refers to.
+    /// All evictable paths of all caches, least recently used first. A path whose NAR is `held` is
+    /// treated as pinned, with its closure.
     fn eviction_order(
         &self,
         held: impl Fn(&NarHash) -> bool,
@@ -469,7 +464,7 @@ impl Inner {
                 all.push((last_use, cache.clone(), hash));
             }
         }
-        // Stable: within a cache the order stays, which keeps closures whole.
+        // A stable sort preserves each cache's order, which keeps closures complete.
         all.sort_by_key(|(last_use, _, _)| *last_use);
         let nar = |(_, cache, hash): (LastUse, CacheName, StorePathHash)| {
             let nar = nars.get(&(cache.clone(), hash)).copied();
@@ -478,7 +473,7 @@ impl Inner {
         Ok(all.into_iter().filter_map(nar).collect())
     }
 
-    /// Bytes of the NARs that pins, or the node, keep from eviction.
+    /// Bytes of NARs protected by pins or the eviction guard.
     pub(crate) fn pinned_bytes(&self) -> Result<u64, StoreError> {
         let evictable = self.eviction_order(|_| false)?.into_iter();
         let evictable = evictable.filter(|(cache, hash, _)| !self.must_keep(cache, hash));
@@ -496,7 +491,7 @@ impl Inner {
         })
     }
 
-    /// NARs that no path refers to but the `doomed` ones, no lease holds, and whose grace is over.
+    /// Unleased NARs past their grace period that no path outside `doomed` refers to.
     fn unreferenced_nars(&self, doomed: &Doomed) -> Result<BTreeSet<NarHash>, StoreError> {
         let mut referenced = HashSet::new();
         let index = self.index()?;
@@ -518,7 +513,7 @@ impl Inner {
         Ok(unreferenced)
     }
 
-    /// Drops them. Publishing waits while the final look is taken.
+    /// Drops unreferenced NARs. Publishing is blocked during the final scan.
     fn drop_nars(&self) -> Result<BTreeSet<NarHash>, StoreError> {
         if self.unreferenced_nars(&HashSet::new())?.is_empty() {
             return Ok(BTreeSet::new());
@@ -544,7 +539,7 @@ impl Inner {
     /// `without`.
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveSet, StoreError> {
         let mut live = LiveSet::default();
-        // Leases first: one that ends meanwhile has left a NAR or an object, which is found below.
+        // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
         self.leases.for_each_chunk(|id| live.insert(id));
         for nar in self.index()?.nars() {
             let (hash, row) = nar?;
@@ -555,7 +550,7 @@ impl Inner {
                 Some(manifest) => manifest
                     .all_chunks()
                     .for_each(|entry| live.insert(&entry.id)),
-                // Without its manifest a NAR keeps nothing alive; a re-push brings both back.
+                // A NAR without a manifest keeps no chunks alive; a re-push restores both.
                 None => self.set_damaged(&hash, true)?,
             }
         }
@@ -566,23 +561,22 @@ impl Inner {
     }
 }
 
-/// What became of garbage.
 struct Cleared {
-    /// Bytes of it that stay while somebody uses their packs.
+    /// Garbage bytes left in packs that are in use.
     held_back: u64,
-    /// Bytes that the store is smaller by.
+    /// Bytes freed.
     freed: u64,
 }
 
 /// Paths to be evicted.
 type Doomed = HashSet<(CacheName, StorePathHash)>;
 
-/// NARs dropped between two looks at the space of the index, and what they may take of it.
+/// NARs dropped between index space checks, and the index space they may need.
 const DROPPED_AT_ONCE: usize = 256;
 const DROPPED_LEN: u64 = 16 << 10;
-/// Bytes that the store may grow by unnoticed, for a moment; less under a small cap.
+/// Bytes the store may grow by between measurements; less under a small cap.
 const UNMEASURED_MAX: u64 = 1 << 20;
-/// A first look frees nearly everything, a second what the first brought together.
+/// The first round frees nearly everything, the second the records that the first merged.
 const FULL_ROUNDS_MAX: usize = 4;
-/// Evictions estimate what a path frees; a few rounds make up for what it shared.
+/// Eviction overestimates the space freed when chunks are shared; extra rounds compensate.
 const EVICTION_ROUNDS_MAX: usize = 16;

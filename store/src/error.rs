@@ -12,27 +12,27 @@ use crate::manifest::ManifestError;
 use crate::nar::NarError;
 use crate::store_path::StorePath;
 
-/// The store could not do what was asked.
+/// A store operation failed.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The disk, a quota or the size cap leaves no room. Nothing was changed; reads go on.
+    /// The disk, a quota or the size cap leaves no room. Nothing was changed; reads still work.
     #[error("no space left: {what}")]
     NoSpace {
-        /// What did not fit.
+        /// Describes the write that did not fit.
         what: String,
-        /// The size cap in bytes, if that is what leaves no room.
+        /// The size cap in bytes, if the cap is the cause.
         cap: Option<u64>,
         /// The system's error, if there is one.
         source: Option<io::Error>,
     },
-    /// A path was to be published that refers to one that was evicted lately. Nothing was changed.
+    /// The path being published refers to a recently evicted path. Nothing was changed.
     #[error(
         "{path} refers to {reference}, which was evicted to stay below the size cap of {cap} bytes"
     )]
     ReferenceEvicted {
-        /// What was to be published.
+        /// The path being published.
         path: StorePath,
-        /// What it refers to.
+        /// The evicted reference.
         reference: StorePath,
         /// The size cap in bytes.
         cap: u64,
@@ -43,11 +43,11 @@ pub enum StoreError {
     /// A file could not be read or written.
     #[error("{action} {path}")]
     Io {
-        /// What was tried.
+        /// The failed action.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
     /// The chunk locator table failed; it can be rebuilt from the packs.
@@ -69,13 +69,13 @@ pub enum StoreError {
         path: PathBuf,
         /// The version found.
         found: String,
-        /// The version known.
+        /// The supported version.
         known: &'static str,
     },
     /// A stored chunk is gone or damaged; it was quarantined and a re-push heals it.
     #[error("chunk {0} is missing or damaged")]
     Chunk(ChunkId),
-    /// A path was to be published whose NAR is not here, or has another size.
+    /// The NAR of the path being published is missing or has a different size.
     #[error("NAR {0} is not in the store with that size")]
     NarAbsent(NarHash),
     /// The manifest of a NAR is damaged; a re-push heals it.
@@ -84,7 +84,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Wraps an I/O error, telling a full disk from the rest.
+    /// Wraps an I/O error, mapping a full disk to `NoSpace`.
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> StoreError {
         if is_full(&source) {
             let what = format!("{action} {}", path.display());
@@ -127,7 +127,7 @@ impl From<sled::Error> for StoreError {
     }
 }
 
-/// Whether a write failed for want of space.
+/// Whether a write failed for lack of space.
 fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -135,27 +135,27 @@ fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// A NAR, a frame or a chunk list was not taken.
+/// A NAR, frame or chunk list could not be imported.
 #[derive(Debug, Error)]
 pub enum ImportError {
     /// The bytes are not a NAR.
     #[error("not a valid NAR")]
     Nar(#[from] NarError),
-    /// The NAR is larger than the store takes.
+    /// The NAR exceeds the store's size limit.
     #[error("NAR is larger than {0} bytes")]
     TooLarge(u64),
     /// The source failed before the NAR was complete.
     #[error("read NAR")]
     Source(#[source] io::Error),
-    /// A frame is damaged or lies about its length.
+    /// A frame is damaged or does not match its declared length.
     #[error("frame of chunk {id}")]
     Frame {
         /// The chunk it was sent for.
         id: ChunkId,
-        /// What is wrong with it.
+        /// The cause.
         source: FrameError,
     },
-    /// A frame holds another chunk than it was sent for.
+    /// A frame's contents do not match the chunk id it was sent with.
     #[error("frame sent for chunk {0} holds another chunk")]
     WrongChunk(ChunkId),
     /// The NAR has too many chunks.

@@ -1,16 +1,15 @@
-//! What was evicted lately, for those who fill a cache path by path.
+//! Tracks recently evicted paths, for clients that upload a closure path by path.
 //!
-//! Plain `nix copy --to` sends a path's references first and the path after them, each by requests
-//! of its own. Of a closure larger than the size cap, what came first is evicted for what comes
-//! later, and whoever sent it still takes it to be here: so does Nix for days, in its own memory of
-//! caches. A path that refers to one of these is not taken
-//! ([`Store::publish_with_references`](crate::Store::publish_with_references)). As eviction takes
-//! referrers before their references, no path that was taken is left without them either.
+//! Plain `nix copy --to` sends references before their referrers, in separate requests. If the
+//! closure exceeds the size cap, later paths evict earlier ones that the client believes are
+//! present; Nix caches that belief for days. A path that refers to a recently evicted path is
+//! therefore rejected ([`Store::publish_with_references`](crate::Store::publish_with_references)).
+//! Eviction removes referrers first, so accepted paths keep their references too.
 //!
-//! Remembered for a day and for the latest [`EVICTED_MAX`] paths; a file keeps it, which is written
-//! before what is evicted goes, and when the store is closed. The disk is not waited for: a crash of the
-//! machine may lose the last of it. What is forgotten counts as never having been here;
-//! what is back counts as evicted again if it is removed after a crash.
+//! The latest [`EVICTED_MAX`] paths are kept for a day. The list is saved before each eviction and
+//! on close, without fsync, so a machine crash may lose the newest entries. A forgotten path is
+//! treated as never stored. After a crash, a republished path counts as evicted again if it is
+//! removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -20,7 +19,7 @@ use std::sync::{Mutex, MutexGuard};
 use crate::cache_name::CacheName;
 use crate::store_path::StorePathHash;
 
-/// The paths that were evicted lately.
+/// Recently evicted paths.
 #[derive(Debug, Default)]
 pub(crate) struct Evicted {
     state: Mutex<State>,
@@ -30,14 +29,14 @@ type Key = (CacheName, StorePathHash);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When each was evicted, in seconds since 1970.
+    /// Eviction times, in seconds since 1970.
     at: BTreeMap<Key, u64>,
-    /// All evictions, the oldest first; those of paths that came back since are not in `at`.
+    /// All evictions, oldest first. Unlike `at`, includes paths republished since.
     order: VecDeque<(u64, Key)>,
 }
 
 impl Evicted {
-    /// What [`Evicted::save`] wrote into the store's folder, if that can be read.
+    /// Loads the file written by [`Evicted::save`]. Empty if the file is unreadable.
     pub(crate) fn load(dir: &Path) -> Evicted {
         let saved = fs::read(dir.join(FILE)).ok();
         let rows = saved.and_then(|saved| postcard::from_bytes::<Vec<(u64, Key)>>(&saved).ok());
@@ -48,8 +47,8 @@ impl Evicted {
         evicted
     }
 
-    /// Writes all of it into the store's folder, in the place of what was written before, as far as there
-    /// is space: it is not worth an error. Two at once must not write.
+    /// Replaces the saved file. Best effort: errors are only logged. Must not be called
+    /// concurrently.
     pub(crate) fn save(&self, dir: &Path) {
         let state = self.state();
         let is_current = |(at, key): &&(u64, Key)| state.at.get(key) == Some(at);
@@ -59,12 +58,12 @@ impl Evicted {
         let (draft, file) = (dir.join(DRAFT), dir.join(FILE));
         let written = fs::write(&draft, bytes).and_then(|()| fs::rename(&draft, &file));
         if let Err(error) = written {
-            tracing::warn!(%error, file = %file.display(), "what was evicted is not written down");
+            tracing::warn!(%error, file = %file.display(), "cannot save the list of what was evicted");
             let _ = fs::remove_file(&draft);
         }
     }
 
-    /// Notes paths that are evicted now.
+    /// Records paths as evicted at `now`.
     pub(crate) fn note(
         &self,
         cache: &CacheName,
@@ -81,18 +80,16 @@ impl Evicted {
         }
     }
 
-    /// Whether a path was evicted lately.
     pub(crate) fn contains(&self, cache: &CacheName, hash: &StorePathHash, now: u64) -> bool {
         let at = self.state().at.get(&(cache.clone(), *hash)).copied();
         at.is_some_and(|at| is_late(at, now))
     }
 
-    /// Forgets a path that is back.
+    /// Forgets a path that was republished.
     pub(crate) fn forget(&self, cache: &CacheName, hash: &StorePathHash) {
         self.state().at.remove(&(cache.clone(), *hash));
     }
 
-    /// Forgets a cache that is gone.
     pub(crate) fn forget_cache(&self, cache: &CacheName) {
         let mut state = self.state();
         state.at.retain(|(name, _), _| name != cache);
@@ -105,7 +102,7 @@ impl Evicted {
 }
 
 impl State {
-    /// Forgets what is too old or too much.
+    /// Drops expired and excess entries.
     fn trim(&mut self, now: u64) {
         while let Some((at, key)) = self.order.front()
             && (self.order.len() > EVICTED_MAX || !is_late(*at, now))
@@ -122,12 +119,12 @@ fn is_late(at: u64, now: u64) -> bool {
     now.saturating_sub(at) < KEPT_FOR
 }
 
-/// The file in the store's folder, and what becomes it.
+/// The file in the store directory, and its temporary name.
 const FILE: &str = "evicted";
 const DRAFT: &str = "evicted.draft";
-/// Paths remembered, in about 10 MB of memory; beyond, the oldest are forgotten.
+/// Maximum paths tracked (about 10 MB of memory). The oldest are dropped first.
 const EVICTED_MAX: usize = 1 << 16;
-/// Seconds for which a path is remembered: longer than the copy of a closure takes, with another try.
+/// Retention in seconds: longer than copying a closure takes, including a retry.
 const KEPT_FOR: u64 = 24 * 3600;
 
 #[cfg(test)]
@@ -185,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_loaded() {
+    fn save_and_load_round_trip() {
         let dir = tempfile::tempdir().expect("a folder");
         let main = &cache("main");
         let evicted = Evicted::default();
@@ -198,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_none() {
+    fn damaged_file_loads_as_empty() {
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join(FILE), [0xff; 40]).expect("write");
         assert!(Evicted::load(dir.path()).state().at.is_empty());

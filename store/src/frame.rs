@@ -1,4 +1,4 @@
-//! Frames: how one chunk is stored and travels.
+//! Frames: the storage and wire format of a chunk.
 //!
 //! A frame is exactly one zstd frame that decodes to exactly one chunk. Because each carries its own
 //! length and no dictionary, frames laid end to end are a valid `.nar.zst`: a node serves a NAR by
@@ -29,7 +29,7 @@ impl Codec {
     /// The codec new frames are made with.
     pub const CURRENT: Codec = Codec::V1;
 
-    /// The codec a stored byte names, if it is known.
+    /// Decodes a stored codec byte. `None` if unknown.
     pub fn from_byte(byte: u8) -> Option<Codec> {
         (byte == Codec::V1 as u8).then_some(Codec::V1)
     }
@@ -41,7 +41,7 @@ impl Codec {
     }
 }
 
-/// What is wrong with a frame.
+/// An invalid frame or chunk length.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum FrameError {
     /// The chunk is empty or longer than [`CHUNK_LEN_MAX`].
@@ -65,7 +65,7 @@ pub enum FrameError {
 
 /// Turns chunks into frames; keeps the compressor's tables between calls.
 pub struct FrameEncoder {
-    /// `None` leaves every chunk as it is.
+    /// `None` disables compression.
     compressor: Option<Compressor<'static>>,
 }
 
@@ -75,14 +75,13 @@ impl FrameEncoder {
         FrameEncoder::of_level(Codec::CURRENT.level())
     }
 
-    /// An encoder for sending chunks to a store, which makes its own frames of them: quick rather
-    /// than small.
+    /// An encoder for sending chunks to a store. Favours speed, since the store recompresses them.
     pub fn for_sending() -> FrameEncoder {
         FrameEncoder::of_level(SENDING_LEVEL)
     }
 
-    /// An encoder for sending chunks to a store on the same machine: frames of raw blocks, which
-    /// cost a copy where compressing and decompressing would cost as much as all else in a push.
+    /// An encoder for a store on the same machine. Emits raw blocks, because compressing and
+    /// decompressing would cost as much as the rest of a push.
     pub fn uncompressed() -> FrameEncoder {
         FrameEncoder { compressor: None }
     }
@@ -108,7 +107,7 @@ impl FrameEncoder {
         }))
     }
 
-    /// Appends the frame of one chunk to `out`, and gives its length.
+    /// Appends the frame of one chunk to `out` and returns its length.
     ///
     /// # Errors
     /// As [`FrameEncoder::encode`]; `out` is then as it was.
@@ -182,7 +181,7 @@ impl FrameDecoder {
     /// As [`FrameDecoder::decode_into`].
     pub fn decode(&mut self, frame: &[u8], raw_len: usize) -> Result<Vec<u8>, FrameError> {
         check_frame(frame, raw_len)?;
-        // The decompressor fills no more than the capacity, which needs no zeroes first.
+        // The decompressor writes at most the capacity, which need not be zeroed.
         let mut chunk = Vec::with_capacity(raw_len);
         match self.decompressor.decompress_to_buffer(frame, &mut chunk) {
             Ok(len) if len == raw_len => Ok(chunk),
@@ -197,16 +196,15 @@ impl Default for FrameDecoder {
     }
 }
 
-/// The 64-bit check of a frame: XXH3, seed 0.
+/// The 64-bit checksum of a frame: XXH3, seed 0.
 ///
-/// It guards against decay and against serving a differently compressed twin under a name whose
-/// bytes are promised to be stable. It is no defence against an author of frames: that is the
-/// [`ChunkId`](crate::ChunkId)'s part.
+/// Detects bit rot, and a differently compressed copy where the served bytes must be stable. Forged
+/// frames are detected by the [`ChunkId`](crate::ChunkId) instead.
 pub fn check(frame: &[u8]) -> u64 {
     XxHash3_64::oneshot(frame)
 }
 
-/// The most bytes the frame of a chunk of `raw_len` bytes can have.
+/// Maximum frame length in bytes for a chunk of `raw_len` bytes.
 pub const fn frame_len_max(raw_len: usize) -> usize {
     raw_len + RAW_HEADER_LEN + BLOCK_HEADER_LEN * raw_len.div_ceil(BLOCK_LEN_MAX)
 }
@@ -219,7 +217,7 @@ fn check_chunk_len(len: usize) -> Result<(), FrameError> {
     }
 }
 
-/// Checks what can be seen from outside: lengths within bounds, and one frame and nothing else.
+/// Checks, without decoding, that the lengths are in bounds and there is exactly one frame.
 fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError> {
     check_chunk_len(raw_len)?;
     let frame_len = frame.len();
@@ -248,7 +246,7 @@ fn raw_block_frame(chunk: &[u8], frame: &mut Vec<u8>) {
     }
 }
 
-/// About a fifth of the time of level 2, for half as much again on the wire.
+/// Takes about a fifth of the time of level 2, and sends 50 % more bytes.
 const SENDING_LEVEL: i32 = -5;
 const MAGIC: u32 = 0xFD2F_B528;
 const SINGLE_SEGMENT_SIZE_4: u8 = 0b1010_0000;
@@ -324,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn lying_frames_are_refused() {
+    fn frames_with_wrong_lengths_are_refused() {
         let chunk = vec![7u8; 5_000];
         let frame = FrameEncoder::new().encode(&chunk).expect("encodes");
         let mut decoder = FrameDecoder::new();

@@ -1,8 +1,8 @@
 //! Hashes as types that cannot be mistaken for one another.
 //!
-//! [`NarHash`] names the plain NAR, [`FileHash`] the bytes that travel (compressed or not), both
-//! SHA-256 in Nix's text forms. [`ChunkId`] is BLAKE3 over a plain chunk and never leaves this
-//! project.
+//! [`NarHash`] covers the plain NAR and [`FileHash`] the transferred file (compressed or not); both
+//! are SHA-256 in Nix's text forms. [`ChunkId`] is BLAKE3 over a plain chunk and is specific to
+//! this project.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,7 +14,7 @@ use crate::base64;
 use crate::nixbase32;
 use crate::text_form::serde_as_text_or_bytes;
 
-/// Defines one SHA-256 newtype; two types, so that the compiler tells them apart.
+/// Defines a SHA-256 newtype.
 macro_rules! sha256_newtype {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -93,7 +93,7 @@ sha256_newtype! {
 }
 
 sha256_newtype! {
-    /// SHA-256 of a NAR as it travels, after compression.
+    /// SHA-256 of a NAR as transferred, after compression.
     FileHash
 }
 
@@ -146,25 +146,25 @@ impl FromStr for ChunkId {
 
 serde_as_text_or_bytes!(ChunkId, 32);
 
-/// What is wrong with the text of a hash.
+/// An invalid hash string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HashError {
-    /// The text names no algorithm, or another one than is wanted here.
+    /// The algorithm is missing or unsupported.
     #[error("hash does not start with sha256: or sha256-")]
     Algorithm,
-    /// The digits are neither Nix base 32, hex nor base64 of a 32-byte hash, by their number.
+    /// The length matches no encoding (Nix base 32, hex or base64) of a 32-byte hash.
     #[error("hash has {found} digits, which no form of a 32-byte hash has")]
     Length {
         /// Bytes of text after the prefix.
         found: usize,
     },
-    /// The number of digits is that of Nix base 32, but they are not.
+    /// The length matches Nix base 32, but the digits are invalid.
     #[error("hash is not Nix base 32: {0}")]
     Nixbase32(nixbase32::Nixbase32Error),
-    /// The number of digits is that of hex or base64, but they are not.
+    /// The length matches hex or base64, but the digits are invalid.
     #[error("hash is not {form}")]
     Digits {
-        /// The form the number of digits stands for.
+        /// The encoding implied by the length.
         form: &'static str,
     },
 }
@@ -189,7 +189,7 @@ fn decode_base64(digits: &str) -> Result<[u8; 32], HashError> {
     exact(base64::decode(digits), "base64")
 }
 
-/// The bytes that digits in `form` stand for, if they were digits and of 32 bytes.
+/// Requires that decoding succeeded and produced exactly 32 bytes.
 fn exact(bytes: Option<Vec<u8>>, form: &'static str) -> Result<[u8; 32], HashError> {
     bytes
         .and_then(|bytes| bytes.try_into().ok())

@@ -1,4 +1,4 @@
-//! From bytes to an imported NAR.
+//! NAR import.
 //!
 //! A NAR is *imported* once its chunks and manifest are stored: it can be read by its hash, but no
 //! cache shows it until a path is published with it. There are two ways in:
@@ -8,7 +8,7 @@
 //! - [`Store::put_frame`] takes single chunks, already framed, and [`Store::assemble`] makes a NAR
 //!   of stored chunks, hashing and parsing the whole.
 //!
-//! Memory: a window of 16 chunks an import, whatever the size of the NAR, and its manifest.
+//! Memory per import: the manifest and a window of 16 chunks, regardless of NAR size.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -57,8 +57,8 @@ pub enum Assembled {
 impl Store {
     /// Imports a NAR from a stream. The lease holds its chunks.
     ///
-    /// Not safe to abandon in the middle by killing the thread, but any error, also of `nar`
-    /// itself, leaves only garbage that collection removes.
+    /// The thread must not be killed midway. Any error, including one from `nar`, leaves only
+    /// garbage for the next collection.
     ///
     /// # Errors
     /// [`ImportError::Nar`] for anything but exactly one NAR, [`ImportError::TooLarge`],
@@ -67,10 +67,10 @@ impl Store {
         self.import_watched(lease, nar, &mut |_| {})
     }
 
-    /// Imports a NAR from a stream, as [`Store::import`], and tells `landed` of every chunk, in order,
-    /// once it is stored and can be read under the lease.
+    /// Like [`Store::import`], but calls `landed` for each chunk, in order, once it is stored and
+    /// readable under the lease.
     ///
-    /// What has landed is part of no NAR yet, and of none if the import fails.
+    /// These chunks belong to no NAR until the import succeeds.
     ///
     /// # Errors
     /// As [`Store::import`].
@@ -92,10 +92,10 @@ impl Store {
         }
     }
 
-    /// Stores one chunk sent as a frame, after checking that it is the chunk. Idempotent.
+    /// Verifies a frame against `id` and stores its chunk. Idempotent.
     ///
-    /// Any zstd frame of the chunk will do on the wire. What is stored is our own frame of it: served
-    /// bytes must not depend on who sent a chunk first, nor need more memory than ours to decode.
+    /// Any zstd frame of the chunk is accepted, but the store re-encodes it: the served bytes and
+    /// the memory needed to decode them must not depend on the sender.
     ///
     /// # Errors
     /// [`ImportError::Frame`] and [`ImportError::WrongChunk`] for a lying frame,
@@ -110,7 +110,7 @@ impl Store {
         self.put_frames(lease, &[(id, raw_len, frame)])
     }
 
-    /// Stores several chunks, as [`Store::put_frame`], side by side.
+    /// Like [`Store::put_frame`], for several chunks in parallel.
     ///
     /// # Errors
     /// As [`Store::put_frame`]; the chunks before the faulty one are stored.
@@ -152,7 +152,7 @@ impl Store {
         outcome
     }
 
-    /// Makes a NAR of stored chunks: reads them all, hashes and parses the whole.
+    /// Assembles a NAR from stored chunks by reading, hashing and parsing all of them.
     ///
     /// `seen` gets every chunk in order with its plain bytes.
     ///
@@ -186,7 +186,7 @@ impl Store {
     }
 }
 
-/// The parts of an import that see the whole NAR: its hashes, its structure, its chunk list.
+/// Whole-NAR state of an import: hashes, parser and chunk list.
 struct Whole {
     nar_size_max: u64,
     nar_size: u64,
@@ -264,7 +264,7 @@ impl Whole {
     }
 }
 
-/// One NAR stream on its way into the store.
+/// A streaming import in progress.
 struct Import<'a> {
     store: &'a Arc<Inner>,
     lease: &'a Lease,
@@ -290,7 +290,7 @@ impl<'a> Import<'a> {
 
     fn push(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
         self.whole.nar_bytes(bytes)?;
-        // A slow source must not hold back what came from it.
+        // Write finished chunks now, so a slow source does not delay them.
         self.window.write_ready(&mut self.whole)?;
         let (window, whole) = (&mut self.window, &mut self.whole);
         let mut outcome = Ok(());
@@ -323,17 +323,17 @@ struct Window<'a> {
     lease: &'a Lease,
     appender: Appender<'a>,
     flying: VecDeque<Receiver<Result<Prepared, StoreError>>>,
-    /// Is told of every chunk that is written.
+    /// Called for each chunk written.
     landed: &'a mut dyn FnMut(&ManifestEntry),
 }
 
-/// A chunk with its frame, read from the store or made.
+/// A chunk with its stored or newly encoded frame.
 struct Prepared {
     id: ChunkId,
     raw_len: u32,
     frame: Vec<u8>,
     check: u64,
-    /// Where the frame was read from, unless it was made.
+    /// The location the frame was read from; `None` if newly encoded.
     read_at: Option<Location>,
 }
 
@@ -371,7 +371,7 @@ impl<'a> Window<'a> {
         Ok(())
     }
 
-    /// Writes the chunks whose turn it is and that are prepared. Waits for none.
+    /// Writes the prepared chunks at the front of the queue, without waiting.
     fn write_ready(&mut self, whole: &mut Whole) -> Result<(), ImportError> {
         while let Some(first) = self.flying.front() {
             let prepared = match first.try_recv() {
@@ -394,7 +394,7 @@ impl<'a> Window<'a> {
             read_at,
         } = prepared;
         let (at, stored) = self.appender.chunk(self.lease, id, raw_len, &frame)?;
-        // The manifest pins the bytes that are stored, whoever stored them.
+        // The manifest must describe the stored frame, even if another import wrote it.
         if stored == Stored::Before
             && read_at != Some(at)
             && let Some((there, its_check)) = self.store.frame_of(self.lease, &id, at)?
@@ -423,7 +423,7 @@ impl Drop for Window<'_> {
     }
 }
 
-/// Decodes a frame that was sent for a chunk, and makes ours; `None` if the chunk is here already.
+/// Verifies a received frame and re-encodes it. `None` if the chunk is already stored.
 fn check_frame(
     store: &Inner,
     lease: &Lease,
@@ -503,7 +503,7 @@ type Decoded = Result<Option<DecodedChunk>, StoreError>;
 /// Frame, entry and plain bytes.
 type DecodedChunk = (Vec<u8>, ManifestEntry, Vec<u8>);
 
-/// A frame on its way to be checked; `None` if its chunk is here already.
+/// The result of checking a frame; `None` if its chunk is already stored.
 type Checked = Result<Option<Prepared>, ImportError>;
 
 impl<'a> Assembly<'a> {
@@ -531,7 +531,7 @@ impl<'a> Assembly<'a> {
             {
                 flying.push_back(self.fetch(*id, *at));
             }
-            // Jobs in flight hold the store: after a failure the rest of them is waited for.
+            // Jobs in flight hold the store, so wait for them even after a failure.
             let Some(first) = flying.pop_front() else {
                 break;
             };
@@ -552,7 +552,7 @@ impl<'a> Assembly<'a> {
         }
     }
 
-    /// Takes the next chunk; once one is missing only the others that are missing matter.
+    /// Adds the next chunk. Once a chunk is missing, only collects further missing positions.
     fn join(
         &mut self,
         index: u32,
@@ -581,7 +581,7 @@ impl<'a> Assembly<'a> {
 }
 
 impl Inner {
-    /// A chunk from the copy at `at` or any other; `None` if none is undamaged.
+    /// Reads a chunk from `at` or another copy. `None` if no intact copy exists.
     fn read_chunk(
         &self,
         lease: &Lease,
@@ -613,8 +613,8 @@ impl Inner {
         Ok(None)
     }
 
-    /// The frame of a chunk that the lease holds, from the copy at `at` or, should a collection move
-    /// it meanwhile, from where it is then; `None` if no copy is undamaged.
+    /// Reads a leased chunk's frame from `at`, or from its new location if a collection moved it.
+    /// `None` if no intact copy exists.
     fn frame_of(
         &self,
         lease: &Lease,
@@ -643,7 +643,7 @@ impl Inner {
         })
     }
 
-    /// Stores the listing of a NAR that is here, as chunks, also when there is no room for another NAR.
+    /// Stores a NAR's listing as chunks, even when there is no room for another NAR.
     fn store_listing(&self, lease: &Lease, bytes: &[u8]) -> Result<Vec<ManifestEntry>, StoreError> {
         self.store_cut(bytes, |appender, id, raw_len, frame| {
             appender.last_chunk(lease, id, raw_len, frame)
@@ -697,7 +697,7 @@ impl Inner {
         let mut decoder = frame::FrameDecoder::new();
         let mut out = Vec::new();
         'chunks: for id in ids {
-            // A copy may be damaged, or moved by a collection just now: then there may be another.
+            // If this copy is damaged or a collection just moved it, try another.
             for _ in 0..COPIES_MAX {
                 let Some(at) = self.lookup(&id)? else {
                     return Ok(None);
@@ -720,7 +720,7 @@ fn worker_lost() -> ImportError {
     ImportError::Source(std::io::Error::other("a worker failed; see the log"))
 }
 
-/// Chunks in flight for one import: 16 of 512 KiB are 8 MiB at the most, 2 MiB as a rule.
+/// Chunks in flight per import: at most 8 MiB (16 × 512 KiB), typically 2 MiB.
 const WINDOW: usize = 16;
 /// Copies of a chunk tried before it counts as lost.
 const COPIES_MAX: usize = 4;

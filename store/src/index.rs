@@ -1,8 +1,7 @@
-//! The index: where rows and manifests lie, kept in sled and rebuilt from packs after any loss.
+//! The index of rows and manifest locations, kept in sled and rebuilt from packs after any loss.
 //!
-//! This module is the only one that knows sled. Every row carries the sequence number it was
-//! written with, and a removal leaves its number behind, so applying rows again, or in another
-//! order, ends in the same state.
+//! Only this module uses sled. Every row carries its sequence number and every removal leaves a
+//! numbered tombstone, so applying rows is idempotent and order-independent.
 //!
 //! sled keeps a prefix of its history over a crash. Rows are applied before their pack is marked
 //! as [applied](Index::mark_applied), so a marked pack never needs to be read again.
@@ -56,7 +55,7 @@ pub struct NarRow {
     pub(crate) body_len: u32,
 }
 
-/// Where a manifest record lies.
+/// The location of a manifest record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ManifestAt {
     pub(crate) seq: u64,
@@ -80,7 +79,7 @@ impl SeqRange {
         max: 0,
     };
 
-    /// The range with `seq` in it.
+    /// Extends the range to include `seq`.
     pub(crate) fn with(self, seq: u64) -> SeqRange {
         SeqRange {
             min: self.min.min(seq),
@@ -95,13 +94,13 @@ struct Numbered<T> {
     row: T,
 }
 
-/// Bytes of the NARs of a cache's paths, nothing deduplicated.
+/// Total NAR bytes of a cache's paths, without deduplication.
 #[derive(Default)]
 struct NarBytes {
     bytes: u64,
-    /// Paths up to this one are counted.
+    /// The last path counted so far.
     counted: Option<StorePathHash>,
-    /// All are.
+    /// Whether all paths are counted.
     is_whole: bool,
 }
 
@@ -115,7 +114,7 @@ impl NarBytes {
 pub(crate) struct Index {
     db: Db,
     paths: Tree,
-    /// Keys of `paths`, by cache and NAR: which NARs a cache shows.
+    /// Secondary index of `paths` by cache and NAR.
     nar_of: Tree,
     nars: Tree,
     blobs: Tree,
@@ -130,16 +129,15 @@ pub(crate) struct Index {
     bad_copies: Tree,
     /// Held to read and replace a row of `nars`.
     replacing_nar: Mutex<()>,
-    /// Of the caches that were asked about. Held while the row of a path changes.
+    /// Totals for the caches queried so far. Locked while a path's row changes.
     nar_bytes: Mutex<BTreeMap<CacheName, NarBytes>>,
     reserve: Reserve,
-    /// Last, so that the database is closed before it.
+    /// Must be the last field, so the database is closed before it is sealed.
     _seal: Seal,
 }
 
 impl Index {
-    /// Opens the index in `dir`, creating it if it is absent, to hold `reserve` bytes of disk for
-    /// what it writes.
+    /// Opens or creates the index in `dir`, with a disk reserve of `reserve` bytes for its writes.
     ///
     /// # Errors
     /// [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`]; unless it
@@ -183,7 +181,7 @@ impl Index {
         })
     }
 
-    /// Reads every row once: one that is damaged is an error now rather than when somebody asks for it.
+    /// Reads every row, so damage is detected now rather than during a request.
     fn read_all(&self) -> Result<(), StoreError> {
         for name in self.db.tree_names() {
             for row in &self.db.open_tree(name)? {
@@ -193,17 +191,17 @@ impl Index {
         Ok(())
     }
 
-    /// Whether nothing was in it when it was opened.
+    /// Whether the index was newly created.
     pub(crate) fn is_new(&self) -> bool {
         !self.db.was_recovered()
     }
 
-    /// Whether it can be written to. After a write failed, only until it is opened again.
+    /// Whether the index is writable. After a failed write, false until it is reopened.
     pub(crate) fn takes_writes(&self) -> bool {
         self.db.context.global_error().is_ok()
     }
 
-    /// Makes `nar_of` from `paths`, unless it was made before: an index may be older than it.
+    /// Builds `nar_of` from `paths` if needed: an index may predate that tree.
     fn complete_nar_of(&self) -> Result<(), StoreError> {
         if self.nar_of.contains_key(COMPLETE)? {
             return Ok(());
@@ -215,7 +213,7 @@ impl Index {
         Ok(())
     }
 
-    /// Makes sure that rows of `len` bytes can be written: to be asked before they are.
+    /// Reserves space for `len` bytes of rows. Call before writing them.
     ///
     /// # Errors
     /// [`StoreError::NoSpace`]; the index itself must never meet a full disk.
@@ -223,7 +221,7 @@ impl Index {
         self.reserve.ensure(len * LOG_FACTOR)
     }
 
-    /// As [`Index::make_room`], for what removes rows or makes others smaller.
+    /// Like [`Index::make_room`], for writes that remove or shrink rows.
     ///
     /// # Errors
     /// As [`Index::make_room`].
@@ -264,8 +262,8 @@ impl Index {
         }
     }
 
-    /// `nar_of` changes before `paths`: a crash in between leaves an entry too few, which applying
-    /// the row again makes good, and none too many.
+    /// The stale `nar_of` entry is removed before `paths` changes. A crash can then only leave an
+    /// entry missing, which replaying the row restores.
     fn put_path(&self, path: &PathRow, seq: u64) -> Result<(), StoreError> {
         let hash = path.info.path.hash();
         let key = keys::path(&path.cache, hash);
@@ -309,7 +307,8 @@ impl Index {
         Ok(())
     }
 
-    /// Changes the row of a path by `change`, which gives it another size of NAR.
+    /// Runs `change` on a path's row and adjusts the cache's total from the `old` to the `new` NAR
+    /// size.
     fn resize(
         &self,
         cache: &CacheName,
@@ -325,10 +324,10 @@ impl Index {
         Ok(())
     }
 
-    /// Bytes of the NARs of a cache's paths, nothing deduplicated.
+    /// Total NAR bytes of a cache's paths, without deduplication.
     ///
-    /// The first question after a start reads all its paths, a page at a time so that rows need not
-    /// wait for long. After that the sum is kept.
+    /// The first call scans the cache's paths, a page at a time to avoid blocking writers for long.
+    /// The total is then maintained incrementally.
     pub(crate) fn nar_bytes(&self, cache: &CacheName) -> Result<u64, StoreError> {
         loop {
             let mut sums = self.sums();
@@ -375,9 +374,8 @@ impl Index {
         }
     }
 
-    /// Forgets what is kept of a row that leaves the packs, since it is no longer
-    /// [current](Index::is_current): a removal with nothing left to suppress, the upload name of a
-    /// NAR that is gone.
+    /// Drops the index state of a row that leaves the packs because it is no longer
+    /// [current](Index::is_current): an obsolete tombstone, or the upload name of a dropped NAR.
     pub(crate) fn forget(&self, row: &Row) -> Result<(), StoreError> {
         if let Some((kind, key)) = removal_key(&row.change)
             && self.removal(kind, &key)? == Some(row.seq)
@@ -408,7 +406,7 @@ impl Index {
         Ok(())
     }
 
-    /// Whether nothing later than `seq` is known of a key.
+    /// Whether the key has no write or removal newer than `seq`.
     fn is_newest(
         &self,
         tree: &Tree,
@@ -462,12 +460,12 @@ impl Index {
                 }
             }
         }
-        // Counted afresh when somebody asks.
+        // Recomputed on demand.
         self.sums().remove(cache);
         for key in self.accessed.scan_prefix(&key).keys() {
             self.accessed.remove(key?)?;
         }
-        // Last: after a crash in between, applying the row again does the rest.
+        // Written last, so replaying the row after a crash finishes the purge.
         self.removed
             .insert(keys::removal(CACHES, &key), &seq.to_be_bytes())?;
         Ok(())
@@ -481,7 +479,6 @@ impl Index {
             .and_then(be_u64))
     }
 
-    /// The path of a cache with this hash.
     pub(crate) fn path(
         &self,
         cache: &CacheName,
@@ -620,7 +617,7 @@ impl Index {
         Ok(pins.into_iter().map(|numbered| numbered.row).collect())
     }
 
-    /// What was uploaded to a cache under this file name.
+    /// The upload with this file name in a cache.
     pub(crate) fn upload(
         &self,
         cache: &CacheName,
@@ -644,7 +641,7 @@ impl Index {
 
     // NARs.
 
-    /// Notes an imported manifest, unless a later import of the NAR was noted before.
+    /// Records a manifest, unless a later import of the NAR is already recorded.
     pub(crate) fn put_nar(&self, manifest: &Manifest, at: &ManifestAt) -> Result<(), StoreError> {
         let _alone = self.replacing_nar.lock().expect("no panic under this lock");
         let key = manifest.nar_hash().as_bytes();
@@ -668,7 +665,6 @@ impl Index {
         Ok(())
     }
 
-    /// The NAR with this hash.
     pub(crate) fn nar(&self, hash: &NarHash) -> Result<Option<NarRow>, StoreError> {
         self.nars
             .get(hash.as_bytes())?
@@ -688,14 +684,13 @@ impl Index {
         })
     }
 
-    /// Forgets where a NAR lies, until its manifest is noted again.
+    /// Forgets a NAR's location until its manifest is recorded again.
     pub(crate) fn forget_nar(&self, hash: &NarHash) -> Result<(), StoreError> {
         let _alone = self.replacing_nar.lock().expect("no panic under this lock");
         self.nars.remove(hash.as_bytes())?;
         Ok(())
     }
 
-    /// Drops a NAR.
     pub(crate) fn remove_nar(&self, hash: &NarHash) -> Result<(), StoreError> {
         let _alone = self.replacing_nar.lock().expect("no panic under this lock");
         self.nars.remove(hash.as_bytes())?;
@@ -797,7 +792,7 @@ impl Index {
 
     // Access times.
 
-    /// Notes that access times were lost, in seconds since 1970.
+    /// Records when access times were lost, in seconds since 1970.
     pub(crate) fn set_rebuilt_at(&self, at: u64) -> Result<(), StoreError> {
         self.accessed.insert(REBUILT, &at.to_be_bytes())?;
         Ok(())
@@ -835,7 +830,7 @@ impl Index {
     }
 }
 
-/// The kind and key of what a change removes, if it removes something.
+/// The kind and key that a change removes, if any.
 fn removal_key(change: &Change) -> Option<(u8, Vec<u8>)> {
     match change {
         Change::RemovePath(cache, hash) => Some((PATHS, keys::path(cache, hash))),
@@ -853,7 +848,7 @@ fn decode<T: Decode>(bytes: &[u8], what: &'static str) -> Result<T, StoreError> 
     T::from_index(bytes).ok_or(StoreError::IndexRow(what))
 }
 
-/// Rows that decode from the index: the numbered ones without their number.
+/// Decodes index values, discarding the sequence number of numbered rows.
 trait Decode: Sized {
     fn from_index(bytes: &[u8]) -> Option<Self>;
 }
@@ -885,7 +880,7 @@ fn from_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// The number of a numbered row: its first field.
+/// A numbered row's sequence number, which is its first field.
 fn seq_of(bytes: Option<&[u8]>) -> Option<u64> {
     postcard::take_from_bytes::<u64>(bytes?)
         .ok()
@@ -896,8 +891,8 @@ fn be_u64(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.try_into().ok()?))
 }
 
-/// Opens the database. Whoever closed it a moment ago may not be quite gone: a thread of sled, or a
-/// child that was being started and has the file as well.
+/// Opens the database, retrying while it is locked. Just after a close, a sled thread or a child
+/// process being spawned may still hold the file.
 fn open_when_free(dir: &Path) -> sled::Result<Db> {
     let config = sled::Config::new()
         .path(dir)
@@ -914,8 +909,8 @@ fn open_when_free(dir: &Path) -> sled::Result<Db> {
     }
 }
 
-/// Whether an index could not be opened because somebody else has it open. sled says that in words
-/// only.
+/// Whether opening failed because the index is already open. sled reports this only in the message
+/// text.
 pub(crate) fn is_in_use(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(error) if error.to_string().starts_with("could not acquire lock"))
 }
@@ -923,17 +918,18 @@ pub(crate) fn is_in_use(error: &sled::Error) -> bool {
 /// How long to wait for an index that is in use.
 const IN_USE_PATIENCE: Duration = Duration::from_secs(5);
 const IN_USE_PAUSE: Duration = Duration::from_millis(10);
-/// sled's page cache; what it keeps per key comes on top.
+/// sled's page cache size, excluding per-key overhead.
 const CACHE_BYTES: u64 = 32 << 20;
 const FLUSH_EVERY_MS: u64 = 500;
-/// Paths that are counted while rows wait.
+/// Paths counted per lock acquisition.
 const COUNTED_AT_ONCE: usize = 4096;
-/// Bytes of log that a byte of rows may cost: several trees, and pages written anew.
+/// Log bytes per byte of rows, allowing for several trees and rewritten pages.
 const LOG_FACTOR: u64 = 4;
 
-/// The key in `nar_of` that says it has every path; no cache's key is like it.
+/// Marker key: `nar_of` covers every path. Cannot collide with a cache's keys.
 const COMPLETE: [u8; 1] = [0];
-/// The key in `accessed` that says since when it has every use; no path's key is like it.
+/// Key in `accessed` for the time since which access times are complete. Cannot collide with a
+/// path's key.
 const REBUILT: [u8; 1] = [0];
 
 const PATHS: u8 = b'p';

@@ -1,16 +1,15 @@
-//! Leases: what keeps chunks alive before anything refers to them.
+//! Leases keep chunks alive before anything refers to them.
 //!
-//! A chunk that an upload found in the store, or has just written, belongs to no path yet. While
-//! the upload's [`Lease`] lives it is held, and lives like one that a NAR needs: its pack may be
-//! rewritten and what is dead in it freed, but the chunk goes along.
+//! A chunk that an upload found or just wrote belongs to no path yet. The upload's [`Lease`] keeps
+//! it live: its pack may be rewritten, but the chunk is copied along.
 //!
-//! Collection and uploads meet in one table under one lock. An upload holds a chunk *and then* uses
-//! it; collection condemns a pack *and then* reads what is referred to and held. So one of the two
-//! always sees the other: a chunk held first is copied out of its condemned pack, and a chunk in a
-//! condemned pack that is not held yet counts as absent, so the upload sends it again.
+//! Collection and uploads share one table and lock. An upload holds a chunk *and then* uses it;
+//! collection condemns a pack *and then* reads the referenced and held chunks. So one always sees
+//! the other: a chunk held first is copied out of the condemned pack, and an unheld chunk in a
+//! condemned pack counts as absent, so the upload resends it.
 //!
-//! A reader, which knows places and not chunks, pins whole packs: these are not condemned. So does
-//! an upload whose chunks are too many to be counted one by one ([`CHUNKS_MAX`]).
+//! Readers use locations rather than chunk ids, so they pin whole packs, which prevents condemning
+//! them. Uploads also pin packs once too many chunks are held ([`CHUNKS_MAX`]).
 //!
 //! A NAR imported under a lease is held by it as well, until a path is published with it.
 
@@ -29,13 +28,13 @@ pub struct Lease {
 #[derive(Debug)]
 struct Holder {
     table: Arc<LeaseTable>,
-    /// Its place in the table.
+    /// The lease's key in the table.
     number: u64,
     pinned: Mutex<BTreeSet<PackId>>,
     nars: Mutex<BTreeSet<NarHash>>,
 }
 
-/// All that leases hold in a store, and its condemned packs.
+/// A store's leases and condemned packs.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
     state: Mutex<State>,
@@ -47,7 +46,7 @@ struct State {
     next: u64,
     /// The chunks that each lease holds; leases that hold none are not listed.
     chunks: BTreeMap<u64, HashSet<ChunkId>>,
-    /// Chunks in all of these.
+    /// Total chunks across all leases.
     chunks_len: usize,
     /// How many leases pin a pack; never zero.
     pins: BTreeMap<PackId, usize>,
@@ -72,7 +71,7 @@ impl Lease {
         }
     }
 
-    /// Holds a NAR: paths with it, and what they refer to, are not evicted.
+    /// Holds a NAR, protecting its paths and their closures from eviction.
     pub(crate) fn hold(&self, nar: NarHash) {
         let mut nars = self.holder.nars.lock().expect("no panic under this lock");
         if nars.insert(nar) {
@@ -80,11 +79,11 @@ impl Lease {
         }
     }
 
-    /// Holds a chunk of which a copy lies in `pack`. `false` if that pack is condemned, or gone by
-    /// `is_there`: then this copy must not be relied on.
+    /// Holds a chunk stored in `pack`. Returns `false` if the pack is condemned or `is_there`
+    /// returns false; the caller must then not rely on this copy.
     ///
-    /// Asked under the table's lock, so that a pack that is there cannot go before the chunk is held.
-    /// A chunk that the lease holds already lives wherever its copies are.
+    /// `is_there` runs under the table's lock, so the pack cannot be deleted before the chunk is
+    /// held. A chunk this lease already holds stays live in any pack.
     pub(crate) fn hold_chunk(
         &self,
         id: &ChunkId,
@@ -142,7 +141,6 @@ impl Drop for Holder {
     }
 }
 
-/// Counts one holder less.
 fn release<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
@@ -164,17 +162,16 @@ impl LeaseTable {
         free
     }
 
-    /// Whether a lease pins the pack.
     pub(crate) fn pins(&self, pack: &PackId) -> bool {
         self.state().pins.contains_key(pack)
     }
 
-    /// Does `each` with every chunk that a lease holds. The table waits: must not block.
+    /// Calls `each` for every held chunk. It runs under the table's lock and must not block.
     pub(crate) fn for_each_chunk(&self, each: impl FnMut(&ChunkId)) {
         self.state().chunks.values().flatten().for_each(each);
     }
 
-    /// Ends the condemnation of packs that are gone or stay after all.
+    /// Clears the condemned mark of packs that were deleted or kept.
     pub(crate) fn acquit<'a>(&self, packs: impl IntoIterator<Item = &'a PackId>) {
         let mut state = self.state();
         for pack in packs {
@@ -182,7 +179,6 @@ impl LeaseTable {
         }
     }
 
-    /// Whether a lease holds the NAR.
     pub(crate) fn holds(&self, nar: &NarHash) -> bool {
         self.state().nars.contains_key(nar)
     }
@@ -192,7 +188,8 @@ impl LeaseTable {
     }
 }
 
-/// Chunks held one by one, by all leases together: about 50 MB of memory for 64 GB of NARs under way.
+/// Limit on individually held chunks across all leases: about 50 MB of memory for 64 GB of NARs in
+/// flight.
 const CHUNKS_MAX: usize = 1 << 20;
 
 #[cfg(test)]
@@ -239,7 +236,7 @@ mod tests {
         let lease = Lease::new(&table);
         let (first, second) = (ChunkId::of(b"first"), ChunkId::of(b"second"));
         assert!(lease.hold_chunk(&first, pack(1), || true));
-        // Its pack may be condemned all the same, and whoever looks then sees the chunk.
+        // The pack can still be condemned, but the collector then sees the held chunk.
         assert_eq!(table.condemn([pack(1)]), [pack(1)].into());
         assert_eq!(held(&table), [first]);
         assert!(lease.hold_chunk(&first, pack(1), || true), "it is copied");

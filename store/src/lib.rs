@@ -1,8 +1,8 @@
-//! Store paths, hashes, narinfo, chunks and packs: what a binary cache is made of.
+//! The building blocks of a binary cache: store paths, hashes, narinfo, chunks and packs.
 //!
-//! The crate has two halves. The *core* is pure: it parses, prints, hashes, cuts and decides, and
-//! touches neither disk, network, clock nor environment. The *backends* (feature `backends`) keep
-//! it all on disk, and ask object stores (`bucket`).
+//! The *core* is pure: it parses, prints, hashes and chunks without touching the disk, network,
+//! clock or environment. The *backends* (feature `backends`) store data on disk and access object
+//! stores (`bucket`).
 //!
 //! Five words to know:
 //!
@@ -12,8 +12,8 @@
 //! - a **manifest** lists the chunks of one NAR ([`manifest`]);
 //! - a **record** is a frame, a manifest or a change of metadata with a self-describing header
 //!   ([`record`]);
-//! - a **pack** is a file of records. Packs alone are the truth; everything else is rebuilt from
-//!   them.
+//! - a **pack** is a file of records. Packs are the source of truth; everything else is rebuilt
+//!   from them.
 //!
 //! ```
 //! use attic_store::{StoreDir, TrustedKeys};
@@ -45,14 +45,13 @@
 //! | 64/256/1024 | no | 7,628 | 320 | 1,854.5 | 590.3 | 713.5, 239.3 | 682.6, 228.3 | 657.4, 220.3 | 637.9, 213.9 | 2.6/3.3/4.1/9.6 | 1.09 |
 //! | 64/256/1024 | ≥ 256 KiB | 8,304 | 293 | 1,852.2 | 588.6 | 712.2, 238.4 | 681.5, 227.4 | 656.5, 219.5 | 637.0, 213.1 | 2.4/3.0/4.5/9.7 | 0.89 |
 //!
-//! What decided:
+//! Conclusions:
 //!
-//! - *128 KiB*. Smaller chunks find more to share but compress worse and double every table; larger
-//!   ones lose on versions what they gain on compression. Stored bytes of both versions together are
-//!   lowest at 128 KiB (905.8 MB against 917.3 and 910.9).
-//! - *The plain stream*. Cutting at file boundaries as well saves 0.1 to 0.4 % of the bytes and costs
-//!   a rule that every implementation must share; FastCDC finds the boundaries back by itself after
-//!   at most one chunk.
+//! - *128 KiB*. Smaller chunks deduplicate better but compress worse and double every table; larger
+//!   chunks lose in deduplication what they gain in compression. The total stored for both versions
+//!   is lowest at 128 KiB (905.8 MB against 917.3 and 910.9).
+//! - *The plain stream*. Also cutting at file boundaries saves 0.1 to 0.4 % but adds a rule that
+//!   every implementation must share. FastCDC resynchronises within one chunk anyway.
 //! - *zstd 2*. Level 3 stores 2.7 % less for 60 % more CPU. Attic's default (level 8, 64 KiB chunks)
 //!   stores L1 in 669 MB.
 

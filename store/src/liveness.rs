@@ -1,33 +1,33 @@
-//! What lives: which paths of a cache may go, and in which order.
+//! Decides which paths of a cache may be removed, and in which order.
 //!
 //! Pure rules over plain data; the store gathers the data and acts on the answer.
 //!
-//! - A path lives while a pin reaches it through references.
-//! - Access flows from referrer to reference: a library is as fresh as the freshest program that
-//!   needs it, so evicting the least recently used paths in order never leaves a path behind whose
-//!   references are gone. Nor does retention ([`Uses`]), unless that is wanted ([`Reach`]).
+//! - A path is kept while it is in a pin's closure.
+//! - Access times propagate from referrer to reference: a library is as recent as the most recent
+//!   program that needs it. LRU eviction therefore never removes the references of a remaining
+//!   path. Neither does retention ([`Uses`]), unless configured to ([`Reach`]).
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::store_path::StorePathHash;
 
-/// A path of one cache, as liveness sees it.
+/// A path considered for eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The paths it refers to, itself excluded or not.
+    /// The path's references; may include itself.
     pub references: Vec<StorePathHash>,
     /// When it was last published or served.
     pub last_use: LastUse,
 }
 
-/// A moment of use, earlier ones first.
+/// A time of use, ordered earliest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LastUse {
     /// In seconds since 1970.
     pub at: u64,
-    /// The sequence number of the path's row. A second is long: among paths of one, what was published
-    /// last goes last. Else a path could go before who published it has read it.
+    /// The sequence number of the path's row. Breaks ties within a second by publish order;
+    /// otherwise a path could be evicted before its publisher has read it.
     pub seq: u64,
 }
 
@@ -56,9 +56,8 @@ pub fn closure(
 /// Every path that is not in the closure of `pinned`, least recently used first, referrers before
 /// their references.
 ///
-/// The pair's second half is the effective last use, a referrer's being one of its references too. A
-/// path whose last use is its referrer's comes after it; in a cycle, which Nix does not make, the order
-/// is arbitrary but stable.
+/// Each path comes with its effective last use, which includes uses of its referrers. On a tie the
+/// referrer comes first. In a cycle, which Nix never creates, the order is arbitrary but stable.
 pub fn eviction_order(
     candidates: &Candidates,
     pinned: impl IntoIterator<Item = StorePathHash>,
@@ -82,12 +81,12 @@ pub fn eviction_order(
         .filter(|hash| !kept.contains(hash))
         .map(|hash| (hash, last_uses[&hash]))
         .collect();
-    // Stable: among equals the topological order stays.
+    // A stable sort keeps ties in topological order.
     evictable.sort_by_key(|(_, last_use)| *last_use);
     evictable
 }
 
-/// All paths, each before those it refers to (depth first, so that recursion needs no stack).
+/// Sorts paths topologically, referrers first, by an iterative depth-first search.
 fn referrers_first(candidates: &Candidates) -> Vec<StorePathHash> {
     enum Step {
         Enter(StorePathHash),
@@ -118,29 +117,29 @@ fn referrers_first(candidates: &Candidates) -> Vec<StorePathHash> {
     references_first
 }
 
-/// What the use of a path keeps from expiring. A pin always keeps the whole closure.
+/// The paths that a use protects from expiry. A pin always protects the whole closure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// The path and all that it refers to, be it through others.
+    /// The path and its transitive references.
     Closure,
     /// The path alone.
     Path,
 }
 
-/// The paths of one cache, when each was used, and what it refers to. Takes about 60 bytes for a path and
-/// 8 for a reference.
+/// Last-use times and references of one cache's paths. Takes about 60 bytes per path and 8 per
+/// reference.
 #[derive(Clone, Debug, Default)]
 pub struct Uses {
     numbers: HashMap<StorePathHash, u32>,
-    /// By number. None of what was referred to and is no path of the cache, as far as was said.
+    /// Indexed by number. `None` for a path that was referenced but not inserted.
     used_at: Vec<Option<u64>>,
     /// From referrer to reference, by number.
     references: Vec<(u32, u32)>,
 }
 
 impl Uses {
-    /// Adds a path of the cache, used at this time, in seconds since 1970. Of one that was added before,
-    /// the latest use counts and all references.
+    /// Adds a path last used at `used_at`, in seconds since 1970. Inserting a path again keeps the
+    /// latest use and merges the references.
     pub fn insert(
         &mut self,
         path: StorePathHash,
@@ -167,8 +166,8 @@ impl Uses {
         }
     }
 
-    /// The paths of the cache, ascending, that were last used before this time and that neither a pin
-    /// reaches through references nor, as far as uses `reach`, a path that was used since.
+    /// The paths last used before `time`, ascending. Excludes pinned closures and, depending on
+    /// `reach`, the closures of paths used since.
     pub fn unused_since(
         mut self,
         time: u64,
@@ -277,7 +276,7 @@ mod tests {
 
     /// G3, G4
     #[test]
-    fn g4_what_was_not_used_lately_goes_with_all_that_only_it_needs() {
+    fn g4_unused_paths_expire_with_their_unshared_references() {
         let rows: [(u8, &[u8], u64); 6] = [
             (1, &[2, 9], 50),
             (2, &[3], 99),
@@ -300,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn g4_a_use_may_keep_the_path_alone_and_a_pin_never_does() {
+    fn g4_reach_limits_uses_but_not_pins() {
         let rows: [(u8, &[u8], u64); 4] =
             [(1, &[2], 100), (2, &[3], 99), (3, &[], 100), (4, &[2], 1)];
         let unused = |pinned: &[u8]| unused_beyond(Reach::Path, &rows, pinned);
@@ -309,8 +308,8 @@ mod tests {
     }
 
     #[test]
-    fn within_a_second_what_was_published_first_goes_first() {
-        // Path 4 refers to path 1, which goes after it.
+    fn ties_are_evicted_in_publish_order() {
+        // Path 4 refers to path 1, so path 1 is evicted later.
         let rows = [
             ([1, 2, 3, 4], [2, 3, 4, 1]),
             ([4, 3, 2, 1], [4, 3, 2, 1]),
@@ -340,7 +339,7 @@ mod tests {
     }
 
     proptest! {
-        /// G6, G7: however many paths go, no path that stays has lost a reference.
+        /// G6, G7: however many paths are evicted, no remaining path loses a reference.
         #[test]
         fn no_prefix_of_the_order_breaks_a_closure(
             edges in proptest::collection::vec((0u8..20, 0u8..20), 0..60),

@@ -1,11 +1,10 @@
-//! Where each chunk lies: the table `ChunkId → (pack, offset, lengths)`.
+//! The chunk location table: `ChunkId → (pack, offset, lengths)`.
 //!
-//! There are 10⁷ chunks and more, too many for one key each in a general database, and the table
-//! needs little of what a database offers: ids are uniform, entries are never changed, they die a
-//! whole pack at a time, and all of them can be read again from the packs' footers. So it is a small
-//! log-structured merge tree:
+//! With 10⁷ chunks or more, one key per chunk is too much for a general database, and few database
+//! features are needed: ids are uniform, and entries are immutable, deleted a pack at a time and
+//! recoverable from pack footers. So the table is a small log-structured merge tree:
 //!
-//! - Recent entries are in memory ([`state`]), those of a pack still being filled in any case.
+//! - Recent entries, including all entries of open packs, are in memory ([`state`]).
 //! - [`Locator::maintain`] writes complete packs to a *run* ([`run`]): sorted [pages](page), with a
 //!   [filter] and a fence of first ids in memory. A lookup reads one page of the run that has the
 //!   chunk, and a page of one in a hundred of the others.
@@ -13,13 +12,13 @@
 //! - A deleted pack's entries are skipped at once and left out of the next merge; there are no
 //!   tombstones. Copies of a chunk in several packs are all kept, so a live one is always found.
 //!
-//! Four numbers at 10⁷ chunks: 480 MiB on disk, 14 MiB for filters and fences, at most 15 MiB for
-//! recent entries, one 4 KiB read a hit.
+//! At 10⁷ chunks: 480 MiB on disk, 14 MiB for filters and fences, at most 15 MiB for recent
+//! entries, and one 4 KiB read per hit.
 //!
-//! Nothing here is durable by need. A run that is torn, damaged or unknown is deleted, at open or
-//! when a lookup or a merge meets the damage; [`Locator::covered`] then lacks its packs and the
-//! caller inserts their entries again, at once or after the next open. Never a wrong answer: a page
-//! that fails its checksum is an error, not a miss.
+//! The table need not be durable. A torn, damaged or unrecognised run is deleted at open, or when a
+//! lookup or merge hits the damage. [`Locator::covered`] then omits its packs, and the caller
+//! reinserts them immediately or after the next open. A page that fails its checksum is an error,
+//! never a miss.
 
 mod filter;
 mod merge;
@@ -49,7 +48,7 @@ use crate::pack_id::PackId;
 
 pub use crate::locator::probe::LocatorProbe;
 
-/// Where a copy of a chunk lies.
+/// The location of one copy of a chunk.
 ///
 /// **Units** `offset` and lengths in bytes; `raw_len` is that of the plain chunk, `frame_len` that
 /// of its compressed frame.
@@ -61,11 +60,10 @@ pub(crate) struct Location {
     pub(crate) frame_len: u32,
 }
 
-/// How a table is kept.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LocatorOptions {
-    /// Entries of complete packs from which on [`Locator::maintain`] writes a run; about 110 bytes
-    /// of memory each, twice that while it writes.
+    /// [`Locator::maintain`] writes a run once complete packs have this many entries in memory.
+    /// Each takes about 110 bytes, twice that during the write.
     pub(crate) memory_entries: usize,
 }
 
@@ -77,23 +75,23 @@ impl Default for LocatorOptions {
     }
 }
 
-/// The locator table failed; packs are not touched by it.
+/// The locator table failed. Packs are unaffected.
 #[derive(Debug, Error)]
 pub enum LocatorError {
-    /// A run is damaged: the packs that are no longer covered are to be inserted again.
+    /// A run is damaged. The caller must reinsert the packs that are no longer covered.
     #[error("locator run {path} is damaged in page {page}")]
     Damaged {
         /// The file of the run.
         path: PathBuf,
-        /// The number of the page, each 4096 bytes, from 0.
+        /// The zero-based index of the 4096-byte page.
         page: usize,
     },
-    /// A run cannot be read: as if it were damaged.
+    /// A run cannot be read and is treated as damaged.
     #[error("read locator run {path}")]
     Read {
         /// The file of the run.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
     /// A file could not be written or listed; nothing is lost and it can be tried again.
@@ -101,32 +99,32 @@ pub enum LocatorError {
     Write {
         /// The directory of the table.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
 }
 
-/// The table. All methods may be called from any thread at once.
+/// The chunk location table. All methods are thread-safe.
 ///
-/// One process opens a directory at a time; the caller sees to that.
+/// The caller must ensure that only one process has the directory open.
 #[derive(Debug)]
 pub(crate) struct Locator {
     dir: PathBuf,
     options: LocatorOptions,
-    /// Held for moments, never across I/O.
+    /// Held briefly, never across I/O.
     state: RwLock<State>,
-    /// Held by whoever writes runs.
+    /// Held while writing runs.
     maintenance: Mutex<()>,
-    /// Callers of [`Locator::flush`] that wait for a merge to give way.
+    /// Callers of [`Locator::flush`] waiting for a merge to stop.
     flushing: AtomicUsize,
 }
 
 impl Locator {
     /// Opens the table in `dir`, creating it if it is absent.
     ///
-    /// Reads the filters and fences of all runs, not their pages. Unfinished and bad runs are
-    /// deleted, as are those that a merge replaced before a crash. All packs of the runs count as
-    /// live until [`retain_packs`](Self::retain_packs) says otherwise.
+    /// Reads the filters and fences of all runs, but no pages. Deletes runs that are unfinished,
+    /// damaged or were replaced by a merge before a crash. All packs in the runs count as live
+    /// until [`retain_packs`](Self::retain_packs) is called.
     ///
     /// # Errors
     /// [`LocatorError::Write`] if the directory cannot be listed or changed.
@@ -141,25 +139,23 @@ impl Locator {
         })
     }
 
-    /// The packs all of whose entries are here. Those of all other live packs are to be inserted.
+    /// The fully indexed packs. The caller must insert the entries of all other live packs.
     ///
-    /// After opening these are the packs in runs; what was in memory at the last crash is not among
-    /// them.
+    /// After opening, these are the packs in runs; a crash loses the in-memory entries.
     pub(crate) fn covered(&self) -> BTreeSet<PackId> {
         self.read().whole_packs()
     }
 
-    /// Declares every pack heard of so far and not in `live` deleted, as
-    /// [`drop_pack`](Self::drop_pack) does.
+    /// Drops every known pack not in `live`, like [`drop_pack`](Self::drop_pack).
     pub(crate) fn retain_packs(&self, live: &BTreeSet<PackId>) {
         self.write().retain_packs(live);
     }
 
-    /// Inserts a copy of a chunk. Copies in packs that began to fill later are found first; that
-    /// order is not kept across a crash.
+    /// Inserts a copy of a chunk. Lookups prefer newer packs, but that order does not survive a
+    /// crash.
     ///
-    /// Does nothing if the pack is complete or dropped: complete packs do not change and names are
-    /// not used again. Never blocks on I/O; it is [`maintain`](Self::maintain) that bounds memory.
+    /// Does nothing if the pack is complete or dropped: complete packs are immutable and ids are
+    /// never reused. Never blocks on I/O; [`maintain`](Self::maintain) bounds memory use.
     pub(crate) fn insert(&self, id: ChunkId, at: Location) {
         self.write().insert(id, at);
     }
@@ -171,7 +167,7 @@ impl Locator {
         self.write().complete_pack(pack);
     }
 
-    /// A live copy of a chunk; `None` if there is none.
+    /// Finds a live copy of a chunk.
     ///
     /// # Errors
     /// [`LocatorError::Damaged`] or [`LocatorError::Read`] if it may be in a page that cannot be
@@ -185,7 +181,7 @@ impl Locator {
             };
             let mut outdated = false;
             let found = self.find_in_runs(&snapshot.runs, id, &mut outdated)?;
-            // A copy may have been inserted after the snapshot and before the one in it was dropped.
+            // Since the snapshot, a new copy may have been inserted and the old copy dropped.
             if found.is_some() || !outdated || self.read().removals() == snapshot.removals {
                 return Ok(found);
             }
@@ -208,24 +204,24 @@ impl Locator {
         self.write().drop_pack(pack);
     }
 
-    /// Declares a copy bad: it is not found again until the table is opened anew.
+    /// Hides a bad copy from lookups until the table is reopened.
     ///
-    /// Other copies of the chunk are. The copy need not be known (yet).
+    /// Other copies remain visible. The copy need not have been inserted yet.
     pub(crate) fn forget(&self, id: &ChunkId, at: &Location) {
         self.write().forget(*id, at);
     }
 
-    /// Takes back that copies in a pack are bad.
+    /// Clears the bad marks of a pack's copies.
     pub(crate) fn trust(&self, pack: PackId) {
         self.write().trust(pack);
     }
 
-    /// One step of upkeep: writes a run, or deletes dead runs and merges some. `true` if there is
-    /// more to do at once.
+    /// Runs one maintenance step: writes a run, or deletes dead runs and merges others. Returns
+    /// `true` if more work is ready.
     ///
-    /// A merge of 10⁷ entries takes seconds; lookups and inserts go on meanwhile. To bound memory it
-    /// is called at least once for every pack completed, or regularly. Steps exclude each other. A
-    /// damaged run is left out; the lookups that need it report it.
+    /// Merging 10⁷ entries takes seconds but blocks neither lookups nor inserts. To bound memory,
+    /// call this once per completed pack, or periodically. Steps are serialised. A damaged run is
+    /// skipped and reported by the lookups that need it.
     ///
     /// # Errors
     /// [`LocatorError::Write`]; the table is as before.
@@ -243,8 +239,7 @@ impl Locator {
         Ok(self.is_memory_full() || self.planned().is_some())
     }
 
-    /// Writes the entries of all complete packs to a run, so that the next open finds them. A merge
-    /// that is running gives way.
+    /// Persists the entries of all complete packs as a run. Aborts a running merge.
     ///
     /// # Errors
     /// [`LocatorError::Write`]; the entries stay in memory.
@@ -260,7 +255,7 @@ impl Locator {
         written
     }
 
-    /// Number of entries of live packs; several copies of a chunk count each.
+    /// Number of entries in live packs, counting every copy of a chunk.
     pub(crate) fn len_estimate(&self) -> u64 {
         self.read().len()
     }
@@ -269,8 +264,8 @@ impl Locator {
 // Lookup.
 
 impl Locator {
-    /// Youngest run first. A run that cannot be read is an error only if no other has the chunk.
-    /// Sets `outdated` if a copy or a run was met that is out of use.
+    /// Searches newest run first. An unreadable run is an error only if no other run has the chunk.
+    /// Sets `outdated` on meeting a retired copy or run.
     fn find_in_runs(
         &self,
         runs: &[Arc<Run>],
@@ -294,8 +289,8 @@ impl Locator {
         failure.map_or(Ok(None), Err)
     }
 
-    /// Notes that a run is damaged and deletes it, so that the next open misses its packs. What can
-    /// be read of it serves on. `false` if nothing is lost, because its packs are elsewhere or dead.
+    /// Marks a run as damaged and unlinks it, so the next open finds its packs uncovered. Its
+    /// readable pages stay in use. Returns `false` if all its packs are dead or indexed elsewhere.
     fn set_aside(&self, run: &Run) -> bool {
         let lost = self.write().set_damaged(run);
         delete(&run.path);
@@ -311,7 +306,7 @@ impl Locator {
     }
 }
 
-// Upkeep, under the maintenance lock.
+// Maintenance, under the maintenance lock.
 
 impl Locator {
     fn is_memory_full(&self) -> bool {
@@ -361,14 +356,14 @@ impl Locator {
         };
         let kept = merged.as_ref().map(|run| run.path.clone());
         self.write().replace_runs(&runs, merged);
-        // A run written anew alone has the name of the one it replaced.
+        // A run rewritten on its own keeps its file name.
         runs.iter()
             .filter(|run| Some(&run.path) != kept.as_ref())
             .for_each(|run| delete(&run.path));
         Ok(())
     }
 
-    /// The runs to merge now. Damaged ones wait until their packs were inserted again.
+    /// The runs to merge now. Damaged runs are skipped; their packs must be reinserted.
     fn planned(&self) -> Option<Vec<Arc<Run>>> {
         let state = self.read();
         let sound: Vec<&Arc<Run>> = state
@@ -416,7 +411,7 @@ fn open_runs(dir: &Path) -> Result<Vec<Arc<Run>>, LocatorError> {
             Ok(Some(run)) => runs.push(run),
             Ok(None) => delete(&path),
             Err(error) => {
-                tracing::warn!(file = %path.display(), %error, "cannot be read; it is made again from the packs");
+                tracing::warn!(file = %path.display(), %error, "cannot read locator run; rebuilding it from the packs");
                 delete(&path);
             }
         }
@@ -447,7 +442,7 @@ fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Deletes a file that is of no more use. If that does not succeed, the next open tries again.
+/// Deletes an obsolete file. On failure, the next open retries.
 fn delete(path: &Path) {
     let _ = fs::remove_file(path);
 }

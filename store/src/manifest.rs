@@ -1,8 +1,8 @@
 //! Manifests: which chunks a NAR is made of.
 //!
-//! A manifest lists, in NAR order, every chunk with its length and the length and check of its
-//! frame. It pins the served bytes: the `.nar.zst` of a NAR is the concatenation of exactly these
-//! frames, so its size and hash are known before the first byte is read.
+//! A manifest lists every chunk in NAR order, with its length and its frame's length and checksum.
+//! This fixes the served bytes: the `.nar.zst` is the concatenation of exactly these frames, so its
+//! size and hash are known up front.
 //!
 //! **Shape** (little endian, version 1): a 128-byte head, `chunks` entries of 48 bytes for the NAR,
 //! then `listing_chunks` entries for its `.ls` listing.
@@ -46,7 +46,7 @@ pub struct ManifestEntry {
     pub raw_len: u32,
     /// Bytes of its frame.
     pub frame_len: u32,
-    /// Check of its frame.
+    /// Checksum of its frame.
     pub frame_check: u64,
 }
 
@@ -66,19 +66,19 @@ pub struct Manifest {
     listing: Vec<ManifestEntry>,
 }
 
-/// What is wrong with an encoded or assembled manifest.
+/// An invalid manifest.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ManifestError {
-    /// Neither a manifest nor one of a known version.
+    /// Not a manifest, or an unknown version.
     #[error("manifest of an unknown version")]
     Version,
-    /// The encoding is shorter or longer than its counts say.
-    #[error("manifest of {0} bytes does not hold what its head says")]
+    /// The encoded length does not match the entry counts.
+    #[error("manifest of {0} bytes does not match its header")]
     Len(usize),
     /// More chunks than [`CHUNKS_MAX`].
     #[error("manifest of {0} chunks, allowed are {CHUNKS_MAX}")]
     Chunks(usize),
-    /// An entry's lengths are outside of what a frame can have.
+    /// An entry's lengths are out of bounds for a frame.
     #[error("manifest entry {0} has impossible lengths")]
     Entry(usize),
     /// The entries do not add up to the sizes in the head.
@@ -87,7 +87,7 @@ pub enum ManifestError {
 }
 
 impl Manifest {
-    /// A manifest cut and framed by the current versions; sizes are the sums of the entries.
+    /// Creates a manifest with the current chunker and codec versions, summing the entries' sizes.
     ///
     /// # Errors
     /// [`ManifestError::Chunks`] and [`ManifestError::Entry`].

@@ -12,11 +12,10 @@
 //! link  = "symlink" "target" <bytes>
 //! ```
 //!
-//! Names in a directory ascend strictly as bytes. [`NarParser`] accepts exactly this form, which is
-//! what current Nix accepts; older ones also take fields in other orders, unsorted entries and
-//! files without contents, none of which Nix ever wrote. It is stricter than all of them in
-//! three points: bytes after the end, names and link targets longer than any file
-//! system takes, and link targets that are empty or hold a NUL are errors.
+//! Directory entries are in strictly ascending byte order. [`NarParser`] accepts exactly this form,
+//! like current Nix. Older Nix also accepts reordered fields, unsorted entries and files without
+//! contents, but never wrote them. Unlike Nix, the parser also rejects trailing bytes, names and
+//! link targets too long for any file system, and link targets that are empty or contain a NUL.
 //!
 //! **Source** `src/libutil/archive.cc` in Nix; figure 5.2 of Dolstra's thesis.
 
@@ -28,7 +27,7 @@ mod encode;
 mod listing;
 mod parser;
 
-/// Longest name of a directory entry, in bytes: four times what Linux takes, as other systems count
+/// Maximum entry name length in bytes: four times Linux's limit, because other systems count
 /// characters.
 pub const NAME_LEN_MAX: usize = 1024;
 

@@ -1,11 +1,10 @@
-//! Narinfo: what a cache says about a store path, parsed strictly and printed as Nix does.
+//! Narinfo: a cache's metadata for a store path, parsed strictly and printed as Nix does.
 //!
-//! Clients are fragile here: one malformed line makes some of them give up a whole build. Nothing a
-//! peer or an uploader wrote is therefore passed on as text; it is parsed, and what leaves is
-//! [`NarInfo::print`]. Lines that this version cannot read are passed on where they can do no harm
-//! ([`OtherLines`]). The parser accepts what Nix writes in any order of lines. It is stricter
-//! than Nix where clients disagree among themselves: a second line of one name, a line without
-//! `: `, a carriage return, or text that is not UTF-8 is an error.
+//! One malformed line makes some clients abort a whole build. Text from peers and uploaders is
+//! therefore always parsed and reprinted with [`NarInfo::print`]. Unknown lines are preserved if
+//! harmless ([`OtherLines`]). The parser accepts Nix's output in any line order. It is stricter
+//! than Nix where clients disagree: it rejects duplicate fields, lines without `: `, carriage
+//! returns and invalid UTF-8.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -23,18 +22,18 @@ use crate::store_path::{StoreDir, StorePath, StorePathError};
 mod content_address;
 mod other_lines;
 
-/// A narinfo: properties of a store path, and where its NAR lies in a cache.
+/// A store path's properties and the location of its NAR in a cache.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NarInfo {
     /// Properties that hold in every cache.
     pub info: PathInfo,
-    /// Where the NAR is, relative to the cache's URL or absolute; not empty, visible ASCII.
+    /// The NAR's URL, absolute or relative to the cache's URL. Non-empty, visible ASCII.
     pub url: String,
-    /// How the NAR travels.
+    /// Compression of the served file.
     pub compression: Compression,
-    /// Hash of the NAR as it travels.
+    /// Hash of the served file.
     pub file_hash: Option<FileHash>,
-    /// Bytes of the NAR as it travels.
+    /// Size of the served file in bytes.
     pub file_size: Option<u64>,
 }
 
@@ -45,8 +44,8 @@ impl NarInfo {
 
     /// Reads the text of a narinfo.
     ///
-    /// Lines may come in any order. An absent `Compression` is `bzip2`, as in Nix;
-    /// `Deriver: unknown-deriver` is none. Signatures end up sorted, each once.
+    /// Lines may come in any order. `Compression` defaults to `bzip2`, as in Nix; `Deriver:
+    /// unknown-deriver` parses as `None`. Signatures are sorted and deduplicated.
     ///
     /// **Errors** name the line, the field and the reason.
     pub fn parse(text: &[u8], store_dir: &StoreDir) -> Result<Self, NarInfoError> {
@@ -72,7 +71,7 @@ impl NarInfo {
     pub fn print(&self, store_dir: &StoreDir) -> String {
         let mut text = String::with_capacity(1024);
         self.write(store_dir, &mut text)
-            .expect("a String takes everything");
+            .expect("writing to a String cannot fail");
         text
     }
 
@@ -107,7 +106,7 @@ impl NarInfo {
     }
 }
 
-/// Properties of a store path that do not depend on the cache it lies in.
+/// The cache-independent properties of a store path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathInfo {
     /// The path itself.
@@ -116,21 +115,21 @@ pub struct PathInfo {
     pub nar_hash: NarHash,
     /// Bytes of its plain NAR, more than 0.
     pub nar_size: u64,
-    /// Paths its contents mention, itself among them when they do.
+    /// The paths it refers to, possibly including itself.
     pub references: BTreeSet<StorePath>,
     /// The derivation it was built from.
     pub deriver: Option<StorePath>,
-    /// How the path follows from its contents, when it does.
+    /// The content address, if the path is content-addressed.
     pub ca: Option<ContentAddress>,
-    /// Who vouches for it; sorted when it was parsed or filled by [`PathInfo::add_signature`].
+    /// Signatures; sorted if parsed or added with [`PathInfo::add_signature`].
     pub signatures: Vec<Signature>,
-    /// Other lines of its narinfo, passed on as they came.
+    /// Unrecognised narinfo lines, preserved verbatim.
     #[serde(default, skip_serializing_if = "OtherLines::is_empty")]
     pub other_lines: OtherLines,
 }
 
 impl PathInfo {
-    /// What a signature over this path covers.
+    /// The fingerprint that this path's signatures cover.
     pub fn fingerprint(&self, store_dir: &StoreDir) -> Fingerprint {
         Fingerprint::new(
             store_dir,
@@ -141,7 +140,7 @@ impl PathInfo {
         )
     }
 
-    /// Adds `signature` in sorted order unless the very same one is there.
+    /// Inserts `signature` in sorted order, skipping duplicates.
     pub fn add_signature(&mut self, signature: Signature) {
         if self.signatures.contains(&signature) {
             return;
@@ -150,9 +149,9 @@ impl PathInfo {
         self.signatures.insert(at, signature);
     }
 
-    /// Adds a signature in its text form. One of another kind than ed25519 is kept as text.
+    /// Parses and adds a signature. Non-ed25519 signatures are kept as text.
     ///
-    /// **Errors**: `text` is no signature.
+    /// **Errors**: `text` is not a signature.
     pub fn add_signature_text(&mut self, text: &str) -> Result<(), KeyError> {
         match Signature::parse_known(text)? {
             Some(signature) => self.add_signature(signature),
@@ -162,9 +161,9 @@ impl PathInfo {
     }
 }
 
-/// How a NAR travels. Only those that every client since Nix 2.4 reads and the node can decode.
+/// The NAR compressions that both the node and every client since Nix 2.4 can decode.
 ///
-/// **Shape** the name in JSON, the number of the variant in postcard: new ones go to the end.
+/// **Shape** the name in JSON, the variant index in postcard, so add new variants at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Compression {
@@ -234,7 +233,7 @@ pub struct UnknownCompression {
     pub found: String,
 }
 
-/// Something a stranger said. It becomes a `T` only by passing a check.
+/// Untrusted input, which must be verified to obtain the `T`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unverified<T>(T);
 
@@ -244,7 +243,7 @@ impl<T> Unverified<T> {
         Self(value)
     }
 
-    /// The claim, to look at and to log; nothing may be decided by it alone.
+    /// The unverified value, for inspection and logging. Do not base a decision on it alone.
     pub fn claim(&self) -> &T {
         &self.0
     }
@@ -253,7 +252,7 @@ impl<T> Unverified<T> {
 impl Unverified<NarInfo> {
     /// The narinfo, if one of `keys` signed it.
     ///
-    /// A content address alone is not believed here: it could be checked only against the NAR.
+    /// A content address alone is not enough, since verifying it requires the NAR.
     pub fn verify(self, keys: &TrustedKeys, store_dir: &StoreDir) -> Result<NarInfo, Untrusted> {
         let info = &self.0.info;
         match keys.verify(&info.fingerprint(store_dir), &info.signatures) {
@@ -276,7 +275,7 @@ pub struct Untrusted {
 /// Why a text is not a narinfo.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NarInfoError {
-    /// Longer than [`NarInfo::LEN_MAX`]; nothing was looked at.
+    /// Longer than [`NarInfo::LEN_MAX`]; nothing was parsed.
     #[error("narinfo has {len} bytes, more than {max}", max = NarInfo::LEN_MAX)]
     TooLong {
         /// Bytes given.
@@ -287,7 +286,7 @@ pub enum NarInfoError {
     Line {
         /// Number of the line, from 1.
         line: usize,
-        /// What is wrong with it.
+        /// The cause.
         fault: LineFault,
     },
     /// A field's value is wrong.
@@ -297,7 +296,7 @@ pub enum NarInfoError {
         line: usize,
         /// Name of the field.
         field: String,
-        /// What is wrong with it.
+        /// The cause.
         fault: FieldFault,
     },
     /// A required field is not there.
@@ -311,7 +310,7 @@ pub enum NarInfoError {
 /// Why a line of a narinfo is not `Name: value`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LineFault {
-    /// The line does not end in a newline; only the last one can.
+    /// The last line does not end in a newline.
     #[error("no newline at the end")]
     Unfinished,
     /// A carriage return.
@@ -328,10 +327,10 @@ pub enum LineFault {
 /// Why the value of a known field is wrong.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FieldFault {
-    /// The field was there before.
+    /// The field appears twice.
     #[error("given twice")]
     Duplicate,
-    /// A store path or base name is malformed or lies elsewhere.
+    /// A store path or base name is malformed or outside the store directory.
     #[error("{0}")]
     StorePath(StorePathError),
     /// A hash is malformed or of another algorithm.
@@ -340,7 +339,7 @@ pub enum FieldFault {
     /// A size is not a decimal number of 64 bits.
     #[error("not a number")]
     Number,
-    /// A NAR has no size of 0.
+    /// The NAR size is 0.
     #[error("must not be 0")]
     Zero,
     /// The URL is empty or has a space, control or non-ASCII character.
@@ -372,7 +371,7 @@ const FIELDS: [&str; 11] = [
     "CA",
 ];
 
-/// A narinfo whose lines are still arriving.
+/// A partially parsed narinfo.
 #[derive(Default)]
 struct Draft {
     path: Option<StorePath>,

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use data_encoding::{BitOrder, DecodeKind, Encoding, Specification};
 
-/// Text of `bytes`, [`encoded_len`] characters long.
+/// Encodes `bytes` as [`encoded_len`] characters.
 ///
 /// **Source** `src/libutil/base-nix-32.cc` in Nix.
 pub fn encode(bytes: &[u8]) -> String {
@@ -17,7 +17,7 @@ pub fn encode(bytes: &[u8]) -> String {
     String::from_utf8(text).expect("the alphabet is ASCII")
 }
 
-/// Bytes of `text`, which must stand for exactly `len` of them.
+/// Decodes `text` into exactly `len` bytes.
 ///
 /// **Errors** wrong length, a character outside the alphabet (upper case is outside), or bits
 /// beyond the last byte that are not zero: each byte string has exactly one text.
@@ -39,13 +39,13 @@ pub const fn encoded_len(len: usize) -> usize {
     (len * 8).div_ceil(5)
 }
 
-/// What is wrong with a text that should be Nix base 32.
+/// Invalid Nix base 32.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Nixbase32Error {
     /// The text is too short or too long for the bytes asked for.
     #[error("expected {expected} characters, found {found}")]
     Length {
-        /// Characters that would have been right.
+        /// Expected number of characters.
         expected: usize,
         /// Bytes of text given.
         found: usize,
@@ -56,7 +56,7 @@ pub enum Nixbase32Error {
         /// Index of the character, from 0.
         at: usize,
     },
-    /// Bits beyond the last byte are set, so the text stands for no byte string.
+    /// Bits beyond the last byte are set.
     #[error("first character is too large for the length")]
     Overflow,
 }

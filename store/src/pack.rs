@@ -1,4 +1,4 @@
-//! Pack files: the truth on disk.
+//! Pack files: the on-disk source of truth.
 //!
 //! A pack is written front to back by one writer and never changed: a 32-byte head, records
 //! ([`crate::record`]), and, once it is sealed, a footer record listing them and a 32-byte tail that
@@ -8,7 +8,7 @@
 //! record (8 bytes, little endian), salt (8), XXH3 of those 16 bytes, magic `ANPACKE\n`. Footer body:
 //! 48 bytes a record = key (32), offset, raw length, body length (4 each), kind (1), 3 zero bytes.
 //!
-//! Names are random and never reused, so an open file never changes its meaning.
+//! Names are random and never reused, so a name always refers to the same file.
 
 mod scan;
 mod writer;
@@ -30,7 +30,7 @@ use twox_hash::XxHash3_64;
 pub(crate) use scan::{Contents, footer_place, read_contents, read_footer_record, recover};
 pub(crate) use writer::PackWriter;
 
-/// Where a record lies in a pack, as a footer lists it.
+/// A record's location in a pack, as listed in the footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterEntry {
     pub(crate) kind: RecordKind,
@@ -84,7 +84,7 @@ impl FooterEntry {
     }
 }
 
-/// An open pack. Reads take `&self` and may run at once with the one writer's appends.
+/// An open pack. Reads may run concurrently with the single writer's appends.
 #[derive(Debug)]
 pub(crate) struct PackFile {
     pub(crate) id: PackId,
@@ -95,8 +95,8 @@ pub(crate) struct PackFile {
     written: AtomicU64,
     /// Bytes known to be on the disk.
     synced: AtomicU64,
-    /// The last sync failed: what was written since the one before may be lost, whatever the next one says.
-    /// One sync at a time: the system tells of a failure once.
+    /// Whether the last sync failed. Unsynced data may then be lost even if the next sync succeeds.
+    /// The lock serialises syncs, because the kernel reports a failure only once.
     sync_failed: Mutex<bool>,
 }
 
@@ -127,7 +127,6 @@ impl PackFile {
         &self.salt
     }
 
-    /// Fills `out` from `offset`.
     pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> Result<(), StoreError> {
         self.file
             .read_exact_at(out, offset)
@@ -154,8 +153,8 @@ impl PackFile {
 
     /// Makes everything written so far durable.
     ///
-    /// After a failure the system forgets what it could not write, so that a second sync that succeeds proves
-    /// nothing: everything since the last good one is written again first.
+    /// After a failed sync the kernel discards the pending writes, so a successful retry proves
+    /// nothing. All data since the last good sync is therefore rewritten first.
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
         let written = self.written.load(Ordering::Acquire);
         let mut has_failed = self.sync_failed.lock().expect("no panic under this lock");
@@ -173,17 +172,15 @@ impl PackFile {
         Ok(())
     }
 
-    /// The open file.
     pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
 
-    /// The error of a read that failed.
     pub(crate) fn read_error(&self, error: io::Error) -> StoreError {
         StoreError::io("read pack", &self.path, error)
     }
 
-    /// Bytes of the file, as long as it has a name; `None` once somebody deleted it.
+    /// The file length in bytes; `None` if the file was unlinked.
     pub(crate) fn len_if_named(&self) -> Result<Option<u64>, StoreError> {
         let metadata = self.file.metadata();
         let metadata = metadata.map_err(|error| StoreError::io("stat pack", &self.path, error))?;
@@ -208,7 +205,6 @@ pub(crate) fn intact(bytes: &[u8], at: &FooterEntry, salt: &PackSalt) -> Option<
         .then_some(header)
 }
 
-/// The head of a pack.
 pub(crate) fn head(id: PackId, salt: PackSalt) -> [u8; HEAD_LEN as usize] {
     let mut head = [0; HEAD_LEN as usize];
     head[..8].copy_from_slice(HEAD_MAGIC);
@@ -217,7 +213,7 @@ pub(crate) fn head(id: PackId, salt: PackSalt) -> [u8; HEAD_LEN as usize] {
     head
 }
 
-/// What ends a pack whose records end at `at`: the footer record and the tail.
+/// Encodes the footer record and tail of a pack whose records end at `at`.
 pub(crate) fn footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u8> {
     let mut body = Vec::with_capacity(entries.len() * FOOTER_ENTRY_LEN);
     entries.iter().for_each(|entry| entry.encode(&mut body));
@@ -231,7 +227,7 @@ pub(crate) fn footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u
     [&header.encode(salt)[..], &body, &tail].concat()
 }
 
-/// Whether a read failed because of what lies there, not because of the system's state.
+/// Whether a read failed because of damaged data rather than the system's state.
 pub(crate) fn is_decay(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::UnexpectedEof
         || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())

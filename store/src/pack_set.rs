@@ -1,4 +1,4 @@
-//! All packs of a store: which exist, who may write, and open files for reading.
+//! Tracks a store's packs, their writers and their open file handles.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -15,9 +15,8 @@ use crate::record::PackSalt;
 
 /// The packs' folder.
 ///
-/// Writers are checked out: each import appends to a pack of its own, so the chunks of one NAR lie
-/// side by side however many imports run. A writer that comes back is handed to the next import
-/// until its pack is full.
+/// Each import checks out its own writer, so a NAR's chunks stay contiguous under concurrent
+/// imports. A returned writer is reused until its pack is full.
 pub(crate) struct PackSet {
     root: PathBuf,
     len_target: u64,
@@ -26,10 +25,10 @@ pub(crate) struct PackSet {
 
 #[derive(Default)]
 struct State {
-    /// Every pack on disk and its bytes when last known.
+    /// Every pack on disk and its last known length.
     packs: BTreeMap<PackId, u64>,
     idle: Vec<PackWriter>,
-    /// Packs whose writers are out or idle.
+    /// Packs whose writers are checked out or idle.
     open: BTreeMap<PackId, Open>,
     /// Open sealed packs, the most recently used last.
     handles: VecDeque<Arc<PackFile>>,
@@ -60,7 +59,6 @@ impl PackSet {
         })
     }
 
-    /// The folder.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
@@ -96,7 +94,7 @@ impl PackSet {
             if writer.file().len_if_named()?.is_some() {
                 return Ok(writer);
             }
-            // Somebody deleted it: what goes on being written there is lost at the next start.
+            // The file was unlinked, so further writes would be lost on restart.
             let id = writer.file().id;
             tracing::error!(pack = %id, "a pack that was being written is gone");
             let mut state = self.state();
@@ -120,7 +118,7 @@ impl PackSet {
         self.state().idle.pop()
     }
 
-    /// Records how far a writer has come, for the size of the store.
+    /// Records a pack's current length, for the store's size.
     pub(crate) fn grown(&self, id: PackId, len: u64) {
         self.state().packs.insert(id, len);
     }
@@ -136,8 +134,7 @@ impl PackSet {
         self.state().idle.push(writer);
     }
 
-    /// The packs that nobody writes to just now, with their records: what [`PackSet::take_idle`]
-    /// would take.
+    /// The idle packs that [`PackSet::take_idle`] would take, with their records.
     pub(crate) fn idle(&self) -> Vec<(Arc<PackFile>, Vec<FooterEntry>)> {
         let state = self.state();
         let idle = state.idle.iter();
@@ -300,7 +297,7 @@ fn list_packs(root: &Path) -> Result<BTreeMap<PackId, u64>, StoreError> {
     Ok(packs)
 }
 
-/// The id in a pack's file name; other files are not ours to touch.
+/// Parses a pack's file name. `None` for other files, which must be left alone.
 fn id_of(path: &Path) -> Option<PackId> {
     path.file_name()?
         .to_str()?
@@ -315,5 +312,5 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Open sealed packs: at 32 MiB a pack, a NAR of 4 GiB stays within them.
+/// Cached handles of sealed packs: enough for a 4 GiB NAR at 32 MiB per pack.
 const HANDLES_MAX: usize = 256;

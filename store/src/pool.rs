@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle};
 
 use crate::frame::{FrameDecoder, FrameEncoder};
 
-/// What a pool thread keeps between jobs.
+/// Per-thread state reused across jobs.
 pub(crate) struct Scratch {
     pub(crate) encoder: FrameEncoder,
     pub(crate) decoder: FrameDecoder,
@@ -16,8 +16,8 @@ type Job = Box<dyn FnOnce(&mut Scratch) + Send>;
 
 /// Threads that run jobs in no particular order.
 ///
-/// At most one job a thread waits in the queue; [`Pool::submit`] blocks beyond that, so memory in
-/// flight is bounded by the callers' windows plus two jobs a thread.
+/// The queue holds one job per thread and [`Pool::submit`] blocks when it is full, so memory in
+/// flight is bounded by the callers' windows plus two jobs per thread.
 pub(crate) struct Pool {
     jobs: Option<SyncSender<Job>>,
     threads: Vec<JoinHandle<()>>,
@@ -50,7 +50,7 @@ impl Pool {
     ) -> Receiver<T> {
         let (done, result) = sync_channel(1);
         let job: Job = Box::new(move |scratch| {
-            // The caller may have given up; then nobody wants the result.
+            // The caller may have dropped the receiver.
             let _ = done.send(job(scratch));
         });
         let jobs = self
@@ -67,7 +67,7 @@ impl Drop for Pool {
     fn drop(&mut self) {
         self.jobs = None;
         for thread in self.threads.drain(..) {
-            // The last job may hold the last handle of the pool's owner, and end here.
+            // A job may drop the last handle to the pool's owner, so this may be a pool thread.
             if thread.thread().id() != thread::current().id() {
                 // Jobs' panics are caught, so a thread ends only when the queue closes.
                 let _ = thread.join();

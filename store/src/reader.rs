@@ -1,14 +1,13 @@
 //! Reading NARs back.
 //!
-//! A [`NarReader`] knows where every chunk of its NAR lies before the first byte is asked for. Its
-//! [`BlockReader`]s yield blocks of about [`BLOCK_LEN`] bytes: chunks that lie side by side in a
-//! pack are one read. Every frame is checked against the manifest before it is handed out, so
-//! decayed bytes are never served: the block fails, the copy is quarantined, the NAR is hidden.
+//! A [`NarReader`] locates every chunk of its NAR up front. Its [`BlockReader`]s yield blocks of
+//! about [`BLOCK_LEN`] bytes, with one read for adjacent chunks. Every frame is checked against the
+//! manifest, so corrupt bytes are never served: the block fails, the copy is quarantined and the
+//! NAR is hidden.
 //!
-//! What can be known before the first byte is looked at then: every chunk is located, and every pack
-//! that holds one is there and long enough. Bytes that decayed in place are met when their block is
-//! read. So a NAR that decays is cut short for those who read it at that moment, for one reader if
-//! nobody does, and is not here for everybody after.
+//! Opening also checks that every required pack exists and is long enough. Bit rot is detected only
+//! when its block is read: the downloads in flight (or else the next one) are cut short, and later
+//! requests find the NAR missing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -29,26 +28,25 @@ use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, ImportedManifest, PackSalt, RecordHeader, RecordKind};
 use crate::store::{Inner, Store};
 
-/// Bytes a block aims at: 16 chunks or more of a usual NAR.
+/// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;
 
-/// A NAR that can be read to the end, as far as can be known beforehand.
+/// A NAR whose chunks have all been located.
 ///
-/// Holds a lease: what it reads is not collected under it.
+/// Holds a lease, so its data is not collected while it is read.
 #[derive(Clone)]
 pub struct NarReader {
     store: Arc<Inner>,
     row: NarRow,
     nar: Arc<Located>,
-    /// Only held.
     _lease: Lease,
 }
 
-/// A manifest and where its chunks lie.
+/// A manifest and its chunks' locations.
 pub(crate) struct Located {
     manifest: Manifest,
     at: Vec<Location>,
-    /// How long each pack must be at least.
+    /// The minimum required length of each pack.
     packs: BTreeMap<PackId, u64>,
 }
 
@@ -67,12 +65,12 @@ impl Located {
     }
 }
 
-/// Where the record of a chunk ends in its pack.
+/// The end offset of a chunk's record in its pack.
 fn record_end(at: &Location) -> u64 {
     u64::from(at.offset) + HEADER_LEN as u64 + u64::from(at.frame_len)
 }
 
-/// What a [`BlockReader`] yields.
+/// The output format of a [`BlockReader`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     /// Concatenated frames: the `.nar.zst`.
@@ -82,8 +80,8 @@ enum Form {
 }
 
 impl Store {
-    /// A reader of a NAR; `None` if it, or any of its chunks, is not here. All packs it needs are
-    /// there then, and as long as they must be.
+    /// Opens a NAR, checking that its packs exist and are long enough. `None` if the NAR or any
+    /// chunk is missing.
     ///
     /// # Errors
     /// [`StoreError`] if index or packs cannot be read.
@@ -94,8 +92,8 @@ impl Store {
             };
             let lease = self.lease();
             for pack in nar.packs.keys() {
-                // Not to be had means condemned: then its live chunks are being copied elsewhere,
-                // and the reader looks them up again when the pack is gone.
+                // Pinning fails for a condemned pack. Its live chunks are being copied, and the
+                // reader looks them up again once the pack is gone.
                 lease.pin(*pack);
             }
             if !self.inner.forget_lost(&nar)? {
@@ -112,8 +110,8 @@ impl Store {
 }
 
 impl Store {
-    /// The frame of one chunk, checked as far as its record goes; `None` if no undamaged copy of it
-    /// is here. Reads the disk, so it may block.
+    /// Reads a chunk's frame, verifying only its record's checksums. `None` if no intact copy is
+    /// stored. Blocks on disk I/O.
     ///
     /// A chunk may be collected unless a lease holds it.
     ///
@@ -141,7 +139,7 @@ impl Store {
 }
 
 impl NarReader {
-    /// What it is made of.
+    /// The NAR's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.nar.manifest
     }
@@ -168,7 +166,7 @@ pub struct BlockReader {
     form: Form,
     /// The next chunk.
     chunk: usize,
-    /// Where that chunk starts in the whole.
+    /// That chunk's offset in the output stream.
     position: u64,
     range: Range<u64>,
     decoder: Option<FrameDecoder>,
@@ -274,7 +272,7 @@ impl BlockReader {
         Ok(plain)
     }
 
-    /// The next chunks that lie side by side, up to a block.
+    /// The next run of adjacent chunks, up to one block.
     fn next_run(&self, len_max: usize) -> Range<usize> {
         let (entries, at) = (self.entries(), &self.nar.nar.at);
         let mut end = self.chunk + 1;
@@ -312,7 +310,7 @@ impl BlockReader {
         self.read_one_by_one(entries, at)
     }
 
-    /// The slow way: each record by itself, from any undamaged copy.
+    /// Slow path: reads each record separately, from any intact copy.
     fn read_one_by_one(
         &self,
         entries: &[ManifestEntry],
@@ -342,7 +340,7 @@ impl BlockReader {
         Ok(out)
     }
 
-    /// Hides the NAR because a chunk of it is lost, unless it was imported anew meanwhile.
+    /// Hides the NAR after losing a chunk, unless the NAR was reimported meanwhile.
     fn lost(&self, id: ChunkId) -> Result<StoreError, StoreError> {
         let hash = self.nar.nar.manifest.nar_hash();
         if self
@@ -380,7 +378,6 @@ impl BlockReader {
 }
 
 impl PackFile {
-    /// `len` bytes at `offset`.
     fn read_at(&self, len: usize, offset: u64) -> Result<Vec<u8>, StoreError> {
         let mut out = Vec::with_capacity(len);
         while out.len() < len {
@@ -421,8 +418,8 @@ fn run_intact(bytes: &[u8], entries: &[ManifestEntry], salt: &PackSalt) -> bool 
 impl Inner {
     /// A NAR that is not marked as damaged, with all its chunks located.
     ///
-    /// One that is not whole is marked. A collection may move its manifest while it is looked for:
-    /// then it is looked for again, and a NAR that is dropped meanwhile is just not here.
+    /// Marks an incomplete NAR as damaged. Retries if a collection moves the manifest during the
+    /// lookup; a NAR dropped meanwhile is simply missing.
     fn find_nar(&self, hash: &NarHash) -> Result<Option<(NarRow, Arc<Located>)>, StoreError> {
         if self.is_damaged(hash) {
             return Ok(None);
@@ -441,8 +438,8 @@ impl Inner {
         Ok(None)
     }
 
-    /// Forgets the copies of a NAR's chunks that lie in packs which are gone, or behind the end of
-    /// packs that were cut; whether there were any. Other copies are found from then on, if any.
+    /// Forgets the NAR's chunk copies that were lost to deleted or truncated packs, so lookups find
+    /// other copies. Returns whether any were lost.
     fn forget_lost(&self, nar: &Located) -> Result<bool, StoreError> {
         let mut lost = false;
         for (pack, end) in &nar.packs {
@@ -492,7 +489,7 @@ impl Inner {
         Ok(manifest.filter(|manifest| manifest.nar_hash() == hash))
     }
 
-    /// A NAR with all its chunks located; `None` if one is not here.
+    /// Locates all chunks of a NAR. `None` if any is missing.
     fn located(&self, hash: &NarHash, row: &NarRow) -> Result<Option<Arc<Located>>, StoreError> {
         if let Some(nar) = self.nars.find(hash, row.seq) {
             return Ok(Some(nar));
@@ -511,7 +508,7 @@ impl Inner {
     }
 }
 
-/// Located NARs served lately, bounded by their number of chunks.
+/// An LRU cache of located NARs, bounded by total chunk count.
 #[derive(Default)]
 pub(crate) struct NarCache {
     /// The most recently used last.
@@ -541,7 +538,6 @@ impl NarCache {
         }
     }
 
-    /// Drops what is known of a NAR.
     pub(crate) fn forget(&self, hash: &NarHash) {
         let mut nars = self.nars.lock().expect("no panic under this lock");
         nars.retain(|(_, nar)| nar.manifest.nar_hash() != hash);
@@ -557,5 +553,5 @@ impl NarCache {
 const CACHED_CHUNKS_MAX: usize = 1 << 18;
 const CACHED_NARS_MAX: usize = 1024;
 const COPIES_MAX: usize = 4;
-/// Salt of records that are made up for a moment and checked by nobody.
+/// Salt for temporary in-memory records, which are never verified.
 const NO_PACK: PackSalt = PackSalt::from_bytes([0; 8]);

@@ -16,8 +16,8 @@
 //! | 48 | 8 | XXH3 of the body |
 //! | 56 | 8 | tag: BLAKE3 of bytes 0 to 55, keyed with the pack's salt |
 //!
-//! The salt ([`PackSalt`]) is a secret of the pack's writer. Bodies hold what strangers send: without
-//! the salt nobody can make bytes that a recovery, walking a torn pack, would take for a record.
+//! The salt ([`PackSalt`]) is known only to the pack's writer. Bodies hold untrusted data; the salt
+//! prevents forging bytes that recovery of a torn pack would accept as a record.
 
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -31,10 +31,10 @@ use crate::store_path::{StorePath, StorePathHash};
 /// Bytes of a record header.
 pub const HEADER_LEN: usize = 64;
 
-/// The most bytes a record body can have: a manifest of the most chunks, twice over.
+/// Maximum record body length in bytes. Fits the manifest of a NAR with the maximum chunk count.
 pub const BODY_LEN_MAX: usize = 128 << 20;
 
-/// What a record holds.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RecordKind {
@@ -49,7 +49,7 @@ pub enum RecordKind {
 }
 
 impl RecordKind {
-    /// The kind a stored byte names, if it is known.
+    /// Decodes a stored kind byte. `None` if unknown.
     pub fn from_byte(byte: u8) -> Option<RecordKind> {
         [
             RecordKind::Chunk,
@@ -96,7 +96,7 @@ impl std::fmt::Debug for PackSalt {
 /// A record header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
-    /// What the body is.
+    /// The type of the body.
     pub kind: RecordKind,
     /// Chunk id, NarHash, or zero.
     pub key: [u8; 32],
@@ -108,7 +108,7 @@ pub struct RecordHeader {
     pub body_check: u64,
 }
 
-/// The header is no header, or a damaged one.
+/// The bytes are not a valid record header.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("damaged record header")]
 pub struct BadHeader;
@@ -207,23 +207,23 @@ impl<'a> ImportedManifest<'a> {
     }
 }
 
-/// A change of the store's metadata; what the index is rebuilt from.
+/// A change to the store's metadata. The index is rebuilt from rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
-    /// Orders the row among all rows of the store: of two rows for one key the higher wins.
+    /// The store-wide sequence number. For rows with the same key, the higher number wins.
     pub seq: u64,
     /// The change.
     pub change: Change,
 }
 
-/// What a [`Row`] changes. Variants are never reordered or removed, only added at the end.
+/// The change in a [`Row`]. Never reorder or remove variants; add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A path appears in a cache, or is replaced.
+    /// A path is added to a cache, or replaced.
     Path(PathRow),
-    /// A path leaves a cache.
+    /// A path is removed from a cache.
     RemovePath(CacheName, StorePathHash),
-    /// A small object appears in a cache, or is replaced.
+    /// A small object is added to a cache, or replaced.
     Blob(BlobRow),
     /// A pin is set.
     Pin(Pin),
@@ -231,12 +231,12 @@ pub enum Change {
     Unpin(CacheName, String, StorePath),
     /// A NAR was uploaded under a file name.
     UploadName(UploadName),
-    /// Everything of a cache is dropped.
+    /// All contents of a cache are dropped.
     PurgeCache(CacheName),
 }
 
 impl Change {
-    /// About how many bytes it takes in an index.
+    /// Approximate size in the index, in bytes.
     #[cfg(feature = "backends")]
     pub(crate) fn len_estimate(&self) -> u64 {
         const KEYS: u64 = 256;
@@ -253,7 +253,7 @@ impl Change {
         }
     }
 
-    /// Whether it takes something away and adds nothing.
+    /// Whether the change only removes data.
     #[cfg(feature = "backends")]
     pub(crate) fn removes(&self) -> bool {
         match self {
@@ -272,7 +272,7 @@ impl Change {
 pub struct PathRow {
     /// The cache.
     pub cache: CacheName,
-    /// What is signed and served.
+    /// The metadata that is signed and served.
     pub info: PathInfo,
     /// When it was published, in seconds since 1970.
     pub published_at: u64,
@@ -287,7 +287,7 @@ struct StoredPath {
     other_lines: Vec<String>,
 }
 
-/// The lines at the end of a row; none where the row ends before them.
+/// Reads the optional trailing lines of a row.
 fn lines_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     Ok(Vec::deserialize(deserializer).unwrap_or_default())
 }
@@ -332,7 +332,7 @@ pub struct BlobRow {
     pub chunks: Vec<ChunkId>,
 }
 
-/// A named root: its path and everything it refers to stay.
+/// A named root that protects a path and its closure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
     /// The cache.
@@ -368,7 +368,7 @@ impl Row {
         postcard::to_stdvec(self).expect("a row is made of plain data, which always encodes")
     }
 
-    /// Reads a row; `None` for bytes that are no row.
+    /// Decodes a row. `None` if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Option<Row> {
         postcard::from_bytes(bytes).ok()
     }
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_of_another_pack_is_no_header() {
+    fn header_from_another_pack_is_rejected() {
         let other = PackSalt([8; 8]);
         assert_eq!(
             RecordHeader::decode(&sample().encode(&other), &SALT),

@@ -1,18 +1,18 @@
-//! Which paths of a cache belong together: pure questions over their references.
+//! Pure queries on a cache's reference graph.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::narinfo::PathInfo;
 use crate::store_path::StorePathHash;
 
-/// What refers to what in a cache.
+/// The reference graph of a cache.
 #[derive(Clone, Debug, Default)]
 pub struct References {
     of: BTreeMap<StorePathHash, Box<[StorePathHash]>>,
 }
 
 impl References {
-    /// Takes one path in.
+    /// Adds a path.
     pub fn insert(&mut self, info: &PathInfo) {
         let own = info.path.hash();
         let others = info
@@ -28,7 +28,7 @@ impl References {
         self.of.contains_key(path)
     }
 
-    /// `roots` and all they refer to, as far as it is in the cache.
+    /// The closure of `roots`, limited to paths in the cache.
     pub fn closure(&self, roots: &BTreeSet<StorePathHash>) -> BTreeSet<StorePathHash> {
         let mut open: Vec<_> = roots
             .iter()
@@ -45,9 +45,9 @@ impl References {
         closure
     }
 
-    /// `roots` and what they refer to, without the paths that some other path still needs.
+    /// The closure of `roots`, minus the paths that other paths still need.
     ///
-    /// The roots themselves are always in it, whoever needs them.
+    /// The roots are included even if other paths need them.
     pub fn removable(&self, roots: &BTreeSet<StorePathHash>) -> BTreeSet<StorePathHash> {
         let closure = self.closure(roots);
         let others = self
@@ -116,7 +116,7 @@ mod tests {
 
     /// P15: removing a closure leaves no other closure with a hole.
     #[test]
-    fn p15_what_others_need_is_not_removable() {
+    fn p15_shared_references_are_not_removable() {
         let check = |roots: &[u8], wanted: &[u8]| {
             assert_eq!(
                 references(GRAPH).removable(&set(roots)),

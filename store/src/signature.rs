@@ -1,8 +1,7 @@
-//! Ed25519 signatures in Nix's text forms, and the decision whom to trust.
+//! Ed25519 signatures in Nix's text forms, and verification against trusted keys.
 //!
-//! A signature covers a [`Fingerprint`]: the store path, its NAR hash and size and its references.
-//! Where the NAR lies and how it is compressed is not covered, so a cache may re-point and
-//! recompress what others signed.
+//! A signature covers a [`Fingerprint`]: the store path, its NAR hash and size, and its references.
+//! The URL and compression are not covered, so a cache may move and recompress a signed NAR.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,7 +27,7 @@ pub struct SecretKey {
 }
 
 impl SecretKey {
-    /// The key called `name` that grows from `seed`, which must be random.
+    /// Derives a key called `name` from `seed`, which must be random.
     ///
     /// **Errors** when `name` is not a key name.
     pub fn generate(name: &str, seed: [u8; 32]) -> Result<Self, KeyError> {
@@ -57,7 +56,7 @@ impl SecretKey {
         }
     }
 
-    /// The key others verify with.
+    /// The matching public key.
     pub fn public(&self) -> PublicKey {
         PublicKey {
             name: self.name.clone(),
@@ -147,10 +146,10 @@ pub struct Signature {
 }
 
 impl Signature {
-    /// Reads a signature; `None` if it is of another kind than ed25519, as its length shows. Determinate Nix
-    /// signs with ECDSA and ML-DSA, too.
+    /// Parses a signature. `None` if its length shows it is not ed25519: Determinate Nix also signs
+    /// with ECDSA and ML-DSA.
     ///
-    /// **Errors**: `text` is no signature of any kind.
+    /// **Errors**: `text` is not a signature of any kind.
     pub fn parse_known(text: &str) -> Result<Option<Self>, KeyError> {
         match text.parse() {
             Ok(signature) => Ok(Some(signature)),
@@ -205,12 +204,12 @@ impl FromStr for Signature {
 
 serde_as_text!(Signature, "a signature as name:base64");
 
-/// The keys whose word is believed.
+/// A set of trusted public keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TrustedKeys(Vec<PublicKey>);
 
 impl TrustedKeys {
-    /// Trusts exactly `keys`; two of one name are both tried.
+    /// Trusts exactly `keys`. Keys that share a name are all tried.
     pub fn new(keys: impl IntoIterator<Item = PublicKey>) -> Self {
         Self(keys.into_iter().collect())
     }
@@ -220,11 +219,10 @@ impl TrustedKeys {
         &self.0
     }
 
-    /// The first key that made one of `signatures` over `fingerprint`; one good signature
-    /// suffices, bad ones beside it do no harm.
+    /// The first key with a valid signature over `fingerprint`. Invalid signatures are ignored.
     ///
-    /// At most [`TrustedKeys::CHECKS_MAX`] pairs of equal name are tried, so that a stranger's long
-    /// list costs little.
+    /// Tries at most [`TrustedKeys::CHECKS_MAX`] pairs with matching names, to bound the cost of
+    /// untrusted input.
     pub fn verify(
         &self,
         fingerprint: &Fingerprint,
@@ -242,7 +240,7 @@ impl TrustedKeys {
             .map(|(key, _)| key)
     }
 
-    /// Most signature checks that one call of [`TrustedKeys::verify`] makes.
+    /// Maximum signature checks per call of [`TrustedKeys::verify`].
     pub const CHECKS_MAX: usize = 64;
 }
 
@@ -252,7 +250,7 @@ impl FromIterator<PublicKey> for TrustedKeys {
     }
 }
 
-/// What a signature over a store path covers.
+/// The message that a store path's signature covers.
 ///
 /// **Shape** `1;<full path>;sha256:<Nix base 32>;<NAR size>;<full references>`, references sorted
 /// and joined by commas.
@@ -291,8 +289,7 @@ impl AsRef<[u8]> for Fingerprint {
     }
 }
 
-/// What is wrong with the text of a key or signature. The text itself is never in the message: it
-/// may be a secret.
+/// An invalid key or signature. Messages never include the input, which may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// No `:` between name and base64.
@@ -301,21 +298,21 @@ pub enum KeyError {
     /// The name is empty, too long, or has a colon, a space, a control or a non-ASCII character.
     #[error("key name is not 1 to {NAME_LEN_MAX} visible ASCII characters without :")]
     Name,
-    /// What follows the name is not base64.
+    /// The part after the name is not base64.
     #[error("key is not base64 after its name")]
     Base64,
-    /// The base64 holds another number of bytes than this kind of key or signature has.
+    /// The decoded key or signature has the wrong length.
     #[error("key holds {found} bytes, not {expected}")]
     Length {
-        /// Bytes that would have been right.
+        /// Expected length in bytes.
         expected: usize,
-        /// Bytes that are there.
+        /// Actual length in bytes.
         found: usize,
     },
     /// The public half of a secret key does not belong to its seed.
     #[error("halves of secret key do not belong together")]
     Halves,
-    /// The bytes of a public key are no point of the curve.
+    /// The public key is not a point on the curve.
     #[error("public key is not a point of the curve")]
     Point,
 }
@@ -355,5 +352,5 @@ fn parse_named<const N: usize>(text: &str) -> Result<(KeyName, [u8; N]), KeyErro
     Ok((name, bytes))
 }
 
-/// Names are host names and a number in practice; longer than any host name is a mistake.
+/// In practice a key name is a host name plus a number, so a longer name is a mistake.
 const NAME_LEN_MAX: usize = 256;

@@ -1,10 +1,10 @@
-//! The front door of the backends: one directory of packs with its index.
+//! The store's entry point: a directory of packs with its index.
 //!
 //! All calls block; asynchronous callers run them on blocking threads. A [`Store`] is a cheap
 //! handle, safe to share.
 //!
-//! The order law: chunk durable → manifest → path row → the caller hears of it. A crash at any
-//! point leaves garbage for [`Store::collect`], never a path without its chunks.
+//! Write order: chunk durable → manifest → path row → return to the caller. A crash at any point
+//! leaves garbage for [`Store::collect`], never a path without its chunks.
 
 mod append;
 mod ballast;
@@ -46,17 +46,17 @@ pub(crate) use append::{Appender, Stored};
 pub(crate) use recover::location;
 pub use size::Usage;
 
-/// How a store behaves.
+/// Store settings.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Bytes at which a pack is sealed; 16 to 64 MiB. Below a size cap at most a sixteenth of it: what
-    /// lives in a pack must fit beside it.
+    /// Size in bytes at which a pack is sealed; 16 to 64 MiB. Limited to a sixteenth of the size
+    /// cap, to leave room for rewriting a pack.
     pub pack_len_target: u64,
-    /// The most bytes on disk; least recently used paths are evicted below it.
+    /// Maximum bytes on disk, enforced by evicting the least recently used paths.
     pub size_cap: Option<u64>,
     /// How long an uploaded NAR may wait for the narinfo that publishes it.
     pub upload_grace: Duration,
-    /// The largest NAR taken, in bytes.
+    /// Maximum NAR size in bytes.
     pub nar_size_max: u64,
     /// Threads that hash and compress.
     pub threads: usize,
@@ -83,7 +83,7 @@ pub struct Store {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// Says of a path of a cache that it must not be evicted.
+/// Returns true for paths that must not be evicted.
 type Guard = Box<dyn Fn(&CacheName, &StorePathHash) -> bool + Send + Sync>;
 
 pub(crate) struct Inner {
@@ -95,13 +95,11 @@ pub(crate) struct Inner {
     pub(crate) leases: Arc<LeaseTable>,
     pub(crate) pool: Pool,
     pub(crate) nars: NarCache,
-    /// NARs not to be served, as in the index.
+    /// In-memory copy of the index's set of damaged NARs.
     pub(crate) damaged: RwLock<HashSet<NarHash>>,
-    /// The numbers of rows.
     seq: Sequence,
     pub(crate) timeline: Timeline,
     commits: commit::Queue,
-    /// Says which paths must not be evicted.
     pub(crate) guard: OnceLock<Guard>,
     touches: rows::Touches,
     /// Held shared while rows are published, exclusively while unreferenced NARs are dropped.
@@ -161,10 +159,10 @@ impl Store {
             options,
             _lock: lock,
         };
-        // Recovery writes to the index: it needs its space, as far as there is any.
+        // Recovery writes to the index, so reserve space first if possible.
         let _ = inner.index()?.make_room(0);
         recover::run(&inner)?;
-        // What is full now may have space later.
+        // Ignore a full disk; space may free up later.
         let _ = inner.index()?.make_room(0);
         inner.ballast.take_on();
         inner.size.measure(&inner);
@@ -173,10 +171,10 @@ impl Store {
         })
     }
 
-    /// Deletes what can be rebuilt from packs, so that the next [`Store::open`] rebuilds it.
+    /// Deletes the index and locator table, so the next [`Store::open`] rebuilds them from packs.
     ///
-    /// Access times are lost with the index: no path [expires](Store::expire) before its period has passed again,
-    /// and when space is short, those go first that were published first.
+    /// Access times are lost: no path [expires](Store::expire) until a full retention period has
+    /// passed, and eviction falls back to publish order.
     ///
     /// # Errors
     /// [`StoreError::Locked`] if a process has the store open, [`StoreError::Io`].
@@ -204,10 +202,10 @@ impl Store {
         self.inner.lease()
     }
 
-    /// Holds NARs: paths with them, and what they refer to, are not evicted from now on. Which of them
-    /// are there must be looked at after this.
+    /// Protects the paths with these NARs, and their closures, from eviction. Check which NARs are
+    /// present only after this call.
     pub fn hold(&self, lease: &Lease, nars: impl IntoIterator<Item = NarHash>) {
-        // Never between the plan of an eviction and its end.
+        // Must not run between planning an eviction and finishing it.
         let _shared = self
             .inner
             .publishing
@@ -216,7 +214,7 @@ impl Store {
         nars.into_iter().for_each(|nar| lease.hold(nar));
     }
 
-    /// One step of background work; `true` if there is more to do at once.
+    /// Runs one step of background work. Returns `true` if more work is ready.
     ///
     /// Merges locator runs, writes out access times, measures the size.
     ///
@@ -232,7 +230,7 @@ impl Store {
         Ok(self.inner.locator.maintain()?)
     }
 
-    /// For each chunk, whether it has to be sent. Those that need not be are held by the lease.
+    /// Returns whether each chunk must be uploaded. The lease holds the chunks already present.
     ///
     /// # Errors
     /// [`StoreError`] if the locator table cannot be read.
@@ -258,17 +256,15 @@ impl Inner {
         Lease::new(&self.leases)
     }
 
-    /// The number of the next row.
     pub(crate) fn next_seq(&self) -> Result<u64, StoreError> {
         self.seq.next()
     }
 
-    /// Where a chunk lies; `None` if it is not here.
     pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>, StoreError> {
         Ok(self.lookup_many(std::slice::from_ref(id))?.pop().flatten())
     }
 
-    /// Where chunks lie, in their order.
+    /// The chunks' locations, in input order.
     pub(crate) fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<Location>>, StoreError> {
         match self.locator.lookup_many(ids) {
             Err(error @ (LocatorError::Damaged { .. } | LocatorError::Read { .. })) => {
@@ -280,7 +276,7 @@ impl Inner {
         }
     }
 
-    /// Where a chunk lies, held by the lease from now on; `None` if it has to be stored (again).
+    /// Locates a chunk and holds it under the lease. `None` if it must be stored (again).
     pub(crate) fn locate(
         &self,
         lease: &Lease,
@@ -289,12 +285,12 @@ impl Inner {
         Ok(self.lookup(id)?.filter(|at| self.hold(lease, id, at)))
     }
 
-    /// Has the lease hold a chunk that was found at a place; `false` if it must not rely on it.
+    /// Holds the chunk found at `at`. Returns `false` if the caller must not rely on that copy.
     pub(crate) fn hold(&self, lease: &Lease, id: &ChunkId, at: &Location) -> bool {
         lease.hold_chunk(id, at.pack, || self.packs.contains(at.pack))
     }
 
-    /// The frame of a chunk at a location, undamaged; `None` if this copy is not to be had.
+    /// Reads a chunk's frame. `None` if this copy is missing or damaged.
     ///
     /// A damaged copy is quarantined.
     pub(crate) fn read_frame(
@@ -313,7 +309,7 @@ impl Inner {
         }
     }
 
-    /// Runs `work`, which removes something; on a full disk with the ballast's space.
+    /// Runs the removal `work`, releasing the ballast if the disk is full.
     ///
     /// # Errors
     /// Those of `work`, which may run twice.
@@ -324,7 +320,7 @@ impl Inner {
         self.ballast.or_drop(work)
     }
 
-    /// Takes a damaged copy of a chunk out of use, for good.
+    /// Permanently retires a damaged copy of a chunk.
     pub(crate) fn quarantine(&self, id: &ChunkId, at: &Location) -> Result<(), StoreError> {
         tracing::error!(chunk = %id, pack = %at.pack, offset = at.offset, "damaged chunk quarantined");
         self.locator.forget(id, at);
@@ -333,14 +329,14 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes durable what was found to be damaged. A start after a crash must not offer it again:
-    /// a sound copy that took its place may be gone by then, and a reader be cut short.
+    /// Persists damage marks, so damaged data is not offered again after a crash. Its replacement
+    /// may be gone by then, which would cut a download short.
     ///
-    /// If the disk does not take it, that reader finds the same once more.
+    /// If the flush fails, that download detects the damage again.
     pub(crate) fn keep_findings(&self) {
         let flushed = self.index().and_then(|index| index.flush());
         if let Err(error) = flushed {
-            tracing::warn!(%error, "damage found is not noted durably");
+            tracing::warn!(%error, "cannot persist damage marks");
         }
     }
 
@@ -359,7 +355,6 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether a NAR is marked as not servable.
     pub(crate) fn is_damaged(&self, nar: &NarHash) -> bool {
         self.damaged
             .read()
@@ -379,7 +374,7 @@ pub(crate) fn footer_entry(id: &ChunkId, at: &Location) -> FooterEntry {
     }
 }
 
-/// Seconds since 1970 by the system's clock; for people and for LRU, never for safety.
+/// Wall-clock seconds since 1970. For display and LRU only, never for safety.
 pub(crate) fn now() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -417,14 +412,14 @@ fn check_format(dir: &Path) -> Result<(), StoreError> {
         let (path, known) = (dir.to_owned(), FORMAT);
         return Err(StoreError::Format { path, found, known });
     }
-    // Empty: a crash cut off the first start.
+    // An empty file means the first start crashed.
     if !found.is_empty() {
-        tracing::warn!(file = %path.display(), "damaged, and written again");
+        tracing::warn!(file = %path.display(), "format file is damaged; rewriting it");
     }
     write_durably(&path, FORMAT)
 }
 
-/// Replaces a small file so that after a crash it is the old or the new one.
+/// Replaces a small file atomically and durably.
 pub(crate) fn write_durably(path: &Path, text: &str) -> Result<(), StoreError> {
     let staged = path.with_extension("new");
     let write = || -> std::io::Result<()> {
@@ -437,9 +432,9 @@ pub(crate) fn write_durably(path: &Path, text: &str) -> Result<(), StoreError> {
     write().map_err(|error| StoreError::io("write", path, error))
 }
 
-/// Packs that fit under a size cap, at least.
+/// Minimum number of packs that fit under a size cap.
 const PACKS_UNDER_CAP: u64 = 16;
-/// Disk held for the index, so that a full disk never fails it; less under a small cap.
+/// Bytes reserved so the index never hits a full disk; less under a small cap.
 const INDEX_RESERVE: u64 = 2 << 20;
 const FORMAT: &str = "attic-node store 1";
 const FORMAT_NAME: &str = "attic-node store ";

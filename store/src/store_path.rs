@@ -1,8 +1,7 @@
-//! Names of things in the Nix store.
+//! Nix store paths.
 //!
-//! A [`StorePath`] is the base name `<hash>-<name>`; the directory it lies in is a [`StoreDir`] and
-//! is joined only where text meets Nix. Caches look paths up by the hash part alone, the
-//! [`StorePathHash`].
+//! A [`StorePath`] is the base name `<hash>-<name>`. Its [`StoreDir`] is added only in text
+//! exchanged with Nix. Caches look paths up by the hash part alone, the [`StorePathHash`].
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -11,7 +10,7 @@ use std::str::FromStr;
 use crate::nixbase32;
 use crate::text_form::{serde_as_text, serde_as_text_or_bytes};
 
-/// The hash part of a store path: what a narinfo is looked up by.
+/// The hash part of a store path, used to look up its narinfo.
 ///
 /// **Shape** 20 bytes; text is 32 characters of Nix base 32, lower case. In postcard 20 bytes, in
 /// JSON the text. Orders as its text does, which is not the order of its bytes.
@@ -31,7 +30,7 @@ impl StorePathHash {
 }
 
 impl Ord for StorePathHash {
-    /// The text is the bytes as one little-endian number, so the last byte weighs most.
+    /// The text encodes a little-endian number, so the last byte is the most significant.
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.iter().rev().cmp(other.0.iter().rev())
     }
@@ -83,7 +82,7 @@ pub struct StorePath {
 impl StorePath {
     /// The path of these two parts.
     ///
-    /// **Errors** when `name` is not a name.
+    /// **Errors** when `name` is invalid.
     pub fn new(hash: StorePathHash, name: &str) -> Result<Self, StorePathError> {
         check_name(name)?;
         Ok(Self {
@@ -104,7 +103,7 @@ impl StorePath {
 
     /// Reads a full path: `store_dir`, `/` and a base name, nothing below it.
     ///
-    /// **Errors** [`StorePathError::Foreign`] when it lies elsewhere.
+    /// **Errors** [`StorePathError::Foreign`] when the path is outside `store_dir`.
     pub fn parse_full(store_dir: &StoreDir, text: &str) -> Result<Self, StorePathError> {
         text.strip_prefix(store_dir.as_str())
             .and_then(|rest| rest.strip_prefix('/'))
@@ -146,7 +145,7 @@ impl FromStr for StorePath {
 
 serde_as_text!(StorePath, "a store path's base name");
 
-/// The directory store paths lie in; `/nix/store` nearly everywhere.
+/// The store directory, almost always `/nix/store`.
 ///
 /// **Shape** an absolute path of at most 1024 bytes in normal form: no empty, `.` or `..`
 /// component, no trailing `/`, no control character. Serialised as this text.
@@ -195,7 +194,7 @@ impl FromStr for StoreDir {
 
 serde_as_text!(StoreDir, "an absolute directory");
 
-/// What is wrong with the text of a store path or store directory.
+/// An invalid store path or store directory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorePathError {
     /// The hash part is not 32 characters of Nix base 32.
@@ -204,7 +203,7 @@ pub enum StorePathError {
     /// No `-` between hash part and name.
     #[error("store path has no - after its hash part")]
     Dash,
-    /// A base name was wanted and the text has a `/`.
+    /// The base name contains a `/`.
     #[error("store path's base name contains /")]
     Slash,
     /// The name is empty or longer than 211 characters.
@@ -225,7 +224,7 @@ pub enum StorePathError {
     /// The path is not directly below the store directory.
     #[error("store path is not in {store_dir}")]
     Foreign {
-        /// Where it should lie.
+        /// The expected directory.
         store_dir: StoreDir,
     },
     /// A store directory that is not an absolute path in normal form.

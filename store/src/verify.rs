@@ -1,9 +1,8 @@
-//! Re-hashing everything.
+//! Full integrity verification.
 //!
-//! The packs are read record by record: headers, checks, and for every chunk its BLAKE3. Then every
-//! NAR is read through the front door and its SHA-256 compared. Damage found is reported and taken
-//! out of use, as by a read that fails, so that a re-push heals it. With [`VerifyOptions::repair`]
-//! the damaged records go as well.
+//! Checks every record's header and checksum, every chunk's BLAKE3, and then every NAR's SHA-256.
+//! Damaged data is reported and taken out of use, as after a failed read, so a re-push heals it.
+//! [`VerifyOptions::repair`] also deletes the damaged records.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -22,11 +21,11 @@ use crate::store::{Inner, Store, footer_entry, location};
 /// How to verify.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct VerifyOptions {
-    /// Drop damaged records, and clear the marks of NARs that are whole again.
+    /// Drop damaged records and unmark NARs that are intact again.
     pub repair: bool,
 }
 
-/// How far a verification is.
+/// Progress of a verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VerifyProgress {
     /// Packs and NARs checked.
@@ -35,7 +34,7 @@ pub struct VerifyProgress {
     pub total: u64,
 }
 
-/// What a verification found.
+/// The results of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
     /// Packs read.
@@ -46,11 +45,11 @@ pub struct VerifyReport {
     pub bytes: u64,
     /// NARs hashed.
     pub nars: u64,
-    /// Records that are damaged and needed: nothing else in the store holds the same.
+    /// Damaged records that are still needed and have no other copy.
     pub damaged_records: u64,
-    /// Records that are damaged and that nothing needs any more.
+    /// Damaged records that are no longer needed.
     pub spare_records: u64,
-    /// NARs that cannot be served whole, with what needs them.
+    /// Damaged NARs and the paths that need them.
     pub damaged_nars: Vec<DamagedNar>,
     /// NARs whose damage was healed since it was found.
     pub healed_nars: u64,
@@ -66,7 +65,7 @@ pub struct DamagedNar {
 }
 
 impl VerifyReport {
-    /// Whether everything is as it should be.
+    /// Whether all needed data is intact.
     pub fn is_clean(&self) -> bool {
         self.damaged_records == 0 && self.damaged_nars.is_empty()
     }
@@ -116,13 +115,13 @@ impl Store {
         Ok(report)
     }
 
-    /// Whether a NAR is here and reads back with its hash. One that does not is hidden until it is
-    /// pushed again.
+    /// Whether a NAR is stored and matches its hash. A damaged NAR is hidden until it is pushed
+    /// again.
     ///
     /// # Errors
     /// [`StoreError`] if it cannot be read at all.
     pub fn recheck(&self, hash: &NarHash) -> Result<bool, StoreError> {
-        // A collection may move it while it is read: then it is looked for again.
+        // Retry if a collection moved the NAR during the read.
         while let Some(row) = self.nar(hash)? {
             if self.inner.reads_back(hash, &row)? {
                 return Ok(true);
@@ -186,8 +185,8 @@ impl Inner {
 
     /// Counts damaged records by whether something needs them.
     ///
-    /// A damaged row does not say which it was: such rows are needed while the index has one that
-    /// no pack holds any more.
+    /// A damaged row cannot be identified, so all damaged rows count as needed while the index has
+    /// a row that no pack holds.
     fn judge_damage(&self, found: &Found, report: &mut VerifyReport) -> Result<(), StoreError> {
         if found.damaged.is_empty() {
             return Ok(());
@@ -207,8 +206,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes rows again that only the index has, and rewrites the packs with damaged records
-    /// without these. Packs that a lease pins stay as they are.
+    /// Rewrites the rows that only the index has, then rewrites the damaged packs without their bad
+    /// records. Skips packs pinned by a lease.
     fn drop_damage(&self, found: &Found) -> Result<(), StoreError> {
         if found.damaged.is_empty() {
             return Ok(());
@@ -273,16 +272,15 @@ impl Inner {
     }
 }
 
-/// What a verification learns from the packs.
+/// The results of scanning the packs.
 #[derive(Default)]
 struct Found {
-    /// Records that do not hold.
     damaged: Vec<(Arc<PackFile>, FooterEntry)>,
-    /// Numbers of the rows that do.
+    /// Sequence numbers of the intact rows.
     rows: HashSet<u64>,
 }
 
-/// The number of a row that holds; `None` for another record.
+/// The sequence number of an intact row; `None` for other records.
 fn row_seq(pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>, StoreError> {
     if entry.kind != RecordKind::Row {
         return Ok(None);
@@ -291,7 +289,7 @@ fn row_seq(pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>, StoreErr
     Ok(record.and_then(|(_, body)| Some(Row::decode(&body)?.seq)))
 }
 
-/// Whether a record is undamaged and holds what its key says.
+/// Whether a record is intact and matches its key.
 fn record_holds(
     pack: &PackFile,
     entry: &FooterEntry,

@@ -1,4 +1,4 @@
-//! Any bytes are a `nix-cache-info` that means what it prints, or an error.
+//! Any input is either rejected or parses to a `nix-cache-info` that round-trips.
 //!
 //! In `store/`: `cargo +nightly fuzz run cache_info`.
 

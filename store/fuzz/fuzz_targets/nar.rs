@@ -1,5 +1,5 @@
-//! Any bytes are the one NAR of the tree they list, or an error, however they are split. Their
-//! number chooses the split.
+//! Any input is either rejected or is the canonical NAR of its listing, however it is split. The
+//! input length selects the split.
 //!
 //! In `store/`: `cargo +nightly fuzz run nar <corpus folder> tests/golden/nar`; new
 //! inputs go to the first folder.
@@ -38,7 +38,7 @@ fn parse(piece_len: usize, nar: &[u8]) -> Result<Listing, NarError> {
     parser.finish()
 }
 
-/// The NAR again, made from its listing and its contents.
+/// Rebuilds the NAR from its listing and file contents.
 fn rebuilt(root: &Value, nar: &[u8]) -> Vec<u8> {
     let mut again = Vec::new();
     let mut writer = NarWriter::new(|bytes: &[u8]| again.extend_from_slice(bytes));

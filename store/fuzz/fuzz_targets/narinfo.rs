@@ -1,4 +1,4 @@
-//! Any bytes are a narinfo that means what it prints, or an error.
+//! Any input is either rejected or parses to a narinfo that round-trips.
 //!
 //! In `store/`: `cargo +nightly fuzz run narinfo <corpus folder> tests/golden/narinfo`; new
 //! inputs go to the first folder.
@@ -15,7 +15,7 @@ fuzz_target!(|bytes: &[u8]| {
         return;
     };
     let text = info.print(&dir);
-    let again = NarInfo::parse(text.as_bytes(), &dir).expect("what we print we read");
+    let again = NarInfo::parse(text.as_bytes(), &dir).expect("a printed narinfo parses");
     assert_eq!(again, info);
     assert_eq!(again.print(&dir), text);
     assert!(info.info.signatures.is_sorted());

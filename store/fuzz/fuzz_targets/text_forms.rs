@@ -1,4 +1,4 @@
-//! Any text is a value that prints back, or an error, for every type with a text form.
+//! For every type with a text form, any input is either rejected or round-trips.
 //!
 //! In `store/`: `cargo +nightly fuzz run text_forms <corpus folder> tests/golden/keys`; new
 //! inputs go to the first folder.
@@ -36,14 +36,14 @@ fuzz_target!(|text: &str| {
     }
 });
 
-/// Types of which each value has one text.
+/// For types with exactly one text form per value.
 fn exact<T: FromStr + Display>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         assert_eq!(value.to_string(), text);
     }
 }
 
-/// Types of which a value has several texts and prints one of them.
+/// For types that accept several text forms of a value.
 fn several<T: FromStr + Display + Debug + PartialEq>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         assert_eq!(value.to_string().parse().ok(), Some(value));

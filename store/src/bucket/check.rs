@@ -1,8 +1,8 @@
-//! What a server really guarantees: tried, not believed.
+//! Tests a server's consistency guarantees.
 //!
-//! A bucket may be collected only if whoever asks after an answer sees what was answered: a written
-//! object is read and listed, a deleted one is not, from every connection. [`check`] writes, lists and
-//! deletes under `check/<random>/` from several clients at once, and says what held.
+//! Garbage collection of a bucket requires read-after-write consistency on every connection: a
+//! written object is readable and listed, and a deleted object is neither. [`check`] writes, lists
+//! and deletes under `check/<random>/` from concurrent clients and reports which guarantees held.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,61 +15,61 @@ use tokio::task::JoinSet;
 
 use super::{Bucket, BucketError};
 
-/// What was tried, and how it ended.
+/// The results of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckReport {
-    /// What all keys of the check begin with.
+    /// The common prefix of the check's keys.
     pub folder: String,
-    /// One line each, in the order of [`Guarantee::ALL`].
+    /// One step per guarantee, in the order of [`Guarantee::ALL`].
     pub steps: Vec<Step>,
-    /// Why objects may be left in the folder.
+    /// The cleanup error, if any. Objects may then remain in the folder.
     pub left_behind: Option<String>,
     /// Whether old versions are kept, so that a deletion frees no space.
     pub keeps_versions: bool,
 }
 
-/// A guarantee that was tried.
+/// The result for one guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Which.
+    /// The guarantee tested.
     pub guarantee: Guarantee,
-    /// How often it was tried.
+    /// Number of times it was tested.
     pub tries: u32,
-    /// How it ended.
+    /// The outcome.
     pub verdict: Verdict,
 }
 
-/// How the trial of a guarantee ended.
+/// The outcome of testing a guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It held each time.
+    /// The guarantee always held.
     Holds,
-    /// It did not hold at least once.
+    /// The guarantee was violated at least once.
     Violated {
-        /// The first time.
+        /// The first violation.
         reason: String,
     },
-    /// It held whenever the server answered, which it did not always, or never.
+    /// No violation was seen, but some requests failed or none were made.
     Unknown {
-        /// What came first instead of an answer.
+        /// The first failure.
         reason: String,
     },
 }
 
-/// What a server must guarantee.
+/// A guarantee required of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Guarantee {
-    /// A written object is read, whole and in ranges.
+    /// A written object is readable, whole and in ranges.
     PutThenGet,
-    /// A written object has its length.
+    /// HEAD returns a written object's length.
     PutThenHead,
     /// A written object is listed.
     PutThenList,
-    /// Pages are in the order of keys, and leave nothing out.
+    /// Pages are in key order and omit nothing.
     Paging,
     /// A deleted object cannot be read.
     DeleteThenGet,
-    /// A deleted object has no length.
+    /// HEAD does not find a deleted object.
     DeleteThenHead,
     /// A deleted object is not listed.
     DeleteThenList,
@@ -78,7 +78,7 @@ pub enum Guarantee {
 }
 
 impl Guarantee {
-    /// All of them.
+    /// All guarantees.
     pub const ALL: [Guarantee; 8] = [
         Guarantee::PutThenGet,
         Guarantee::PutThenHead,
@@ -117,17 +117,17 @@ impl fmt::Display for Verdict {
 }
 
 impl CheckReport {
-    /// Whether everything held each time.
+    /// Whether every guarantee always held.
     pub fn holds(&self) -> bool {
         self.steps.iter().all(|step| step.verdict == Verdict::Holds)
     }
 }
 
-/// Tries every guarantee `rounds` times, each time from all `clients` at once, and deletes what it
-/// wrote.
+/// Tests every guarantee `rounds` times from all `clients` concurrently, then deletes the test
+/// objects.
 ///
-/// The clients are of one bucket. Give several, so that several connections are asked, and one of each
-/// address that the server has; with pages of at most four objects, or paging is not tried.
+/// All clients must use the same bucket. Pass several, at least one per server address, to cover
+/// several connections. Paging is only tested with pages of at most four objects.
 ///
 /// **Cancellation**: leaves objects under `check/`, which do no harm.
 pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
@@ -156,7 +156,6 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
     }
 }
 
-/// What was found so far.
 #[derive(Debug, Default)]
 struct Findings(Vec<(Guarantee, Result<(), Finding>)>);
 
@@ -170,7 +169,7 @@ impl From<BucketError> for Finding {
     fn from(error: BucketError) -> Finding {
         let reason = error.to_string();
         match error {
-            // Whoever contradicts itself has answered.
+            // An inconsistent response still counts as a response.
             BucketError::Lied { .. }
             | BucketError::NotFound { .. }
             | BucketError::TooLong { .. }
@@ -188,7 +187,7 @@ impl Findings {
     fn clock(&mut self, client: &dyn Bucket) {
         let finding = match client.health().clock_ahead_seconds {
             Some(ahead) if ahead.unsigned_abs() > CLOCK_SECONDS_MAX => {
-                let reason = format!("the server's is {ahead} s ahead of this machine's");
+                let reason = format!("the server's clock is {ahead} s ahead of this machine's");
                 Err(Finding::Violation(reason))
             }
             Some(_) => Ok(()),
@@ -229,8 +228,8 @@ fn verdict(findings: &[&Result<(), Finding>]) -> Verdict {
     }
 }
 
-/// Writes a few objects through one client, looks from all, deletes them through another, looks again. Whether
-/// it could write any.
+/// Writes a few objects through one client and deletes them through another, verifying each step
+/// from all clients. Returns whether any write succeeded.
 async fn try_round(
     clients: &[Arc<dyn Bucket>],
     round: usize,
@@ -239,12 +238,12 @@ async fn try_round(
 ) -> bool {
     let client = |number: usize| Arc::clone(&clients[number % clients.len()]);
     let mut present = BTreeSet::new();
-    // Not in their order, and around what sorts below, between and above a slash and digits.
+    // Unsorted, with characters that sort before, between and after the slash and digits.
     for name in ["m", "a-b", "a/b", "z_", "a.b", "B0", "a0"] {
         let key = format!("{folder}/{name}");
         if let Err(error) = client(round).put(&key, body_of(&key)).await {
             findings.add(Guarantee::PutThenGet, Err(error.into()));
-            // A server that is away, or refuses, would be waited for with each.
+            // Stop early, or each object would wait on a server that is down or refusing.
             match present.is_empty() {
                 true => return false,
                 false => continue,
@@ -265,7 +264,7 @@ async fn try_round(
     true
 }
 
-/// Looks from all clients at once whether `key` is there exactly if it is among `present`.
+/// Checks from all clients concurrently that `key` exists exactly when it is in `present`.
 async fn look(
     clients: &[Arc<dyn Bucket>],
     folder: &str,
@@ -349,7 +348,7 @@ async fn look_by_list(
     }
 }
 
-/// Lists from all clients at once, and compares with what is there.
+/// Lists from all clients concurrently and compares the results with `present`.
 async fn page_through(
     clients: &[Arc<dyn Bucket>],
     folder: &str,
@@ -365,7 +364,7 @@ async fn page_through(
             Ok((_, pages)) if pages < 2 => continue,
             Ok((keys, _)) if keys.iter().eq(present) => Ok(()),
             Ok((keys, _)) => {
-                let reason = format!("listed {keys:?} where {present:?} are");
+                let reason = format!("listed {keys:?}, expected {present:?}");
                 Err(Finding::Violation(reason))
             }
             Err(error) => Err(error.into()),
@@ -374,7 +373,7 @@ async fn page_through(
     }
 }
 
-/// All keys that begin with `prefix`, as listed, and on how many pages.
+/// Returns the keys under `prefix` in listed order, and the page count.
 async fn keys(client: &dyn Bucket, prefix: &str) -> Result<(Vec<String>, usize), BucketError> {
     let mut keys: Vec<String> = Vec::new();
     for pages in 1..=PAGES_MAX {
@@ -387,7 +386,7 @@ async fn keys(client: &dyn Bucket, prefix: &str) -> Result<(Vec<String>, usize),
     Ok((keys, PAGES_MAX))
 }
 
-/// Deletes what is listed below the folder, until nothing is.
+/// Deletes every object listed under `folder`.
 async fn sweep(client: &dyn Bucket, folder: &str) -> Result<(), BucketError> {
     let (keys, _) = keys(client, &format!("{folder}/")).await?;
     for key in keys {
@@ -396,7 +395,7 @@ async fn sweep(client: &dyn Bucket, folder: &str) -> Result<(), BucketError> {
     Ok(())
 }
 
-/// Runs these at once, and gives their results in their order.
+/// Runs `futures` concurrently and returns the results in input order.
 async fn all<T: Send + 'static>(
     futures: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
 ) -> Vec<T> {
@@ -409,7 +408,7 @@ async fn all<T: Send + 'static>(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// What is written under a key: its own name and every byte there is, so that no object is like another.
+/// The key followed by all 256 byte values, so each object's body is unique.
 fn body_of(key: &str) -> Bytes {
     key.bytes().chain(0..=255).collect()
 }
@@ -424,7 +423,7 @@ fn random_name() -> String {
     HEXLOWER.encode(&bytes)
 }
 
-/// Beyond it retention, which uses the server's dates, is not safe.
+/// Retention uses the server's timestamps and is unsafe with a larger offset.
 const CLOCK_SECONDS_MAX: u64 = 3600;
-/// Far more than the objects of a check have.
+/// Far more pages than a check needs.
 const PAGES_MAX: usize = 1000;

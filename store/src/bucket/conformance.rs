@@ -1,4 +1,4 @@
-//! What every bucket does, whoever answers: run against each implementation by its tests.
+//! A conformance suite that the tests run against every bucket implementation.
 
 use std::ops::Range;
 
@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{Bucket, BucketError, Object};
 
-/// Holds a bucket without faults to each claim below `folder`, which must be empty; the claims that
-/// failed, and how. Pages of it have at most four objects.
+/// Runs the suite under `folder`, which must be empty, and describes each failure. The bucket must
+/// be fault-free and list at most four objects per page.
 ///
 /// Leaves objects in the folder.
 pub async fn violations(bucket: &dyn Bucket, folder: &str) -> Vec<String> {
@@ -32,7 +32,6 @@ pub async fn violations(bucket: &dyn Bucket, folder: &str) -> Vec<String> {
     failed.collect()
 }
 
-/// What did not hold.
 type Claim = Result<(), String>;
 
 async fn read_back(bucket: &dyn Bucket, folder: &str) -> Claim {
@@ -101,23 +100,23 @@ async fn lengths(bucket: &dyn Bucket, folder: &str) -> Claim {
 
 async fn deletion(bucket: &dyn Bucket, folder: &str) -> Claim {
     let key = format!("{folder}/object");
-    same("what never was", bucket.delete(&key).await, Ok(()))?;
+    same("never written", bucket.delete(&key).await, Ok(()))?;
     put(bucket, &key, bytes(10)).await?;
     same("an object", bucket.delete(&key).await, Ok(()))?;
-    same("what is gone", bucket.delete(&key).await, Ok(()))?;
+    same("already deleted", bucket.delete(&key).await, Ok(()))?;
     absent(bucket, &key).await?;
     same("listed", list(bucket, folder).await, Ok(Vec::new()))
 }
 
 async fn nothing(bucket: &dyn Bucket, folder: &str) -> Claim {
     absent(bucket, &format!("{folder}/object")).await?;
-    // A folder is no object.
+    // A folder is not an object.
     put(bucket, &format!("{folder}/a/b"), bytes(1)).await?;
     absent(bucket, &format!("{folder}/a")).await
 }
 
 async fn order(bucket: &dyn Bucket, folder: &str) -> Claim {
-    // By their bytes: - . / 0 9 A Z _ a z.
+    // Byte order: - . / 0 9 A Z _ a z.
     let names = [
         "a", "a-", "a.", "a/0", "a/b", "a0", "a9", "aA", "aZ", "a_", "aa", "az", "b",
     ];
@@ -228,7 +227,7 @@ async fn counters(bucket: &dyn Bucket, folder: &str) -> Claim {
         after.head.requests - before.head.requests,
         after.get.failures - before.get.failures,
     ];
-    // Requests that read may have been repeated.
+    // Reads may have been retried.
     match counted {
         [1, 10, 13, heads, 0] if heads > 0 => Ok(()),
         _ => Err(format!("counted {counted:?}")),
@@ -283,13 +282,13 @@ fn same<T: std::fmt::Debug + PartialEq>(
     }
 }
 
-/// The beginning of a value: some are megabytes.
+/// Truncated debug output, because some values are megabytes long.
 fn shown(value: &impl std::fmt::Debug) -> String {
     let text = format!("{value:?}");
     text.chars().take(200).collect()
 }
 
-/// Bytes that are like no others at a distance of less than 251.
+/// A byte pattern with period 251.
 fn bytes(len: usize) -> Bytes {
     (0..len).map(|n| (n % 251) as u8).collect()
 }

@@ -1,4 +1,4 @@
-//! What a bucket holds, and where: known on this disk, and learnt again from the bucket when it is lost.
+//! A local on-disk index of a bucket's contents, rebuilt from the bucket if lost.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,17 +9,17 @@ use crate::locator::{Location, Locator, LocatorError, LocatorOptions};
 use crate::pack_id::PackId;
 use crate::record::HEADER_LEN;
 
-/// Where chunks and manifests lie in a bucket, by their keys. Methods may block on the disk.
+/// Maps chunk and manifest keys to locations in a bucket. Methods may block on disk I/O.
 ///
-/// It says what was there. What is read may be gone, and must be checked.
+/// Entries may be stale: the data may be gone, and the caller must verify what it reads.
 #[derive(Debug)]
 pub struct BucketIndex {
     locator: Locator,
 }
 
 impl BucketIndex {
-    /// Opens the index in `dir`, creating it if it is absent. One process opens it at a time; the
-    /// caller sees to that.
+    /// Opens or creates the index in `dir`. The caller must ensure that only one process has it
+    /// open.
     ///
     /// # Errors
     /// [`LocatorError`]; the directory may be removed then, and filled again.
@@ -32,7 +32,7 @@ impl BucketIndex {
         Ok(BucketIndex { locator })
     }
 
-    /// The packs that it knows.
+    /// The indexed packs.
     pub fn packs(&self) -> BTreeSet<PackId> {
         self.locator.covered()
     }
@@ -51,27 +51,27 @@ impl BucketIndex {
         self.locator.drop_pack(pack);
     }
 
-    /// Forgets one copy that seems damaged, until its pack is [trusted](Self::trust) again or the next open. Others of
-    /// the same key are found.
+    /// Hides a copy that seems damaged until its pack is [trusted](Self::trust) again or the index
+    /// is reopened. Other copies of the key remain visible.
     pub fn forget_copy(&self, key: &[u8; 32], at: &Place) {
         self.locator
             .forget(&ChunkId::from_bytes(*key), &location(at));
     }
 
-    /// Finds all copies in a pack again that were forgotten one by one.
+    /// Restores the individually forgotten copies in a pack.
     pub fn trust(&self, pack: PackId) {
         self.locator.trust(pack);
     }
 
-    /// Forgets all packs but these.
+    /// Forgets every pack not in `packs`.
     pub fn retain(&self, packs: &BTreeSet<PackId>) {
         self.locator.retain_packs(packs);
     }
 
-    /// Where something lies; `None` if it is not known to be in the bucket.
+    /// Looks up the location of `key`. `None` if it is not indexed.
     ///
-    /// # Errors
-    /// [`LocatorError`]: what [`packs`](Self::packs) lacks from then on is to be added again.
+    /// **Errors**: [`LocatorError`]. The caller must re-add any pack now missing from
+    /// [`packs`](Self::packs).
     pub fn find(&self, key: &[u8; 32]) -> Result<Option<Place>, LocatorError> {
         let found = self.locator.lookup(&ChunkId::from_bytes(*key))?;
         Ok(found.map(|at| place(&at)))
@@ -82,12 +82,12 @@ impl BucketIndex {
         self.locator.len_estimate()
     }
 
-    /// Whether it knows of nothing.
+    /// Whether the index is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// One step of upkeep; `true` if there is more to do at once.
+    /// Runs one maintenance step. Returns `true` if more work is ready.
     ///
     /// # Errors
     /// [`LocatorError`]; it can be tried again.
@@ -95,7 +95,7 @@ impl BucketIndex {
         self.locator.maintain()
     }
 
-    /// Writes what was added, so that the next open knows it.
+    /// Persists the added entries.
     ///
     /// # Errors
     /// [`LocatorError`]; it can be tried again.
@@ -128,7 +128,7 @@ mod tests {
     use crate::bucket::pack::PackBuilder;
 
     #[test]
-    fn what_was_added_is_found_after_the_next_open() {
+    fn entries_survive_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let mut builder = PackBuilder::new([1; 24]);
         builder.add_manifest(b"one");

@@ -1,11 +1,11 @@
-//! A bucket in memory, which fails as it is told to: the twin of a server, for simulations and tests.
+//! An in-memory bucket with fault injection, for simulations and tests.
 //!
-//! Every answer is ready at once: a future of this bucket never waits, so a simulation may poll it
-//! once. Nothing reads a clock or the system's randomness; the same requests meet the same faults.
+//! Futures are always ready, so a simulation may poll them once. No clock or system randomness is
+//! used: the same requests hit the same faults.
 //!
-//! What is asked through one [`MemoryBucket`] takes effect at once and in order, unless a [`Fault`]
-//! says otherwise. [`MemoryBucket::beside`] is another client of the same objects, with faults of its
-//! own.
+//! Requests through a [`MemoryBucket`] take effect immediately and in order unless a [`Fault`]
+//! applies. [`MemoryBucket::beside`] creates another client of the same objects, with its own
+//! faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::ready;
@@ -19,58 +19,58 @@ use super::{
     Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page, is_key, is_key_prefix,
 };
 
-/// A client of objects in memory.
+/// A client of an in-memory bucket.
 #[derive(Debug)]
 pub struct MemoryBucket {
     server: Arc<Mutex<Server>>,
     client: Mutex<Client>,
 }
 
-/// What happens to a request.
+/// A fault injected into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It gets lost: a read is unreachable, a write unclear, and is never applied.
+    /// The request is lost and never applied. A read fails as unreachable, a write as unclear.
     RequestLost,
-    /// It is applied, and its answer gets lost.
+    /// The request is applied, but the response is lost.
     AnswerLost,
-    /// Its answer is lost, and it is applied after so many further requests of anyone.
+    /// The response is lost, and the request is applied after a delay.
     Late {
-        /// How many.
+        /// The delay, in requests from any client.
         requests: u32,
     },
-    /// It is applied and answered, and applied once more after so many further requests of anyone.
+    /// The request succeeds and is applied again after a delay.
     Repeated {
-        /// How many.
+        /// The delay, in requests from any client.
         requests: u32,
     },
     /// The server is busy.
     Busy,
 }
 
-/// How often a request meets which fault, in thousandths; what is left meets none.
+/// The probability of each fault, in thousandths. The remaining requests have no fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Chances {
-    /// Of [`Fault::RequestLost`].
+    /// Probability of [`Fault::RequestLost`].
     pub request_lost: u32,
-    /// Of [`Fault::AnswerLost`].
+    /// Probability of [`Fault::AnswerLost`].
     pub answer_lost: u32,
-    /// Of [`Fault::Late`].
+    /// Probability of [`Fault::Late`].
     pub late: u32,
-    /// Of [`Fault::Repeated`].
+    /// Probability of [`Fault::Repeated`].
     pub repeated: u32,
-    /// Of [`Fault::Busy`].
+    /// Probability of [`Fault::Busy`].
     pub busy: u32,
-    /// Most requests between a late or repeated one and its application.
+    /// Maximum delay of a late or repeated request, in requests.
     pub delay_max: u32,
 }
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Debug)]
 struct Server {
     objects: BTreeMap<String, Stored>,
     /// Writes and deletions that are yet to be applied.
     pending: Vec<Pending>,
-    /// What was at a key before it was changed, oldest first.
+    /// The previous value of each changed key, oldest first.
     history: VecDeque<(String, Option<Stored>)>,
     /// How many changes listings are behind.
     list_lag: usize,
@@ -92,14 +92,12 @@ struct Pending {
     effect: Effect,
 }
 
-/// What a write or a deletion does.
 #[derive(Clone, Debug)]
 enum Effect {
     Put(String, Bytes),
     Delete(String),
 }
 
-/// What belongs to one client.
 #[derive(Debug)]
 struct Client {
     script: VecDeque<(Option<Operation>, Option<Fault>)>,
@@ -119,7 +117,7 @@ impl Default for Client {
             is_down: false,
             counters: Counters::default(),
             health: Health {
-                // Every answer is ready at once.
+                // Uploads complete instantly.
                 upload_bytes_per_second: Some(u64::MAX),
                 ..Health::default()
             },
@@ -134,7 +132,7 @@ impl Default for MemoryBucket {
 }
 
 impl MemoryBucket {
-    /// An empty bucket without faults, whose clock stands at the beginning of 1970.
+    /// An empty, fault-free bucket whose clock is set to the Unix epoch.
     pub fn new() -> MemoryBucket {
         let server = Server {
             objects: BTreeMap::new(),
@@ -159,42 +157,42 @@ impl MemoryBucket {
         }
     }
 
-    /// Lets the next requests of this client meet these faults, in order, before any by chance.
+    /// Injects `faults` into this client's next requests, in order, before any random faults.
     pub fn script(&self, faults: impl IntoIterator<Item = Option<Fault>>) {
         let faults = faults.into_iter().map(|fault| (None, fault));
         self.client().script.extend(faults);
     }
 
-    /// Lets the next request of this kind that no earlier line of the script took meet this fault.
+    /// Injects `fault` into the next `operation` not matched by an earlier script entry.
     pub fn script_next(&self, operation: Operation, fault: Fault) {
         self.client()
             .script
             .push_back((Some(operation), Some(fault)));
     }
 
-    /// Lets the further requests of this client meet faults by chance, which `seed` fixes.
+    /// Injects random faults, determined by `seed`, into this client's later requests.
     pub fn chances(&self, seed: u64, chances: Chances) {
         let mut client = self.client();
         client.random = seed;
         client.chances = chances;
     }
 
-    /// Whether nothing of this client reaches the server from now on.
+    /// Sets whether the server is unreachable from this client.
     pub fn down(&self, is_down: bool) {
         self.client().is_down = is_down;
     }
 
-    /// Lets uploads of this client seem to be this fast; `None` is not known.
+    /// Sets this client's reported upload speed; `None` means unknown.
     pub fn uplink(&self, bytes_per_second: Option<u64>) {
         self.client().health.upload_bytes_per_second = bytes_per_second;
     }
 
-    /// Lets listings be this many changes behind, at most 64.
+    /// Makes listings lag by this many changes, at most 64.
     pub fn lists_lag(&self, changes: usize) {
         self.server().list_lag = changes.min(HISTORY_MAX);
     }
 
-    /// Lets pages of listings have at most this many objects, at least one.
+    /// Sets the maximum number of objects per page, at least one.
     pub fn page_len(&self, len: usize) {
         self.server().page_len = len.max(1);
     }
@@ -204,7 +202,7 @@ impl MemoryBucket {
         self.server().now = now;
     }
 
-    /// Applies everything that is late now. Returns how many writes and deletions that were.
+    /// Applies all delayed writes and deletions now and returns their count.
     pub fn settle(&self) -> usize {
         let mut server = self.server();
         let pending = std::mem::take(&mut server.pending);
@@ -213,7 +211,7 @@ impl MemoryBucket {
         count
     }
 
-    /// Keys and bodies of all objects, with no fault in between.
+    /// Keys and bodies of all objects, bypassing faults.
     pub fn objects(&self) -> BTreeMap<String, Bytes> {
         let server = self.server();
         let objects = server.objects.iter();
@@ -222,7 +220,7 @@ impl MemoryBucket {
             .collect()
     }
 
-    /// Puts an object there, with no fault in between: one that somebody else wrote or damaged.
+    /// Writes an object, bypassing faults, to simulate another writer or corruption.
     pub fn set(&self, key: &str, body: Bytes) {
         self.server().apply(Effect::Put(key.to_owned(), body));
     }
@@ -232,7 +230,7 @@ impl MemoryBucket {
         self.server().archived.insert(key.to_owned());
     }
 
-    /// Takes an object away, with no fault in between.
+    /// Deletes an object, bypassing faults.
     pub fn unset(&self, key: &str) {
         self.server().apply(Effect::Delete(key.to_owned()));
     }
@@ -245,7 +243,7 @@ impl MemoryBucket {
         self.server.lock().expect("no panic under this lock")
     }
 
-    /// One request: counts it, and does `what` unless a fault prevents that.
+    /// Counts a request and runs `what` unless a fault prevents it.
     fn ask<T>(
         &self,
         operation: Operation,
@@ -354,7 +352,7 @@ impl MemoryBucket {
 }
 
 impl Server {
-    /// Applies what was late until this request.
+    /// Applies the delayed effects that are now due.
     fn tick(&mut self) {
         let mut due = Vec::new();
         let mut waiting = Vec::new();
@@ -507,7 +505,7 @@ impl Server {
 }
 
 impl Client {
-    /// What the next request meets.
+    /// The fault for the next request.
     fn fault(&mut self, operation: Operation) -> Option<Fault> {
         let mut lines = self.script.iter();
         let line = lines.position(|(only, _)| only.is_none_or(|only| only == operation));
@@ -580,11 +578,11 @@ fn unreachable(reason: &str) -> BucketError {
     }
 }
 
-/// What errors call the bucket.
+/// The bucket's name in error messages.
 const NAME: &str = "memory";
 
-/// As S3's.
+/// Same as S3.
 const PAGE_LEN: usize = 1000;
 
-/// Changes that listings can be behind.
+/// Maximum listing lag, in changes.
 const HISTORY_MAX: usize = 64;

@@ -1,8 +1,8 @@
-//! Packs in a bucket: made in memory, found by their footer, read in ranges.
+//! Packs in a bucket: built in memory, indexed by their footer and read in ranges.
 //!
-//! **Shape**: as [on disk](crate::record), chunks and manifests only; a manifest is its encoding
-//! alone, and its key is the BLAKE3 of that. A pack is an object of its own
-//! ([`PackId::object_key`]), which is written once.
+//! **Shape**: as [on disk](crate::record), but with only chunks and manifests. A manifest record
+//! holds just the encoding, keyed by its BLAKE3. Each pack is one write-once object
+//! ([`PackId::object_key`]).
 
 use std::ops::Range;
 
@@ -14,13 +14,13 @@ use crate::pack::{self, FooterEntry, HEAD_LEN};
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
 
-/// Bytes of content from which on a pack is full, where the line is fast.
+/// Content size in bytes at which a pack is full, on a fast link.
 pub const PACK_LEN_TARGET: usize = 16 << 20;
 
-/// Room for the last record of a pack and its footer, nearly always.
+/// Extra capacity that almost always fits the last record and the footer.
 const ROOM: usize = 512 << 10;
 
-/// Where the keys of all packs begin.
+/// The key prefix of all packs.
 pub const PACKS: &str = "pack/";
 
 impl PackId {
@@ -30,35 +30,35 @@ impl PackId {
         format!("{PACKS}{}/{name}", &name[..2])
     }
 
-    /// The pack that an object is, by its key; `None` if it is none.
+    /// Parses an object key. `None` if the key does not name a pack.
     pub fn of_object_key(key: &str) -> Option<PackId> {
         let id: PackId = key.rsplit_once('/')?.1.parse().ok()?;
         (id.object_key() == key).then_some(id)
     }
 }
 
-/// Where something lies in a bucket.
+/// The location of a chunk or manifest in a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// In which pack.
+    /// The containing pack.
     pub pack: PackId,
-    /// Bytes of the pack before it.
+    /// Byte offset in the pack.
     pub offset: u32,
-    /// Its bytes: of a chunk's frame, of a manifest's encoding.
+    /// Length in bytes of the chunk's frame or the manifest's encoding.
     pub len: u32,
-    /// Of a chunk, its bytes without compression.
+    /// For a chunk, the uncompressed length in bytes.
     pub raw_len: u32,
 }
 
 impl Place {
-    /// The bytes of the pack's object that it is.
+    /// The byte range within the pack object.
     pub fn range(&self) -> Range<u64> {
         let start = u64::from(self.offset);
         start..start + u64::from(self.len)
     }
 }
 
-/// A pack that is being made.
+/// Builds a pack in memory.
 pub struct PackBuilder {
     id: PackId,
     salt: PackSalt,
@@ -69,7 +69,7 @@ pub struct PackBuilder {
 /// A pack to be written.
 #[derive(Clone, Debug)]
 pub struct BuiltPack {
-    /// Its name.
+    /// The pack's id.
     pub id: PackId,
     /// The whole object.
     pub bytes: Bytes,
@@ -77,7 +77,7 @@ pub struct BuiltPack {
     pub contents: PackContents,
 }
 
-/// What a pack holds, as its footer lists it.
+/// The records listed in a pack's footer.
 #[derive(Clone, Debug)]
 pub struct PackContents {
     pub(crate) entries: Vec<FooterEntry>,
@@ -89,7 +89,7 @@ impl PackContents {
         self.entries.len()
     }
 
-    /// Whether it has none.
+    /// Whether the pack has no records.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -101,7 +101,7 @@ impl PackContents {
 }
 
 impl PackBuilder {
-    /// An empty pack; `random` makes its name and salt, which must never have been used.
+    /// An empty pack. `random` supplies the id and salt and must never be reused.
     pub fn new(random: [u8; 24]) -> PackBuilder {
         let (id, salt) = random.split_first_chunk().expect("16 of 24 bytes");
         let salt = salt.first_chunk().expect("the other 8");
@@ -117,7 +117,7 @@ impl PackBuilder {
         }
     }
 
-    /// Its name.
+    /// The pack's id.
     pub fn id(&self) -> PackId {
         self.id
     }
@@ -127,12 +127,12 @@ impl PackBuilder {
         self.entries.is_empty()
     }
 
-    /// Bytes it will have at least.
+    /// A lower bound on the finished size, in bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Adds a chunk. That `frame` is one of it, the caller has checked.
+    /// Adds a chunk. The caller must have verified that `frame` holds it.
     pub fn add_chunk(&mut self, id: &ChunkId, raw_len: u32, frame: &[u8]) {
         self.add(RecordKind::Chunk, *id.as_bytes(), raw_len, frame);
     }
@@ -167,19 +167,18 @@ impl PackBuilder {
     }
 }
 
-/// What the end of a pack says.
+/// The result of parsing the end of a pack.
 #[derive(Clone, Debug)]
 pub enum PackEnd {
-    /// All of it.
+    /// The complete footer.
     Whole(PackContents),
-    /// The footer begins here, before the bytes that were looked at.
+    /// The footer starts at this offset, before the supplied bytes.
     Longer(u64),
-    /// It is no pack, or a damaged one.
+    /// The object is damaged or not a pack.
     Damaged,
 }
 
-/// Reads the footer of a pack of `len` bytes of which `end` are the last, at best
-/// [`PACK_END_LEN`].
+/// Parses the footer of a `len`-byte pack from its last bytes, ideally [`PACK_END_LEN`] of them.
 pub fn read_pack_end(len: u64, end: &[u8]) -> PackEnd {
     let Some(start) = len.checked_sub(end.len() as u64) else {
         return PackEnd::Damaged;
@@ -221,8 +220,8 @@ pub(super) fn places(
     })
 }
 
-/// What of a whole pack is not what it is said to be, with its keys; `None` if the object is no pack.
-/// Decompresses all of it.
+/// Decompresses a whole pack and returns the records that do not match their keys. `None` if the
+/// object is not a pack.
 pub fn damaged_copies(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], Place)>> {
     let PackEnd::Whole(contents) = read_pack_end(bytes.len() as u64, bytes) else {
         return None;
@@ -245,7 +244,7 @@ pub fn is_manifest(key: &[u8; 32], bytes: &[u8]) -> bool {
     blake3::hash(bytes).as_bytes() == key
 }
 
-/// Whether a frame holds the chunk it is said to hold. Decompresses it.
+/// Decompresses a frame and checks that it holds chunk `id`.
 pub fn holds_chunk(id: &ChunkId, raw_len: u32, bytes: &[u8]) -> bool {
     let mut raw = Vec::new();
     let decoded = frame::FrameDecoder::new().decode_into(bytes, raw_len as usize, &mut raw);
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_end_lists_lies_where_it_says() {
+    fn footer_entries_point_at_their_records() {
         let (pack, id, frame) = built();
         let len = pack.bytes.len() as u64;
         let PackEnd::Whole(contents) = read_pack_end(len, &pack.bytes) else {
@@ -290,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_is_too_short_says_where_the_footer_begins() {
+    fn short_tail_returns_the_footer_offset() {
         let (pack, ..) = built();
         let len = pack.bytes.len();
         let PackEnd::Longer(from) = read_pack_end(len as u64, &pack.bytes[len - 40..]) else {

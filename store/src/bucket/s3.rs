@@ -1,15 +1,16 @@
-//! A bucket on a real server, by the SDK of S3.
+//! A bucket on a real server, accessed through the S3 SDK.
 //!
-//! What the SDK would do by itself is off: its retries, its time-outs but that of connecting, and the
-//! checksums that servers other than AWS's may not know. In their place:
+//! The SDK's retries, its timeouts (except for connecting) and the checksums that non-AWS servers
+//! may not support are disabled. Instead:
 //!
-//! - a [`Policy`] repeats everything but writes, with pauses of full jitter, for a bounded time;
-//! - a limiter has 4 to 64 requests under way, more while all goes well, half when the server is busy;
-//! - a breaker leaves a server alone that failed five times in a row, but for one request every 5 s;
-//!   meanwhile everything is [`BucketError::Unreachable`] at once.
+//! - a [`Policy`] retries everything but writes, with full-jitter backoff, for a bounded time;
+//! - a limiter allows 4 to 64 requests in flight, growing on success and halving when the server is
+//!   busy;
+//! - a circuit breaker opens after five consecutive failures and admits one probe every 5 s; other
+//!   requests fail immediately with [`BucketError::Unreachable`].
 //!
-//! An answer is held against what was asked, and against itself: lengths, ranges, the order of
-//! listings. Of a body no more is kept than was asked for.
+//! Lengths, ranges and listing order are validated in each response. No more of a body is buffered
+//! than was requested.
 
 mod answer;
 mod breaker;
@@ -51,13 +52,13 @@ pub use credentials::{Credentials, CredentialsError};
 pub use options::{S3Options, S3OptionsError};
 pub use policy::Policy;
 
-/// A bucket of a server that speaks S3.
+/// A bucket on an S3-compatible server.
 pub struct S3Bucket {
     client: Client,
     bucket: String,
     prefix: String,
     page_len: Option<u16>,
-    /// What errors call it.
+    /// The bucket's name in error messages.
     name: String,
     policy: Policy,
     limiter: Limiter,
@@ -70,7 +71,7 @@ struct State {
     breaker: Breaker,
     uplink: Uplink,
     keeps_versions: bool,
-    /// Why the server is not worth asking.
+    /// The reason reported while the breaker is open.
     outage: String,
     counters: Counters,
     last_error: Option<String>,
@@ -78,11 +79,11 @@ struct State {
 }
 
 impl S3Bucket {
-    /// A bucket, which is asked nothing yet: whether it is there, nobody knows.
+    /// Creates a client. Sends no request, so the bucket may not exist.
     ///
-    /// Reads the certificates of the machine, if the endpoint is `https://`.
+    /// Loads the system certificates if the endpoint is `https://`.
     ///
-    /// **Errors**: the options are wrong in themselves.
+    /// **Errors**: the options are invalid.
     pub fn new(options: S3Options) -> Result<S3Bucket, S3OptionsError> {
         options.check()?;
         let clock = Arc::new(ServerClock::default());
@@ -119,7 +120,7 @@ impl S3Bucket {
         format!("{}{key}", self.prefix)
     }
 
-    /// Reads an error of the SDK.
+    /// Classifies an SDK error.
     fn failure<E>(&self, asked: Asked<'_>, error: SdkError<E, HttpResponse>) -> Failure
     where
         E: Error + ProvideErrorMetadata + 'static,
@@ -127,7 +128,7 @@ impl S3Bucket {
         failure::read(asked, self.clock.ahead_seconds(), error)
     }
 
-    /// Asks once.
+    /// Sends a request without retries.
     async fn once<T>(
         &self,
         asked: Asked<'_>,
@@ -147,7 +148,7 @@ impl S3Bucket {
         )
     }
 
-    /// Asks until there is an answer, or patience ends.
+    /// Sends a request, retrying as the policy allows.
     async fn repeated<T, F>(
         &self,
         asked: Asked<'_>,
@@ -182,7 +183,7 @@ impl S3Bucket {
         }
     }
 
-    /// One attempt, in its place among those under way.
+    /// Makes one attempt, holding a limiter slot.
     async fn attempt<T>(
         &self,
         operation: Operation,
@@ -192,7 +193,7 @@ impl S3Bucket {
     ) -> Result<T, Failure> {
         self.refuse_while_open()?;
         let Ok(place) = timeout_at(deadline.into(), self.limiter.place()).await else {
-            // All places are taken by requests that take long.
+            // Slow requests hold all slots.
             let (pause, is_certain) = (None, true);
             return Err(Failure::Busy { pause, is_certain });
         };
@@ -209,7 +210,6 @@ impl S3Bucket {
         outcome
     }
 
-    /// Refuses at once while the breaker is open.
     fn refuse_while_open(&self) -> Result<(), Failure> {
         let state = self.state();
         match state.breaker.open_until() {
@@ -220,7 +220,7 @@ impl S3Bucket {
         }
     }
 
-    /// Counts an attempt that is about to be sent, unless the breaker keeps it.
+    /// Counts an attempt that is about to be sent, unless the breaker rejects it.
     fn begin(&self, operation: Operation) -> Result<Instant, Failure> {
         let now = Instant::now();
         let mut state = self.state();
@@ -231,7 +231,7 @@ impl S3Bucket {
         Ok(now)
     }
 
-    /// Tells the limiter and the breaker how an attempt ended.
+    /// Reports an attempt's outcome to the limiter and the breaker.
     fn note(
         &self,
         operation: Operation,
@@ -243,7 +243,7 @@ impl S3Bucket {
         match failure.and_then(|failure| Some((failure, failure.outage()?))) {
             Some((failure, reason)) => {
                 let now = Instant::now();
-                // Each that waited for nothing counts; those that fail at once, together.
+                // Every timeout counts; other concurrent failures count as one.
                 let is_late = matches!(failure, Failure::TooLate(_));
                 state.breaker.failed(now, if is_late { now } else { began });
                 state.outage = reason.to_owned();
@@ -260,7 +260,7 @@ impl S3Bucket {
         }
     }
 
-    /// Notes how an operation ended.
+    /// Records an operation's outcome.
     fn heard<T>(
         &self,
         asked: Asked<'_>,
@@ -316,7 +316,7 @@ impl S3Bucket {
         sent.map(|_| ())
     }
 
-    /// Waits for the head of an answer no longer than if it had no body.
+    /// Waits for the response headers, with the timeout of a bodyless request.
     async fn in_time<T>(&self, head: impl Future<Output = T>) -> Result<T, Failure> {
         let time = self.policy.attempt_time_max;
         timeout(time, head)
@@ -351,7 +351,7 @@ impl S3Bucket {
         let sent = self.in_time(get.send()).await?;
         let output = sent.map_err(|error| self.failure(asked, error))?;
         let len = content_length(output.content_length())
-            .ok_or_else(|| Failure::Said(lied(asked, "it does not say how long the object is")))?;
+            .ok_or_else(|| Failure::Said(lied(asked, "the response has no content length")))?;
         if len > len_max {
             let key = key.to_owned();
             return Err(Failure::Said(BucketError::TooLong { key, len, len_max }));
@@ -377,7 +377,7 @@ impl S3Bucket {
                 Some(len) => Ok(Some(len)),
                 None => Err(Failure::Said(lied(
                     asked,
-                    "it does not say how long the object is",
+                    "the response has no content length",
                 ))),
             },
             Err(Failure::Said(BucketError::NotFound { .. })) => Ok(None),
@@ -385,7 +385,7 @@ impl S3Bucket {
         }
     }
 
-    /// Reads a page that begins after a key, or where a page without keys said that it goes on.
+    /// Reads the page after a key, or from the continuation token of an empty page.
     async fn read_page(
         &self,
         prefix: &str,
@@ -414,20 +414,20 @@ impl S3Bucket {
             .into_iter()
             .chain(page.objects.iter().map(|object| object.key.as_str()));
         if !keys.is_sorted_by(|a, b| a < b) {
-            let reason = "its listing is not in the order of keys, or not after the one asked for";
+            let reason = "the listing is out of order or does not start after the requested key";
             return Err(Failure::Said(lied(asked, reason)));
         }
         if !page.objects.is_empty() || page.is_last {
             return Ok(Listed::Page(page));
         }
         let continuation = output.next_continuation_token.ok_or_else(|| {
-            let reason = "its listing goes on after a page without keys, and does not say where";
+            let reason = "an empty page of a truncated listing has no continuation token";
             Failure::Said(lied(asked, reason))
         })?;
         Ok(Listed::Nothing { continuation })
     }
 
-    /// A page as the server sent it; `full` is what its keys begin with.
+    /// Converts a list response. `full` is the prefix that its keys must have.
     fn page(&self, output: &ListObjectsV2Output, full: &str) -> Result<Page, &'static str> {
         let mut objects = Vec::with_capacity(output.contents().len());
         for object in output.contents() {
@@ -461,7 +461,7 @@ impl S3Bucket {
             .map_err(|error| self.failure(asked, error))
         {
             Ok(output) => {
-                // Where versioning is suspended the marker takes the place of what is deleted.
+                // With versioning suspended, the delete marker replaces the deleted object.
                 let is_marked = output.delete_marker() == Some(true);
                 self.state().keeps_versions = is_marked && output.version_id() != Some("null");
                 Ok(())
@@ -472,12 +472,12 @@ impl S3Bucket {
     }
 }
 
-/// The part of a listing that a server sends at a time.
+/// One list response.
 enum Listed {
     /// Some objects, or the end.
     Page(Page),
-    /// No object, but that is not the end: some servers look at so many keys for each page, and skip those
-    /// that were deleted.
+    /// An empty page that is not the last. Some servers scan a fixed number of keys per page and
+    /// skip the deleted ones.
     Nothing { continuation: String },
 }
 
@@ -533,7 +533,7 @@ impl Bucket for S3Bucket {
                     Listed::Nothing { continuation } => next = Some(continuation),
                 }
             }
-            let reason = "its listing goes on and on without a key";
+            let reason = "the listing has too many empty pages";
             self.heard(asked, Err(lied(asked, reason)))
         })
     }
@@ -587,7 +587,7 @@ fn right_key(key: &str) -> Result<(), BucketError> {
     }
 }
 
-/// A random share, for jitter.
+/// A random fraction, for jitter.
 fn share() -> f64 {
     let mut bytes = [0; 4];
     getrandom::fill(&mut bytes).expect("the system's random source works");
@@ -595,5 +595,5 @@ fn share() -> f64 {
 }
 
 const CONTENT_TYPE: &str = "application/octet-stream";
-/// With 1000 deleted keys behind each, that is ten million.
+/// At 1000 deleted keys per page, this covers ten million keys.
 const PAGES_WITHOUT_KEYS_MAX: usize = 10_000;

@@ -1,11 +1,11 @@
-//! The set of live chunks, small enough for millions.
+//! A compact set of live chunks.
 
 use crate::hash::ChunkId;
 
 /// Chunk ids by their first eight bytes.
 ///
-/// Two ids that agree there count as one: a dead chunk may pass for live, never the reverse. Eight
-/// bytes a chunk: 80 MB for ten million.
+/// On a prefix collision a dead chunk may appear live, never the reverse. Ten million chunks take
+/// 80 MB.
 #[derive(Default)]
 pub(crate) struct LiveSet {
     prefixes: Vec<u64>,
@@ -13,13 +13,12 @@ pub(crate) struct LiveSet {
 }
 
 impl LiveSet {
-    /// Adds a chunk.
     pub(super) fn insert(&mut self, id: &ChunkId) {
         debug_assert!(!self.sealed);
         self.prefixes.push(prefix(id));
     }
 
-    /// Ends adding.
+    /// Ends insertion and prepares for lookups.
     pub(super) fn seal(mut self) -> LiveSet {
         self.prefixes.sort_unstable();
         self.prefixes.dedup();
@@ -27,7 +26,6 @@ impl LiveSet {
         self
     }
 
-    /// Whether the chunk is live.
     pub(super) fn contains(&self, id: &ChunkId) -> bool {
         debug_assert!(self.sealed);
         self.prefixes.binary_search(&prefix(id)).is_ok()

@@ -1,8 +1,8 @@
-//! Leaving disk and processors to clients while packs are rewritten.
+//! Throttles pack rewriting to leave disk and CPU for clients.
 //!
-//! Whoever pushes waits until what it wrote is durable, and so for all that the disk has to write before
-//! that. So copies are made durable in small steps, with a pause after each that is some times as long as
-//! the step was. Near the size cap there are no pauses: pushes wait for the space then.
+//! A push waits for its data to be durable, and so for all writes queued before it. Copies are
+//! therefore synced in small steps, each followed by a pause proportional to the step. Near the
+//! size cap there are no pauses, because pushes are waiting for the space.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::error::StoreError;
 use crate::store::Inner;
 
-/// How far the step under way is.
+/// Progress of the current step.
 pub(super) struct Pace {
     begun: Instant,
     copied: u64,
@@ -46,6 +46,6 @@ impl Inner {
 
 /// Bytes copied between two pauses.
 const STEP: u64 = 1 << 20;
-/// Times as long as the step.
+/// Pause length as a multiple of the step's duration.
 const PAUSE: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);

@@ -17,17 +17,16 @@ use crate::pack_set::sync_folders;
 use crate::record::{ImportedManifest, RecordKind, Row};
 use crate::store::{Appender, Inner, location};
 
-/// A sealed pack and how much of it lives.
+/// A sealed pack with its live and dead byte counts.
 struct Judged {
     pack: PackId,
     len: u64,
     live_bytes: u64,
-    /// Bytes of records that are dead.
     dead_bytes: u64,
 }
 
 impl Judged {
-    /// A pack in which nothing was found.
+    /// A pack with no records counted.
     fn gone(pack: PackId, len: u64) -> Judged {
         Judged {
             pack,
@@ -43,7 +42,7 @@ impl Judged {
     }
 }
 
-/// How closely a chunk record is looked at.
+/// How a chunk record's liveness is decided.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scrutiny {
     /// Live if its chunk is.
@@ -53,9 +52,9 @@ enum Scrutiny {
 }
 
 impl Inner {
-    /// Rewrites the packs worth it; under pressure, only as many as it takes.
+    /// Rewrites the packs with enough garbage; under pressure, only until the target is reached.
     ///
-    /// Returns the bytes of garbage in packs that are in use: these are not for us to free yet.
+    /// Returns the garbage bytes that cannot be freed yet because their packs are in use.
     pub(super) fn rewrite_packs(
         &self,
         options: &CollectOptions,
@@ -63,7 +62,7 @@ impl Inner {
         pressure: Option<Pressure>,
         report: &mut CollectReport,
     ) -> Result<u64, StoreError> {
-        // Listed before what lives: each of these chunks is held by then, or garbage.
+        // List these before reading the live set, so each is either leased by then or garbage.
         let being_written = self.packs.open_chunks();
         let live = self.live_chunks(dropped)?;
         let victims = self.choose(options, &live)?;
@@ -82,7 +81,7 @@ impl Inner {
         outcome.map(|()| held_back)
     }
 
-    /// Rewrites packs without what is damaged in them.
+    /// Rewrites packs, omitting their damaged records.
     pub(crate) fn rewrite_damaged(&self, packs: &BTreeSet<PackId>) -> Result<(), StoreError> {
         let sealed = self.packs.sealed();
         let victims: Vec<Judged> = packs
@@ -108,8 +107,7 @@ impl Inner {
         self.is_live(pack, entry, live, Scrutiny::Copy, 0)
     }
 
-    /// Notes what [`Inner::rewrite_packs`] would do, were `dropped` dropped and all packs sealed, and
-    /// returns what it would.
+    /// Dry run of [`Inner::rewrite_packs`], assuming `dropped` is dropped and all packs are sealed.
     pub(super) fn foresee_packs(
         &self,
         options: &CollectOptions,
@@ -143,7 +141,7 @@ impl Inner {
         if condemned.is_empty() {
             return Ok(());
         }
-        // The look that counts: nothing can come to rely on the condemned packs any more.
+        // This scan is authoritative: condemned packs can gain no new users.
         let live = self.live_chunks(&BTreeSet::new())?;
         let mut out = Appender::new(self);
         let victims = victims
@@ -172,7 +170,6 @@ impl Inner {
         Ok(())
     }
 
-    /// Notes what a run came to so far, and how many packs it has yet to look at.
     fn note_progress(&self, report: &CollectReport, packs_left: usize) {
         let packs_done = report.deleted_packs + report.rewritten_packs;
         let progress = CollectProgress {
@@ -184,11 +181,11 @@ impl Inner {
         *noted.lock().expect("no panic under this lock") = progress;
     }
 
-    /// Whether what lives in a pack may be copied now: there is room for it below the cap.
+    /// Whether there is room below the cap to copy a pack's live records.
     ///
-    /// A pack longer than packs are below this cap was written before the cap was set, and there may
-    /// never be such room. It is rewritten all the same, past the cap for as long as that takes: else
-    /// all that lives in it would have to be evicted for it to go.
+    /// An oversized pack predates the cap, and there may never be room for it. It is rewritten
+    /// anyway, temporarily exceeding the cap; otherwise removing it would require evicting all its
+    /// live data.
     fn may_copy_from(&self, victim: &Judged) -> bool {
         let Some(pressure) = self.pressure().filter(|_| victim.live_bytes > 0) else {
             return true;
@@ -216,7 +213,7 @@ impl Inner {
             });
         }
         if options.dry_run {
-            // A collection that is not dry seals these first.
+            // A real collection would seal these first.
             for (file, entries) in self.packs.idle() {
                 judged.push(self.judge(&file, file.len()?, &entries, live, scrutiny)?);
             }
@@ -286,11 +283,11 @@ impl Inner {
         }
     }
 
-    /// Whether a chunk is served, undamaged, from another place than `here`.
+    /// Whether an undamaged copy of the chunk is served from a location other than `here`.
     fn has_other_copy(&self, id: &ChunkId, here: &Location) -> Result<bool, StoreError> {
         let mut last = None;
         while let Some(served) = self.lookup(id)?.filter(|served| served != here) {
-            // Reading a damaged copy quarantines it: then it is not found again.
+            // Reading a damaged copy quarantines it, so the next lookup skips it.
             if self.read_frame(id, &served)?.is_some() {
                 return Ok(true);
             }
@@ -301,8 +298,7 @@ impl Inner {
         Ok(false)
     }
 
-    /// Copies what lives in a pack, makes the copies durable, deletes the pack. Returns the bytes
-    /// copied.
+    /// Copies a pack's live records, syncs them and deletes the pack. Returns the bytes copied.
     fn rewrite(
         &self,
         victim: &Judged,
@@ -324,8 +320,8 @@ impl Inner {
                 self.keep_pace(&mut pace, entry.record_len())?;
             }
         }
-        // First the copies are durable, then the index points to them, then that is durable, and
-        // only then the originals go: a crash in between finds the originals.
+        // Sync the copies, point the index at them, flush the index, and only then delete the
+        // originals. A crash in between leaves the originals intact.
         self.sync()?;
         let index = self.writable_index()?;
         index.make_room_to_remove(moved.len() as u64 * MANIFEST_MOVED_LEN)?;
@@ -339,7 +335,7 @@ impl Inner {
         Ok(copied)
     }
 
-    /// Forgets what the index keeps of a row that is not copied.
+    /// Drops the index state of a row that is not copied.
     fn leave_behind(&self, pack: &PackFile, entry: &FooterEntry) -> Result<(), StoreError> {
         if entry.kind == RecordKind::Row
             && let Some((_, body)) = pack.read_record(entry)?
@@ -394,7 +390,7 @@ impl Inner {
         }
     }
 
-    /// The lowest sequence number in any other pack; 0 if one is not known.
+    /// The lowest sequence number in any other pack; 0 if any pack's range is unknown.
     fn oldest_seq_outside(&self, pack: PackId) -> Result<u64, StoreError> {
         let mut known = self.packs.open_seqs();
         known.extend(self.index()?.applied()?);
@@ -404,7 +400,7 @@ impl Inner {
     }
 }
 
-/// Bytes that the index writes to note a manifest's new place.
+/// Bytes the index writes to record a manifest's new location.
 const MANIFEST_MOVED_LEN: u64 = 128;
 /// Small packs beyond this number are merged.
 const SMALL_PACKS_MAX: usize = 8;

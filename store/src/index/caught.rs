@@ -1,4 +1,4 @@
-//! Panics of sled on files that are damaged.
+//! Catches sled's panics on damaged files.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -12,7 +12,7 @@ thread_local! {
     static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work` on an index, and makes an error of its panic instead of a line in the log.
+/// Runs `work`, turning a panic into an error instead of logging it.
 ///
 /// # Errors
 /// Those of `work`; [`StoreError::IndexDamaged`] if it panics.

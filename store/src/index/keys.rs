@@ -16,14 +16,14 @@ pub(super) fn cache(cache: &CacheName) -> Vec<u8> {
     key
 }
 
-/// A path of a cache. Keys order as the text of the hash does: nix32 begins with the last byte.
+/// A path's key. Sorts like the hash's text form: nix32 starts with the last byte.
 pub(super) fn path(name: &CacheName, hash: &StorePathHash) -> Vec<u8> {
     let mut key = cache(name);
     key.extend(hash.as_bytes().iter().rev());
     key
 }
 
-/// The prefix of the paths of a cache that have a NAR.
+/// The key prefix of a cache's paths with this NAR.
 pub(super) fn nar(name: &CacheName, nar: &NarHash) -> Vec<u8> {
     let mut key = cache(name);
     key.extend_from_slice(nar.as_bytes());
@@ -37,7 +37,7 @@ pub(super) fn nar_of(path: &PathRow) -> Vec<u8> {
     key
 }
 
-/// A named thing of a cache.
+/// The key of a named object in a cache.
 pub(super) fn named(cache_name: &CacheName, name: &str) -> Vec<u8> {
     let mut key = cache(cache_name);
     key.extend_from_slice(name.as_bytes());
@@ -52,7 +52,7 @@ pub(super) fn pin(cache: &CacheName, name: &str, path: &StorePath) -> Vec<u8> {
     key
 }
 
-/// The removal of a row with this key; `kind` tells the trees apart.
+/// A tombstone's key; `kind` identifies the tree.
 pub(super) fn removal(kind: u8, key: &[u8]) -> Vec<u8> {
     let mut out = vec![kind];
     out.extend_from_slice(key);

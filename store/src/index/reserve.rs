@@ -1,9 +1,8 @@
-//! Disk space held for sled's log before it is needed.
+//! Preallocates disk space for sled's log.
 //!
-//! A sled whose log meets a full disk fails for good: every later write is refused until the
-//! database is opened anew. So space behind the end of the log is allocated in advance, and whoever
-//! is about to write asks first and is refused instead. Whoever else fills the disk then costs this
-//! store its writes, never its index, and writes go on as soon as there is space again.
+//! Once sled hits a full disk, it refuses all writes until reopened. Space is therefore
+//! preallocated past the end of the log, and writers check it first. If another program fills the
+//! disk, writes are refused but the index stays usable, and writes resume once there is space.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -15,7 +14,7 @@ use rustix::io::Errno;
 
 use crate::error::StoreError;
 
-/// The allocated space behind the end of a log.
+/// The space allocated past the end of a log.
 pub(super) struct Reserve {
     path: PathBuf,
     file: File,
@@ -26,7 +25,7 @@ pub(super) struct Reserve {
 }
 
 impl Reserve {
-    /// For the log at `path`, which must exist, of about `len` bytes.
+    /// A reserve of about `len` bytes for the existing log at `path`.
     ///
     /// # Errors
     /// [`StoreError::Io`].
@@ -49,7 +48,7 @@ impl Reserve {
         self.ensure_beyond(len, self.len / 2)
     }
 
-    /// As [`Reserve::ensure`], for what removes something: half of what is left for others will do.
+    /// Like [`Reserve::ensure`], for removals, which need leave only a quarter of the reserve.
     ///
     /// # Errors
     /// As [`Reserve::ensure`].
@@ -70,10 +69,10 @@ impl Reserve {
             end + self.len + len,
         ) {
             Ok(()) => Ok(()),
-            // The file system cannot reserve: what is free has to do.
+            // The file system cannot preallocate, so check the free space instead.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.ensure_free(len + beyond),
             Err(_) if self.ahead()?.1 >= len + beyond => Ok(()),
-            // Less than wanted is better than nothing.
+            // Fall back to a smaller allocation.
             Err(_) if self.take_on(end, len + beyond) => Ok(()),
             Err(error) => Err(StoreError::io(
                 "reserve space for",
@@ -83,7 +82,7 @@ impl Reserve {
         }
     }
 
-    /// Allocates what there is behind the end, less than wanted; whether that is `enough`.
+    /// Tries successively smaller allocations past `end`. Returns whether it got `enough`.
     fn take_on(&self, end: u64, enough: u64) -> bool {
         let mut len = self.len / 2;
         while len >= BEHIND_MIN {
@@ -95,11 +94,11 @@ impl Reserve {
         false
     }
 
-    /// The end of the log, and the bytes allocated behind it.
+    /// The end of the log and the bytes allocated past it.
     fn ahead(&self) -> Result<(u64, u64), StoreError> {
         let metadata = self.file.metadata();
         let metadata = metadata.map_err(|error| StoreError::io("stat", &self.path, error))?;
-        // Holes before the end count against it, so that they are filled as well.
+        // Holes before the end reduce the result, so they get allocated too.
         let allocated = metadata.blocks() * BLOCK_LEN;
         Ok((metadata.len(), allocated.saturating_sub(metadata.len())))
     }
@@ -122,7 +121,7 @@ impl Reserve {
     }
 }
 
-/// The least that is worth allocating.
+/// Smallest worthwhile allocation.
 const BEHIND_MIN: u64 = 16 << 10;
 /// The unit of `st_blocks`.
 const BLOCK_LEN: u64 = 512;
@@ -143,7 +142,7 @@ mod tests {
             assert_eq!(std::fs::metadata(&path).expect("stat").len(), 10_000);
         }
         let (_, ahead) = reserve.ahead().expect("stat");
-        // A file system that cannot reserve has nothing ahead.
+        // A file system without preallocation has nothing past the end.
         assert!(!(4096..3 << 20).contains(&ahead), "{ahead}");
     }
 }

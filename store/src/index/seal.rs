@@ -1,7 +1,7 @@
 //! A checksum over the files of a closed index.
 //!
-//! sled takes changed bytes for the torn end of a crash: it may drop the rows behind them without a word,
-//! panic, or wait for ever. So it is not given files that changed since it closed them.
+//! sled mistakes corruption for a torn write, and may silently drop later rows, panic or hang.
+//! Files that changed since sled closed them are therefore never opened.
 
 use std::fs::{self, File};
 use std::hash::Hasher;
@@ -12,19 +12,19 @@ use std::time::{Duration, Instant};
 
 use twox_hash::XxHash3_64;
 
-/// Seals an index when it is dropped: to be dropped after the last handle of the database.
+/// Seals an index on drop. Must be dropped after the last database handle.
 pub(super) struct Seal {
     dir: PathBuf,
 }
 
-/// The state of an index by its seal.
+/// The result of checking a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sealed {
-    /// The files are as they were closed.
+    /// The files are unchanged since closing.
     Whole,
-    /// They are not.
+    /// The files changed since closing.
     Changed,
-    /// There is none: the index is new, or whoever used it was killed.
+    /// No seal: the index is new, or the last process was killed.
     Absent,
 }
 
@@ -37,12 +37,12 @@ impl Seal {
         }
     }
 
-    /// Checks the seal of the index in `dir` and takes it off. The files are read whole.
+    /// Verifies and removes the seal of the index in `dir`. Reads all its files.
     pub(super) fn take_off(dir: &Path) -> Sealed {
         let file = dir.join(FILE);
         let written = fs::read(&file).unwrap_or_default();
         let _ = fs::remove_file(file);
-        // After a power cut it may be there without its contents.
+        // After a power cut the seal file may be empty.
         let Ok(written) = <[u8; 8]>::try_from(written) else {
             return Sealed::Absent;
         };
@@ -55,7 +55,7 @@ impl Seal {
     fn write(&self) -> io::Result<()> {
         let database = File::open(self.dir.join("db"))?;
         let until = Instant::now() + PATIENCE;
-        // A thread of sled may still have the file, and write to it.
+        // A sled thread may still be writing to the file.
         while database.try_lock().is_err() {
             if Instant::now() >= until {
                 return Ok(());

@@ -55,7 +55,7 @@ fn listed(index: &Index) -> Vec<PathRow> {
     paths.collect::<Result<_, _>>().expect("lists")
 }
 
-/// Bytes of the NARs of all paths there are.
+/// Total NAR bytes of all paths.
 fn counted(index: &Index) -> u64 {
     listed(index).iter().map(|row| row.info.nar_size).sum()
 }
@@ -90,9 +90,9 @@ proptest! {
     }
 }
 
-/// An index made before it knew which NARs a cache shows learns it from its paths.
+/// An index that predates `nar_of` builds it from its paths.
 #[test]
-fn an_older_index_learns_which_nars_its_caches_show() {
+fn older_index_rebuilds_nar_of() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let index = Index::open(dir.path(), 0).expect("opens");
     let change = path_row(1, 2);
@@ -104,7 +104,7 @@ fn an_older_index_learns_which_nars_its_caches_show() {
     assert!(shows(2).expect("reads") && !shows(1).expect("reads"));
 }
 
-/// Rows do not wait until all paths are counted: those behind the last one that is are found later.
+/// Rows can change during the count. Paths after the cursor are counted later.
 #[test]
 fn g7_a_sum_that_is_half_counted_follows_changes() {
     let dir = tempfile::tempdir().expect("temporary folder");
@@ -134,7 +134,7 @@ fn g7_a_sum_that_is_half_counted_follows_changes() {
     assert_eq!(counted(&index), 4 * 101);
 }
 
-/// Nor is it deleted as a damaged one would be.
+/// A locked index must not be deleted as damaged.
 #[test]
 fn an_index_in_use_is_opened_when_it_is_free() {
     let dir = tempfile::tempdir().expect("temporary folder");

@@ -6,7 +6,7 @@
 
 use crate::hash::ChunkId;
 
-/// The filter; 1.25 to 1.5 bytes of memory an id.
+/// Uses 1.25 to 1.5 bytes of memory per id.
 #[derive(Debug)]
 pub(super) struct Filter {
     words: Vec<u64>,
@@ -30,7 +30,6 @@ impl Filter {
         &self.words
     }
 
-    /// Number of blocks.
     pub(super) fn blocks(&self) -> u32 {
         (self.words.len() / BLOCK_WORDS) as u32
     }
@@ -53,7 +52,7 @@ impl Filter {
         }
     }
 
-    /// First word of the id's block; the start of the words if there are none.
+    /// Index of the first word of the id's block; 0 if the filter is empty.
     fn block_start(&self, id: &ChunkId) -> usize {
         let scaled = u128::from(lane(id, 1)) * (self.words.len() / BLOCK_WORDS) as u128;
         (scaled >> 64) as usize * BLOCK_WORDS

@@ -1,4 +1,4 @@
-//! Merging runs: which, and how.
+//! Plans and performs merges of runs.
 //!
 //! The runs are kept in the order of their flushes. Only neighbours are merged, so that the order
 //! stays meaningful: a copy in a later run is the younger one.
@@ -15,12 +15,11 @@ use crate::locator::run::{Run, Span};
 use crate::locator::run_writer::RunWriter;
 use crate::pack_id::PackId;
 
-/// What the plan has to know of a run.
+/// A run's entry counts, for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RunLen {
-    /// All entries.
     pub(super) entries: u64,
-    /// Those of live packs.
+    /// Entries of live packs.
     pub(super) live: u64,
 }
 
@@ -31,12 +30,12 @@ impl RunLen {
     }
 }
 
-/// The neighbours to merge now, oldest first; `None` if all is well.
+/// The adjacent runs to merge now, oldest first; `None` if no merge is due.
 ///
-/// Merges from a run on when it and the younger ones are at least [`FAN_IN`] and the younger ones
-/// together are no smaller than it. Then every run but the last few is larger than all younger
-/// ones together: their number is logarithmic, and an entry moves into a run of at least twice the
-/// length each time it is written. A run that is half dead is written anew alone.
+/// A run is merged with all newer runs when they number at least [`FAN_IN`] in all and the newer
+/// runs together are at least its size. Every run but the last few is then larger than all newer
+/// runs combined, so the run count is logarithmic and each rewrite moves an entry into a run at
+/// least twice as long. A run that is over half dead is rewritten on its own.
 pub(super) fn plan(runs: &[RunLen]) -> Option<Range<usize>> {
     let due = |start: &usize| {
         let younger: u64 = runs[start + 1..].iter().map(RunLen::weight).sum();
@@ -50,17 +49,16 @@ pub(super) fn plan(runs: &[RunLen]) -> Option<Range<usize>> {
     half_dead.map(|at| at..at + 1)
 }
 
-/// What came of a merge.
 pub(super) enum Merged {
     /// The run that replaces the merged ones.
     Run(Run),
-    /// None of their packs is live.
+    /// The runs have no live packs.
     Nothing,
-    /// It was told to stop; nothing has changed.
+    /// The merge was cancelled; nothing changed.
     Stopped,
 }
 
-/// Why there was no merge; nothing has changed.
+/// A merge failed; nothing changed.
 pub(super) enum MergeError {
     /// A run could not be read.
     Source(Arc<Run>, LocatorError),
@@ -70,8 +68,8 @@ pub(super) enum MergeError {
 
 /// Writes one run with the entries of these neighbours that belong to packs in `live`.
 ///
-/// Memory: a buffer of [`BUFFER_LEN`] a run, and filter and fence of the new one. `stop` is asked
-/// every now and then.
+/// Memory: [`BUFFER_LEN`] per input run, plus the new run's filter and fence. `stop` is polled
+/// periodically.
 pub(super) fn merge(
     dir: &Path,
     runs: &[Arc<Run>],
@@ -95,7 +93,7 @@ pub(super) fn merge(
         let Some(entry) = next_entry(&mut sources)? else {
             break;
         };
-        // A pack can be in two runs if it was inserted again because one of them was damaged.
+        // A pack is in two runs if it was reinserted after one run was damaged.
         if last.replace(entry) != Some(entry) {
             writer.push(entry)?;
         }
@@ -154,12 +152,12 @@ impl Packs {
 struct Source<'a> {
     run: &'a Arc<Run>,
     numbers: Vec<Option<u32>>,
-    /// Pages read ahead, and the next one's place among them.
+    /// Read-ahead pages, and the index of the next page among them.
     buffer: Vec<[u8; PAGE_LEN]>,
     buffered: usize,
     /// Number of the next page.
     page: usize,
-    /// Entries of live packs of the page before, renumbered, the first last.
+    /// The current page's live entries, renumbered, in reverse order.
     ready: Vec<Entry>,
 }
 
@@ -188,7 +186,7 @@ impl<'a> Source<'a> {
         Ok(entry)
     }
 
-    /// Gets entries ready, unless some are or there are no more.
+    /// Refills `ready` if it is empty and pages remain.
     fn fill(&mut self) -> Result<(), MergeError> {
         while self.ready.is_empty() && self.page < self.run.pages() {
             let read = self.read_page();
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_writes_a_run_anew_that_is_more_than_half_dead() {
+    fn plan_rewrites_a_run_that_is_more_than_half_dead() {
         let runs = [
             RunLen {
                 entries: 100,

@@ -44,7 +44,7 @@ impl Entry {
     }
 }
 
-/// The page of these entries, of which there are at most [`ENTRIES_PER_PAGE`].
+/// Encodes at most [`ENTRIES_PER_PAGE`] entries as a page.
 pub(super) fn encode(entries: &[Entry], seed: u64) -> [u8; PAGE_LEN] {
     let mut bytes = [0; PAGE_LEN];
     for (part, entry) in bytes[..CHECK_AT].chunks_exact_mut(ENTRY_LEN).zip(entries) {
@@ -80,7 +80,7 @@ impl<'a> Page<'a> {
         Entry::decode(&self.entries[n])
     }
 
-    /// The numbers of the entries of a chunk.
+    /// The index range of a chunk's entries.
     pub(super) fn find(&self, id: &ChunkId) -> Range<usize> {
         let start = self
             .entries
@@ -94,7 +94,6 @@ impl<'a> Page<'a> {
 
 /// Bytes of a page.
 pub(super) const PAGE_LEN: usize = 4096;
-/// Entries of a page that is full.
 pub(super) const ENTRIES_PER_PAGE: usize = 85;
 const ENTRY_LEN: usize = 48;
 const CHECK_AT: usize = ENTRIES_PER_PAGE * ENTRY_LEN;

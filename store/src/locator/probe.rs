@@ -1,4 +1,4 @@
-//! The table as benchmarks see it.
+//! Exposes the locator table to benchmarks.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::pack_id::PackId;
 /// Pack, and offset, raw length and frame length.
 type ProbedLocation = ([u8; 16], [u32; 3]);
 
-/// A locator table to measure; not for any other use.
+/// A locator table for benchmarks only.
 #[derive(Debug)]
 pub struct LocatorProbe(Locator);
 
@@ -22,8 +22,8 @@ impl LocatorProbe {
         Locator::open(dir, LocatorOptions::default()).map(LocatorProbe)
     }
 
-    /// Inserts all entries of one pack – id, offset, raw length, frame length – and does one step of
-    /// upkeep.
+    /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance
+    /// step.
     ///
     /// # Errors
     /// [`LocatorError`] if a run cannot be read or written.
@@ -48,7 +48,7 @@ impl LocatorProbe {
         self.0.maintain().map(drop)
     }
 
-    /// Does all upkeep that is due and writes what is in memory.
+    /// Flushes in-memory entries and runs all pending maintenance.
     ///
     /// # Errors
     /// [`LocatorError`] if a run cannot be read or written.

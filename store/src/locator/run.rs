@@ -1,7 +1,7 @@
 //! Runs: immutable sorted files of entries, and how they are read.
 //!
-//! A run holds its packs whole: either all entries of a pack are in it or none is. So the list of
-//! its packs says what is lost with the file, and a missing file needs no other evidence.
+//! A run holds either all of a pack's entries or none. Losing the file therefore just leaves its
+//! packs uncovered, and needs no separate detection.
 //!
 //! **Shape**, little endian: [pages](super::page) | fence: first 8 bytes of each page's first id (8
 //! a page, big-endian number) | filter (64 a block) | packs: id (16), entries (4) | trailer (64):
@@ -16,7 +16,7 @@
 //! | 48 | 8 | XXH3 of fence, filter and packs, seeded like the pages |
 //! | 56 | 8 | XXH3 of bytes 0 to 55 |
 //!
-//! Fence, filter and packs are in memory, 1.4 bytes an entry; pages are read one at a time.
+//! Fence, filter and packs stay in memory (1.4 bytes per entry); pages are read one at a time.
 
 use std::fs::File;
 use std::hash::Hasher;
@@ -39,11 +39,11 @@ pub(super) struct Run {
     pub(super) path: PathBuf,
     pub(super) file: File,
     pub(super) tail: Tail,
-    /// A page was found damaged: what the run lists can no longer be relied on.
+    /// Set when a page is found damaged: the run's packs may no longer be fully indexed.
     damaged: AtomicBool,
 }
 
-/// Everything of a run but its pages.
+/// The part of a run after its pages.
 #[derive(Debug)]
 pub(super) struct Tail {
     pub(super) entries: u64,
@@ -60,7 +60,6 @@ pub(super) struct Span {
     pub(super) last: u64,
 }
 
-/// A pack of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RunPack {
     pub(super) id: PackId,
@@ -89,7 +88,7 @@ impl Run {
         Ok(tail.map(|tail| Run::new(path.to_owned(), file, tail)))
     }
 
-    /// The first copy of a chunk that `serves` takes, youngest pack first.
+    /// The first copy of a chunk that `serves` accepts, newest pack first.
     ///
     /// # Errors
     /// [`LocatorError::Damaged`] or [`LocatorError::Read`] if a page of it cannot be had.
@@ -136,7 +135,7 @@ impl Run {
         })
     }
 
-    /// Page `number`, whose bytes were read, if it is undamaged.
+    /// Validates `bytes` as page `number`.
     pub(super) fn page<'a>(
         &self,
         number: usize,
@@ -188,7 +187,7 @@ impl Run {
 }
 
 impl Span {
-    /// The span of runs that lie side by side.
+    /// The combined span of adjacent runs.
     pub(super) fn hull(self, other: Span) -> Span {
         Span {
             first: self.first.min(other.first),
@@ -196,12 +195,12 @@ impl Span {
         }
     }
 
-    /// Whether a run of this span replaces one of the other.
+    /// Whether a run with this span supersedes a run with span `other`.
     pub(super) fn contains(self, other: Span) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
-    /// Seed of the run's checksums: a block left over from another run does not pass for its own.
+    /// Seeds the run's checksums, so a stale block from another run fails them.
     pub(super) fn seed(self) -> u64 {
         self.first ^ self.last.rotate_left(32)
     }
@@ -258,7 +257,7 @@ impl Trailer {
         self.entries.div_ceil(ENTRIES_PER_PAGE as u64)
     }
 
-    /// Bytes of the whole file; `None` if they cannot be counted.
+    /// The file length in bytes; `None` on overflow.
     fn file_len(&self) -> Option<u64> {
         let pages = self.pages().checked_mul(PAGE_LEN as u64 + 8)?;
         let filter = u64::from(self.filter_blocks) * (BLOCK_WORDS * 8) as u64;
@@ -267,7 +266,7 @@ impl Trailer {
     }
 }
 
-/// Reads all but the pages; allocates no more than the file is long.
+/// Reads everything but the pages. Allocation is bounded by the file length.
 fn read_tail(file: &File) -> io::Result<Option<Tail>> {
     let len = file.metadata()?.len();
     let Some(at) = len.checked_sub(TRAILER_LEN as u64) else {

@@ -1,4 +1,4 @@
-//! Writing a run, entry by entry, in bounded memory but for its filter and fence.
+//! Writes a run entry by entry. Memory is bounded, except for the filter and fence.
 
 use std::fs::{self, File};
 use std::hash::Hasher;
@@ -12,13 +12,13 @@ use crate::locator::page::{self, ENTRIES_PER_PAGE, Entry};
 use crate::locator::run::{Run, RunPack, Span, Tail, Trailer};
 use crate::pack_id::PackId;
 
-/// A run that is being written under a temporary name, which is removed when it is dropped.
+/// Writes a run to a temporary file, which is removed on drop.
 pub(super) struct RunWriter {
     temporary: Temporary,
     path: PathBuf,
     out: BufWriter<File>,
     tail: Tail,
-    /// The entries of the page to come.
+    /// Entries of the current page.
     page: Vec<Entry>,
 }
 
@@ -58,7 +58,7 @@ impl RunWriter {
         })
     }
 
-    /// Appends an entry, whose id is not below the one before and whose pack is in the list.
+    /// Appends an entry. Ids must not decrease, and the entry's pack must be in the list.
     pub(super) fn push(&mut self, entry: Entry) -> io::Result<()> {
         if self.page.is_empty() {
             self.tail.fence.push(lane(&entry.id, 0));
@@ -75,10 +75,9 @@ impl RunWriter {
         Ok(())
     }
 
-    /// Completes the file, gives it its name and opens it.
+    /// Completes the file, renames it into place and returns the open run.
     ///
-    /// Its pages are on the disk before it has its name, so that a crash leaves no run whose
-    /// damage shows only later.
+    /// Syncs before renaming, so a crash cannot leave a run with latent damage.
     pub(super) fn finish(mut self) -> io::Result<Run> {
         if !self.page.is_empty() {
             self.end_page()?;
@@ -123,7 +122,7 @@ impl RunWriter {
     }
 }
 
-/// A file that goes when this does, unless it was renamed.
+/// A file that is deleted on drop unless it was renamed.
 struct Temporary(PathBuf);
 
 impl Drop for Temporary {

@@ -1,5 +1,5 @@
-//! What the table keeps in memory besides its runs: recent entries, the standing of each pack, and
-//! the copies that must not be served.
+//! The table's in-memory state: recent entries, each pack's status, and the copies that must not be
+//! served.
 //!
 //! Plain data without I/O; [`Locator`](super::Locator) holds it under one lock.
 
@@ -13,7 +13,6 @@ use crate::locator::page::Entry;
 use crate::locator::run::{Run, Span};
 use crate::pack_id::PackId;
 
-/// The state of a table.
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// Entries of packs that are being filled.
@@ -22,15 +21,15 @@ pub(super) struct State {
     complete: Entries,
     /// Entries that are being written to a run.
     frozen: Option<Arc<Batch>>,
-    /// Oldest first. Replaced as a whole, so that a reader can keep what it saw.
+    /// Oldest first. Copy-on-write, so readers can keep a snapshot.
     runs: Arc<Vec<Arc<Run>>>,
-    /// Every pack heard of since opening, 40 bytes each.
+    /// Every pack seen since opening, 40 bytes each.
     packs: HashMap<PackId, Standing>,
     forgotten: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
     /// Sequence number of the next flush.
     next_flush: u64,
-    /// Counts changes that took entries or runs away.
+    /// Counts changes that removed entries or runs.
     removals: u64,
 }
 
@@ -45,22 +44,22 @@ struct Key {
     offset: u32,
 }
 
-/// What is known of a pack.
+/// A pack's indexing status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
-    /// Not all of its entries are here.
+    /// Some or all of its entries are missing.
     Absent,
     /// Its entries are being inserted.
     Filling { age: u32 },
-    /// All its entries are in memory: this many.
+    /// All its entries are in memory.
     Complete { entries: u32 },
     /// All its entries are in an undamaged run.
     Covered,
-    /// It is deleted.
+    /// The pack was deleted.
     Dead,
 }
 
-/// Complete packs on their way into a run.
+/// Complete packs being flushed to a run.
 #[derive(Debug)]
 pub(super) struct Batch {
     entries: Entries,
@@ -68,7 +67,7 @@ pub(super) struct Batch {
     pub(super) span: Span,
 }
 
-/// What to do about a chunk that is not in memory.
+/// The runs to search for a chunk that is not in memory.
 pub(super) struct Snapshot {
     pub(super) runs: Arc<Vec<Arc<Run>>>,
     /// As of the snapshot; see [`State::removals`].
@@ -176,7 +175,7 @@ impl State {
             .is_some_and(|standing| *standing != Standing::Dead)
     }
 
-    /// The packs all of whose entries are here.
+    /// The fully indexed packs.
     pub(super) fn whole_packs(&self) -> BTreeSet<PackId> {
         let whole =
             |standing: &Standing| matches!(standing, Standing::Complete { .. } | Standing::Covered);
@@ -186,13 +185,13 @@ impl State {
 
     // Lookup.
 
-    /// Whether this copy may be given out.
+    /// Whether lookups may return this copy.
     pub(super) fn serves(&self, id: &ChunkId, at: &Location) -> bool {
         let forgotten = || self.forgotten.contains(&(*id, at.pack, at.offset));
         self.is_live(at.pack) && (self.forgotten.is_empty() || !forgotten())
     }
 
-    /// A copy in memory, or where else to look.
+    /// Finds a copy in memory, or returns the runs to search.
     pub(super) fn find(&self, id: &ChunkId) -> Result<Location, Snapshot> {
         let frozen = self.frozen.as_ref().map(|batch| &batch.entries);
         let maps = [Some(&self.filling), Some(&self.complete), frozen];
@@ -212,9 +211,9 @@ impl State {
         self.removals
     }
 
-    /// Entries of live packs, copies of one chunk counted each.
+    /// Number of entries in live packs, counting every copy of a chunk.
     pub(super) fn len(&self) -> u64 {
-        // Dead packs leave their entries in memory until the next flush: the packs are counted.
+        // Count by pack, because entries of dead packs stay in memory until the next flush.
         let complete = self.packs.values().map(|standing| match standing {
             Standing::Complete { entries } => u64::from(*entries),
             _ => 0,
@@ -282,7 +281,7 @@ impl State {
             .extend(batch.entries.iter().map(|(key, at)| (*key, *at)));
     }
 
-    /// Puts `new` in the place of runs that lie side by side.
+    /// Replaces adjacent runs with `new`.
     pub(super) fn replace_runs(&mut self, old: &[Arc<Run>], new: Option<Run>) {
         self.removals += 1;
         let is_old = |run: &Arc<Run>| old.iter().any(|old| Arc::ptr_eq(old, run));
@@ -294,10 +293,10 @@ impl State {
         }
     }
 
-    /// Notes that a run lost entries: the packs that are only there are whole no more. `false` if
-    /// there are none, so that nothing is lost.
+    /// Marks a run as damaged, and the packs indexed only there as absent. Returns `false` if no
+    /// pack is affected.
     ///
-    /// Its other entries are still found, until all its packs were inserted again.
+    /// The run's intact entries stay visible until all its packs are reinserted.
     pub(super) fn set_damaged(&mut self, run: &Run) -> bool {
         if !run.is_damaged() {
             run.set_damaged();
@@ -326,7 +325,7 @@ impl State {
         })
     }
 
-    /// Takes damaged runs out of use that are needed no more.
+    /// Retires damaged runs that are no longer needed.
     fn release_damaged_runs(&mut self) {
         let spent = |run: &&Arc<Run>| run.is_damaged() && !self.needs(run);
         let spent: Vec<Arc<Run>> = self.runs.iter().filter(spent).cloned().collect();
@@ -343,7 +342,7 @@ impl State {
 }
 
 impl Batch {
-    /// The packs, oldest first, and the most entries they can have.
+    /// The packs, oldest first, and an upper bound on their entry count.
     pub(super) fn packs(&self) -> (Vec<PackId>, u64) {
         let ages: BTreeMap<u32, PackId> = self
             .entries

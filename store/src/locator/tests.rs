@@ -1,4 +1,4 @@
-//! Claims about the table as a whole, among them one against a model.
+//! Tests of the whole table, including a model-based test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +15,7 @@ use crate::hash::ChunkId;
 use crate::locator::{Location, Locator, LocatorError, LocatorOptions, list, merge};
 use crate::pack_id::PackId;
 
-/// Ids that begin alike, so that fences do not tell them apart.
+/// Ids with shared prefixes, which fences cannot distinguish.
 fn id(n: u8) -> ChunkId {
     let mut bytes = [n % 3; 32];
     bytes[8..].copy_from_slice(&ChunkId::of(&[n]).as_bytes()[8..]);
@@ -238,7 +238,7 @@ fn merge_keeps_live_packs_only() {
 }
 
 #[test]
-fn half_dead_run_is_written_anew_under_its_name() {
+fn half_dead_run_is_rewritten_under_its_name() {
     let dir = TempDir::new().expect("directory");
     let locator = open(dir.path());
     fill(&locator, 1, 0..200);
@@ -423,7 +423,7 @@ fn chunk_that_moves_from_pack_to_pack_is_never_missed() {
     });
 }
 
-/// What the caller of a table does, and what can happen to it.
+/// An operation or a fault.
 #[derive(Clone, Debug)]
 enum Step {
     /// Copies of a few chunks go to the pack being filled.
@@ -442,11 +442,11 @@ enum Step {
     },
     Maintain,
     Flush,
-    /// The process dies and starts again; a run may have been hurt meanwhile.
+    /// The process crashes and restarts, possibly with a damaged run.
     Crash {
         hurt: Option<(usize, usize, bool)>,
     },
-    /// A byte of a run changes below a running process.
+    /// A byte of a run is corrupted while the process runs.
     Rot {
         run: usize,
         byte: usize,
@@ -541,7 +541,7 @@ impl World {
         self.replace_writers(pack);
     }
 
-    /// Whoever writes this pack goes on with a new one.
+    /// Moves the writers of `done` to new packs.
     fn replace_writers(&mut self, done: PackId) {
         for number in self
             .writers
@@ -570,7 +570,7 @@ impl World {
             .for_each(|(id, at)| self.locator.forget(id, at));
     }
 
-    /// Inserts what the table says it lacks.
+    /// Reinserts the uncovered packs.
     fn replay(&self) {
         let (covered, writing) = (self.locator.covered(), self.writers.map(pack));
         for (pack, entries) in &self.packs {
@@ -583,7 +583,7 @@ impl World {
         }
     }
 
-    /// Does something that may meet damage, repairing after each.
+    /// Runs `action`, repairing and retrying after each damage error.
     fn with_repair<T>(
         &self,
         action: impl Fn(&Locator) -> Result<T, LocatorError>,

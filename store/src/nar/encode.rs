@@ -1,8 +1,8 @@
-//! The writer of NARs.
+//! The NAR writer.
 
 use crate::nar::{MAGIC, is_name, is_target, padding_len};
 
-/// Writes a NAR: whoever walks a tree calls its methods, the bytes go to `sink` in order.
+/// Streams a NAR to `sink` as the caller walks a tree.
 ///
 /// A node is one call of [`symlink`](Self::symlink), or of [`regular`](Self::regular) followed by
 /// its [`contents`](Self::contents), or [`directory_begin`](Self::directory_begin), an
@@ -15,13 +15,13 @@ pub struct NarWriter<S> {
     expect: Expect,
     /// For each open directory, its last name; empty before the first.
     open: Vec<Vec<u8>>,
-    /// Strings of one call on their way to the sink.
+    /// Buffers the strings of one call.
     scratch: Vec<u8>,
     len: u64,
 }
 
 impl<S: FnMut(&[u8])> NarWriter<S> {
-    /// A writer that has written nothing but the beginning all NARs share.
+    /// Creates a writer and emits the NAR magic.
     pub fn new(sink: S) -> Self {
         let mut writer = Self {
             sink,
@@ -34,8 +34,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         writer
     }
 
-    /// Begins a regular file of `len` bytes; exactly so many must follow by
-    /// [`contents`](Self::contents).
+    /// Begins a regular file. Exactly `len` bytes must follow through [`contents`](Self::contents).
     pub fn regular(&mut self, executable: bool, len: u64) -> Result<(), NarWriteError> {
         self.wants(Expect::Node)?;
         self.string(b"(");
@@ -55,7 +54,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Writes the next bytes of the open file; the last ones end it.
+    /// Writes the next bytes of the open file, and closes it after the last byte.
     pub fn contents(&mut self, bytes: &[u8]) -> Result<(), NarWriteError> {
         if bytes.is_empty() {
             return Ok(());
@@ -125,7 +124,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Ends the NAR and gives its length in bytes.
+    /// Ends the NAR and returns its length in bytes.
     ///
     /// **Errors** [`NarWriteError::Sequence`] when the tree is not complete.
     pub fn finish(self) -> Result<u64, NarWriteError> {
@@ -157,7 +156,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         }
     }
 
-    /// Sends what is in the scratch buffer and then `strings`.
+    /// Writes the scratch buffer, then `strings`.
     fn write<const N: usize>(&mut self, strings: [&[u8]; N]) {
         for string in strings {
             self.string(string);
@@ -180,13 +179,13 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
     }
 }
 
-/// Why a call would not continue a NAR.
+/// A call would produce an invalid NAR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NarWriteError {
-    /// The call does not follow the one before it.
+    /// The call is out of sequence.
     #[error("call out of sequence")]
     Sequence,
-    /// More contents than the file was begun with.
+    /// The contents exceed the declared length.
     #[error("file is longer than announced")]
     ContentsLen,
     /// A name is empty, `.`, `..`, too long, or has a `/` or NUL.
@@ -203,12 +202,12 @@ pub enum NarWriteError {
 /// Which calls may follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Expect {
-    /// A node.
     Node,
     /// An entry, or the end of the directory.
     Entry,
     /// This many bytes of contents, more than 0.
-    Contents { left: u64 },
-    /// The end.
+    Contents {
+        left: u64,
+    },
     End,
 }

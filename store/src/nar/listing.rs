@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-/// What is in a NAR: the text Nix uploads as `<hash>.ls`.
+/// A NAR's file listing, which Nix uploads as `<hash>.ls`.
 ///
 /// **Shape** JSON without spaces, `{"version":1,"root":<node>}`. A node is an object with `type`
 /// and then, for a regular file `size`, `executable` if it is, and `narOffset`, for a directory
@@ -16,7 +16,7 @@ impl Listing {
         self.0.as_deref().ok()
     }
 
-    /// The JSON text, or why there is none.
+    /// The JSON text, or the reason it is missing.
     pub fn into_json(self) -> Result<String, Unlisted> {
         self.0
     }
@@ -34,7 +34,7 @@ pub enum Unlisted {
     NotUtf8,
 }
 
-/// Writes a [`Listing`]. Calls come in the order of the NAR; the parser sees to it.
+/// Builds a [`Listing`]. The parser makes the calls in NAR order.
 #[derive(Debug)]
 pub(super) struct ListingBuilder {
     json: Result<String, Unlisted>,
@@ -60,7 +60,7 @@ impl ListingBuilder {
                 json,
                 r#"{{"type":"regular","size":{size}{executable},"narOffset":{nar_offset}}}"#
             )
-            .expect("a String takes everything");
+            .expect("writing to a String cannot fail");
             Ok(())
         });
     }
@@ -107,7 +107,7 @@ impl ListingBuilder {
         Listing(self.json)
     }
 
-    /// Appends unless the listing is given up already, and gives it up when it must be.
+    /// Appends a piece, abandoning the listing for good on an error or when it gets too long.
     fn append(&mut self, piece: impl FnOnce(&mut String) -> Result<(), Unlisted>) {
         let Ok(json) = &mut self.json else { return };
         let appended = piece(json);
@@ -141,6 +141,6 @@ fn push_escaped(json: &mut String, byte: u8) {
         b'\n' => json.push_str("\\n"),
         b'\r' => json.push_str("\\r"),
         b'\t' => json.push_str("\\t"),
-        control => write!(json, "\\u{control:04x}").expect("a String takes everything"),
+        control => write!(json, "\\u{control:04x}").expect("writing to a String cannot fail"),
     }
 }

@@ -32,7 +32,7 @@ use crate::nar::{MAGIC, NAME_LEN_MAX, TARGET_LEN_MAX, is_name, is_target, paddin
 pub struct NarParser {
     limits: NarLimits,
     expect: Expect,
-    /// Bytes of the NAR before the string that is expected, or before the next byte of contents.
+    /// Offset of the next string or content byte.
     offset: u64,
     /// First bytes of a string whose rest has not arrived.
     carry: Vec<u8>,
@@ -45,16 +45,16 @@ pub struct NarParser {
     failed: Option<NarError>,
 }
 
-/// Bounds on what a NAR may ask of its reader.
+/// Resource limits for parsing a NAR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NarLimits {
-    /// Most files, directories and links; more are an error.
+    /// Maximum number of files, directories and links.
     pub entries_max: u64,
-    /// Most directories inside one another; more are an error.
+    /// Maximum directory nesting depth.
     pub depth_max: usize,
-    /// Longest listing, in bytes of JSON; beyond it the NAR is read on and the listing dropped.
+    /// Maximum listing size in bytes of JSON. A longer listing is dropped, and parsing continues.
     pub listing_len_max: usize,
-    /// Shortest contents whose beginning [`NarParser::take_boundaries`] reports, in bytes.
+    /// Minimum size in bytes of a file that [`NarParser::take_boundaries`] reports.
     pub boundary_len_min: u64,
 }
 
@@ -96,9 +96,9 @@ impl NarParser {
             .inspect_err(|error| self.failed = Some(error.clone()))
     }
 
-    /// Offsets in the NAR, ascending, at which contents of at least
-    /// [`NarLimits::boundary_len_min`] bytes begin, found since the last call. None is beyond the
-    /// bytes pushed. Call it after each push: they are kept until then.
+    /// Drains the ascending NAR offsets at which file contents of at least
+    /// [`NarLimits::boundary_len_min`] bytes start. Offsets never exceed the bytes pushed. Call
+    /// after each push, or they accumulate.
     pub fn take_boundaries(&mut self) -> Vec<u64> {
         mem::take(&mut self.boundaries)
     }
@@ -163,7 +163,7 @@ impl NarParser {
         };
     }
 
-    /// Reads one string, or keeps what there is of it for the next call.
+    /// Reads one string, buffering an incomplete string for the next call.
     fn next_string(&mut self, input: &mut &[u8]) -> Result<(), NarError> {
         if self.carry.is_empty()
             && let Some(whole) = self.string_len(input)?
@@ -185,8 +185,8 @@ impl NarParser {
         Ok(())
     }
 
-    /// Bytes of the string that `bytes` begin with, its length and padding included, once the
-    /// length is known.
+    /// The size of the first string in `bytes`, including length prefix and padding. `None` until
+    /// the prefix is complete.
     fn string_len(&self, bytes: &[u8]) -> Result<Option<usize>, NarError> {
         let Some(len) = bytes.first_chunk::<LEN_LEN>() else {
             return Ok(None);
@@ -240,7 +240,7 @@ impl NarParser {
         Ok(())
     }
 
-    /// What follows `string`, when it is what is expected.
+    /// Checks `string` against the grammar and returns the next state.
     fn on_value(&mut self, string: &[u8]) -> Result<Expect, NarError> {
         match (self.expect, string) {
             (Expect::Name, name) => self.on_name(name),
@@ -301,7 +301,7 @@ impl NarParser {
             .open
             .last()
             .expect("names are expected in directories only");
-        // No name is empty, so the first one of a directory is greater than what is there.
+        // Names are non-empty, so a directory's first name sorts after the empty slice.
         if name <= &self.names[start..] {
             return Err(self.malformed(NarFault::Order));
         }
@@ -334,21 +334,21 @@ impl NarParser {
     }
 }
 
-/// Why bytes are not a NAR, or not one we read.
+/// The input is not a valid NAR or exceeds a limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NarError {
     /// The bytes are not a NAR.
     #[error("malformed NAR at byte {offset}: {fault}")]
     Malformed {
-        /// Where the string begins that is wrong, or the byte that is.
+        /// Offset of the invalid string or byte.
         offset: u64,
-        /// What is wrong there.
+        /// The kind of fault.
         fault: NarFault,
     },
     /// The bytes end before the NAR does.
     #[error("truncated NAR: nothing at byte {offset}")]
     Truncated {
-        /// Where the string begins that is missing or cut, or the byte that is.
+        /// Offset of the missing or incomplete string or byte.
         offset: u64,
     },
     /// More files, directories and links than [`NarLimits::entries_max`].
@@ -357,7 +357,7 @@ pub enum NarError {
         /// The limit.
         max: u64,
     },
-    /// More directories inside one another than [`NarLimits::depth_max`].
+    /// Directories are nested deeper than [`NarLimits::depth_max`].
     #[error("NAR has directories more than {max} deep")]
     TooDeep {
         /// The limit.
@@ -365,16 +365,16 @@ pub enum NarError {
     },
 }
 
-/// What is wrong at one place of a NAR.
+/// The way in which a NAR is malformed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NarFault {
-    /// It does not begin as NARs do.
+    /// The magic string is missing.
     #[error("not a NAR")]
     Magic,
-    /// Another word than the grammar wants here.
+    /// An unexpected token.
     #[error("expected {expected}")]
     Tag {
-        /// What would have been right.
+        /// The expected token.
         expected: &'static str,
     },
     /// A node is neither a regular file nor a directory nor a symbolic link.
@@ -403,7 +403,7 @@ pub enum NarFault {
     Trailing,
 }
 
-/// What the grammar wants next.
+/// The next expected token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Expect {
     Magic,
@@ -429,7 +429,7 @@ enum Expect {
 }
 
 impl Expect {
-    /// Longest string that can be right here.
+    /// Maximum valid string length in this state.
     fn string_len_max(self) -> u64 {
         match self {
             Self::Name => NAME_LEN_MAX as u64,
@@ -438,7 +438,7 @@ impl Expect {
         }
     }
 
-    /// What is wrong when something else stands here.
+    /// The fault to report for unexpected input in this state.
     fn fault(self) -> NarFault {
         let expected = match self {
             Self::Magic => return NarFault::Magic,

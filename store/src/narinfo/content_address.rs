@@ -1,4 +1,4 @@
-//! Content addresses: how a store path follows from what is in it.
+//! Content addresses, which derive a store path from its contents.
 
 use std::fmt;
 use std::str::FromStr;
@@ -50,16 +50,16 @@ impl FromStr for ContentAddress {
 
 serde_as_text!(ContentAddress, "a content address");
 
-/// What is wrong with the text of a content address.
+/// An invalid content address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ContentAddressError {
-    /// It does not begin with `text:` or `fixed:`.
+    /// The text does not begin with `text:` or `fixed:`.
     #[error("content address begins with neither text: nor fixed:")]
     Method,
     /// The algorithm is not known, or not allowed with this method.
     #[error("content address has no hash algorithm known for its method")]
     Algorithm,
-    /// The digits are no hash of this algorithm.
+    /// The digits are not a valid hash for this algorithm.
     #[error("content address has no well-formed hash")]
     Hash,
 }
@@ -82,7 +82,7 @@ fn hash_len(algorithm: &str) -> Option<usize> {
     }
 }
 
-/// The bytes of a hash whose form shows in the number of digits.
+/// Decodes a hash, inferring the encoding from its length.
 fn decode(digits: &str, len: usize) -> Option<Vec<u8>> {
     let bytes = if digits.len() == len * 2 {
         HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?

@@ -1,4 +1,4 @@
-//! Lines of a narinfo that are passed on without being understood.
+//! Narinfo lines that are preserved without being interpreted.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,21 +9,21 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::narinfo::FIELDS;
 use crate::signature::Signature;
 
-/// Lines that a narinfo has beyond the fields this version reads: fields of other versions of Nix, such
-/// as `Provenance`, and signatures that are not ed25519. They are kept as text and decide nothing.
+/// Unrecognised narinfo lines: fields from other Nix versions, such as `Provenance`, and
+/// non-ed25519 signatures. They are kept as text and affect no decision.
 ///
-/// **Shape** each is `Name: value`; sorted, each once, [`OtherLines::LEN_MAX`] bytes together. Text formats
-/// have them as a list. Binary ones leave them out, because older versions read those without gaps: a record
-/// with a path in it has them at its end.
+/// **Shape** `Name: value` lines, sorted and unique, at most [`OtherLines::LEN_MAX`] bytes in
+/// total. Text formats serialise a list. Binary formats omit them, because older versions cannot
+/// skip fields; a record that contains a path appends them at its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OtherLines(BTreeSet<Box<str>>);
 
 impl OtherLines {
-    /// Most bytes that are kept of one path. An ML-DSA signature takes up to 6 KiB.
+    /// Maximum bytes kept per path. An ML-DSA signature takes up to 6 KiB.
     pub const LEN_MAX: usize = 64 << 10;
 
-    /// Adds a line. `false`, and nothing is added, for one that could be taken for a field this version
-    /// reads, that clients would refuse, or that is more than is kept.
+    /// Adds a line. Returns `false` instead if the line could be mistaken for a known field, would
+    /// be rejected by clients, or exceeds the size limit.
     pub fn insert(&mut self, line: &str) -> bool {
         let has_room = self.len() + line.len() <= Self::LEN_MAX;
         let is_taken = has_room && is_passed_on(line);
@@ -33,8 +33,7 @@ impl OtherLines {
         is_taken
     }
 
-    /// Adds the lines of `new`. Of two fields of one name the one that is here stays; signatures are all
-    /// kept.
+    /// Adds the lines of `new`. Existing fields win on a name conflict; all signatures are kept.
     pub fn merge(&mut self, new: &OtherLines) {
         let here: BTreeSet<Box<str>> = self.iter().map(|line| name(line).into()).collect();
         for line in new.iter() {
@@ -44,8 +43,8 @@ impl OtherLines {
         }
     }
 
-    /// Drops signatures under the names of these keys: clients that know an ed25519 key of that name take
-    /// one of another kind for damage.
+    /// Drops signatures whose key name `is_known`: a client with an ed25519 key of that name treats
+    /// other kinds of signature as corrupt.
     pub fn drop_signatures_by(&mut self, is_known: impl Fn(&str) -> bool) {
         let key_name = |line: &str| Some(line.strip_prefix("Sig: ")?.split(':').next()?.to_owned());
         self.0
@@ -57,7 +56,7 @@ impl OtherLines {
         self.0.iter().map(AsRef::as_ref)
     }
 
-    /// Whether there is none.
+    /// Whether there are no lines.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -68,7 +67,7 @@ impl OtherLines {
     }
 }
 
-/// Takes those lines that may be passed on.
+/// Skips lines that are unsafe to preserve.
 impl<T: AsRef<str>> FromIterator<T> for OtherLines {
     fn from_iter<I: IntoIterator<Item = T>>(lines: I) -> Self {
         let mut taken = Self::default();
@@ -115,8 +114,8 @@ impl<'de> Visitor<'de> for Lines {
     }
 }
 
-/// Nix takes everything before the first colon for the name: a name is therefore letters, digits, `-` and
-/// `_` here, and none that this version knows.
+/// Nix reads everything before the first colon as the name, so allow only unknown names made of
+/// letters, digits, `-` and `_`.
 fn is_passed_on(line: &str) -> bool {
     let Some((name, value)) = line.split_once(": ") else {
         return false;

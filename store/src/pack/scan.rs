@@ -16,9 +16,8 @@ use crate::pack::{
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, MAGIC as RECORD_MAGIC, PackSalt, RecordHeader, RecordKind};
 
-/// What a pack holds.
 pub(crate) struct Contents {
-    /// Its records in file order, the footer excluded.
+    /// The pack's records in file order, excluding the footer.
     pub(crate) entries: Vec<FooterEntry>,
     /// Bytes up to the end of the last whole record, footer and tail included if sealed.
     pub(crate) len: u64,
@@ -28,7 +27,7 @@ pub(crate) struct Contents {
 
 /// Lists a pack: by its footer if it has an undamaged one, else record by record.
 ///
-/// A damaged record is left out; those after it are found.
+/// A damaged record is skipped; later records are still found.
 pub(crate) fn read_contents(pack: &PackFile) -> Result<Contents, StoreError> {
     match read_footer(pack)? {
         Some(contents) => Ok(contents),
@@ -36,8 +35,8 @@ pub(crate) fn read_contents(pack: &PackFile) -> Result<Contents, StoreError> {
     }
 }
 
-/// Lists a pack that may have been torn by a crash, cuts off what was not written whole, and makes
-/// the rest durable, since the writer may have died before it did.
+/// Lists a pack after a crash, truncates any torn write, and syncs the rest, since the writer may
+/// have died before syncing.
 pub(crate) fn recover(root: &Path, id: PackId) -> Result<Contents, StoreError> {
     let pack = PackFile::open(root, id)?;
     let contents = read_contents(&pack)?;
@@ -104,8 +103,8 @@ pub(super) fn read_salt(file: &File) -> io::Result<PackSalt> {
     ))
 }
 
-/// Of a pack of `len` bytes of which `end` are the last: where its footer record begins, the salt, and
-/// bytes after the footer record. `None` if that is no end of a sealed pack.
+/// Parses the last bytes of a `len`-byte pack into the footer offset, the salt and the tail length.
+/// `None` if they are not the end of a sealed pack.
 pub(crate) fn footer_place(end: &[u8], len: u64) -> Option<(u64, PackSalt, usize)> {
     let tail = end.last_chunk::<TAIL_LEN>()?;
     let (footer_at, salt) = read_tail(tail)?;
@@ -115,7 +114,7 @@ pub(crate) fn footer_place(end: &[u8], len: u64) -> Option<(u64, PackSalt, usize
         .then_some((footer_at, salt, TAIL_LEN))
 }
 
-/// What a footer record at `footer_at` lists, if it is undamaged.
+/// Decodes the footer record at `footer_at`. `None` if it is damaged.
 pub(crate) fn read_footer_record(
     record: &[u8],
     footer_at: u64,
@@ -168,9 +167,8 @@ fn walk(pack: &PackFile) -> Result<Contents, StoreError> {
 
 /// The first record at or after `at` whose header is undamaged and which the file holds whole.
 ///
-/// As a rule it starts at `at`. A damaged header hides the length of its record, so then the next
-/// header is searched for; the salt in its tag keeps bytes that a stranger put into a body from
-/// passing for one.
+/// The record normally starts at `at`. A damaged header hides its record's length, so the next
+/// header must be searched for. The salted tag keeps untrusted body bytes from passing as a header.
 fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterEntry>, StoreError> {
     if let Some(entry) = header_at(pack, at, file_len)? {
         return Ok(Some(entry));
@@ -186,17 +184,16 @@ fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterE
                 return Ok(Some(entry));
             }
         }
-        // Overlap, so that a magic on the border is seen whole.
+        // Overlap the windows to catch a magic that spans the boundary.
         from += (len - RECORD_MAGIC.len() + 1) as u64;
     }
     Ok(None)
 }
 
-/// Writes a part of a pack over itself: from the head or the end of a record to the end of another, or of the pack.
+/// Rewrites `part` in place. Both ends must be record boundaries or ends of the pack.
 ///
-/// # Errors
-/// [`StoreError::Io`] if something there is not what was written any more; then only a restart takes stock.
-/// [`StoreError::NoSpace`].
+/// **Errors**: [`StoreError::NoSpace`], or [`StoreError::Io`] if the data is no longer intact,
+/// which only a restart recovers from.
 pub(super) fn write_again(pack: &PackFile, part: Range<u64>) -> Result<(), StoreError> {
     let write = |bytes: &[u8], at: u64| {
         let written = pack.file.write_all_at(bytes, at);

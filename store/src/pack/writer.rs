@@ -1,4 +1,4 @@
-//! The one writer of a pack.
+//! The single writer of a pack.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,8 +15,8 @@ use crate::record::{PackSalt, RecordHeader};
 
 /// Appends records to a new pack.
 ///
-/// A record that could not be written whole (disk full) is cut off again, so the pack stays a run
-/// of whole records and the writer stays usable.
+/// A partially written record (disk full) is truncated, so the pack holds only complete records and
+/// the writer stays usable.
 pub(crate) struct PackWriter {
     file: Arc<PackFile>,
     len: u64,
@@ -56,7 +56,7 @@ impl PackWriter {
         })
     }
 
-    /// Takes up a pack whose writer died, to seal it.
+    /// Reopens a pack whose writer died, to seal it.
     pub(crate) fn resume(
         root: &Path,
         id: PackId,
@@ -119,7 +119,7 @@ impl PackWriter {
         let unsealed_len = self.len;
         self.write(&[&end])?;
         self.file.sync().inspect_err(|_| {
-            // Records after a footer would be lost: what comes next overwrites it.
+            // Records after a footer would be lost, so the next write must overwrite the footer.
             self.len = unsealed_len;
             self.file.written.store(unsealed_len, Ordering::Release);
             let _ = self.file.file.set_len(unsealed_len);

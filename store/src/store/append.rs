@@ -1,4 +1,4 @@
-//! Writing records: a pack writer on loan, with the bookkeeping every append needs.
+//! Appends records through a checked-out pack writer and updates the store's bookkeeping.
 
 use crate::error::StoreError;
 use crate::hash::ChunkId;
@@ -11,7 +11,7 @@ use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, ImportedManifest, RecordHeader, RecordKind, Row};
 use crate::store::{Inner, now};
 
-/// A pack writer on loan; goes back to the set when dropped.
+/// A checked-out pack writer, returned to the set on drop.
 pub(crate) struct Appender<'a> {
     store: &'a Inner,
     writer: Option<PackWriter>,
@@ -25,9 +25,9 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Stores a frame, unless an undamaged copy is already there; says where it lies.
+    /// Stores a frame unless an undamaged copy exists, and returns its location.
     ///
-    /// The lease holds it. Durable after [`Inner::sync`].
+    /// The lease holds the chunk. Durable after [`Inner::sync`].
     pub(crate) fn chunk(
         &mut self,
         lease: &Lease,
@@ -40,7 +40,7 @@ impl<'a> Appender<'a> {
         }
         let len = (HEADER_LEN + frame.len()) as u64;
         if !self.store.has_room(len)? {
-            // What is dead in the pack written to here is then found as well.
+            // Return the writer first, so its pack's garbage can be collected too.
             self.check_in();
             self.store.make_room(len)?;
         }
@@ -48,8 +48,8 @@ impl<'a> Appender<'a> {
             .map(|at| (at, Stored::Now))
     }
 
-    /// As [`Appender::chunk`], whatever the size cap: a chunk without which others that are here would
-    /// be worth nothing.
+    /// Like [`Appender::chunk`], but ignores the size cap. For chunks needed to complete data that
+    /// is already stored.
     pub(crate) fn last_chunk(
         &mut self,
         lease: &Lease,
@@ -65,8 +65,8 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Stores a frame even if there is a copy elsewhere, and whatever the size cap: collection
-    /// copies before it deletes.
+    /// Stores a frame regardless of other copies and the size cap, because collection copies before
+    /// it deletes.
     pub(crate) fn chunk_copy(
         &mut self,
         lease: Option<&Lease>,
@@ -109,8 +109,7 @@ impl<'a> Appender<'a> {
         self.seal_if_full()
     }
 
-    /// Stores a manifest record as it was written before. The caller notes where, once it is
-    /// durable.
+    /// Stores an encoded manifest record. The caller indexes its location once it is durable.
     pub(crate) fn manifest_copy(
         &mut self,
         manifest: &Manifest,
@@ -162,7 +161,7 @@ impl<'a> Appender<'a> {
         Ok((pack, entry.offset))
     }
 
-    /// Notes the number of a row about to be stored.
+    /// Records the sequence number of a row about to be stored.
     fn note_seq(&mut self, seq: u64) -> Result<(), StoreError> {
         let pack = self.writer()?.file().id;
         self.store.packs.note_seq(pack, seq);
@@ -211,10 +210,9 @@ impl Inner {
             .try_for_each(|pack| pack.sync())
     }
 
-    /// Seals every pack that nobody writes to.
+    /// Seals every idle pack.
     ///
-    /// The caller must know that no writer holds rows that are not applied; between commits that
-    /// is so.
+    /// No writer may hold unapplied rows, which is true between commits.
     pub(crate) fn seal_idle(&self) -> Result<(), StoreError> {
         let mut outcome = Ok(());
         for writer in self.packs.take_idle() {
@@ -225,7 +223,7 @@ impl Inner {
 
     fn seal(&self, mut writer: PackWriter) -> Result<(), StoreError> {
         if let Err(error) = writer.seal() {
-            // Unsealed, but whole: it takes more records, or is sealed at the next open.
+            // The pack is still intact: it accepts more records, or is sealed at the next open.
             self.packs.check_in(writer);
             return Err(error);
         }

@@ -1,7 +1,7 @@
-//! Disk space that is given up when there is no other.
+//! Emergency disk space, released when the disk is full.
 //!
-//! Opening the index writes a little, and so does removing something from a store on a full disk. A
-//! file that holds nothing but space is deleted for that, and made again when there is room.
+//! Opening the index and removing data both need a little space. On a full disk the ballast file is
+//! deleted to provide it, and recreated when there is room.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -12,16 +12,16 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::error::StoreError;
 
-/// The file, of a store that has at most so much to spare.
+/// A ballast file of up to `len` bytes.
 pub(super) struct Ballast {
     path: PathBuf,
     len: u64,
-    /// Whether it is shorter than that, or may be.
+    /// Whether the file may be shorter than `len`.
     short: AtomicBool,
 }
 
 impl Ballast {
-    /// In the store's folder `dir`. Does not touch disk.
+    /// The ballast for the store in `dir`. Does not touch disk.
     pub(super) fn new(dir: &Path, len: u64) -> Ballast {
         Ballast {
             path: dir.join("ballast"),
@@ -30,14 +30,14 @@ impl Ballast {
         }
     }
 
-    /// As [`Ballast::take_on`], if it was dropped or could not be made whole. Cheap otherwise.
+    /// Calls [`Ballast::take_on`] if the file is missing or short. Cheap otherwise.
     pub(super) fn make_whole(&self) {
         if self.short.load(Ordering::Relaxed) {
             self.take_on();
         }
     }
 
-    /// Makes it as long as the disk allows. Whatever fails, the store works without.
+    /// Grows the file as far as the disk allows. Ignores errors: the store works without ballast.
     pub(super) fn take_on(&self) {
         self.short.store(self.bytes() < self.len, Ordering::Relaxed);
         if !self.short.load(Ordering::Relaxed) {
@@ -56,13 +56,13 @@ impl Ballast {
         self.short.store(len < self.len, Ordering::Relaxed);
     }
 
-    /// Bytes it takes on disk.
+    /// Bytes allocated on disk.
     pub(super) fn bytes(&self) -> u64 {
         fs::metadata(&self.path).map_or(0, |file| file.blocks() * BLOCK_LEN)
     }
 
-    /// Runs `work`; if there is no space for it, runs it again with the ballast gone, and takes on
-    /// what is left of it.
+    /// Runs `work`. If it runs out of space, deletes the ballast, retries, and restores as much
+    /// ballast as fits.
     ///
     /// # Errors
     /// Those of `work`.
@@ -73,7 +73,7 @@ impl Ballast {
         match work() {
             Err(StoreError::NoSpace { what, cap, source }) => match fs::remove_file(&self.path) {
                 Ok(()) => {
-                    tracing::warn!(what, "no space left; going on with the ballast's");
+                    tracing::warn!(what, "no space left; releasing the ballast");
                     let outcome = work();
                     self.take_on();
                     outcome
@@ -87,5 +87,5 @@ impl Ballast {
 
 /// The unit of `st_blocks`.
 const BLOCK_LEN: u64 = 512;
-/// Less is not worth a file.
+/// Smallest worthwhile ballast.
 const LEN_MIN: u64 = 16 << 10;

@@ -9,9 +9,8 @@ use crate::store::{Appender, Inner};
 
 /// Rows waiting for the next commit.
 ///
-/// Whoever gets the `turn` commits everything queued by then, its own rows included; the others
-/// find their outcome when they get it. So the cost of making rows durable is shared by all that
-/// wait at once, and nobody waits for a timer.
+/// The caller that gets the `turn` commits everything queued so far; the others find their result
+/// when they get the lock. Concurrent callers thus share the cost of syncing, without a timer.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: Mutex<Vec<Batch>>,
@@ -52,7 +51,7 @@ impl Inner {
     }
 
     fn commit_together(&self, batches: Vec<Batch>) {
-        // Chunks and manifests that the rows rely on first, then the rows.
+        // Sync the chunks and manifests before the rows that depend on them.
         let mut appender = Appender::new(self);
         let ready = self.make_room_for(&batches).and_then(|()| self.sync());
         let stored: Vec<Result<Vec<Row>, StoreError>> = match ready {
@@ -70,7 +69,7 @@ impl Inner {
                 let index = self.index()?;
                 rows.iter().try_for_each(|row| index.apply(row))
             });
-            // The caller waits for its answer as long as it lives.
+            // This fails only if the caller is gone.
             let _ = batch.done.send(outcome);
         }
         if let Err(error) = appender.seal_if_full() {
@@ -78,7 +77,7 @@ impl Inner {
         }
     }
 
-    /// Makes sure that the index can take the rows once they are stored.
+    /// Reserves index space for the rows.
     fn make_room_for(&self, batches: &[Batch]) -> Result<(), StoreError> {
         let changes = || batches.iter().flat_map(|batch| &batch.changes);
         let len = changes().map(Change::len_estimate).sum();
@@ -106,7 +105,7 @@ impl Inner {
     }
 }
 
-/// Reports a failure of the whole commit: the error itself to the first caller, its text to all.
+/// Sends every caller a copy of the error that failed the whole commit.
 fn answer_first(batches: Vec<Batch>, error: StoreError) {
     let again = |error: &StoreError| match error {
         StoreError::NoSpace { what, cap, .. } => StoreError::NoSpace {

@@ -1,7 +1,8 @@
-//! The index of an open store, which is mended without a restart.
+//! The index of an open store, repaired without a restart.
 //!
-//! A damaged index is made again from the packs. One of which a write failed takes no more of them until it is
-//! opened again: on file systems that copy on write, space that was reserved does not keep a full disk away.
+//! A damaged index is rebuilt from the packs. After a failed write the index must be reopened. This
+//! can happen on copy-on-write file systems, where preallocation does not protect against a full
+//! disk.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,12 +15,12 @@ use crate::error::StoreError;
 use crate::index::{Index, is_in_use};
 use crate::store::{Inner, recover};
 
-/// An index and its place.
+/// An index that can be reopened.
 pub(crate) struct OpenIndex {
     dir: PathBuf,
-    /// Bytes of disk that it holds.
+    /// Size of the disk reserve in bytes.
     reserve: u64,
-    /// Absent after it could not be opened again.
+    /// `None` after reopening failed.
     current: RwLock<Option<Arc<Index>>>,
 }
 
@@ -41,7 +42,7 @@ impl OpenIndex {
         self.current.read().expect("no panic under this lock")
     }
 
-    /// The place of the index, once nobody uses it any more; `None` if that takes too long.
+    /// Locks the index slot once the index has no other users. `None` on timeout.
     fn unused(&self) -> Option<RwLockWriteGuard<'_, Option<Arc<Index>>>> {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -69,11 +70,11 @@ impl Inner {
         current.map_or_else(|| self.reopen_index(), Ok)
     }
 
-    /// As [`Inner::index`], for somebody about to write to it, who must not hold the index already: it is closed
-    /// before it is opened again.
+    /// Like [`Inner::index`], for writers. The caller must not already hold the index, because it
+    /// may have to be closed and reopened.
     pub(crate) fn writable_index(&self) -> Result<Arc<Index>, StoreError> {
         let index = self.index()?;
-        // Reading goes on while there is no space.
+        // While the disk is full, keep the index open for reads.
         if index.takes_writes() || self.check_free_space(0).is_err() {
             return Ok(index);
         }
@@ -81,7 +82,7 @@ impl Inner {
         self.reopen_index()
     }
 
-    /// Opens the index again, and applies to it the rows that it lost.
+    /// Reopens the index and replays the rows it lost.
     fn reopen_index(&self) -> Result<Arc<Index>, StoreError> {
         let Some(mut current) = self.index.unused() else {
             let busy = ErrorKind::ResourceBusy.into();
@@ -90,12 +91,12 @@ impl Inner {
         if let Some(index) = current.as_ref().filter(|index| index.takes_writes()) {
             return Ok(Arc::clone(index));
         }
-        // The database has one user at a time.
+        // Close the database first: it allows only one user.
         drop(current.take());
         let reopen = || open(&self.index.dir, self.index.reserve);
         let index = self.with_ballast(reopen)?;
         recover::catch_up(self, &index)?;
-        tracing::info!("the index takes writes again");
+        tracing::info!("the index is writable again");
         Ok(Arc::clone(current.insert(Arc::new(index))))
     }
 }
@@ -103,7 +104,7 @@ impl Inner {
 fn open(dir: &Path, reserve: u64) -> Result<Index, StoreError> {
     match Index::open(dir, reserve) {
         Err(error) if is_damage(&error) => {
-            tracing::warn!(%error, "the index is damaged; it is made again from the packs");
+            tracing::warn!(%error, "the index is damaged; rebuilding it from the packs");
             remove_dir(dir)?;
             Index::open(dir, reserve)
         }
@@ -142,7 +143,7 @@ pub(super) fn remove_dir(dir: &Path) -> Result<(), StoreError> {
 
 /// ENFILE and EMFILE.
 const OUT_OF_FILES: [i32; 2] = [23, 24];
-/// How long to wait for those who read the index.
+/// How long to wait for readers to release the index.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -172,19 +173,19 @@ mod tests {
         }
     }
 
-    /// Lets this process write files up to so many bytes.
+    /// Sets this process's file size limit in bytes.
     fn limit_files(len: Option<u64>) {
         let maximum = getrlimit(Resource::Fsize).maximum;
         let current = len.or(maximum);
         setrlimit(Resource::Fsize, Rlimit { current, maximum }).expect("sets the limit");
     }
 
-    /// On btrfs a full disk cost the node its writes until a restart: sled takes none after one failed.
+    /// sled refuses all writes after one fails, so on btrfs a full disk used to require a restart.
     #[test]
     fn s1_after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart() {
         const INSIDE: &str = "ATTIC_NODE_TEST_FULL";
         if env::var_os(INSIDE).is_none() {
-            // Limits count for a whole process, and passing this one must not end it.
+            // The limit is process-wide, so use a child process that ignores SIGXFSZ.
             let name = "s1_after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart";
             let mut alone = Command::new("sh");
             alone.args(["-c", "trap '' XFSZ; exec \"$0\" \"$1\""]);
@@ -205,7 +206,7 @@ mod tests {
             .len();
         limit_files(Some(len + 4096));
         let index = store.inner.index().expect("open");
-        // As if there were space, which a file system that copies on write may say.
+        // Skip the space check, which can wrongly pass on a copy-on-write file system.
         for number in 1.. {
             let change = Change::Pin(pin(1_000_000 + number));
             let applied = index.apply(&Row { seq: 1, change });
@@ -221,7 +222,7 @@ mod tests {
         let names = |store: &Store| -> Vec<String> {
             let pins = store.pins(&cache()).expect("reads").into_iter();
             let names = pins.map(|pin| pin.name);
-            // Without those that were put beside the packs.
+            // Ignore the pins that were written only to the index.
             names.filter(|name| name.len() == "pin-0".len()).collect()
         };
         assert_eq!(names(&store), ["pin-0", "pin-1"]);

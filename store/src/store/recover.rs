@@ -1,4 +1,4 @@
-//! Opening a store: finding what a crash left, and bringing the index up to date.
+//! Crash recovery: repairs packs and brings the index up to date.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::pack_id::PackId;
 use crate::record::{ImportedManifest, RecordKind, Row};
 use crate::store::{Inner, now};
 
-/// Applies every pack that the index or the locator does not know, and seals what is unsealed.
+/// Applies every pack missing from the index or locator, and seals unsealed packs.
 pub(super) fn run(store: &Inner) -> Result<(), StoreError> {
     let index = store.index()?;
     let on_disk = store.packs.ids();
@@ -38,7 +38,7 @@ pub(super) fn run(store: &Inner) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Applies to an index that was opened again what it lost, while the store is in use.
+/// Replays lost rows into a reopened index while the store is in use.
 pub(super) fn catch_up(store: &Inner, index: &Index) -> Result<(), StoreError> {
     let on_disk = store.packs.ids();
     if index.is_new() {
@@ -62,8 +62,8 @@ pub(super) fn catch_up(store: &Inner, index: &Index) -> Result<(), StoreError> {
         .try_for_each(|nar| index.set_damaged(nar, true))
 }
 
-/// The packs on disk whose rows the index has, and the highest number of a row in them. Forgets those that are
-/// gone.
+/// Returns the applied packs on disk and their highest sequence number. Removes deleted packs from
+/// the index.
 fn applied_of(
     index: &Index,
     on_disk: &BTreeSet<PackId>,
@@ -80,8 +80,8 @@ fn applied_of(
     Ok((applied, highest))
 }
 
-/// Forgets NARs whose manifests lie in packs that are read again, or are gone: the index may have
-/// outlived records that were never synced. Those that are there are noted again.
+/// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
+/// outlived unsynced records. Replay restores the surviving NARs.
 fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<(), StoreError> {
     let nars: Vec<_> = index.nars().collect::<Result<_, _>>()?;
     for (hash, _) in nars.iter().filter(|(_, row)| !applied.contains(&row.pack)) {
@@ -90,8 +90,8 @@ fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<(), S
     Ok(())
 }
 
-/// Drops the NARs among these that no path refers to and that are not whole: a manifest outlives
-/// its collected chunks until its pack is rewritten.
+/// Drops the unreferenced, incomplete NARs in `nars`: a manifest outlives its collected chunks
+/// until its pack is rewritten.
 fn drop_remains(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<(), StoreError> {
     if nars.is_empty() {
         return Ok(());
@@ -246,7 +246,6 @@ fn apply_record(
     Ok(Some(imported.seq))
 }
 
-/// Where a chunk of a pack lies.
 pub(crate) fn location(pack: PackId, entry: &FooterEntry) -> Location {
     let FooterEntry {
         offset,

@@ -1,4 +1,4 @@
-//! Rows through the front door: paths, small objects, pins, upload names, access times.
+//! The store's metadata API: paths, small objects, pins, upload names and access times.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -21,11 +21,11 @@ pub(super) struct Touches {
     pending: Mutex<HashMap<(CacheName, StorePathHash), u64>>,
 }
 
-/// The most paths whose access is remembered between two write-outs; more are not counted.
+/// Maximum access times buffered between flushes. Further accesses are ignored.
 const TOUCHES_MAX: usize = 100_000;
 /// Paths renamed per commit.
 const RENAME_PAGE: usize = 512;
-/// Seconds between two times of access that are written down for a path.
+/// Minimum seconds between persisted access times of a path.
 const TOUCH_GRAIN: u64 = 600;
 /// Paths removed per commit.
 const EXPIRED_AT_ONCE: usize = 1024;
@@ -47,11 +47,11 @@ impl Store {
         self.publish_shared(rows)
     }
 
-    /// As [`Store::publish`], for paths that come after what they refer to and by themselves: unless one
-    /// refers to a path that was evicted from its cache lately, and that is not back, and of which
-    /// `is_elsewhere` does not say that it can be had all the same.
+    /// Like [`Store::publish`], for paths uploaded one at a time after their references. Fails if a
+    /// reference was recently evicted, is still missing, and is not available according to
+    /// `is_elsewhere`.
     ///
-    /// What never was here may be missing on purpose, and is not looked for.
+    /// References that were never stored are ignored, as they may be missing on purpose.
     ///
     /// # Errors
     /// [`StoreError::ReferenceEvicted`], and then no row is published; else as [`Store::publish`].
@@ -60,7 +60,7 @@ impl Store {
         rows: Vec<PathRow>,
         is_elsewhere: impl Fn(&StorePathHash) -> bool,
     ) -> Result<(), StoreError> {
-        // Nothing is evicted between the look and the end.
+        // Block eviction between the check and the commit.
         let _shared = self
             .inner
             .publishing
@@ -118,8 +118,8 @@ impl Store {
             .collect()
     }
 
-    /// Bytes of the NARs of a cache's paths, nothing deduplicated and damaged ones included. Reads all
-    /// its paths when it is asked first after a start, and is cheap after that.
+    /// Total NAR bytes of a cache's paths, without deduplication and including damaged NARs. The
+    /// first call after startup scans the cache; later calls are cheap.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -127,7 +127,7 @@ impl Store {
         self.inner.index()?.nar_bytes(cache)
     }
 
-    /// What one path adds to [`Store::nar_bytes`]; 0 if it is not there.
+    /// A path's contribution to [`Store::nar_bytes`]; 0 if the path is absent.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -136,8 +136,8 @@ impl Store {
         Ok(row.map_or(0, |row| row.info.nar_size))
     }
 
-    /// Removes paths from a cache; returns how many were there. Their bytes go with the next
-    /// collection, unless another path needs them.
+    /// Removes paths from a cache and returns how many existed. The next collection frees their
+    /// data unless another path needs it.
     ///
     /// # Errors
     /// Any [`StoreError`]; a retry is safe.
@@ -155,7 +155,7 @@ impl Store {
         Ok(changes.len())
     }
 
-    /// Copies everything a cache has to another name, then drops it from the first.
+    /// Copies a cache's paths, small objects and pins to `to`, then purges `from`.
     ///
     /// # Errors
     /// Any [`StoreError`]; both names may have it then, and a retry is safe.
@@ -178,7 +178,7 @@ impl Store {
             self.inner
                 .commit(vec![Change::Blob(BlobRow { cache, ..blob })])?;
         }
-        // The oldest generation first: their order is kept.
+        // Oldest generation first, to preserve the order.
         for pin in self.pins(from)?.into_iter().rev() {
             let cache = to.clone();
             self.pin(Pin { cache, ..pin })?;
@@ -197,7 +197,7 @@ impl Store {
         Ok(())
     }
 
-    /// The NAR with this hash, if it is here and can be served as far as known.
+    /// The NAR with this hash, unless it is missing or known to be damaged.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -208,7 +208,7 @@ impl Store {
         self.inner.index()?.nar(hash)
     }
 
-    /// Whether a NAR was here, and was found not to be whole since.
+    /// Whether a stored NAR was found to be damaged.
     pub fn is_damaged(&self, hash: &NarHash) -> bool {
         self.inner.is_damaged(hash)
     }
@@ -228,7 +228,7 @@ impl Store {
         Ok(self.inner.read_small(ids)?.map(Bytes::from))
     }
 
-    /// Notes under which file name a NAR was uploaded to a cache.
+    /// Records the file name under which a NAR was uploaded to a cache.
     ///
     /// # Errors
     /// Any [`StoreError`]; a retry is safe.
@@ -236,7 +236,7 @@ impl Store {
         self.set_upload_names(vec![upload])
     }
 
-    /// The same of several NARs.
+    /// Records several upload names.
     ///
     /// # Errors
     /// As [`Store::set_upload_name`].
@@ -245,7 +245,7 @@ impl Store {
             .commit(uploads.into_iter().map(Change::UploadName).collect())
     }
 
-    /// What was uploaded to a cache under this file name, if its NAR is still here.
+    /// The upload with this file name in a cache, if its NAR is still stored.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -260,8 +260,8 @@ impl Store {
         Ok(self.nar(&upload.nar_hash)?.map(|_| upload))
     }
 
-    /// Whether a NAR may be read through a cache: one of its paths has it. Does not say whether the
-    /// NAR is here.
+    /// Whether a path in the cache has this NAR, making it readable through the cache. Does not
+    /// check that the NAR is stored.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -269,8 +269,8 @@ impl Store {
         self.inner.index()?.shows_nar(cache, nar)
     }
 
-    /// What was uploaded to a cache under this file name and may be read through it: a path of the
-    /// cache has its NAR, or the narinfo that publishes it is still to come.
+    /// The upload with this file name, if it is readable through the cache: a path in the cache has
+    /// its NAR, or its narinfo has not arrived yet.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -285,8 +285,8 @@ impl Store {
         let Some(nar) = self.nar(&upload.nar_hash)? else {
             return Ok(None);
         };
-        // An upload's name is noted after its NAR. A NAR that was imported later, or published
-        // since, came some other way, or has left this cache again.
+        // An upload name is recorded after its NAR. If the NAR was imported later or has been
+        // published, it arrived another way or has since left this cache.
         let noted = self.inner.index()?.upload_seq(cache, file)?;
         let under_way = !nar.published && noted > Some(nar.seq);
         let shown = under_way || self.shows_nar(cache, &upload.nar_hash)?;
@@ -323,7 +323,7 @@ impl Store {
             .map(Bytes::from))
     }
 
-    /// Sets a pin, and drops the generations of its name beyond those it keeps.
+    /// Sets a pin and drops its older generations beyond `keep`.
     ///
     /// # Errors
     /// Any [`StoreError`]; a retry is safe.
@@ -345,7 +345,7 @@ impl Store {
         self.inner.commit(changes)
     }
 
-    /// Makes these the pins of a cache.
+    /// Replaces a cache's pins.
     ///
     /// # Errors
     /// Any [`StoreError`]; a retry is safe.
@@ -393,8 +393,8 @@ impl Store {
         self.inner.index()?.pins(cache)
     }
 
-    /// Paths of a cache that were last published or served before this time, in seconds since 1970, and
-    /// that nothing needs: no pin, no lease and, as far as uses `reach`, no path that was used since.
+    /// A cache's paths last published or served before `time`, in seconds since 1970. Excludes
+    /// paths needed by a pin, a lease or, depending on `reach`, a path used since.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -407,8 +407,8 @@ impl Store {
         self.inner.unused_since(cache, time, reach)
     }
 
-    /// Removes the paths that [`Store::unused_since`] says. None that is published, served or pinned
-    /// meanwhile.
+    /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published,
+    /// served or pinned meanwhile.
     ///
     /// # Errors
     /// Any [`StoreError`]; what was removed until then is removed.
@@ -433,8 +433,8 @@ impl Store {
         Ok(unused)
     }
 
-    /// The latest time that lies at least `period` back for certain, in seconds since 1970 by the system's clock:
-    /// earlier than that clock says if it jumped since, or if the machine was off.
+    /// The latest wall-clock time, in seconds since 1970, that is certainly at least `period` ago.
+    /// Earlier than `now - period` if the clock jumped or the machine was off.
     pub fn time_before(&self, period: Duration) -> u64 {
         self.inner.timeline.time_before(period)
     }
@@ -523,7 +523,7 @@ impl Inner {
     ) -> Result<Vec<StorePathHash>, StoreError> {
         let mut uses = Uses::default();
         let index = self.index()?;
-        // Until then a path may have been used, whatever is known of it.
+        // Access times before the rebuild are lost, so any path may have been used until then.
         let used_until = index.rebuilt_at()?;
         for row in index.paths(cache, None) {
             let row = row?;
@@ -538,24 +538,24 @@ impl Inner {
         Ok(uses.unused_since(time, reach, pins.iter().map(|pin| *pin.path.hash())))
     }
 
-    /// Writes down access times that may be lost otherwise: one for a path every [`TOUCH_GRAIN`].
+    /// Persists access times, at most once per path every [`TOUCH_GRAIN`].
     pub(crate) fn flush_due_touches(&self) -> Result<(), StoreError> {
         self.flush_touches_older_than(TOUCH_GRAIN)
     }
 
-    /// Writes down all access times.
+    /// Persists all access times.
     pub(crate) fn flush_touches(&self) -> Result<(), StoreError> {
         self.flush_touches_older_than(0)
     }
 
     fn flush_touches_older_than(&self, grain: u64) -> Result<(), StoreError> {
-        // Access times are not worth the last space; they wait.
+        // Defer access times when space is short.
         let index = self.index()?;
         if index.make_room(0).is_err() {
             return Ok(());
         }
         let lock = "no panic under this lock";
-        // They stay there until they are written: somebody may look for them meanwhile.
+        // Leave the entries pending until written, so concurrent readers still see them.
         let pending = self.touches.pending.lock().expect(lock).clone();
         let (mut done, now) = (Vec::new(), now());
         for ((cache, hash), at) in pending {

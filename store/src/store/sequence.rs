@@ -1,4 +1,4 @@
-//! The numbers that order rows.
+//! Sequence numbers for rows.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,14 +7,14 @@ use std::sync::{Mutex, MutexGuard};
 use crate::error::StoreError;
 use crate::store::write_durably;
 
-/// Hands out numbers that are never handed out again, whatever is lost in a crash.
+/// Issues numbers that are never reused, even after a crash.
 ///
-/// A number must be above all that index and packs may know, and either may know numbers that the
-/// other has lost. So numbers are reserved a block at a time in a small durable file, and a new
-/// start begins with a new block.
+/// A new number must exceed every number in the index and the packs, and either may have numbers
+/// that the other lost. Numbers are therefore reserved in blocks in a small durable file, and each
+/// start uses a new block.
 pub(super) struct Sequence {
     path: PathBuf,
-    /// Numbers left out behind those that are known, as others may have been handed out.
+    /// Numbers to skip after the highest known one, because more may have been issued.
     gap: u64,
     state: Mutex<State>,
 }
@@ -26,7 +26,7 @@ struct State {
 }
 
 impl Sequence {
-    /// Begins behind every number reserved so far.
+    /// Starts above every number reserved so far.
     ///
     /// # Errors
     /// [`StoreError::Io`] if the file cannot be read.
@@ -40,7 +40,7 @@ impl Sequence {
             Err(error) => return Err(StoreError::io("read", &path, error)),
         };
         if next.is_none() {
-            tracing::warn!(file = %path.display(), "damaged: rows are numbered from far behind those that are known");
+            tracing::warn!(file = %path.display(), "sequence file is damaged; skipping far past the highest known row number");
         }
         let (next, gap) = next.map_or((1, GAP), |next| (next, 0));
         Ok(Sequence {
@@ -50,7 +50,7 @@ impl Sequence {
         })
     }
 
-    /// Begins behind `seen` as well: the file may be missing beside packs that were moved here.
+    /// Also starts above `seen`: packs may have been moved here without the sequence file.
     pub(super) fn raise_above(&self, seen: u64) {
         let mut state = self.state();
         if state.next <= seen.saturating_add(self.gap) {
@@ -80,9 +80,9 @@ impl Sequence {
     }
 }
 
-/// Numbers reserved at a time: a write to the file every so many rows.
+/// Numbers reserved per file write.
 const BLOCK: u64 = 1 << 20;
-/// More than were ever handed out by stores whose rows were lost in a crash.
+/// Exceeds any count of numbers that a crash could have lost.
 const GAP: u64 = 1 << 40;
 
 #[cfg(test)]
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_damaged_file_numbers_begin_far_behind_those_that_are_known() {
+    fn numbers_skip_far_ahead_after_a_damaged_file() {
         let dir = tempfile::tempdir().expect("temporary folder");
         for damaged in [&b"many"[..], b"", b"\xff1\n"] {
             fs::write(dir.path().join("sequence"), damaged).expect("writes");

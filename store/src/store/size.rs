@@ -1,4 +1,4 @@
-//! How much disk the store takes, and keeping it below its cap.
+//! Tracks disk usage and enforces the size cap.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -16,20 +16,20 @@ pub(crate) struct Size {
     packs: AtomicU64,
     /// Index and locator, when last measured.
     derived: AtomicU64,
-    /// The size at which eviction is worth another try, after one that freed too little.
+    /// The size at which to retry after an eviction freed too little.
     retry_at: AtomicU64,
     /// Paths evicted since the store was opened.
     pub(crate) evicted_paths: AtomicU64,
-    /// Bytes that collections freed since then.
+    /// Bytes freed by collections since the store was opened.
     pub(crate) freed_bytes: AtomicU64,
 }
 
-/// What the store holds.
+/// Storage statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
     /// Bytes of all packs.
     pub pack_bytes: u64,
-    /// Packs.
+    /// Number of packs.
     pub packs: u64,
     /// Bytes of index and locator table, as of the last maintenance.
     pub derived_bytes: u64,
@@ -42,18 +42,18 @@ pub struct Usage {
 }
 
 impl Store {
-    /// Paths evicted since the store was opened, whoever needed the room: a collection or a write.
-    /// Grows after they are gone.
+    /// Paths evicted by collections or writes since the store was opened. Incremented after the
+    /// paths are removed.
     pub fn evicted_paths(&self) -> u64 {
         self.inner.size.evicted_paths.load(Ordering::Acquire)
     }
 
-    /// Bytes of packs freed since then.
+    /// Pack bytes freed since the store was opened.
     pub fn freed_bytes(&self) -> u64 {
         self.inner.size.freed_bytes.load(Ordering::Relaxed)
     }
 
-    /// Refuses `len` bytes that cannot fit under the cap, even if all is evicted that may be.
+    /// Fails if `len` bytes cannot fit under the cap even after evicting everything evictable.
     ///
     /// # Errors
     /// [`StoreError::NoSpace`]; [`StoreError`] if the index cannot be read.
@@ -70,8 +70,8 @@ impl Store {
         })
     }
 
-    /// Bytes that fit under the cap when all is evicted that may be: less than `len` only if `len`
-    /// bytes cannot fit, as only what is large is worth a look at all pins.
+    /// Bytes available under the cap after evicting everything evictable. An upper bound: pins are
+    /// scanned only for a large `len`.
     ///
     /// # Errors
     /// [`StoreError`] if the index cannot be read.
@@ -87,7 +87,7 @@ impl Store {
         }
     }
 
-    /// Whether `len` more bytes can be taken in, whatever is evicted for them.
+    /// Whether `len` more bytes can be stored, evicting if necessary.
     ///
     /// # Errors
     /// [`StoreError`] if the index or the state of the disk cannot be read.
@@ -99,7 +99,7 @@ impl Store {
         }
     }
 
-    /// What the store holds. Cheap.
+    /// Current storage statistics. Cheap.
     pub fn usage(&self) -> Usage {
         let damaged = self
             .inner
@@ -124,14 +124,14 @@ impl Size {
         self.packs.fetch_add(len, Ordering::Relaxed);
     }
 
-    /// Counts afresh.
+    /// Remeasures the whole store.
     pub(crate) fn measure(&self, store: &Inner) {
         self.packs
             .store(store.packs.size_bytes(), Ordering::Relaxed);
         self.measure_derived(store);
     }
 
-    /// Counts afresh what is not packs.
+    /// Remeasures the index, locator table and ballast.
     fn measure_derived(&self, store: &Inner) {
         let derived = ["index", "locator"].map(|name| dir_bytes(&store.dir.join(name)));
         let derived = derived.iter().sum::<u64>() + store.ballast.bytes();
@@ -145,7 +145,7 @@ impl Size {
 }
 
 impl Inner {
-    /// Whether `len` more bytes fit without anything to be done for it.
+    /// Whether `len` more bytes fit without a collection.
     ///
     /// # Errors
     /// [`StoreError::NoSpace`] if the disk itself is nearly full.
@@ -155,7 +155,7 @@ impl Inner {
             return Ok(true);
         };
         if self.size.total() + len > pressure.start {
-            // Here it matters how much the index has grown.
+            // Near the cap, index growth matters.
             self.size.measure_derived(self);
         }
         let retry_at = self.size.retry_at.load(Ordering::Relaxed);
@@ -164,11 +164,10 @@ impl Inner {
 
     /// Makes sure that `len` more bytes fit under the cap, evicting if they do not.
     ///
-    /// What is on disk never passes the cap for a chunk, also while garbage cannot be freed because
-    /// somebody uses its pack: then the chunk is refused. Beyond it come, for as long as until the
-    /// next look, what must not be refused (rows, manifests, listings, footers) and the growth of the
-    /// index between two measurements: together less than a hundredth, which is why
-    /// [`Inner::pressure`] starts below the cap.
+    /// Chunks never take disk usage past the cap: if garbage is stuck in packs in use, the chunk is
+    /// refused. Writes that must not be refused (rows, manifests, listings, footers) and index
+    /// growth can exceed it until the next measurement, by less than 1 % in total.
+    /// [`Inner::pressure`] leaves a margin for them.
     pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
         let Some(pressure) = self.pressure() else {
             return Ok(());
@@ -195,8 +194,7 @@ impl Inner {
 }
 
 impl Inner {
-    /// Refuses chunks before the disk is quite full: rows, and what removes them, need some room as
-    /// well.
+    /// Refuses chunks before the disk is completely full, leaving room for rows and removals.
     pub(crate) fn check_free_space(&self, len: u64) -> Result<(), StoreError> {
         let root = self.packs.root();
         let disk = statvfs(root).map_err(|error| StoreError::io("stat", root, error.into()))?;
@@ -229,7 +227,7 @@ fn dir_bytes(dir: &Path) -> u64 {
         .flatten()
         .map(|entry| match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => dir_bytes(&entry.path()),
-            // Space may be held behind the end of a file.
+            // Space may be preallocated past the end of a file.
             Ok(metadata) => metadata.len().max(metadata.blocks() * 512),
             Err(_) => 0,
         })

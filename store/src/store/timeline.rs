@@ -1,9 +1,9 @@
-//! How long ago something happened, whatever was done to the system's clock since.
+//! Measures ages reliably across changes of the system clock.
 //!
-//! Rows bear the time that the clock showed. A board without a battery shows 1970 until the network sets it,
-//! and a wrong time server shows any year. So the store compares the clock with the time since the machine was
-//! started, which nobody can set, and notes the jumps. Time for which the machine was off does not count: only
-//! the clock could say how long that was.
+//! Rows carry wall-clock timestamps. A board without a battery reports 1970 until the network sets
+//! its clock, and a bad time server can report any year. The store therefore compares the clock
+//! with uptime, which cannot be set, and records jumps. Time spent powered off does not count,
+//! since only the wall clock could measure it.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -20,23 +20,23 @@ use crate::store::{now, write_durably};
 /// The history of the clock since the store was made.
 pub(crate) struct Timeline {
     file: PathBuf,
-    /// The start of the machine that this process runs after.
+    /// The current boot id.
     boot: String,
     state: Mutex<State>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct State {
-    /// The start of the machine that `uptime` counts from.
+    /// The boot id that `uptime` belongs to.
     boot: String,
-    /// Seconds since then when `passed` was noted.
+    /// Uptime in seconds when `passed` was recorded.
     uptime: u64,
-    /// Seconds that had passed for certain since the store was made.
+    /// Seconds known to have elapsed since the store was created.
     passed: u64,
     spans: Spans,
 }
 
-/// Times between which the clock ran steadily, the oldest first.
+/// Intervals without a clock jump, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Spans(Vec<Span>);
 
@@ -44,7 +44,7 @@ struct Spans(Vec<Span>);
 struct Span {
     /// The clock when the span began.
     begun: Moment,
-    /// Whether something was stored that bears a time of it.
+    /// Whether any stored timestamp comes from this span.
     is_used: bool,
 }
 
@@ -52,21 +52,21 @@ struct Span {
 struct Moment {
     /// Seconds since 1970 by the clock.
     shown: u64,
-    /// Seconds that had passed for certain.
+    /// Seconds known to have elapsed.
     passed: u64,
 }
 
 impl Timeline {
-    /// Goes on with what is noted in the store's folder `dir`.
+    /// Loads the timeline saved in the store directory `dir`.
     ///
-    /// Without a note the clock is taken to have been right until now. After a damaged one everything counts as
-    /// new.
+    /// If the file is missing, the clock is assumed to have been correct so far. If it is damaged,
+    /// all data counts as new.
     pub(super) fn open(dir: &Path) -> Timeline {
         let file = dir.join("timeline");
         let state = match fs::read_to_string(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => State::default(),
             text => text.ok().and_then(|text| decode(&text)).unwrap_or_else(|| {
-                tracing::warn!(file = %file.display(), "damaged: retention periods begin again");
+                tracing::warn!(file = %file.display(), "timeline file is damaged: retention periods begin again");
                 State::unknown()
             }),
         };
@@ -80,7 +80,7 @@ impl Timeline {
         timeline
     }
 
-    /// Notes that something is stored which bears the time of now.
+    /// Records that data is being stored with the current timestamp.
     pub(crate) fn stamp(&self) {
         let (mut state, now) = self.compare();
         if state.spans.stamp() {
@@ -88,12 +88,12 @@ impl Timeline {
         }
     }
 
-    /// Notes a jump of the clock since the last look. A jump that nobody looks at is not noticed.
+    /// Records any clock jump since the last check. Jumps are detected only by checking.
     pub(crate) fn look(&self) {
         drop(self.compare());
     }
 
-    /// The latest time by the clock that lies at least `period` back for certain, in seconds since 1970.
+    /// The latest wall-clock time, in seconds since 1970, that is certainly at least `period` ago.
     pub(crate) fn time_before(&self, period: Duration) -> u64 {
         let (state, now) = self.compare();
         state.spans.time_before(now, period)
@@ -105,7 +105,7 @@ impl Timeline {
         state.spans.jumped_within(now, period)
     }
 
-    /// Writes down how much time has passed. Time that is not written when the machine stops does not count.
+    /// Persists the elapsed time. Time still unsaved at shutdown does not count.
     pub(crate) fn save(&self) {
         let (mut state, now) = self.compare();
         self.write(&mut state, now);
@@ -129,13 +129,13 @@ impl Timeline {
         state.boot.clone_from(&self.boot);
         (state.uptime, state.passed) = (uptime(), now.passed);
         if let Err(error) = write_durably(&self.file, &encode(state)) {
-            tracing::debug!(%error, "a jump of the clock is not noted");
+            tracing::debug!(%error, "cannot save the clock timeline");
         }
     }
 }
 
 impl State {
-    /// As if all that is stored had just come.
+    /// A state in which all stored data counts as new.
     fn unknown() -> State {
         let begun = Moment {
             shown: 0,
@@ -148,7 +148,7 @@ impl State {
         }
     }
 
-    /// Seconds that have passed for certain, on a machine that has been up for so long.
+    /// Seconds known to have elapsed, given the current boot id and uptime.
     fn passed_at(&self, boot: &str, uptime: u64) -> u64 {
         let since = match self.boot == boot {
             true => uptime.saturating_sub(self.uptime),
@@ -161,7 +161,7 @@ impl State {
 }
 
 impl Spans {
-    /// Begins a span if the clock jumped; whether it did.
+    /// Starts a new span if the clock jumped, and returns whether it did.
     fn note(&mut self, now: Moment) -> bool {
         let is_steady = |span: &Span| {
             let expected = span.begun.shown + (now.passed - span.begun.passed);
@@ -170,7 +170,7 @@ impl Spans {
         if self.0.last().is_some_and(is_steady) {
             return false;
         }
-        // Nothing bears a time of a span that was not used.
+        // No timestamp refers to an unused span.
         self.0.pop_if(|span| !span.is_used);
         if self.0.last().is_some_and(is_steady) {
             return true;
@@ -185,7 +185,7 @@ impl Spans {
         true
     }
 
-    /// Notes that the current span is used; whether that is new.
+    /// Marks the current span as used. Returns `true` if it was unused.
     fn stamp(&mut self) -> bool {
         let current = self.0.last_mut().filter(|span| !span.is_used);
         current.is_some_and(|span| {
@@ -200,10 +200,10 @@ impl Spans {
         let period = signed(period.as_secs());
         let then = signed(now.passed).saturating_sub(period);
         let steady = signed(now.shown).saturating_sub(period);
-        // The clock when the young part of each span began.
+        // For each span, the clock time at which its part within `period` began.
         let ended = self.0.windows(2).enumerate().filter_map(|(number, pair)| {
             let since = then.saturating_sub(signed(pair[0].begun.passed));
-            // Before the first span the clock is taken to have been right.
+            // Assume the clock was correct before the first span.
             let since = if number == 0 { since } else { since.max(0) };
             let is_young = signed(pair[1].begun.passed) > then;
             is_young.then(|| signed(pair[0].begun.shown).saturating_add(since))
@@ -221,7 +221,7 @@ impl Spans {
     }
 }
 
-/// Seconds since the machine was started, those included for which it slept. Nobody can set that.
+/// Seconds since boot, including suspend. Cannot be set.
 fn uptime() -> u64 {
     u64::try_from(clock_gettime(ClockId::Boottime).tv_sec).unwrap_or(0)
 }
@@ -237,11 +237,11 @@ fn decode(text: &str) -> Option<State> {
     is_whole.then(|| serde_json::from_str(text).ok()).flatten()
 }
 
-/// Seconds that the clock may be off without having jumped.
+/// Seconds of drift that do not count as a jump.
 const DRIFT_MAX: u64 = 2;
-/// Jumps that are remembered: years of a machine that is off at night.
+/// Maximum spans kept: enough for years of nightly shutdowns.
 const SPANS_MAX: usize = 1024;
-/// Seconds after which it is written down how much time has passed.
+/// Seconds between saves of the elapsed time.
 const SAVED_EVERY: u64 = 60 * 60;
 
 #[cfg(test)]
@@ -251,7 +251,7 @@ mod tests {
     const DAY: u64 = 24 * 60 * 60;
     const NOW: u64 = 20_000 * DAY;
 
-    /// A clock with a past.
+    /// A simulated clock and its history.
     struct Clock {
         spans: Spans,
         now: Moment,
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(later.days_back(30), NOW + 6 + DAY);
     }
 
-    /// Its clock begins in 1970 at each start, and nothing is stored until it is set.
+    /// The clock starts in 1970 on each boot, and nothing is stored until it is set.
     #[test]
     fn a_board_without_a_battery_keeps_nothing_for_ever() {
         let mut clock = Clock::new(NOW).store();

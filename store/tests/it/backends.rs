@@ -1,4 +1,4 @@
-//! The store on a real disk, through its front door.
+//! Tests of the store's public API on a real disk.
 
 mod adversary;
 mod cap;

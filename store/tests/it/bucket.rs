@@ -1,4 +1,4 @@
-//! Buckets in memory: what they promise without faults, and with each.
+//! The in-memory bucket, without faults and with each kind of fault.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ fn clients_of(bucket: &MemoryBucket) -> Vec<Arc<dyn Bucket>> {
 }
 
 #[tokio::test]
-async fn a_bucket_in_memory_does_what_every_bucket_does() {
+async fn memory_bucket_passes_the_conformance_suite() {
     let bucket = MemoryBucket::new();
     bucket.page_len(3);
     assert_eq!(violations(&bucket, "suite").await, Vec::<String>::new());
@@ -134,7 +134,7 @@ async fn a_busy_server_changes_nothing_and_is_counted() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_cut_off_says_since_when_and_others_go_on() {
+async fn an_outage_is_reported_and_affects_only_its_client() {
     let bucket = filled().await;
     bucket.clock(SystemTime::UNIX_EPOCH + Duration::from_secs(60));
     let other = bucket.beside();
@@ -155,7 +155,7 @@ async fn a_client_that_is_cut_off_says_since_when_and_others_go_on() {
 }
 
 #[tokio::test]
-async fn a_listing_that_lags_shows_what_was() {
+async fn a_lagging_listing_shows_stale_objects() {
     let bucket = filled().await;
     bucket.put("new", body("x")).await.expect("no faults");
     bucket.delete("here").await.expect("no faults");
@@ -170,10 +170,10 @@ async fn a_listing_that_lags_shows_what_was() {
     }
 }
 
-/// The same seed gives the same faults; all kinds come; and whatever they were, an object is there or
-/// not as the answers said, once nothing is late any more.
+/// The same seed gives the same faults, every kind of outcome occurs, and once delayed requests are
+/// applied the objects match the responses.
 #[tokio::test]
-async fn chance_is_fixed_by_its_seed_and_answers_are_true() {
+async fn random_faults_are_deterministic_and_responses_accurate() {
     for seed in 0..50 {
         let (first, objects) = random_run(seed).await;
         let (second, _) = random_run(seed).await;
@@ -205,7 +205,7 @@ async fn chance_is_fixed_by_its_seed_and_answers_are_true() {
 
 type Outcomes = Vec<(String, Result<(), BucketError>)>;
 
-/// Writes twenty objects, each under a name of its own, while faults come by chance.
+/// Writes twenty objects with distinct keys under random faults.
 async fn random_run(seed: u64) -> (Outcomes, BTreeMap<String, Bytes>) {
     let bucket = MemoryBucket::new();
     let chances = Chances {
@@ -228,7 +228,7 @@ async fn random_run(seed: u64) -> (Outcomes, BTreeMap<String, Bytes>) {
 }
 
 #[tokio::test]
-async fn a_server_that_keeps_its_promises_passes_the_check_which_leaves_nothing() {
+async fn check_passes_on_a_consistent_server_and_cleans_up() {
     let bucket = filled().await;
     bucket.page_len(3);
     let report = check(&clients_of(&bucket), 3).await;
@@ -242,7 +242,7 @@ async fn a_server_that_keeps_its_promises_passes_the_check_which_leaves_nothing(
 }
 
 #[tokio::test]
-async fn the_check_finds_out_listings_that_lag() {
+async fn check_detects_lagging_listings() {
     let bucket = MemoryBucket::new();
     bucket.page_len(3);
     bucket.lists_lag(1);

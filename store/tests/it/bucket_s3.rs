@@ -1,4 +1,4 @@
-//! The client of S3 before a socket that answers what a test tells it to, byte by byte.
+//! Tests the S3 client against a socket with scripted raw responses.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,20 +11,20 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// What the socket does with a request.
+/// A scripted reaction to a request.
 #[derive(Clone, Debug)]
 enum Reply {
     /// Sends these bytes and closes the connection.
     Bytes(Vec<u8>),
     /// Closes the connection.
     Close,
-    /// Says nothing, and keeps the connection.
+    /// Sends nothing and keeps the connection open.
     Silence,
     /// Sends these bytes and no more, and keeps the connection.
     Stall(Vec<u8>),
 }
 
-/// A server that gives each request the next of its replies, and the last one to all that follow.
+/// A server that sends its replies in order, then repeats the last one.
 struct Script {
     address: String,
     seen: Arc<Mutex<Vec<String>>>,
@@ -79,7 +79,7 @@ async fn serve(listener: TcpListener, replies: Vec<Reply>, seen: Arc<Mutex<Vec<S
         };
         match &replies[number.min(replies.len() - 1)] {
             Reply::Bytes(bytes) => {
-                // Whoever has heard enough may have gone.
+                // The client may already have disconnected.
                 let _ = stream.write_all(bytes).await;
                 let _ = stream.shutdown().await;
             }
@@ -93,7 +93,7 @@ async fn serve(listener: TcpListener, replies: Vec<Reply>, seen: Arc<Mutex<Vec<S
     }
 }
 
-/// Reads a request to the end of its body; its first line.
+/// Reads a whole request and returns its first line.
 async fn read_request(stream: &mut TcpStream) -> Option<String> {
     let mut read = Vec::new();
     let head_len = loop {
@@ -132,7 +132,7 @@ fn options() -> S3Options {
     }
 }
 
-/// Hardly any pauses. Nothing here waits for the end of an attempt but what says so.
+/// Minimal backoff. Tests that wait for a timeout shorten it themselves.
 fn impatient() -> Policy {
     Policy {
         tries_max: 3,
@@ -189,7 +189,7 @@ fn listing_that_says(what: &str, keys: &[&str]) -> Reply {
     reply("200 OK", "", &body)
 }
 
-/// What a range read of bytes 2 to 6 gives, and how many requests that took.
+/// Reads bytes 2..6 and returns the result and the request count.
 async fn range_read(replies: Vec<Reply>) -> (Result<Bytes, BucketError>, usize) {
     let script = Script::new(replies).await;
     let got = script.bucket().get_range("k", 2..6).await;
@@ -222,7 +222,7 @@ async fn a_range_is_exactly_what_was_asked_for_or_an_error() {
     assert_eq!(range_read(vec![beyond]).await.0, truncated(2));
 
     let lies = [
-        // A part that is not the one asked for, or is too short without the object being so.
+        // The wrong range, or a short range of an object that is long enough.
         part(3, "defg", "9"),
         part(2, "cd", "9"),
         part(2, "cdefg", "9"),
@@ -262,7 +262,7 @@ async fn a_range_is_exactly_what_was_asked_for_or_an_error() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_cut_is_asked_for_again_and_then_a_lie() {
+async fn a_truncated_body_is_retried_and_then_an_error() {
     let cut = raw(
         "HTTP/1.1 206 Partial Content\r\nContent-Length: 4\r\nContent-Range: bytes 2-5/9\r\n\r\ncd",
     );
@@ -278,7 +278,7 @@ async fn a_body_that_is_cut_is_asked_for_again_and_then_a_lie() {
 
 #[tokio::test]
 async fn no_more_of_an_object_is_read_than_was_asked_for() {
-    // It announces more bytes than there is memory, and sends none of them.
+    // The server declares more bytes than fit in memory, and sends none.
     let huge = raw("HTTP/1.1 200 OK\r\nContent-Length: 1000000000000000\r\n\r\n");
     let script = Script::new(vec![huge]).await;
     let got = script.bucket().get("k", 1 << 20).await;
@@ -297,7 +297,7 @@ async fn no_more_of_an_object_is_read_than_was_asked_for() {
 }
 
 #[tokio::test]
-async fn a_write_is_sent_once_whatever_becomes_of_it() {
+async fn writes_are_never_retried() {
     let unclear = [
         Reply::Close,
         error("500 Internal Server Error", "InternalError"),
@@ -352,7 +352,7 @@ async fn a_write_without_an_answer_in_time_is_unclear() {
     );
 }
 
-/// It was waited for as long as the whole object may take over a slow line.
+/// Regression: a stalled body got the timeout of a whole transfer over a slow link.
 #[tokio::test]
 async fn an_answer_that_stops_is_noticed_soon() {
     let begun = b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\nabc".to_vec();
@@ -376,7 +376,7 @@ async fn an_answer_that_stops_is_noticed_soon() {
 }
 
 #[tokio::test]
-async fn reads_are_asked_again_and_deletions_too() {
+async fn reads_and_deletions_are_retried() {
     let slow = || error("503 Slow Down", "SlowDown");
     let (got, requests) = range_read(vec![slow(), Reply::Close, part(2, "cdef", "9")]).await;
     assert_eq!((got, requests), (Ok(Bytes::from_static(b"cdef")), 3));
@@ -392,7 +392,7 @@ async fn reads_are_asked_again_and_deletions_too() {
 
     let script = Script::new(vec![Reply::Close, reply("204 No Content", "", "")]).await;
     assert_eq!(script.bucket().delete("k").await, Ok(()));
-    // The first may yet be applied, though the others were refused.
+    // The first attempt may still be applied, although the retries were refused.
     let script = Script::new(vec![Reply::Close, slow()]).await;
     let got = script.bucket().delete("k").await;
     assert!(matches!(got, Err(BucketError::Unclear { .. })), "{got:?}");
@@ -403,7 +403,7 @@ async fn reads_are_asked_again_and_deletions_too() {
     assert!(matches!(got, Err(BucketError::NoBucket { .. })), "{got:?}");
 }
 
-/// Objects that are deleted from a bucket with versions go on taking space.
+/// Deleted objects still take space in a versioned bucket.
 #[tokio::test]
 async fn a_deletion_tells_whether_old_versions_are_kept() {
     let keeps_versions = async |headers: &str| {
@@ -419,8 +419,8 @@ async fn a_deletion_tells_whether_old_versions_are_kept() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_there_is_left_alone_after_five_failures() {
-    // A port that nobody listens on any more.
+async fn breaker_opens_after_five_connection_failures() {
+    // A closed port.
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("bind");
     let address = listener.local_addr().expect("bound");
     drop(listener);
@@ -465,7 +465,7 @@ async fn a_server_that_is_not_there_is_left_alone_after_five_failures() {
 }
 
 #[tokio::test]
-async fn a_listing_is_held_against_its_own_order() {
+async fn listing_order_is_validated() {
     let of = |keys: &'static [&'static str]| listing(false, keys);
     let script = Script::new(vec![of(&["cluster/a", "cluster/b/c"])]).await;
     let page = script.bucket().list("", None).await.expect("listed");
@@ -498,7 +498,7 @@ async fn a_listing_is_held_against_its_own_order() {
     }
 }
 
-/// Objects behind many deleted keys were taken for gone.
+/// Regression: objects after many deleted keys were treated as missing.
 #[tokio::test]
 async fn a_page_without_keys_is_not_the_end_of_a_listing() {
     let replies = vec![
@@ -507,7 +507,7 @@ async fn a_page_without_keys_is_not_the_end_of_a_listing() {
         listing(false, &["cluster/b"]),
     ];
     let script = Script::new(replies).await;
-    // A key that this program would not make: somebody else wrote it.
+    // A key that only another program would write.
     let page = script.bucket().list("", Some("a b")).await.expect("listed");
     assert_eq!((page.objects[0].key.as_str(), page.is_last), ("b", true));
     let asked = |continuation: &str| {
@@ -520,7 +520,7 @@ async fn a_page_without_keys_is_not_the_end_of_a_listing() {
 }
 
 #[tokio::test]
-async fn an_object_in_cold_storage_is_told_from_a_refusal() {
+async fn cold_storage_is_distinguished_from_denial() {
     let script = Script::new(vec![error("403 Forbidden", "InvalidObjectState")]).await;
     let bucket = script.bucket();
     let got = bucket.get("k", 10).await.expect_err("it is archived");
@@ -529,7 +529,7 @@ async fn an_object_in_cold_storage_is_told_from_a_refusal() {
 }
 
 #[tokio::test]
-async fn refusals_say_what_to_do_and_no_secret() {
+async fn denials_give_the_cause_without_leaking_the_secret() {
     let script = Script::new(vec![error("403 Forbidden", "SignatureDoesNotMatch")]).await;
     let bucket = script.bucket();
     let got = bucket.get("k", 10).await.expect_err("refused");
@@ -539,7 +539,7 @@ async fn refusals_say_what_to_do_and_no_secret() {
     assert!(!said.contains("the-secret"), "{said}");
     assert_eq!(script.seen().len(), 1);
 
-    // Refused by a server whose clock is elsewhere.
+    // A denial from a server with a skewed clock.
     let body = "<Error><Code>AccessDenied</Code></Error>";
     let date = "Date: Thu, 01 Jan 2015 00:00:00 GMT\r\n";
     let script = Script::new(vec![reply("403 Forbidden", date, body)]).await;
@@ -554,7 +554,7 @@ async fn refusals_say_what_to_do_and_no_secret() {
 }
 
 #[test]
-fn options_that_are_wrong_in_themselves_are_refused() {
+fn invalid_options_are_refused() {
     let check = |change: fn(&mut S3Options)| {
         let mut options = options();
         change(&mut options);

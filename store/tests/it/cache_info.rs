@@ -7,7 +7,7 @@ use proptest::prelude::{any, proptest};
 use crate::golden;
 
 #[test]
-fn what_nix_writes_is_read() {
+fn parses_nix_output() {
     let dir: StoreDir = "/elsewhere".parse().unwrap();
     let info = CacheInfo::parse(&golden::bytes("nix-cache-info"), &dir).unwrap();
     let expected = CacheInfo {
@@ -58,7 +58,7 @@ fn values_are_trimmed_and_unknown_lines_skipped_as_nix_does() {
 }
 
 #[test]
-fn what_would_kill_or_mislead_a_client_is_refused() {
+fn malformed_input_is_refused() {
     let long = vec![b'\n'; CacheInfo::LEN_MAX + 1];
     let rows: &[(&[u8], &str)] = &[
         (
@@ -85,7 +85,7 @@ fn what_would_kill_or_mislead_a_client_is_refused() {
 
 proptest! {
     #[test]
-    fn what_is_printed_is_read_back(want_mass_query in any::<bool>(), priority in any::<i32>()) {
+    fn print_and_parse_round_trip(want_mass_query in any::<bool>(), priority in any::<i32>()) {
         let info = CacheInfo { store_dir: "/s".parse().unwrap(), want_mass_query, priority };
         let text = info.to_string();
         assert_eq!(CacheInfo::parse(text.as_bytes(), &StoreDir::default()), Ok(info));

@@ -14,7 +14,7 @@ pub(crate) fn text(name: &str) -> String {
     String::from_utf8(bytes(name)).expect("golden text is UTF-8")
 }
 
-/// Names of the golden files in `below` that end in `extension`, sorted, never none.
+/// Sorted names of the golden files in `below` that end in `extension`. Never empty.
 pub(crate) fn names(below: &str, extension: &str) -> Vec<String> {
     let entries = fs::read_dir(folder(below)).expect("golden folder exists");
     let names = entries.map(|entry| entry.expect("golden folder is readable").file_name());

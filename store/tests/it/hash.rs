@@ -40,7 +40,7 @@ fn base32_of_every_length_is_as_nix_writes_it() {
 }
 
 #[test]
-fn text_that_is_no_hash_is_refused_by_its_reason() {
+fn invalid_hashes_are_refused_with_a_reason() {
     let digits = "0mdqa9w1p6cmli6976v4wi0sw9r4p5prkj7lzfd1877wk11c9c73";
     let rows = [
         (

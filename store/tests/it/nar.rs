@@ -1,4 +1,4 @@
-//! NARs: what is accepted, what is listed, what is written.
+//! NAR parsing, listing and writing.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,7 @@ fn writer_makes_the_bytes_of_nix_from_every_golden_tree() {
 }
 
 #[test]
-fn where_a_nar_is_cut_does_not_matter() {
+fn split_point_does_not_affect_parsing() {
     let whole = golden::bytes("nar/tree.nar");
     let expected = parse(&whole);
     for at in 0..=whole.len() {
@@ -105,9 +105,10 @@ fn a_nar_without_its_end_is_truncated_wherever_it_ends() {
     }
 }
 
-/// The groups are by what `nix-store --restore` says: 2.8 was asked, later ones were read.
+/// Grouped by the behaviour of `nix-store --restore`: tested on 2.8, read from source for later
+/// versions.
 #[test]
-fn what_nix_refuses_is_refused_by_its_reason() {
+fn malformed_nars_are_refused_with_a_reason() {
     let tag = |expected| NarFault::Tag { expected };
     let deep_name = "x".repeat(1025);
     let long_target = "x".repeat(4096);
@@ -289,7 +290,7 @@ fn what_nix_refuses_is_refused_by_its_reason() {
             ]),
             tag("node"),
         ),
-        // Accepted by every Nix: the rest is ignored, the target cut.
+        // Accepted by every Nix, which ignores trailing bytes and truncates the target.
         (
             [golden::bytes("nar/single.nar"), vec![0]].concat(),
             NarFault::Trailing,
@@ -319,7 +320,7 @@ fn padded_with_one(words: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn what_looks_odd_and_nix_accepts_is_accepted() {
+fn unusual_names_that_nix_accepts_are_accepted() {
     let long = "x".repeat(255);
     for names in [
         &["A", "a"][..],
@@ -368,7 +369,7 @@ fn entries_and_depth_are_bounded() {
     assert!(parse(&nested(2049)).is_err());
 }
 
-/// A NAR of `depth` directories in one another.
+/// A NAR of `depth` nested directories.
 fn nested(depth: usize) -> Vec<u8> {
     let mut nar = Vec::new();
     let mut writer = NarWriter::new(|bytes: &[u8]| nar.extend_from_slice(bytes));
@@ -577,7 +578,7 @@ impl Tree {
     }
 }
 
-/// The NAR again, made from its listing and its contents.
+/// Rebuilds the NAR from its listing and file contents.
 fn rebuilt(listing: &str, nar: &[u8]) -> Vec<u8> {
     let listing: Value = serde_json::from_str(listing).unwrap();
     assert_eq!(listing["version"], 1);
@@ -618,7 +619,7 @@ fn any_damaged_nar() -> impl Strategy<Value = Vec<u8>> {
     )
 }
 
-/// What a parser says that gets `nar` in pieces of the lengths `cuts`, repeated.
+/// Parses `nar` in pieces, cycling through the lengths in `cuts`.
 fn parse_in_pieces(nar: &[u8], cuts: &[usize]) -> Result<Listing, NarError> {
     let mut parser = NarParser::new(NarLimits::default());
     let mut rest = nar;
@@ -647,7 +648,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_accepted_is_the_one_nar_of_its_tree(nar in any_damaged_nar()) {
+    fn accepted_nars_are_canonical(nar in any_damaged_nar()) {
         if let Ok(listing) = parse(&nar)
             && let Ok(listing) = listing.into_json()
         {

@@ -82,7 +82,7 @@ fn every_field_of_a_golden_file_is_understood() {
 }
 
 #[test]
-fn what_nix_tolerates_is_read_in_its_sense() {
+fn tolerated_variants_parse_as_in_nix() {
     type Holds = fn(&NarInfo) -> bool;
     let rows: &[(String, Holds)] = &[
         (BASE.to_owned(), |info| info.info.nar_size == 288),
@@ -136,7 +136,7 @@ fn what_nix_tolerates_is_read_in_its_sense() {
 }
 
 #[test]
-fn what_would_break_a_client_is_refused_with_line_field_and_reason() {
+fn malformed_input_is_refused_with_line_field_and_reason() {
     let sig = BASE.split_inclusive('\n').nth(9).unwrap();
     let nix_store = "store path is not in /nix/store";
     let rows = [
@@ -494,7 +494,7 @@ fn damaged_golden() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn what_is_printed_is_read_back(info in any_narinfo(), dir in prop_oneof![Just("/nix/store"), Just("/a b/s")]) {
+    fn print_and_parse_round_trip(info in any_narinfo(), dir in prop_oneof![Just("/nix/store"), Just("/a b/s")]) {
         let dir: StoreDir = dir.parse().unwrap();
         let text = info.print(&dir);
         prop_assert_eq!(NarInfo::parse(text.as_bytes(), &dir), Ok(info));
@@ -509,7 +509,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_text_is_refused_or_means_what_it_prints(text in damaged_golden()) {
+    fn damaged_text_is_refused_or_round_trips(text in damaged_golden()) {
         let dir = StoreDir::default();
         if let Ok(info) = NarInfo::parse(&text, &dir) {
             let printed = info.print(&dir);

@@ -1,4 +1,4 @@
-//! Lines of a narinfo that are passed on without being understood.
+//! Narinfo lines that are preserved without being interpreted.
 
 use attic_store::narinfo::OtherLines;
 use attic_store::{NarInfo, StoreDir};
@@ -60,7 +60,7 @@ fn no_more_is_kept_than_the_bound() {
 }
 
 #[test]
-fn what_is_there_stays_when_others_are_merged_into_it() {
+fn merge_keeps_existing_lines() {
     let mut kept = lines(&["Provenance: old", "Sig: a:AAAA"]);
     kept.merge(&lines(&["Provenance: new", "Sig: b:AAAA", "Sig: a:BBBB"]));
     let all = [

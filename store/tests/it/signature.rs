@@ -1,4 +1,4 @@
-//! Keys and signatures, against those real Nix made.
+//! Keys and signatures, compared with real Nix output.
 
 use attic_store::narinfo::{NarInfo, Unverified};
 use attic_store::signature::{KeyError, PublicKey, SecretKey, Signature, TrustedKeys};
@@ -209,8 +209,8 @@ fn malformed_keys_and_signatures_are_refused_without_repeating_them() {
     );
 }
 
-/// Found by fuzzing: the base64 decoder takes padding inside the text, so that one signature had many
-/// texts.
+/// Found by fuzzing: the base64 decoder accepts interior padding, which gave one signature many
+/// encodings.
 #[test]
 fn padding_inside_base64_is_refused() {
     let bytes = [7; 64];
@@ -247,7 +247,7 @@ fn debug_of_a_secret_key_shows_its_name_only() {
 
 proptest! {
     #[test]
-    fn what_a_key_signs_it_verifies_and_no_other_does(seed in any::<[u8; 32]>(), message in any::<Vec<u8>>()) {
+    fn only_the_signing_key_verifies_a_signature(seed in any::<[u8; 32]>(), message in any::<Vec<u8>>()) {
         let key = SecretKey::generate("k-1", seed).unwrap();
         let signature: Signature = key.sign(&message).to_string().parse().unwrap();
         assert!(key.public().verify(&message, &signature));

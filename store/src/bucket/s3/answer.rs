@@ -1,4 +1,4 @@
-//! Holds answers against what was asked, and against themselves.
+//! Validates responses against the request and for internal consistency.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::super::BucketError;
 use super::failure::{Asked, Failure, innermost, lied, too_late};
 
-/// Fills in the range that an object has no byte of.
+/// Adds the requested range to the error for a read past the end of an object.
 pub(super) fn beyond(failure: Failure, range: &Range<u64>) -> Failure {
     match failure {
         Failure::Said(BucketError::Truncated { key, len, .. }) => {
@@ -22,7 +22,7 @@ pub(super) fn beyond(failure: Failure, range: &Range<u64>) -> Failure {
     }
 }
 
-/// Whether the head of an answer is that of exactly this range.
+/// Checks that the response headers describe exactly `range`.
 pub(super) fn held_against(
     asked: Asked<'_>,
     range: &Range<u64>,
@@ -30,7 +30,7 @@ pub(super) fn held_against(
 ) -> Result<(), BucketError> {
     let len = content_length(output.content_length());
     let Some(sent) = output.content_range() else {
-        // It sends the whole object, which may be what was asked for.
+        // The server sent the whole object, which may equal the requested range.
         if range.start == 0 && len == Some(range.end) {
             return Ok(());
         }
@@ -40,7 +40,7 @@ pub(super) fn held_against(
         ));
     };
     let Some((first, end, total)) = parse_content_range(sent) else {
-        return Err(lied(asked, "its Content-Range is none"));
+        return Err(lied(asked, "its Content-Range is invalid"));
     };
     if first == range.start && end < range.end && total == Some(end) {
         let key = asked.key.to_owned();
@@ -76,7 +76,7 @@ fn parse_content_range(text: &str) -> Option<(u64, u64, Option<u64>)> {
     (first < end && total.is_none_or(|total| end <= total)).then_some((first, end, total))
 }
 
-/// All bytes of a body that is exactly `len` long, of which each piece comes within `pause_max`.
+/// Reads a body of exactly `len` bytes. Each piece must arrive within `pause_max`.
 pub(super) async fn collect(
     asked: Asked<'_>,
     mut body: ByteStream,
@@ -103,7 +103,7 @@ pub(super) async fn collect(
             if piece.len() as u64 == len {
                 return Ok(piece);
             }
-            // It fits: the caller wants that much in one piece.
+            // The caller asked for this much in one buffer, so it fits.
             read.reserve(usize::try_from(len).unwrap_or(0).min(RESERVE_MAX));
         }
         read.extend_from_slice(&piece);
@@ -118,5 +118,5 @@ pub(super) fn content_length(len: Option<i64>) -> Option<u64> {
     len.and_then(|len| u64::try_from(len).ok())
 }
 
-/// Memory that is taken before the bytes for it have come.
+/// Maximum bytes allocated before the data arrives.
 const RESERVE_MAX: usize = 16 << 20;

@@ -1,25 +1,24 @@
-//! Whether a server is worth asking. Pure: time is an argument.
+//! A circuit breaker. Pure: time is an argument.
 //!
-//! Requests that were under way together when a connection broke, or when a server stopped, fail
-//! together, and count as one failure; five rounds of them are an outage. Who waited for an answer until
-//! its time was over counts alone.
+//! Requests in flight when a connection breaks or a server stops fail together and count as one
+//! failure. Five consecutive failures are an outage. Each timeout counts separately.
 
 use std::time::{Duration, Instant};
 
-/// Keeps requests from a server that does not answer, but for one now and then to find out.
+/// Blocks requests to an unresponsive server, except for periodic probes.
 #[derive(Debug, Default)]
 pub(super) struct Breaker {
-    /// In a row.
+    /// Consecutive failures.
     failures: u32,
-    /// When the last of them was counted.
+    /// When the last failure was counted.
     counted: Option<Instant>,
-    /// Nobody asks before; at it, one request may.
+    /// Requests are blocked until this time; then one probe is admitted.
     open_until: Option<Instant>,
 }
 
 impl Breaker {
-    /// Whether a request may be sent now. One that may while the breaker is open is the only one
-    /// for [`PROBE_EVERY`], whatever becomes of it.
+    /// Whether a request may be sent now. An open breaker admits one probe per [`PROBE_EVERY`],
+    /// even if the probe never completes.
     pub(super) fn admits(&mut self, now: Instant) -> bool {
         match self.open_until {
             None => true,
@@ -31,13 +30,13 @@ impl Breaker {
         }
     }
 
-    /// Notes an answer, whatever it said.
+    /// Records a response, successful or not.
     pub(super) fn answered(&mut self) {
         *self = Breaker::default();
     }
 
-    /// Notes that a request that began then had no answer, or only one that the server is broken. It
-    /// counts unless it began before the last one that counted had ended.
+    /// Records a request that got no response or a server error. Ignored if it began before the
+    /// last counted failure.
     pub(super) fn failed(&mut self, now: Instant, began: Instant) {
         if self.counted.is_some_and(|counted| began < counted) {
             return;
@@ -49,15 +48,13 @@ impl Breaker {
         }
     }
 
-    /// Until when nobody asks.
     pub(super) fn open_until(&self) -> Option<Instant> {
         self.open_until
     }
 }
 
-/// Failures in a row that open it.
+/// Consecutive failures that open the breaker.
 const FAILURES_MAX: u32 = 5;
-/// Pause between two requests that find out.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
@@ -67,7 +64,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn five_failures_in_a_row_open_it_and_one_answer_closes_it() {
+    fn opens_after_five_failures_and_closes_on_a_response() {
         let (mut breaker, start) = (Breaker::default(), Instant::now());
         for _ in 0..4 {
             breaker.failed(start, start);
@@ -85,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_one_lets_one_request_through_every_five_seconds() {
+    fn open_breaker_admits_one_probe_every_five_seconds() {
         let (mut breaker, start) = (Breaker::default(), Instant::now());
         (0..5).for_each(|_| breaker.failed(start, start));
         let mut admitted = Vec::new();
@@ -94,7 +91,7 @@ mod tests {
             for _ in 0..3 {
                 if breaker.admits(now) {
                     admitted.push(second);
-                    // Every other one is never heard of again.
+                    // Every second probe never completes.
                     if second % 2 == 0 {
                         breaker.failed(now, now);
                     }

@@ -9,7 +9,7 @@ use aws_sdk_s3::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_s3::error::BoxError;
 use aws_sdk_s3::primitives::{DateTime, DateTimeFormat};
 
-/// What the server's last answer said of its clock.
+/// The clock offset seen in the server's last response.
 #[derive(Debug)]
 pub(super) struct ServerClock {
     ahead_seconds: AtomicI64,
@@ -24,7 +24,7 @@ impl Default for ServerClock {
 }
 
 impl ServerClock {
-    /// By how many seconds the server's clock is ahead; `None` before its first answer.
+    /// Seconds the server's clock is ahead. `None` before the first response.
     pub(super) fn ahead_seconds(&self) -> Option<i64> {
         Some(self.ahead_seconds.load(Ordering::Relaxed)).filter(|ahead| *ahead != UNKNOWN)
     }
@@ -38,7 +38,7 @@ impl ServerClock {
     }
 }
 
-/// Reads the date of every answer.
+/// Reads the `Date` header of every response.
 #[derive(Debug)]
 pub(super) struct ClockReader(pub(super) Arc<ServerClock>);
 
@@ -60,7 +60,7 @@ impl Intercept for ClockReader {
     }
 }
 
-/// No clock is that far behind.
+/// Sentinel that no real offset reaches.
 const UNKNOWN: i64 = i64::MIN;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Who asks: a key id and a secret, given, or found where AWS's own tools look first.
+//! S3 credentials, either given explicitly or loaded from the standard AWS locations.
 
 use std::fmt;
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// What signs requests. Shown without the secret.
+/// Credentials for signing requests. `Debug` omits the secret.
 #[derive(Clone)]
 pub struct Credentials {
     pub(super) key_id: String,
@@ -23,7 +23,7 @@ pub enum CredentialsError {
     Half {
         /// The variable that is set.
         present: &'static str,
-        /// The one that is not.
+        /// The missing variable.
         missing: &'static str,
     },
     /// The file could not be read.
@@ -31,7 +31,7 @@ pub enum CredentialsError {
     File {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         reason: String,
     },
     /// The file has no such profile, or no credentials in it.
@@ -41,10 +41,10 @@ pub enum CredentialsError {
         path: PathBuf,
         /// The profile.
         profile: String,
-        /// What it lacks.
+        /// The missing key.
         missing: &'static str,
     },
-    /// There is nowhere to look.
+    /// Neither the variables nor a credentials file exist.
     #[error(
         "no credentials for S3\nhint: name the files of the key id and of the secret, or set {KEY_ID} and {SECRET}"
     )]
@@ -52,7 +52,7 @@ pub enum CredentialsError {
 }
 
 impl Credentials {
-    /// These; white space around them does not count.
+    /// Creates credentials, trimming surrounding whitespace.
     pub fn new(key_id: &str, secret: &str) -> Credentials {
         Credentials {
             key_id: key_id.trim().to_owned(),
@@ -61,13 +61,13 @@ impl Credentials {
         }
     }
 
-    /// Those that variables name: `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, with
-    /// `AWS_SESSION_TOKEN` if it is set; else those of the profile `AWS_PROFILE`, or `default`, in the
-    /// file `AWS_SHARED_CREDENTIALS_FILE`, or `~/.aws/credentials`.
+    /// Loads `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and the optional `AWS_SESSION_TOKEN`.
+    /// Falls back to the profile `AWS_PROFILE` (or `default`) in the file
+    /// `AWS_SHARED_CREDENTIALS_FILE` (or `~/.aws/credentials`).
     ///
     /// Blocks while it reads the file.
     ///
-    /// **Errors**: nothing is there, or half of it.
+    /// **Errors**: the credentials are missing or incomplete.
     pub fn look_up(
         variable: impl Fn(&'static str) -> Option<String>,
     ) -> Result<Credentials, CredentialsError> {
@@ -164,7 +164,7 @@ const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
 mod tests {
     use super::*;
 
-    /// What is found with these variables: key id, secret and token, or the error.
+    /// Looks up the key id, secret and token with these variables set.
     fn found(variables: &[(&str, &str)]) -> Result<(String, String, Option<String>), String> {
         let variable = |name: &'static str| {
             let set = variables.iter().find(|(known, _)| *known == name);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_holds_no_secret() {
+    fn debug_omits_the_secret() {
         let shown = format!("{:?}", Credentials::new("the id", "the secret"));
         assert!(
             shown.contains("the id") && !shown.contains("the secret"),

@@ -1,4 +1,4 @@
-//! What came instead of an answer, and what it means. Pure.
+//! Classifies failed requests. Pure.
 
 use std::error::Error;
 use std::io;
@@ -10,11 +10,11 @@ use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 
 use super::super::{BucketError, Operation};
 
-/// What is asked of which bucket.
+/// Request context for errors.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked<'a> {
     pub(super) operation: Operation,
-    /// As the caller names it.
+    /// Without the bucket's prefix.
     pub(super) key: &'a str,
     /// The name of the bucket for errors.
     pub(super) bucket: &'a str,
@@ -23,31 +23,30 @@ pub(super) struct Asked<'a> {
 /// How an attempt failed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// Nothing was sent, since nothing was answered lately.
+    /// Nothing was sent: the circuit breaker is open.
     BreakerOpen(String),
     /// Nothing was sent: there was no connection.
     NotSent(String),
-    /// All or a part was sent, and the connection ended without an answer.
+    /// The request was at least partly sent, and the connection closed without a response.
     Silent(String),
-    /// All or a part was sent, and no answer came in time.
+    /// The request was at least partly sent, and timed out.
     TooLate(String),
-    /// The server says that something is wrong with itself.
+    /// The server reported an internal error.
     Broken(String),
-    /// The server asks for patience.
+    /// The server is throttling.
     Busy {
-        /// When to come back.
+        /// The `Retry-After` delay.
         pause: Option<Duration>,
-        /// Whether it says in S3's words that it did nothing.
+        /// Whether the request is known to have had no effect.
         is_certain: bool,
     },
-    /// An object ended before the length that was announced for it.
+    /// The body was shorter than its declared length.
     Cut(String),
-    /// The answer is an error that another attempt does not change.
+    /// An error that a retry cannot fix.
     Said(BucketError),
 }
 
 impl Failure {
-    /// Whether another attempt may well do better.
     pub(super) fn is_worth_repeating(&self) -> bool {
         match self {
             Failure::NotSent(_)
@@ -60,7 +59,7 @@ impl Failure {
         }
     }
 
-    /// Whether what was asked for may have been done, or may yet be.
+    /// Whether the request may have been applied, or may still be.
     pub(super) fn may_be_done(&self) -> bool {
         match self {
             Failure::Silent(_) | Failure::TooLate(_) | Failure::Broken(_) => true,
@@ -71,7 +70,7 @@ impl Failure {
         }
     }
 
-    /// Why the server is not worth asking, if this says so.
+    /// The reason, if this failure indicates an outage.
     pub(super) fn outage(&self) -> Option<&str> {
         match self {
             Failure::NotSent(reason)
@@ -83,7 +82,7 @@ impl Failure {
         }
     }
 
-    /// How long the server asks to be left alone.
+    /// The retry delay requested by the server.
     pub(super) fn pause(&self) -> Option<Duration> {
         match self {
             Failure::Busy { pause, .. } => *pause,
@@ -91,7 +90,8 @@ impl Failure {
         }
     }
 
-    /// What the caller hears, after the last attempt. `may_be_done` is of all of them.
+    /// Converts the last attempt's failure to the caller's error. `may_be_done` covers all
+    /// attempts.
     pub(super) fn error(self, asked: Asked<'_>, may_be_done: bool) -> BucketError {
         let writes = matches!(asked.operation, Operation::Put | Operation::Delete);
         let bucket = asked.bucket.to_owned();
@@ -119,7 +119,7 @@ impl Failure {
     }
 }
 
-/// Reads an error of the SDK. `ahead` is by how many seconds the server's clock is ahead.
+/// Classifies an SDK error. `ahead` is the server's clock offset in seconds.
 pub(super) fn read<E>(
     asked: Asked<'_>,
     ahead: Option<i64>,
@@ -130,10 +130,10 @@ where
 {
     match &error {
         SdkError::ConstructionFailure(_) => Failure::Said(other(asked, innermost(&error))),
-        SdkError::TimeoutError(_) => Failure::TooLate("it took too long".to_owned()),
+        SdkError::TimeoutError(_) => Failure::TooLate("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {
-            // Of the SDK's time-outs only the one of connecting is on.
-            Failure::NotSent("it took too long to connect".to_owned())
+            // The connect timeout is the only SDK timeout enabled.
+            Failure::NotSent("connect timed out".to_owned())
         }
         SdkError::DispatchFailure(_) if was_refused(&error) => Failure::NotSent(innermost(&error)),
         SdkError::DispatchFailure(_) => Failure::Silent(innermost(&error)),
@@ -147,7 +147,7 @@ where
     }
 }
 
-/// An error as a server says it.
+/// An error response.
 #[derive(Clone, Debug, Default)]
 struct Said {
     status: u16,
@@ -179,7 +179,7 @@ impl Said {
     }
 }
 
-/// What an answer means that is no success.
+/// Classifies an error response.
 fn said(asked: Asked<'_>, ahead: Option<i64>, said: &Said) -> Failure {
     let (bucket, key) = (asked.bucket.to_owned(), asked.key.to_owned());
     let is_object = !matches!(asked.operation, Operation::Put | Operation::List);
@@ -219,7 +219,7 @@ fn said(asked: Asked<'_>, ahead: Option<i64>, said: &Said) -> Failure {
     })
 }
 
-/// No byte of the range is in the object. `wanted` is filled in by who knows the range.
+/// The range starts past the end of the object. The caller fills in `wanted`.
 fn truncated(asked: Asked<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
@@ -229,7 +229,7 @@ fn truncated(asked: Asked<'_>, content_range: Option<&str>) -> BucketError {
     }
 }
 
-/// How this machine's clock differs from the server's, in words.
+/// Describes this machine's clock offset from the server.
 fn skew(ahead: Option<i64>) -> String {
     match ahead {
         Some(seconds @ 1..) => format!("{seconds} s behind the server's"),
@@ -273,7 +273,7 @@ fn was_refused(error: &(dyn Error + 'static)) -> bool {
     })
 }
 
-/// The cause of all causes, in words.
+/// The root cause's message.
 pub(super) fn innermost(error: &(dyn Error + 'static)) -> String {
     let text = causes(error).last().map(ToString::to_string);
     plain(&text.unwrap_or_default())
@@ -283,7 +283,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     successors(Some(error), |error| (*error).source())
 }
 
-/// A stranger's text, made fit for a line of a log.
+/// Sanitizes untrusted text for a log line.
 fn plain(text: &str) -> String {
     let text = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     text.take(TEXT_LEN_MAX)
@@ -292,7 +292,7 @@ fn plain(text: &str) -> String {
         .to_owned()
 }
 
-/// Codes by which servers ask for patience, whatever the status.
+/// Error codes that mean throttling, regardless of status.
 const CODES_OF_BUSY: [&str; 7] = [
     "SlowDown",
     "SlowDownRead",
@@ -303,7 +303,7 @@ const CODES_OF_BUSY: [&str; 7] = [
     "TooManyRequests",
 ];
 
-/// Codes by which servers refuse credentials with another status than 401 and 403.
+/// Error codes that mean rejected credentials, even without status 401 or 403.
 const CODES_OF_DENIED: [&str; 6] = [
     "AccessDenied",
     "AuthorizationHeaderMalformed",
@@ -313,7 +313,7 @@ const CODES_OF_DENIED: [&str; 6] = [
     "SignatureDoesNotMatch",
 ];
 
-/// Beyond it, a refusal is put down to the clocks: servers allow 15 minutes.
+/// Above this offset, a denial is attributed to clock skew. Servers allow 15 minutes.
 const SKEW_SECONDS_MAX: u64 = 14 * 60;
 
 /// In characters.
@@ -331,7 +331,7 @@ mod tests {
         }
     }
 
-    /// What the caller hears when the server says this, be it the only attempt.
+    /// The caller's error when a single attempt gets this response.
     fn heard(operation: Operation, status: u16, code: &str, retry_after: Option<u64>) -> String {
         let words = Said {
             status,
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn every_answer_has_one_meaning() {
+    fn error_responses_are_classified() {
         use Operation::{Delete, Get, Head, List, Put};
         let rows = [
             (Get, 404, "NoSuchKey", None, "NotFound"),
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_clocks_far_apart_is_put_down_to_them() {
+    fn denial_with_a_large_clock_offset_is_clock_skew() {
         let words = Said {
             status: 403,
             code: "AccessDenied".to_owned(),
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn what_strangers_say_fits_a_line() {
+    fn untrusted_text_is_sanitized() {
         let said = plain(&format!("  a\r\nb\u{1b}[31m{}", "x".repeat(1000)));
         assert!(
             said.starts_with("a  b [31m") && said.chars().count() <= TEXT_LEN_MAX,

@@ -1,17 +1,17 @@
-//! How many requests are under way at once: more while all goes well, half when the server is busy.
+//! An adaptive concurrency limit that grows on success and halves when the server is busy.
 
 use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// A bound on the requests under way that follows what the server bears.
+/// Limits the number of requests in flight.
 #[derive(Debug)]
 pub(super) struct Limiter {
     places: Semaphore,
     window: Mutex<Window>,
 }
 
-/// A request's place. Dropping it gives the place to the next that waits.
+/// A request's slot. Dropping it passes the slot to the next waiter.
 #[derive(Debug)]
 pub(super) struct Place<'a> {
     limiter: &'a Limiter,
@@ -20,13 +20,13 @@ pub(super) struct Place<'a> {
     halvings: u64,
 }
 
-/// The arithmetic: pure.
+/// The window arithmetic. Pure.
 #[derive(Debug)]
 struct Window {
     len: usize,
-    /// Answers towards the next place.
+    /// Responses counted towards the next slot.
     answers: usize,
-    /// Places that are taken away as soon as they are free.
+    /// Slots to remove as soon as they are released.
     debt: usize,
     halvings: u64,
 }
@@ -39,7 +39,7 @@ impl Limiter {
         }
     }
 
-    /// Waits for a place, in the order of asking. Dropping the future gives up the wait.
+    /// Waits for a slot in FIFO order. Cancel-safe.
     pub(super) async fn place(&self) -> Place<'_> {
         let permit = self.places.acquire().await;
         let halvings = self.window().halvings;
@@ -56,13 +56,12 @@ impl Limiter {
 }
 
 impl Place<'_> {
-    /// Notes an answer that says nothing against asking more.
+    /// Records a response that was not throttled.
     pub(super) fn answered(&self) {
         let grown = self.limiter.window().answered(self.halvings);
         self.limiter.places.add_permits(grown);
     }
 
-    /// Notes that the server is busy.
     pub(super) fn throttled(&self) {
         let mut window = self.limiter.window();
         window.throttled(self.halvings);
@@ -94,7 +93,7 @@ impl Window {
         }
     }
 
-    /// One place more for as many answers as there are places. Returns how many places to add now.
+    /// Grows by one slot per full window of responses. Returns the number of permits to add now.
     fn answered(&mut self, halvings: u64) -> usize {
         if halvings != self.halvings || self.len >= WINDOW_MAX {
             return 0;
@@ -112,8 +111,8 @@ impl Window {
         1
     }
 
-    /// Halves the window, unless it was halved since the request began: those that were under way
-    /// together are refused together, and count once.
+    /// Halves the window, unless it was halved since the request began. Concurrent requests are
+    /// throttled together and count once.
     fn throttled(&mut self, halvings: u64) {
         if halvings != self.halvings {
             return;
@@ -138,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    /// The places that can be had without waiting.
+    /// Takes all free slots.
     fn take_all(limiter: &Limiter) -> Vec<Place<'_>> {
         let mut context = Context::from_waker(Waker::noop());
         let mut places = Vec::new();
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn it_grows_by_one_for_each_round_of_answers_up_to_its_bound() {
+    fn window_grows_by_one_per_round_up_to_the_maximum() {
         let limiter = Limiter::new();
         for expected in 16..WINDOW_MAX {
             let places = take_all(&limiter);
@@ -164,11 +163,11 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_are_refused_together_halve_it_once() {
+    fn concurrent_throttles_halve_the_window_once() {
         let limiter = Limiter::new();
         let places = take_all(&limiter);
         places.iter().for_each(Place::throttled);
-        // Answers to what was asked before say nothing of the new window.
+        // Responses to earlier requests do not count for the new window.
         places.iter().for_each(Place::answered);
         drop(places);
         for expected in [8, 4, 4, 4] {
@@ -179,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn places_in_use_when_it_halves_are_taken_away_as_they_come_free() {
+    fn excess_slots_are_removed_on_release() {
         let limiter = Limiter::new();
         let mut places = take_all(&limiter);
         places[0].throttled();
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_that_is_given_up_costs_no_place() {
+    fn cancelled_wait_leaks_no_slot() {
         let limiter = Limiter::new();
         let mut context = Context::from_waker(Waker::noop());
         let places = take_all(&limiter);

@@ -1,4 +1,4 @@
-//! Where a bucket is, and the client of the SDK that asks it.
+//! Bucket options and SDK client setup.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,29 +20,29 @@ use super::clock::{ClockReader, ServerClock};
 use super::credentials::Credentials;
 use super::policy::Policy;
 
-/// Where a bucket is, and how it is asked.
+/// A bucket's location and access settings.
 #[derive(Clone, Debug)]
 pub struct S3Options {
-    /// URL of the server, `http://` or `https://`; `None` is AWS's for the region.
+    /// Server URL, `http://` or `https://`. `None` uses the region's AWS endpoint.
     pub endpoint: Option<String>,
     /// The region that requests are signed for; `None` is `us-east-1`.
     pub region: Option<String>,
     /// Name of the bucket.
     pub bucket: String,
-    /// The beginning of all keys; no slash is added. Empty, or made as keys are.
+    /// Prepended to every key, without adding a slash. May be empty; uses the key alphabet.
     pub prefix: String,
-    /// Whether the bucket is named in the path of URLs and not in their host; `None` is yes for an
-    /// endpoint that is given, and no for AWS's.
+    /// Whether URLs carry the bucket in the path instead of the host. Defaults to true for a custom
+    /// endpoint and false for AWS.
     pub path_style: Option<bool>,
     /// The access key.
     pub credentials: Credentials,
-    /// Most objects on a page of a listing; `None` is the server's, usually 1000.
+    /// Maximum objects per listing page. `None` uses the server's default, usually 1000.
     pub page_len: Option<u16>,
-    /// Patience.
+    /// Retries and timeouts.
     pub policy: Policy,
 }
 
-/// A bucket that cannot be asked, whatever the server does.
+/// Invalid bucket options.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum S3OptionsError {
     /// Not the URL of a server.
@@ -51,7 +51,7 @@ pub enum S3OptionsError {
     /// Not the name of a bucket.
     #[error("{0:?} is not the name of a bucket: 3 to 63 of a-z, 0-9, \"-\" and \".\"")]
     Bucket(String),
-    /// Not what keys may begin with.
+    /// Not a valid key prefix.
     #[error(
         "prefix {0:?} has other characters than letters, digits, \"-\", \".\", \"_\" and \"/\", begins with \"/\", or is too long"
     )]
@@ -62,9 +62,9 @@ pub enum S3OptionsError {
 }
 
 impl S3Options {
-    /// Whether they are right in themselves.
+    /// Validates the options without contacting the server.
     ///
-    /// **Errors**: what is not.
+    /// **Errors**: the first invalid option.
     pub fn check(&self) -> Result<(), S3OptionsError> {
         if let Some(endpoint) = self
             .endpoint
@@ -132,7 +132,7 @@ pub(super) fn client(options: &S3Options, clock: &Arc<ServerClock>) -> Client {
     Client::from_conf(config.build())
 }
 
-/// The client of the SDK. Without TLS it needs no certificates, which a machine may not have.
+/// The SDK's HTTP client. Plain HTTP skips the system certificates, which may be missing.
 fn http_client(options: &S3Options) -> SharedHttpClient {
     let is_plain = options
         .endpoint
@@ -147,7 +147,7 @@ fn http_client(options: &S3Options) -> SharedHttpClient {
         .build_https()
 }
 
-/// The default of AWS's tools, too.
+/// Same default as the AWS tools.
 const REGION: &str = "us-east-1";
-/// Shorter than servers keep connections open, so that few requests meet one that is just closed.
+/// Shorter than server keep-alive timeouts, so requests rarely hit a just-closed connection.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);

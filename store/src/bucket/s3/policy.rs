@@ -1,23 +1,23 @@
-//! When a request is repeated, and for how long. Pure: randomness is an argument.
+//! Retry and timeout policy. Pure: randomness is an argument.
 
 use std::time::Duration;
 
-/// How requests are repeated, and how long anything may take.
+/// Retry and timeout settings.
 #[derive(Clone, Debug)]
 pub struct Policy {
-    /// Most attempts of one operation, at least one. A write has one whatever this says.
+    /// Maximum attempts per operation, at least one. Writes always get exactly one.
     pub tries_max: u32,
-    /// Bound of the first pause between two attempts; each later one's is twice as long.
+    /// Upper bound of the first backoff. Doubles with each retry.
     pub pause_first: Duration,
-    /// Bound of any pause; also the longest that a server is obeyed which says when to come back.
+    /// Upper bound of any backoff. Also caps the server's `Retry-After`.
     pub pause_max: Duration,
-    /// Longest an operation may take with all its attempts, beside what its bytes take.
+    /// Timeout for an operation across all attempts, excluding transfer time.
     pub operation_time_max: Duration,
-    /// Longest an attempt may take, beside what its bytes take; also the longest pause within what is read.
+    /// Timeout per attempt, excluding transfer time. Also the longest stall in a response body.
     pub attempt_time_max: Duration,
-    /// Longest it may take to connect.
+    /// Connect timeout.
     pub connect_time_max: Duration,
-    /// Slowest transfer that is waited for, in bytes a second.
+    /// Slowest tolerated transfer rate, in bytes per second.
     pub bytes_per_second_min: u64,
 }
 
@@ -30,31 +30,31 @@ impl Default for Policy {
             operation_time_max: Duration::from_secs(60),
             attempt_time_max: Duration::from_secs(20),
             connect_time_max: Duration::from_secs(5),
-            // Half of the slowest DSL. A server that stops within an answer is noticed much earlier.
+            // Half the slowest DSL rate. A stalled response is detected much sooner.
             bytes_per_second_min: 4 << 10,
         }
     }
 }
 
 impl Policy {
-    /// The pause after attempt number `attempt`, which counts from 1: a `share` of its bound, by full
-    /// jitter; or what the server asked for, up to the bound of all.
+    /// The full-jitter backoff after `attempt` (1-based): `share` of its bound, plus any delay the
+    /// server asked for, which is capped at `pause_max`.
     pub(super) fn pause(&self, attempt: u32, share: f64, asked: Option<Duration>) -> Duration {
         let doublings = attempt.saturating_sub(1).min(16);
         let bound = (self.pause_first * (1 << doublings)).min(self.pause_max);
         let jitter = bound.mul_f64(share.clamp(0.0, 1.0));
-        // Who is told when to come back comes then or a little later, not all at once.
+        // Add jitter so that throttled requests do not all retry at once.
         asked.map_or(jitter, |asked| asked.min(self.pause_max) + jitter)
     }
 
-    /// Longest an attempt may take that moves so many bytes, over a line that was as fast as this when it was
-    /// measured last. It may have become much slower since.
+    /// Timeout for an attempt that transfers `bytes`. Allows for the link being much slower than
+    /// the last measured `bytes_per_second`.
     pub(super) fn attempt_time(&self, bytes: u64, bytes_per_second: Option<u64>) -> Duration {
         let slowest = bytes_per_second.unwrap_or(0) / SLOWER_MAX;
         self.attempt_time_max + self.transfer_time(bytes, slowest)
     }
 
-    /// Longest an operation may take that moves so many bytes.
+    /// Timeout for an operation that transfers `bytes`.
     pub(super) fn operation_time(&self, bytes: u64) -> Duration {
         self.operation_time_max + self.transfer_time(bytes, 0)
     }
@@ -64,7 +64,7 @@ impl Policy {
     }
 }
 
-/// How many times slower than before a line may be.
+/// Tolerated slowdown factor since the last measurement.
 const SLOWER_MAX: u64 = 16;
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_says_when_to_come_back_is_obeyed_within_the_bound() {
+    fn retry_after_is_honoured_up_to_the_cap() {
         let policy = Policy::default();
         let asked = |seconds| policy.pause(1, 0.5, Some(Duration::from_secs(seconds)));
         assert_eq!(asked(2), Duration::from_millis(2100));
@@ -91,13 +91,13 @@ mod tests {
     }
 
     #[test]
-    fn what_moves_bytes_may_take_longer() {
+    fn timeouts_grow_with_transfer_size() {
         let policy = Policy::default();
         let attempt = |bytes, speed| policy.attempt_time(bytes, speed).as_secs();
         assert_eq!(attempt(0, None), 20);
         assert_eq!(attempt(1 << 20, None), 20 + 256);
         assert_eq!(attempt(1 << 20, Some(10)), 20 + 256);
-        // A fast line that hangs is noticed soon.
+        // A hang on a fast link is detected quickly.
         assert_eq!(attempt(16 << 20, Some(16 << 20)), 20 + 16);
         assert_eq!(
             policy.operation_time(u64::MAX / 2).as_secs(),

@@ -1,15 +1,14 @@
-//! How fast uploads are. Pure: time is an argument.
+//! Upload speed measurement. Pure: time is an argument.
 
 use std::time::Duration;
 
-/// The speed of the line to the server.
 #[derive(Debug, Default)]
 pub(super) struct Uplink {
     bytes_per_second: Option<u64>,
 }
 
 impl Uplink {
-    /// Notes an upload that was answered. A short one takes as long as its answer does, whatever the line.
+    /// Records a successful upload. Small uploads are ignored because latency dominates them.
     pub(super) fn sent(&mut self, len: usize, took: Duration) {
         if len >= TELLING_LEN {
             let millis = took.as_millis().max(1);
@@ -18,12 +17,12 @@ impl Uplink {
         }
     }
 
-    /// Notes an upload that failed: the line may be another one now.
+    /// Discards the measurement after a failed upload, since the link may have changed.
     pub(super) fn failed(&mut self) {
         self.bytes_per_second = None;
     }
 
-    /// Of the last upload that tells; `None` if that failed, and before the first.
+    /// The last measured speed. `None` initially and after a failure.
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
         self.bytes_per_second
     }
@@ -36,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_uploads_tell_the_speed_and_a_failure_makes_it_unknown() {
+    fn large_uploads_set_the_speed_and_failures_reset_it() {
         let mut uplink = Uplink::default();
         uplink.sent(300, Duration::from_millis(40));
         assert_eq!(uplink.bytes_per_second(), None);

@@ -1,4 +1,4 @@
-//! What a hostile uploader, an unlucky crash and a slow reader try.
+//! Hostile uploads, badly timed crashes and slow readers.
 
 use std::io::Read;
 
@@ -40,7 +40,7 @@ fn foreign_frame(chunk: &[u8], window_log: u8) -> Vec<u8> {
     frame
 }
 
-/// A stream that does something once in the middle, and then goes on or breaks.
+/// A stream that runs a callback midway, then continues or fails.
 struct Interrupted<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -102,7 +102,7 @@ fn records_inside_an_upload_are_not_taken_for_records() {
     assert!(!visible(fixture.store(), 9) && visible(fixture.store(), 1));
 }
 
-/// A removal is remembered as long as an older row lies in any pack, also one being written.
+/// A tombstone is kept while any pack, including an open one, has an older row.
 #[test]
 fn a_removed_path_stays_removed_over_collection_and_crash() {
     let mut fixture = Fixture::with(one_large_pack());
@@ -163,7 +163,7 @@ fn a_publish_after_collection_and_kill_holds() {
 
 /// G2: what is stored and served does not depend on how an uploader framed a chunk.
 #[test]
-fn foreign_frames_become_ours() {
+fn foreign_frames_are_reencoded() {
     let theirs = Fixture::with(one_large_pack());
     let ours = Fixture::with(one_large_pack());
     let nar = nar_of(&noise(206, 2_300_000));
@@ -176,7 +176,7 @@ fn foreign_frames_become_ours() {
             .put_frame(&lease, ChunkId::of(chunk), chunk.len() as u32, &frame)
             .expect("stores");
     };
-    // One with an absurd window before the import, one that races with it.
+    // One frame has an absurd window and precedes the import; another races with it.
     put(&chunks[0], 31);
     let act = Box::new(|| put(&chunks[1], 20));
     let mut racing = Interrupted {

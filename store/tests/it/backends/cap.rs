@@ -1,11 +1,11 @@
-//! Near the size cap: what is pushed finds room, and no more is evicted than that takes.
+//! Near the size cap, pushes succeed and evict no more than necessary.
 
 use attic_store::record::Pin;
 use attic_store::{CollectOptions, ImportError, StoreError};
 
 use super::*;
 
-/// Pushes a closure under one lease as the node does: what is there is held, the rest is imported.
+/// Pushes a closure under one lease like the node: holds existing paths and imports the rest.
 fn push(fixture: &Fixture, closure: &[(u8, &[u8], &[u8])], time: u64) -> Result<(), ImportError> {
     let store = fixture.store();
     let lease = store.lease();
@@ -32,8 +32,9 @@ fn assert_below_cap(fixture: &Fixture) {
     assert!(size <= cap + cap / 100, "{size} of {cap} bytes");
 }
 
-/// G7: two closures that fit one at a time, pushed in turn. The second used to share a pack with what
-/// was evicted for it, which freed nothing: so all else was evicted, and it was refused.
+/// G7: two closures that fit only one at a time are pushed alternately. Regression: the second
+/// shared a pack with the evicted data, so eviction freed nothing, removed every path, and the push
+/// failed.
 #[test]
 fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
     for pack_len_target in [256 << 10, 1 << 20, 64 << 20] {
@@ -46,7 +47,7 @@ fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
         let (leaf, root) = (nar_of(&noise(401, 3 << 20)), nar_of(&noise(402, 5 << 20)));
         let first: &[(u8, &[u8], &[u8])] = &[(0, &large, &[])];
         let second: &[(u8, &[u8], &[u8])] = &[(1, &leaf, &[]), (2, &root, &[1])];
-        // For the large one only the root has to go.
+        // The large NAR needs only the root evicted.
         for (turn, closure) in [first, second, first, second].into_iter().enumerate() {
             push(&fixture, closure, 10_000 * (1 + turn as u64)).expect("it fits");
             for (_, nar, _) in closure {
@@ -100,9 +101,9 @@ fn fill(fixture: &Fixture, indices: &mut std::ops::Range<u8>, is_enough: impl Fn
     }
 }
 
-/// G7: what was evicted while somebody reads it goes when that ends; nothing goes in its place.
+/// G7: a NAR evicted during a read is freed when the read ends; nothing is evicted in its place.
 #[test]
-fn g7_what_a_reader_holds_back_is_not_evicted_twice() {
+fn g7_garbage_held_by_a_reader_causes_no_extra_eviction() {
     let (fixture, oldest) = nearly_full();
     let reader = fixture.store().open_nar(&hash_of(&oldest)).expect("opens");
     let indices = &mut (1..250);
@@ -125,17 +126,17 @@ fn g7_what_a_reader_holds_back_is_not_evicted_twice() {
     assert_eq!(fixture.store().evicted_paths(), 1);
 }
 
-/// G7: at the cap itself a reader does not keep others from writing: then more is evicted.
+/// G7: at the cap, a reader does not block writes; more paths are evicted instead.
 #[test]
-fn g7_at_the_cap_a_reader_keeps_nobody_out() {
+fn g7_a_reader_does_not_block_writes_at_the_cap() {
     let (fixture, oldest) = nearly_full();
     let reader = fixture.store().open_nar(&hash_of(&oldest)).expect("opens");
     fill(&fixture, &mut (1..250), |evicted| evicted > 10);
     drop(reader);
 }
 
-/// G7: a cap that is set below what is stored evicts for the bytes that are too many, not for the packs
-/// they lie in, which were written when there was no cap.
+/// G7: setting a cap below current usage evicts only the excess, not the whole of the large packs
+/// written before the cap.
 #[test]
 fn g7_a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
     let mut fixture = Fixture::with(Options {
@@ -199,10 +200,10 @@ fn g7_a_cap_below_what_is_stored_is_reached_around_a_pin() {
     push(&fixture, &[(2, &small, &[])], 20_000).expect("it fits");
 }
 
-/// G7: a path is not published by itself after what it refers to was evicted, also not by a store that
-/// was closed in between, or killed; what comes back, and what can be had elsewhere, is no hindrance.
+/// G7: a path with an evicted reference is rejected, even after a restart or crash, unless the
+/// reference was republished or is available elsewhere.
 #[test]
-fn g7_what_was_evicted_is_missed_by_what_refers_to_it() {
+fn g7_path_with_an_evicted_reference_is_rejected() {
     for is_killed in [false, true] {
         let (mut fixture, oldest) = nearly_full();
         fill(&fixture, &mut (1..250), |evicted| evicted > 0);

@@ -1,4 +1,4 @@
-//! Collection: garbage goes, nothing else does.
+//! Collection removes garbage and nothing else.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +72,7 @@ fn nothing_is_left_when_everything_is_removed() {
     );
 }
 
-/// Packs that hold old rows and removals of others' used to keep each other's removals.
+/// Regression: packs with both old rows and tombstones kept each other's tombstones alive.
 #[test]
 fn one_full_collection_takes_removal_records_along() {
     let mut fixture = Fixture::with(Options {
@@ -212,10 +212,10 @@ fn the_size_cap_evicts_the_least_recently_used() {
     fixture.verify_is_clean();
 }
 
-/// G7: times of use count in seconds, and a second may see more published than the cap holds. Of those,
-/// paths went by their hash: one could go before who published it had read it.
+/// G7: access times have one-second resolution, and more than the cap can be published in a second.
+/// Breaking ties by hash could evict a path before its publisher had read it.
 #[test]
-fn g7_within_a_second_what_was_published_first_goes_first() {
+fn g7_ties_are_evicted_in_publish_order() {
     for hash_of_turn in [|turn: u8| turn, |turn: u8| 39 - turn] {
         let fixture = Fixture::with(Options {
             pack_len_target: 256 << 10,
@@ -241,7 +241,7 @@ fn g7_within_a_second_what_was_published_first_goes_first() {
     }
 }
 
-/// G6: a dry run foresees what the cap would evict, too.
+/// G6: a dry run also predicts evictions.
 #[test]
 fn g6_a_dry_run_foresees_evictions() {
     let mut fixture = Fixture::new();
@@ -269,7 +269,7 @@ fn g6_a_dry_run_foresees_evictions() {
     );
 }
 
-/// G7: what was used lately stays, with all it refers to, however long ago it was published.
+/// G7: a recently used path and its closure are kept, however old they are.
 #[test]
 fn g7_a_path_in_use_outlives_younger_ones() {
     let mut fixture = Fixture::with(Options {
@@ -323,10 +323,9 @@ fn a_full_store_refuses_and_goes_on_serving() {
     fixture.assert_reads_back(&nar);
 }
 
-/// G7: what a push under way has published stays while its lease holds the bytes: evicting it would
-/// free nothing.
+/// G7: paths published by a push in flight are kept while leased: evicting them would free nothing.
 #[test]
-fn g7_what_a_push_under_way_has_published_is_not_evicted() {
+fn g7_paths_of_a_push_in_flight_are_not_evicted() {
     let fixture = Fixture::with(Options {
         pack_len_target: 256 << 10,
         size_cap: Some((6 << 20) + derived_allowance()),
@@ -355,7 +354,7 @@ fn g7_what_a_push_under_way_has_published_is_not_evicted() {
     fixture.publish(50, &nar_of(&noise(350, 300_000)), &[]);
 }
 
-/// Stores the chunks of NARs in turn, so that they lie in the same packs; the NARs then.
+/// Interleaves the chunks of two NARs in the same packs, then imports both.
 fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [Imported; 2] {
     let mut encoder = FrameEncoder::new();
     let chunks = nars.map(chunks_of);
@@ -371,10 +370,9 @@ fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [Imported
     nars.map(|nar| fixture.import(lease, nar))
 }
 
-/// G7: what a push found is held chunk by chunk: garbage between these chunks is freed, and they are
-/// still there.
+/// G7: a lease holds individual chunks, so the garbage between them is freed.
 #[test]
-fn g7_garbage_beside_what_a_push_found_is_freed() {
+fn g7_garbage_between_leased_chunks_is_freed() {
     let fixture = Fixture::new();
     let (gone, wanted) = (nar_of(&noise(700, 2 << 20)), nar_of(&noise(701, 2 << 20)));
     import_mixed(&fixture, &fixture.store().lease(), [&gone, &wanted]);
@@ -405,15 +403,15 @@ enum Step {
     Publish(u8, u8),
     Remove(u8),
     Collect(bool),
-    /// Begins an upload of this content, in place of the one under way.
+    /// Begins an upload of this content, replacing the current upload.
     Find(u8),
-    /// Ends the upload under way: it becomes this path.
+    /// Publishes the current upload as this path.
     Finish(u8),
     Crash,
     Forget,
 }
 
-/// An upload that has asked for its chunks.
+/// An upload that has checked which chunks are missing.
 struct Upload {
     lease: Lease,
     content: u8,
@@ -435,7 +433,7 @@ impl Upload {
         }
     }
 
-    /// Sends what was missing and publishes; what was found must be there.
+    /// Sends the missing chunks and publishes. The chunks found earlier must still exist.
     fn finish(self, fixture: &Fixture, index: u8) {
         let chunks = chunks_of(&nar_of(&contents(self.content)));
         let mut encoder = FrameEncoder::new();
@@ -477,10 +475,10 @@ fn contents(index: u8) -> Vec<u8> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// G6 (local): after any history, every path reads back whole, what an upload found is there when
-    /// it ends, and once everything is removed nothing is left.
+    /// G6 (local): after any history, every path reads back intact, chunks found by an upload
+    /// survive until it ends, and removing everything leaves nothing.
     #[test]
-    fn any_history_keeps_what_lives_and_leaks_nothing(steps in proptest::collection::vec(step(), 1..25)) {
+    fn any_history_keeps_live_data_and_leaks_nothing(steps in proptest::collection::vec(step(), 1..25)) {
         let mut fixture = Fixture::new();
         let mut model: BTreeMap<u8, u8> = BTreeMap::new();
         let mut upload = None;

@@ -1,9 +1,9 @@
-//! Crashes: the folder as a dying process or machine leaves it.
+//! Recovery from process and machine crashes.
 
 use super::*;
 
-/// Order law: chunks, manifest, row. Wherever the last pack is cut, what remains is whole: a path
-/// whose row survived has its NAR, and the store goes on.
+/// The write order is chunks, manifest, row. However the last pack is truncated, every surviving
+/// path has its NAR and the store keeps working.
 #[test]
 fn a_torn_tail_loses_only_what_was_last() {
     let fixture = Fixture::with(Options {
@@ -96,11 +96,11 @@ fn an_image_taken_at_any_moment_has_all_that_was_acknowledged() {
     });
 }
 
-/// Copies packs while they are written. A copy is not atomic, so what was collected while it ran may
-/// be missing from it; such an image proves nothing and is skipped.
+/// Copies packs while they are written. The copy is not atomic, so an image is skipped if a pack
+/// was collected meanwhile.
 fn image_holds(fixture: &Fixture, acknowledged: &std::sync::Mutex<Vec<NarHash>>) {
     let image = tempfile::tempdir().expect("temporary folder");
-    // What is promised first, so that its packs are among those listed.
+    // Read the acknowledged NARs first, so the listing includes their packs.
     let promised = acknowledged.lock().expect("lock").clone();
     let before = fixture.packs();
     for pack in &before {

@@ -1,4 +1,4 @@
-//! Decay of packs, loss of the index: nothing wrong is served, a re-push heals.
+//! Corrupt packs and lost indexes: bad data is never served, and a re-push heals it.
 
 use attic_store::VerifyOptions;
 
@@ -20,7 +20,7 @@ fn a_flipped_bit_is_never_served_and_a_re_push_heals() {
     for step in 0..24u64 {
         let mut fixture = Fixture::new();
         fixture.publish(1, &nar, &[]);
-        // Half of the time the pack has no footer to be found by.
+        // Half of the runs leave the pack without a footer.
         if step % 2 == 0 {
             fixture.store().close().expect("closes");
         }
@@ -104,7 +104,7 @@ fn verify_finds_damage_and_repair_hides_it() {
     fixture.assert_reads_back(&nar);
 }
 
-/// C7 (local part): packs alone are the truth.
+/// C7 (local part): packs are the only source of truth.
 #[test]
 fn everything_is_rebuilt_from_packs() {
     let mut fixture = Fixture::new();
@@ -172,7 +172,7 @@ fn records_after_a_damaged_header_are_found() {
         fixture.publish(index as u8, nar, &[]);
     }
     fixture.store = None;
-    // The first record starts behind the 32-byte head.
+    // The first record starts after the 32-byte head.
     flip(&fixture.packs()[0].clone(), 40);
     fixture.reopen();
     assert_eq!(
@@ -222,9 +222,9 @@ fn a_second_process_and_a_foreign_format_are_refused() {
     ));
 }
 
-/// The locator table is derived too: a damaged run costs a second look at the packs, no chunk.
+/// A damaged locator run is rebuilt from the packs without losing a chunk.
 #[test]
-fn a_damaged_locator_run_is_made_good_from_the_packs() {
+fn a_damaged_locator_run_is_rebuilt_from_the_packs() {
     let mut fixture = Fixture::new();
     let nars: Vec<Vec<u8>> = (0..4)
         .map(|seed| nar_of(&noise(90 + seed, 600_000)))

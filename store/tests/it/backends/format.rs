@@ -1,17 +1,17 @@
-//! Packs that an earlier version wrote. The files are never edited: what is read here must be
-//! readable for as long as somebody may have such a store.
+//! Golden packs written by an earlier version. Never edit them: they must stay readable while
+//! stores in this format may exist.
 
 use attic_store::FileHash;
 use attic_store::record::{Pin, UploadName};
 
 use super::*;
 
-/// What [`fill`] writes.
+/// The NARs that [`fill`] writes.
 fn nars() -> [Vec<u8>; 3] {
     [
         nar_of(b"hello\n"),
         nar_of(&noise(7, 40_000)),
-        // Many chunks, and few bytes of them.
+        // Many chunks that compress well.
         nar_of(&[noise(8, 9_000), vec![b'x'; 1_500_000], noise(8, 9_000)].concat()),
     ]
 }
@@ -114,7 +114,7 @@ fn packs_of_version_1_read_back() {
     assert_holds_all(&fixture);
 }
 
-/// The files hold what today's store is given here: they can be made anew for the next version.
+/// `fill` reproduces the golden contents, so it can generate the files for the next version.
 #[test]
 fn a_store_filled_alike_holds_the_same() {
     let mut fixture = Fixture::new();

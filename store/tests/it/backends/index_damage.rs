@@ -1,8 +1,8 @@
-//! An index of which bytes changed: whatever they were, every path is there after the next start.
+//! Index corruption: every path survives the next start, whichever bytes changed.
 
 use super::*;
 
-/// A copy of a store, and what it has.
+/// A copy of a store and its expected contents.
 struct Copied {
     dir: TempDir,
     rows: Vec<PathRow>,
@@ -11,7 +11,7 @@ struct Copied {
 }
 
 impl Copied {
-    /// Of a store that was started several times, and that is closed or killed at the end.
+    /// Copies a store that was restarted several times and then closed or killed.
     fn new(is_closed: bool) -> Copied {
         let mut fixture = Fixture::new();
         let nar = nar_of(&noise(70, 50_000));
@@ -67,7 +67,7 @@ impl Copied {
     }
 }
 
-/// Changes a few bytes of the file called like this, none of them behind its end.
+/// Corrupts a few non-zero bytes of the file whose name starts with `name`.
 fn change(index: &Path, name: &str, seed: u64) {
     let files = fs::read_dir(index).expect("lists").flatten();
     let mut files = files.filter(|file| file.file_name().to_string_lossy().starts_with(name));
@@ -82,7 +82,7 @@ fn change(index: &Path, name: &str, seed: u64) {
 }
 
 #[test]
-fn g8_a_closed_index_of_which_bytes_changed_is_made_again() {
+fn g8_corrupt_closed_index_is_rebuilt() {
     let copied = Copied::new(true);
     for seed in 0..TRIES {
         copied.check(|index| change(index, "db", seed));
@@ -92,9 +92,9 @@ fn g8_a_closed_index_of_which_bytes_changed_is_made_again() {
     }
 }
 
-/// After a power cut it is not known how the files were: sled has to find out.
+/// After a power cut there is no seal, so sled must detect the damage.
 #[test]
-fn g8_the_index_of_a_killed_node_of_which_bytes_changed_is_made_again() {
+fn g8_corrupt_index_of_a_killed_node_is_rebuilt() {
     let copied = Copied::new(false);
     for seed in 0..TRIES {
         copied.check(|index| change(index, "db", seed));
@@ -105,7 +105,7 @@ fn g8_the_index_of_a_killed_node_of_which_bytes_changed_is_made_again() {
 }
 
 #[test]
-fn g8_an_index_that_is_cut_off_or_lacks_a_file_is_made_again() {
+fn g8_truncated_or_incomplete_index_is_rebuilt() {
     let copied = Copied::new(true);
     copied.check(|index| fs::remove_file(index.join("db")).expect("removes"));
     copied.check(|index| fs::remove_dir_all(index).expect("removes"));

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::*;
 
 #[test]
-fn what_is_imported_reads_back_in_both_forms() {
+fn imported_nars_read_back_in_both_forms() {
     let fixture = Fixture::new();
     let mixed = [noise(1, 700_000), vec![b'x'; 2_000_000], noise(2, 10)].concat();
     for contents in [Vec::new(), b"hello".to_vec(), mixed] {
@@ -31,9 +31,9 @@ fn what_is_imported_reads_back_in_both_forms() {
     fixture.verify_is_clean();
 }
 
-/// S9: what a client is sent while it is imported: every chunk, in order, as soon as it is stored.
+/// S9: an import reports each chunk in order as soon as it is stored, for streaming to a client.
 #[test]
-fn s9_an_import_tells_of_chunks_that_can_be_read_then() {
+fn s9_import_reports_chunks_once_readable() {
     let fixture = Fixture::new();
     let nar = nar_of(&noise(5, 5_000_000));
     let (store, lease) = (fixture.store(), fixture.store().lease());
@@ -50,7 +50,7 @@ fn s9_an_import_tells_of_chunks_that_can_be_read_then() {
     assert!(seen == nar, "{} of {} bytes", seen.len(), nar.len());
     assert_eq!(imported.nar_hash, hash_of(&nar));
 
-    // A stream that breaks off has told of some, and is no NAR.
+    // A truncated stream reports some chunks but stores no NAR.
     let cut = nar_of(&noise(6, 5_000_000));
     let mut told = 0;
     let mut source = &cut[..cut.len() - 100];
@@ -280,7 +280,7 @@ fn rows_survive_a_restart() {
 fn a_pin_keeps_as_many_generations_as_it_was_told() {
     let fixture = Fixture::new();
     let pin = |index: u8, keep: u32| {
-        // All in one second: the order is that of setting, not of the clock.
+        // Equal timestamps: pins are ordered by insertion, not by the clock.
         let created_at = 7;
         let pin = Pin {
             cache: cache(),
@@ -323,7 +323,7 @@ fn a_purged_cache_can_be_filled_again() {
     );
 }
 
-/// G9: many publish at once; every one is durable when it returns.
+/// G9: each concurrent publish is durable when it returns.
 #[test]
 fn five_hundred_concurrent_publishes_all_hold() {
     let mut fixture = Fixture::new();
