@@ -1,11 +1,11 @@
-//! Attic's client: the commands of its users, as the requests that it makes of them.
+//! A reimplementation of attic's client for compatibility tests.
 //!
-//! The real one is built on Nix's C++ libraries and is not everywhere to be had. This one shares no
-//! code with it, and nothing with the node: it sends what that one sends, decides what that one decides
-//! in the same order, keeps the same files, and understands the same answers and no others.
+//! The real client needs Nix's C++ libraries and is not available everywhere. This version shares
+//! no code with it or with the node. It sends the same requests, makes the same decisions in the
+//! same order, writes the same files, and accepts exactly the same responses.
 //!
-//! **Source**: attic `b7c9056`, its `client` and `attic/src/api`. Left out is `watch-store`, whose
-//! requests are those of `push`.
+//! **Source**: attic `b7c9056`, `client` and `attic/src/api`. Omits `watch-store`, which sends the
+//! same requests as `push`.
 
 use std::path::PathBuf;
 
@@ -27,7 +27,7 @@ mod push;
 
 /// A user of attic's client, with an empty home at first.
 ///
-/// Caches are named as its users name them: `cache`, at the default server, or `server:cache`.
+/// Caches are named as in attic: `cache` on the default server, or `server:cache`.
 #[derive(Debug)]
 pub struct Attic {
     home: TempDir,
@@ -49,7 +49,7 @@ impl Attic {
 
     /// `attic login server endpoint [token]`. The first server is the default one.
     ///
-    /// **Errors**: a configuration that is none.
+    /// **Errors**: the configuration is malformed.
     pub fn login(&self, server: &str, node: &TestNode, token: Option<&str>) -> Result<()> {
         let endpoint = format!("http://{}", node.address());
         let mut config = Config::load(&self.user_config())?;
@@ -57,10 +57,10 @@ impl Attic {
         config.save(&self.user_config())
     }
 
-    /// `attic use cache`: has Nix substitute from it, by the user's `nix.conf` and `netrc`.
+    /// `attic use cache`: adds the substituter to the user's `nix.conf` and `netrc`.
     ///
-    /// **Errors**: those of [`info`](Attic::info); an answer that names no endpoint or key, or files that
-    /// cannot be understood.
+    /// **Errors**: as [`info`](Attic::info); a response without an endpoint or key; malformed
+    /// files.
     pub fn use_cache(&self, cache: &str) -> Result<()> {
         let config = self.info(cache)?;
         let substituter = config.substituter_endpoint;
@@ -79,7 +79,7 @@ impl Attic {
 
     /// `attic push options… cache paths…`, of the machine's store.
     ///
-    /// **Errors**: the first refusal of a path, once all others were tried; or any before.
+    /// **Errors**: a planning error, or the first failed upload after all paths were tried.
     pub fn push_as<P: AsRef<str>>(&self, push: &Push, cache: &str, paths: &[P]) -> Result<Pushed> {
         let paths: Vec<&str> = paths.iter().map(AsRef::as_ref).collect();
         let (api, cache) = self.resolve(cache)?;
@@ -94,8 +94,8 @@ impl Attic {
         self.place.enter(|| api.create_cache(cache, request))
     }
 
-    /// `attic cache configure cache`. As there, the period for which paths are kept is set each time: to
-    /// the server's own, unless `change` says another.
+    /// `attic cache configure cache`. Like attic, resets the retention period to the server's
+    /// default unless `change` sets it.
     ///
     /// **Errors**: a refusal.
     pub fn configure(&self, cache: &str, change: CacheConfig) -> Result<()> {
@@ -135,5 +135,4 @@ impl Attic {
     }
 }
 
-/// What attic's client does, or why it does not.
 type Result<T> = std::result::Result<T, AtticError>;

@@ -1,7 +1,7 @@
 //! Benchmarks: a release build of the node against static nginx, or against a fixed bound.
 //!
-//! Machines differ, so what counts is a ratio of two measurements of the same run, taken in turns.
-//! Nothing here is a test: a missed figure is printed, not asserted.
+//! Machines differ, so results are ratios of interleaved measurements from the same run. These are
+//! not tests: a missed target is printed, not asserted.
 
 use std::env;
 use std::fmt::{Display, Formatter, Result as FmtResult};
@@ -31,7 +31,7 @@ mod s3;
 mod serve;
 mod upstream;
 
-/// What can be measured.
+/// The available benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Subject {
     /// Everything
@@ -56,11 +56,11 @@ pub enum Subject {
     Dead,
     /// Pushes and substitutions while 2 GiB of garbage among 2 GiB of paths is collected; not among `all`
     Collection,
-    /// What of a million paths has expired, and which packs of a bucket go; not among `all`
+    /// Expiry and bucket GC planning for a million paths; not among `all`
     Plan,
     /// The chunk locator table at 10 M chunks
     Locators,
-    /// What nodes of a cluster do for each other, in network namespaces
+    /// Cluster transfers and replication, in network namespaces
     Mesh,
     /// L1 to a bucket and back; needs Garage (`testnet/scripts/garage.sh`); not among `all`
     S3,
@@ -73,13 +73,13 @@ pub enum Subject {
 /// One line of the results.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
-    /// What was measured.
+    /// Description of the measurement.
     pub what: String,
     /// The figure of the node.
     pub ours: Figure,
-    /// What it is held against.
+    /// The baseline, if any.
     pub against: Option<Against>,
-    /// The bound it should keep, if there is one.
+    /// The target, if any.
     pub wanted: Option<Bound>,
 }
 
@@ -92,16 +92,16 @@ pub struct Figure {
     pub unit: &'static str,
 }
 
-/// The other side of a ratio.
+/// A baseline measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct Against {
-    /// Who.
+    /// Name of the baseline.
     pub name: String,
     /// Its figure, in the same unit.
     pub figure: Figure,
 }
 
-/// What a figure, or its ratio when it has one, should be.
+/// The target for a figure, or for its ratio if it has a baseline.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub enum Bound {
     /// This or more.
@@ -111,7 +111,7 @@ pub enum Bound {
 }
 
 impl Row {
-    /// A figure by itself.
+    /// A row without a baseline.
     fn alone(
         what: impl Into<String>,
         value: f64,
@@ -126,14 +126,14 @@ impl Row {
         }
     }
 
-    /// Our figure divided by the other one.
+    /// The node's figure divided by the baseline.
     pub fn ratio(&self) -> Option<f64> {
         self.against
             .as_ref()
             .map(|against| self.ours.value / against.figure.value)
     }
 
-    /// Whether the bound is kept; `None` without one.
+    /// Whether the target is met; `None` without a target.
     pub fn is_met(&self) -> Option<bool> {
         let value = self.ratio().unwrap_or(self.ours.value);
         self.wanted.map(|bound| match bound {
@@ -143,7 +143,7 @@ impl Row {
     }
 }
 
-/// Measures, one subject after the other, saying on stderr what it is at.
+/// Runs the benchmarks in turn, printing progress to stderr.
 ///
 /// Panics when something that it needs is missing.
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
@@ -175,7 +175,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     rows
 }
 
-/// What `all` means, in the order of measuring.
+/// The benchmarks in `all`, in run order.
 const ORDER: [Subject; 8] = [
     Subject::Nar,
     Subject::Narinfo,
@@ -275,24 +275,24 @@ pub fn write_json(rows: &[Row], file: &Path) -> Result<()> {
     fs::write(file, text + "\n")
 }
 
-/// Says what is being done: a run takes many minutes.
+/// Prints progress, since a run takes many minutes.
 fn say(what: &str) {
     eprintln!("bench: {what}");
 }
 
-/// The one of some measurements that 99 of 100 do not exceed: the greatest of a few.
+/// Equals the maximum for small samples.
 fn percentile_99(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[(values.len() * 99).div_ceil(100) - 1]
 }
 
-/// The middle one of some measurements.
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
 
-/// Builds the program under test when cargo started us; otherwise what lies beside us is measured.
+/// Builds the node when run through cargo; otherwise the binary next to this executable is
+/// measured.
 fn build_release() {
     if cfg!(debug_assertions) {
         panic!("measure a release build: cargo run --release -p testnet");

@@ -1,19 +1,18 @@
-//! Keepers that share a bucket and collect its garbage while everything goes wrong, in virtual time.
+//! Simulates keepers garbage-collecting a shared bucket under faults, in virtual time.
 //!
-//! A [`Setting`] says what goes wrong; [`run`] lets a schedule that follows from one seed happen, ends all
-//! trouble, and says in an [`Outcome`] what was measured and what was wrong. One seed gives one run.
+//! A [`Setting`] selects the faults. [`run`] executes the schedule of one seed, stops all faults,
+//! and returns measurements and violations in an [`Outcome`]. Runs are deterministic.
 //!
-//! What runs here is what a keeper runs: directories folded from signed logs, journals, plans, writers and
-//! collectors of `attic-p2p`. What is modelled is what a node has around them: the bucket, whose answers get
-//! lost, and which does late what was asked of it; how logs get about; and the order in which a node's drivers
-//! ask (`writing`, `collecting`).
+//! The directories, signed logs, journals, plans, writers and collectors are the real code of
+//! `attic-p2p`. Their environment is modelled: a bucket that loses responses and applies requests
+//! late, log replication, and the request order of a node's drivers (`writing`, `collecting`).
 //!
-//! Two things must hold, whatever happens (`oracle`):
+//! `oracle` checks two invariants:
 //!
-//! - at every moment the bucket has all chunks of every record that lives and was called durable, by one of
+//! - at all times, the bucket has all chunks of every live record marked durable, through one of
 //!   the references in its journals;
-//! - once nothing goes wrong any more, it soon has no pack that no living record refers to, and every living
-//!   record of which somebody has the bytes is durable.
+//! - soon after faults stop, every pack is referenced by a live record, and every live record whose
+//!   data some member holds is durable.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -40,23 +39,23 @@ mod oracle;
 mod setting;
 mod writing;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Which schedule it was.
+    /// The seed of the schedule.
     pub seed: u64,
-    /// A hash of all that happened.
+    /// A hash of all events.
     pub trace: [u8; 32],
-    /// What was measured.
+    /// Event counts.
     pub counts: Counts,
-    /// What was wrong.
+    /// Violated invariants.
     pub violations: Vec<Violation>,
 }
 
-/// What happened how often.
+/// Event counts of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Records called durable.
+    /// Records marked durable.
     pub durable: u64,
     /// Packs that were deleted.
     pub deleted: u64,
@@ -64,16 +63,16 @@ pub struct Counts {
     pub saved: u64,
     /// Requests whose answer was lost.
     pub lost: u64,
-    /// Keepers that went down amid their work.
+    /// Keeper crashes.
     pub crashes: u64,
-    /// Records that were written anew, without packs of which little was needed.
+    /// Records rewritten out of sparse packs.
     pub rewritten: u64,
-    /// Keepers that began with what the bucket has.
+    /// Keepers restored from the bucket.
     pub restored: u64,
 }
 
 impl Counts {
-    /// Of several runs together.
+    /// Sums the counts of several runs.
     pub fn sum(of: impl IntoIterator<Item = Counts>) -> Counts {
         of.into_iter().fold(Counts::default(), |sum, one| Counts {
             durable: sum.durable + one.durable,
@@ -106,7 +105,7 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Lets one schedule happen.
+/// Runs one schedule.
 pub fn run(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> Outcome {
     let mut world = World::new(setting, seed, mutant);
     world.make_trouble();
@@ -121,7 +120,7 @@ pub fn run(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> Outcome {
     }
 }
 
-/// Lets schedules of `seeds` seeds from `first` on happen, some at a time; their outcomes in order.
+/// Runs `seeds` schedules in parallel, starting at seed `first`. Outcomes are ordered by seed.
 pub fn run_seeds(
     setting: &Setting,
     first: u64,
@@ -148,9 +147,9 @@ pub fn run_seeds(
     outcomes
 }
 
-/// A member's place in the world.
+/// Index into `World::members`.
 type Index = usize;
-/// A path's place among all that there are.
+/// Index into `World::things`.
 type ThingIndex = usize;
 /// A chunk, by its number.
 type Chunk = u32;
@@ -161,7 +160,7 @@ struct Thing {
     chunks: Vec<Chunk>,
 }
 
-/// Everything there is.
+/// The whole simulation state.
 struct World {
     setting: Setting,
     mutant: Option<Mutant>,
@@ -172,32 +171,32 @@ struct World {
     things: Vec<Thing>,
     bucket: Bucket,
     truth: Truth,
-    /// Those on one side of a wall.
+    /// Members on one side of the partition.
     wall: BTreeSet<Index>,
-    /// Whether all trouble is over.
+    /// Whether fault injection has ended.
     is_quiet: bool,
     counts: Counts,
     trace: blake3::Hasher,
 }
 
-/// Something that is going to happen.
+/// A scheduled event.
 #[derive(Debug)]
 enum Happening {
-    /// Somebody pushes or removes a path.
+    /// A member pushes or removes a path.
     Act,
-    /// Two exchange logs.
+    /// Random pairs of members exchange logs.
     Exchange,
-    /// Something goes wrong.
+    /// A fault is injected.
     Trouble,
-    /// A keeper goes on with making paths durable.
+    /// A keeper's next step in making paths durable.
     Write { who: Index, life: u64 },
-    /// A keeper goes on with collecting.
+    /// A keeper's next collection step.
     Collect { who: Index, life: u64 },
-    /// A request takes effect of which nobody was told.
+    /// An unacknowledged request takes effect.
     Land(Request),
-    /// Who was away is back.
+    /// A sleeping or crashed member returns.
     Back { who: Index },
-    /// A wall comes down.
+    /// The partition heals.
     Heal,
 }
 
@@ -230,7 +229,7 @@ impl World {
         }
         let config = world.charter.config();
         world.say(0, &[config]);
-        // All know each other before anything goes wrong.
+        // Sync membership before any fault.
         world.exchange_all();
         for who in 0..count {
             world.start(who);
@@ -262,13 +261,13 @@ impl World {
         self.mutant == Some(mutant)
     }
 
-    /// A span between these.
+    /// A random duration in `least..=most`.
     fn between(&mut self, least: Duration, most: Duration) -> Duration {
         let spread = (most - least).as_millis() as u64 + 1;
         least + Duration::from_millis(self.random.below(spread))
     }
 
-    /// The troubled time.
+    /// Runs the fault phase.
     fn make_trouble(&mut self) {
         self.agenda.after(ACT_EVERY, Happening::Act);
         self.agenda.after(TROUBLE_EVERY, Happening::Trouble);
@@ -278,7 +277,7 @@ impl World {
         self.happen_until(self.troubled());
     }
 
-    /// How long things go wrong. An outage comes on top, so that there is time after it.
+    /// Length of the fault phase, extended so that it continues after an outage.
     fn troubled(&self) -> Duration {
         TROUBLED + self.setting.outage
     }
@@ -341,7 +340,7 @@ impl World {
         member.state == State::Up && member.life == life
     }
 
-    /// Somebody pushes something new, or again, or removes something.
+    /// A random member pushes a new path, pushes a path again, or removes a path.
     fn act(&mut self) {
         let who = self.random.below(self.members.len() as u64) as usize;
         if self.members[who].state != State::Up {
@@ -364,7 +363,7 @@ impl World {
         }
     }
 
-    /// A path, some of whose chunks others have, too.
+    /// Creates a path that may share chunks with other paths.
     fn make_thing(&mut self) -> ThingIndex {
         let number = self.things.len();
         let all = self.truth.chunks;
@@ -406,7 +405,7 @@ impl World {
         }
     }
 
-    /// A member that may not write removes what others pushed, and says what nobody has.
+    /// A member without write access removes others' paths and publishes forged paths.
     fn lie(&mut self, who: Index) {
         if !self.things.is_empty() {
             let thing = self.random.below(self.things.len() as u64) as usize;
@@ -417,7 +416,7 @@ impl World {
         self.say(who, &[Record::Path(forged)]);
     }
 
-    /// Lets a member say records: it knows them from then on, and so does the truth.
+    /// Appends records to a member's log and to the oracle.
     fn say(&mut self, who: Index, records: &[Record]) {
         let clock = self.own_time(who) * 1000;
         let (first, segment) = self.members[who].write(clock, records);
@@ -433,7 +432,7 @@ impl World {
         }
     }
 
-    /// Until nobody has anything new.
+    /// Exchanges logs until all connected members converge.
     fn exchange_all(&mut self) {
         let count = self.members.len();
         for _ in 0..count {
@@ -494,7 +493,7 @@ impl World {
         }
     }
 
-    /// A new keeper begins with what the bucket has.
+    /// Adds a keeper restored from the bucket.
     fn restore(&mut self) {
         let who = self.members.len();
         if who == MEMBERS_MAX {
@@ -513,7 +512,7 @@ impl World {
         self.start(who);
     }
 
-    /// A member goes down; what its disk has stays.
+    /// Crashes a member, preserving its disk state.
     fn crash(&mut self, who: Index) {
         self.counts.crashes += 1;
         let member = &mut self.members[who];
@@ -528,7 +527,7 @@ impl World {
 
     fn come_back(&mut self, who: Index) {
         match self.members[who].state {
-            // It goes on where it was: what it was about to do waited.
+            // Resume any suspended work.
             State::Asleep | State::Down => {
                 self.members[who].state = State::Up;
                 self.members[who].life += u64::from(self.members[who].keeper.is_some());
@@ -549,8 +548,8 @@ impl World {
         self.agenda.after(later, Happening::Collect { who, life });
     }
 
-    /// Ends all trouble, and lets keepers do their work. Who is gone for good stays a member: nobody has
-    /// to take it out for that.
+    /// Stops all faults and lets keepers finish. Dead members are not revoked: collection must
+    /// succeed regardless.
     fn settle(&mut self) {
         self.is_quiet = true;
         self.wall.clear();
@@ -561,7 +560,7 @@ impl World {
         if self.setting.exchange_every.is_none() {
             self.agenda.after(Duration::ZERO, Happening::Exchange);
         }
-        // By then even what nobody named is old.
+        // Long enough for even never-referenced packs to age out.
         self.happen_until(self.troubled() + SETTLING);
         if self.truth.violations.is_empty() {
             self.forget_unheard();
@@ -569,8 +568,8 @@ impl World {
         }
     }
 
-    /// Has the truth do without what those said who are gone for good, and nobody heard who is left: it
-    /// cannot be heeded.
+    /// Drops from the oracle the segments of dead members that no survivor received, since no
+    /// keeper can act on them.
     fn forget_unheard(&mut self) {
         let (gone, left): (Vec<&Member>, Vec<&Member>) =
             { self.members.iter() }.partition(|member| member.state == State::Dead);
@@ -583,14 +582,14 @@ impl World {
 }
 
 const MEMBERS_MAX: usize = 12;
-/// How long things go wrong, but for an outage.
+/// Length of the fault phase, excluding an outage.
 const TROUBLED: Duration = Duration::from_secs(30 * 60);
-/// How long it takes at most until nothing is left to be done.
+/// Upper bound on the time to finish all work.
 const SETTLING: Duration = Duration::from_secs(4 * 24 * 60 * 60);
-/// How often logs are exchanged when nothing goes wrong.
+/// Log exchange interval after the fault phase.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(10 * 60);
 const ACT_EVERY: Duration = Duration::from_secs(15);
 const TROUBLE_EVERY: Duration = Duration::from_secs(45);
 const SLEEP_LEAST: Duration = Duration::from_secs(120);
-/// How often a keeper collects in troubled times.
+/// Collection interval during the fault phase.
 const COLLECT_EVERY: Duration = Duration::from_secs(40);

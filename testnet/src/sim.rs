@@ -1,21 +1,20 @@
-//! A whole cluster in one thread, in virtual time: the machines of `attic-p2p` under any weather.
+//! Simulates a cluster of `attic-p2p` state machines on one thread, in virtual time.
 //!
-//! A [`Scenario`] says who is there, what lies between them and what happens; [`run`] lets it happen
-//! and says in an [`Outcome`] what was measured and what was wrong. One seed gives one run, to the
-//! last message: [`Outcome::trace`] is the same wherever and however often it is run.
+//! A [`Scenario`] defines the hosts, network and steps. [`run`] executes it and returns
+//! measurements and violations in an [`Outcome`]. Runs are deterministic: a seed gives the same
+//! [`Outcome::trace`] on every machine.
 //!
-//! What runs here is what a node runs: replica, directory and log comparison, membership and its
-//! gate, downloads and answering, with real keys, certificates and signatures. What is modelled is
-//! what a node has around them: connections, gossipsub, disks, clocks, the local store, and chunks,
-//! of which only the length and the truth about them travel.
+//! The replica, directory, log comparison, membership gate, fetching and serving are the node's
+//! real code, with real keys, certificates and signatures. Connections, gossipsub, disks, clocks
+//! and the local store are modelled. Chunks carry only their length and true identity.
 //!
-//! - `agenda` is virtual time, `link` what lies between hosts, `disk` what they keep;
-//! - `host` holds what the drivers of a node would; `connect`, `gossip`, `logs`, `exchange`,
-//!   `sources` and `serving` are these drivers;
-//! - `script` acts out a scenario, `byzantine` misbehaves, `mutant` says how nodes can be
-//!   broken on purpose;
-//! - `oracle` looks whether all that must hold holds; `tally` measures;
-//! - `batch` runs many seeds, `report` shows what came of it.
+//! - `agenda` models time, `link` the network, `disk` storage;
+//! - `host` holds a node's driver state; `connect`, `gossip`, `logs`, `exchange`, `sources` and
+//!   `serving` are the drivers;
+//! - `script` executes a scenario, `byzantine` implements misbehaviour, `mutant` lists deliberate
+//!   bugs;
+//! - `oracle` checks invariants; `tally` measures;
+//! - `batch` runs many seeds, `report` formats the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,7 +65,7 @@ mod sources;
 mod tally;
 mod world;
 
-/// Lets a scenario happen.
+/// Runs a scenario.
 pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
     let mut world = found(scenario, options);
     world.plan(scenario);
@@ -74,7 +73,7 @@ pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
     conclude(scenario, options, world)
 }
 
-/// The world before the first step: everybody who is there has just started, and knows who else is.
+/// The initial world: all present hosts have just started and know each other.
 fn found(scenario: &Scenario, options: &Options) -> World {
     let count = options
         .nodes
@@ -142,8 +141,7 @@ fn found(scenario: &Scenario, options: &Options) -> World {
     world
 }
 
-/// What the logs of a cluster say before a scenario begins: a certificate in each, the cache in the
-/// first.
+/// The initial logs: a certificate in each, and the cache configuration in the first.
 fn first_words(charter: &Charter, count: usize, absent: &[Index], manners: &[Manner]) -> MemoryLog {
     let mut log = MemoryLog::default();
     let cluster = charter.genesis.cluster_id();
@@ -221,7 +219,7 @@ fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome
     }
 }
 
-/// The figures that have a bound; one that was not measured breaks any bound.
+/// The figures with a bound. An unmeasured figure violates its bound.
 fn bounds<'a>(
     scenario: &'a Scenario,
     scale: Scale,
@@ -247,11 +245,11 @@ fn bounds<'a>(
     })
 }
 
-/// At most a thousand of them, evenly.
+/// Downsamples evenly to at most a thousand values.
 fn thinned(samples: Vec<f64>) -> Vec<f64> {
     let step = samples.len().div_ceil(1_000).max(1);
     samples.into_iter().step_by(step).collect()
 }
 
-/// Makes the world's choices differ from the keys'.
+/// Separates the world's randomness from key derivation.
 const SALT: u64 = 0x5eed_0f17_4e11_a3c5;

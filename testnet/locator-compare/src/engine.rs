@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use crate::keys::{Id, Pack, Value};
 
-/// What a locator table must do; durability is not asked for, since packs are the truth.
+/// A locator table. Durability is not required, since packs are the source of truth.
 pub trait Table {
     /// Inserts all entries of one pack.
     fn insert_pack(&mut self, pack: Pack, entries: &[(Id, Value)]) -> Result<(), Box<dyn Error>>;

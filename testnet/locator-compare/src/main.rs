@@ -6,8 +6,8 @@
 //! uniform bytes, values 28, inserted 500 at a time; no durability is asked for. Each engine has
 //! 16 MiB of cache, `redb-large` 64. Lookups are random, from one thread, with a warm page cache.
 //!
-//! Measured on two cores that did other work besides, the calmest run of each; the rate a CPU second
-//! is that of a loaded machine and the fairest comparison.
+//! Measured on two shared cores, taking the least disturbed run of each engine. The rate per CPU
+//! second comes from a loaded machine and is the fairest comparison.
 //!
 //! | 10 M chunks | wanted | sled 0.34.7 | fjall 3.1.13 | fjall-pinned | redb 4.6.0 | runs |
 //! |---|---|---|---|---|---|---|
@@ -22,11 +22,11 @@
 //! | s to open after a crash | ≤ 2 | – | – | 0.44 | 2.7 | 0.018 |
 //! | MiB on disk | | 213 at 1 M | 654 | 652 | 1,038 | 472 |
 //!
-//! sled was stopped at 6 M keys for its memory. fjall hangs for ever with one worker thread once a
-//! fast writer has filled the worker's queue. redb comes closest: it is over the limit only when it
-//! opens after a crash, and a table lost is back after six minutes, not half a minute. None of them
-//! knows packs: several copies of a chunk need keys of chunk and pack and a range query each, and a
-//! deleted pack needs a deletion an entry.
+//! sled was stopped at 6 M keys because of its memory use. With one worker thread, fjall hangs once
+//! a fast writer fills the worker's queue. redb comes closest: it only misses the limit for opening
+//! after a crash, and rebuilding a lost table takes six minutes instead of 30 seconds. None of them
+//! models packs: multiple copies of a chunk need (chunk, pack) keys and range queries, and deleting
+//! a pack takes one deletion per entry.
 
 mod engine;
 mod keys;
@@ -122,7 +122,7 @@ fn read(engine: Engine, dir: &Path, keys: u64) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Adds packs beyond `keys` and dies, to see how the next `read` opens that.
+/// Adds packs beyond `keys` and aborts, so the next `read` measures crash recovery.
 fn crash(engine: Engine, dir: &Path, keys: u64) -> Result<(), Box<dyn Error>> {
     let mut table = engine.open(dir)?;
     for pack in 0..CRASH_PACKS {
@@ -140,7 +140,7 @@ fn insert_pack(table: &mut dyn Table, pack: u64) -> Result<(), Box<dyn Error>> {
     table.insert_pack(pack_id(pack), &entries)
 }
 
-/// Lookups in a second, by the clock and by the CPU time they took.
+/// Lookups per wall-clock second and per CPU second.
 fn rate(mut lookup: impl FnMut(u64) -> Result<(), Box<dyn Error>>) -> Result<Rate, Box<dyn Error>> {
     let (started, cpu) = (Instant::now(), cpu_seconds()?);
     for n in 0..LOOKUPS {

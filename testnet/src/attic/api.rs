@@ -1,4 +1,4 @@
-//! The requests of attic's client, header by header, and the answers that it can read.
+//! The exact requests of attic's client, and the responses it can parse.
 
 use std::io::{self, Read};
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::http::{Connection, Request, Response};
 /// Why a command of attic's client failed.
 #[derive(Debug, Error)]
 pub enum AtticError {
-    /// The server said no as attic's servers do.
+    /// An error response in attic's format.
     #[error("{status}: {}: {}", refusal.error, refusal.message)]
     Refused {
         /// Status of the answer.
@@ -23,16 +23,16 @@ pub enum AtticError {
         /// Its body.
         refusal: Refusal,
     },
-    /// The server said no in other words.
+    /// An error response in another format.
     #[error("HTTP {0}: {1}")]
     Unstructured(u16, String),
-    /// The answer is not what attic's client can read.
+    /// Attic's client could not parse the response.
     #[error("{1} in {0:?}")]
     Unreadable(String, #[source] serde_json::Error),
-    /// The answer lacks what the client needs.
+    /// The response lacks a required field.
     #[error("the server did not tell {0}")]
     Untold(&'static str),
-    /// A file of the user, or a setting in it, is of no use.
+    /// A user file or setting is invalid.
     #[error("{0}")]
     Config(String),
     /// No answer, or a store path that cannot be read.
@@ -40,42 +40,42 @@ pub enum AtticError {
     Io(#[from] io::Error),
 }
 
-/// Body of an answer that says no.
+/// Body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Refusal {
     /// The status again.
     pub code: u16,
     /// Kind of the error, in one word.
     pub error: String,
-    /// What people are shown.
+    /// Human-readable message.
     pub message: String,
 }
 
-/// Settings of a cache, as they are asked for and as they are changed. What is absent stays as it is.
+/// Cache settings, for both reads and updates. An update leaves absent fields unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheConfig {
-    /// The key to sign with; never told.
+    /// The signing key; requests only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keypair: Option<KeypairConfig>,
-    /// URL for `substituters`; only told.
+    /// URL for `substituters`; responses only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub substituter_endpoint: Option<String>,
-    /// Where to send further requests; only told.
+    /// URL for further requests; responses only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api_endpoint: Option<String>,
-    /// `name:base64`; only told.
+    /// `name:base64`; responses only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_key: Option<String>,
-    /// Whether everybody may read it.
+    /// Whether reading needs no token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_public: Option<bool>,
     /// The store directory of its paths.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store_dir: Option<String>,
-    /// Nix asks caches with lower ones first.
+    /// Substituter priority; lower is queried first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<i32>,
-    /// Clients leave out paths that a key of such a name signed.
+    /// Clients skip paths signed by keys with these names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_cache_key_names: Option<Vec<String>>,
     /// How long paths are kept.
@@ -83,39 +83,39 @@ pub struct CacheConfig {
     pub retention_period: Option<RetentionPeriod>,
 }
 
-/// A key to be used from now on.
+/// The source of a new signing key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeypairConfig {
-    /// One that the server makes.
+    /// The server generates the key.
     Generate,
 }
 
-/// How long a path is kept that nobody uses.
+/// How long unused paths are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetentionPeriod {
-    /// As long as the server keeps all others.
+    /// The server's default.
     Global,
-    /// So many seconds; 0 is for ever.
+    /// Seconds; 0 is forever.
     Period(u32),
 }
 
-/// A cache to be made.
+/// A request to create a cache.
 #[derive(Clone, Debug, Serialize)]
 pub struct CreateCache {
     /// The key to sign with.
     pub keypair: KeypairConfig,
-    /// Whether everybody may read it.
+    /// Whether reading needs no token.
     pub is_public: bool,
     /// The store directory of its paths.
     pub store_dir: String,
-    /// Nix asks caches with lower ones first.
+    /// Substituter priority; lower is queried first.
     pub priority: i32,
-    /// Clients leave out paths that a key of such a name signed.
+    /// Clients skip paths signed by keys with these names.
     pub upstream_cache_key_names: Vec<String>,
 }
 
 impl Default for CreateCache {
-    /// What `attic cache create` asks for when nothing else is said.
+    /// The defaults of `attic cache create`.
     fn default() -> CreateCache {
         CreateCache {
             keypair: KeypairConfig::Generate,
@@ -127,24 +127,24 @@ impl Default for CreateCache {
     }
 }
 
-/// What an upload says about its NAR.
+/// Metadata of an uploaded NAR.
 #[derive(Clone, Debug, Serialize)]
 pub struct NarInfo {
-    /// The cache to put it into.
+    /// The target cache.
     pub cache: String,
     /// Hash part of the store path.
     pub store_path_hash: String,
-    /// The store path, whole.
+    /// The full store path.
     pub store_path: String,
     /// Base names of the paths it refers to.
     pub references: Vec<String>,
-    /// Never said.
+    /// Never set by the client.
     pub system: Option<String>,
-    /// Never said.
+    /// Never set by the client.
     pub deriver: Option<String>,
     /// Signatures that the client's store has.
     pub sigs: Vec<String>,
-    /// Content address, if that names the path.
+    /// Set for content-addressed paths.
     pub ca: Option<String>,
     /// `sha256:` and 64 hexadecimal digits.
     pub nar_hash: String,
@@ -152,23 +152,23 @@ pub struct NarInfo {
     pub nar_size: u64,
 }
 
-/// What came of an upload.
+/// The result of an upload.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Uploaded {
-    /// In one word.
+    /// Whether the NAR was new.
     pub kind: UploadedKind,
-    /// Bytes of the NAR as it is kept.
+    /// Stored size of the NAR in bytes.
     pub file_size: Option<u64>,
-    /// Part of it that was there already, from 0 to 1.
+    /// Fraction of the NAR that was already stored, from 0 to 1.
     pub frac_deduplicated: Option<f64>,
 }
 
-/// What became of the NAR of an upload.
+/// Whether an uploaded NAR was new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum UploadedKind {
-    /// It was stored.
+    /// The NAR was stored.
     Uploaded,
-    /// It was there already.
+    /// The server already had the NAR.
     Deduplicated,
 }
 
@@ -183,7 +183,7 @@ struct MissingPaths {
     missing_paths: Vec<StorePathHash>,
 }
 
-/// A server, and what it is shown.
+/// A server endpoint and its token.
 #[derive(Clone, Debug)]
 pub struct Api {
     endpoint: Url,
@@ -193,7 +193,7 @@ pub struct Api {
 impl Api {
     /// The server at this URL.
     ///
-    /// **Errors**: no URL.
+    /// **Errors**: the URL is invalid.
     pub fn new(endpoint: &str, token: Option<&str>) -> Result<Api> {
         Ok(Api {
             endpoint: parse(endpoint)?,
@@ -201,9 +201,9 @@ impl Api {
         })
     }
 
-    /// The same server at the URL that it wants to be asked at.
+    /// Switches to the API endpoint that the server advertises.
     ///
-    /// **Errors**: no URL.
+    /// **Errors**: the URL is invalid.
     pub fn at(self, endpoint: &str) -> Result<Api> {
         Ok(Api {
             endpoint: parse(endpoint)?,
@@ -211,7 +211,7 @@ impl Api {
         })
     }
 
-    /// What the server is shown.
+    /// The token sent to the server.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
     }
@@ -270,11 +270,11 @@ impl Api {
         Ok(answer.missing_paths)
     }
 
-    /// Uploads a path whose NAR is `nar`. What is said about it goes into a header; into the body before
-    /// the NAR when it is long, or when that is forced.
+    /// Uploads a path. `info` goes in a header, or in the body before `nar` if it is long or
+    /// `force_preamble` is set.
     ///
-    /// **Errors**: a refusal, or an answer that does not say what came of it. Attic's client would take
-    /// that for success, but a server has no reason to keep it back.
+    /// **Errors**: a refusal, or a response without a result. Attic's client treats the latter as
+    /// success, but a server has no reason to omit the result.
     pub fn upload_path(
         &self,
         info: &NarInfo,
@@ -296,7 +296,7 @@ impl Api {
         read(&accept(answer)?)
     }
 
-    /// Sends the request that `make` makes of its target.
+    /// Builds a request for `path` with `make` and sends it.
     fn send(&self, path: String, make: impl FnOnce(&str) -> Request) -> Result<Response> {
         let (target, address) = self.locate(&path)?;
         accept(self.dress(make(&target)).send(address)?)
@@ -313,7 +313,7 @@ impl Api {
         Ok((url.path().to_owned(), *address.map_err(io::Error::from)?))
     }
 
-    /// With the headers of every request.
+    /// Adds the common headers.
     fn dress(&self, request: Request) -> Request {
         let request = request
             .header("accept", "*/*")
@@ -338,7 +338,7 @@ fn json(body: &impl Serialize) -> Result<String> {
     serde_json::to_string(body).map_err(|error| AtticError::Config(error.to_string()))
 }
 
-/// The answer itself if it is no refusal.
+/// Converts a non-2xx response to an error.
 fn accept(answer: Response) -> Result<Response> {
     if (200..300).contains(&answer.status) {
         return Ok(answer);
@@ -363,5 +363,5 @@ fn no_url(text: &str, error: url::ParseError) -> AtticError {
     AtticError::Config(format!("{text:?}: {error}"))
 }
 
-/// Bytes of JSON from which on it goes before the NAR.
+/// JSON of at least this many bytes is sent as a preamble.
 const PREAMBLE_THRESHOLD: usize = 4 << 10;

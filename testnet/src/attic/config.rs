@@ -1,4 +1,4 @@
-//! `~/.config/attic/config.toml`: servers and what they are shown.
+//! `~/.config/attic/config.toml`: servers and their tokens.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{AtticError, Result};
 
-/// The whole file.
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]
 pub(super) struct Config {
     #[serde(rename = "default-server")]
@@ -17,7 +16,6 @@ pub(super) struct Config {
     servers: BTreeMap<String, Server>,
 }
 
-/// One server.
 #[derive(Debug, PartialEq, Deserialize, Serialize)]
 pub(super) struct Server {
     pub(super) endpoint: String,
@@ -25,7 +23,7 @@ pub(super) struct Server {
 }
 
 impl Config {
-    /// What a user has configured; nothing at first.
+    /// Returns an empty configuration if the file is unreadable.
     pub(super) fn load(user_config: &Path) -> Result<Config> {
         let Ok(text) = fs::read_to_string(file(user_config)) else {
             return Ok(Config::default());

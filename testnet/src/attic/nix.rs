@@ -1,4 +1,4 @@
-//! What `attic use` writes for Nix: `nix.conf` and `netrc` of the user.
+//! The user's `nix.conf` and `netrc`, as written by `attic use`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use url::{Host, Url};
 
 use super::{AtticError, Result};
 
-/// Has Nix substitute from a cache, and show its server a token.
+/// Adds a substituter, and its token if given.
 pub(super) fn use_cache(
     user_config: &Path,
     substituter: &str,
@@ -44,7 +44,7 @@ pub(super) fn write_private(file: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Puts a value at the front of a list; a list that was not there ends in `tail`.
+/// Prepends a value to a list. A missing list defaults to `tail`.
 fn prepend(lines: &mut Vec<String>, key: &str, value: &str, tail: &str) {
     set(lines, key, |list| match list {
         Some(list) if list.split(' ').any(|item| item == value) => list.to_owned(),
@@ -52,7 +52,7 @@ fn prepend(lines: &mut Vec<String>, key: &str, value: &str, tail: &str) {
     });
 }
 
-/// Replaces the value of a setting by what `change` makes of it.
+/// Applies `change` to the value of a setting.
 fn set(lines: &mut Vec<String>, key: &str, change: impl FnOnce(Option<&str>) -> String) {
     let value = |line: &String| {
         let (name, value) = line.split_once('=')?;
@@ -67,7 +67,7 @@ fn set(lines: &mut Vec<String>, key: &str, change: impl FnOnce(Option<&str>) -> 
     }
 }
 
-/// A netrc with the token of a host: one for all caches and ports there.
+/// Sets a host's token in a netrc. All caches and ports of the host share it.
 fn with_token(netrc: &str, host: &Host<&str>, token: &str) -> String {
     let mut machines: BTreeMap<&str, &str> = BTreeMap::new();
     let mut words = netrc.split_whitespace();

@@ -19,24 +19,24 @@ use crate::served::hash_part;
 pub struct Push {
     /// `--no-closure`: only the paths that are named.
     pub no_closure: bool,
-    /// `--ignore-upstream-cache-filter`: also what an upstream cache signed.
+    /// `--ignore-upstream-cache-filter`: also push paths signed upstream.
     pub ignore_upstream_cache_filter: bool,
-    /// `--force-preamble`: what is said about a NAR goes before it, never into a header.
+    /// `--force-preamble`: send metadata before the NAR, never in a header.
     pub force_preamble: bool,
 }
 
-/// What a push did.
+/// The result of a push.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Pushed {
-    /// Paths that were sent, and what came of each.
+    /// The result for each uploaded path.
     pub uploaded: BTreeMap<String, Uploaded>,
-    /// How many were in the cache already.
+    /// Number of paths already cached.
     pub already_cached: usize,
-    /// How many an upstream cache has, by the name of a signature.
+    /// Number of paths skipped because a signature names an upstream key.
     pub in_upstream: usize,
 }
 
-/// What Nix says about a path of its store.
+/// An entry of `nix path-info --json`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ValidPath {
@@ -77,7 +77,7 @@ pub(super) fn push(options: &Push, api: Api, cache: &str, paths: &[&str]) -> Res
     Ok(pushed)
 }
 
-/// The paths to send, in no order that knows of references.
+/// The paths to send, not in reference order.
 fn plan(
     options: &Push,
     api: &Api,
@@ -105,7 +105,7 @@ fn plan(
     Ok(plan)
 }
 
-/// What the machine's Nix knows of `paths`, and of all that they need.
+/// Queries the host's Nix for `paths`, optionally with their closure.
 fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, ValidPath>> {
     let mut args = vec!["path-info", "--json"];
     if closure {
@@ -124,7 +124,7 @@ fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, ValidP
 }
 
 impl ValidPath {
-    /// Whether a signature bears the name of one of these keys. Nobody verifies it.
+    /// Whether a signature names one of these keys. Signatures are not verified.
     fn is_signed_by(&self, keys: &[String]) -> bool {
         let mut names = self.signatures.iter().filter_map(|sig| sig.split_once(':'));
         names.any(|(name, _)| keys.iter().any(|key| key == name))
@@ -147,13 +147,13 @@ impl ValidPath {
 }
 
 fn upload(api: &Api, cache: &str, path: &ValidPath, force_preamble: bool) -> Result<Uploaded> {
-    // A client of its own: several run at once, and each writes its configuration.
+    // Uploads run concurrently and each client writes its configuration, so use a separate client.
     let nix = NixClient::host();
     let mut dump = nix.command("nix-store", &["--dump", &path.path]);
     let mut dump = dump.stdout(Stdio::piped()).spawn()?;
     let nar = dump.stdout.take().expect("it is piped");
     let uploaded = api.upload_path(&path.nar_info(cache), nar, force_preamble);
-    // Ends early, with its pipe, when the server wanted no more.
+    // The dump ends on a broken pipe if the server stopped reading.
     let ended = dump.wait()?;
     if uploaded.is_ok() && !ended.success() {
         return Err(io::Error::other(format!("nix-store --dump {}: {ended}", path.path)).into());

@@ -1,5 +1,4 @@
-//! What clients notice of a collection: pushes and substitutions while half of every pack is garbage that is
-//! taken out.
+//! Push and substitution latency during a collection in which half of every pack is garbage.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -125,7 +124,7 @@ fn millis(value: f64) -> Figure {
     Figure { value, unit: "ms" }
 }
 
-/// Of paths that stay and paths that go.
+/// Pairs of one live and one dead path.
 const PAIRS: usize = 2000;
 const LEN: usize = 1 << 20;
 const QUIET: Duration = Duration::from_secs(20);

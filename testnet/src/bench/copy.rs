@@ -1,4 +1,4 @@
-//! What a person waits for: `nix copy --from` into an empty store.
+//! End-to-end time of `nix copy --from` into an empty store.
 
 use std::fs;
 use std::path::Path;
@@ -54,13 +54,13 @@ pub(super) fn copy(repeat: u32) -> Vec<Row> {
                     unit: "s",
                 },
             }),
-            // The best of them is what counts.
+            // The target applies to the fastest baseline.
             wanted: (rank == 0).then_some(Bound::AtMost(1.05)),
         });
     rows.collect()
 }
 
-/// A binary cache in files, made by Nix, and kept: xz takes minutes.
+/// A file-based binary cache written by Nix. Reused across runs, because xz takes minutes.
 pub(super) struct StaticCache {
     compression: &'static str,
     pub(super) nginx: Nginx,
@@ -82,7 +82,7 @@ impl StaticCache {
     }
 }
 
-/// Fills a static cache and gives the key that signed it, which marks it as complete.
+/// Fills a static cache and returns its public key. The key file marks the cache as complete.
 fn fill(dir: &Path, closure: &Closure, compression: &str) -> String {
     let _ = fs::remove_dir_all(dir);
     fs::create_dir_all(dir).expect("make a directory");
@@ -114,7 +114,7 @@ pub(super) fn time_copy(url: &str, key: &str, closure: &Closure) -> f64 {
     started.elapsed().as_secs_f64()
 }
 
-/// Lets what was written before reach the disk, so that one copy does not pay for another.
+/// Syncs earlier writes, so they do not slow down the next copy.
 fn flush(file_system: &Path) {
     program::run(Command::new("sync").arg("--file-system").arg(file_system)).succeeds();
 }

@@ -4,23 +4,24 @@ use std::fs;
 
 use rustix::process::Pid;
 
-/// Of this program so far, all threads together.
+/// Includes all threads.
 pub(super) fn of_this_process() -> f64 {
     read("self", 11)
 }
 
-/// Of all programs that this one has started and seen end, theirs included.
+/// Includes all waited-for children and their descendants.
 pub(super) fn of_children() -> f64 {
     read("self", 13)
 }
 
-/// Of another program so far, all threads together.
+/// Includes all threads.
 #[track_caller]
 pub(super) fn of(pid: Pid) -> f64 {
     read(&pid.as_raw_nonzero().to_string(), 11)
 }
 
-/// Two fields of `/proc/<pid>/stat`, counted after the program's name, which may hold anything.
+/// Sums two fields of `/proc/<pid>/stat`, indexed after the program name, which may contain any
+/// character.
 #[track_caller]
 fn read(pid: &str, first: usize) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");

@@ -1,7 +1,7 @@
-//! Row G6: five million chunks that nothing needs any more go in one collection.
+//! Row G6: one collection deletes five million unreferenced chunks.
 //!
-//! They are small, so that they are made in minutes; what a collection does to each does not depend on
-//! its length.
+//! The chunks are small so setup takes only minutes; the work per chunk does not depend on its
+//! length.
 
 use std::env;
 
@@ -15,7 +15,7 @@ use crate::upload::Upload;
 
 use super::{Bound, Row, say};
 
-/// How many thousand chunks, unless `ATTIC_NODE_BENCH_CHUNKS` says otherwise.
+/// Default for `ATTIC_NODE_BENCH_CHUNKS`, in thousands of chunks.
 const THOUSANDS: usize = 5_000;
 
 /// Pushes NARs of a hundred thousand chunks each, removes all but one, and collects.

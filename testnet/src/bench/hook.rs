@@ -29,11 +29,11 @@ pub(super) fn hook() -> Vec<Row> {
         let started = Instant::now();
         let output = hook.output().expect("run the hook");
         let millis = started.elapsed().as_secs_f64() * 1000.0;
-        // It ends well whatever happens.
+        // The hook always exits with 0, so check stderr.
         assert!(output.stderr.is_empty(), "{output:?}");
         millis
     };
-    // Once for the page cache, which has a program that is called at every build.
+    // Warm the page cache, as running after every build would.
     call();
     let millis: Vec<f64> = (0..RUNS).map(|_| call()).collect();
     let queued = fs::read_to_string(queue.join("incoming")).expect("read the queue");

@@ -1,4 +1,4 @@
-//! Row G10 and G6: a NAR that is larger than memory and disk cache, in, out and collected.
+//! Rows G10 and G6: upload, download and collect a NAR larger than memory and disk cache.
 //!
 //! Its contents compress to about an eighth and repeat nothing, so that it has as many chunks as a NAR
 //! of that size has, on an eighth of the disk.
@@ -18,7 +18,7 @@ use crate::served::narinfo_fields;
 
 use super::{Bound, Row, say};
 
-/// How many GiB, unless `ATTIC_NODE_BENCH_GIB` says otherwise.
+/// Default for `ATTIC_NODE_BENCH_GIB`.
 const GIB: u64 = 100;
 
 /// Uploads the NAR as plain Nix would, downloads it, removes its path and collects.
@@ -62,9 +62,9 @@ pub(super) fn huge() -> Vec<Row> {
     ]
 }
 
-/// Sends the NAR of one file of `len` bytes and its narinfo; the store path.
+/// Uploads the NAR of one `len`-byte file and its narinfo. Returns the store path.
 fn upload(node: &TestNode, len: u64) -> Result<String> {
-    // Its name is its hash: it is made twice.
+    // The URL contains the NAR's hash, so the NAR is generated twice.
     let mut hasher = Sha256::new();
     let mut nar_size = 0;
     make(len, |bytes| {
@@ -97,7 +97,7 @@ fn upload(node: &TestNode, len: u64) -> Result<String> {
     Ok(path)
 }
 
-/// Gives the NAR of one file of `len` bytes, the same each time, block by block.
+/// Streams a deterministic NAR of one `len`-byte file.
 fn make(len: u64, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
     let (head, tail) = around(len);
     take(&head)?;
@@ -110,7 +110,7 @@ fn make(len: u64, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
     take(&tail)
 }
 
-/// What a NAR of one file of `len` bytes, a multiple of 8, has before and after them.
+/// The NAR header and trailer for one file. `len` must be a multiple of 8.
 fn around(len: u64) -> (Vec<u8>, Vec<u8>) {
     let mut head = Vec::new();
     for text in ["nix-archive-1", "(", "type", "regular", "contents"] {

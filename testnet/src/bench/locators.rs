@@ -20,7 +20,7 @@ const CHUNKS: u64 = 10_000_000;
 const CHUNKS_PER_PACK: u64 = 500;
 const LOOKUPS: u64 = 1_000_000;
 
-/// What a process that opens a full table and reads it finds.
+/// Measurements from opening and reading a full table.
 #[derive(Debug, Serialize, Deserialize)]
 struct Reading {
     open_seconds: f64,
@@ -100,7 +100,7 @@ pub fn read(dir: &Path) -> String {
     serde_json::to_string(&reading).expect("JSON")
 }
 
-/// Random, and the same each time.
+/// A deterministic pseudo-random id.
 fn id(chunk: u64) -> [u8; 32] {
     let bytes = Seed::new(chunk.wrapping_mul(0x9e37_79b9)).bytes(32);
     bytes.try_into().expect("32 bytes")

@@ -1,4 +1,4 @@
-//! How much memory a NAR needs that is larger than memory should be.
+//! Memory use for a NAR larger than the memory budget.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};

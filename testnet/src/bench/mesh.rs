@@ -1,8 +1,8 @@
-//! What nodes of a cluster do for each other.
+//! Cluster benchmarks.
 //!
-//! Every node is a process on a host of its own: a network namespace whose link `tc` limits to a
-//! rate that the machine can fill, so that the network is what is measured and not the machine.
-//! Times are those of a client that reads from its own node, which begins with nothing.
+//! Each node runs in its own network namespace. `tc` limits the links to a rate the machine can
+//! saturate, so the network is the bottleneck. Times are measured by a client reading from its own,
+//! initially empty node.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -19,7 +19,6 @@ mod faults;
 mod speed;
 mod spread;
 
-/// Everything about clusters.
 pub(super) fn mesh(repeat: u32) -> Vec<Row> {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     say(&format!("load of the machine: {}", load.trim()));
@@ -43,7 +42,7 @@ fn path(name: &str, len: u64) -> String {
     NixClient::host().build(&built).remove(0)
 }
 
-/// So many of them.
+/// Builds `count` incompressible store paths.
 #[track_caller]
 fn paths(name: &str, count: usize, len: u64) -> Vec<String> {
     let path = |number| path(&format!("{name}-{number}"), len);
@@ -92,7 +91,7 @@ fn download(cluster: &Cluster, node: usize, nar: &Nar, midway: impl FnOnce() + S
     })
 }
 
-/// Has nodes fetch NARs, and waits until they are known to hold them.
+/// Fetches the NARs to `nodes` and waits until they are stored.
 #[track_caller]
 fn spread_to(cluster: &Cluster, nodes: &[usize], paths: &[String]) {
     for node in nodes {
@@ -111,14 +110,14 @@ fn spread_to(cluster: &Cluster, nodes: &[usize], paths: &[String]) {
     }
 }
 
-/// A number of a node's `/metrics`.
+/// Reads a mesh metric from a node's `/metrics`.
 #[track_caller]
 fn number(cluster: &Cluster, node: usize, name: &str) -> f64 {
     let name = format!("attic_node_mesh_{name}");
     cluster[node].metric(&name).expect("a number")
 }
 
-/// A figure held against another one of the same unit.
+/// Adds a baseline in the same unit, and a target, to `row`.
 fn against(name: &str, figure: f64, wanted: Bound, row: Row) -> Row {
     let unit = row.ours.unit;
     let figure = Figure {
@@ -135,7 +134,7 @@ fn against(name: &str, figure: f64, wanted: Bound, row: Row) -> Row {
     }
 }
 
-/// Nothing moves but what is asked for.
+/// Disables background replication.
 const ONE_COPY: &str = "[mesh]\nreplicas = 1\n";
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Bytes per second of a link.

@@ -1,4 +1,4 @@
-//! How long it takes to see what of a large cluster is garbage, and in how much memory.
+//! Time and memory needed to find the garbage of a large cluster.
 
 use std::collections::HashMap;
 use std::fs;
@@ -25,10 +25,10 @@ const PATHS: usize = 1_000_000;
 /// Packs that each record needs.
 const NEEDED: u128 = 20;
 const PACKS: u128 = 60_000;
-/// Records of a segment: what fits.
+/// The number of records that fit in a segment.
 const RECORDS: usize = 24;
 
-/// A million paths with twenty million references to packs: what has expired, and which packs go.
+/// Plans expiry and pack deletion for a million paths with twenty million pack references.
 pub(super) fn plan() -> Vec<Row> {
     say("make the log of a million paths");
     let charter = Charter::new(6);
@@ -87,7 +87,7 @@ pub(super) fn plan() -> Vec<Row> {
             uses.insert(path.hash, path.used_at.0, path.references);
         }
     }
-    // Paths refer to the five before them, so all that is old is needed by something that is not.
+    // Each path refers to the five before it, so every old path is reachable from a recent path.
     let expired = uses
         .unused_since(PATHS as u64 / 2, Reach::Closure, [])
         .len();

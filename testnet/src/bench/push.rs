@@ -1,4 +1,4 @@
-//! What a push costs.
+//! The cost of a push.
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
-//! What the bucket costs: how a push becomes durable, and how it comes back to a node that has nothing.
-//! The server, Garage, shares the machine.
+//! Bucket benchmarks: making a push durable, and reading it back on an empty node. The Garage
+//! server runs on the same machine.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -23,7 +23,7 @@ use crate::served::{hash_part, narinfo_fields};
 use super::push::nar_bytes;
 use super::{Against, Bound, Figure, Row, say};
 
-/// L1 to the bucket, and back to another node. Nothing where Garage is not installed.
+/// L1 to the bucket and back to another node. Returns no rows if Garage is not installed.
 pub(super) fn s3() -> Vec<Row> {
     let Some(garage) = Garage::start("bench s3") else {
         return Vec::new();
@@ -115,16 +115,16 @@ pub(super) fn s3() -> Vec<Row> {
     ]
 }
 
-/// How a node that had nothing got L1.
+/// Measurements of reading L1 on an empty node.
 struct ColdRead {
-    /// Seconds until it knew what there is.
+    /// Seconds to rebuild the cluster.
     rebuilt: f64,
-    /// Seconds until it had given all NARs.
+    /// Seconds to serve all NARs.
     took: f64,
     gets: u64,
 }
 
-/// Makes the cluster anew from its bucket and downloads all NARs, one after the other.
+/// Rebuilds the cluster from its bucket and downloads all NARs sequentially.
 fn cold_read(access: &S3Access, endpoint: &str, key: &str, narinfos: &[String]) -> ColdRead {
     let dir = TempDir::new().expect("make a directory");
     let node = TestNode::with_config(&access.config(endpoint, dir.path()));
@@ -152,7 +152,7 @@ fn cold_read(access: &S3Access, endpoint: &str, key: &str, narinfos: &[String]) 
     }
 }
 
-/// How long it takes to push L1 until it is durable, where the way to the bucket is what is slow.
+/// Time to push L1 until it is durable, with the uplink as the bottleneck.
 fn push_over_uplink(access: &S3Access, closure: &Closure) -> Row {
     let server = access.endpoint.trim_start_matches("http://");
     let server = server.parse().expect("the address of the server");
@@ -184,7 +184,7 @@ fn push_over_uplink(access: &S3Access, closure: &Closure) -> Row {
     }
 }
 
-/// Seconds it takes to upload so many bytes in objects of 16 MiB.
+/// Seconds to upload `bytes` in objects of 16 MiB.
 fn upload(access: &S3Access, endpoint: &str, bytes: u64) -> f64 {
     let access = S3Access {
         endpoint: endpoint.to_owned(),

@@ -1,4 +1,4 @@
-//! What a node between Nix and a binary cache elsewhere costs.
+//! The overhead of proxying an upstream cache through a node.
 
 use crate::corpus::Closure;
 use crate::node::TestNode;
@@ -6,8 +6,7 @@ use crate::node::TestNode;
 use super::copy::{StaticCache, time_copy};
 use super::{Against, Bound, Figure, Row, median, say};
 
-/// `nix copy --from` of L1 by way of a node that has nothing, then of the same node again, against the
-/// upstream itself.
+/// `nix copy --from` of L1 through a cold and then a warm node, compared with the upstream itself.
 pub(super) fn upstream(repeat: u32) -> Vec<Row> {
     let closure = Closure::load("L1");
     let measure = |compression| {

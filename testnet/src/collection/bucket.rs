@@ -1,4 +1,4 @@
-//! The bucket: what it has, and what it is asked.
+//! The simulated bucket and its requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use attic_store::PackId;
 
 use super::{Chunk, Happening, World};
 
-/// An object.
 #[derive(Clone, Debug)]
 pub(super) enum Object {
     Pack(Arc<BTreeSet<Chunk>>),
@@ -19,25 +18,25 @@ pub(super) enum Object {
     Condemnations(Arc<Condemnations>),
 }
 
-/// Objects by key, each with when it was written, in seconds since 1970.
+/// Objects by key, with their modification times in Unix seconds.
 #[derive(Debug, Default)]
 pub(super) struct Bucket {
     objects: BTreeMap<String, (Object, u64)>,
 }
 
-/// Something that changes the bucket.
+/// A mutating request.
 #[derive(Clone, Debug)]
 pub(super) enum Request {
     Put(String, Object),
     Delete(String),
 }
 
-/// What whoever asked is told.
+/// The response that the caller sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// It took effect.
+    /// The request took effect.
     Done,
-    /// Nothing: maybe it did, or will.
+    /// No response: the request may have taken effect, or may later.
     None,
 }
 
@@ -119,12 +118,12 @@ impl World {
         Answer::Done
     }
 
-    /// Whether the bucket answers a question that changes nothing.
+    /// Whether a read request succeeds.
     pub(super) fn is_answered(&mut self) -> bool {
         self.is_quiet || !(self.is_out() || self.random.chance(self.setting.refused))
     }
 
-    /// Whether the bucket answers nobody now.
+    /// Whether an outage is in progress.
     fn is_out(&self) -> bool {
         let since = self.agenda.now().checked_sub(OUT_AFTER);
         since.is_some_and(|since| since < self.setting.outage)
@@ -150,9 +149,9 @@ impl World {
     }
 }
 
-/// So long that a pack of one is not a small one.
+/// Large enough that a one-chunk pack does not count as small.
 pub(super) const CHUNK_LEN: u32 = 40 << 20;
-/// When an outage begins: there is something to lose then.
+/// Start of the outage, late enough that there is data to lose.
 const OUT_AFTER: Duration = Duration::from_secs(600);
-/// How late a request takes effect that was not answered.
+/// Maximum delay before an unanswered request takes effect.
 const LATE_MAX: Duration = Duration::from_secs(600);

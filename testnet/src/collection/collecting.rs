@@ -1,4 +1,4 @@
-//! How a keeper collects, request by request: the order in which its driver asks.
+//! Models the request order of a keeper's collection driver.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,35 +21,35 @@ use super::setting::Mutant;
 use super::writing::Writing;
 use super::{COLLECT_EVERY, Happening, Index, World};
 
-/// A run, between two requests.
+/// State of a collection between two requests.
 pub(super) enum Collecting {
-    /// Journals are to be read.
+    /// Read the journals.
     Journals(Others, Collector),
-    /// It is to be planned.
+    /// Compute the plan.
     Plan(Others, Collector),
-    /// What the plan follows from is to be carried.
+    /// Journal the log segments that the plan is based on.
     Carry(Planned, Collector),
     Drive(Drive, Collector),
-    /// What is condemned was looked for, and what that follows from is to be carried.
+    /// Journal the log segments that the recheck of condemned packs is based on.
     LookCarry(Drive, Look, HashMap<Dot, bool>),
-    /// Packs of which little is needed are written anew.
+    /// Rewrite sparse packs.
     Rewrite(Writing),
 }
 
-/// What others condemn.
+/// Packs condemned by other keepers.
 type Others = Vec<PackId>;
 
-/// What a plan comes to.
+/// The packs that a plan deletes or rewrites.
 pub(super) struct Planned {
     going: BTreeSet<PackId>,
     sparse: BTreeSet<PackId>,
 }
 
-/// What is still to be condemned, and what follows.
+/// The packs still to condemn, and then to rewrite.
 pub(super) struct Drive {
     going: BTreeSet<PackId>,
     sparse: BTreeSet<PackId>,
-    /// What was asked about, until the answer is written.
+    /// Packs being rechecked, until the result is written.
     asked: BTreeSet<PackId>,
 }
 
@@ -147,8 +147,8 @@ impl World {
         }
     }
 
-    /// Reads what is new of journals, and hears what they carry of logs. `None` if that does not fit to what
-    /// this member has heard.
+    /// Reads new journal entries and applies their log segments. `None` if the member cannot catch
+    /// up with the journals.
     fn read_journals(&mut self, who: Index, keeper: &mut Keeper) -> Option<()> {
         let known = &mut keeper.known;
         for key in self.bucket.keys(JOURNALS) {
@@ -317,8 +317,7 @@ impl World {
         Some(Collecting::Drive(drive, collector))
     }
 
-    /// Deletes versions that nobody looks at, and begins to write anew what is in packs of which little is
-    /// needed.
+    /// Deletes outdated condemnation versions and starts rewriting sparse packs.
     fn end_collecting(
         &mut self,
         who: Index,

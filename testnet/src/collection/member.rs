@@ -1,4 +1,4 @@
-//! One member: its log, what it has heard, and what it holds.
+//! A simulated member: its logs, directory and stored paths.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -23,15 +23,14 @@ use super::writing::Writing;
 use super::{Chunk, ThingIndex};
 use crate::sim::charter::Charter;
 
-/// What a member is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Up,
-    /// What it was about to do waits.
+    /// Suspended, with its pending work intact.
     Asleep,
-    /// Its disk is all there is of it.
+    /// Crashed; only disk state survives.
     Down,
-    /// For good.
+    /// Permanently gone.
     Dead,
 }
 
@@ -40,33 +39,33 @@ pub(super) struct Member {
     pub(super) node: NodeId,
     pub(super) certificate: Signed<Certificate>,
     pub(super) state: State,
-    /// Counts starts: what was planned in an earlier life does not happen.
+    /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
     pub(super) life: u64,
     pub(super) skew_seconds: i64,
     pub(super) is_liar: bool,
     pub(super) withholds: bool,
-    /// Whether it has nothing of what it says to have.
+    /// Whether the member announces paths without holding their data.
     pub(super) pretends: bool,
     log: MemoryLog,
     pub(super) directory: Directory,
     place: Place,
-    /// Paths of which it has the bytes.
+    /// Paths whose data the member holds.
     pub(super) holds: BTreeSet<ThingIndex>,
     pub(super) keeper: Option<Keeper>,
 }
 
-/// What a keeper knows and does.
+/// Keeper-specific state.
 #[derive(Default)]
 pub(super) struct Keeper {
-    /// Which pack has a chunk; what it forgets it learns from a listing.
+    /// The pack of each chunk; rebuilt from a listing when lost.
     pub(super) index: BTreeMap<Chunk, PackId>,
     pub(super) has_listed: bool,
-    /// What journals say, as far as they were read.
+    /// Contents of the journal entries read so far.
     pub(super) known: Known,
-    /// How far its own journal carries logs.
+    /// The last segment of each log in this keeper's journal.
     pub(super) carried: BTreeMap<NodeId, u64>,
     pub(super) entries: u64,
-    /// Since when packs are dead, on disk.
+    /// The time each pack was first seen dead. Survives crashes.
     pub(super) dead: BTreeMap<PackId, u64>,
     pub(super) writing: Option<Writing>,
     pub(super) collecting: Option<Collecting>,
@@ -77,12 +76,12 @@ pub(super) struct Known {
     pub(super) references: References,
     pub(super) read: HashSet<String>,
     pub(super) carried: BTreeMap<NodeId, u64>,
-    /// Segments that they carry and that are not folded yet.
+    /// Journalled segments that are not folded yet.
     pub(super) unheard: Vec<Segment>,
 }
 
 impl Keeper {
-    /// What is in memory is lost.
+    /// Discards in-memory state.
     pub(super) fn forget(&mut self) {
         let dead = std::mem::take(&mut self.dead);
         *self = Keeper {
@@ -93,7 +92,7 @@ impl Keeper {
 }
 
 impl Member {
-    /// The keepers come first, then the others, those last who do not do as they should.
+    /// Keepers have the lowest numbers and misbehaving members the highest.
     pub(super) fn new(charter: &Charter, setting: &Setting, number: usize) -> Member {
         let from_end = setting.keepers + setting.members - 1 - number;
         let mut member = match setting.has_liar && from_end == 0 {
@@ -105,7 +104,7 @@ impl Member {
         member
     }
 
-    /// A keeper that has nothing but what journals carry.
+    /// A keeper restored from journalled segments alone.
     pub(super) fn restored(
         charter: &Charter,
         number: usize,
@@ -165,11 +164,11 @@ impl Member {
         &self.log
     }
 
-    /// Adds records to its log; where the first of them is, and the segment.
+    /// Appends records to the log. Returns the first record's dot and the segment.
     pub(super) fn write(&mut self, clock: u64, records: &[Record]) -> (Dot, Segment) {
         let encoded = records.iter().map(|record| record.encode());
         let encoded: Result<Vec<_>, _> = encoded.collect();
-        let body = encoded.expect("records that can be said").concat();
+        let body = encoded.expect("encodable records").concat();
         self.place.hlc = clock.max(self.place.hlc + 1);
         let segment = Segment::append(&self.identity, self.place, &body).expect("a body");
         let first = Dot {
@@ -180,11 +179,11 @@ impl Member {
         self.place.seq += 1;
         self.place.prev = segment.id();
         let taken = self.directory.take(&segment, &mut self.log);
-        taken.expect("what one says oneself follows from what one knows");
+        taken.expect("own segments have no missing dependencies");
         (first, segment)
     }
 
-    /// The segments that another has and this one has not, log by log.
+    /// The segments that `other` has and this member lacks, grouped by log.
     pub(super) fn missing_from(&self, other: &Member) -> Vec<Segment> {
         let mut segments = Vec::new();
         for node in other.log.nodes() {
@@ -197,7 +196,7 @@ impl Member {
 
     fn segment(&self, node: NodeId, seq: u64) -> Segment {
         let bytes = self.log.read(node, seq).expect("memory does not fail");
-        Segment::decode(bytes.expect("what is folded")).expect("a segment")
+        Segment::decode(bytes.expect("a folded segment is stored")).expect("a segment")
     }
 
     /// Segments of all logs beyond `carried`.
@@ -212,22 +211,22 @@ impl Member {
         beyond
     }
 
-    /// Takes in what it can; what has to wait for others comes again.
+    /// Applies segments. Segments with missing dependencies are offered again later.
     pub(super) fn take(&mut self, segments: &[Segment]) {
         for _ in 0..ROUNDS {
             for segment in segments {
-                // Known, or waiting for another.
+                // Already known, or missing a dependency.
                 let _ = self.directory.take(segment, &mut self.log);
             }
         }
     }
 
-    /// Whether it has heard all of a log up to `seq`.
+    /// Whether the member has `node`'s log up to `seq`.
     pub(super) fn has_heard(&self, node: NodeId, seq: u64) -> bool {
         self.directory.seq(node) >= seq
     }
 
-    /// All records that live, and whether they are durable.
+    /// All live records, and whether they are durable.
     pub(super) fn living(&self) -> HashMap<Dot, bool> {
         let mut living = HashMap::new();
         self.directory.each_living(|dot, is_durable| {
@@ -237,5 +236,5 @@ impl Member {
     }
 }
 
-/// Logs name each other: what had to wait in one round is taken in a later one.
+/// Logs depend on each other, so a deferred segment may apply in a later round.
 const ROUNDS: usize = 3;

@@ -1,4 +1,4 @@
-//! Whether what must hold holds, by all that anybody ever said.
+//! Checks the invariants against every record ever published.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,14 +16,14 @@ use super::member::State;
 use super::{Chunk, Thing, ThingIndex, World};
 use crate::sim::charter::Charter;
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// The bucket has not all chunks of a durable record that lives.
+    /// The bucket lacks chunks of a live durable record.
     Lost(String),
-    /// It has what nothing needs, long after all trouble.
+    /// The bucket has unreferenced packs after settling.
     Leaked(String),
-    /// A record whose bytes somebody has is not durable, long after all trouble.
+    /// A record whose data a member holds is not durable after settling.
     NotDurable(String),
 }
 
@@ -37,14 +37,14 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What nobody in the world knows.
+/// The oracle's global view, which no member has.
 pub(super) struct Truth {
     directory: Directory,
     log: MemoryLog,
     things: BTreeMap<Dot, ThingIndex>,
-    /// What journals ever said.
+    /// Every reference ever journalled.
     references: BTreeMap<Dot, BTreeSet<Vec<PackId>>>,
-    /// How many there are.
+    /// Number of chunks created.
     pub(super) chunks: Chunk,
     pub(super) violations: Vec<Violation>,
 }
@@ -61,7 +61,7 @@ impl Truth {
         }
     }
 
-    /// Hears what somebody says in the moment it is said.
+    /// Applies a segment as soon as it is published.
     pub(super) fn hear(
         &mut self,
         segment: &Segment,
@@ -81,7 +81,7 @@ impl Truth {
                 .extend(thing.map(|thing| (Dot { index, ..first }, thing)));
         }
         let taken = self.directory.take(segment, &mut self.log);
-        taken.expect("everything it names was said");
+        taken.expect("all dependencies were published");
     }
 
     pub(super) fn refer(&mut self, references: &[Reference]) {
@@ -92,7 +92,7 @@ impl Truth {
         }
     }
 
-    /// Forgets of each of these logs what comes after this number.
+    /// Truncates each log after the given sequence number.
     pub(super) fn forget_beyond(
         &mut self,
         charter: &Charter,
@@ -121,12 +121,12 @@ impl Truth {
 }
 
 impl World {
-    /// The path that a record says there is.
+    /// The path that a record announces.
     pub(super) fn thing_of(&self, dot: &Dot) -> Option<ThingIndex> {
         self.truth.things.get(dot).copied()
     }
 
-    /// Looks whether the bucket has all that durable records need.
+    /// Checks that the bucket has all chunks of the durable records.
     pub(super) fn look_for_losses(&mut self, why: &str) {
         let durable = self.truth.living().into_iter();
         let durable = durable.filter(|(_, is_durable)| *is_durable);
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// Looks, long after all trouble, whether the bucket has what nothing needs, and lacks what it could have.
+    /// After settling, checks for unreferenced packs and records that should be durable.
     pub(super) fn look_for_leaks(&mut self) {
         self.look_for_losses("all was settled");
         let living = self.truth.living();

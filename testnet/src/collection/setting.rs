@@ -1,4 +1,4 @@
-//! What goes wrong in a run.
+//! Fault settings and mutants.
 
 use std::time::Duration;
 
@@ -6,52 +6,52 @@ use attic_p2p::ids::Dot;
 use attic_p2p::record::{Del, DelReason, Record};
 use clap::ValueEnum;
 
-/// Who is there, and what goes wrong.
+/// The members and faults of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// What it is called.
+    /// The setting's name.
     pub name: &'static str,
     /// Keepers of the bucket.
     pub(super) keepers: usize,
     /// Other members.
     pub(super) members: usize,
-    /// Logs are exchanged so often; never, if absent.
+    /// Log exchange interval; `None` is never.
     pub(super) exchange_every: Option<Duration>,
-    /// Walls go up between members, and come down.
+    /// Network partitions form and heal.
     pub(super) partitions: bool,
-    /// Members sleep, for longer than the grace.
+    /// Members sleep for longer than the grace period.
     pub(super) sleeps: bool,
-    /// Members are gone for good.
+    /// Members die permanently.
     pub(super) deaths: bool,
-    /// Keepers lose all they have, and others begin with what the bucket has.
+    /// Keepers lose all state and are replaced by keepers restored from the bucket.
     pub(super) losses: bool,
-    /// Members' clocks are wrong by as much as that.
+    /// Maximum clock error.
     pub(super) skew: Duration,
-    /// How likely a keeper goes down after a request.
+    /// Probability that a keeper crashes after a request.
     pub(super) crashes: f64,
-    /// How likely the answer to a request is lost, which takes effect at once, late, or not.
+    /// Probability of a lost response. The request takes effect immediately, late or never.
     pub(super) lost: f64,
-    /// How likely a request fails.
+    /// Probability that a request fails.
     pub(super) refused: f64,
-    /// How long the bucket does not answer at all, once.
+    /// Length of a single bucket outage.
     pub(super) outage: Duration,
     /// How long a pack must have been seen to be dead.
     pub(super) grace: Duration,
-    /// Somebody who may not write removes what others pushed.
+    /// A member without write access removes others' paths.
     pub(super) has_liar: bool,
-    /// Somebody who may write says that there are paths, of which he has nothing.
+    /// A writer announces paths without holding their data.
     pub(super) has_pretender: bool,
-    /// Somebody tells nobody but one other of anything.
+    /// A member sends logs to only one peer.
     pub(super) has_withholder: bool,
-    /// Of what happens, how much is a path that is pushed again.
+    /// Probability that an action pushes an existing path again.
     pub(super) again: f64,
-    /// And how much is a removal.
+    /// Probability that an action removes a path.
     pub(super) removals: f64,
-    /// How likely a chunk is one that another path has, too.
+    /// Probability that a chunk is shared with another path.
     pub(super) shared: f64,
 }
 
-/// Nothing goes wrong.
+/// No faults.
 const CALM: Setting = Setting {
     name: "calm",
     keepers: 2,
@@ -75,7 +75,7 @@ const CALM: Setting = Setting {
     shared: 0.4,
 };
 
-/// A schedule of each is a few hundred requests.
+/// All settings. Each schedule is a few hundred requests.
 pub const SETTINGS: [Setting; 16] = [
     CALM,
     Setting {
@@ -198,32 +198,32 @@ pub const SETTINGS: [Setting; 16] = [
 ];
 
 impl Setting {
-    /// The one of this name.
+    /// Looks up a setting by name.
     pub fn named(name: &str) -> Option<Setting> {
         SETTINGS.into_iter().find(|setting| setting.name == name)
     }
 }
 
-/// How all keepers of a run are broken. An oracle that catches none of them proves nothing.
+/// A deliberate bug in all keepers of a run, used to test the oracle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mutant {
-    /// Calls records durable once their references are written, without looking at condemnations.
+    /// Marks records durable once their references are written, without checking condemnations.
     TrustsItsIndex,
-    /// Deletes what it condemned by what it knew when it planned.
+    /// Deletes condemned packs without rereading the journals.
     LooksOnlyOnce,
-    /// Collects although journals have more of a log than it heard, and takes what it did not hear of for
-    /// dead.
+    /// Collects while behind the journals, and treats unknown records as dead.
     TakesUnknownForDead,
-    /// Lets go of a pack for any other reference, be its packs condemned or gone.
+    /// Releases a pack in favour of any other reference, even one whose packs are condemned or
+    /// gone.
     TrustsOtherReferences,
-    /// Forgets what it condemned when it goes down.
+    /// Forgets its condemnations after a crash.
     ForgetsCondemnations,
     /// Never deletes anything.
     CollectsNothing,
 }
 
 impl Mutant {
-    /// All of them.
+    /// All mutants.
     pub const ALL: [Mutant; 6] = [
         Mutant::TrustsItsIndex,
         Mutant::LooksOnlyOnce,

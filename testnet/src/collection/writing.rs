@@ -1,4 +1,4 @@
-//! How a keeper makes paths durable, request by request: the order in which its driver asks.
+//! Models the order of a keeper's requests when making paths durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::member::Keeper;
 use super::setting::Mutant;
 use super::{Chunk, Happening, Index, ThingIndex, World};
 
-/// Records on their way into the bucket, between two requests.
+/// State of a batch between two requests.
 pub(super) enum Writing {
-    /// Packs are to be written.
+    /// Upload the packs.
     Upload(Batch, Vec<(PackId, BTreeSet<Chunk>)>),
-    /// The entry is to be written.
+    /// Write the journal entry.
     Enter(Batch),
-    /// What follows.
+    /// Run the remaining steps of the writer state machine.
     Machine(Writer),
 }
 
@@ -52,7 +52,7 @@ impl World {
         self.may_crash(who);
     }
 
-    /// How long it takes until a request is answered and the next one is made. Now and then very long.
+    /// A random delay until the next request; occasionally very long.
     pub(super) fn request_time(&mut self) -> Duration {
         let most = match self.random.chance(0.03) && !self.is_quiet {
             true => Duration::from_secs(90),
@@ -91,7 +91,7 @@ impl World {
         self.write_batch(keeper, items, &BTreeSet::new())
     }
 
-    /// Begins to write records, without these packs.
+    /// Starts writing records, avoiding the packs in `without`.
     pub(super) fn write_batch(
         &mut self,
         keeper: &Keeper,
@@ -187,7 +187,8 @@ impl World {
         batch.items.iter().map(of).collect()
     }
 
-    /// Writes an entry, with what logs said since the last one. Whether it was answered.
+    /// Writes a journal entry with the log segments added since the previous entry. Returns whether
+    /// it was acknowledged.
     pub(super) fn enter(
         &mut self,
         who: Index,
@@ -259,7 +260,7 @@ impl World {
     }
 }
 
-/// Paths looked at.
+/// Paths scanned per batch.
 const WAITING_MAX: usize = 1000;
 /// Records made durable at a time.
 const BATCH_MAX: usize = 8;

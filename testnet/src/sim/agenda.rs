@@ -1,11 +1,10 @@
-//! Virtual time: what is going to happen, in order, and the trace of what did.
+//! Virtual time: the event queue and the event trace.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-/// What is going to happen. Of two things at one moment, the one planned first happens first, so
-/// a run depends on nothing but what was planned.
+/// The event queue. Simultaneous events run in scheduling order, which keeps runs deterministic.
 #[derive(Debug)]
 pub(crate) struct Agenda<E> {
     now: Duration,
@@ -24,12 +23,12 @@ impl<E> Default for Agenda<E> {
 }
 
 impl<E> Agenda<E> {
-    /// Time since the world began.
+    /// Time since the start of the simulation.
     pub(crate) fn now(&self) -> Duration {
         self.now
     }
 
-    /// Lets `event` happen at `at`; at once if that has passed.
+    /// Schedules `event` at `at`, or now if `at` has passed.
     pub(crate) fn at(&mut self, at: Duration, event: E) {
         self.next += 1;
         self.entries.push(Entry {
@@ -39,12 +38,11 @@ impl<E> Agenda<E> {
         });
     }
 
-    /// Lets `event` happen after `span`.
     pub(crate) fn after(&mut self, span: Duration, event: E) {
         self.at(self.now + span, event);
     }
 
-    /// Goes to the next event and takes it, unless it comes after `end`.
+    /// Pops the next event and advances the clock, unless the event is after `end`.
     pub(crate) fn next(&mut self, end: Duration) -> Option<E> {
         if self.entries.peek()?.at > end {
             return None;
@@ -69,7 +67,7 @@ impl<E> Entry<E> {
 }
 
 impl<E> Ord for Entry<E> {
-    /// The heap gives the greatest: that which is due first.
+    /// Reversed, so the max-heap pops the earliest entry.
     fn cmp(&self, other: &Entry<E>) -> Ordering {
         other.key().cmp(&self.key())
     }
@@ -89,7 +87,7 @@ impl<E> PartialEq for Entry<E> {
 
 impl<E> Eq for Entry<E> {}
 
-/// A hash of all that happened: two runs are the same if theirs are.
+/// A hash of all events. Equal hashes mean identical runs.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hasher: blake3::Hasher,
@@ -97,7 +95,6 @@ pub(crate) struct Trace {
 }
 
 impl Trace {
-    /// Notes that `what` happened at `now`.
     pub(crate) fn note(&mut self, now: Duration, what: Note, numbers: [u64; 3]) {
         self.notes += 1;
         let mut bytes = [0; 33];
@@ -109,7 +106,6 @@ impl Trace {
         self.hasher.update(&bytes);
     }
 
-    /// How many notes there are.
     pub(crate) fn notes(&self) -> u64 {
         self.notes
     }
@@ -120,7 +116,7 @@ impl Trace {
     }
 }
 
-/// What is noted in the trace.
+/// The kind of a trace event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Note {
     Step,

@@ -1,4 +1,4 @@
-//! Many seeds at once, each in a world of its own.
+//! Runs many seeds in parallel.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -9,9 +9,9 @@ use crate::sim::outcome::{Options, Outcome};
 use crate::sim::run;
 use crate::sim::scenario::Scenario;
 
-/// Runs `scenario` under `seeds` seeds from that of `options` on, on `threads` threads.
+/// Runs `scenario` with `seeds` consecutive seeds from `options.seed`, on `threads` threads.
 ///
-/// A run that panics is an outcome with a violation that says so. **Order**: by seed.
+/// A panic is reported as a violation. **Order**: by seed.
 pub fn run_seeds(
     scenario: &Scenario,
     options: &Options,

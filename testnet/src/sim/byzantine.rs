@@ -1,4 +1,4 @@
-//! What hosts do that are not as they should be. Underneath, each runs an honest replica.
+//! Misbehaving hosts. Each runs an honest replica underneath.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::sim::scenario::Manner;
 use crate::sim::world::{Happening, Message, World};
 
 impl World {
-    /// Does what the host's manner is, and plans to do it again.
+    /// Performs the host's misbehaviour and schedules the next.
     pub(crate) fn mischief(&mut self, at: Index) {
         let again = match self.hosts[at].manner {
             Manner::Honest | Manner::Bucket => return,
@@ -42,7 +42,7 @@ impl World {
         self.agenda.after(again, Happening::Mischief { at, life });
     }
 
-    /// Says that it holds all there is. A liar has bytes to send for it.
+    /// Announces that the host holds every NAR. A liar also has (wrong) bytes to send.
     fn claim_everything(&mut self, at: Index) {
         let claimed = self.hosts[at].directory().map(|directory| {
             let said = directory.held_by(self.hosts[at].node);
@@ -62,12 +62,12 @@ impl World {
     fn forge(&mut self, at: Index) {
         let number = self.random.below(1_000) as usize;
         match self.random.below(10) {
-            // A path that the cache never had, in a log that may not speak for the cache.
+            // A forged path from a member without write access.
             0..=2 => {
                 let path = Record::Path(self.charter.forged_path(number));
                 self.tell_replica(at, Event::Local(vec![path]));
             }
-            // A removal by who may not remove.
+            // An unauthorised removal.
             3..=4 => {
                 let dots = self.some_dots(at);
                 let reason = DelReason::Quarantine;
@@ -103,7 +103,8 @@ impl World {
         }
     }
 
-    /// Two segments of one number, to two peers. Whether it could.
+    /// Sends two peers different segments with the same sequence number. Returns whether they were
+    /// sent.
     fn equivocate(&mut self, at: Index) -> bool {
         let Some(directory) = self.hosts[at].directory() else {
             return false;
@@ -137,7 +138,7 @@ impl World {
         Segment::append(&self.hosts[at].identity, place, &body).expect("a short body")
     }
 
-    /// A node that does not know what it has forgotten writes to its log on its disk.
+    /// Appends to a restored host's own log before it has recovered its lost segments.
     pub(crate) fn write_too_early(&mut self, at: Index) {
         let node = self.hosts[at].node;
         let last = self.hosts[at].last_seq(node);
@@ -187,7 +188,7 @@ impl World {
         self.hosts[at].links.keys().nth(chosen as usize).copied()
     }
 
-    /// Any segment of anybody that the host has.
+    /// A random segment from any of the host's logs.
     fn some_segment(&mut self, at: Index) -> Bytes {
         let author = self.random.below(self.hosts.len() as u64) as usize;
         let node = self.hosts[author].node;
@@ -200,7 +201,7 @@ impl World {
         read.ok().flatten().unwrap_or_default()
     }
 
-    /// Records of some path that somebody pushed.
+    /// The records of a random pushed path.
     fn some_dots(&mut self, at: Index) -> Vec<Dot> {
         if self.content.len() == 0 {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! The keys of a simulated cluster, and what is signed with them. All of it follows from a seed.
+//! Keys and signed records of a simulated cluster, all derived from a seed.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
@@ -13,7 +13,7 @@ use attic_p2p::record::{CacheConfig, CacheGenesis, PathRecord, Record};
 use attic_p2p::signed::Signed;
 use attic_store::{FileHash, NarHash, PathInfo, SecretKey, StoreDir, StorePath, StorePathHash};
 
-/// When a simulation begins, in seconds since 1970.
+/// Start of the simulation, in Unix seconds.
 pub(crate) const EPOCH: u64 = 1_800_000_000;
 
 /// The keys of a cluster and of its one cache.
@@ -23,7 +23,7 @@ pub(crate) struct Charter {
     pub(crate) genesis: Genesis,
     owner: Identity,
     cache_key: SecretKey,
-    /// Of somebody who would like it to be the cache's.
+    /// A forger's key with the same name as the cache's.
     other_key: SecretKey,
 }
 
@@ -56,7 +56,6 @@ impl Charter {
         self.certificate_as(of, scopes, Role::Member)
     }
 
-    /// One for this role.
     pub(crate) fn certificate_as(
         &self,
         of: &Identity,
@@ -76,7 +75,7 @@ impl Charter {
         Signed::new(certificate, &self.key)
     }
 
-    /// Takes `node` out of the cluster; of its log what is beyond `upto_seq` does not count.
+    /// Revokes `node`, invalidating its log beyond `upto_seq`.
     pub(crate) fn revocation(&self, node: NodeId, upto_seq: u64) -> Signed<Revocation> {
         let cluster = self.genesis.cluster_id();
         let mut revocation = Revocation::new(cluster, Subject::Node(node), UnixTime(EPOCH));
@@ -175,7 +174,7 @@ fn derive(seed: u64, what: &str, number: usize) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-/// About as many as a path has.
+/// A typical number of references per path.
 const REFERENCES: usize = 5;
-/// Numbers of paths that nobody pushed.
+/// First number used for forged paths.
 const FORGED_FROM: usize = 1 << 32;

@@ -1,4 +1,4 @@
-//! Who is connected to whom: every two hosts that can, once their gates agree.
+//! Connections: every pair of reachable hosts connects if both gates admit the other.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::sim::mutant::Mutant;
 use crate::sim::world::{Happening, World};
 
 impl World {
-    /// Something changed for `at`: it looks for connections it has not.
+    /// Schedules dials from `at` to all other hosts.
     pub(crate) fn seek_all(&mut self, at: Index) {
         for other in 0..self.hosts.len() {
             if other != at {
@@ -21,7 +21,8 @@ impl World {
         }
     }
 
-    /// The walls are gone: dialers notice by their next attempts, and try everybody when one succeeds.
+    /// Reconnects after a partition heals: dialers notice on their next attempt, and one success
+    /// makes them dial all peers.
     pub(crate) fn find_each_other(&mut self) {
         let spread = PAUSE_LOST_MAX * 3 / 2;
         self.parted_until = self.now() + spread;
@@ -32,7 +33,7 @@ impl World {
         }
     }
 
-    /// `at` tries everybody it is not connected to.
+    /// Brings forward the pending dials of `at`.
     fn hasten(&mut self, at: Index) {
         for other in (0..self.hosts.len()).filter(|other| *other != at) {
             let (one, other) = (at.min(other), at.max(other));
@@ -43,7 +44,7 @@ impl World {
         }
     }
 
-    /// Two hosts try to connect within `spread`, unless they are about to.
+    /// Schedules a dial within `spread`, unless one is pending.
     pub(crate) fn seek(&mut self, one: Index, other: Index, spread: Duration) {
         let (one, other) = (one.min(other), one.max(other));
         let alive = |at: Index| matches!(self.hosts[at].state, State::Running | State::Asleep);
@@ -57,7 +58,7 @@ impl World {
         self.seeking.remove(&(one, other));
         let running = self.hosts[one].is_running() && self.hosts[other].is_running();
         if !running || !self.links.connects(one, other) {
-            // Whatever ends this looks again.
+            // A start, wake-up or heal schedules a new dial.
             return;
         }
         if self.are_linked(one, other) {
@@ -116,7 +117,7 @@ impl World {
         if self.are_linked(one, other) {
             return;
         }
-        // A side that has not noticed yet that an old connection is gone sees so now.
+        // Drop any stale half of an old connection.
         self.drop_link(one, other);
         self.drop_link(other, one);
         self.seeking.remove(&(one, other));
@@ -158,8 +159,8 @@ impl World {
         self.seek(at, other, RECONNECT_MAX);
     }
 
-    /// The other end of every connection of `at` will notice that it does not answer any more: soon
-    /// if its system closes them, after some pings if it just falls silent.
+    /// Schedules the peers of `at` to notice its loss: quickly if its OS closes the connections,
+    /// otherwise after a ping timeout.
     pub(crate) fn fall_away(&mut self, at: Index, silently: bool) {
         for other in 0..self.hosts.len() {
             let Some(session) = self.hosts[other].links.get(&at).copied() else {
@@ -173,7 +174,7 @@ impl World {
         }
     }
 
-    /// Both ends of connections through a wall that was just put up notice after some pings.
+    /// Schedules ping timeouts at both ends of connections cut by a new partition.
     pub(crate) fn notice_walls(&mut self) {
         for at in 0..self.hosts.len() {
             let links: Vec<(Index, u64)> = self.hosts[at].links.clone().into_iter().collect();
@@ -191,7 +192,7 @@ impl World {
         self.agenda.after(after, notice);
     }
 
-    /// Pings went unanswered, or an end of the connection came: if it is still like that, it is gone.
+    /// Handles a ping timeout or close: drops the connection if the peer is still unreachable.
     pub(crate) fn notice(&mut self, at: Index, other: Index, session: u64) {
         let host = &self.hosts[at];
         let stands = host.links.get(&other) == Some(&session);
@@ -211,7 +212,6 @@ impl World {
         PINGS_MIN + Duration::from_nanos(self.random.below(spread))
     }
 
-    /// `at` wants nothing to do with `other` for a while.
     pub(crate) fn ban(&mut self, at: Index, other: Index, time: Duration) {
         let until = self.now() + time;
         self.hosts[at].bans.insert(other, until);
@@ -220,12 +220,12 @@ impl World {
     }
 }
 
-/// Within so long a dialer tries everybody when one who was lost is back.
+/// Maximum delay before dialing all peers once a lost peer is back.
 const HASTE: Duration = Duration::from_millis(250);
-/// A dialer that was told of the other or has just lost it tries within so long.
+/// Maximum delay before dialing a newly discovered or just lost peer.
 const RECONNECT_MAX: Duration = Duration::from_secs(2);
-/// How long a dialer rests that was refused.
+/// Redial delay after a refusal.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
-/// When two unanswered pings are noticed.
+/// Range of the time needed to detect two unanswered pings.
 const PINGS_MIN: Duration = Duration::from_secs(20);
 const PINGS_MAX: Duration = Duration::from_secs(60);

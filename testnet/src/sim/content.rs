@@ -1,4 +1,4 @@
-//! What the cluster is about: paths with their NARs.
+//! Simulated paths and their NARs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use attic_store::StorePathHash;
 use crate::seed::Seed;
 use crate::sim::charter::Charter;
 
-/// A thing's place in [`Content`].
+/// An index into [`Content`].
 pub(crate) type ThingIndex = usize;
 
-/// A path and how its NAR is cut.
+/// A path and its NAR's chunk layout.
 #[derive(Clone, Debug)]
 pub(crate) struct Thing {
     pub(crate) path: PathRecord,
@@ -32,7 +32,7 @@ impl Thing {
     }
 }
 
-/// Every path that anybody ever pushed, known to nobody but the world itself.
+/// Every path ever pushed. Only the simulator has this view.
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     things: Vec<Thing>,
@@ -41,7 +41,7 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    /// Makes one more path, with a NAR of `len` bytes as it travels.
+    /// Creates a path whose NAR is `len` bytes on the wire.
     pub(crate) fn make(&mut self, charter: &Charter, random: &mut Seed, len: u64) -> ThingIndex {
         let index = self.things.len();
         let path = charter.path(index, len);
@@ -84,7 +84,7 @@ impl Content {
     }
 }
 
-/// As chunks of 32 to 512 KiB are, compressed: about 80 KiB.
+/// Models chunks of 32 to 512 KiB, which compress to about 80 KiB.
 fn chunk_lens(random: &mut Seed, len: u64) -> Vec<u32> {
     let mut lens = Vec::new();
     let mut left = len.max(1);
@@ -96,20 +96,20 @@ fn chunk_lens(random: &mut Seed, len: u64) -> Vec<u32> {
     lens
 }
 
-/// What bytes on the wire or on a disk really are, however they are labelled.
+/// The true identity of bytes on the wire or on disk, regardless of their label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Truth {
-    /// The chunk of this number of this thing.
+    /// A thing and a chunk number.
     Chunk(ThingIndex, u32),
-    /// Nothing anybody asked for.
+    /// Not a valid chunk.
     Junk,
 }
 
-/// What was said in logs of honest nodes, collected as it was said.
+/// The records published by honest nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    /// Of each path, the records that say it.
+    /// The records announcing each path.
     pub(crate) said: BTreeMap<StorePathHash, Vec<Dot>>,
-    /// Of each removed record, the segments that remove it.
+    /// The removals of each removed record.
     pub(crate) removed: BTreeMap<Dot, Vec<Dot>>,
 }

@@ -1,4 +1,4 @@
-//! A node's disk: the logs, what of them a loss of power would take, and images of earlier times.
+//! A simulated disk: logs, unflushed writes and snapshots.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,13 +12,13 @@ use crate::seed::Seed;
 
 /// The logs on a disk that can be full and can lose what was not flushed.
 ///
-/// Own segments are flushed when they are appended. Those of others are flushed now and then; a
-/// loss of power leaves, of each log, any beginning of what was not flushed.
+/// The node's own segments are flushed on append, others periodically. A power loss keeps an
+/// arbitrary prefix of each log's unflushed segments.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     own: NodeId,
     log: MemoryLog,
-    /// Numbers of segments that a loss of power may take, by author, ascending.
+    /// Sequence numbers of unflushed segments, by author, ascending.
     unflushed: RefCell<BTreeMap<NodeId, Vec<u64>>>,
     full: Cell<bool>,
 }
@@ -33,7 +33,7 @@ impl Disk {
         }
     }
 
-    /// What is there, as an image keeps it.
+    /// A snapshot of the logs.
     pub(crate) fn image(&self) -> MemoryLog {
         self.log.clone()
     }
@@ -46,12 +46,11 @@ impl Disk {
         self.full.get()
     }
 
-    /// Nothing that was written so far can be lost any more.
     pub(crate) fn flush(&self) {
         self.unflushed.borrow_mut().clear();
     }
 
-    /// Power fails: of each log a tail of what was not flushed is gone.
+    /// Drops a random suffix of each log's unflushed segments.
     pub(crate) fn lose_power(&mut self, random: &mut Seed) {
         for (node, seqs) in self.unflushed.take() {
             let kept = random.below(seqs.len() as u64 + 1) as usize;
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn power_takes_a_tail_of_what_others_said_and_nothing_of_its_own() {
+    fn power_loss_truncates_only_peer_logs() {
         let (own, other) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         for seed in 0..50 {
             let mut disk = Disk::new(own, MemoryLog::default());
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_nothing() {
+    fn full_disk_refuses_appends() {
         let own = NodeId::from_bytes([1; 32]);
         let mut disk = Disk::new(own, MemoryLog::default());
         disk.set_full(true);

@@ -1,4 +1,4 @@
-//! What a host's gate rests on: the same judgement as in a node, without its files.
+//! A host's membership gate: the node's admission logic with in-memory state.
 
 use std::future::{Future, ready};
 use std::pin::{Pin, pin};
@@ -19,7 +19,7 @@ use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
 
-/// The gate of a host and what it knows.
+/// A host's gate and its state.
 pub(crate) struct Door {
     room: Arc<Room>,
     gate: MemberGate<Keeper>,
@@ -30,7 +30,7 @@ struct Room {
     view: Mutex<Arc<GateView>>,
 }
 
-/// Answers the gate's questions.
+/// Implements `GateState`.
 struct Keeper(Arc<Room>);
 
 impl Door {
@@ -61,12 +61,11 @@ impl Door {
         self.room.now.store(now, Ordering::Relaxed);
     }
 
-    /// Takes over what the directory says about who is out.
+    /// Copies the directory's revocations into the gate.
     pub(crate) fn take_revocations(&self, directory: &Directory) {
         self.room.learn(directory.revocations().cloned());
     }
 
-    /// Whether `node` is known to be out.
     pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
         let view = Arc::clone(&self.room.view());
         view.revocations.of(Subject::Node(node)).is_some()
@@ -136,7 +135,7 @@ impl GateState for Keeper {
     fn refused(&self, _remote: NodeId, _refusal: &Refusal, _by: RefusedBy) {}
 }
 
-/// What a future is that never waits.
+/// Polls a future that is always ready.
 fn now_or_never<T>(future: impl Future<Output = T>) -> T {
     let mut context = Context::from_waker(Waker::noop());
     match pin!(future).poll(&mut context) {

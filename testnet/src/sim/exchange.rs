@@ -22,20 +22,20 @@ pub(crate) struct Flight {
     pub(crate) fetch: Fetch,
     /// Chunks that are in the store.
     pub(crate) chunks: Vec<bool>,
-    /// Its place in the host's slots.
+    /// Index into the host's `slots`.
     pub(crate) slot: u32,
-    /// When the fetch wants to be woken, as planned.
+    /// The scheduled wake-up.
     wake: Option<Duration>,
     priority: Priority,
-    /// The chunk a client that reads in order waits for, since when, and its longest wait.
+    /// The chunk a sequential reader is waiting for, since when, and its longest wait.
     reader: u32,
     reader_since: Duration,
     reader_wait: Duration,
-    /// Who was asked what it holds, and goes on telling.
+    /// Peers that were sent a have query and keep sending updates.
     pub(crate) watched: BTreeSet<Index>,
 }
 
-/// How a download went.
+/// The result of a download.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Landing {
     pub(crate) thing: ThingIndex,
@@ -106,7 +106,7 @@ impl World {
         self.sweep_soon(at);
     }
 
-    /// A connection is gone, with all that went over it.
+    /// Clears the transfer state of a lost connection.
     pub(crate) fn lost_peer(&mut self, at: Index, other: Index) {
         let (node, peer) = (self.hosts[other].node, self.hosts[other].node);
         for thing in self.hosts[at].flights.keys().copied().collect::<Vec<_>>() {
@@ -119,7 +119,6 @@ impl World {
         self.tell_provider(at, provider::Event::Gone { peer });
     }
 
-    /// A frame came.
     pub(crate) fn frame_arrived(&mut self, from: Index, at: Index, frame: Frame, truth: Truth) {
         let node = self.hosts[from].node;
         match frame {
@@ -175,7 +174,7 @@ impl World {
                 let request = request(req);
                 self.tell_flight(at, req, fetch::Event::Error { node, request });
             }
-            // Who fetches something is told to all connected peers here.
+            // The simulator announces fetches to all connected peers instead.
             Frame::Others { .. }
             | Frame::Hello(_)
             | Frame::GetMany { .. }
@@ -184,7 +183,7 @@ impl World {
         }
     }
 
-    /// A chunk came: it is verified before anything is done with it.
+    /// Verifies a received chunk before using it.
     fn chunk_arrived(&mut self, at: Index, from: Index, (req, chunk): (u32, u32), truth: Truth) {
         let (node, request) = (self.hosts[from].node, request(req));
         let Some(thing) = self.hosts[at].slots.get(slot(req)).copied() else {
@@ -241,7 +240,7 @@ impl World {
         }
     }
 
-    /// Tells a download what happened and does what it says.
+    /// Passes an event to a download and performs the resulting actions.
     pub(crate) fn tell_fetch(&mut self, at: Index, thing: ThingIndex, event: fetch::Event) {
         let now = self.now();
         let host = &mut self.hosts[at];
@@ -309,7 +308,7 @@ impl World {
         }
     }
 
-    /// A download is over.
+    /// Finishes a download.
     fn land(&mut self, at: Index, thing: ThingIndex, complete: bool) {
         let now = self.now();
         let Some(flight) = self.hosts[at].flights.remove(&thing) else {
@@ -354,7 +353,7 @@ impl World {
         self.begin_more(at);
     }
 
-    /// The disk is full: what is on its way cannot be kept.
+    /// Aborts all downloads because the disk is full.
     pub(crate) fn abandon_flights(&mut self, at: Index) {
         for thing in self.hosts[at].flights.keys().copied().collect::<Vec<_>>() {
             let host = &mut self.hosts[at];
@@ -405,7 +404,7 @@ fn request(req: u32) -> RequestId {
 }
 
 const REQUEST_BITS: u32 = 18;
-/// The number of every query for what is held: the last of a slot.
+/// The request number of have queries: the last in a slot.
 pub(crate) const HAVE: u32 = (1 << REQUEST_BITS) - 1;
-/// When a client asks again for what failed.
+/// Delay before a client retries a failed download.
 const RETRY_AFTER: Duration = Duration::from_secs(2);

@@ -1,8 +1,8 @@
-//! Gossip as gossipsub does it, as far as the protocol above can tell.
+//! Models the gossipsub behaviour visible to the protocol above it.
 //!
-//! Each host has a few neighbours in a random mesh and passes on to them what its replica accepts,
-//! and nothing else. Once a second it tells some others which messages it had lately, and they ask
-//! for what they missed. Messages are lost, doubled and overtaken on the way.
+//! Each host forwards only the messages its replica accepts, to a few neighbours in a random mesh.
+//! Once a second it advertises recent message ids to some other peers, which request the messages
+//! they missed. Messages may be lost, duplicated or reordered.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -14,25 +14,25 @@ use crate::sim::host::Index;
 use crate::sim::mutant::Mutant;
 use crate::sim::world::{Happening, Message, World};
 
-/// Names a message: the beginning of its BLAKE3.
+/// A prefix of the message's BLAKE3 hash.
 pub(crate) type MessageId = [u8; 16];
 
-/// A host's place in the mesh.
+/// A host's gossip state.
 #[derive(Debug, Default)]
 pub(crate) struct Gossip {
     pub(crate) mesh: BTreeSet<Index>,
-    /// Messages that came, and when.
+    /// Received message ids and their arrival times.
     seen: BTreeSet<MessageId>,
     seen_at: VecDeque<(Duration, MessageId)>,
-    /// Messages to hand out to who missed them.
+    /// Messages kept for peers that missed them.
     recent: VecDeque<(Duration, MessageId, Bytes)>,
     round_planned: bool,
-    /// Who sent how many messages that were rejected.
+    /// Rejected messages per peer.
     rejected: BTreeMap<Index, u32>,
 }
 
 impl Gossip {
-    /// Notes a message; false if it came before.
+    /// Records a message; false for a duplicate.
     fn is_new(&mut self, now: Duration, id: MessageId, forgets: bool) -> bool {
         while let Some((at, old)) = self.seen_at.front().copied()
             && forgets
@@ -59,12 +59,12 @@ impl Gossip {
         self.recent.push_back((now, id, bytes));
     }
 
-    /// No round is planned any more.
+    /// Marks that no round is scheduled.
     pub(crate) fn rest(&mut self) {
         self.round_planned = false;
     }
 
-    /// Between the oldest and the newest message that is remembered.
+    /// Time between the oldest and newest remembered message.
     pub(crate) fn memory(&self) -> Duration {
         match (self.seen_at.front(), self.seen_at.back()) {
             (Some((oldest, _)), Some((newest, _))) => *newest - *oldest,
@@ -74,7 +74,6 @@ impl Gossip {
 }
 
 impl World {
-    /// The host says something new.
     pub(crate) fn publish(&mut self, at: Index, bytes: Bytes) {
         let id = message_id(&bytes);
         let (now, forgets) = (self.now(), !self.is(Mutant::RemembersAllGossip));
@@ -82,7 +81,7 @@ impl World {
         self.pass_on(at, None, id, bytes);
     }
 
-    /// A message came. It is passed on if the replica says so.
+    /// Forwards a received message if the replica accepts it.
     pub(crate) fn gossip_arrived(&mut self, from: Index, at: Index, id: MessageId, bytes: Bytes) {
         let (now, forgets) = (self.now(), !self.is(Mutant::RemembersAllGossip));
         let gossip = &mut self.hosts[at].gossip;
@@ -122,7 +121,7 @@ impl World {
         }
     }
 
-    /// Tells some who are no neighbours what they may have missed.
+    /// Advertises recent messages to some peers outside the mesh.
     pub(crate) fn gossip_round(&mut self, at: Index) {
         let now = self.now();
         let gossip = &mut self.hosts[at].gossip;
@@ -167,7 +166,7 @@ impl World {
         }
     }
 
-    /// Puts gossip on its way, if it is not lost.
+    /// Sends gossip, subject to loss.
     pub(crate) fn send_gossip(&mut self, from: Index, to: Index, message: Message) {
         let Some(session) = self.hosts[from].links.get(&to).copied() else {
             return;
@@ -187,7 +186,7 @@ impl World {
         }
     }
 
-    /// Two hosts have a connection now: neighbours, if one of them lacks some.
+    /// Grafts a new connection into the mesh if either host has too few neighbours.
     pub(crate) fn mesh_gained(&mut self, one: Index, other: Index) {
         let lacks = |at: Index| self.hosts[at].gossip.mesh.len() < MESH_LOW;
         if lacks(one) || lacks(other) {
@@ -228,7 +227,7 @@ pub(crate) fn message_id(bytes: &[u8]) -> MessageId {
     *hash.as_bytes().first_chunk().expect("16 of 32 bytes")
 }
 
-/// As a node configures gossipsub.
+/// These match the node's gossipsub configuration.
 const MESH: usize = 4;
 const MESH_LOW: usize = 3;
 const MESH_HIGH: usize = 8;
@@ -239,5 +238,5 @@ const HISTORY: Duration = Duration::from_secs(10);
 pub(crate) const SEEN_FOR: Duration = Duration::from_secs(120);
 /// Rejected messages that silence a peer.
 const REJECTED_MAX: u32 = 4;
-/// What gossipsub puts around a message: author, number, topic, signature.
+/// Gossipsub overhead per message: author, sequence number, topic, signature.
 pub(crate) const ENVELOPE: usize = 200;

@@ -1,4 +1,4 @@
-//! One host: what the drivers of a real node would hold around the same machines.
+//! A simulated host: the state machines and driver state of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,22 +26,20 @@ use crate::sim::link::Pipe;
 use crate::sim::scenario::Manner;
 use crate::sim::world::Message;
 
-/// A host's place in the world.
+/// Index into `World::hosts`.
 pub(crate) type Index = usize;
 
-/// What a host is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     /// Never started.
     Absent,
     Running,
-    /// Its connections stand, but nothing is taken from them and no time passes on it.
+    /// Suspended: connections stay open but unread, and the program's clocks stop.
     Asleep,
-    /// Its disk is all there is of it.
+    /// Stopped; only disk state survives.
     Down,
 }
 
-/// One host.
 pub(crate) struct Host {
     pub(crate) node: NodeId,
     pub(crate) identity: Identity,
@@ -49,55 +47,55 @@ pub(crate) struct Host {
     pub(crate) door: Door,
     pub(crate) manner: Manner,
     pub(crate) state: State,
-    /// Counts starts: what was planned in an earlier life does not happen.
+    /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
     pub(crate) life: u64,
     pub(crate) clock: Clock,
-    /// While it runs or sleeps.
+    /// Present while running or asleep.
     pub(crate) replica: Option<Replica<Disk>>,
-    /// While it does not.
+    /// Present while `replica` is not.
     disk: Option<Disk>,
     image: Option<Image>,
     pub(crate) store: Store,
-    /// Who is connected, and under which session.
+    /// Connected peers and their session ids.
     pub(crate) links: BTreeMap<Index, u64>,
-    /// Who is kept out, and until when.
+    /// Banned peers and the end of each ban.
     pub(crate) bans: BTreeMap<Index, Duration>,
     pub(crate) gossip: Gossip,
-    /// Who waits for the replica's answer to a request, and under which number of theirs.
+    /// Requests awaiting the replica's response: the peer and its request id.
     pub(crate) asked: BTreeMap<u64, (Index, u64)>,
     pub(crate) next_asked: u64,
-    /// The latest time the replica wished to be woken.
+    /// The replica's most recently requested wake-up.
     pub(crate) wake: Option<Duration>,
     pub(crate) was_starting: bool,
     pub(crate) provider: Provider,
     pub(crate) sweeping: bool,
     pub(crate) peers: PeerTable,
     pub(crate) flights: BTreeMap<ThingIndex, Flight>,
-    /// Things that flights of this life are about: requests name them by their place here.
+    /// Things fetched in this incarnation. Request numbers encode an index into this list.
     pub(crate) slots: Vec<ThingIndex>,
-    /// Who is known to be fetching what.
+    /// Peers known to be fetching each thing.
     pub(crate) fetching: BTreeMap<ThingIndex, BTreeSet<Index>>,
-    /// What a client wants as soon as its path is known.
+    /// Things to fetch as soon as their path is known.
     pub(crate) wants: BTreeSet<ThingIndex>,
-    /// Paths whose narinfo it would answer.
+    /// Paths whose narinfo the host would serve.
     pub(crate) shown: BTreeSet<StorePathHash>,
     pub(crate) up: Pipe,
     pub(crate) down: Pipe,
     pub(crate) traffic: Traffic,
-    /// What came while it slept: from whom, over which connection.
+    /// Messages received while asleep, with sender and session.
     pub(crate) inbox: Vec<(Index, u64, Message)>,
 }
 
-/// What survives a restart beside the logs.
+/// Persistent state other than the logs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
-    /// Paths that are published here: pushed, or landed.
+    /// Paths published locally, after a push or a fetch.
     pub(crate) rows: BTreeSet<ThingIndex>,
     /// NARs that are complete.
     pub(crate) held: BTreeSet<ThingIndex>,
-    /// Pushed here, and not known to be in the own log.
+    /// Pushed locally but not yet known to be in the host's own log.
     pub(crate) unsaid: BTreeSet<ThingIndex>,
-    /// Chunks that are not what they are stored as. No honest node has any.
+    /// Chunks stored with wrong contents. Empty on honest nodes.
     pub(crate) wrong: BTreeSet<(ThingIndex, u32)>,
 }
 
@@ -115,30 +113,30 @@ pub(crate) struct Traffic {
     pub(crate) sync: u64,
     /// Frames, chunks included.
     pub(crate) bulk: u64,
-    /// Of these, chunks.
+    /// The chunk bytes within `bulk`.
     pub(crate) chunks: u64,
 }
 
-/// A host's idea of the time.
+/// A host's clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
-    /// Of the wall clock against true time, in milliseconds.
+    /// Wall-clock offset from true time, in milliseconds.
     pub(crate) skew: i64,
-    /// Of the replica's clock: it was right, or wrong, when the program started.
+    /// Offset of the replica's clock: the skew at program start.
     started_with: i64,
-    /// How long the host slept in this life: no clock of a program runs meanwhile.
+    /// Time asleep in this incarnation, during which program clocks stop.
     slept: Duration,
 }
 
 impl Clock {
-    /// What the replica is told.
+    /// The replica's clock.
     pub(crate) fn millis(&self, now: Duration) -> Millis {
         let awake = now.saturating_sub(self.slept).as_millis() as i64;
         let start = EPOCH as i64 * 1_000 + self.started_with;
         Millis((start + awake).max(0) as u64)
     }
 
-    /// When the replica's clock will show `at`.
+    /// The virtual time at which the replica's clock reads `at`.
     pub(crate) fn when(&self, now: Duration, at: Millis) -> Duration {
         let after = at.0.saturating_sub(self.millis(now).0);
         now + Duration::from_millis(after.min(WAKE_MAX))
@@ -150,7 +148,7 @@ impl Clock {
         millis.max(0) as u64 / 1_000
     }
 
-    /// What downloads count in.
+    /// The clock used by downloads.
     pub(crate) fn monotonic(&self, now: Duration) -> Duration {
         now.saturating_sub(self.slept)
     }
@@ -202,7 +200,7 @@ impl Host {
 
     /// Starts the program on the disk as it is.
     pub(crate) fn boot(&mut self, charter: &Charter, seed: u64) {
-        let disk = self.disk.take().expect("only what is down is started");
+        let disk = self.disk.take().expect("only a stopped host is started");
         self.clock = Clock {
             skew: self.clock.skew,
             started_with: self.clock.skew,
@@ -225,7 +223,7 @@ impl Host {
         self.was_starting = true;
     }
 
-    /// Ends the program; what it had in memory is gone.
+    /// Stops the program, discarding in-memory state.
     pub(crate) fn halt(&mut self) {
         if let Some(replica) = self.replica.take() {
             self.disk = Some(replica.into_log());
@@ -247,7 +245,7 @@ impl Host {
         self.inbox.clear();
     }
 
-    /// Keeps what came while it sleeps, as the system does, until its buffers are full.
+    /// Buffers a message while asleep, as the OS does, until the buffer is full.
     pub(crate) fn keep_for_later(&mut self, from: Index, session: u64, message: Message) {
         if self.inbox.len() < INBOX_MAX {
             self.inbox.push((from, session, message));
@@ -301,7 +299,6 @@ impl Host {
     }
 }
 
-/// What a host is made of.
 pub(crate) struct HostSetup {
     pub(crate) manner: Manner,
     pub(crate) log: MemoryLog,
@@ -311,7 +308,7 @@ pub(crate) struct HostSetup {
 }
 
 const INBOX_MAX: usize = 256;
-/// Nothing that a scenario says is as long.
+/// Larger than any scenario's log.
 const LOG_LEN_MAX: u64 = 512 << 20;
-/// Later wishes are forgotten ones.
+/// Cap on wake-up delays in milliseconds; effectively never.
 const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;

@@ -1,7 +1,7 @@
-//! What lies between hosts: latency, rates, loss, and walls.
+//! The network model: latency, rates, loss and partitions (walls).
 //!
-//! A *stream* (requests, frames) loses nothing and stays in order; loss makes it late, as it makes
-//! TCP late. A *gossiped* message may be lost, come twice, or overtake another.
+//! A *stream* (requests, frames) is reliable and ordered; packet loss delays it, as in TCP. A
+//! *gossiped* message may be lost, duplicated or reordered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,22 +9,22 @@ use std::time::Duration;
 use crate::seed::Seed;
 use crate::sim::host::Index;
 
-/// What a network is like. Shares are of 1.
+/// Network conditions. Fractions range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Weather {
     /// One way.
     pub(crate) latency: Duration,
-    /// By how much of itself the latency varies.
+    /// Latency variation, as a fraction of the latency.
     pub(crate) jitter: f64,
-    /// Packets lost: streams are late, gossip is gone.
+    /// Packet loss, which delays streams and drops gossip.
     pub(crate) loss: f64,
-    /// Gossiped messages lost beside that.
+    /// Additional loss of gossip messages.
     pub(crate) gossip_loss: f64,
-    /// Gossiped messages that come twice.
+    /// Fraction of gossip messages that are duplicated.
     pub(crate) twice: f64,
 }
 
-/// One direction of a host's line: what does not fit waits.
+/// One direction of a host's link: a rate-limited queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pipe {
     rate: u64,
@@ -40,7 +40,7 @@ impl Pipe {
         }
     }
 
-    /// When `bytes` that come at `now` have passed.
+    /// Queues `bytes` at `now` and returns the time they finish.
     pub(crate) fn pass(&mut self, now: Duration, bytes: u64) -> Duration {
         let time = Duration::from_nanos(bytes * 1_000_000_000 / self.rate);
         self.free_at = self.free_at.max(now) + time;
@@ -53,9 +53,9 @@ impl Pipe {
 pub(crate) struct Links {
     pub(crate) weather: Weather,
     hosts: usize,
-    /// By sender and receiver: whether nothing gets through.
+    /// Whether traffic is blocked, by sender and receiver.
     walls: Vec<bool>,
-    /// When the last small frame of a stream arrives: none overtakes another.
+    /// Arrival time of each stream's last small frame, to preserve order.
     last: BTreeMap<(Index, Index), Duration>,
 }
 
@@ -87,7 +87,7 @@ impl Links {
         self.walls.fill(false);
     }
 
-    /// How long a large part of a stream is on its way, queues apart.
+    /// Transit time of a large stream message, excluding queueing.
     pub(crate) fn transit(&self, random: &mut Seed) -> Duration {
         let mut transit = self.latency(random);
         let mut wait = RETRANSMIT;
@@ -98,7 +98,7 @@ impl Links {
         transit
     }
 
-    /// When a small part of a stream that is sent `now` arrives: behind those before it.
+    /// Arrival time of a small stream message sent `now`, preserving order.
     pub(crate) fn arrival(
         &mut self,
         now: Duration,
@@ -111,7 +111,7 @@ impl Links {
         *last
     }
 
-    /// After how long each copy of a gossiped message arrives; none if it is lost.
+    /// The delay of each copy of a gossip message; empty if it is lost.
     pub(crate) fn gossip(&self, random: &mut Seed) -> Vec<Duration> {
         let weather = &self.weather;
         let lost = |random: &mut Seed, share: f64| share > 0.0 && random.chance(share);
@@ -131,7 +131,7 @@ impl Links {
     }
 }
 
-/// What TCP waits before it sends a lost packet again, each time twice as long.
+/// TCP's initial retransmission timeout, doubled on each loss.
 const RETRANSMIT: Duration = Duration::from_millis(200);
 const RETRANSMIT_MAX: Duration = Duration::from_secs(6);
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_may_stand_one_way() {
+    fn partition_may_be_one_way() {
         let mut links = links(0.0);
         links.set_wall(0, 1, true);
         assert!(!links.reaches(0, 1) && links.reaches(1, 0));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_passes_one_thing_after_the_other() {
+    fn pipe_serialises_transfers() {
         let mut pipe = Pipe::new(1_000);
         let second = Duration::from_secs(1);
         assert_eq!(pipe.pass(second, 500), second * 3 / 2);

@@ -1,4 +1,4 @@
-//! Drives the replica of each host: events in, what it says is to be done.
+//! Drives the replica of each host: events in, actions out.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::sim::mutant::Mutant;
 use crate::sim::world::{Happening, Message, World};
 
 impl World {
-    /// Tells a running host's replica what happened; returns its verdict on what was gossiped.
+    /// Passes an event to a running host's replica. Returns its gossip verdict, if any.
     pub(crate) fn tell_replica(&mut self, at: Index, event: Event) -> Option<Verdict> {
         let now = self.now();
         let host = &mut self.hosts[at];
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// An own segment is in the log: the world takes note, and others shall know.
+    /// Records and publishes a segment that the host appended to its own log.
     fn written(&mut self, at: Index, bytes: Bytes) {
         self.note(Note::Written, [at as u64, bytes.len() as u64, 0]);
         if let Ok(segment) = Segment::decode(bytes.clone()) {
@@ -78,7 +78,7 @@ impl World {
         self.publish(at, bytes);
     }
 
-    /// Enters what an honest node said into the ledger.
+    /// Adds an honest node's records to the ledger.
     pub(crate) fn enter(&mut self, at: Index, segment: &Segment) {
         if !self.hosts[at].manner.is_honest() {
             return;
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// The directory of a host is different: what follows for what it shows, wants and trusts.
+    /// Applies directory changes to the host's served paths, downloads and gate.
     fn changed(&mut self, at: Index, changes: &[Change]) {
         self.oracle_view(at);
         let mut everything = false;
@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    /// Who was taken out is out.
+    /// Updates the gate and bans revoked peers.
     fn members_changed(&mut self, at: Index) {
         let host = &self.hosts[at];
         if let Some(directory) = host.directory() {
@@ -197,7 +197,7 @@ impl World {
         }
     }
 
-    /// What a host answers for one path, after something about it may have changed.
+    /// Recomputes whether the host serves a path.
     pub(crate) fn look_again(&mut self, at: Index, hash: StorePathHash) {
         let thing = self.content.by_hash(&hash);
         let said = self.believes(at, hash);
@@ -224,7 +224,7 @@ impl World {
         }
     }
 
-    /// Whether the directory answers for a path.
+    /// Whether the directory has a valid record of the path.
     fn believes(&self, at: Index, hash: StorePathHash) -> bool {
         let Some(replica) = &self.hosts[at].replica else {
             return false;
@@ -261,7 +261,7 @@ impl World {
         })
     }
 
-    /// Takes a path off the local rows that nobody says any more.
+    /// Removes a local row once the path has no records left.
     fn prune(&mut self, at: Index, thing: ThingIndex) {
         if self.is(Mutant::ForgetsRemovals) && self.hosts[at].life > 1 {
             return;
@@ -278,7 +278,7 @@ impl World {
         }
     }
 
-    /// The log takes records now: what was not said yet is said, and what is held.
+    /// Publishes pending paths and held NARs once the log is writable.
     fn writable(&mut self, at: Index) {
         let Some(directory) = self.hosts[at].directory() else {
             return;
@@ -329,7 +329,7 @@ impl World {
         self.tell_replica(at, Event::Local(records));
     }
 
-    /// A path is removed at a host: all records of it that it knows.
+    /// Removes all records of a path that the host knows.
     pub(crate) fn remove(&mut self, at: Index, thing: ThingIndex) {
         let hash = self.content.thing(thing).hash();
         let Some(directory) = self.hosts[at].directory() else {
@@ -349,7 +349,7 @@ impl World {
         self.tell_replica(at, Event::Local(vec![del]));
     }
 
-    /// Somebody with the cluster's key takes `who` out, at the host `at`.
+    /// Publishes a revocation of `who`, signed with the cluster key, from host `at`.
     pub(crate) fn revoke(&mut self, at: Index, who: Index) {
         let node = self.hosts[who].node;
         let upto = self.hosts[at].last_seq(node);
@@ -359,12 +359,12 @@ impl World {
     }
 }
 
-/// As a node does with members that misbehave, and with those that are out.
+/// A real node's ban times for misbehaving and revoked members.
 const BANNED_FOR: Duration = Duration::from_secs(600);
 const REVOKED_FOR: Duration = Duration::from_secs(3600);
-/// As a node's control protocol has it.
+/// Matches the node's control protocol.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-/// Requests of peers that wait for the replica: it answers each at once.
+/// Limit on peer requests awaiting the replica, which answers each immediately.
 pub(crate) const ASKED_MAX: usize = 64;
 /// Tags in one record.
 const TAGS_MAX: usize = 1024;

@@ -1,36 +1,36 @@
-//! Nodes that are broken on purpose. An oracle that catches none of them proves nothing.
+//! Deliberately broken nodes, used to test the oracle.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// How all nodes of a run are broken.
+/// A deliberate bug in all nodes of a run.
 ///
-/// The machines are what they are; what is broken is what the simulator's drivers do around them.
+/// The bugs are in the simulator's drivers; the state machines are unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mutant {
-    /// Takes every chunk for the one it was asked for.
+    /// Accepts chunks without verifying them.
     AcceptsWrongBytes,
-    /// Believes path records without looking at signatures or rights.
+    /// Accepts path records without checking signatures or rights.
     BelievesAnyRecord,
-    /// Loses its memory of removed paths when it starts, and shows them again.
+    /// Forgets removals on restart and serves the paths again.
     ForgetsRemovals,
     /// Never compares logs with a peer.
     NeverCompares,
-    /// Lets anybody in, also those who were taken out, and keeps them.
+    /// Admits every peer and stays connected to revoked peers.
     AdmitsAnybody,
-    /// Writes to its log after its disk was set back, without asking how far it went.
+    /// Appends to its log after a disk rollback without asking peers for the log's tip.
     WritesBeforeAsking,
     /// Goes back to an older copy of its logs when it starts.
     StartsFromOldView,
-    /// Remembers the name of every gossiped message for ever.
+    /// Never forgets gossip message ids.
     RemembersAllGossip,
-    /// Folds what it receives in a way that depends on when it came.
+    /// Computes a state that depends on arrival order.
     FoldsByArrival,
 }
 
 impl Mutant {
-    /// All of them.
+    /// All mutants.
     pub const ALL: [Mutant; 9] = [
         Mutant::AcceptsWrongBytes,
         Mutant::BelievesAnyRecord,

@@ -1,16 +1,16 @@
-//! What must hold, whatever happens. What can be is looked at in the step that could break it; sizes
-//! and standings once a second, whole states every ten seconds and in the end.
+//! Invariant checks. If possible, a check runs in the step that could violate it. Sizes and member
+//! status are checked every second, full states every ten seconds and at the end.
 //!
 //! | claim | |
 //! |---|---|
-//! | I3 | a path is shown only if a signature of its cache stands behind it |
-//! | I4 | no chunk is taken for another |
-//! | I5 | what was removed does not come back; no view of a log goes back |
-//! | L2 | who has the same logs has the same state |
-//! | revoked | who is known to be out is sent nothing, not heard, and its later words do not count |
-//! | honest | no honest node is taken for a liar, refused its own records or put in quarantine |
+//! | I3 | a path is served only with a signature of its cache |
+//! | I4 | no chunk is accepted with wrong contents |
+//! | I5 | removed paths do not reappear; no view of a log regresses |
+//! | L2 | hosts with the same logs have the same state |
+//! | revoked | no messages go to or from a node known to be revoked, and its later records are ignored |
+//! | honest | no honest node is blamed, quarantined or has its own records rejected |
 //! | bounds | everything that peers can fill has a bound |
-//! | settled | in the end all who can talk to each other know the same, have what they wanted, and show exactly what was pushed and not removed |
+//! | settled | connected hosts converge, finish their fetches, and serve exactly the paths pushed and not removed |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,34 +33,34 @@ use crate::sim::world::{Happening, World};
 
 mod settled;
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Violation {
     /// Which claim does not hold.
     pub claim: &'static str,
-    /// Virtual seconds since the begin.
+    /// Virtual seconds since the start.
     pub at: f64,
-    /// At which host; none if it is about several.
+    /// The affected host; `None` if there are several.
     pub host: Option<usize>,
-    /// What was seen.
+    /// Description of the violation.
     pub what: String,
 }
 
-/// What was seen so far.
+/// The oracle's observations so far.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     pub(crate) violations: Vec<Violation>,
-    /// Who was taken out, and the last segment of theirs that counts.
+    /// Revoked hosts and their last valid segment.
     pub(crate) revoked: BTreeMap<Index, u64>,
-    /// How far each host was in each log.
+    /// Each host's last observed position in each log.
     floors: BTreeMap<Index, BTreeMap<NodeId, u64>>,
-    /// Since when everything is as it should be.
+    /// The time since which the cluster has been settled.
     pub(crate) settled_at: Option<Duration>,
     whole_at: Duration,
 }
 
 impl Oracle {
-    /// The disk of a host lost something: its views may be older than they were.
+    /// Allows a host's logs to regress after data loss.
     pub(crate) fn forgive(&mut self, who: Index) {
         self.floors.remove(&who);
     }
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// I3 and I5: what a host shows it may show.
+    /// I3 and I5: a host serves only authentic paths that it does not know to be removed.
     pub(crate) fn oracle_shown(&mut self, at: Index, hash: StorePathHash) {
         if !self.hosts[at].manner.is_honest() {
             return;
@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    /// Who is known to be out is sent nothing.
+    /// Nothing is sent to a peer known to be revoked.
     pub(crate) fn oracle_sent(&mut self, from: Index, to: Index) {
         let sender = &self.hosts[from];
         if sender.manner.is_honest() && sender.door.is_revoked(self.hosts[to].node) {
@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// Nor heard.
+    /// Nothing is accepted from a peer known to be revoked.
     pub(crate) fn oracle_heard(&mut self, from: Index, to: Index) {
         let receiver = &self.hosts[to];
         if receiver.manner.is_honest() && receiver.door.is_revoked(self.hosts[from].node) {
@@ -205,7 +205,7 @@ impl World {
         }
     }
 
-    /// Looks at everything that has no moment of its own, and plans the next look.
+    /// Runs the periodic checks and schedules the next run.
     pub(crate) fn inspect(&mut self) {
         for at in 0..self.hosts.len() {
             if self.hosts[at].replica.is_some() {
@@ -259,7 +259,7 @@ impl World {
         }
     }
 
-    /// Nobody honest is in quarantine, and of who is out nothing counts that came later.
+    /// Checks that no honest host is quarantined and no segment past a revocation is applied.
     fn inspect_standing(&mut self, at: Index) {
         let Some(directory) = self.hosts[at].directory() else {
             return;
@@ -285,7 +285,7 @@ impl World {
         }
     }
 
-    /// The expensive part: what each host shows, and whether equal logs are equal states.
+    /// The expensive checks: each host's served paths, and that equal logs give equal states.
     pub(super) fn inspect_all(&mut self) {
         for at in 0..self.hosts.len() {
             for hash in self.hosts[at].shown.clone() {
@@ -337,7 +337,7 @@ pub(super) fn counts(directory: &Directory, dot: &Dot) -> bool {
 }
 
 const INSPECT_EVERY: Duration = Duration::from_secs(1);
-/// Once nothing more is to happen.
+/// Inspection interval after the last step.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const WHOLE_EVERY: Duration = Duration::from_secs(10);
 const VIOLATIONS_MAX: usize = 10;

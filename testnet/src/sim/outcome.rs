@@ -1,4 +1,4 @@
-//! What comes of a run.
+//! Options and results of a run.
 
 use std::collections::BTreeMap;
 
@@ -12,38 +12,38 @@ use crate::sim::scenario::{Scale, Scenario};
 /// How to run a scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Of everything that is left to chance.
+    /// The random seed.
     pub seed: u64,
-    /// How large.
+    /// The size of the run.
     pub scale: Scale,
-    /// How many nodes, if not as many as the scenario says.
+    /// Overrides the scenario's node count.
     pub nodes: Option<usize>,
-    /// How all nodes are broken, if they are.
+    /// A bug to inject into all nodes.
     pub mutant: Option<Mutant>,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Outcome {
     /// Name of the scenario.
     pub scenario: String,
-    /// Of everything that was left to chance.
+    /// The random seed.
     pub seed: u64,
-    /// How large it was.
+    /// The size of the run.
     pub scale: Scale,
     /// How many nodes took part.
     pub nodes: usize,
-    /// How all of them were broken, if they were.
+    /// The injected bug, if any.
     pub mutant: Option<Mutant>,
-    /// Hash of all that happened.
+    /// Hash of all events.
     pub trace: String,
-    /// How much happened.
+    /// Number of events.
     pub events: u64,
     /// Virtual time that passed.
     pub seconds: f64,
-    /// What was measured, by name.
+    /// Measurements by name.
     pub figures: BTreeMap<String, f64>,
-    /// What must not be and was.
+    /// Violated invariants.
     pub violations: Vec<Violation>,
     /// For plots.
     pub samples: Samples,
@@ -52,16 +52,16 @@ pub struct Outcome {
 /// Samples behind the figures.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Samples {
-    /// Of each host that fetched, its time by the ideal one, ascending.
+    /// Fetch time divided by the ideal time, per fetching host, ascending.
     pub completion: Vec<f64>,
     /// From a push until a host shows the path, milliseconds, ascending; at most a thousand.
     pub visible_ms: Vec<f64>,
-    /// Of each host: bytes of gossip, of log comparison, and of the exchange that it sent.
+    /// Bytes each host sent for gossip, log comparison and the exchange.
     pub sent: Vec<[u64; 3]>,
 }
 
 impl Outcome {
-    /// Whether nothing was wrong.
+    /// Whether the run had no violations.
     pub fn is_good(&self) -> bool {
         self.violations.is_empty()
     }

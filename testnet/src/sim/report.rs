@@ -1,4 +1,4 @@
-//! Shows what came of runs: a table for people, JSON for scripts, HTML with plots.
+//! Reports of runs: a Markdown table, JSON, and HTML with plots.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -53,8 +53,7 @@ pub fn failures(outcomes: &[Outcome]) -> String {
 
 /// Writes `<scenario>.json` and `<scenario>.html` into `dir`.
 ///
-/// # Errors
-/// What the file system says.
+/// **Errors**: file system errors.
 pub fn write(dir: &Path, scenario: &Scenario, outcomes: &[Outcome]) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let json = serde_json::to_string_pretty(outcomes)?;
@@ -63,7 +62,7 @@ pub fn write(dir: &Path, scenario: &Scenario, outcomes: &[Outcome]) -> io::Resul
     fs::write(dir.join(format!("{}.html", scenario.name)), page)
 }
 
-/// A page that needs nothing beside itself.
+/// A self-contained HTML page.
 pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
     let name = escape(&scenario.name);
     let mut page = format!(
@@ -170,7 +169,7 @@ mod tests {
     use crate::sim::scenario::Scale;
 
     #[test]
-    fn a_page_needs_nothing_beside_itself_and_escapes_what_it_shows() {
+    fn page_is_self_contained_and_escaped() {
         let text = "about = \"<b>\"\n[cluster]\nnodes = 2\n[[step]]\nat = \"1s\"\nheal = {}";
         let scenario = Scenario::parse("x", text).unwrap();
         let options = Options {

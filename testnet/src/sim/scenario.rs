@@ -1,8 +1,7 @@
-//! Scenarios: what happens to a cluster, when, and what must come of it.
+//! Scenarios: timed steps applied to a cluster, and the expected results.
 //!
-//! One TOML file each, in `testnet/scenarios`. A key that is not known is an error. A number may be
-//! given three times, `{ small = 8, full = 32, long = 128 }`: for tests, for the figures that are
-//! published, and for a run over night.
+//! Each is a TOML file in `testnet/scenarios`. Unknown keys are errors. A number may be given per
+//! scale, `{ small = 8, full = 32, long = 128 }`: for tests, published figures and overnight runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,11 +25,11 @@ pub(crate) mod units;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scale {
-    /// Seconds for fifty seeds.
+    /// For tests: fifty seeds run in seconds.
     Small,
-    /// What the figures are about.
+    /// For published figures.
     Full,
-    /// What a machine does while nobody waits.
+    /// For overnight runs.
     Long,
 }
 
@@ -51,7 +50,7 @@ impl Scale {
 pub enum Scaled<T> {
     /// The same for all.
     One(T),
-    /// What is not given is as the next smaller.
+    /// An omitted scale uses the next smaller scale's value.
     Each(Scales<T>),
 }
 
@@ -84,14 +83,14 @@ impl<T: Copy> Scaled<T> {
     }
 }
 
-/// A scenario as its file has it.
+/// A parsed scenario file.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// Of the file, without `.toml`.
+    /// The file name without `.toml`.
     #[serde(skip)]
     pub name: String,
-    /// What it is about, in a sentence.
+    /// A one-sentence description.
     pub about: String,
     /// Rows and figures of the design that it shows.
     #[serde(default)]
@@ -105,7 +104,7 @@ pub struct Scenario {
     pub(crate) expect: Expect,
 }
 
-/// Who is there.
+/// The hosts of a scenario.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Cluster {
@@ -113,24 +112,23 @@ pub(crate) struct Cluster {
     /// Not started until a step starts them.
     #[serde(default)]
     pub(crate) absent: Hosts,
-    /// Who is not as it should be.
+    /// Hosts with non-default behaviour.
     #[serde(default)]
     pub(crate) manners: BTreeMap<Hosts, Manner>,
     /// Bytes per second each host can send; and receive, if `down` is not given.
     #[serde(default = "gigabit")]
     pub(crate) up: Rate,
     pub(crate) down: Option<Rate>,
-    /// Downloads a host does at a time: as many as Nix has substitutions.
+    /// Concurrent downloads per host; defaults to Nix's substitution jobs.
     #[serde(default = "sixteen")]
     pub(crate) jobs: usize,
     /// Bytes fetched ahead of a reading client; everything goes to disk if it is not given.
     pub(crate) read_ahead: Option<Size>,
-    /// Copies kept of what is pushed.
+    /// Replicas of each pushed path.
     #[serde(default = "one")]
     pub(crate) copies: usize,
 }
 
-/// What lies between them.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Network {
@@ -142,7 +140,7 @@ pub(crate) struct Network {
 }
 
 impl Default for Network {
-    /// An office.
+    /// An office LAN.
     fn default() -> Network {
         Network {
             latency: Span(Duration::from_micros(200)),
@@ -158,20 +156,19 @@ impl Default for Network {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Manner {
-    /// As it should.
     Honest,
-    /// Likewise, and stands for the bucket: it is asked for what no node has.
+    /// An honest host that models the bucket: the source for data that no node has.
     Bucket,
     /// Sends bytes that are not the chunk.
     Lies,
-    /// Says it holds everything and has nothing.
+    /// Announces every NAR but holds none.
     Boasts,
-    /// Sends forged, altered, replayed, oversized and unreadable records, claims and removes what is
-    /// not its to claim or remove.
+    /// Sends forged, altered, replayed, oversized and malformed records, and unauthorised paths and
+    /// removals.
     Forges,
-    /// Tells different hosts different things.
+    /// Sends conflicting segments to different peers.
     Equivocates,
-    /// Sends as much of all that as goes through the line.
+    /// Saturates its links with bad messages.
     Floods,
 }
 
@@ -180,7 +177,7 @@ impl Manner {
         matches!(self, Manner::Honest | Manner::Bucket)
     }
 
-    /// Whoever forges has no right to write, or it could do what it wants without forging.
+    /// Forgers get no write access; with it they would not need to forge.
     pub(crate) fn scopes(self) -> Scopes {
         match self {
             Manner::Forges | Manner::Floods => Scopes::read_all(),
@@ -193,13 +190,13 @@ impl Manner {
     }
 }
 
-/// What must come of it.
+/// Expected results.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Expect {
-    /// After the last step everything is as it should be within so long.
+    /// Time allowed to settle after the last step.
     pub(crate) settled: Scaled<Span>,
-    /// And goes on for so long.
+    /// Time the cluster must then stay settled.
     pub(crate) linger: Span,
     /// Figures with a bound, in virtual time.
     pub(crate) at_most: BTreeMap<String, Scaled<f64>>,
@@ -220,8 +217,7 @@ impl Default for Expect {
 impl Scenario {
     /// The scenario of this name in `testnet/scenarios`, or in the file of this name.
     ///
-    /// # Errors
-    /// In words: the file cannot be read, or is no scenario.
+    /// **Errors**: a message if the file is unreadable or not a valid scenario.
     pub fn load(name: &str) -> Result<Scenario, String> {
         let file = match name.ends_with(".toml") {
             true => PathBuf::from(name),
@@ -241,8 +237,7 @@ impl Scenario {
 
     /// All scenarios in `testnet/scenarios`, by name.
     ///
-    /// # Errors
-    /// Those of [`Scenario::load`].
+    /// **Errors**: as [`Scenario::load`].
     pub fn all() -> Result<Vec<Scenario>, String> {
         let dir = Scenario::dir();
         let entries = fs::read_dir(&dir);
@@ -257,8 +252,7 @@ impl Scenario {
 
     /// Reads a scenario.
     ///
-    /// # Errors
-    /// What is wrong with `text`, and where.
+    /// **Errors**: a message with the problem and its location in `text`.
     pub fn parse(name: &str, text: &str) -> Result<Scenario, String> {
         let mut scenario: Scenario = toml::from_str(text).map_err(|error| error.to_string())?;
         name.clone_into(&mut scenario.name);
@@ -286,7 +280,7 @@ impl Scenario {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")
     }
 
-    /// How many nodes it has.
+    /// The number of nodes at `scale`.
     pub fn nodes(&self, scale: Scale) -> usize {
         self.cluster.nodes.at(scale)
     }

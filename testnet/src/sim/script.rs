@@ -1,4 +1,4 @@
-//! Acts out a scenario's steps.
+//! Executes a scenario's steps.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::sim::mutant::Mutant;
 use crate::sim::scenario::{Churn, Crash, Network, Scale, Scenario, Skew, Step, Who};
 use crate::sim::world::{Happening, World};
 
-/// What is left to be done, and until when.
+/// Progress and deadlines of a scenario.
 #[derive(Debug)]
 pub(crate) struct Script {
     pub(crate) scale: Scale,
-    /// When the last thing that disturbs happens, as far as is known.
+    /// Time of the last action scheduled so far.
     pub(crate) last_act: Duration,
-    /// How long it may take from then on until everything is settled.
+    /// Time allowed to settle after `last_act`.
     pub(crate) patience: Duration,
     pub(crate) linger: Duration,
     /// Paths that steps pushed, to be fetched or removed by later ones.
@@ -31,7 +31,7 @@ impl Script {
     }
 }
 
-/// One thing that is done to the world.
+/// A scripted action.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
     Step(Box<Step>),
@@ -44,7 +44,7 @@ pub(crate) enum Act {
 }
 
 impl World {
-    /// Plans what a scenario says.
+    /// Schedules a scenario's steps.
     pub(crate) fn plan(&mut self, scenario: &Scenario) {
         for step in &scenario.steps {
             self.act_at(
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// Steps that are about hosts and nothing else.
+    /// Executes the steps whose only argument is a host selection.
     fn act_out_who(&mut self, step: &Step) {
         let count = self.hosts.len();
         let mut chosen = |who: &Option<Who>| {
@@ -285,7 +285,7 @@ impl World {
         }
     }
 
-    /// Everything a host would have done meanwhile is due at once.
+    /// Resumes a host; all missed work is due immediately.
     fn wake_up(&mut self, who: Index, slept: Duration) {
         if self.hosts[who].state != State::Asleep {
             return;
@@ -379,5 +379,5 @@ fn spread(now: Duration, within: Duration, count: usize) -> impl Iterator<Item =
 const COPY_AFTER: Duration = Duration::from_secs(1);
 const MISCHIEF_AFTER: Duration = Duration::from_millis(300);
 const NOTICE_AFTER_SLEEP: Duration = Duration::from_secs(5);
-/// How long a host is away that left.
+/// Downtime of a host during churn.
 const CHURN_AWAY: Duration = Duration::from_secs(30);

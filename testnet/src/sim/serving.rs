@@ -1,4 +1,4 @@
-//! Drives the provider of each host: what peers ask for is looked up, read and sent.
+//! Drives the provider of each host, which looks up, reads and sends requested chunks.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ impl World {
         provider::Event::Read { job, bytes }
     }
 
-    /// What the bytes really are that a host sends.
+    /// The true identity of the bytes in an outgoing frame.
     fn truth(&self, at: Index, to: Index, frame: &Frame) -> Truth {
         let Frame::Data { req, chunk, .. } = frame else {
             return Truth::Junk;
@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    /// Has the provider look for what expired, once a second while it is busy.
+    /// Schedules the provider's expiry sweep, which runs every second while it is busy.
     pub(crate) fn sweep_soon(&mut self, at: Index) {
         let host = &mut self.hosts[at];
         if !std::mem::replace(&mut host.sweeping, true) {

@@ -1,4 +1,4 @@
-//! Who has what, as far as a host knows: whom it asks, what it tells, and who keeps copies.
+//! Source discovery, fetch announcements and replication.
 
 use attic_p2p::placement::choose;
 use attic_p2p::record::NarTag;
@@ -10,7 +10,7 @@ use crate::sim::host::Index;
 use crate::sim::world::{Message, World};
 
 impl World {
-    /// Tells everybody connected that a download begins or is over.
+    /// Announces the start or end of a download to all connected peers.
     pub(crate) fn announce(&mut self, at: Index, thing: ThingIndex, begun: bool) {
         for to in self.hosts[at].links.keys().copied().collect::<Vec<_>>() {
             self.send(at, to, Message::Fetching { thing, begun });
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    /// Two hosts are connected: each may have what the other is fetching.
+    /// Announces running downloads to a newly connected peer, and queries it if it is a holder.
     pub(crate) fn meet_again(&mut self, at: Index, other: Index) {
         for thing in self.hosts[at].flights.keys().copied().collect::<Vec<_>>() {
             self.send(at, other, Message::Fetching { thing, begun: true });
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    /// Asks all that are known to hold or to fetch a thing.
+    /// Queries all connected peers known to hold or be fetching a thing.
     pub(crate) fn find_sources(&mut self, at: Index, thing: ThingIndex) {
         let host = &self.hosts[at];
         let tag = self.content.thing(thing).tag();
@@ -92,7 +92,7 @@ impl World {
         self.send_frame(at, of, frame, Truth::Junk);
     }
 
-    /// Has others keep copies of what was pushed here.
+    /// Asks peers to replicate a locally pushed path.
     pub(crate) fn replicate(&mut self, at: Index, thing: ThingIndex, copies: usize) {
         let host = &self.hosts[at];
         let tag = self.content.thing(thing).tag();
@@ -119,5 +119,5 @@ impl World {
     }
 }
 
-/// Things others are known to fetch; as many as may be announced.
+/// Maximum number of things tracked in peers' fetch announcements.
 pub(crate) const FETCHING_MAX: usize = 1024;

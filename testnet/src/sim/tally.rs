@@ -1,4 +1,4 @@
-//! What is measured in a run.
+//! Measurements of a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,43 +7,43 @@ use crate::sim::content::ThingIndex;
 use crate::sim::exchange::Landing;
 use crate::sim::host::{Index, Traffic};
 
-/// Names of all figures there are. Times are virtual.
+/// Names of all figures. Times are virtual.
 pub(crate) const FIGURES: [&str; 20] = [
-    // Of each host that fetches: time it took, by what its line alone would take.
+    // Each host's fetch time, divided by the time at its full link rate.
     "completion_p50",
     "completion_p99",
     "completion_max",
-    // Chunks sent by host 0, by the bytes of all that was pushed.
+    // Chunk bytes sent by host 0, divided by total bytes pushed.
     "first_holder_sent",
     // From the push of a path until a host shows it, milliseconds, over all pairs.
     "visible_p50_ms",
     "visible_p99_ms",
     "visible_max_ms",
-    // From its removal until a host does not show it any more, milliseconds.
+    // From the removal of a path until a host stops serving it, milliseconds.
     "hidden_p99_ms",
-    // Gossip that a host sends, by paths pushed.
+    // Gossip bytes sent per host and pushed path.
     "gossip_bytes_per_path",
     // Gossip and log comparison that a host sends, with the pings of its connections.
     "control_bytes_per_second",
-    // From the last step until all is as it should be.
+    // From the last step until settled.
     "settled_seconds",
-    // From the end of a partition until all is as it should be.
+    // From the end of a partition until settled.
     "heal_seconds",
-    // Bytes sent since the end of a partition, by those that hosts lacked.
+    // Bytes sent since the end of a partition, divided by the bytes hosts lacked.
     "heal_bytes",
-    // Bytes sent since the end of a partition beyond twice what hosts lacked, for each, KiB.
+    // Bytes sent since the end of a partition beyond twice the bytes lacked, KiB per host.
     "heal_excess_kib",
-    // Bytes asked for twice, by bytes that arrived.
+    // Bytes requested twice, divided by bytes received.
     "hedged_share",
     // The longest wait of a client that reads in order, milliseconds.
     "reader_wait_p99_ms",
     // Downloads that were given up.
     "failed_fetches",
-    // Peers that were kept out.
+    // Bans issued.
     "bans",
-    // Gossiped messages that came again, by those that came.
+    // Duplicate gossip messages per new message received.
     "gossip_duplicates",
-    // Chunks that hosts sent, by bytes that arrived and were needed.
+    // Chunk bytes sent, divided by useful bytes received.
     "sent_by_needed",
 ];
 
@@ -72,7 +72,7 @@ pub(crate) struct Tally {
     pub(crate) settled: Option<(Duration, Duration)>,
 }
 
-/// All that the clients of one host wanted.
+/// The fetches requested by one host's clients.
 #[derive(Debug)]
 struct Order {
     since: Duration,
@@ -84,12 +84,12 @@ struct Order {
 #[derive(Debug)]
 struct Heal {
     at: Duration,
-    /// What each host lacked that another had.
+    /// Log bytes that each host lacked.
     missing: Vec<u64>,
     base: Vec<Traffic>,
 }
 
-/// What the figures are made of beside the tally.
+/// Inputs to the figures other than the tally.
 pub(crate) struct Sums<'a> {
     pub(crate) now: Duration,
     pub(crate) traffic: &'a [Traffic],
@@ -177,7 +177,7 @@ impl Tally {
         self.landings.push((at, landing));
     }
 
-    /// A host has what its client wanted.
+    /// Marks a requested thing as present on a host.
     pub(crate) fn has(&mut self, now: Duration, at: Index, thing: ThingIndex) {
         if let Some(order) = self.orders.get_mut(&at) {
             order.left.remove(&thing);
@@ -196,7 +196,7 @@ impl Tally {
         sorted(self.visible.iter().map(millis))
     }
 
-    /// Of each host that fetched and finished: its time by the ideal one, ascending.
+    /// Fetch time divided by the ideal time, per finished host, ascending.
     pub(crate) fn completions(&self, sums: &Sums<'_>) -> Vec<f64> {
         let finished = self.orders.values().filter_map(|order| {
             let took = order.ended?.saturating_sub(order.since);
@@ -207,7 +207,7 @@ impl Tally {
         sorted(finished)
     }
 
-    /// Everything that was measured, by name; what there is nothing to say of is left out.
+    /// All figures by name, omitting figures without data.
     pub(crate) fn figures(&self, sums: &Sums<'_>) -> BTreeMap<String, f64> {
         let mut figures = BTreeMap::new();
         let mut put = |name: &str, value: Option<f64>| {
@@ -274,7 +274,7 @@ impl Tally {
         figures
     }
 
-    /// Bytes per second and host that are not the exchange's.
+    /// Control traffic in bytes per second and host.
     fn control(&self, sums: &Sums<'_>) -> Option<f64> {
         let seconds = sums.now.saturating_sub(self.measured_from).as_secs_f64();
         let sent = self.since_base(sums, |traffic| traffic.gossip + traffic.sync);
@@ -290,7 +290,7 @@ impl Tally {
 }
 
 impl Heal {
-    /// Bytes that were sent since, and that were lacking.
+    /// Bytes sent since the heal, and bytes missing at that time.
     fn bytes(&self, sums: &Sums<'_>) -> (u64, u64) {
         let pairs = sums.traffic.iter().zip(&self.base);
         let sent = pairs.map(|(now, base)| now.gossip + now.sync - base.gossip - base.sync);
@@ -308,7 +308,7 @@ fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
     values
 }
 
-/// The value that this share of them, which ascend, does not exceed.
+/// The nearest-rank percentile of sorted values; `share` is in 0..=1.
 pub(crate) fn percentile(ascending: &[f64], share: f64) -> Option<f64> {
     let last = ascending.len().checked_sub(1)?;
     let at = (ascending.len() as f64 * share).ceil() as usize;
@@ -319,8 +319,7 @@ fn ratio(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| part as f64 / whole as f64)
 }
 
-/// A ping and its answer, as one host sends them to another every time: payload, noise, yamux, TCP
-/// and IP.
+/// Bytes of a ping and its response, including noise, yamux, TCP and IP overhead.
 const PING_BYTES: f64 = 2.0 * 120.0;
 const PING_EVERY: Duration = Duration::from_secs(20);
 

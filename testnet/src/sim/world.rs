@@ -1,4 +1,4 @@
-//! The world: hosts, what lies between them, and the loop that lets things happen.
+//! The simulated world: hosts, network and event loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,6 @@ use crate::sim::oracle::Oracle;
 use crate::sim::script::{Act, Script};
 use crate::sim::tally::Tally;
 
-/// Everything there is.
 pub(crate) struct World {
     pub(crate) agenda: Agenda<Happening>,
     pub(crate) random: Seed,
@@ -38,7 +37,7 @@ pub(crate) struct World {
     /// Pairs that are about to try to connect.
     pub(crate) seeking: BTreeSet<(Index, Index)>,
     pub(crate) next_session: u64,
-    /// Until when hosts that a wall parted look for each other.
+    /// End of the reconnection phase after a partition heals.
     pub(crate) parted_until: Duration,
     /// Downloads a host does at a time.
     pub(crate) jobs: usize,
@@ -46,7 +45,7 @@ pub(crate) struct World {
     pub(crate) copies: usize,
 }
 
-/// Something that is going to happen.
+/// A scheduled event.
 pub(crate) enum Happening {
     Act(Act),
     Dial {
@@ -112,42 +111,42 @@ pub(crate) enum Happening {
     Inspect,
 }
 
-/// A message and its way.
+/// A message in transit.
 pub(crate) struct Envelope {
     pub(crate) from: Index,
     pub(crate) to: Index,
-    /// Of the connection it was sent over.
+    /// Identifies the connection that the message was sent over.
     pub(crate) session: u64,
     pub(crate) message: Message,
 }
 
-/// What hosts say to each other.
+/// A message between hosts.
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
     Gossip {
         id: MessageId,
         bytes: Bytes,
     },
-    /// These messages can be had.
+    /// Advertises gossip messages.
     IHave(Vec<MessageId>),
-    /// These messages, please.
+    /// Requests gossip messages.
     IWant(Vec<MessageId>),
     /// A request of a replica.
     Ask {
         id: u64,
         bytes: Bytes,
     },
-    /// What another replica answers.
+    /// A replica's response.
     Answer {
         id: u64,
         bytes: Bytes,
     },
-    /// A frame of the bulk stream. A chunk's bytes are all zero; what they stand for is its truth.
+    /// A frame of the bulk stream. Chunk bytes are all zero; `truth` identifies them.
     Frame {
         frame: Frame,
         truth: Truth,
     },
-    /// The sender begins to fetch, or is through.
+    /// The sender started or finished a fetch.
     Fetching {
         thing: ThingIndex,
         begun: bool,
@@ -174,7 +173,7 @@ impl Message {
         len as u64
     }
 
-    /// Whether it fills the line; what is small slips in between.
+    /// Whether the message is subject to the link's rate. Small messages bypass the queue.
     fn is_large(&self) -> bool {
         match self {
             Message::Frame { frame, .. } => matches!(frame, Frame::Data { .. }),
@@ -185,12 +184,12 @@ impl Message {
 }
 
 impl World {
-    /// Time since the begin.
+    /// Time since the start.
     pub(crate) fn now(&self) -> Duration {
         self.agenda.now()
     }
 
-    /// Whether all nodes are broken like this.
+    /// Whether this mutant is active.
     pub(crate) fn is(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
@@ -203,8 +202,7 @@ impl World {
         self.trace.note(self.agenda.now(), what, numbers);
     }
 
-    /// Runs until everything is settled and has stayed so, until it should be and is not, or until
-    /// the oracle has seen enough.
+    /// Runs until the cluster has stayed settled, the deadline passes, or an invariant is violated.
     pub(crate) fn run(&mut self) {
         self.agenda.after(Duration::ZERO, Happening::Inspect);
         while !self.is_over() {
@@ -254,7 +252,7 @@ impl World {
                 self.replicate(at, thing, self.copies);
             }
             Happening::Mischief { at, life } if self.lives(at, life) => self.mischief(at),
-            // Of an earlier life, or while it sleeps; who wakes looks at everything anew.
+            // From an earlier incarnation, or the host is asleep and rechecks everything on waking.
             Happening::Unanswered { .. }
             | Happening::FetchWake { .. }
             | Happening::ReadDone { .. }
@@ -270,7 +268,7 @@ impl World {
         self.hosts[at].life == life && self.hosts[at].is_running()
     }
 
-    /// Sends something over a connection; without one it goes nowhere.
+    /// Sends a message, or drops it if the hosts are not connected.
     pub(crate) fn send(&mut self, from: Index, to: Index, message: Message) {
         let Some(session) = self.hosts[from].links.get(&to).copied() else {
             return;
@@ -381,8 +379,8 @@ impl World {
     }
 }
 
-/// A chunk's frame without the chunk.
+/// Header length of a data frame.
 const DATA_HEAD_LEN: usize = 14;
 const OBJECT_LEN: usize = 64;
-/// An answer that is longer has its place in the queue.
+/// Longer responses go through the link's queue.
 const SMALL_LEN_MAX: usize = 2048;

@@ -18,12 +18,12 @@ pub struct FjallTable {
     keyspace: Keyspace,
 }
 
-/// As it comes, with a smaller memtable and cache.
+/// Default options, with a smaller memtable and cache.
 pub fn open(dir: &Path) -> Result<FjallTable, Box<dyn Error>> {
     open_with(dir, small_memtable())
 }
 
-/// Filters and index blocks of all levels whole and held in memory.
+/// Pins the unpartitioned filter and index blocks of all levels in memory.
 pub fn open_pinned(dir: &Path) -> Result<FjallTable, Box<dyn Error>> {
     let bloom = FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(10.0));
     let options = small_memtable()

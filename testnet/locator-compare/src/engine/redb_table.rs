@@ -17,7 +17,7 @@ pub struct RedbTable {
 
 type Reader = ReadOnlyTable<[u8; 32], [u8; 28]>;
 
-/// `cache_len` bytes of cache; there is no other.
+/// Opens the table with `cache_len` bytes for its only cache.
 pub fn open(dir: &Path, cache_len: u64) -> Result<RedbTable, Box<dyn Error>> {
     create_dir_all(dir)?;
     let db = Database::builder()

@@ -1,4 +1,4 @@
-//! What it costs that peers fail.
+//! The cost of peer failures.
 
 use std::time::Instant;
 
@@ -32,8 +32,8 @@ impl Holders {
         }
     }
 
-    /// Starts node 4 anew: it knows nothing of how fast or reliable the others are, until it has
-    /// fetched a NAR from them.
+    /// Restarts node 4 to reset its peer speed and reliability estimates, then fetches one NAR to
+    /// prime them.
     fn refresh(&mut self) {
         self.cluster[4].kill();
         self.cluster[4].start_again();
@@ -100,12 +100,12 @@ pub(super) fn stalled(repeat: u32) -> Vec<Row> {
     ]
 }
 
-/// Half of the peers, their connections open, hear and say nothing any more.
+/// Half of the peers silently drop all traffic while their connections stay open.
 pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
     const LEN: u64 = 24 << 20;
     let rounds = repeat as usize * 2;
     let mut holders = Holders::new("black-holed", rounds * 3, LEN);
-    // What is missing is answers, not bandwidth.
+    // Limit the receiver, so losing peers costs responses but no bandwidth.
     holders.cluster.network().limit(4, Some(QUARTER_GIGABIT));
     let mut seed = Seed::new(1);
     let (mut healthy, mut parted, mut misses) = (vec![], vec![], vec![]);
@@ -141,7 +141,7 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
     ]
 }
 
-/// Milliseconds until node 4 says that nobody has a path.
+/// Milliseconds until node 4 returns 404 for an unknown path.
 fn miss(cluster: &Cluster, seed: &mut Seed) -> f64 {
     let digits = b"0123456789abcdfghijklmnpqrsvwxyz";
     let hash: String = (0..32)
@@ -158,5 +158,5 @@ fn miss(cluster: &Cluster, seed: &mut Seed) -> f64 {
     })
 }
 
-/// How long peers are asked, by default.
+/// The default deadline for peer lookups.
 const DEADLINE_MS: f64 = 250.0;

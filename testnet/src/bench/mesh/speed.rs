@@ -1,4 +1,4 @@
-//! Bytes per second.
+//! Transfer throughput.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use super::{
     paths, say, spread_to,
 };
 
-/// A NAR from one peer over a link of a gigabit, against what TCP alone makes of the same link.
+/// A NAR from one peer over a gigabit link, compared with raw TCP.
 pub(super) fn one_to_one(repeat: u32) -> Vec<Row> {
     const LEN: u64 = 256 << 20;
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     say("push to one node of two");
-    // The first one teaches the nodes what the link carries.
+    // The first transfer primes the nodes' bandwidth estimates.
     let paths = paths("one-to-one", repeat as usize + 1, LEN);
     cluster[0].push(&paths).succeeds();
     (0..2).for_each(|host| cluster.network().limit(host, Some(GIGABIT)));
@@ -100,7 +100,7 @@ fn iperf(cluster: &mut Cluster, from: usize, to: usize) -> f64 {
         let seconds = SECONDS.as_secs().to_string();
         client.args(["--client", &address, "--json", "--time", &seconds]);
         let outcome = program::run(&mut client);
-        // It ends well even if it met no server.
+        // iperf3 exits with 0 even if it reached no server.
         let result: Value = serde_json::from_str(&outcome.stdout).ok()?;
         result["end"]["sum_received"]["bits_per_second"].as_f64()
     });

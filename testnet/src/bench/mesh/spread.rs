@@ -1,4 +1,4 @@
-//! How news, bytes and nodes get around.
+//! Propagation of records, data and membership.
 
 use std::fs;
 use std::thread;
@@ -13,7 +13,7 @@ use super::{
     paths, percentile_99, say,
 };
 
-/// Seven nodes want what one holds, at once.
+/// Seven nodes fetch the same NAR from one holder at once.
 pub(super) fn flash_crowd(repeat: u32) -> Vec<Row> {
     const LEN: u64 = 32 << 20;
     let mut cluster = Cluster::joined_with_config(NODES, ONE_COPY);
@@ -78,7 +78,7 @@ pub(super) fn convergence(repeat: u32) -> Vec<Row> {
             let times: Vec<Instant> = times.map(|time| time.expect("an instant")).collect();
             (pushed, times)
         });
-        // It may be there before `push` has ended.
+        // The record may arrive before `push` exits.
         let since = |time: &Instant| time.saturating_duration_since(pushed);
         delays.extend(times.iter().map(|time| since(time).as_secs_f64() * 1e3));
     }
@@ -93,7 +93,7 @@ pub(super) fn convergence(repeat: u32) -> Vec<Row> {
     ]
 }
 
-/// When the directory of a node has so many paths.
+/// Waits until a node's directory has `paths` records and returns that instant.
 fn knows(cluster: &Cluster, node: usize, paths: f64) -> Instant {
     let address = cluster[node].address();
     let request = Request::get("/metrics");
@@ -119,7 +119,7 @@ fn knows(cluster: &Cluster, node: usize, paths: f64) -> Instant {
     })
 }
 
-/// What eight nodes say to each other when there is nothing to say.
+/// Background traffic of eight idle nodes.
 pub(super) fn idle() -> Vec<Row> {
     let cluster = Cluster::joined(NODES);
     say("leave eight nodes alone");
@@ -187,8 +187,8 @@ pub(super) fn join(repeat: u32) -> Vec<Row> {
 }
 
 const NODES: usize = 8;
-/// Between looks at a node: short against what is measured, long against what a look costs.
+/// Polling interval: short relative to the measured times, long relative to one poll.
 const LOOK_EVERY: Duration = Duration::from_millis(3);
-/// Until the last words about joining are said.
+/// Time for join traffic to die down.
 const SETTLE: Duration = Duration::from_secs(20);
 const IDLE: Duration = Duration::from_secs(30);

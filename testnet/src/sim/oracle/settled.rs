@@ -1,5 +1,5 @@
-//! Whether everything is as it should be in the end: who can talk knows the same, has what it wanted,
-//! and shows exactly what was pushed and not removed.
+//! The final check: connected hosts have converged, finished their fetches, and serve exactly the
+//! paths pushed and not removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ impl World {
         }
     }
 
-    /// Why not everything is as it should be in the end.
+    /// The reason the cluster is not settled, if any.
     fn unsettled(&self) -> Option<String> {
         let taking_part: Vec<Index> = (0..self.hosts.len())
             .filter(|at| self.takes_part(*at))
@@ -60,7 +60,7 @@ impl World {
         None
     }
 
-    /// Whether a client waits for something, or it is being fetched, that somebody in reach holds.
+    /// Whether the host wants or is fetching a NAR that a reachable peer holds.
     fn wants_what_is_there(&self, at: Index) -> bool {
         let held = |thing: &ThingIndex| {
             let others = (0..self.hosts.len()).filter(|other| self.takes_part(*other));
@@ -76,8 +76,8 @@ impl World {
         !host.disk_is_full() && wanted.chain(host.flights.keys()).any(held)
     }
 
-    /// Whether a host must be as it should be in the end: honest, awake, in the cluster, and with a
-    /// clock by which certificates are valid.
+    /// Whether a host must settle: honest, awake, not revoked, with free disk space, and with a
+    /// certificate that is valid by its clock.
     fn takes_part(&self, at: Index) -> bool {
         let host = &self.hosts[at];
         let wall = host.clock.wall(self.now());
@@ -85,7 +85,7 @@ impl World {
         host.state == State::Running && self.is_honest(at) && sane && !host.disk_is_full()
     }
 
-    /// Those who can reach each other.
+    /// The connected components of `hosts`.
     fn groups(&self, hosts: &[Index]) -> Vec<Vec<Index>> {
         let mut left: BTreeSet<Index> = hosts.iter().copied().collect();
         let mut groups = Vec::new();
@@ -107,7 +107,7 @@ impl World {
         groups
     }
 
-    /// It should be settled by now.
+    /// Checks that the cluster settled before the deadline.
     pub(crate) fn oracle_deadline(&mut self) {
         if self.oracle.settled_at.is_some() {
             return self.oracle_end();
@@ -123,7 +123,7 @@ impl World {
         self.inspect_all();
     }
 
-    /// The last look: everybody shows what was pushed and not removed, and nothing else.
+    /// Checks that every host serves exactly the paths pushed and not removed.
     pub(crate) fn oracle_end(&mut self) {
         self.inspect_all();
         let taking_part = (0..self.hosts.len()).filter(|at| self.takes_part(*at));
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// Whether a host must show a thing, by what it knows; `None` where nothing follows.
+    /// Whether a host must serve a thing; `None` if the host has no record of it.
     fn must_show(&self, at: Index, thing: ThingIndex) -> Option<bool> {
         let directory = self.hosts[at].directory()?;
         let hash = self.content.thing(thing).hash();
@@ -150,7 +150,7 @@ impl World {
         Some(!self.is_gone_for(at, thing))
     }
 
-    /// What each host lacks of what others have, in bytes.
+    /// Log bytes that each host lacks and another host has.
     pub(crate) fn missing_bytes(&self) -> Vec<u64> {
         let mut farthest = BTreeMap::<NodeId, (u64, Index)>::new();
         for (at, host) in self.hosts.iter().enumerate() {

@@ -8,8 +8,7 @@ pub(crate) struct Line<'a> {
     pub(crate) ascending: &'a [f64],
 }
 
-/// For each line, which share of its samples is at most as large as what the axis says. Nothing if
-/// no line has samples.
+/// Plots each line's cumulative distribution. Empty if no line has samples.
 pub(crate) fn curves(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
     let ends = lines.iter().filter_map(|line| line.ascending.last());
     let most = ends.fold(0.0f64, |most, end| most.max(*end));
@@ -65,7 +64,7 @@ fn points(ascending: &[f64], most: f64) -> String {
     points
 }
 
-/// One bar for each host, of as many parts as there are kinds.
+/// One bar per host, stacked by kind.
 pub(crate) fn bars(title: &str, kinds: &[&str; 3], hosts: &[[u64; 3]]) -> String {
     let most = hosts.iter().map(|kinds| kinds.iter().sum()).max();
     let most: u64 = most.unwrap_or(0);

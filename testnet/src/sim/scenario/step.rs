@@ -1,15 +1,15 @@
-//! What can be done to a cluster.
+//! Scenario steps.
 
 use serde::Deserialize;
 
 use crate::sim::scenario::units::{Hosts, Size, Span};
 use crate::sim::scenario::{Network, Scaled};
 
-/// Something that is done: exactly one of the verbs.
+/// A step with exactly one verb set.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Step {
-    /// Since the begin.
+    /// Time since the start.
     pub(crate) at: Scaled<Span>,
     pub(crate) push: Option<Push>,
     pub(crate) fetch: Option<Fetch>,
@@ -34,24 +34,24 @@ pub(crate) struct Step {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Push {
-    /// One of these each.
+    /// These hosts take turns, one path each.
     pub(crate) by: Hosts,
     pub(crate) paths: Scaled<usize>,
-    /// Of each NAR, as it travels.
+    /// Size of each NAR on the wire.
     #[serde(default = "small_nar")]
     pub(crate) size: Scaled<Size>,
-    /// Spread evenly over so long.
+    /// Pushes are spread evenly over this period.
     #[serde(default)]
     pub(crate) within: Scaled<Span>,
 }
 
-/// Clients want all that was pushed so far.
+/// Clients request every path pushed so far.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Fetch {
-    /// All of these.
+    /// Each of these hosts fetches every path.
     pub(crate) by: Hosts,
-    /// At random moments within so long.
+    /// Hosts start at random times within this period.
     #[serde(default)]
     pub(crate) within: Span,
 }
@@ -60,15 +60,14 @@ pub(crate) struct Fetch {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Remove {
-    /// One of these each.
+    /// These hosts take turns, one path each.
     pub(crate) by: Hosts,
-    /// How many.
     pub(crate) paths: Scaled<usize>,
     #[serde(default)]
     pub(crate) within: Scaled<Span>,
 }
 
-/// Nothing gets through from one side to the other.
+/// Blocks traffic between `side` and all other hosts.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Partition {
@@ -78,29 +77,28 @@ pub(crate) struct Partition {
     pub(crate) one_way: bool,
 }
 
-/// Everything gets through.
+/// Ends all partitions.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Heal {}
 
-/// Programs end.
+/// Kills node processes.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Crash {
     pub(crate) who: Hosts,
-    /// With the power: what was not flushed may be gone, and nobody is told.
+    /// Power loss: unflushed writes may be lost, and connections are not closed.
     #[serde(default)]
     pub(crate) power: bool,
 }
 
-/// Some hosts.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Who {
     pub(crate) who: Hosts,
 }
 
-/// Hosts stop for a while, as a laptop that is closed does, or a process that is sent a signal.
+/// Suspends hosts, like a closed laptop or a stopped process.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Sleep {
@@ -115,15 +113,12 @@ pub(crate) struct Sleep {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Skew {
     pub(crate) who: Hosts,
-    /// How far ahead.
     #[serde(default)]
     pub(crate) ahead: Span,
-    /// How far behind.
     #[serde(default)]
     pub(crate) behind: Span,
 }
 
-/// Hosts are taken out of the cluster.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Revoke {
@@ -136,19 +131,19 @@ pub(crate) struct Revoke {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Churn {
     pub(crate) who: Hosts,
-    /// Share of them that goes each minute, to come back half a minute later.
+    /// Fraction of the hosts that crash each minute, restarting 30 seconds later.
     pub(crate) per_minute: f64,
     #[serde(rename = "for")]
     pub(crate) span: Scaled<Span>,
 }
 
-/// Figures are about what happens from now on.
+/// Restarts measurement from this point.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Measure {}
 
 impl Step {
-    /// How many verbs it has.
+    /// The number of verbs set.
     pub(super) fn verbs(&self) -> usize {
         [
             self.push.is_some(),

@@ -23,7 +23,7 @@ fn a_number_may_depend_on_the_scale() {
 }
 
 #[test]
-fn what_is_not_known_is_refused() {
+fn invalid_scenarios_are_refused() {
     for (text, why) in [
         ("[cluster]\nnodes = 3\nnods = 4", "nods"),
         ("colour = 1", "colour"),
@@ -45,7 +45,7 @@ fn what_is_not_known_is_refused() {
 }
 
 #[test]
-fn units_are_those_people_write() {
+fn units_are_parsed() {
     let span = |text: &str| text.parse::<Span>().map(|span| span.0);
     assert_eq!(span("200us"), Ok(Duration::from_micros(200)));
     assert_eq!(span("1.5s"), Ok(Duration::from_millis(1500)));
@@ -81,7 +81,7 @@ fn hosts_are_named_in_several_ways() {
 }
 
 #[test]
-fn every_scenario_can_be_read_and_says_what_it_shows() {
+fn every_scenario_parses_and_is_described() {
     let all = Scenario::all().unwrap();
     assert!(all.len() >= 19, "{} scenarios", all.len());
     for scenario in all {

@@ -1,4 +1,4 @@
-//! Numbers with units, and names of hosts, as people write them.
+//! Parsers for quantities with units and for host selections.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
@@ -74,13 +74,13 @@ fn number(text: &str, units: &[(&str, f64)]) -> Option<u64> {
     })
 }
 
-/// Some of the hosts: `all`, `none`, `3`, `2..5`, `4..`, `odd`, `even`, or `10%` drawn by lot.
+/// A host selection: `all`, `none`, `3`, `2..5`, `4..`, `odd`, `even`, or a random `10%`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hosts {
     All,
     #[default]
     None,
-    /// From the first up to the one before the last.
+    /// A half-open range.
     Range(Index, Option<Index>),
     Odd,
     Even,
@@ -88,7 +88,7 @@ pub(crate) enum Hosts {
 }
 
 impl Hosts {
-    /// Which they are among `count`, ascending.
+    /// The selected indices out of `count` hosts, ascending.
     pub(crate) fn among(self, count: usize, random: &mut Seed) -> Vec<Index> {
         let mut all: Vec<Index> = (0..count).collect();
         match self {
