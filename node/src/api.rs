@@ -1,4 +1,4 @@
-//! What the node's admin and push API says: the JSON types and binary bodies of `/_node/v1/`.
+//! The JSON types and binary bodies of the admin and push API, `/_node/v1/`.
 //!
 //! Shared by the server and its clients, so it names no HTTP library. Every request under
 //! [`PREFIX`] carries the node's admin token, as `Authorization: Bearer <token>` or as the
@@ -59,7 +59,7 @@ pub mod wire;
 /// Path prefix of every route described here.
 pub const PREFIX: &str = "/_node/v1/";
 
-/// What a running node says about itself.
+/// Status of a running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Version of the running program.
@@ -74,57 +74,57 @@ pub struct Status {
     pub started_at: u64,
     /// Whether `/readyz` answers 200.
     pub ready: bool,
-    /// Resident memory of the process, if the system tells.
+    /// Resident memory of the process, if available.
     pub rss_bytes: Option<u64>,
     /// Client connections open now.
     pub connections: u64,
     /// Push sessions open now.
     pub push_sessions: u64,
-    /// Narinfo requests answered since this node's start with what it, a peer or an upstream has.
+    /// Narinfo requests served from this node, a peer or an upstream since startup.
     pub narinfo_hits: u64,
-    /// Narinfo requests answered 404 since its start.
+    /// Narinfo requests answered with 404 since startup.
     pub narinfo_misses: u64,
-    /// NAR bytes sent since its start (compressed as sent).
+    /// NAR bytes sent since startup (compressed as sent).
     pub nar_bytes_sent: u64,
-    /// What is stored.
+    /// Storage usage.
     pub store: StoreUsage,
-    /// The cluster it is in, if it is in one.
+    /// The node's cluster, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
-    /// The bucket that nodes share, if it was told of one.
+    /// The shared bucket, if configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<bucket::BucketView>,
-    /// The upstreams it is configured with, in that order.
+    /// The upstreams, in configuration order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstreams: Vec<UpstreamStatus>,
 }
 
-/// How an upstream is doing, as this node sees it. Counts are since its start.
+/// Health of an upstream as seen by this node. Counts are since startup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpstreamStatus {
     /// Its URL, which ends in `/`.
     pub url: String,
-    /// The one with the lowest is asked first.
+    /// Lower values are queried first.
     pub priority: i32,
-    /// Whether it does what it should; false while it is left alone because it failed, and when its last answer was
-    /// none of a binary cache.
+    /// False during backoff after a failure, or if the last response did not look like a binary
+    /// cache's.
     pub healthy: bool,
-    /// When its failures in a row began, in Unix seconds; absent if its last request did not fail.
+    /// Start of the current run of failures, in Unix seconds; absent if the last request succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_since: Option<u64>,
-    /// What its last failure was, be it over or not.
+    /// The most recent error, even if the upstream has recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
-    /// Mean of how long its answers to narinfo requests took, recent ones counting most.
+    /// Moving average of narinfo request latency.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency_ms: Option<u64>,
-    /// Narinfos that it had.
+    /// Narinfos found on this upstream.
     pub narinfo_hits: u64,
-    /// Bytes of NARs received, as they came.
+    /// NAR bytes received, as transferred.
     pub received_bytes: u64,
-    /// Requests that failed, and answers that were not believed.
+    /// Failed requests and rejected responses.
     pub errors: u64,
-    /// Caches that it is configured to be asked for and that this node does not have.
+    /// Caches configured for this upstream that do not exist on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unknown_caches: Vec<CacheName>,
 }
@@ -136,71 +136,70 @@ pub struct CacheView {
     pub name: CacheName,
     /// Whether reading needs no token.
     pub public: bool,
-    /// What `nix-cache-info` says; Nix asks lower ones first.
+    /// The priority in `nix-cache-info`; Nix queries lower values first.
     pub priority: i32,
     /// The store directory its paths live in.
     pub store_dir: String,
     /// Public key that new paths are signed with, `name:base64`.
     pub public_key: String,
-    /// Keys used before the last rotation or import, the newest first: still good for verifying.
+    /// Keys from before a rotation or import, newest first. Still valid for verification.
     pub old_public_keys: Vec<String>,
     /// Clients leave out paths that carry a valid signature of one of these keys.
     pub skip_signed_by: Vec<String>,
-    /// More such keys, of which only the names are known. Attic's client leaves out what has a signature by
-    /// one of these names, whether it is valid or not.
+    /// More keys to skip, known by name only. Attic's client skips paths with a signature under one
+    /// of these names, valid or not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_key_names: Vec<String>,
-    /// Clients push such paths too.
+    /// Clients also push the paths they would otherwise skip.
     pub cache_everything: bool,
     /// When not empty, a path is accepted only with a valid signature of one of these keys.
     pub require_signed_by: Vec<String>,
-    /// Whether it is a cache of the cluster the node is in: then the members that may read it have
-    /// it too. A private one is known to these alone.
+    /// Whether the cache is shared with the cluster members that may read it. A private cache is
+    /// invisible to other members.
     #[serde(default)]
     pub shared: bool,
-    /// The name that the cluster's cache was made under, when another cache has that on this node.
+    /// The shared cache's original name, if that name is taken on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founded_as: Option<CacheName>,
-    /// In the answer to [`CacheCreate`]: why the cache is on this node alone though the node is in a
-    /// cluster and nobody asked for that.
+    /// In the response to [`CacheCreate`]: why the cache stayed local although the node is in a
+    /// cluster and the request did not ask for a local cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unshared_because: Option<String>,
-    /// Those of [`CacheView::old_public_keys`] that are not kept for ever.
+    /// The [`CacheView::old_public_keys`] that expire.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retiring_keys: Vec<RetiringKey>,
-    /// How long a path stays after it was pushed and read last.
+    /// How long a path is retained after its last push or read.
     #[serde(default)]
     pub retention_period: RetentionPeriod,
-    /// Whether what a path refers to stays as long as the path. If not, each goes by its own use, and
-    /// clients may find a path without what it needs.
+    /// Whether a path keeps its references alive. If not, each path expires on its own, and clients
+    /// may find incomplete closures.
     #[serde(default = "yes")]
     pub keep_references: bool,
-    /// Bytes of NAR, nothing deduplicated, that the cache may have on this node; absent for as many as
-    /// there is space for. Each node has its own.
+    /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
 }
 
-/// How long a path stays that nobody uses.
+/// How long an unused path is retained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetentionPeriod {
-    /// As `gc.default-retention-period` says; of a cluster's cache on the node that made it.
+    /// Use `gc.default-retention-period`; for a shared cache, that of the node that created it.
     #[default]
     Global,
-    /// So many seconds; 0 is for ever.
+    /// A period in seconds; 0 means forever.
     Period(u64),
 }
 
-/// An old key that will be given up, with the signatures made with it.
+/// An old key that will be dropped, along with its signatures.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiringKey {
     /// `name:base64`.
     pub key: String,
-    /// When.
+    /// When the key is dropped.
     pub until: u64,
 }
 
-/// Makes a cache. What is left out takes its default.
+/// Creates a cache. Omitted fields take their defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CacheCreate {
@@ -239,9 +238,9 @@ pub struct CachePatch {
     /// Replaces [`CacheView::require_signed_by`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub require_signed_by: Option<Vec<String>>,
-    /// See [`CacheView::shared`]. Left out: a cache that is made in a cluster is shared, if the node
-    /// may write one of its name; a cache that is there stays as it is. Sharing cannot be undone,
-    /// and the visibility of a shared cache does not change.
+    /// See [`CacheView::shared`]. If omitted, a new cache in a cluster is shared if the node may
+    /// write that name, and an existing cache is unchanged. Sharing cannot be undone, and a shared
+    /// cache's visibility is fixed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared: Option<bool>,
     /// See [`CacheView::retention_period`].
@@ -266,12 +265,11 @@ pub struct KeyImport {
     pub keep_old_seconds: Option<u64>,
 }
 
-/// Signs with a new key from now on, and all paths there are.
+/// Switches to a new signing key and re-signs all existing paths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyRotate {
-    /// For how long the key before stays good, and paths keep the signatures made with it; for ever
-    /// when left out.
+    /// How long the previous key and its signatures are retained; forever if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_old_seconds: Option<u64>,
 }
@@ -282,21 +280,21 @@ impl Debug for KeyImport {
     }
 }
 
-/// How attic compressed the NARs of paths that were imported from there. Its clients remember for a month that a
-/// NAR is called `nar/<hash part>.nar`, and what to decompress it with.
+/// The compression attic used for imported paths. Its clients cache the URL `nar/<hash part>.nar`
+/// and its compression for a month.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AtticNars {
-    /// By the hash parts of the paths.
+    /// Keyed by the path's hash part.
     pub compressions: BTreeMap<StorePathHash, Compression>,
 }
 
 /// Some paths of a cache, ordered by their hash part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathPage {
-    /// At most the asked number, and at most [`PATHS_PAGE_MAX`].
+    /// At most the requested number, and at most [`PATHS_PAGE_MAX`].
     pub paths: Vec<PathView>,
-    /// Ask again with `after=` this for the next page; absent on the last.
+    /// The `after=` value for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<StorePathHash>,
 }
@@ -304,7 +302,7 @@ pub struct PathPage {
 /// One published path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathView {
-    /// Store path, signatures and all.
+    /// Store path, signatures and other metadata.
     pub info: PathInfo,
     /// When it became visible.
     pub published_at: u64,
@@ -313,50 +311,50 @@ pub struct PathView {
     pub file_size: Option<u64>,
 }
 
-/// Takes paths out of a cache. Space comes back with the next collection.
+/// Removes paths from a cache. The next collection reclaims the space.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveRequest {
-    /// Which, by hash part; at most [`REMOVE_MAX`].
+    /// Hash parts of the paths; at most [`REMOVE_MAX`].
     pub paths: Vec<StorePathHash>,
-    /// With them goes what they refer to, as far as no other path of the cache needs it; in a cluster's
-    /// cache wherever that path is.
+    /// Also remove references that no other path needs. In a shared cache, paths on all nodes
+    /// count.
     #[serde(default)]
     pub closure: bool,
-    /// Say what would happen and change nothing.
+    /// Report the outcome without changing anything.
     #[serde(default)]
     pub dry_run: bool,
     /// Remove paths that a pin protects too.
     #[serde(default)]
     pub force: bool,
-    /// They are removed because something is wrong with them.
+    /// Marks the paths as removed for being bad.
     #[serde(default)]
     pub quarantine: bool,
 }
 
-/// Asks what was pushed to a cache with tokens of one subject, on all nodes of a cluster.
+/// Lists the paths pushed to a cache with one subject's tokens, across the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PushedByRequest {
-    /// Whom the tokens were made for.
+    /// The token subject.
     pub subject: String,
 }
 
-/// What a subject pushed, as far as it is known.
+/// The paths a subject is known to have pushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushedByReply {
-    /// Of these paths some may have been removed since, or have come from others before.
+    /// May include paths that were since removed, or that others pushed first.
     pub paths: Vec<StorePathHash>,
-    /// Members of the cluster that did not tell.
+    /// Members that did not respond.
     #[serde(default)]
     pub silent: Vec<NodeId>,
-    /// Nodes that know only what was pushed lately: there was too much.
+    /// Nodes whose push history was truncated to recent entries.
     #[serde(default)]
     pub cut: Vec<NodeId>,
 }
 
-/// What [`RemoveRequest`] did (or, dry, would do). Every asked hash is in exactly one list, and so is what
-/// goes along.
+/// Result of a [`RemoveRequest`] or its dry run. Each requested path, and each closure path removed
+/// with it, is in exactly one list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoveReply {
     /// Gone from the cache.
@@ -381,7 +379,7 @@ pub struct PinnedPath {
 pub struct PinView {
     /// Name of the pin: 1 to 128 of `[0-9A-Za-z+-._]`, not starting with `.`.
     pub name: String,
-    /// What it keeps, with its whole closure.
+    /// The pinned path; its whole closure is protected.
     pub path: StorePath,
     /// How many revisions of this name are kept.
     pub keep: u32,
@@ -393,37 +391,37 @@ pub struct PinView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinPut {
-    /// Must be in the cache; in a cluster's on some node.
+    /// Must be in the cache; for a shared cache, on any node.
     pub path: StorePath,
     /// How many revisions stay protected, at least 1.
     #[serde(default = "one")]
     pub keep: u32,
 }
 
-/// What the node's store holds.
+/// Usage of the node's store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreUsage {
-    /// Bytes on disk: what the size cap limits.
+    /// Bytes on disk, as counted against the size cap.
     pub disk_bytes: u64,
     /// The size cap, if one is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_cap: Option<u64>,
-    /// Bytes free on the file system of the data directory, if the system tells.
+    /// Free bytes on the data directory's file system, if available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
     /// Pack files.
     pub packs: u64,
-    /// Chunks, about.
+    /// Approximate number of chunks.
     pub chunks: u64,
     /// NARs that failed verification and are not served.
     pub damaged_nars: u64,
-    /// Whether the disk or the size cap leaves no room for anything new: pushes are refused, and what only other
-    /// nodes have is passed on without being stored.
+    /// Whether the disk or size cap is exhausted. Pushes are then refused, and data from peers is
+    /// relayed without being stored.
     #[serde(default)]
     pub full: bool,
 }
 
-/// What is stored, and for whom. Counting it takes a look at every path.
+/// Storage usage, total and per cache. Computing it scans every path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReply {
     /// The whole store.
@@ -432,7 +430,7 @@ pub struct UsageReply {
     pub caches: Vec<CacheUsage>,
 }
 
-/// What one cache holds.
+/// Usage of one cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheUsage {
     /// Its name.
@@ -443,7 +441,7 @@ pub struct CacheUsage {
     pub nar_bytes: u64,
     /// Sum of their `.nar.zst` lengths, nothing deduplicated.
     pub file_bytes: u64,
-    /// What `nar_bytes` may be, see [`CacheView::quota`].
+    /// The limit on `nar_bytes`, see [`CacheView::quota`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
 }
@@ -463,18 +461,18 @@ pub struct GcRequest {
     pub force: bool,
 }
 
-/// What a collection did (or, dry, would do).
+/// Result of a collection or its dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcReply {
     /// Whether nothing was changed.
     pub dry_run: bool,
-    /// Paths whose time was over, by cache. In a cluster's cache they are removed on all nodes.
+    /// Expired paths, by cache. In a shared cache they are removed on all nodes.
     #[serde(default)]
     pub expired: Vec<ExpiredPaths>,
-    /// Caches in which nothing expires, though there may be what should.
+    /// Caches in which expiry is suspended.
     #[serde(default)]
     pub held_back: Vec<HeldBack>,
-    /// Paths taken out because of the size cap.
+    /// Paths evicted because of the size cap.
     pub evicted_paths: u64,
     /// NARs that no path names any more.
     pub dropped_nars: u64,
@@ -492,10 +490,10 @@ pub struct GcReply {
     pub bytes_after: u64,
     /// How long it took.
     pub millis: u64,
-    /// What came of the bucket; absent where this node does not collect one.
+    /// Result of collecting the bucket; absent if this node does not collect a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<bucket::CollectReply>,
-    /// Whether there is a bucket that others collect: keepers.
+    /// Whether there is a bucket whose collection is left to keepers.
     #[serde(default)]
     pub bucket_is_keepers: bool,
     /// Why the bucket was not collected.
@@ -503,45 +501,45 @@ pub struct GcReply {
     pub bucket_failed: Option<String>,
 }
 
-/// How collections went since the node's start, and when the next are due.
+/// Collection results since startup, and the next scheduled runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcStatus {
     /// When this node's disk is collected next.
     pub next_at: u64,
-    /// How far the collection of this node's disk is that goes on now, or what the last one came to.
+    /// Progress of the running disk collection, or the totals of the last one.
     #[serde(default)]
     pub progress: GcProgress,
-    /// The last collection that ended well.
+    /// The last successful collection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<GcRun<GcReply>>,
-    /// That the last one failed.
+    /// Set if the last collection failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<GcFailure>,
-    /// The bucket; absent where this node does not collect one.
+    /// Absent if this node does not collect a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<BucketGcStatus>,
 }
 
-/// How far a collection is with the packs it deletes or rewrites.
+/// A collection's progress in deleting and rewriting packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcProgress {
-    /// Packs that are gone.
+    /// Packs removed so far.
     pub packs_done: u64,
-    /// Those and the ones that are chosen to go; as many when no collection goes on.
+    /// Packs removed or selected for removal; equals `packs_done` when idle.
     pub packs: u64,
     /// Bytes given back to the file system.
     pub freed_bytes: u64,
 }
 
-/// How collections of the bucket by this node went since its start.
+/// Results of this node's bucket collections since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketGcStatus {
-    /// When it is collected next.
+    /// When the next collection is due.
     pub next_at: u64,
-    /// The last collection that ended well, be it that it was stopped.
+    /// The last collection that ended without error, even if it was stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<GcRun<bucket::CollectReply>>,
-    /// That the last one failed.
+    /// Set if the last collection failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<GcFailure>,
 }
@@ -551,52 +549,52 @@ pub struct BucketGcStatus {
 pub struct GcRun<Reply> {
     /// When it ended.
     pub at: u64,
-    /// What came of it.
+    /// The result.
     pub reply: Reply,
 }
 
 /// A collection that failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcFailure {
-    /// When.
+    /// Time of the failure.
     pub at: u64,
-    /// Why.
+    /// The error message.
     pub why: String,
 }
 
-/// Paths of a cache that nobody used for too long.
+/// The expired paths of a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiredPaths {
     /// The cache.
     pub cache: CacheName,
-    /// How many.
+    /// Number of expired paths.
     pub paths: u64,
     /// In a dry run, the first [`EXPIRED_LISTED_MAX`] of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub named: Vec<StorePath>,
-    /// How long such paths stay.
+    /// The retention period applied.
     pub retention_seconds: u64,
 }
 
-/// A cache in which nothing expires at the moment.
+/// A cache in which expiry is suspended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldBack {
     /// The cache.
     pub cache: CacheName,
-    /// Why.
+    /// The reason.
     pub why: String,
 }
 
-/// Re-hashes everything that is stored. The answer comes when it is done.
+/// Re-hashes all stored data. Responds when finished.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VerifyRequest {
-    /// Drop damaged records, fetch what they held from the cluster, and show what was healed.
+    /// Drop damaged records, refetch their data from the cluster, and report repairs.
     #[serde(default)]
     pub repair: bool,
 }
 
-/// What a verification found.
+/// Result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyReply {
     /// Packs read.
@@ -607,14 +605,14 @@ pub struct VerifyReply {
     pub bytes: u64,
     /// NARs hashed.
     pub nars: u64,
-    /// Records whose bytes are wrong, and that something needs.
+    /// Corrupt records that are still referenced.
     pub damaged_records: u64,
-    /// Records whose bytes are wrong, and that nothing needs any more.
+    /// Corrupt records that are no longer referenced.
     #[serde(default)]
     pub spare_records: u64,
-    /// NARs that cannot be served whole: all of them.
+    /// Total number of NARs that cannot be served.
     pub damaged_nars: u64,
-    /// Of those, the first [`DAMAGED_LISTED_MAX`].
+    /// The first [`DAMAGED_LISTED_MAX`] damaged NARs.
     pub damaged: Vec<DamagedNar>,
     /// NARs that were damaged and are whole again.
     pub healed_nars: u64,
@@ -625,13 +623,13 @@ pub struct VerifyReply {
 /// One NAR that cannot be served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DamagedNar {
-    /// Which.
+    /// The NAR's hash.
     pub nar_hash: NarHash,
     /// Paths that need it, as `cache/path`: push them again to heal it.
     pub paths: Vec<String>,
 }
 
-/// Opens a push: what the client would like the cache to hold.
+/// Opens a push by listing the paths the client wants in the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PushPlan {
@@ -639,22 +637,21 @@ pub struct PushPlan {
     pub cache: CacheName,
     /// Closure, or part of one; at most [`PLAN_PATHS_MAX`].
     pub paths: Vec<PlanPath>,
-    /// Go on in this session, which an earlier part of the same closure opened. One that has ended
-    /// counts as none.
+    /// Continue the session opened for an earlier part of the closure. Ignored if it has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
-    /// Read again what the cache holds of these paths, before the answer: what has decayed unseen
-    /// is missing then. Takes as long as hashing their NARs.
+    /// Verify the stored copies first and report corrupt paths as missing. Takes as long as hashing
+    /// their NARs.
     #[serde(default, skip_serializing_if = "is_false")]
     pub recheck: bool,
-    /// Nothing will be sent whatever the answer. Otherwise a plan is a push of what the cache has
-    /// already: the node says so to its cluster.
+    /// The client will upload nothing. Otherwise a plan counts as a push of the paths already
+    /// cached, and the node announces them to its cluster.
     #[serde(default, skip_serializing_if = "is_false")]
     pub dry_run: bool,
 }
 
 impl PushPlan {
-    /// A plan that opens its own session and believes what the cache says.
+    /// A plan that opens its own session and does not recheck stored paths.
     pub fn new(cache: CacheName, paths: Vec<PlanPath>) -> PushPlan {
         PushPlan {
             cache,
@@ -672,14 +669,14 @@ impl PushPlan {
 pub struct PlanPath {
     /// Hash part of the store path.
     pub hash: StorePathHash,
-    /// What the client's Nix says its NAR hashes to.
+    /// The NAR hash according to the client's Nix.
     pub nar_hash: NarHash,
-    /// Bytes of its NAR, so that what cannot fit is refused before anything makes room for it.
+    /// NAR size in bytes, so an oversized path is refused before anything is evicted for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nar_size: Option<u64>,
 }
 
-/// Answer to a plan: what to send and the rules for sending it.
+/// Response to a plan: the paths to send and the limits that apply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushSession {
     /// The session to push in. Absent when nothing is missing: then there is nothing to end.
@@ -687,27 +684,27 @@ pub struct PushSession {
     pub session: Option<SessionGrant>,
     /// Paths the cache lacks or holds with another NAR, in the order of the plan.
     pub missing: Vec<StorePathHash>,
-    /// Those of the others that the node cannot tell its cluster of, for they have too many references:
-    /// this node alone serves them.
+    /// Cached paths with too many references to announce to the cluster. Only this node serves
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub untold: Vec<StorePathHash>,
     /// Leave out a missing path that has a valid signature of one of these keys (text form),
     /// unless `cache_everything`.
     pub skip_signed_by: Vec<String>,
-    /// Leave out a missing path with a signature by one of these names, too: their keys are not known.
+    /// Also skip a missing path signed under one of these names, whose keys are unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_key_names: Vec<String>,
-    /// Push such paths too.
+    /// Push paths regardless of their signatures.
     pub cache_everything: bool,
     /// Store directory the cache is for.
     pub store_dir: String,
     /// Key the cache signs with, text form.
     pub public_key: String,
-    /// Chunker parameters the server stores with; a client must cut alike.
+    /// The server's chunker parameters; the client must use the same.
     pub chunker_version: u32,
     /// Largest request body in bytes the server takes in this session.
     pub body_max: u64,
-    /// Largest number of simultaneous requests the client should have under way.
+    /// Maximum number of requests the client should have in flight.
     pub requests_max: u32,
     /// Largest NAR the server takes, in bytes.
     pub nar_size_max: u64,
@@ -715,7 +712,7 @@ pub struct PushSession {
     /// missing path is larger.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room: Option<u64>,
-    /// Bytes of NAR that all missing paths together may have below the quota of the cache, if it has one.
+    /// NAR bytes left under the cache's quota, if any, for all missing paths together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_left: Option<u64>,
 }
@@ -727,12 +724,12 @@ pub struct SessionGrant {
     pub id: String,
     /// Key of the possession proofs: 64 hexadecimal digits.
     pub challenge: String,
-    /// Whether `missing` takes [`wire::ChunkProof`]s instead of ids: from everybody but the admin.
+    /// Whether `missing` takes [`wire::ChunkProof`]s instead of ids. True except for the admin.
     #[serde(default, skip_serializing_if = "is_false")]
     pub prove_chunks: bool,
 }
 
-/// What became of a body of chunk records.
+/// Result of uploading chunk records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunksReply {
     /// Records read, verified and stored. Those stored before are counted too.
@@ -743,8 +740,8 @@ pub struct ChunksReply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CommitRequest {
-    /// At most [`COMMIT_PATHS_MAX`]. A path's references may come later in the list; one that comes
-    /// before it and is refused takes the path with it.
+    /// At most [`COMMIT_PATHS_MAX`]. A path's references may come later in the list. If a reference
+    /// listed earlier is refused, so is the path.
     pub paths: Vec<CommitPath>,
 }
 
@@ -752,7 +749,7 @@ pub struct CommitRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CommitPath {
-    /// What it is, with the signatures the client's Nix has.
+    /// Path metadata, with the signatures from the client's Nix.
     pub info: PathInfo,
     /// How many chunk ids at the beginning of its NAR were sent ahead with `list`.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -772,12 +769,12 @@ pub struct CommitReply {
     pub results: Vec<CommitResult>,
 }
 
-/// What became of one path.
+/// Result for one path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitResult {
-    /// Which.
+    /// The path's hash part.
     pub path: StorePathHash,
-    /// How it went.
+    /// The outcome.
     #[serde(flatten)]
     pub outcome: CommitOutcome,
 }
@@ -792,8 +789,7 @@ pub enum CommitOutcome {
         file_size: u64,
         /// Frame bytes this session uploaded for it; 0 when everything was there before.
         new_bytes: u64,
-        /// Whether the node cannot tell its cluster of it, for it has too many references: then this
-        /// node alone serves it.
+        /// Whether the path has too many references to announce, so only this node serves it.
         #[serde(default, skip_serializing_if = "is_false")]
         untold: bool,
     },
@@ -804,19 +800,19 @@ pub enum CommitOutcome {
     },
     /// Refused; sending it again changes nothing.
     Rejected {
-        /// Why.
+        /// The reason.
         message: String,
     },
 }
 
-/// Body of every answer that is not a success.
+/// Body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
     /// The HTTP status.
     pub code: u16,
     /// Stable name: `NoSuchCache`, `Unauthorized`, `DiskFull` …
     pub error: String,
-    /// One line for people.
+    /// A one-line, human-readable description.
     pub message: String,
 }
 
@@ -833,7 +829,7 @@ pub const LISTED_MAX: usize = attic_store::manifest::CHUNKS_MAX;
 pub const COMMIT_PATHS_MAX: usize = 4096;
 /// Most entries of [`VerifyReply::damaged`].
 pub const DAMAGED_LISTED_MAX: usize = 1000;
-/// Most paths of a cache that a dry run names of those that would expire.
+/// Most expired paths that a dry run lists per cache.
 pub const EXPIRED_LISTED_MAX: usize = 1000;
 
 fn one() -> u32 {

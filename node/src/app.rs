@@ -1,4 +1,4 @@
-//! What every request handler may use: the parts of a running node.
+//! State shared by all request handlers.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -41,54 +41,53 @@ pub(crate) struct App {
     pub(crate) publisher: Publisher,
     pub(crate) sessions: Sessions,
     pub(crate) doorkeeper: Doorkeeper,
-    /// Issued here, and revoked here.
+    /// Tokens issued or revoked on this node.
     pub(crate) tokens: TokenBook,
     pub(crate) providers: Providers,
-    /// Who pushed what with a token.
+    /// Records the paths pushed by each token subject.
     pub(crate) pushers: Pushers,
     pub(crate) hosts: AllowedHosts,
     pub(crate) metrics: Metrics,
-    /// One permit per large request body that is taken in.
+    /// One permit per large request body being received.
     pub(crate) uploads: Semaphore,
-    /// One permit per narinfo that is taken in: they do not wait behind NARs.
+    /// One permit per narinfo upload, so they do not queue behind NARs.
     pub(crate) narinfo_uploads: Semaphore,
-    /// Uploads that there was no space for.
+    /// Uploads recently refused for lack of space.
     pub(crate) refused_lately: RefusedLately,
-    /// Paths that came one by one, or that such paths refer to, and that the cluster was told of lately.
+    /// Individually uploaded paths, and their references, recently announced to the cluster.
     pub(crate) told_lately: Mutex<Recent<(u32, StorePathHash), ()>>,
     /// One permit per NAR body that reads ahead of its socket.
     pub(crate) read_ahead: Arc<Semaphore>,
-    /// NAR bodies under way.
+    /// NAR bodies in flight.
     pub(crate) nar_bodies: AtomicUsize,
     /// One permit per commit: each reads and hashes whole NARs.
     pub(crate) commits: Semaphore,
-    /// One permit per NAR body that is compressed again.
+    /// One permit per NAR body being recompressed.
     pub(crate) recompressions: Arc<Semaphore>,
-    /// One permit per question about chunks that are read to check its proofs.
+    /// One permit per `missing` request that reads chunks to check proofs.
     pub(crate) proofs: Semaphore,
     identity: RwLock<Identity>,
     pub(crate) data: DataDir,
     /// The cluster, while this node is in one.
     pub(crate) mesh: Arc<MeshSlot>,
-    /// The bucket that nodes share, and what it is called; set before the node is in a cluster.
+    /// The shared bucket and its name; set before the node enters a cluster.
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
-    /// What is asked for what is not here.
     pub(crate) upstreams: Upstreams,
-    /// Paths that are fetched from them before anybody reads them.
+    /// Paths to prefetch from upstreams.
     pub(crate) wishes: Wishes,
-    /// What the last collections came to.
+    /// Results of the last collections.
     pub(crate) collections: Collections,
-    /// Told when the period of some cache may have changed.
+    /// Notified when a cache's retention period may have changed.
     pub(crate) period_changed: Notify,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: tokio::sync::Mutex<()>,
     pub(crate) started_at: u64,
-    /// Where it listens; set once it does.
+    /// Listen addresses; set once bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
     stopping: AtomicBool,
 }
 
-/// What [`App::new`] puts together.
+/// The inputs of [`App::new`].
 pub(crate) struct Parts {
     pub(crate) config: Config,
     pub(crate) store: Store,
@@ -166,15 +165,14 @@ impl App {
         }
     }
 
-    /// The part of the bucket below a prefix, and what it is called; `None` without a bucket.
+    /// The part of the bucket below `prefix`, and its name; `None` without a bucket.
     pub(crate) fn open_bucket(&self, prefix: &str) -> Option<(Arc<dyn Bucket>, String)> {
         let (whole, name) = self.bucket.get()?;
         let part = Prefixed::new(Arc::clone(whole), prefix.to_owned());
         Some((Arc::new(part), format!("{name}{prefix}")))
     }
 
-    /// Whether requests should be sent here: it listens, has met the other members of its cluster, and is not
-    /// about to stop.
+    /// Whether the node is listening, has contacted its cluster, and is not stopping.
     pub(crate) fn is_ready(&self) -> bool {
         let is_up = self.addresses.get().is_some() && self.mesh.is_ready();
         is_up && !self.stopping.load(Ordering::Relaxed)
@@ -186,42 +184,41 @@ impl App {
         identity.clone()
     }
 
-    /// Makes this node another one, durably. Blocks on the disk.
+    /// Durably replaces this node's identity. Blocks on the disk.
     ///
-    /// **Errors**: the key cannot be written; the node is who it was.
+    /// **Errors**: the key cannot be written; the identity is unchanged.
     pub(crate) fn replace_identity(&self, identity: Identity) -> Result<(), IdentityError> {
         identity.replace(&self.data.identity())?;
         *self.identity.write().expect("no panic under this lock") = identity;
         Ok(())
     }
 
-    /// Makes `/readyz` say no from now on.
+    /// Makes `/readyz` fail from now on.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// How long the next block of a NAR body may be: the more bodies there are the shorter, so that
-    /// thousands of clients that do not read what they asked for hold little.
+    /// Maximum length of a NAR body's next block. Shrinks with the number of bodies in flight, so
+    /// thousands of stalled clients hold little memory.
     pub(crate) fn block_len(&self) -> usize {
         let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);
         (BLOCK_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
     }
 
-    /// The answer to a narinfo request that is ready to send, if there is one.
+    /// The cached narinfo response, if any.
     pub(crate) fn remembered(&self, key: &Key) -> Option<Arc<Rendered>> {
         self.narinfos.follow(self.store.evicted_paths());
         self.narinfos.find(key)
     }
 
-    /// Notes that stored bytes could not be read: paths that need them are hidden by the store, and
-    /// what is remembered about them is forgotten.
+    /// Records a read error. The store hides the affected paths, so cached narinfos are dropped.
     pub(crate) fn read_failed(&self, what: &'static str, error: &StoreError) {
         tracing::error!(cause = chain(error), "read {what}");
         self.metrics.store.read_errors.inc();
         self.narinfos.clear();
     }
 
-    /// What the store holds. Asks the file system for its free space; otherwise cheap.
+    /// Store usage. Queries the file system for free space; otherwise cheap.
     pub(crate) fn usage(&self) -> StoreUsage {
         let usage = self.store.usage();
         StoreUsage {
@@ -249,14 +246,14 @@ fn free_bytes(dir: &PathBuf) -> Option<u64> {
 
 /// Bodies that read a block ahead of their socket; others read when the socket asks.
 const READ_AHEAD_MAX: usize = 32;
-/// NAR bodies that are compressed again at once: each takes up to 10 MB, and as long as its client does.
+/// Concurrent recompressions. Each holds up to 10 MB for as long as its client reads.
 const RECOMPRESSIONS_MAX: usize = 32;
-/// Bytes that the blocks of all bodies share, as far as a chunk each leaves them the choice.
+/// Byte budget for the blocks of all bodies, though each block holds at least one chunk.
 const BLOCK_BYTES: usize = 32 << 20;
 /// Shorter blocks save nothing: a chunk is about this long.
 const BLOCK_LEN_MIN: usize = 64 << 10;
 /// Narinfos, of at most a MiB each, read and published at once.
 const NARINFO_UPLOADS_MAX: usize = 64;
-/// How long the cluster is not told again of what came one by one.
+/// Minimum time between announcements of an individually uploaded path.
 const TOLD_FOR: Duration = Duration::from_secs(10 * 60);
 const TOLD_MAX: usize = 1 << 16;

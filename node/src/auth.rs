@@ -1,8 +1,8 @@
-//! Who somebody is who asks for something: by the node's admin token, or a token with rights.
+//! Authenticates callers by the admin token or a token with rights.
 //!
-//! That needs the request's `Authorization` and who is in the cluster, so it happens before anything is looked
-//! up, and an answer to a stranger cannot depend on what is stored. What a token is worth for a cache is told by
-//! [`App::rights`](crate::app::App::rights).
+//! Authentication needs only the `Authorization` header and cluster membership. It runs before any
+//! lookup, so a response to an unauthenticated caller cannot depend on stored data.
+//! [`App::rights`](crate::app::App::rights) resolves a token's rights on a cache.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::path::Path;
@@ -18,7 +18,7 @@ pub(crate) mod rights;
 mod standing;
 pub(crate) mod token;
 
-/// Tells callers apart.
+/// Authenticates callers.
 #[derive(Debug)]
 pub(crate) struct Doorkeeper {
     pub(crate) admin: AdminToken,
@@ -33,22 +33,22 @@ pub(crate) struct AdminToken {
     digest: blake3::Hash,
 }
 
-/// What a request says about its sender.
+/// The sender of a request, by its credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// It presents the admin token.
+    /// The admin token.
     Admin,
-    /// It presents a token with rights, which may have been revoked.
+    /// A token with rights, possibly revoked.
     Holder(Box<Token>),
-    /// It presents nothing.
+    /// No credentials.
     Anonymous,
-    /// It presents something else.
+    /// Invalid credentials.
     Stranger(TokenError),
 }
 
 impl Doorkeeper {
-    /// Judges the value of an `Authorization` header: `Bearer <token>`, or `Basic` with the token
-    /// as password.
+    /// Authenticates an `Authorization` header: `Bearer <token>`, or `Basic` with the token as
+    /// password.
     pub(crate) fn judge(&self, authorization: Option<&[u8]>) -> Caller {
         let Some(value) = authorization else {
             return Caller::Anonymous;
@@ -57,7 +57,7 @@ impl Doorkeeper {
         self.know(&presented.unwrap_or_default())
     }
 
-    /// Who has this token.
+    /// Identifies the caller presenting `token`.
     pub(crate) fn know(&self, token: &[u8]) -> Caller {
         if token.is_empty() {
             return Caller::Stranger(TokenError::Malformed);
@@ -75,7 +75,7 @@ impl Doorkeeper {
 }
 
 impl AdminToken {
-    /// Reads the token in `file`, or makes one there if it holds none.
+    /// Reads the token in `file`, creating one if it is missing or damaged.
     ///
     /// **Errors**: a file that others may read, or that cannot be used.
     pub(crate) fn load_or_create(file: &Path) -> Result<AdminToken, FileError> {
@@ -89,7 +89,7 @@ impl AdminToken {
     }
 
     fn replace(file: &Path) -> Result<String, FileError> {
-        tracing::warn!(file = %file.display(), "damaged: there is a new admin token");
+        tracing::warn!(file = %file.display(), "admin token file is damaged, generating a new token");
         AdminToken::create(file)
     }
 
@@ -105,7 +105,7 @@ impl AdminToken {
         }
     }
 
-    /// Whether `token` is it. Comparing digests takes the same time wherever they differ.
+    /// Whether `token` is the admin token, compared in constant time.
     fn is(&self, token: &[u8]) -> bool {
         blake3::hash(token) == self.digest
     }
@@ -117,15 +117,14 @@ impl Debug for AdminToken {
     }
 }
 
-/// Whether it can be sent in a header.
+/// Whether `text` can be sent in a header.
 fn is_token(text: &str) -> bool {
     !text.is_empty() && !text.contains(char::is_control)
 }
 
-/// Bytes of the operating system's generator.
+/// Random bytes from the operating system.
 ///
-/// # Panics
-/// When the system has none to give: nothing that needs a secret may go on then.
+/// **Panics** if the system has no randomness, as no secret can be generated safely.
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the operating system provides randomness");
@@ -142,7 +141,7 @@ fn basic_password(value: &[u8]) -> Option<Vec<u8>> {
     Some(pair[colon + 1..].to_vec())
 }
 
-/// What follows `name`, which is matched without regard to case.
+/// The credentials after the scheme `name`, which is matched case-insensitively.
 fn scheme<'a>(value: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (head, rest) = value.split_at_checked(name.len())?;
     let rest = rest
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_that_holds_none_gets_a_new_one() {
+    fn a_damaged_token_file_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("admin-token");
         for damaged in [&b""[..], b"\0\0\0\0", b"\xff\xfe\xfd"] {
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_token_file_admits_nobody() {
+    fn an_empty_admin_token_never_matches() {
         let doorkeeper = doorkeeper("");
         for value in ["Bearer ", "Basic Og==", ""] {
             let caller = doorkeeper.judge(Some(value.as_bytes()));

@@ -35,7 +35,7 @@ mod settings_files;
 pub(crate) struct Caches {
     dir: DataDir,
     snapshot: RwLock<Arc<Snapshot>>,
-    /// Held while files change; whoever holds it may replace the snapshot.
+    /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
     next_id: AtomicU32,
 }
@@ -45,36 +45,34 @@ pub(crate) type Snapshot = BTreeMap<Box<str>, Arc<Cache>>;
 
 /// One cache as of one moment. A change makes a new value.
 pub(crate) struct Cache {
-    /// Differs between two caches of one name, one destroyed before the other was made.
+    /// Distinguishes a recreated cache from a destroyed one of the same name.
     pub(crate) id: u32,
     pub(crate) name: CacheName,
     pub(crate) settings: Settings,
-    /// Absent when this node was not given the key, or gave it up when it left the cluster: then it
-    /// serves the cache, but signs nothing.
+    /// Absent if this node never received the key, or deleted it on leaving the cluster. The node
+    /// then serves the cache but signs nothing.
     pub(crate) secret: Option<SecretKey>,
     /// See [`Cache::secrets`].
     old_secrets: Vec<SecretKey>,
     /// The body of `nix-cache-info`.
     pub(crate) info_text: Bytes,
-    /// Every key whose signatures this node can check: its own, old and new, and those that the
-    /// settings name. A signature under one of these names must be good.
+    /// The cache's current and old keys, plus the keys in its settings. A signature under one of
+    /// these names must verify.
     pub(crate) known_keys: TrustedKeys,
-    /// Its own, old and new.
+    /// The cache's current and old keys.
     pub(crate) own_keys: TrustedKeys,
     /// When not empty, a path needs a signature of one of these.
     pub(crate) required_keys: TrustedKeys,
-    /// What outlives a change of settings.
     pub(crate) life: Arc<Life>,
 }
 
-/// What all values of one cache share, from its making to its end.
+/// State shared by all versions of a cache, from creation to destruction.
 pub(crate) struct Life {
-    /// Held shared while paths are published, exclusively when the cache ends: after that no row
-    /// can appear any more.
+    /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
     alive: RwLock<bool>,
     /// Serialise reading, merging and writing of one path.
     pub(crate) paths: PathLocks,
-    /// What is being published below the quota.
+    /// In-flight publications counted against the quota.
     pub(crate) arrivals: Arrivals,
 }
 
@@ -138,14 +136,14 @@ impl Cache {
 
     /// The key its paths are signed with now.
     ///
-    /// Where another node chooses it that is not always the one that this node was given: the next one
-    /// may be on its way, and the one before be given up.
+    /// If another node manages the key, this may not match the local secret: the new secret may
+    /// still be in transit, and the old key already retired.
     pub(crate) fn public_key(&self) -> Option<PublicKey> {
         let named = self.settings.public_key.clone();
         named.or_else(|| self.secret.as_ref().map(SecretKey::public))
     }
 
-    /// What the API says about it.
+    /// The API representation.
     pub(crate) fn view(&self) -> CacheView {
         let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
         let settings = &self.settings;
@@ -179,8 +177,8 @@ impl Cache {
 impl Caches {
     /// Reads all settings and keys below `dir`.
     ///
-    /// **Errors**: the first cache that cannot be read. A file that does not look like settings
-    /// is one too: better not to start than to serve without a cache that was there.
+    /// **Errors**: the first unreadable cache or stray settings file. Refusing to start is better
+    /// than silently dropping a cache.
     pub(crate) fn load(dir: DataDir) -> Result<Caches, CacheError> {
         let caches = Caches {
             snapshot: RwLock::default(),
@@ -205,12 +203,11 @@ impl Caches {
         Ok(caches)
     }
 
-    /// The caches now. Never waits for a change.
+    /// The current snapshot. Never waits for a writer.
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshot.read().expect("no panic under this lock"))
     }
 
-    /// The cache called `name`.
     pub(crate) fn find(&self, name: &str) -> Option<Arc<Cache>> {
         self.snapshot
             .read()
@@ -274,8 +271,8 @@ impl Caches {
         Ok(self.insert(successor(&old, settings, old.secret.clone())))
     }
 
-    /// Signs with `secret`, or a fresh key, from now on. The old key goes on being known, up to the
-    /// time `old_until` (seconds since 1970) if there is one.
+    /// Switches to `secret`, or a fresh key. The old key stays valid, until `old_until` (seconds
+    /// since 1970) if given.
     ///
     /// Paths published before keep only their old signatures until they are signed again.
     ///
@@ -314,10 +311,10 @@ impl Caches {
         Ok(self.insert(next))
     }
 
-    /// Gives up the old keys of a cache whose time is over at `now`; says which. Nothing is changed
-    /// when there are none.
+    /// Drops and returns the old keys that have expired at `now`. Changes nothing if there are
+    /// none.
     ///
-    /// **Errors**: file errors; they stay known then.
+    /// **Errors**: file errors; the keys are then retained.
     pub(crate) fn retire_keys(
         &self,
         name: &CacheName,
@@ -338,9 +335,9 @@ impl Caches {
         Ok((self.insert(next), gone))
     }
 
-    /// Gives a cache a name that is free: `<name>-local`, or with a number; the name that the cluster
-    /// `joined` would tell it apart by, if it is one of another cluster that this node left. All its
-    /// paths, pins and objects go along.
+    /// Moves a cache, with its paths, pins and objects, to a free name: `<name>-local`, numbered if
+    /// needed. A cache left over from a cluster other than `joined` gets its id-disambiguated name
+    /// instead.
     ///
     /// **Errors**: file and store errors; both names may exist then, and a second attempt finishes
     /// the work.
@@ -383,7 +380,8 @@ impl Caches {
             .ok_or_else(|| CacheError::Exists(name.clone()))
     }
 
-    /// Ends a cache: first for readers and publishers, then its paths, then its files.
+    /// Destroys a cache: closes it to readers and publishers, then deletes its paths, then its
+    /// files.
     ///
     /// **Errors**: file and store errors; the cache is then still there after a restart, and a
     /// second attempt finishes the work.
@@ -414,8 +412,7 @@ impl Caches {
             .cloned()
     }
 
-    /// The caches that were this one of `cluster` when this node left that, and are its own now, by
-    /// name.
+    /// The local caches that were `cache` of `cluster` before this node left, ordered by name.
     pub(crate) fn find_left(&self, cluster: ClusterId, cache: CacheId) -> Vec<Arc<Cache>> {
         let wanted = Some(Left { cluster, cache });
         let snapshot = self.snapshot();
@@ -427,9 +424,8 @@ impl Caches {
             .collect()
     }
 
-    /// Makes or changes the local side of a cluster's cache: the settings as given, the key as it
-    /// is. One that is not here yet takes its `name`, or the first of `others` that is free. Other
-    /// caches stay untouched.
+    /// Creates or updates the local side of a shared cache, leaving its key unchanged. A new cache
+    /// takes `name`, or the first free name in `others`. Other caches are untouched.
     ///
     /// **Errors**: [`CacheError::Exists`] when all names belong to other caches; file errors.
     pub(crate) fn adopt(
@@ -470,16 +466,16 @@ impl Caches {
         Ok(self.insert(cache))
     }
 
-    /// Whether no cache has this name, and no key lies there under it: after a restart that would be
-    /// taken for the key of a cache that is called so.
+    /// Whether neither a cache nor a key file has this name. After a restart, a leftover key would
+    /// be mistaken for the new cache's.
     fn is_free(&self, name: &CacheName) -> bool {
         self.find(name.as_str()).is_none() && !self.dir.cache_key(name).exists()
     }
 
-    /// Makes a cache of this node again the one of a cluster that it was before this node left that,
-    /// under the name that it has here. It stays marked until [`Caches::finish_coming_back`].
+    /// Re-shares a cache with the cluster this node had left, under its local name. The `left`
+    /// marker stays until [`Caches::finish_coming_back`].
     ///
-    /// **Errors**: file errors; it stays this node's own then.
+    /// **Errors**: file errors; the cache then stays local.
     pub(crate) fn come_back(
         &self,
         name: &CacheName,
@@ -494,9 +490,9 @@ impl Caches {
         Ok(self.insert(successor(&old, settings, old.secret.clone())))
     }
 
-    /// Takes the mark off a cache that came back, unless it was left again.
+    /// Clears a re-shared cache's `left` marker, unless the node has left again.
     ///
-    /// **Errors**: file errors; it stays marked then.
+    /// **Errors**: file errors; the marker then stays.
     pub(crate) fn finish_coming_back(&self, name: &CacheName) -> Result<(), CacheError> {
         let _writer = self.writer.lock().expect("no panic under this lock");
         let old = self.existing(name)?;
@@ -510,8 +506,8 @@ impl Caches {
         Ok(())
     }
 
-    /// Notes that a cache's paths stay for `seconds` from now on, `at` seconds since 1970, unless that is
-    /// known; since when it is.
+    /// Records a retention period of `seconds` as seen `at` (seconds since 1970), unless already
+    /// recorded. Returns when it was first seen.
     ///
     /// **Errors**: as [`Caches::patch`].
     pub(crate) fn see_period(
@@ -523,7 +519,7 @@ impl Caches {
         let _writer = self.writer.lock().expect("no panic under this lock");
         let old = self.existing(name)?;
         let seen = old.settings.period_seen;
-        // What was met in the future was met under a wrong clock.
+        // A timestamp in the future came from a wrong clock.
         if let Some(seen) = seen.filter(|seen| seen.seconds == seconds && seen.at <= at) {
             return Ok(seen.at);
         }
@@ -548,7 +544,7 @@ impl Caches {
         Ok(self.insert(successor(&old, settings, old.secret.clone())))
     }
 
-    /// Makes a cache that this node owns in `cluster` one of this node alone. The key stays.
+    /// Makes a cache that this node owns in `cluster` local, retaining the key.
     ///
     /// **Errors**: as [`Caches::patch`].
     pub(crate) fn unshare(
@@ -564,8 +560,7 @@ impl Caches {
         Ok(self.insert(successor(&old, settings, old.secret.clone())))
     }
 
-    /// Makes a cache of `cluster` that another node owns one of this node alone, without the secret
-    /// key.
+    /// Makes a cache that another node owns in `cluster` local, deleting the secret key.
     ///
     /// **Errors**: file errors; the cache is the cluster's after a restart, and a second attempt
     /// finishes the work.
@@ -582,7 +577,7 @@ impl Caches {
             settings.public_key = old.public_key();
             self.write_settings(name, &settings)?;
         }
-        // First, so that no crash leaves a cache that is not the cluster's and has its key.
+        // Delete the keys first, so a crash cannot leave an unshared cache that still has them.
         remove_file(&self.dir.cache_old_keys(name))?;
         remove_file(&self.dir.cache_key(name))?;
         settings.leave(cluster);
@@ -590,8 +585,8 @@ impl Caches {
         Ok(self.insert(successor(&old, settings, None)))
     }
 
-    /// Signs with `secret` from now on, in a cache whose settings name its public half. Notes that what
-    /// is there may have to be signed with it, too.
+    /// Installs `secret`, whose public half the settings name, and records that existing paths may
+    /// need re-signing.
     ///
     /// **Errors**: file errors; the old key stays in use then.
     pub(crate) fn give_key(
@@ -609,7 +604,7 @@ impl Caches {
             let most = held.len().saturating_sub(KEYS_MAX);
             held.drain(..most);
         }
-        // First: a crash in between leaves a note that is made again.
+        // Settings first: a crash in between only leaves a marker that is written again.
         self.write_settings(name, &settings)?;
         let next = successor(&old, settings, Some(secret.clone()));
         self.write_old_secrets(&old.old_secrets, &next)?;
@@ -617,10 +612,9 @@ impl Caches {
         Ok(self.insert(next))
     }
 
-    /// Notes that all paths of a cache were looked through for those that `key` has to sign. Nothing is
-    /// changed if the cache has another key by now.
+    /// Records that re-signing with `key` has finished. Does nothing if the key has changed since.
     ///
-    /// **Errors**: file errors; they are looked through again then.
+    /// **Errors**: file errors; the paths are then scanned again.
     pub(crate) fn signed_with(&self, name: &CacheName, key: &PublicKey) -> Result<(), CacheError> {
         let _writer = self.writer.lock().expect("no panic under this lock");
         let old = self.existing(name)?;
@@ -649,7 +643,7 @@ impl Caches {
             match name.map(str::parse) {
                 Some(Ok(name)) => drop(names.insert(name)),
                 Some(Err(_)) => return Err(CacheError::StrayFile(dir.join(&file))),
-                // Drafts of an interrupted write.
+                // Temporary files of an interrupted write.
                 None => {}
             }
         }
@@ -662,7 +656,7 @@ impl Caches {
             Err(error) if error.is_not_found() && settings.public_key.is_some() => {
                 return Ok((settings, None));
             }
-            // A file that is no text holds no key.
+            // A non-text file is reported as a malformed key.
             Err(error) if error.is_damage() => String::new(),
             text => text?,
         };
@@ -673,7 +667,7 @@ impl Caches {
         Ok((settings, Some(secret)))
     }
 
-    /// A key without settings: of a cache whose making was interrupted, or put there by the owner.
+    /// A key file without settings, left by an interrupted creation or placed by the operator.
     fn key_left_behind(&self, name: &CacheName) -> Result<Option<SecretKey>, CacheError> {
         match read_secret(&self.dir.cache_key(name)) {
             Err(error) if error.is_not_found() => Ok(None),
@@ -730,15 +724,15 @@ fn retiring_view(old: &Retiring) -> RetiringKey {
     }
 }
 
-/// A key whose name no other key has: clients tell keys apart by name alone.
+/// A key with a unique name: clients identify keys by name alone.
 fn fresh_key(name: &CacheName) -> Result<SecretKey, CacheError> {
     let unique = HEXLOWER.encode(&random::<4>());
     SecretKey::generate(&format!("{name}-{unique}"), random()).map_err(CacheError::Key)
 }
 
-/// Names that are not given to new caches: `/<name>` is not the cache's URL but tells of the node.
+/// Names refused for new caches, because `/<name>` is an endpoint of the node.
 ///
-/// A cache that has such a name already is served, since all that it has lies below that.
+/// An existing cache with one of these names is still served, as all its URLs are below that path.
 pub(crate) const RESERVED: [&str; 3] = ["healthz", "metrics", "readyz"];
 
 /// A cache could not be read or changed.
@@ -759,7 +753,7 @@ pub enum CacheError {
     /// A key given by the user is malformed.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// Longer lists are not taken.
+    /// A key list is too long.
     #[error("{0} keys in one list, at most {KEYS_MAX} are allowed")]
     TooManyKeys(usize),
     /// A store directory given by the user is malformed.
@@ -767,8 +761,8 @@ pub enum CacheError {
     StoreDir(#[from] StorePathError),
     /// A settings file is malformed.
     #[error(
-        "{} holds no settings of a cache: put back a copy of it, or delete it and have `attic-node cache create` \
-         make the cache anew, which keeps its key and its paths",
+        "{} holds no settings of a cache: restore it from a backup, or delete it and recreate \
+         the cache with `attic-node cache create`, which keeps its key and its paths",
         path.display()
     )]
     Settings {
@@ -779,16 +773,17 @@ pub enum CacheError {
     },
     /// A key file is malformed.
     #[error(
-        "the secret key of cache {cache} is damaged: put back a copy of keys/{cache}.key, or delete it with \
-         caches/{cache}.toml and have `attic-node cache create` make the cache anew, with another key"
+        "the secret key of cache {cache} is damaged: restore keys/{cache}.key from a backup, or \
+         delete it and caches/{cache}.toml and run `attic-node cache create` to recreate the \
+         cache with another key"
     )]
     KeyFile {
         /// The cache.
         cache: CacheName,
-        /// What is wrong; does not contain the key.
+        /// The parse error; does not contain the key.
         source: KeyError,
     },
-    /// A file in the settings directory that is named after no possible cache.
+    /// A settings file whose name is not a valid cache name.
     #[error("{} is not named after a cache: move it out of that folder", .0.display())]
     StrayFile(std::path::PathBuf),
     /// A file could not be used.
@@ -935,9 +930,9 @@ mod tests {
         );
     }
 
-    /// So a node that stops in between goes on.
+    /// Re-signing must resume after a restart.
     #[test]
-    fn c11_that_paths_are_to_be_signed_is_known_until_they_are() {
+    fn c11_pending_re_signing_persists_until_done() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
         let first = caches
@@ -960,7 +955,7 @@ mod tests {
     }
 
     #[test]
-    fn c11_an_old_key_is_given_up_when_its_time_is_over() {
+    fn c11_an_old_key_is_retired_on_expiry() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
         let first = caches
@@ -978,7 +973,7 @@ mod tests {
         assert_eq!(after.settings.old_public_keys, [second_key]);
         assert!(!after.own_keys.keys().contains(&first_key));
         assert_eq!(fixture.caches().find("main").unwrap().view(), after.view());
-        // One that is in use again is not given up.
+        // A key that is back in use is not retired.
         let back = fixture.caches();
         back.replace_key(&main(), None, Some(200)).unwrap();
         back.replace_key(&main(), third.secret.clone(), None)
@@ -999,7 +994,7 @@ mod tests {
         let own = caches.unshare(&main(), cluster).unwrap();
         assert!(own.settings.shared_as.is_none() && own.secret.is_some());
         assert!(fixture.caches().find("main").unwrap().secret.is_some());
-        // A second attempt meets a cache that has lost its key already.
+        // The second attempt finds the key already deleted.
         for _ in 0..2 {
             caches.share_as(&main(), id).unwrap();
             caches.unshare_without_key(&main(), cluster).unwrap();
@@ -1031,7 +1026,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_cache_keeps_the_node_from_starting() {
+    fn invalid_settings_files_prevent_startup() {
         let rows = [
             ("a.b.toml", "", "is not named after a cache"),
             ("main.toml", "colour = 1", "main.toml"),

@@ -1,5 +1,5 @@
-//! Housekeeping, by itself: what is used by nobody for too long expires, and garbage is collected, on time
-//! and near the size cap; maintenance, and the end of push sessions nobody uses.
+//! Background housekeeping: path expiry, garbage collection (periodic and near the size cap), store
+//! maintenance, and reaping idle push sessions.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -21,9 +21,9 @@ use crate::report::gc_reply;
 use crate::retention::{ExpireError, Expired, Order, Telling, expire, needs_witness};
 use crate::worker::Worker;
 
-/// Has paths expire, then collects garbage. Returns also which paths expired, or would.
+/// Expires paths, then collects garbage. Also returns the paths that expired, or would.
 ///
-/// **Errors**: the store's; what was done until then is complete in itself.
+/// **Errors**: store errors; work finished before the error stays consistent.
 pub(crate) async fn run(
     app: &Arc<App>,
     options: CollectOptions,
@@ -84,20 +84,20 @@ async fn run_steps(
     }
     let app = Arc::clone(app);
     let done = spawn_blocking(move || {
-        // Whatever failed, garbage is collected.
+        // Collect garbage even if expiry failed.
         let report = match &expired {
             Ok(expired) if order.dry_run => app.store.foresee(&options, &expired.gone),
             Ok(_) | Err(_) => app.store.collect(&options),
         };
-        // Whatever was evicted, also by a run that failed later, must not be remembered.
+        // Even a failed run may have evicted paths.
         app.narinfos.clear();
         Ok((expired?, report?))
     });
     joined(done.await)
 }
 
-/// Waits until paths are gone here that the cluster was told to have expired, so that what they took is freed
-/// at once. One that is needed after all stays; nobody waits long for it.
+/// Waits until paths announced as expired are removed locally, so this run frees their space. The
+/// wait is short, because a path that turns out to be needed stays.
 async fn until_gone(app: &Arc<App>, mut paths: Paths) {
     let Some(mesh) = app.mesh.get() else {
         return;
@@ -119,7 +119,7 @@ async fn until_gone(app: &Arc<App>, mut paths: Paths) {
     }
 }
 
-/// Tells the cluster what this node knows of how long its paths are to stay.
+/// Publishes retention periods and path accesses to the cluster.
 fn tell(app: &App) -> Result<(), ExpireError> {
     let Some(mesh) = app.mesh.get() else {
         return Ok(());
@@ -128,7 +128,7 @@ fn tell(app: &App) -> Result<(), ExpireError> {
     mesh.announcer.say_touches(app, |_, _| true)
 }
 
-/// What the last collections came to.
+/// Results of the last collections.
 #[derive(Default)]
 pub(crate) struct Collections(Mutex<GcStatus>);
 
@@ -146,7 +146,7 @@ impl Collections {
         }
     }
 
-    /// Notes how a collection of the bucket went.
+    /// Records the result of a bucket collection.
     pub(crate) fn note_bucket(&self, outcome: Result<&CollectReply, &Failure>) {
         let at = unix_now();
         let mut status = self.0.lock().expect("no panic under this lock");
@@ -185,7 +185,7 @@ impl Collections {
         failed.or(stops).filter(|why| !why.is_empty())
     }
 
-    /// How they went, and when the next ones are.
+    /// The last results and next scheduled runs.
     pub(crate) fn status(&self) -> GcStatus {
         self.0.lock().expect("no panic under this lock").clone()
     }
@@ -200,7 +200,7 @@ fn failure(at: u64, why: impl ToString) -> GcFailure {
 pub(crate) struct Collector {
     app: Arc<App>,
     due: Instant,
-    /// Bytes on disk after the last run: near the cap, another one pays only after growth.
+    /// Bytes on disk after the last run. Near the cap, another run only helps after growth.
     bytes_after: u64,
 }
 
@@ -252,8 +252,8 @@ impl Worker for Collector {
     }
 }
 
-/// Says at most hourly what was read here of caches that do not keep everything for ever; of one whose
-/// period is new at once.
+/// Publishes local reads of caches with a retention period: at most hourly, or immediately when the
+/// period is new.
 pub(crate) struct Toucher {
     app: Arc<App>,
     telling: Arc<Mutex<Telling>>,
@@ -328,7 +328,7 @@ impl Worker for BucketCollector {
     }
 }
 
-/// Merges, writes out and measures, whenever the store has something of the kind to do.
+/// Runs the store's pending merges, flushes and measurements.
 pub(crate) struct Maintainer {
     app: Arc<App>,
 }
@@ -350,7 +350,7 @@ impl Worker for Maintainer {
     }
 }
 
-/// Ends push sessions that are not used.
+/// Ends idle push sessions.
 pub(crate) struct SessionReaper {
     app: Arc<App>,
 }
@@ -381,7 +381,7 @@ impl Worker for SessionReaper {
     }
 }
 
-/// Whether space is so short that what nobody uses just now is to go before paths do.
+/// Whether space is short enough to drop idle uploads before evicting paths.
 pub(crate) fn is_near_cap(store: &Store) -> bool {
     let usage = store.usage();
     let bytes = usage.pack_bytes + usage.derived_bytes;

@@ -1,8 +1,8 @@
-//! What the node may be told: one TOML file, overlaid by `ATTIC_NODE_…` variables and flags.
+//! Node configuration: one TOML file, overlaid by `ATTIC_NODE_…` variables and flags.
 //!
-//! [`keys::KEYS`] lists every key once. [`Layers`] knows who set which key to what; [`Config`] is
-//! the checked result that the rest of the node is given. An unknown key is refused with the
-//! nearest known name, because a misspelt key that is silently ignored is a wrong setting.
+//! [`keys::KEYS`] lists every key once. [`Layers`] tracks each value and its origin; [`Config`] is
+//! the validated result. An unknown key is refused, suggesting the nearest known name, so a typo is
+//! never silently ignored.
 //!
 //! Nothing here reads the process environment: the caller hands it in.
 
@@ -88,10 +88,10 @@ const OIDC_RIGHTS: &[(&str, Rights)] = &[
 const KEY_ID_FILE: &str = "s3.access-key-id-file";
 const SECRET_FILE: &str = "s3.secret-access-key-file";
 
-/// Everything the node can be told, checked.
+/// The validated configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Where the node keeps everything.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// `[http]`
     pub http: HttpConfig,
@@ -122,7 +122,7 @@ pub struct Config {
 pub struct HttpConfig {
     /// TCP address; port 0 takes a free one.
     pub listen: SocketAddr,
-    /// Where a unix socket is wanted.
+    /// The unix socket to serve on.
     pub unix_socket: UnixSocket,
     /// Lower-case host names, no ports.
     pub allowed_hosts: Vec<String>,
@@ -138,14 +138,14 @@ pub struct HttpConfig {
     pub body_idle_timeout: Duration,
     /// Not zero.
     pub send_idle_timeout: Duration,
-    /// May be zero: then nothing is waited for.
+    /// Zero means no waiting.
     pub shutdown_timeout: Duration,
     /// Bytes.
     pub narinfo_memory: u64,
 }
 
 impl HttpConfig {
-    /// The host names by which requests may address this node: those that are allowed, and that of its URL.
+    /// The host names requests may use: the allowed hosts and the public URL's host.
     pub(crate) fn names(&self) -> Vec<String> {
         let own = self.public_url.as_ref().and_then(Url::host_str);
         let own = own.map(str::to_owned);
@@ -160,7 +160,7 @@ pub enum UnixSocket {
     InDataDir,
     /// This path, or the node does not start.
     At(PathBuf),
-    /// None.
+    /// No socket.
     Off,
 }
 
@@ -173,7 +173,7 @@ pub struct StoreConfig {
     pub pack_size: u64,
     /// Bytes, uncompressed.
     pub nar_size_max: u64,
-    /// How long an unnamed NAR stays.
+    /// How long an unreferenced NAR is retained.
     pub upload_grace: Duration,
     /// At least 1.
     pub threads: usize,
@@ -197,24 +197,24 @@ pub struct PushConfig {
 /// Section `[auth]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthConfig {
-    /// Files of which each holds a key.
+    /// Key files, one key each.
     pub token_keys: Vec<PathBuf>,
-    /// Who must have issued tokens that were signed with these keys.
+    /// The issuer required of tokens signed with these keys.
     pub token_issuer: Option<String>,
-    /// For whom they must be; anybody, if there are none.
+    /// Accepted audiences; empty accepts any.
     pub token_audiences: Vec<String>,
 }
 
 /// An `[[oidc]]` table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OidcConfig {
-    /// As its tokens name it.
+    /// The tokens' `iss` claim.
     pub issuer: String,
-    /// For whom its tokens must be.
+    /// The required audience.
     pub audience: String,
-    /// Name of a claim, and what its value must be like.
+    /// Claim names and the patterns their values must match.
     pub claims: Vec<(String, String)>,
-    /// What such a token gives.
+    /// The rights a matching token grants.
     pub caches: CacheRights,
 }
 
@@ -223,30 +223,30 @@ pub struct OidcConfig {
 pub struct GcConfig {
     /// Not zero.
     pub interval: Duration,
-    /// How long a path stays that nobody uses, where its cache does not say; zero for ever.
+    /// How long an unused path is retained unless its cache overrides it; zero for forever.
     pub default_retention_period: Duration,
 }
 
 /// Section `[mesh]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshConfig {
-    /// What this node is called, if not as its machine.
+    /// The node's name; defaults to the host name.
     pub name: Option<String>,
     /// TCP address for other nodes; port 0 takes a free one.
     pub listen: Option<SocketAddr>,
-    /// Multiaddrs, as text that was checked.
+    /// Validated multiaddrs.
     pub announce: Vec<String>,
-    /// Multiaddrs, as text that was checked.
+    /// Validated multiaddrs.
     pub bootstrap: Vec<String>,
-    /// Whether to look around by mDNS.
+    /// Whether to discover peers by mDNS.
     pub mdns: bool,
-    /// Whether to carry connections of others.
+    /// Whether to relay connections for peers.
     pub relay_server: bool,
     /// Whether to connect through relays.
     pub relay_client: bool,
-    /// Multiaddrs that end in a node's name, as text that was checked.
+    /// Validated multiaddrs that end in a peer id.
     pub relays: Vec<String>,
-    /// Whether to look for a way without the relay.
+    /// Whether to try upgrading relayed connections to direct ones.
     pub hole_punching: bool,
     /// Whether to find out which addresses can be reached.
     pub autonat: bool,
@@ -263,11 +263,11 @@ pub struct MeshConfig {
 /// Section `[s3]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct S3Config {
-    /// Its name.
+    /// The bucket's name.
     pub bucket: String,
     /// URL of the server, if it is not AWS's.
     pub endpoint: Option<String>,
-    /// What requests are signed for.
+    /// The region requests are signed for.
     pub region: String,
     /// May be empty.
     pub prefix: String,
@@ -275,15 +275,15 @@ pub struct S3Config {
     pub path_style: Option<bool>,
     /// Files of key id and secret.
     pub key_files: Option<(PathBuf, PathBuf)>,
-    /// Where the key is found without these.
+    /// Fallback source of credentials.
     pub environment: AwsEnvironment,
-    /// How long a pack is dead before it goes.
+    /// How long a dead pack is retained before deletion.
     pub grace: Duration,
-    /// In what time every pack is read through once; zero for never.
+    /// Time to scrub every pack once; zero disables scrubbing.
     pub scrub_period: Duration,
 }
 
-/// Of the environment what AWS's own tools look at for an access key. Shown without its values.
+/// The environment variables AWS tools read for credentials. `Debug` omits the values.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AwsEnvironment(BTreeMap<&'static str, String>);
 
@@ -310,7 +310,6 @@ impl AwsEnvironment {
         )
     }
 
-    /// The value of a variable.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         self.0.get(name).cloned()
     }
@@ -327,7 +326,7 @@ impl std::fmt::Debug for AwsEnvironment {
 pub struct PullThroughConfig {
     /// Not zero.
     pub deadline: Duration,
-    /// May be zero: then nothing is remembered.
+    /// Zero disables negative caching.
     pub negative_ttl: Duration,
     /// At least 1.
     pub downloads_max: usize,
@@ -340,9 +339,9 @@ pub struct UpstreamConfig {
     pub url: Url,
     /// At least one.
     pub public_keys: Vec<PublicKey>,
-    /// What it is asked by, if not by what it says itself.
+    /// Overrides the priority the upstream advertises.
     pub priority: Option<i32>,
-    /// Empty for all public ones.
+    /// Empty means all public caches.
     pub caches: Vec<CacheName>,
     /// Not zero.
     pub connect_timeout: Duration,
@@ -355,7 +354,7 @@ pub struct UpstreamConfig {
 pub struct LogConfig {
     /// A filter in `tracing`'s form.
     pub level: String,
-    /// URL of a collector of OpenTelemetry that takes spans.
+    /// URL of an OpenTelemetry collector for spans.
     pub otlp_endpoint: Option<String>,
 }
 
@@ -368,7 +367,7 @@ impl Config {
     }
 }
 
-/// Where settings come from.
+/// The sources of settings.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// File named on the command line: must exist. `None` searches [`Sources::search_path`].
@@ -436,27 +435,27 @@ impl Sources {
     }
 }
 
-/// Who said what: for each key that somebody set, its value and origin.
+/// The value and origin of every key that is set.
 #[derive(Debug)]
 pub struct Layers {
     /// By full name. Later layers replace earlier ones.
     set: Settings,
-    /// Those of lists, which only the file has.
+    /// Array-of-tables entries, which only the file can set.
     tables: Vec<ListedTable>,
-    /// What later layers replaced.
+    /// Values overridden by later layers.
     replaced: Vec<(String, (Setting, Origin))>,
     /// The file that was read.
     file: Option<PathBuf>,
     default_data_dir: Result<PathBuf, ConfigError>,
-    /// Where `~` is.
+    /// The expansion of `~`.
     home: Option<PathBuf>,
     aws: AwsEnvironment,
 }
 
-/// Where a value comes from.
+/// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Nobody set it.
+    /// The built-in default.
     Default,
     /// A line of the configuration file.
     File {
@@ -491,8 +490,7 @@ impl Layers {
         faults.into_iter().next().map_or(Ok(layers), Err)
     }
 
-    /// Everything that is wrong, in the file in the order of its lines: values that a later layer
-    /// replaces as well.
+    /// All errors, in line order, including errors in values that a later layer overrides.
     pub fn faults(sources: &Sources) -> Vec<ConfigError> {
         let (mut layers, mut faults) = match Layers::read_all(sources) {
             Ok(read) => read,
@@ -502,7 +500,7 @@ impl Layers {
         let set = layers.set.clone();
         let tables = std::mem::take(&mut layers.tables);
         for (name, setting) in replaced.into_iter().chain(set) {
-            // Among defaults, which are valid, only this one can be wrong.
+            // Defaults are valid, so any error comes from this key.
             layers.set = BTreeMap::from([(name, setting)]);
             match layers.each_value() {
                 Err(ConfigError::NoDataDir) | Ok(_) => {}
@@ -516,7 +514,7 @@ impl Layers {
         faults
     }
 
-    /// Reads everything that can be read, and says what cannot.
+    /// Reads all layers, collecting errors instead of stopping at the first.
     fn read_all(sources: &Sources) -> Result<(Layers, Vec<ConfigError>), ConfigError> {
         let file = sources.chosen_file();
         let read = file.as_deref().map(read_file).transpose()?;
@@ -560,8 +558,8 @@ impl Layers {
 
     /// Checks every value.
     ///
-    /// **Errors**: [`ConfigError::Value`] for the first bad one, [`ConfigError::NoDataDir`].
-    /// [`ConfigError::Value`] as well for one that another one rules out.
+    /// **Errors**: [`ConfigError::Value`] for the first bad value, [`ConfigError::NoDataDir`].
+    /// Conflicting values are also a [`ConfigError::Value`].
     pub fn config(&self) -> Result<Config, ConfigError> {
         let config = self.each_value()?;
         self.check_relaying(&config.mesh)?;
@@ -569,7 +567,7 @@ impl Layers {
         Ok(config)
     }
 
-    /// Relays are of use to their client alone.
+    /// `mesh.relays` needs the relay client.
     fn check_relaying(&self, mesh: &MeshConfig) -> Result<(), ConfigError> {
         let is_set = |name: &str| self.set.contains_key(name);
         let has_relays = !mesh.relays.is_empty();
@@ -659,7 +657,7 @@ impl Layers {
         tables.filter(move |table| table.list.name == list)
     }
 
-    /// The settings of one table, which are read like all others.
+    /// One table's settings as layers, so the usual accessors work on them.
     fn within(&self, table: &ListedTable) -> Layers {
         Layers {
             set: table.set.clone(),
@@ -706,7 +704,7 @@ impl Layers {
         })
     }
 
-    /// The checked upstreams. More than [`UPSTREAMS_MAX`], and one that is there twice, are wrong.
+    /// The validated upstreams. Duplicates and more than [`UPSTREAMS_MAX`] are errors.
     fn each_upstream(&self) -> impl Iterator<Item = Result<UpstreamConfig, ConfigError>> {
         let mut seen = Vec::new();
         self.listed("upstream").map(move |table| {
@@ -954,7 +952,7 @@ pub enum ConfigError {
     Read {
         /// The file.
         file: PathBuf,
-        /// What the system said.
+        /// The kind of I/O error.
         reason: io::ErrorKind,
     },
     /// The file is not TOML.
@@ -962,38 +960,38 @@ pub enum ConfigError {
     Syntax {
         /// File and line.
         origin: Origin,
-        /// What the parser said.
+        /// The parser's message.
         message: String,
     },
     /// A key that does not exist.
     #[error("{origin}: unknown key `{name}`{}", suggestion(nearest))]
     UnknownKey {
-        /// Who set it.
+        /// The source of the key.
         origin: Origin,
         /// Its full name as written.
         name: String,
         /// The most similar name that exists, if one is similar.
         nearest: Option<String>,
     },
-    /// A value that its key does not take.
+    /// An invalid value.
     #[error("{origin}: `{name}` is `{value}`, wanted {wanted}")]
     Value {
-        /// Who set it.
+        /// The source of the value.
         origin: Origin,
         /// Full name of the key.
         name: &'static str,
         /// The value as written.
         value: String,
-        /// What it takes.
+        /// Description of the accepted values.
         wanted: String,
     },
-    /// No place to keep data in.
+    /// No data directory could be determined.
     #[error("no data directory: neither `data-dir` nor XDG_DATA_HOME nor HOME is set")]
     NoDataDir,
 }
 
 impl ConfigError {
-    /// The line of the file it is about; `None` for what is not in the file.
+    /// The line of the error; `None` if it is not in the file.
     fn line(&self) -> Option<usize> {
         match self {
             ConfigError::Syntax { origin, .. }
@@ -1030,19 +1028,19 @@ fn nix_waits(text: &str) -> Result<Duration, String> {
     inside.ok_or_else(|| "more than zero, at most 30s: Nix waits for it".to_owned())
 }
 
-/// Each may be asked for every path.
+/// Every upstream may be queried for every path.
 const UPSTREAMS_MAX: usize = 16;
 
 /// Nix reads priorities as signed numbers.
 const PRIORITY_MAX: usize = i32::MAX as usize;
 
-/// Longer, and Nix gives up on the cache.
+/// Nix gives up on a cache that takes longer.
 const DEADLINE_MAX: Duration = Duration::from_secs(30);
 
-/// Less, and nothing can be stored.
+/// Nothing fits under a smaller cap.
 const SIZE_CAP_MIN: u64 = 1 << 20;
 
-/// Slower, and a single chunk takes longer than others wait for it.
+/// At lower rates, peers time out on a single chunk.
 const UPLOAD_RATE_MIN: u64 = 64 << 10;
 
 #[cfg(test)]

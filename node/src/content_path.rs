@@ -1,7 +1,7 @@
-//! Whether a content address names the path it stands beside. Pure.
+//! Checks that a content address matches its store path. Pure.
 //!
-//! A path with a content address needs no signature: clients recompute the path from the address
-//! and believe it. One that does not match makes some of them abort, so it is never published.
+//! A content-addressed path needs no signature: clients recompute the path from the address and
+//! trust it. A mismatch makes some clients abort, so it is never published.
 //!
 //! **Source**: `makeFixedOutputPathFromCA` in `src/libstore/store-dir-config.cc` of Nix.
 
@@ -9,8 +9,7 @@ use attic_store::{PathInfo, StoreDir, StorePathHash, nixbase32};
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 
-/// Whether the content address of `info`, if it has one, leads to its path, and, where that can
-/// be seen, to its NAR.
+/// Whether the content address of `info`, if any, matches its path and, if checkable, its NAR.
 pub(crate) fn is_consistent(info: &PathInfo, store_dir: &StoreDir) -> bool {
     let Some(ca) = &info.ca else { return true };
     let Some(address) = Address::parse(ca.as_str()) else {
@@ -22,7 +21,7 @@ pub(crate) fn is_consistent(info: &PathInfo, store_dir: &StoreDir) -> bool {
     hash == *info.path.hash() && address.fits_nar(info)
 }
 
-/// A content address taken apart.
+/// A parsed content address.
 struct Address<'a> {
     method: Method,
     algorithm: &'a str,
@@ -97,8 +96,8 @@ impl Address<'_> {
         }
     }
 
-    /// Whether the hash is that of the NAR, where it is one over the NAR as it stands: with a
-    /// reference to itself, the hash part is blanked out first.
+    /// Compares the address with the NAR hash, if it hashes the unmodified NAR. Self-references are
+    /// blanked out before hashing, so those paths cannot be checked.
     fn fits_nar(&self, info: &PathInfo) -> bool {
         let is_nar_hash = self.method == Method::Nar
             && self.algorithm == "sha256"
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nix_made_is_consistent() {
+    fn paths_made_by_nix_are_consistent() {
         for info in golden() {
             assert!(is_consistent(&info, &StoreDir::default()), "{}", info.path);
         }

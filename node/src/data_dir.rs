@@ -1,4 +1,4 @@
-//! Where everything lies below the data directory, and how its small files are written.
+//! Layout of the data directory, and helpers for its small files.
 //!
 //! ```text
 //! admin-token         text, 0600: what writing takes
@@ -29,7 +29,7 @@ use thiserror::Error;
 
 use crate::text;
 
-/// The data directory: names of what is in it.
+/// Paths within the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataDir {
     root: PathBuf,
@@ -43,7 +43,7 @@ impl DataDir {
 
     /// Makes the directory and its subdirectories where they are missing, for the owner only.
     ///
-    /// **Errors**: when one cannot be made. What was made before stays.
+    /// **Errors**: a directory cannot be created. Those already created remain.
     pub fn create(&self) -> Result<(), FileError> {
         for dir in [self.root.clone(), self.caches(), self.keys(), self.store()] {
             make_dir(&dir)?;
@@ -51,9 +51,9 @@ impl DataDir {
         Ok(())
     }
 
-    /// Takes the directory for this process, and removes the address that a killed one left there.
+    /// Locks the directory for this process, and clears any address left by a killed process.
     ///
-    /// Blocks for as long as others may look at the lock ([`DataDir::is_in_use`]): 0.1 s at most.
+    /// Retries for up to 0.1 s, in case another process is only probing ([`DataDir::is_in_use`]).
     ///
     /// **Errors**: [`FileError::Locked`] when another process has it.
     pub fn lock(&self) -> Result<Lock, FileError> {
@@ -80,16 +80,16 @@ impl DataDir {
         Err(FileError::Locked(self.root.clone()))
     }
 
-    /// Whether a process has taken the directory. One that is not there is not in use.
+    /// Whether a process has locked the directory. A missing directory is not in use.
     ///
-    /// **Errors**: when the lock cannot be looked at.
+    /// **Errors**: the lock cannot be probed.
     pub fn is_in_use(&self) -> Result<bool, FileError> {
         let path = self.lock_file();
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened.map_err(|source| FileError::new("open", &path, source))?,
         };
-        // Shared, so that two who look at once do not take each other for the owner.
+        // Shared, so concurrent probes do not mistake each other for the owner.
         match file.try_lock_shared() {
             Ok(()) => Ok(false),
             Err(TryLockError::WouldBlock) => Ok(true),
@@ -106,12 +106,12 @@ impl DataDir {
         self.root.join("lock")
     }
 
-    /// Who pushed what with a token: the names of these files begin with that of this one.
+    /// Name prefix of the files that record pushes by token subject.
     pub fn pushers(&self) -> PathBuf {
         self.root.join("pushers.jsonl")
     }
 
-    /// Which tokens were issued, and which revoked.
+    /// File of issued and revoked tokens.
     pub fn tokens(&self) -> PathBuf {
         self.root.join("tokens.json")
     }
@@ -157,7 +157,7 @@ impl DataDir {
         self.root.join("cluster")
     }
 
-    /// Directory of what is kept of clusters that the node left.
+    /// Directory of state retained from clusters the node left.
     pub fn left(&self) -> PathBuf {
         self.root.join("left")
     }
@@ -187,7 +187,7 @@ impl DataDir {
         self.keys().join(format!("{name}.key"))
     }
 
-    /// Secret keys that a cache had before, as long as they are in force.
+    /// A cache's old secret keys that are still valid.
     pub fn cache_old_keys(&self, name: &CacheName) -> PathBuf {
         self.keys().join(format!("{name}.old-keys"))
     }
@@ -202,17 +202,17 @@ pub struct Lock {
 /// A small file could not be used.
 #[derive(Debug, Error)]
 pub enum FileError {
-    /// The system refused.
+    /// An I/O error.
     #[error("{action} {}", path.display())]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On what.
+        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
-    /// A secret that others can read must be taken as known to them.
+    /// A secret is accessible to other users, so it must be assumed leaked.
     #[error("{} has mode {mode:04o}, wanted 0600", path.display())]
     Mode {
         /// The file.
@@ -237,7 +237,7 @@ impl FileError {
         }
     }
 
-    /// Whether the file holds something that no node wrote.
+    /// Whether the file's contents are corrupt.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
             FileError::Io { source, .. } => source.kind() == io::ErrorKind::InvalidData,
@@ -267,9 +267,9 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), FileError> {
     made.map_err(|source| FileError::new("create", dir, source))
 }
 
-/// Puts `text` at `path`, whole or not at all, replacing what is there; durable on return.
+/// Atomically replaces `path` with `text`; durable on return.
 ///
-/// One process at a time: the draft's name is fixed. The data directory's lock sees to that.
+/// The temporary file's name is fixed, so this relies on the data directory's lock.
 pub(crate) fn replace_file(path: &Path, text: &str, secrecy: Secrecy) -> Result<(), FileError> {
     let write = || {
         let draft = draft_path(path);
@@ -299,8 +299,8 @@ pub(crate) fn overwrite_file(path: &Path, text: &str) -> io::Result<()> {
     file.set_len(text.len() as u64)
 }
 
-/// Makes a small text file say nothing, and keeps its room on a disk that may be full. One that is not
-/// there is success.
+/// Overwrites a small file with spaces, keeping its allocation in case the disk is full. A missing
+/// file is not an error.
 fn blank_file(path: &Path) -> Result<(), FileError> {
     let blank = || {
         let file = OpenOptions::new().write(true).open(path)?;
@@ -313,7 +313,7 @@ fn blank_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Removes a file durably. One that is not there is success.
+/// Removes a file durably. A missing file is not an error.
 pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path).and_then(|()| sync_parent(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -327,12 +327,12 @@ pub(crate) fn read_file(path: &Path) -> Result<String, FileError> {
     read_small(path, file)
 }
 
-/// Reads a small text file that must be its owner's alone.
+/// Reads a small text file that only its owner may access.
 ///
-/// The mode of a secret that was mounted is not for this user to change, and is let pass: that of another user's
-/// file, as OpenSSH has it, of one that nobody may write, and of one on a file system that is only read.
+/// The user cannot change the mode of a mounted secret, so the check skips files owned by another
+/// user (as OpenSSH does), files without write bits, and read-only file systems.
 ///
-/// **Errors**: [`FileError::Mode`] when others may open it, on a file system that can keep them from it.
+/// **Errors**: [`FileError::Mode`] if others have access and the file system supports modes.
 pub fn read_secret(path: &Path) -> Result<String, FileError> {
     let io = |source| FileError::new("open", path, source);
     let file = File::open(path).map_err(io)?;
@@ -370,7 +370,7 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
-/// How often a lock that is held is tried again, in case somebody only looks at it.
+/// Attempts to take the lock, in case its holder is only probing.
 const LOOKS_MAX: u32 = 10;
 const LOOK_TIME_MAX: Duration = Duration::from_millis(10);
 /// Settings hold lists of keys; a thousand of them fit.
@@ -398,7 +398,7 @@ mod tests {
         data.lock().unwrap();
     }
 
-    /// A killed node leaves its address behind, and whoever listens there now is a stranger.
+    /// A killed node leaves its address behind, where another process may now be listening.
     #[test]
     fn an_address_does_not_outlive_the_process_that_wrote_it() {
         let dir = tempfile::tempdir().unwrap();
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_at_the_lock_keeps_nobody_out() {
+    fn probing_the_lock_does_not_prevent_locking() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::new(dir.path());
         data.lock().unwrap();
@@ -459,7 +459,7 @@ mod tests {
         assert_eq!(read_secret(&path).unwrap(), "secret");
     }
 
-    /// Containers and service managers mount secrets that nobody may write, with a mode that the user can't change.
+    /// Containers and service managers mount secrets read-only, with a mode the user can't change.
     #[test]
     fn a_secret_that_was_mounted_is_read_whatever_its_mode() {
         let dir = tempfile::tempdir().unwrap();

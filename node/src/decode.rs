@@ -1,8 +1,7 @@
-//! Decompressing what others compressed, within bounds.
+//! Decompression of untrusted input with bounded memory.
 //!
-//! Every decoder reads all members or frames of its input to the end: what follows the last one is
-//! an error. Memory is bounded per decoder: zstd windows of 128 MiB, 256 MiB for xz. Output is
-//! not bounded here; whoever reads it counts.
+//! Every decoder reads all members or frames of its input; trailing data is an error. Memory is
+//! bounded per decoder: zstd windows of 128 MiB, 256 MiB for xz. The caller must bound the output.
 
 use std::io::{self, BufRead, Read};
 
@@ -18,10 +17,10 @@ use tokio::task::spawn_blocking;
 
 use crate::http::ingest::joined;
 
-/// A form that bytes arrive in.
+/// A compression format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// As it is.
+    /// Uncompressed.
     Identity,
     /// Zstandard.
     Zstd,
@@ -49,7 +48,7 @@ impl From<Compression> for Encoding {
 }
 
 impl Encoding {
-    /// The form that a `Content-Encoding` names. Nix writes `none` for what is not compressed.
+    /// Parses a `Content-Encoding`. Nix sends `none` for uncompressed data.
     pub(crate) fn of_content(name: &str) -> Option<Encoding> {
         Some(match name.trim().to_ascii_lowercase().as_str() {
             "identity" | "none" | "" => Encoding::Identity,
@@ -62,8 +61,8 @@ impl Encoding {
         })
     }
 
-    /// Recognises a form by its first bytes, of which at least [`MAGIC_LEN`] are needed unless
-    /// there are no more. Brotli has no mark, and plain bytes may be anything: both are `None`.
+    /// Detects the format from the first [`MAGIC_LEN`] bytes, or all bytes of a shorter input.
+    /// Brotli and plain data have no magic number and yield `None`.
     pub fn sniff(start: &[u8]) -> Option<Encoding> {
         let marks: [(&[u8], Encoding); 4] = [
             (b"\x28\xb5\x2f\xfd", Encoding::Zstd),
@@ -78,7 +77,7 @@ impl Encoding {
     }
 }
 
-/// Decodes a small text that is all here, on a blocking thread.
+/// Decodes a small in-memory body on a blocking thread.
 ///
 /// **Errors**: it is damaged, or longer than `len_max` bytes.
 pub(crate) async fn decode_small(
@@ -105,13 +104,13 @@ pub(crate) async fn decode_small(
 /// Why a small text cannot be decoded.
 #[derive(Debug, Error)]
 pub(crate) enum SmallError {
-    #[error("it is not encoded as it says")]
+    #[error("it does not match its declared encoding")]
     Damaged(#[source] io::Error),
     #[error("it is too long")]
     TooLong,
 }
 
-/// Enough bytes to recognise any form.
+/// Enough bytes to detect any format.
 pub const MAGIC_LEN: usize = 6;
 
 /// Reads plain bytes from encoded ones.
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_stream_is_an_error() {
+    fn trailing_data_is_an_error() {
         for encoding in [
             Encoding::Zstd,
             Encoding::Xz,

@@ -1,4 +1,4 @@
-//! Compressing NARs once more, in forms that the store does not keep.
+//! Recompresses NARs into formats the store does not hold.
 
 use std::io::{self, Read};
 
@@ -8,8 +8,7 @@ use bzip2::read::BzEncoder;
 use flate2::read::GzEncoder;
 use liblzma::read::XzEncoder;
 
-/// Reads `plain` compressed like this, quickly rather than small. Takes up to 10 MB of memory. The same input
-/// gives the same bytes.
+/// Compresses `plain`, favouring speed over size. Deterministic; uses up to 10 MB of memory.
 ///
 /// **Errors**: when the library cannot allocate.
 pub(crate) fn encoded(

@@ -1,6 +1,6 @@
-//! What strangers may send to the HTTP door, read as the node reads it: for the fuzz targets in `node/fuzz`.
+//! Parsers of untrusted HTTP input, exposed for the fuzz targets in `node/fuzz`.
 //!
-//! Each function panics when what was read is not what it must be.
+//! Each function panics if an invariant is violated.
 
 use attic_p2p::identity::Identity;
 use attic_store::{CacheName, NarInfo, StoreDir, narinfo::Compression};
@@ -16,8 +16,7 @@ use crate::auth::rights::{CacheRights, Rights};
 use crate::auth::token::{TokenId, TokenKeys, issue};
 use crate::http::attic;
 
-/// Reads any text as a token; then one that this node issues with the rights that the text spells, if it
-/// does.
+/// Verifies the input as a token. If it parses as rights, also round-trips a token with them.
 pub fn token(bytes: &[u8]) {
     let secret = Zeroizing::new(BASE64.encode(&[7; 32]));
     let keys = TokenKeys::new(&[secret], None, &[]).expect("a secret");
@@ -41,7 +40,7 @@ pub fn token(bytes: &[u8]) {
     }
 }
 
-/// Reads what attic's client says of a path that it sends; what is taken prints as a narinfo.
+/// Parses an attic upload preamble; an accepted one must round-trip as a narinfo.
 pub fn preamble(bytes: &[u8]) {
     let store_dir = StoreDir::default();
     let Some(info) = attic::parse_upload(bytes, &store_dir) else {
@@ -62,7 +61,7 @@ pub fn preamble(bytes: &[u8]) {
     );
 }
 
-/// Reads the body of any request to the API of the node; the first byte says of which.
+/// Parses an API request body; the first byte selects the request type.
 pub fn api_body(bytes: &[u8]) {
     let Some((kind, body)) = bytes.split_first() else {
         return;
@@ -94,7 +93,7 @@ pub fn api_body(bytes: &[u8]) {
     }
 }
 
-/// What is read is written so that it reads the same.
+/// A parsed value must round-trip.
 fn json<T: Serialize + DeserializeOwned>(body: &[u8]) {
     let Ok(read) = serde_json::from_slice::<T>(body) else {
         return;

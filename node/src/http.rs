@@ -1,16 +1,16 @@
-//! The node's HTTP doors.
+//! The node's HTTP server.
 //!
-//! A request passes, in this order: the limits of its connection ([`serve`], [`connection`]); the
-//! check that it addresses this node ([`host`]); then, by its path, the routes for people and
-//! programs (`/`, `/_node/`, `/healthz` …) or the objects of a cache, which Nix asks for.
+//! A request passes the connection limits ([`serve`], [`connection`]), then the host check
+//! ([`host`]). Its path then selects either a route (`/`, `/_node/`, `/healthz` …) or a cache
+//! object for Nix.
 //!
-//! What Nix depends on, and what is therefore kept here:
+//! Invariants that Nix depends on:
 //!
-//! - Reading an object is answered 200, 206, 304 or 416, and in every other case 404: an answer of
-//!   another kind can end a build. A failing store is logged and answered 404.
-//! - Who may do something is decided before anything is looked up. A private cache is answered,
-//!   byte for byte, like a cache that does not exist.
-//! - Writing is answered with one line that says why not.
+//! - Object reads return 200, 206, 304, 416 or else 404, because any other status can abort a
+//!   build. Store errors are logged and return 404.
+//! - Authorization precedes any lookup. An unauthorized read of a private cache gets the same bytes
+//!   as a read of a nonexistent cache.
+//! - A refused write gets a one-line reason.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -65,7 +65,7 @@ pub(crate) mod target;
 pub(crate) mod tokens;
 pub(crate) mod upload;
 
-/// What a listener leads to. Cheap to clone.
+/// The request handler behind a listener. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Door {
     pub(crate) app: Arc<App>,
@@ -74,12 +74,12 @@ pub(crate) struct Door {
     wall: Wall,
 }
 
-/// Which side a connection comes from.
+/// The transport of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wall {
-    /// TCP, where a web page could send a browser.
+    /// TCP, which a web page can reach through a browser.
     Tcp,
-    /// A unix socket, where no browser comes and `Host` means nothing.
+    /// A unix socket, which browsers cannot reach, so `Host` is ignored.
     Unix,
 }
 
@@ -137,7 +137,7 @@ impl Service<Request<Incoming>> for ConnectionService {
     }
 }
 
-/// An answer: there, or on its way. Dropping it abandons the request.
+/// A ready or pending response. Dropping it abandons the request.
 pub(crate) enum Answer {
     Now(Ready<Result<Response<Body>, Infallible>>),
     Later(Pin<Box<dyn Future<Output = Response<Body>> + Send>>),
@@ -181,7 +181,8 @@ async fn answer_in(span: &Span, door: Door, request: Request<Incoming>) -> Respo
         Err(failure) => (Route::Other, failure.into_text()),
     };
     if chunked {
-        // A length beside the chunks, which hyper drops, may have meant another end to a proxy.
+        // hyper drops a `Content-Length` on a chunked request, but a proxy may have framed the body
+        // by it.
         response
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
@@ -193,7 +194,7 @@ async fn answer_in(span: &Span, door: Door, request: Request<Incoming>) -> Respo
     response
 }
 
-/// Refuses what is ambiguous or meant for somebody else.
+/// Refuses requests with an ambiguous or disallowed host.
 pub(crate) fn check_request<B>(app: &App, wall: Wall, request: &Request<B>) -> Result<(), Failure> {
     if wall == Wall::Unix {
         return Ok(());
@@ -257,7 +258,7 @@ async fn cache_request(app: &Arc<App>, request: Request<Incoming>) -> (Route, Re
     }
 }
 
-/// Who sends a request with this head.
+/// Authenticates a request.
 pub(crate) fn caller(app: &App, headers: &HeaderMap) -> Caller {
     let presented = headers.get(AUTHORIZATION);
     app.vouched(app.doorkeeper.judge(presented.map(HeaderValue::as_bytes)))
@@ -273,8 +274,7 @@ async fn read(app: &Arc<App>, request: Request<Incoming>) -> (Route, Response<Bo
         return (Route::Other, not_found());
     };
     let found = app.caches.find(cache);
-    // Whoever reads a public cache need not be known. A cache that is not there is looked at like a private
-    // one.
+    // Public caches need no authentication. A missing cache is treated like a private one.
     let may_read = { found.as_ref() }.is_some_and(|cache| cache.settings.public)
         || app.rights(&caller(app, &head.headers), cache).pull;
     let cache = found.filter(|_| may_read);
@@ -331,7 +331,7 @@ impl App {
             Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this".to_owned()),
             Caller::Stranger(error) => {
                 let message =
-                    format!("this is not the admin token, and no other that counts: {error}");
+                    format!("this is not the admin token or any other valid token: {error}");
                 (Kind::WrongToken, message)
             }
         };
@@ -339,8 +339,8 @@ impl App {
     }
 }
 
-/// The one answer for everything that is not there, or not for the caller. Nobody keeps it: what is
-/// not there may be pushed the next moment.
+/// The single response for missing and forbidden objects. Not cacheable: the object may be pushed
+/// at any moment.
 pub(crate) fn not_found() -> Response<Body> {
     let mut response = Failure::new(Kind::NotFound, "not found").into_text();
     let unkept = HeaderValue::from_static("no-store");

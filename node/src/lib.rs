@@ -1,4 +1,4 @@
-//! The attic-node service: where the local store meets HTTP, configuration and background work.
+//! The attic-node service: HTTP, configuration and background work on top of the local store.
 //!
 //! Words to know:
 //!
@@ -8,10 +8,10 @@
 //!   served to Nix under `/<name>/`;
 //! - a path is **published** when its narinfo is visible: after its NAR is stored, the claims about it
 //!   are checked against the bytes, and the cache has signed them;
-//! - a **push session** holds what a client uploads until it is published, and challenges the
-//!   client to prove that it has what it did not upload ([`api`]);
-//! - an **upstream** is a binary cache elsewhere that is asked for what is not here;
-//! - the **admin token**, made at the first start, is what every write takes.
+//! - a **push session** holds a client's uploads until they are published, and makes the client
+//!   prove possession of chunks it did not upload ([`api`]);
+//! - an **upstream** is an external binary cache queried for missing paths;
+//! - the **admin token**, created at the first start, authorizes every operation.
 //!
 //! ```
 //! use attic_node_core::config::{Config, Sources};

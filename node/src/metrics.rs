@@ -1,7 +1,7 @@
-//! What the node counts, and its text for Prometheus.
+//! Prometheus metrics.
 //!
-//! Every series exists from the start, at 0, so that rates and alerts work on an idle node. What is
-//! counted on the hot path is found by index, without a lock.
+//! Every series exists from the start, at 0, so that rates and alerts work on an idle node.
+//! Hot-path counters are found by index, without a lock.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,7 +33,6 @@ pub(crate) struct Metrics {
     rss: Gauge<u64, AtomicU64>,
 }
 
-/// What came in.
 #[derive(Clone, Default)]
 pub(crate) struct PushMetrics {
     /// Bytes of NARs, chunks and small objects received.
@@ -58,7 +57,6 @@ pub(crate) struct PushMetrics {
     pub(crate) sessions_expired: Counter,
 }
 
-/// What collection did.
 #[derive(Clone, Default)]
 pub(crate) struct GcMetrics {
     pub(crate) runs: Counter,
@@ -73,7 +71,7 @@ pub(crate) struct GcMetrics {
     pub(crate) freed_bytes: Counter,
 }
 
-/// How the shared bucket does; 0 without one. Set when the text is made.
+/// Set on scrape; 0 without a bucket.
 #[derive(Clone, Default)]
 pub(crate) struct BucketMetrics {
     pub(crate) requests: Counter,
@@ -81,12 +79,12 @@ pub(crate) struct BucketMetrics {
     pub(crate) sent_bytes: Counter,
     pub(crate) received_bytes: Counter,
     pub(crate) waiting_paths: Gauge<u64, AtomicU64>,
-    /// 1 while it is not asked, as it does not answer.
+    /// 1 while requests are suspended because the bucket does not respond.
     pub(crate) unreachable: Gauge<u64, AtomicU64>,
     pub(crate) damaged_packs: Gauge<u64, AtomicU64>,
 }
 
-/// What is stored; set when the text is made.
+/// Set on scrape.
 #[derive(Clone, Default)]
 pub(crate) struct StoreMetrics {
     pub(crate) bytes: Gauge<u64, AtomicU64>,
@@ -99,17 +97,16 @@ pub(crate) struct StoreMetrics {
     pub(crate) read_errors: Counter,
 }
 
-/// The node's part of its cluster; 0 while it is in none. Set when the text is made.
+/// Set on scrape; 0 outside a cluster.
 pub(crate) struct MeshMetrics {
     numbers: [MeshNumber; MESH_NUMBERS.len()],
 }
 
-/// One of the mesh's numbers.
 #[derive(Default)]
 struct MeshNumber {
-    /// Earlier versions had a gauge of everything. Numbers that are counted still have it, beside their counter.
+    /// Earlier versions exported only gauges, so counters keep theirs for compatibility.
     gauge: Gauge<u64, AtomicU64>,
-    /// Of use for [`Number::Count`].
+    /// Only exported for [`Number::Count`].
     counter: Counter,
 }
 
@@ -124,35 +121,31 @@ impl MeshMetrics {
     pub(crate) fn set(&self, numbers: [u64; MESH_NUMBERS.len()]) {
         for (shown, number) in self.numbers.iter().zip(numbers) {
             shown.gauge.set(number);
-            // A mesh that begins anew counts from 0.
+            // A restarted mesh counts from 0.
             shown.counter.inner().store(number, Ordering::Relaxed);
         }
     }
 }
 
-/// The mesh's numbers: what each stands for, its name, and what it says.
+/// Kind, name and help text of each mesh metric.
 pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
     (Number::Now, "peers", "Connected nodes of the cluster"),
     (Number::Now, "members", "Nodes of the cluster"),
     (
         Number::Now,
         "path_records",
-        "Records of paths; removed ones until their author compacts",
+        "Number of path records, including removed paths until their author compacts",
     ),
     (Number::Now, "log_segments", "Segments of all logs"),
     (Number::Now, "log_size_bytes", "Bytes of all logs"),
     (
         Number::Now,
         "logs_too_long",
-        "Nodes whose log is longer than mesh.log-max, and not heard of beyond",
+        "Nodes whose log is longer than mesh.log-max; the excess is ignored",
     ),
     (Number::Count, "gossip_sent", "Gossip messages sent"),
     (Number::Count, "gossip_received", "Gossip messages received"),
-    (
-        Number::Count,
-        "gossip_rejected",
-        "Gossip messages that were not good",
-    ),
+    (Number::Count, "gossip_rejected", "Invalid gossip messages"),
     (
         Number::Now,
         "gossip_lag_segments",
@@ -161,12 +154,12 @@ pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
     (
         Number::Now,
         "gossip_queue_paths",
-        "Paths published here that the cluster was not told of yet",
+        "Paths published here and not yet announced to the cluster",
     ),
     (
         Number::Now,
         "copies_queue_paths",
-        "Paths published here whose copies on other nodes are yet to be looked at",
+        "Paths published here whose copies on other nodes are not checked yet",
     ),
     (
         Number::Count,
@@ -178,15 +171,11 @@ pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
         "sync_received_bytes",
         "Bytes received to compare and complete logs",
     ),
-    (
-        Number::Count,
-        "misbehaviour",
-        "Times a member did what an honest one does not",
-    ),
+    (Number::Count, "misbehaviour", "Times a member misbehaved"),
     (
         Number::Count,
         "records_rejected",
-        "Records of this node that could not be said",
+        "Records of this node that could not be published",
     ),
     (
         Number::Count,
@@ -201,12 +190,12 @@ pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
     (
         Number::Count,
         "bans_records",
-        "Peers kept out because of what they said in logs and about them",
+        "Peers kept out because of invalid records or claims about logs",
     ),
     (
         Number::Count,
         "bans_flood",
-        "Peers kept out because they did without measure",
+        "Peers kept out because of flooding",
     ),
     (Number::Now, "banned", "Peers that are kept out now"),
     (
@@ -222,7 +211,7 @@ pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
     (
         Number::Count,
         "gossip_unsent",
-        "Gossip messages for a peer dropped because that was too slow",
+        "Gossip messages dropped because the receiving peer was too slow",
     ),
     (
         Number::Count,
@@ -262,7 +251,7 @@ pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
     (
         Number::Count,
         "requests_refused",
-        "Requests of peers refused as too many",
+        "Peer requests refused for exceeding a limit",
     ),
     (Number::Now, "flights", "NARs being fetched from peers"),
     (Number::Count, "flights_landed", "NARs fetched from peers"),
@@ -279,23 +268,15 @@ pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
     (
         Number::Now,
         "log_damaged",
-        "Segments that decayed and are not whole yet",
+        "Corrupt log segments awaiting repair",
     ),
-    (
-        Number::Count,
-        "log_mended",
-        "Segments that decayed and came again",
-    ),
+    (Number::Count, "log_mended", "Corrupt log segments repaired"),
     (
         Number::Count,
         "state_healed",
-        "Times the folded state was wrong and folded anew",
+        "Times the folded state was wrong and was rebuilt",
     ),
-    (
-        Number::Count,
-        "dials_failed",
-        "Attempts to connect that reached nobody",
-    ),
+    (Number::Count, "dials_failed", "Failed connection attempts"),
     (
         Number::Count,
         "addresses_confirmed",
@@ -318,31 +299,30 @@ pub(crate) const MESH_NUMBERS: [(Number, &str, &str); 44] = [
     ),
 ];
 
-/// The kind of a number.
+/// The kind of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Number {
-    /// How something is now.
+    /// A gauge.
     Now,
-    /// How often something happened, or how much of it, since the mesh began.
+    /// A counter since the mesh started.
     Count,
 }
 
-/// What is counted of one upstream.
 #[derive(Clone, Default)]
 pub(crate) struct UpstreamMetrics {
-    /// Narinfos that it had.
+    /// Narinfos found.
     pub(crate) hits: Counter,
-    /// Bytes of NARs received, as they came.
+    /// NAR bytes received, as transferred.
     pub(crate) bytes: Counter,
-    /// Requests that failed, and answers that were not believed.
+    /// Failed requests and rejected responses.
     pub(crate) errors: Counter,
-    /// 1 while it is left alone. Set when the text is made.
+    /// 1 during backoff. Set on scrape.
     pub(crate) unavailable: Gauge<u64, AtomicU64>,
-    /// How long it takes to answer. Set when the text is made.
+    /// Set on scrape.
     pub(crate) latency: Gauge<f64, AtomicU64>,
 }
 
-/// What kind of thing a request was for.
+/// The `route` label of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Route {
     CacheInfo,
@@ -390,7 +370,6 @@ impl Route {
     }
 }
 
-/// Hundreds of a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum StatusClass {
     Success,
@@ -426,7 +405,7 @@ impl StatusClass {
     }
 }
 
-/// Where served bytes came from.
+/// The origin of served bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Source {
     Local,
@@ -505,14 +484,18 @@ impl Metrics {
         };
         let metrics = urls.iter().map(of).collect();
         let registry = &mut self.registry;
-        registry.register("upstream_narinfo_hits", "Narinfos that it had", hits);
-        let help = "Bytes of NARs received from it";
+        registry.register(
+            "upstream_narinfo_hits",
+            "Narinfos found on the upstream",
+            hits,
+        );
+        let help = "NAR bytes received from the upstream";
         registry.register("upstream_received_bytes", help, bytes);
-        let help = "Failed requests and answers that were not believed";
+        let help = "Failed requests and rejected answers";
         registry.register("upstream_errors", help, errors);
-        let help = "Whether it is left alone because it failed";
+        let help = "1 while the upstream is left alone because it failed";
         registry.register("upstream_unavailable", help, unavailable);
-        let help = "Mean time of its answers to narinfo requests";
+        let help = "Mean latency of narinfo requests";
         registry.register_with_unit("upstream_latency", help, Unit::Seconds, latency);
         metrics
     }
@@ -582,7 +565,7 @@ impl Metrics {
         );
         add(
             "push_chunks_known",
-            "Of those, the ones stored already",
+            "Queried chunks that were already stored",
             &push.chunks_known,
         );
         add(
@@ -611,12 +594,12 @@ impl Metrics {
         );
         add(
             "gc_expired_paths",
-            "Paths removed because nobody used them for too long",
+            "Paths removed after being unused for too long",
             &gc.expired_paths,
         );
         add(
             "bucket_gc_runs",
-            "Collections of the bucket that nothing spoke against",
+            "Completed collections of the bucket",
             &gc.bucket_runs,
         );
         add(
@@ -641,7 +624,7 @@ impl Metrics {
         );
         add(
             "bucket_throttled",
-            "Requests that the bucket's server put off",
+            "Requests that the bucket's server throttled",
             &bucket.throttled,
         );
         add(
@@ -690,11 +673,15 @@ impl Metrics {
         );
         add(
             "bucket_damaged_packs",
-            "Packs in the bucket of which something is known to be damaged",
+            "Packs in the bucket known to be damaged",
             &bucket.damaged_packs,
         );
         add("store_packs", "Pack files", &store.packs);
-        add("store_chunks", "Chunks stored, about", &store.chunks);
+        add(
+            "store_chunks",
+            "Approximate number of chunks stored",
+            &store.chunks,
+        );
         add(
             "store_damaged_nars",
             "NARs not served because they are damaged",
@@ -717,8 +704,8 @@ impl Metrics {
     }
 }
 
-/// OpenMetrics in the older text format of Prometheus, which calls a counter what its value is called. In the
-/// newer one nothing else can have the name of a counter without `_total`, as the gauges of earlier versions do.
+/// Converts OpenMetrics to Prometheus' older text format, where a counter's name includes `_total`.
+/// OpenMetrics reserves the bare name, which the legacy gauges use.
 fn prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len() + (1 << 12));
     let mut lines = open_metrics.lines().peekable();
@@ -746,12 +733,11 @@ fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Source:
     Source::ALL.map(|source| counter(&family, &[("source", source.name())]))
 }
 
-/// The member of a family, made if it is not there.
 fn counter<const N: usize>(family: &Family<Labels<N>, Counter>, labels: &Labels<N>) -> Counter {
     family.get_or_create(labels).clone()
 }
 
-/// Resident memory of this process; `None` where the system does not tell.
+/// Resident memory of this process; `None` if unavailable.
 pub(crate) fn rss_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status
@@ -767,7 +753,7 @@ mod tests {
 
     use super::*;
 
-    /// G11: the dashboard asks for nothing that there is not.
+    /// G11: the dashboard only queries existing series.
     #[test]
     fn g11_the_dashboard_shows_series_that_exist() {
         let dashboard = include_str!("../grafana/attic-node.json");
@@ -823,9 +809,9 @@ mod tests {
         assert!(text.contains("attic_node_process_resident_memory_bytes "));
     }
 
-    /// All of the mesh's numbers were gauges. Their old names still work.
+    /// Mesh counters are also exported under their legacy gauge names.
     #[test]
-    fn what_is_counted_is_a_counter_and_has_its_old_name_too() {
+    fn mesh_counters_keep_their_legacy_gauges() {
         let metrics = Metrics::new();
         metrics.mesh.set(std::array::from_fn(|place| place as u64));
         let text = metrics.text();
@@ -840,7 +826,7 @@ mod tests {
         }
     }
 
-    /// Prometheus refuses the whole text where it has two types of one name.
+    /// Prometheus rejects the whole scrape if one name has two types.
     #[test]
     fn no_two_series_have_one_name() {
         let mut metrics = Metrics::new();
@@ -859,7 +845,7 @@ mod tests {
         }
     }
 
-    /// G11, S8: so are those of upstreams.
+    /// G11, S8: upstream series are primed at 0.
     #[test]
     fn g11_the_series_of_upstreams_exist_at_zero() {
         let mut metrics = Metrics::new();

@@ -14,7 +14,7 @@ pub(crate) struct NarFile {
     pub(crate) suffix: NarSuffix,
 }
 
-/// What follows `.nar`.
+/// The extension after `.nar`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NarSuffix {
     /// Nothing: the plain NAR, or gzip, for which Nix has no ending.
@@ -74,18 +74,17 @@ impl NarFile {
         format!("nar/{self}")
     }
 
-    /// The same for a path that upstreams can be asked for again: whoever comes back with it a month
-    /// later needs nobody here to remember where the NAR is.
+    /// The URL including the store path, so upstreams can be queried again a month later without
+    /// this node remembering the NAR.
     pub(crate) fn url_for(&self, path: &StorePathHash) -> String {
         format!("nar/{self}?{PATH_PARAMETER}={path}")
     }
 }
 
-/// The parameter of a NAR's URL that names a path with that NAR. The NAR is what the file name says,
-/// with it and without.
+/// The query parameter naming a path that has this NAR. The file name alone identifies the NAR.
 pub(crate) const PATH_PARAMETER: &str = "hash";
 
-/// What a name fails at that is [none](NarFile::parse) only by how its NAR is compressed: its ending.
+/// The compression extension, if it is the only reason the name fails to [parse](NarFile::parse).
 pub(crate) fn unknown_ending(text: &str) -> Option<&str> {
     let (digits, ending) = text.split_once(".nar.")?;
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric();

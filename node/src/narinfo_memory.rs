@@ -1,8 +1,8 @@
-//! Narinfo answers ready to send, for the paths that are asked for most.
+//! In-memory cache of rendered narinfos.
 //!
-//! A bounded map from (cache, path) to bytes. Every change of a path forgets its entry, and an
-//! answer computed from what was read before the change is not kept: [`NarinfoMemory::keep`] takes
-//! the [`Epoch`] from before the reading.
+//! A bounded map from (cache, path) to bytes. Changing a path invalidates its entry. To reject
+//! responses rendered before the change, [`NarinfoMemory::keep`] takes the [`Epoch`] from before
+//! the store was read.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +17,7 @@ pub(crate) struct Rendered {
     pub(crate) body: Bytes,
     /// Quoted strong entity tag.
     pub(crate) etag: HeaderValue,
-    /// When the store was last told that the path is in use, in Unix seconds.
+    /// When the path was last touched in the store, in Unix seconds.
     touched_at: AtomicU64,
     used: AtomicBool,
 }
@@ -34,7 +34,7 @@ impl Rendered {
         }
     }
 
-    /// Whether the store should be told of this use: once per [`TOUCH_INTERVAL_SECS`].
+    /// Whether to touch the path in the store: once per [`TOUCH_INTERVAL_SECS`].
     pub(crate) fn due_for_touch(&self, now: u64) -> bool {
         let last = self.touched_at.load(Ordering::Relaxed);
         if now < last.saturating_add(TOUCH_INTERVAL_SECS) {
@@ -50,29 +50,29 @@ impl Rendered {
     }
 }
 
-/// A path that is asked for thousands of times a second is used once a second.
+/// Limits store updates for hot paths.
 const TOUCH_INTERVAL_SECS: u64 = 1;
-/// What an entry takes besides its body: map slot, queue slot, allocation headers.
+/// Bytes per entry besides its body: map slot, queue slot, allocation headers.
 const ENTRY_OVERHEAD: usize = 256;
 
 /// Identifies a path in a cache: [`Cache::id`](crate::caches::Cache::id) and hash part.
 pub(crate) type Key = (u32, StorePathHash);
 
-/// A moment in the history of a path's part of the memory.
+/// A shard's invalidation count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Epoch(u64);
 
-/// The memory. Its size is bounded; what was used least recently goes first, roughly.
+/// A size-bounded cache with approximate LRU eviction.
 pub(crate) struct NarinfoMemory {
     shards: [RwLock<Shard>; SHARDS],
-    /// How many paths the store had evicted when that was last looked at.
+    /// The store's eviction count at the last check.
     evicted: AtomicU64,
 }
 
 #[derive(Default)]
 struct Shard {
     entries: HashMap<Key, Arc<Rendered>>,
-    /// Keys in the order they came, some of them forgotten since.
+    /// Keys in insertion order, including invalidated ones.
     queue: VecDeque<Key>,
     weight: u64,
     weight_max: u64,
@@ -80,7 +80,7 @@ struct Shard {
 }
 
 impl NarinfoMemory {
-    /// A memory of about `bytes_max` bytes; 0 keeps nothing.
+    /// A cache of about `bytes_max` bytes; 0 disables it.
     pub(crate) fn new(bytes_max: u64) -> NarinfoMemory {
         let weight_max = bytes_max / SHARDS as u64;
         let shard = |_| {
@@ -95,8 +95,8 @@ impl NarinfoMemory {
         }
     }
 
-    /// Forgets everything if the store has evicted paths since this was last called; `evicted` is how
-    /// many it has in all. A write evicts as well, and tells nobody which.
+    /// Clears the cache if the store's total count of `evicted` paths has changed. Writes can evict
+    /// paths without reporting which.
     pub(crate) fn follow(&self, evicted: u64) {
         if self.evicted.load(Ordering::Relaxed) != evicted {
             self.clear();
@@ -104,7 +104,6 @@ impl NarinfoMemory {
         }
     }
 
-    /// The answer for `key`, if it is known.
     pub(crate) fn find(&self, key: &Key) -> Option<Arc<Rendered>> {
         let shard = self.shard(key).read().expect("no panic under this lock");
         let entry = shard.entries.get(key)?;
@@ -124,7 +123,7 @@ impl NarinfoMemory {
         )
     }
 
-    /// Keeps an answer, unless something was forgotten since `epoch`.
+    /// Caches a response, unless its shard was invalidated since `epoch`.
     pub(crate) fn keep(&self, key: Key, rendered: Arc<Rendered>, epoch: Epoch) {
         let mut shard = self.shard(&key).write().expect("no panic under this lock");
         if shard.epoch == epoch.0 && rendered.weight() <= shard.weight_max {
@@ -132,7 +131,7 @@ impl NarinfoMemory {
         }
     }
 
-    /// Forgets the answer for `key`: the path changed.
+    /// Invalidates `key` after its path changed.
     pub(crate) fn forget(&self, key: &Key) {
         let mut shard = self.shard(key).write().expect("no panic under this lock");
         shard.epoch += 1;
@@ -141,7 +140,7 @@ impl NarinfoMemory {
         }
     }
 
-    /// Forgets everything: any path may have changed.
+    /// Invalidates all entries.
     pub(crate) fn clear(&self) {
         for shard in &self.shards {
             let mut shard = shard.write().expect("no panic under this lock");
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_is_bounded_and_keeps_what_is_used() {
+    fn the_memory_is_bounded_and_retains_hot_entries() {
         let memory = NarinfoMemory::new(16 * 10 * (ENTRY_OVERHEAD as u64 + 1000));
         for index in 0..200 {
             memory.keep(key(index), rendered(1000), memory.epoch(&key(index)));
@@ -248,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_memory_of_nothing_and_an_answer_too_large_are_fine() {
+    fn entries_over_capacity_are_not_cached() {
         let memory = NarinfoMemory::new(0);
         memory.keep(key(1), rendered(10), memory.epoch(&key(1)));
         assert!(memory.find(&key(1)).is_none());

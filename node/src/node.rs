@@ -1,4 +1,4 @@
-//! A running node: everything put together, and taken apart again.
+//! Node startup and shutdown.
 
 use std::fs;
 use std::io;
@@ -45,10 +45,10 @@ use crate::retire::KeyRetirer;
 use crate::s3::S3Error;
 use crate::worker::Workers;
 
-/// Target of the spans that a node makes of its requests, at level debug. They name nothing that is private.
+/// Tracing target of the debug-level request spans. They contain no private data.
 pub const TRACED: &str = "attic_node::requests";
 
-/// A running node. Dropping it closes all connections at once; [`Node::shutdown`] is kinder.
+/// A running node. Dropping it closes all connections at once; [`Node::shutdown`] is graceful.
 pub struct Node {
     app: Arc<App>,
     data: DataDir,
@@ -62,7 +62,7 @@ pub struct Node {
     _lock: Lock,
 }
 
-/// Ends the mesh with its node: its tasks hold what they work with, and would go on without one.
+/// Aborts the mesh on drop. Its tasks own their state and would outlive the node.
 struct MeshGuard(Arc<App>);
 
 impl Drop for MeshGuard {
@@ -73,7 +73,7 @@ impl Drop for MeshGuard {
     }
 }
 
-/// What the first start that serves has to tell.
+/// Details to show the user the first time a node serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FirstStart {
     /// The cache that was made, now or by a start that ended before it served.
@@ -85,8 +85,8 @@ pub struct FirstStart {
 impl Node {
     /// Starts a node: it serves when this returns.
     ///
-    /// The first start makes the data directory, the node's identity, the admin token and a cache
-    /// called `main`. Dropping the future leaves what was made by then; the next start goes on.
+    /// The first start creates the data directory, the node's identity, the admin token and a cache
+    /// called `main`. If the future is dropped, the next start completes this setup.
     ///
     /// Boxed, because callers in other crates would otherwise compile the whole node again.
     ///
@@ -141,7 +141,7 @@ impl Node {
         if let Err(error) = node.write_address() {
             tracing::warn!(
                 cause = chain(&error),
-                "programs on this machine must be told where to find the node"
+                "write address file: local clients need an explicit endpoint"
             );
         }
         let connections_max = http.connections_max.min(connections_possible(open_files));
@@ -164,7 +164,7 @@ impl Node {
         &self.app
     }
 
-    /// Where it listens: `127.0.0.1:7745`, `unix:/path`.
+    /// The listen addresses: `127.0.0.1:7745`, `unix:/path`.
     pub fn addresses(&self) -> Vec<String> {
         let unix = self
             .unix
@@ -178,25 +178,25 @@ impl Node {
         self.tcp
     }
 
-    /// What the first start made, if none has served before this one.
+    /// The initial cache and key, if this is the first time the node serves.
     pub fn first_start(&self) -> Option<&FirstStart> {
         self.first_start.as_ref()
     }
 
-    /// Stops accepting, finishes requests and work under way within the configured bounds, and makes
-    /// everything durable. Dropping the future midway is like dropping the node.
+    /// Stops accepting, finishes requests and work in flight within the configured bounds, and
+    /// makes everything durable. Dropping the future midway is like dropping the node.
     ///
-    /// **Errors**: what could not be made durable; nothing acknowledged is lost.
+    /// **Errors**: state could not be made durable; no acknowledged write is lost.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), StopError>> {
         Box::pin(self.stop_all())
     }
 
     async fn stop_all(mut self) -> Result<(), StopError> {
-        // First: when nobody listens there any more, others may.
+        // Remove this first: once the port is closed, another process may take it.
         let address_removed = remove_file(&self.data.address());
         self.app.stop();
         self.app.upstreams.close();
-        // Nobody receives when everything has stopped already.
+        // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
         while let Some(done) = self.servers.join_next().await {
             if let Err(error) = done {
@@ -230,7 +230,7 @@ impl Node {
             },
             shutdown: http.shutdown_timeout,
         };
-        // Small answers on kept connections would otherwise wait for the client's acknowledgement.
+        // Otherwise small responses on keep-alive connections wait for the client's ACK.
         let tcp = tcp.tap_io(|stream| {
             let _ = stream.set_nodelay(true);
         });
@@ -249,7 +249,7 @@ impl Node {
                 stopped(),
             ));
         }
-        // Set once: the node is made once.
+        // Cannot fail: this runs once.
         let _ = self.app.addresses.set(self.addresses());
     }
 
@@ -265,7 +265,7 @@ impl Node {
             .spawn(SessionReaper::new(Arc::clone(&self.app)));
     }
 
-    /// Notes for later starts that one has served.
+    /// Marks the data directory as having served.
     fn note_served(&self) {
         if self.data.served().exists() {
             return;
@@ -273,15 +273,15 @@ impl Node {
         if let Err(error) = replace_file(&self.data.served(), "", Secrecy::Public) {
             tracing::warn!(
                 cause = chain(&error),
-                "the next start will pass for the first"
+                "write served marker: the next start will be treated as the first"
             );
         }
     }
 
-    /// Tells programs on this machine where to find the node.
+    /// Writes the address file for local clients.
     fn write_address(&self) -> Result<(), FileError> {
         let (path, text) = (self.data.address(), format!("{}\n", self.tcp));
-        // A full disk still takes what fits into the file that is there.
+        // On a full disk, overwriting the existing file still works.
         replace_file(&path, &text, Secrecy::Public)
             .or_else(|error| overwrite_file(&path, &text).map_err(|_| error))
     }
@@ -302,7 +302,8 @@ fn prepare(config: Config) -> Result<Prepared, StartError> {
     if !keeps_modes(&data.admin_token()) {
         tracing::warn!(
             folder = %data.root().display(),
-            "this file system keeps no permissions: whoever can read the folder can read the node's keys"
+            "this file system keeps no permissions: anyone who can read the folder can read the \
+             node's keys"
         );
     }
     let is_new = !data.identity().exists();
@@ -320,7 +321,7 @@ fn prepare(config: Config) -> Result<Prepared, StartError> {
         true => None,
         false => first_cache(&caches),
     };
-    // Last: when it exists, everything a first start makes exists.
+    // Created last, so its presence means that first-start setup is complete.
     let identity = Identity::load_or_create(&data.identity())?;
     let started_at = unix_now();
     let parts = Parts {
@@ -341,7 +342,7 @@ fn prepare(config: Config) -> Result<Prepared, StartError> {
     })
 }
 
-/// Reads the keys whose tokens count.
+/// Reads the configured token keys.
 fn token_keys(config: &AuthConfig) -> Result<TokenKeys, StartError> {
     let texts = config.token_keys.iter();
     let texts = texts.map(|file| Ok(Zeroizing::new(read_file(file)?)));
@@ -388,8 +389,8 @@ async fn bind_tcp(address: SocketAddr) -> Result<TcpListener, StartError> {
         .map_err(|source| StartError::listen(address, source))
 }
 
-/// Opens the unix socket, if one is wanted. The one that nobody asked for may fail: exFAT and many network shares
-/// have none.
+/// Opens the unix socket, if enabled. The default socket may fail without error: exFAT and many
+/// network shares do not support sockets.
 fn open_unix(
     wanted: &UnixSocket,
     data: &DataDir,
@@ -412,8 +413,8 @@ fn open_unix(
     }
 }
 
-/// Binds a unix socket in place of one that a stopped node left behind. Everybody may connect, as
-/// to the TCP port; the directory it is in may say otherwise.
+/// Binds a unix socket, replacing a stale one. Like the TCP port it is open to all users, subject
+/// to its directory's permissions.
 fn bind_unix(path: PathBuf) -> Result<(PathBuf, UnixListener), StartError> {
     let bind = |path: &Path| -> io::Result<UnixListener> {
         if UnixStream::connect(path).is_ok() {
@@ -428,7 +429,7 @@ fn bind_unix(path: PathBuf) -> Result<(PathBuf, UnixListener), StartError> {
         }
         let was_there = fs::symlink_metadata(path).is_ok();
         let listener = UnixListener::bind(path).inspect_err(|_| {
-            // exFAT makes a file first, which would be in the way of the next start.
+            // exFAT leaves a regular file that would block the next start.
             if !was_there {
                 let _ = fs::remove_file(path);
             }
@@ -445,8 +446,8 @@ fn bind_unix(path: PathBuf) -> Result<(PathBuf, UnixListener), StartError> {
     }
 }
 
-/// Raises the soft limit on open files to the hard one, and returns what it is then: every
-/// connection takes one. `None` is no limit.
+/// Raises the soft open-file limit to the hard limit, as each connection needs a descriptor.
+/// Returns the resulting limit; `None` is unlimited.
 fn raise_open_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -456,13 +457,13 @@ fn raise_open_files() -> Option<u64> {
     match setrlimit(Resource::Nofile, raised) {
         Ok(()) => limit.maximum,
         Err(error) => {
-            tracing::warn!(%error, "the limit on open files stays as it is");
+            tracing::warn!(%error, "raise the limit on open files");
             limit.current
         }
     }
 }
 
-/// Connections that each of the two listeners may hold without taking the store's files away.
+/// Connections per listener (of two) that leave enough descriptors for the store.
 fn connections_possible(open_files: Option<u64>) -> usize {
     let files = usize::try_from(open_files.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
     (files.saturating_sub(FILES_OF_THE_STORE) / 2).max(16)
@@ -480,12 +481,12 @@ pub enum StartError {
     /// A file of `auth.token-keys` holds no key.
     #[error("key for tokens in {}", path.display())]
     TokenKey {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: KeyError,
     },
-    /// What is known of tokens cannot be read.
+    /// The token book cannot be read.
     #[error("read which tokens were revoked")]
     Tokens(#[from] BookError),
     /// A cache cannot be used.
@@ -503,9 +504,9 @@ pub enum StartError {
     /// An address cannot be listened on.
     #[error("listen on {address}")]
     Listen {
-        /// Which.
+        /// The address.
         address: String,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
 }
@@ -531,7 +532,7 @@ pub enum StopError {
 }
 
 const FIRST_CACHE: &str = "main";
-/// Files that packs, index and everything else may take.
+/// Descriptors reserved for packs, the index and other files.
 const FILES_OF_THE_STORE: usize = 512;
 /// `sun_path` without its NUL.
 const SOCKET_PATH_LEN_MAX: usize = 107;

@@ -1,4 +1,4 @@
-//! Objects that another program keeps in a bucket, read by whoever imports them. Nothing is written there.
+//! Read-only access to another program's bucket, for imports.
 //!
 //! ```no_run
 //! use std::io::Read;
@@ -35,20 +35,20 @@ pub struct Objects {
     bucket: Arc<S3Bucket>,
 }
 
-/// Why the URL of a bucket is not good.
+/// Why a bucket URL cannot be used.
 #[derive(Debug, Error)]
 pub enum ObjectsError {
     /// It is not `s3://` and a bucket, or has a parameter that is not known.
     #[error("{0:?} is not of the form s3://BUCKET?endpoint=URL&region=REGION")]
     Url(String),
-    /// What it says is wrong, or there is no key for it.
+    /// The options are invalid, or there are no credentials.
     #[error(transparent)]
     Bucket(#[from] S3Error),
 }
 
 impl Objects {
-    /// The bucket at `s3://BUCKET/PREFIX?endpoint=URL&region=REGION`, all but its name optional, which is
-    /// asked nothing yet. The key is the one that AWS's own tools would take. Blocks on the disk.
+    /// Opens `s3://BUCKET/PREFIX?endpoint=URL&region=REGION`; only the bucket is required. Finds
+    /// credentials as AWS's tools do. Sends no request, but blocks on the disk.
     ///
     /// **Errors**: any [`ObjectsError`].
     pub fn open(text: &str) -> Result<Objects, ObjectsError> {
@@ -82,10 +82,10 @@ impl Objects {
         Ok(Objects { bucket })
     }
 
-    /// An object of any length. Its beginning is asked for at once, so that who opens several of them
-    /// waits for all together.
+    /// Opens an object of any length. Its first part is requested at once, so several objects load
+    /// concurrently.
     ///
-    /// To be read on a thread that may block, while the runtime runs that this is called on.
+    /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn read(&self, key: &str) -> ObjectReader {
         let runtime = Handle::current();
         let (bucket, key) = (Arc::clone(&self.bucket), key.to_owned());
@@ -111,15 +111,15 @@ impl Debug for Objects {
     }
 }
 
-/// An object that is being read. Dropping it gives up what was asked for.
+/// An object being read. Dropping it cancels the pending request.
 pub struct ObjectReader {
     bucket: Arc<S3Bucket>,
     key: String,
     runtime: Handle,
     begun: Option<JoinHandle<Result<(Bytes, u64), BucketError>>>,
-    /// What was not asked for yet.
+    /// The range not yet requested.
     left: Range<u64>,
-    /// What came and has not been read.
+    /// Bytes received but not yet read.
     piece: Bytes,
 }
 
@@ -143,7 +143,7 @@ impl Read for ObjectReader {
 }
 
 impl ObjectReader {
-    /// The next bytes; none at the end of the object.
+    /// The next bytes; empty at the end of the object.
     async fn next(&mut self) -> Result<Bytes, BucketError> {
         if let Some(begun) = self.begun.take() {
             let begun = begun.await.unwrap_or_else(|_| {
@@ -172,7 +172,7 @@ impl Drop for ObjectReader {
     }
 }
 
-/// The beginning of an object, which is all of most, and its length.
+/// An object's first part, usually all of it, and its total length.
 async fn begin(bucket: &S3Bucket, key: &str) -> Result<(Bytes, u64), BucketError> {
     match bucket.get(key, PART_LEN).await {
         Err(BucketError::TooLong { len, .. }) => {

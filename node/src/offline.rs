@@ -41,9 +41,9 @@ impl Offline {
         Ok(Offline { store, _lock: lock })
     }
 
-    /// Re-hashes everything; `repair` hides what is damaged.
+    /// Re-hashes everything; `repair` hides damaged data.
     ///
-    /// **Errors**: what cannot be read at all.
+    /// **Errors**: the store cannot be read.
     pub fn verify(
         &self,
         repair: bool,
@@ -56,16 +56,16 @@ impl Offline {
 
     /// Collects garbage.
     ///
-    /// **Errors**: the store's; what was done until then is complete in itself.
+    /// **Errors**: store errors; work finished before the error stays consistent.
     pub fn gc(&self, dry_run: bool, full: bool) -> Result<GcReply, StartError> {
         let start = Instant::now();
         let report = self.store.collect(&CollectOptions { dry_run, full })?;
         Ok(gc_reply(&report, dry_run, start.elapsed()))
     }
 
-    /// Makes everything durable and lets go of the directory.
+    /// Makes everything durable and unlocks the directory.
     ///
-    /// **Errors**: the store's; the next open recovers.
+    /// **Errors**: store errors; the next open recovers.
     pub fn close(self) -> Result<(), StartError> {
         Ok(self.store.close()?)
     }

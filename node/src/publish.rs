@@ -1,9 +1,8 @@
 //! Making paths visible: check, sign, commit.
 //!
-//! The last step of every push, whichever way the NAR came. A path is published only when its NAR
-//! is here under the very hash and size the path claims. Signatures that came with it are kept;
-//! one under the name of a key this node knows must be good, because signing beside a forged one
-//! would lend it our word.
+//! The last step of every push, however the NAR arrived. A path is published only if its NAR is
+//! stored with exactly the claimed hash and size. Existing signatures are preserved. A signature
+//! under a known key's name must verify, because signing next to a forgery would endorse it.
 //!
 //! Everything here blocks; call it on a blocking thread.
 
@@ -35,24 +34,23 @@ pub(crate) struct Publisher {
     pub(crate) mesh: Arc<MeshSlot>,
 }
 
-/// How a path comes.
+/// How a path arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    /// By itself, with the `PUT` of its narinfo. Other contents that the cache has stay, and only
-    /// signatures are added to the same; what it refers to must not have been evicted lately.
+    /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
+    /// identical contents. Its references must not have been recently evicted.
     Put,
-    /// From an upstream, when somebody asked for it. As [`Arrival::Put`], but what it refers to comes
-    /// when that is asked for.
+    /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when
+    /// requested.
     Pulled,
-    /// With all that comes with it, in a push session or from the cluster. Its contents take the
-    /// place of others.
+    /// As part of a batch, in a push session or from the cluster. Replaces different contents.
     Pushed,
 }
 
 impl Publisher {
-    /// Publishes paths into a cache with one commit. Results are in the order of `infos`; those
-    /// that are `Ok` are durable and visible, the others changed nothing. Where the quota of the cache
-    /// leaves no room for all, none is published.
+    /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable
+    /// and visible, failed paths changed nothing. If the batch exceeds the quota, no path is
+    /// published.
     ///
     /// The lease that holds the NARs must live until this returns.
     pub(crate) fn publish(
@@ -65,7 +63,7 @@ impl Publisher {
         let outcome = cache.life.while_alive(|| {
             let _locks = cache.life.paths.lock(&hashes);
             let rows = self.checked_rows(cache, infos, arrival);
-            // What is refused takes the place of nothing, so it makes no room.
+            // Refused paths replace nothing, so they free no quota.
             let new = rows.iter().filter_map(|row| row.as_ref().ok()?.new_info());
             let _room = match self.room(cache, new) {
                 Ok(room) => room,
@@ -88,7 +86,7 @@ impl Publisher {
 
     /// Refuses paths that do not all fit below the quota of a cache.
     ///
-    /// **Errors**: [`PublishError::Quota`]; the store's.
+    /// **Errors**: [`PublishError::Quota`], or store errors.
     pub(crate) fn check_quota(
         &self,
         cache: &Cache,
@@ -97,8 +95,7 @@ impl Publisher {
         self.room(cache, infos).map(drop)
     }
 
-    /// Takes room for paths below the quota of a cache; none where they need none. What they take the
-    /// place of makes room for them.
+    /// Reserves quota for paths, net of the paths they replace; `None` if no reservation is needed.
     ///
     /// **Errors**: as [`Publisher::check_quota`].
     fn room<'a, 'b>(
@@ -125,9 +122,9 @@ impl Publisher {
             .ok_or_else(|| PublishError::Quota(cache.name.clone(), quota))
     }
 
-    /// Bytes of NAR that a cache may have beyond those that it has, if it has a quota.
+    /// NAR bytes left under the cache's quota, if any.
     ///
-    /// **Errors**: the store's.
+    /// **Errors**: store errors.
     pub(crate) fn quota_left(&self, cache: &Cache) -> Result<Option<u64>, StoreError> {
         let Some(quota) = cache.settings.quota else {
             return Ok(None);
@@ -136,14 +133,14 @@ impl Publisher {
         Ok(Some(quota.saturating_sub(held)))
     }
 
-    /// Tells the cluster again of paths that are pushed and in the cache already: a removal whose
-    /// author has not heard of it spares them. Noted durably before this returns. To be called before
-    /// they are looked for: what is gone is passed over.
+    /// Re-announces pushed paths that the cache already has, so a concurrent removal spares them.
+    /// Recorded durably on return. Call this before checking that the paths exist: removed paths
+    /// are skipped.
     ///
-    /// Those that no key of the cache vouches for any more are signed, as who pushes them vouches for
-    /// them now.
+    /// Paths without a valid cache signature are signed again, since the pusher now vouches for
+    /// them.
     ///
-    /// **Errors**: the cache is gone, or it could not be written down.
+    /// **Errors**: the cache is gone, or the announcement could not be recorded.
     pub(crate) fn say_again(
         &self,
         cache: &Cache,
@@ -167,7 +164,7 @@ impl Publisher {
                     let signed = self.change_page(cache, group, vouch);
                     signed.map_err(|error| PublishError::Store(Arc::new(error)))?;
                 }
-                // So that two records of a path are said in the order of its rows.
+                // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.life.paths.lock(group);
                 mesh.announcer.announce(&self.store, cache, id, group);
             }
@@ -176,15 +173,15 @@ impl Publisher {
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
 
-    /// Signs with the cache's key, of up to 512 paths after `after`, those that it is to sign, and tells
-    /// the cluster of those that were pushed here.
+    /// Re-signs the eligible paths among up to 512 after `after`, and re-announces those pushed
+    /// here.
     ///
-    /// Signed is what another key in force vouches for, and what was pushed here while this node had one
-    /// of the `held` keys, with that alone, whose signature goes: the cluster does not believe it any more.
-    /// What others pushed with a key that is given up stays as it is. The key may have been given up
-    /// because of just that.
+    /// A path is eligible if another valid key signed it, or if it was pushed here and signed only
+    /// with one of the `held` keys. That signature is then dropped, as the cluster no longer trusts
+    /// it. Paths that others pushed with a retired key are left alone: they may be why it was
+    /// retired.
     ///
-    /// **Errors**: the store's, or it could not be written down; a repeat is safe.
+    /// **Errors**: store or outbox errors; retrying is safe.
     pub(crate) fn sign_page(
         &self,
         cache: &Cache,
@@ -221,7 +218,7 @@ impl Publisher {
                 }
                 continue;
             };
-            // It may be of something else than what was pushed here.
+            // The row's contents may differ from the version pushed here.
             let said = said.info.fingerprint(store_dir);
             if is_believed || row.info.fingerprint(store_dir) == said {
                 own.insert(hash, said);
@@ -259,8 +256,8 @@ impl Publisher {
         Ok(signed)
     }
 
-    /// Keeps a path that another node of the cluster published, with the signatures it came with,
-    /// whatever the quota: there it was pushed. True if it was not here before.
+    /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies
+    /// on the node pushed to. True if the path is new here.
     ///
     /// **Errors**: as [`Publisher::publish`].
     pub(crate) fn keep(&self, cache: &Cache, info: PathInfo) -> Result<bool, PublishError> {
@@ -275,12 +272,12 @@ impl Publisher {
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
 
-    /// Gives a copy of a path the signatures that the cluster says it has. Those that the copy has
-    /// beyond them were taken off, or came with an older word.
+    /// Replaces a replica's signatures with those in the cluster's record. Any others were dropped,
+    /// or came from an older record.
     ///
-    /// Changes nothing where the copy is of something else, or no key of the cache would vouch for it.
+    /// Does nothing if the contents differ, or if no valid cache signature would remain.
     ///
-    /// **Errors**: the store's.
+    /// **Errors**: store errors.
     pub(crate) fn follow(&self, cache: &Cache, said: &PathInfo) -> Result<(), StoreError> {
         let store_dir = &cache.settings.store_dir;
         let fingerprint = said.fingerprint(store_dir);
@@ -302,8 +299,8 @@ impl Publisher {
     /// Checks that a narinfo sent by `PUT` describes a body that was uploaded to this cache, or a
     /// NAR that the cache holds already.
     ///
-    /// Knowing the hash of a NAR that others pushed elsewhere is not enough. One that was `brought` here because
-    /// the cluster or an upstream has the path with it counts as held.
+    /// Knowing the hash of a NAR pushed to another cache is not enough. A NAR `brought` for this
+    /// path from the cluster or an upstream counts as held.
     pub(crate) fn check_upload(
         &self,
         cache: &Cache,
@@ -311,7 +308,7 @@ impl Publisher {
         brought: Option<NarHash>,
     ) -> Result<(), PublishError> {
         let wrong = |field| Err(PublishError::Mismatch(field));
-        // A narinfo that a client was given here may come back.
+        // A client may re-upload a narinfo served here, whose URL has a query.
         let path = narinfo.url.split('?').next();
         let file = path.and_then(|path| path.strip_prefix("nar/"));
         let file = file.and_then(NarFile::parse);
@@ -339,7 +336,7 @@ impl Publisher {
 
     /// Adds the cache's signature to all its paths, a page at a time. Returns how many it signed.
     ///
-    /// **Errors**: the store's; paths before the failing page are signed, a repeat is safe.
+    /// **Errors**: store errors; earlier pages stay signed, and retrying is safe.
     pub(crate) fn sign_all(&self, cache: &Cache) -> Result<u64, StoreError> {
         if cache.secret.is_none() {
             return Ok(0);
@@ -349,7 +346,7 @@ impl Publisher {
         })
     }
 
-    /// Does `work` with the paths of a cache, a page at a time; the sum of what it returns.
+    /// Runs `work` on each page of a cache's paths and sums the results.
     fn for_each_page(
         &self,
         cache: &Cache,
@@ -368,10 +365,10 @@ impl Publisher {
         }
     }
 
-    /// Takes the signatures of old keys off all paths of a cache that a key it still has vouches for.
-    /// Returns of how many.
+    /// Removes signatures by the `old` keys from every path that has another valid cache signature.
+    /// Returns the number of paths changed.
     ///
-    /// **Errors**: the store's; a repeat is safe.
+    /// **Errors**: store errors; retrying is safe.
     pub(crate) fn drop_signatures(
         &self,
         cache: &Cache,
@@ -460,7 +457,7 @@ impl Publisher {
         self.check_standing(cache)?;
         match &cache.secret {
             Some(_) => sign(cache, &mut merged),
-            // Vouched for by another node that has the key, or by nobody.
+            // Without the key, the path must already be signed by a node that has it.
             None if is_signed(cache, &merged) => {}
             None => return Err(PublishError::NoKey(cache.name.clone())),
         }
@@ -478,7 +475,7 @@ impl Publisher {
         }))
     }
 
-    /// Refuses what nobody would hear of.
+    /// Refuses writes to a shared cache if the cluster would ignore this node's records.
     ///
     /// **Errors**: [`PublishError::Out`].
     fn check_standing(&self, cache: &Cache) -> Result<(), PublishError> {
@@ -489,7 +486,7 @@ impl Publisher {
         }
     }
 
-    /// Commits the rows that passed, and tells the cluster of them.
+    /// Commits and announces the rows that passed.
     fn commit_and_announce(
         &self,
         cache: &Cache,
@@ -502,8 +499,8 @@ impl Publisher {
             let rows = checked.map(|row| row.map(Checked::new_row)).collect();
             return self.commit(cache, rows, arrival);
         };
-        // What is here is said again, and written again: until it was noted, a removal that comes
-        // from elsewhere may have taken its row.
+        // Unchanged rows are re-announced and also rewritten: until they are in the outbox, a
+        // peer's removal may delete them.
         let checked: Vec<_> = match mesh.announcer.is_heeded(id) {
             true => checked.map(|row| row.map(Checked::row)).collect(),
             false => checked.map(|row| row.map(Checked::new_row)).collect(),
@@ -561,8 +558,8 @@ impl Publisher {
         })
     }
 
-    /// What lies under the file a narinfo points to: an upload to this cache, or our own name for
-    /// a NAR that a path of this cache has.
+    /// Resolves a narinfo's URL to an upload to this cache, or to the canonical name of a NAR this
+    /// cache has.
     fn uploaded_body(
         &self,
         cache: &Cache,
@@ -603,12 +600,12 @@ impl Publisher {
     }
 }
 
-/// What [`Publisher::sign_page`] came across.
+/// The result of [`Publisher::sign_page`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SignedPage {
-    /// The last path; `None` if there was none.
+    /// The page's last path; `None` if it was empty.
     pub(crate) last: Option<StorePathHash>,
-    /// Whether it is not certain of some path yet that it was pushed here: the log is about to say so.
+    /// Whether a path may have been pushed here, but its record is not in the log yet.
     pub(crate) undecided: bool,
 }
 
@@ -616,7 +613,7 @@ pub(crate) struct SignedPage {
 enum Checked {
     /// To be written.
     New(PathRow),
-    /// As the cache holds it.
+    /// Unchanged.
     Same(PathRow),
 }
 
@@ -660,8 +657,8 @@ fn fits(compression: Compression, suffix: NarSuffix) -> bool {
     }
 }
 
-/// Whether a path that comes with its signatures may be in a cache: a narinfo that would not be
-/// published must not be shown either.
+/// Whether a remote path may be served: a narinfo that would not be published must not be shown
+/// either.
 pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
     content_path::is_consistent(info, &cache.settings.store_dir)
         && check_signatures(cache, info).is_ok()
@@ -680,16 +677,17 @@ fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> 
     Ok(())
 }
 
-/// Takes off signatures that a key of the same name as theirs, and known to the cache, did not make.
+/// Removes signatures that have a known key's name but do not verify with it.
 ///
-/// Attic names keys after their caches: another server's `ci` signed with another key.
+/// Attic names keys after caches, so another server's `ci` cache has a different key of the same
+/// name.
 pub(crate) fn drop_namesakes(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let is_namesake = |signature: &Signature| is_namesake(cache, &fingerprint, signature);
     info.signatures.retain(|signature| !is_namesake(signature));
 }
 
-/// Whether a key of the same name as a signature's is known to the cache, and none of them made it.
+/// Whether a signature has the name of a known key, but no key of that name verifies it.
 fn is_namesake(cache: &Cache, fingerprint: &Fingerprint, signature: &Signature) -> bool {
     let keys = cache.known_keys.keys().iter();
     let mut named = keys
@@ -698,7 +696,7 @@ fn is_namesake(cache: &Cache, fingerprint: &Fingerprint, signature: &Signature) 
     named.peek().is_some() && !named.any(|key| key.verify(fingerprint.as_ref(), signature))
 }
 
-/// What the cache holds after `new` comes to where `old` is.
+/// Combines an incoming path with the stored version.
 fn merge(
     cache: &Cache,
     old: &PathInfo,
@@ -718,12 +716,12 @@ fn merge(
     }
     match arrival {
         Arrival::Put | Arrival::Pulled => Err(PublishError::Differs),
-        // Signatures of the old contents say nothing about the new.
+        // The old signatures do not cover the new contents.
         Arrival::Pushed => Ok(new),
     }
 }
 
-/// The same with its signatures in order, each once.
+/// Sorts and deduplicates the signatures.
 fn sorted(mut info: PathInfo) -> PathInfo {
     let signatures = std::mem::take(&mut info.signatures);
     signatures
@@ -732,7 +730,7 @@ fn sorted(mut info: PathInfo) -> PathInfo {
     info
 }
 
-/// The same without the signatures of these keys.
+/// A copy of `info` without the signatures of `keys`.
 fn without_signatures(cache: &Cache, info: &PathInfo, keys: &[PublicKey]) -> PathInfo {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let is_theirs = |signature: &Signature| {
@@ -744,7 +742,7 @@ fn without_signatures(cache: &Cache, info: &PathInfo, keys: &[PublicKey]) -> Pat
     rest
 }
 
-/// Signs a path with every key of the cache that is here and in force; does nothing where none is.
+/// Signs a path with every valid cache secret this node holds, if any.
 fn sign(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     for secret in cache.secrets() {
@@ -752,11 +750,11 @@ fn sign(cache: &Cache, info: &mut PathInfo) {
     }
 }
 
-/// A path of the cluster with the signatures that this node can add. Those who signed it may be away since the cache
-/// got another key. Nothing is added to what no key in force vouches for.
+/// Adds this node's signatures to a cluster path, whose original signer may have been offline since
+/// a key rotation. Paths without a valid cache signature are unchanged.
 pub(crate) fn vouched(cache: &Cache, mut info: PathInfo) -> PathInfo {
     let own = cache.secret.as_ref().map(SecretKey::public);
-    // Where another key is in force that is on its way, and this one may have been given up.
+    // If the cache has a newer key that has not arrived yet, the local key may be retired.
     let is_in_force = own.is_some() && own == cache.public_key();
     if is_in_force && is_signed(cache, &info) {
         sign(cache, &mut info);
@@ -821,7 +819,7 @@ pub(crate) enum PublishError {
     /// The cache demands a signature that is not there.
     #[error("it has no signature that this cache requires")]
     Unsigned,
-    /// This node does not have the key of the cache, and nobody who has it signed the path.
+    /// This node lacks the cache's key, and the path has no cache signature.
     #[error(
         "this node does not have the key of cache {0}: its ticket does not let it write there, or the key \
          has not come yet"
@@ -830,13 +828,12 @@ pub(crate) enum PublishError {
     /// This node is out of the cluster that has the cache.
     #[error("{0}")]
     Out(&'static str),
-    /// This node does not have the key of the cache, and who has it did not sign the path.
+    /// This node lacks the cache's key, and a key holder refused to sign.
     #[error("{0}")]
     NotSigned(String),
-    /// This node does not have the key of the cache, and who has it does not answer or cannot sign just now.
+    /// This node lacks the cache's key, and no key holder can sign right now.
     #[error("{0}")]
     NotNow(String),
-    /// More signatures than are kept.
     #[error("{0} signatures are too many")]
     TooManySignatures(usize),
     /// The path is in the cache with other contents.
@@ -845,17 +842,17 @@ pub(crate) enum PublishError {
     /// The same path twice in one batch.
     #[error("it is listed twice")]
     Duplicate,
-    /// The cache may not have so many bytes here.
+    /// The cache's quota would be exceeded.
     #[error("no space below the quota of cache {0} on this node, {1} bytes")]
     Quota(CacheName, u64),
     /// The cache was destroyed meanwhile.
     #[error("the cache does not exist any more")]
     CacheGone,
-    /// It could not be written down that the path has to be announced.
+    /// The pending announcement could not be recorded.
     #[error("write the outbox")]
     Outbox(#[source] Arc<std::io::Error>),
-    /// It could not be written down who pushed it.
-    #[error("write down who pushed it")]
+    /// The pusher could not be recorded.
+    #[error("record who pushed it")]
     Pushers(#[source] Arc<std::io::Error>),
     /// The store failed while checking.
     #[error(transparent)]
@@ -866,7 +863,7 @@ pub(crate) enum PublishError {
 }
 
 impl PublishError {
-    /// Whether it is none of the path's, so that the same may do another time.
+    /// Whether the error is transient, so a retry may succeed.
     pub(crate) fn is_passing(&self) -> bool {
         matches!(
             self,

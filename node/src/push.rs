@@ -1,9 +1,8 @@
-//! Push sessions: what a pushing client has sent so far, held until its paths are published.
+//! Push sessions, which hold a client's uploads until its paths are published.
 //!
-//! A session's lease keeps the chunks it saw or sent from being collected, and its list of uploads
-//! says which chunks the client has shown in full. For every other chunk of a path the client must
-//! prove that it has the bytes: the challenge keys that proof. Who is not the admin proves it chunk by
-//! chunk before it is told that one is here.
+//! A session's lease protects the chunks it queried or sent from collection. For every chunk of a
+//! path that it did not upload, the client must prove possession, keyed by the session's challenge.
+//! Non-admin clients must prove each chunk before the node confirms having it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,11 +20,11 @@ use crate::push::commits::{Commits, Committed};
 
 pub(crate) mod commits;
 
-/// The open sessions. Bounded: at the limit, those end in which nobody may be working any more; if that
-/// is not enough, no other is opened for now.
+/// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new
+/// sessions are refused.
 ///
-/// Of the sessions, and of the memory for what they hold, a client gets no more than is left: so there is
-/// always some for others, however many tokens and sessions it has.
+/// A client may hold no more sessions or memory than remain free, so however many tokens it has, it
+/// cannot starve other clients.
 pub(crate) struct Sessions {
     max: usize,
     idle: Duration,
@@ -37,18 +36,18 @@ pub(crate) struct Sessions {
 #[derive(Default)]
 struct Open {
     sessions: BTreeMap<Box<str>, Arc<Session>>,
-    /// What clients have, as long as a session of theirs is open or in use.
+    /// Per-client usage, alive while the client has a session open or in use.
     shares: BTreeMap<Client, Weak<Share>>,
 }
 
-/// Who pushes: somebody for whom an issuer made tokens, or the admin.
+/// A token's issuer and subject; `None` for the admin.
 type Client = Option<(Issuer, Option<String>)>;
 
-/// What the sessions of one client hold.
+/// Usage of one client's sessions.
 struct Share {
     /// Chunk ids.
     ids: AtomicUsize,
-    /// Those of all clients.
+    /// Chunk ids held by all clients.
     all: Arc<AtomicUsize>,
 }
 
@@ -62,7 +61,7 @@ pub(crate) struct Session {
     lists: Mutex<Lists>,
     pub(crate) commits: Commits,
     used_at: Mutex<Instant>,
-    /// There was no space for what it was sent: it commits what had come, and gives way to others.
+    /// The session ran out of space. It may commit chunks already stored, then yields to others.
     starved: AtomicBool,
 }
 
@@ -76,12 +75,12 @@ struct Lists {
 
 /// Chunks whose bytes a session has shown, by the first 16 bytes of their ids.
 ///
-/// Half an id suffices: who could find a second chunk with the same half could break the whole.
+/// Half an id suffices: finding a second chunk with the same half is as hard as breaking the hash.
 #[derive(Default)]
 struct Uploads {
-    /// Those it uploaded, with the length of the frame.
+    /// Uploaded chunks and their frame lengths.
     frames: HashMap<[u8; 16], u32>,
-    /// Those it proved to have when it asked about them.
+    /// Chunks proven in a `missing` request.
     proven: HashSet<[u8; 16]>,
 }
 
@@ -96,7 +95,7 @@ impl Sessions {
         }
     }
 
-    /// Opens a session for a client. Its id is random: nobody else can name it.
+    /// Opens a session with a random, unguessable id.
     ///
     /// **Errors**: [`SessionError::Busy`].
     pub(crate) fn open(
@@ -109,7 +108,7 @@ impl Sessions {
         let mut open = self.lock();
         let share = open.share_of(caller, &self.ids);
         let has_room = |open: &Open| {
-            // One owner is here, and each session is another.
+            // One reference is local; each session holds another.
             let held = Arc::strong_count(&share) - 1;
             held.max(1) <= self.max.saturating_sub(open.sessions.len())
         };
@@ -153,7 +152,7 @@ impl Sessions {
             .ok_or(SessionError::Unknown)
     }
 
-    /// Ends sessions that were not used for too long, which is sooner when all hold much; returns how many.
+    /// Ends idle sessions, sooner under memory pressure. Returns how many.
     pub(crate) fn expire(&self, now: Instant) -> usize {
         match self.ids.load(Ordering::Relaxed) > IDS_MAX / 4 {
             true => self.expire_abandoned(now),
@@ -167,8 +166,7 @@ impl Sessions {
         self.lock().end_idle(|_| patience, now)
     }
 
-    /// Ends these and those that found no space themselves, for somebody who finds none; returns how
-    /// many.
+    /// Ends abandoned and starved sessions to free space for another push. Returns how many.
     pub(crate) fn make_way(&self, now: Instant) -> usize {
         let patience = |session: &Session| match session.starved.load(Ordering::Relaxed) {
             true => Duration::ZERO,
@@ -177,7 +175,6 @@ impl Sessions {
         self.lock().end_idle(patience, now)
     }
 
-    /// How many are open.
     pub(crate) fn len(&self) -> usize {
         self.lock().sessions.len()
     }
@@ -188,7 +185,7 @@ impl Sessions {
 }
 
 impl Open {
-    /// What a client has. `all` counts what all have.
+    /// The caller's share. `all` is the total over all clients.
     fn share_of(&mut self, caller: &Caller, all: &Arc<AtomicUsize>) -> Arc<Share> {
         let client = match caller {
             Caller::Holder(token) => Some((token.issuer, token.subject.clone())),
@@ -206,8 +203,7 @@ impl Open {
         share
     }
 
-    /// Ends the sessions that no request uses and none has used for as long as `patience` says; returns
-    /// how many.
+    /// Ends sessions with no request in flight that were idle for `patience`. Returns how many.
     fn end_idle(&mut self, patience: impl Fn(&Session) -> Duration, now: Instant) -> usize {
         let before = self.sessions.len();
         // A session in use by a request has a second owner.
@@ -220,9 +216,9 @@ impl Open {
 }
 
 impl Share {
-    /// Notes that so many more chunk ids are held.
+    /// Reserves `count` chunk ids.
     ///
-    /// **Errors**: [`SessionError::Crowded`]; nothing is noted then.
+    /// **Errors**: [`SessionError::Crowded`]; nothing is reserved then.
     fn take(&self, count: usize) -> Result<(), SessionError> {
         let own = self.ids.fetch_add(count, Ordering::Relaxed) + count;
         let all = self.all.fetch_add(count, Ordering::Relaxed) + count;
@@ -233,7 +229,7 @@ impl Share {
         Ok(())
     }
 
-    /// Notes that so many fewer are held.
+    /// Releases `count` chunk ids.
     fn give_back(&self, count: usize) {
         self.ids.fetch_sub(count, Ordering::Relaxed);
         self.all.fetch_sub(count, Ordering::Relaxed);
@@ -261,8 +257,8 @@ impl Session {
         self.uploads().frames.get(&half(id)).copied()
     }
 
-    /// Notes that the client has proven to have a chunk. `false` where there is no room for that: then it
-    /// is to send the chunk.
+    /// Records a proof of possession. `false` if there is no room; the client must then send the
+    /// chunk.
     pub(crate) fn proven(&self, id: &ChunkId) -> bool {
         let mut uploads = self.uploads();
         if uploads.proven.contains(&half(id)) {
@@ -275,14 +271,14 @@ impl Session {
         has_room
     }
 
-    /// Whether the client has sent a chunk or proven to have it.
+    /// Whether the client has sent a chunk or proven possession.
     pub(crate) fn has_shown(&self, id: &ChunkId) -> bool {
         let uploads = self.uploads();
         uploads.frames.contains_key(&half(id)) || uploads.proven.contains(&half(id))
     }
 
-    /// Notes the chunks `from..` of a path; what was there from that place on is replaced, so that
-    /// a repeated request is harmless. No chunks replace nothing.
+    /// Replaces a path's chunk list from index `from`, so retries are harmless. Empty `ids` change
+    /// nothing.
     ///
     /// **Errors**: [`SessionError::Gap`], [`SessionError::FullOfIds`] beyond [`LISTED_MAX`], and
     /// [`SessionError::Crowded`]; nothing is changed then.
@@ -320,7 +316,6 @@ impl Session {
         self.lists().of.get(path)?.get(..len).map(<[_]>::to_vec)
     }
 
-    /// Forgets the list of a path.
     fn unlist(&self, path: &StorePathHash) {
         let mut lists = self.lists();
         if let Some(list) = lists.of.remove(path) {
@@ -329,8 +324,8 @@ impl Session {
         }
     }
 
-    /// Notes that a path was committed: its list is not needed any more. Where there is no room to remember
-    /// what came of it, a repeated commit does the work again.
+    /// Records a committed path and drops its chunk list. If there is no room for the result, a
+    /// retried commit redoes the work.
     pub(crate) fn committed(&self, path: StorePathHash, committed: Committed) {
         self.unlist(&path);
         let has_room = || self.share.take(IDS_PER_COMMITTED).is_ok();
@@ -341,7 +336,7 @@ impl Session {
         self.lists.lock().expect("no panic under this lock")
     }
 
-    /// Notes that there was no space for what it was sent.
+    /// Marks the session as having run out of space.
     pub(crate) fn starve(&self) {
         self.starved.store(true, Ordering::Relaxed);
     }
@@ -375,8 +370,7 @@ fn half(id: &ChunkId) -> [u8; 16] {
     *id.as_bytes().first_chunk().expect("an id has 32 bytes")
 }
 
-/// A session unused for so long gives way to a new one. A client at work is never so slow between
-/// two requests.
+/// Idle time after which a session yields to a new one. An active client never pauses this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 /// Most chunks one session may upload, and most it may prove to have: 160 MB of memory for half a terabyte of NAR.
 const UPLOADS_MAX: usize = 1 << 22;
@@ -388,22 +382,21 @@ const IDS_MAX: usize = 1 << 24;
 /// A session cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum SessionError {
-    /// There is none of this name.
     #[error("the push session does not exist or has ended")]
     Unknown,
-    /// As many are open as may be, or as this client may have, and all are in use.
+    /// The global or per-client session limit is reached, and all sessions are in use.
     #[error("{0} push sessions are open; try again later")]
     Busy(usize),
-    /// All sessions together hold as much as they may, or this client's as much as it may have.
+    /// The global or per-client limit on chunk ids is reached.
     #[error("the push sessions hold too many chunks; try again later")]
     Crowded,
-    /// Its list of uploads is full: commit what is there and open another.
+    /// The session's upload limit is reached: commit and open another.
     #[error("the push session holds {UPLOADS_MAX} chunks")]
     Full,
     /// Its lists are full: commit their paths first.
     #[error("the push session holds a list of {LISTED_MAX} chunks")]
     FullOfIds,
-    /// A part of a list came before the parts in front of it.
+    /// A part of a list arrived out of order.
     #[error("the list of this path has {0} chunks so far")]
     Gap(usize),
 }

@@ -1,9 +1,9 @@
-//! Who pushed what with a token, for whoever has to take it back.
+//! Records the paths pushed by each token subject, so they can be removed later.
 //!
-//! **Shape**: [`FILES`] files, and a subject is always in the same one: who pushes much has its own pushes
-//! forgotten and those of few others. In each a JSON object a line, in the order in which they were pushed, with
-//! empty lines between. When it is long a new one is begun, and the one before it goes: then the line [`CUT`]
-//! says so.
+//! **Shape**: [`FILES`] files, sharded by subject, so a heavy pusher displaces only its own history
+//! and that of few others. Each holds one JSON object per line in push order, with empty lines
+//! between. A full file is rotated, replacing the previous generation; a [`CUT`] line marks that
+//! loss.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -22,20 +22,20 @@ use crate::publish::PublishError;
 
 /// Blocks on the disk.
 pub(crate) struct Pushers {
-    /// Earlier versions have all subjects in this one. The names of the others come from its name.
+    /// The single file used by earlier versions. Shard names derive from it.
     file: PathBuf,
     /// One writer at a time.
     writing: Mutex<()>,
-    /// What a peer was told of last, by subject and cache: it asks for a part at a time. Whoever answers one
-    /// has this, as reading the files keeps a processor busy.
+    /// The last result sent to a peer, with its subject and cache, as peers fetch it in pages.
+    /// Locked while serving a peer, because scanning the files is CPU-heavy.
     pub(crate) told: tokio::sync::Mutex<Option<(String, CacheName, Pushed)>>,
 }
 
-/// What a subject pushed to a cache.
+/// The paths a subject pushed to a cache.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pushed {
     pub(crate) paths: BTreeSet<StorePathHash>,
-    /// There may have been more, which is forgotten.
+    /// Older entries may have been lost to rotation.
     pub(crate) is_cut: bool,
 }
 
@@ -58,7 +58,7 @@ impl Pushers {
         }
     }
 
-    /// Writes down that `by` pushed these paths. A crash of the system may lose the last lines.
+    /// Records that `by` pushed these paths. A system crash may lose the last lines.
     fn note(&self, by: &str, cache: &CacheName, paths: Vec<StorePath>) -> io::Result<()> {
         let at = unix_now();
         // A crash or a full disk may have left a part of a line.
@@ -91,11 +91,10 @@ impl Pushers {
         file.write_all(&lines)
     }
 
-    /// What a subject pushed to a cache.
     fn pushed_by(&self, by: &str, cache: &CacheName) -> io::Result<Pushed> {
         let mut pushed = Pushed::default();
         let (own, old) = (self.file_of(by), self.file.clone());
-        // The newer of two first: if it takes the place of the other meanwhile, it is read again and says so.
+        // Newer file first: if it is rotated meanwhile, it is read again, with the cut marker.
         for file in [own.clone(), earlier(&own), old.clone(), earlier(&old)] {
             let file = match File::open(file) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -115,20 +114,21 @@ impl Pushers {
         Ok(pushed)
     }
 
-    /// Where it is written what a subject pushes.
+    /// The shard file for a subject.
     fn file_of(&self, by: &str) -> PathBuf {
         let number = blake3::hash(by.as_bytes()).as_bytes()[0] % FILES;
         self.file.with_extension(format!("{number}.jsonl"))
     }
 }
 
-/// The file before this one.
+/// The previous generation of `file`.
 fn earlier(file: &Path) -> PathBuf {
     file.with_extension("earlier.jsonl")
 }
 
 impl App {
-    /// Writes down who is about to publish what the cache does not have like that. The admin is not noted.
+    /// Records the caller as pusher of the new or changed paths, before publishing. The admin is
+    /// not recorded.
     pub(crate) fn note_pusher(
         &self,
         caller: &Caller,
@@ -147,10 +147,10 @@ impl App {
             let known = here.or_else(|| {
                 let (id, mesh) = shared.as_ref()?;
                 let known = mesh.view.path(*id, hash).map(|record| record.info);
-                // What a peer told of is in the directory a moment later.
+                // A path a peer reported may not have reached the directory yet.
                 known.or_else(|| Some(mesh.finder.heard_of(*id, hash)?.info.clone()))
             });
-            // Also what it refers to may be what is wrong.
+            // Compare fingerprints, since the references may be the bad part.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
             {
                 new.push(info.path.clone());
@@ -164,7 +164,7 @@ impl App {
         noted.map_err(|error| PublishError::Pushers(Arc::new(error)))
     }
 
-    /// What a subject pushed to a cache of this node.
+    /// The paths a subject pushed to a cache on this node.
     ///
     /// **Errors**: the list cannot be read.
     pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> Result<Pushed, StoreError> {
@@ -181,7 +181,7 @@ impl App {
 const FILES: u8 = 16;
 /// Bytes of a file: about two hundred thousand pushes.
 const LEN_MAX: u64 = 32 << 20;
-/// Says that a file that was before this one is gone.
+/// Marks that an older generation was dropped.
 const CUT: &str = "\"cut\"";
 
 #[cfg(test)]
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn c12_it_is_known_who_pushed_what_whatever_their_name_is() {
+    fn c12_pushes_are_recorded_for_any_subject_name() {
         let dir = tempfile::TempDir::new().unwrap();
         let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
         let [main, other]: [CacheName; 2] = ["main", "other"].map(|name| name.parse().unwrap());
@@ -230,9 +230,9 @@ mod tests {
         check(&pushers, ("ci", &main), &[1, 2, 3], false);
     }
 
-    /// Whoever pushed much could have its own pushes, and all others, forgotten without a trace.
+    /// A heavy pusher must not silently erase its own history, or that of all others.
     #[test]
-    fn c12_what_is_forgotten_of_one_who_pushes_much_is_said_and_others_are_not() {
+    fn c12_rotation_is_reported_and_spares_other_shards() {
         let dir = tempfile::TempDir::new().unwrap();
         let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
         let main = "main".parse().unwrap();
@@ -254,9 +254,9 @@ mod tests {
         check(&pushers, (&other, &main), &[9], false);
     }
 
-    /// A push that was noted after a crash, or a full disk, went with the part of a line that was left.
+    /// An entry appended after a crash or full disk must not be lost with the torn line.
     #[test]
-    fn c12_a_torn_line_costs_no_other() {
+    fn c12_a_torn_line_does_not_affect_others() {
         let dir = tempfile::TempDir::new().unwrap();
         let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
         let main = "main".parse().unwrap();

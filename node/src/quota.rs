@@ -1,29 +1,29 @@
-//! What a cache may take of this node.
+//! Per-cache quotas on this node.
 //!
-//! A quota bounds the bytes of the NARs of a cache's paths, nothing deduplicated, as `du` has them. Nothing
-//! is evicted to stay below it: what does not fit is not published.
+//! A quota limits the total NAR size of a cache's paths before deduplication, as `du` reports it.
+//! It never causes eviction: a path that does not fit is refused.
 
 use std::sync::{Condvar, Mutex, MutexGuard};
 
 use attic_store::StoreError;
 
-/// Bytes that are being published into one cache: they count before they are in the store, so that two
-/// pushes do not pass the quota together.
+/// Bytes being published into one cache. They count before reaching the store, so concurrent pushes
+/// cannot exceed the quota together.
 #[derive(Default)]
 pub(crate) struct Arrivals {
     bytes: Mutex<u64>,
     landed: Condvar,
 }
 
-/// Room for some of them, until it is dropped.
+/// A quota reservation, released on drop.
 pub(crate) struct Room<'a> {
     arrivals: &'a Arrivals,
     bytes: u64,
 }
 
 impl Arrivals {
-    /// Takes room for `bytes` below `quota`, beside what the cache has according to `held`. Where it depends
-    /// on what others are publishing whether there is any, waits for them.
+    /// Reserves `bytes` under `quota`, on top of the stored bytes that `held` reports. Waits for
+    /// concurrent publications if the outcome depends on them.
     ///
     /// `None` if there is no room.
     ///
@@ -40,7 +40,7 @@ impl Arrivals {
             if wanted > quota {
                 return Ok(None);
             }
-            // What has just landed may count twice: it is held, and its room is not given back yet.
+            // A just-stored path may count twice until its reservation is released.
             if wanted.saturating_add(*arriving) <= quota {
                 *arriving += bytes;
                 let arrivals = self;
@@ -73,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn g7_what_fits_only_without_others_waits_for_what_becomes_of_them() {
-        // What lands of the six bytes that are on their way, and whether five more fit then.
+    fn g7_a_contended_reservation_waits_for_the_others() {
+        // How many of the six reserved bytes are stored, and whether five more then fit.
         for (landed, fits) in [(0, true), (5, true), (6, false)] {
             let (arrivals, held) = (Arrivals::default(), AtomicU64::new(0));
             let admit = |bytes| {
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn g7_many_at_once_do_not_pass_the_quota_together() {
+    fn g7_concurrent_pushes_do_not_exceed_the_quota() {
         let (arrivals, held) = (Arrivals::default(), AtomicU64::new(0));
         let publish = || {
             let count = || Ok(held.load(Ordering::SeqCst));

@@ -1,23 +1,22 @@
-//! What is remembered for a while, within bounds. Pure: time is an argument.
+//! A bounded map with expiry. Pure: time is an argument.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-/// A map whose entries expire, and of which the oldest go when it is full.
+/// A map whose entries expire. When full, it evicts the oldest.
 pub(crate) struct Recent<K, V> {
     entries: HashMap<K, Entry<V>>,
-    /// Keys in the order they came, some of them gone or renewed since.
+    /// Keys in insertion order, including removed and renewed ones.
     queue: VecDeque<(K, u64)>,
     bounds: Bounds,
     weight: usize,
     next: u64,
 }
 
-/// What a [`Recent`] may hold.
+/// Limits of a [`Recent`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// How long an entry counts.
     pub(crate) ttl: Duration,
     pub(crate) len_max: usize,
     /// Sum of all weights.
@@ -49,7 +48,7 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
         (age < self.bounds.ttl).then_some(&entry.value)
     }
 
-    /// Keeps a value in place of any other. One that is too heavy for the whole map is not kept.
+    /// Inserts or replaces a value. A value heavier than the whole map is not stored.
     pub(crate) fn keep(&mut self, key: K, value: V, weight: usize, now: Instant) {
         self.forget(&key);
         if weight > self.bounds.weight_max || self.bounds.len_max == 0 {
@@ -82,7 +81,7 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
         }
     }
 
-    /// Drops what came first, or a place in the queue whose entry is gone.
+    /// Drops the oldest queue slot, and its entry unless the slot is stale.
     fn drop_oldest(&mut self) {
         let Some((key, number)) = self.queue.pop_front() else {
             return;
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_in_length_and_weight_and_the_oldest_go() {
+    fn length_and_weight_limits_evict_the_oldest() {
         let (mut recent, now) = (recent(10, 100), Instant::now());
         for key in 0..1000 {
             recent.keep(key, key, 5, now);
@@ -148,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn no_time_and_no_room_keep_nothing() {
+    fn zero_ttl_or_capacity_caches_nothing() {
         let now = Instant::now();
         let mut none = recent(0, 100);
         none.keep(1, 1, 1, now);

@@ -1,4 +1,4 @@
-//! The store's reports as the API tells them.
+//! Converts store reports to API types.
 
 use std::time::Duration;
 

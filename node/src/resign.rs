@@ -1,11 +1,11 @@
-//! Signing with a key that this node was given what is in a cache already.
+//! Re-signs a cache's existing paths after this node receives a new key.
 //!
-//! The node that owns a cache makes its next key and signs everything that it has. The others are given
-//! the key and do so with what they have: what they pushed behind a partition that the old key did not
-//! outlast is believed by nobody until then.
+//! The cache's owner creates the new key and signs its own paths. Other nodes do the same once they
+//! receive the key. Until then, paths they pushed during a partition that outlasted the old key are
+//! untrusted.
 //!
-//! Which caches are to be looked through is in their settings, so it goes on after a restart; where
-//! there is none nothing is read.
+//! Pending work is marked in the cache's settings, so it resumes after a restart. Without a marker
+//! nothing is read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,19 +21,19 @@ use crate::http::ingest::joined;
 use crate::publish::PublishError;
 use crate::worker::Worker;
 
-/// Signs with keys that were given to this node.
+/// The re-signing worker.
 pub(crate) struct Resigner {
     app: Arc<App>,
     walks: BTreeMap<CacheName, Walk>,
 }
 
-/// How far a cache is looked through.
+/// Progress of a scan over one cache.
 #[derive(Clone)]
 struct Walk {
-    /// With which key.
+    /// The key being applied.
     key: PublicKey,
     after: Option<StorePathHash>,
-    /// Whether it has to be looked through once more.
+    /// Whether another pass is needed.
     again: bool,
 }
 
@@ -50,7 +50,7 @@ impl Worker for Resigner {
     const NAME: &'static str = "resigner";
     type Error = ResignError;
 
-    /// Looks through one page of each cache.
+    /// Scans one page of each cache.
     async fn step(&mut self) -> Result<Duration, ResignError> {
         let mut walks = std::mem::take(&mut self.walks);
         let mut rest = LOOK_INTERVAL;
@@ -73,29 +73,28 @@ impl Worker for Resigner {
     }
 }
 
-/// The caches that are to be looked through, and the keys they have.
+/// The caches that need a scan, with their keys.
 fn due(app: &App) -> Vec<(Arc<Cache>, PublicKey)> {
-    // What this node said must be known, to tell what was pushed here.
+    // This node's log is needed to identify the paths pushed here.
     if !app.mesh.get().is_some_and(|mesh| mesh.view.is_writable()) {
         return Vec::new();
     }
     let snapshot = app.caches.snapshot();
-    // One that came back with this node may have paths that were removed meanwhile: not before these
-    // are gone.
+    // A re-shared cache must first drop the paths removed while this node was away.
     let waiting = snapshot.values().filter(|cache| {
         let settings = &cache.settings;
         settings.shared_as.is_some() && settings.left.is_none() && settings.signing.is_some()
     });
     let with_key = waiting.filter_map(|cache| {
         let key = cache.secret.as_ref()?.public();
-        // Where it is not the one in force another is on its way.
+        // If the local key is not current, a newer one is in transit.
         let is_in_force = cache.settings.public_key.as_ref() == Some(&key);
         is_in_force.then(|| (Arc::clone(cache), key))
     });
     with_key.collect()
 }
 
-/// Looks through the next page, and says how the walk goes on; `None` at its end.
+/// Scans the next page and returns the new position; `None` at the end.
 fn proceed(app: &App, cache: &Cache, walk: Walk) -> Result<Option<Walk>, ResignError> {
     let signing = cache.settings.signing.as_ref();
     let held = signing.map_or(&[][..], |signing| &signing.held_keys);
@@ -111,23 +110,23 @@ fn proceed(app: &App, cache: &Cache, walk: Walk) -> Result<Option<Walk>, ResignE
     }
     if !again {
         app.caches.signed_with(&cache.name, &walk.key)?;
-        tracing::info!(cache = %cache.name, key = walk.key.name(), "all paths were looked through");
+        tracing::info!(cache = %cache.name, key = walk.key.name(), "finished re-signing paths");
     }
     Ok(None)
 }
 
-/// Something could not be signed.
+/// Re-signing failed.
 #[derive(Debug, Error)]
 pub(crate) enum ResignError {
-    /// A path.
+    /// A path could not be signed.
     #[error(transparent)]
     Publish(#[from] PublishError),
-    /// What is to be signed could not be written down.
+    /// The progress could not be saved.
     #[error(transparent)]
     Cache(#[from] CacheError),
 }
 
-/// How often is looked for keys that were given, and for what was not certain.
+/// Poll interval for new keys and undecided paths.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two pages: people push meanwhile.
+/// Pause between pages, to let pushes proceed.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);

@@ -1,23 +1,23 @@
-//! How long paths stay that nobody uses.
+//! Expiry of unused paths.
 //!
-//! A path expires when it was pushed, and read last, longer ago than its cache keeps paths for, and when
-//! no pin needs it, nor any path that was used since, unless the cache does without that. Whether it does
-//! is said by who made the cache: a node alone could not have what others keep expire, nor keep what they do
-//! not. In a cache of the cluster a read on any node counts:
-//! nodes say in their logs what was read, at most hourly ([`Announcer::say_touches`]), and one of those
-//! that may write the cache and are connected says which paths are removed ([`Announcer::expire`]). It
-//! names the records that it knows. So what is pushed again meanwhile stays; and a node that removes its
-//! row for such a word and knows that the path is needed – it was read here, a pin was set, or another
-//! path refers to it, of which that one had not heard – says it again instead
-//! ([`Announcer::knows_better`]).
+//! A path expires when its last push and read are older than the cache's retention period and no
+//! pin needs it. A more recently used path also retains its references, unless the cache disables
+//! that. The cache's creator chooses, since a single node can neither expire paths that others
+//! retain nor retain paths that others expire. In a shared cache, a read on any node counts: nodes
+//! publish reads in their logs at most hourly ([`Announcer::say_touches`]), and one connected
+//! writer publishes the removals ([`Announcer::expire`]). A removal names only the records its
+//! author knows, so a concurrent push survives. A node that knows the path is still needed, through
+//! a read, pin or referrer that the author had not seen, re-announces the path instead of deleting
+//! it ([`Announcer::knows_better`]).
 //!
-//! When a period is set or changed, others tell at once what was read there. Nothing expires by it until
-//! it has been known for as long as that may take (`untold`).
+//! When a period is set or changed, nodes publish their reads at once. Nothing expires under the
+//! new period until those records have had time to arrive (`untold`).
 //!
-//! A node alone counts the time that has passed for certain
-//! ([`Store::time_before`](attic_store::Store::time_before)); in a cluster others say whether its clock is right.
+//! A lone node counts only time that has certainly passed
+//! ([`Store::time_before`](attic_store::Store::time_before)); in a cluster, peers confirm its
+//! clock.
 //!
-//! Nothing here is needed for safety: what expires is what the cache's owner wanted to.
+//! Nothing here is needed for safety: expiry only applies the cache owner's policy.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -37,47 +37,46 @@ use crate::clock::unix_now;
 use crate::mesh::Mesh;
 use crate::mesh::announce::{Announcer, ShareError, each_row};
 
-/// What expired, or would, and what could not.
+/// The result of an expiry run or its dry run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Expired {
     pub(crate) paths: Vec<ExpiredPaths>,
     pub(crate) held_back: Vec<HeldBack>,
-    /// All of the paths.
+    /// All expired paths.
     pub(crate) gone: HashSet<(CacheName, StorePathHash)>,
 }
 
-/// For how long a cache keeps paths that nobody uses; `None` for ever.
+/// A cache's retention period; `None` for forever.
 pub(crate) fn period(app: &App, cache: &Cache) -> Option<Duration> {
     cache
         .settings
         .retention(app.config.gc.default_retention_period)
 }
 
-/// How much later than another a use must be to be told of: an hour to a day, so that what is told is
-/// little, but no more than half the period.
+/// Minimum gap between published uses of a path: an hour to a day, to limit log growth, but at most
+/// half the period.
 fn told_after(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
 }
 
-/// How often what was read is told of: at most hourly.
+/// Interval between publishing reads: at most an hour.
 fn told_every(period: Duration) -> Duration {
     (period / 4).clamp(SECOND, HOUR)
 }
 
-/// For how long a use may not have been told of.
+/// The longest time a use can go unpublished.
 fn untold(period: Duration) -> Duration {
     told_after(period) + told_every(period)
 }
 
-/// Paths whose last known use is before this have expired: of later ones nodes may not have told.
+/// Paths last used before this time have expired, allowing for unpublished uses.
 fn expires_before(now: u64, period: Duration) -> u64 {
     now.saturating_sub((period + untold(period)).as_secs())
 }
 
-/// Has paths expire whose time is over. In the cluster's caches this node acts only `by_turn` unless it is
-/// told not to wait for others. Blocks.
+/// Expires unused paths. With `by_turn`, skips shared caches unless it is this node's turn. Blocks.
 ///
-/// **Errors**: the store's; what was done until then is done.
+/// **Errors**: store errors; earlier removals stay in effect.
 pub(crate) fn expire(
     app: &App,
     order: Order,
@@ -127,7 +126,7 @@ pub(crate) fn expire(
     Ok(expired)
 }
 
-/// What the first [`EXPIRED_LISTED_MAX`] of these paths are called, as far as that is known.
+/// Full names of the first [`EXPIRED_LISTED_MAX`] paths, if known.
 fn names(app: &App, cache: &Cache, paths: &[StorePathHash]) -> Result<Vec<StorePath>, StoreError> {
     let shared = cache.settings.shared_as.zip(app.mesh.get());
     let name = |hash: &StorePathHash| {
@@ -142,14 +141,14 @@ fn names(app: &App, cache: &Cache, paths: &[StorePathHash]) -> Result<Vec<StoreP
     listed.filter_map(Result::transpose).collect()
 }
 
-/// Whether anything may expire by what others say of the time: a cache of the cluster has a period.
+/// Whether a shared cache has a retention period, so peers must confirm the clock.
 pub(crate) fn needs_witness(app: &App) -> bool {
     let snapshot = app.caches.snapshot();
     let mut shared = { snapshot.values() }.filter(|cache| cache.settings.shared_as.is_some());
     shared.any(|cache| period(app, cache).is_some())
 }
 
-/// What a run is to do.
+/// Options for an expiry run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Order {
     /// Count, and change nothing.
@@ -186,7 +185,7 @@ impl Mesh {
         }
         let mut before = expires_before(now, period);
         if self.view.is_only_member(self.me) {
-            // Nobody else can say whether this machine's clock is right.
+            // No peer can confirm this machine's clock.
             before = before.min(app.store.time_before(period + untold(period)));
         } else {
             let seen = cache.settings.period_seen;
@@ -220,8 +219,8 @@ impl Mesh {
         }
     }
 
-    /// Whether it is up to this node, of those connected that may write a cache, to have its paths expire.
-    /// Each day it is another's turn: one that cannot keeps nobody else from it for long.
+    /// Whether it is this node's turn, among connected writers, to expire a cache's paths. The turn
+    /// rotates daily, so a stuck node does not block expiry for long.
     fn is_turn(&self, id: CacheId, now: u64) -> bool {
         let day = (now / DAY.as_secs()).to_le_bytes();
         let turn = [id.as_bytes().as_slice(), &day].concat();
@@ -233,7 +232,7 @@ impl Mesh {
 }
 
 impl Announcer {
-    /// Removes from a cache of the cluster what nobody used for too long; which paths these were.
+    /// Removes and returns the paths of a shared cache unused since `before`.
     fn expire(
         &self,
         app: &App,
@@ -241,7 +240,7 @@ impl Announcer {
         before: u64,
         dry_run: bool,
     ) -> Result<Vec<StorePathHash>, ExpireError> {
-        // Nobody pins meanwhile here. Who pins elsewhere says again what this takes away.
+        // Blocks local pinning. A node that pins concurrently re-announces the removed paths.
         let _alone = self.lifetimes();
         let mut uses = Uses::default();
         self.view.each_use(id, |path| {
@@ -265,7 +264,7 @@ impl Announcer {
         for hashes in unused.chunks(EXPIRED_AT_ONCE) {
             let mut dots = Vec::new();
             for hash in hashes {
-                // What was pushed since stays.
+                // Spare paths pushed since the scan.
                 let path = self.view.path_use(id, hash)?;
                 let path = path.filter(|path| path.used_at.0 < before);
                 let path = path.filter(|_| !self.is_noted(id, hash));
@@ -277,10 +276,9 @@ impl Announcer {
         Ok(expired)
     }
 
-    /// Says which paths of those of the cluster's caches that are `due` were read here, where that keeps
-    /// them longer than what is known.
+    /// For shared caches that are due, publishes local reads that extend a path's known lifetime.
     ///
-    /// **Errors**: the store's, and the log's; what was said until then is said.
+    /// **Errors**: store or log errors; earlier records stay published.
     pub(crate) fn say_touches(
         &self,
         app: &App,
@@ -344,7 +342,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// What was noted of a cache by [`note_use`].
+    /// Takes the uses that [`note_use`] recorded for a cache.
     fn take_evicted(&self, id: CacheId) -> Vec<(StorePathHash, u64)> {
         let mut evicted = self.evicted.lock().expect("no panic under this lock");
         let (own, others) = std::mem::take(&mut *evicted)
@@ -355,8 +353,8 @@ impl Announcer {
         own.map(|((_, hash), used_at)| (hash, used_at)).collect()
     }
 
-    /// Says what a cache that this node owns keeps paths for, where that is not what the cluster knows:
-    /// the default was changed.
+    /// Publishes the retention period of each owned cache if the cluster has another value, because
+    /// the default changed.
     ///
     /// **Errors**: those of [`Announcer::reconfigure`].
     pub(crate) fn say_periods(&self, app: &App) -> Result<(), ShareError> {
@@ -374,9 +372,9 @@ impl Announcer {
         Ok(())
     }
 
-    /// Whether a path that nobody says any more is needed here, by what this node knows.
+    /// Whether local state shows that a path removed from the cluster is still needed.
     ///
-    /// **Errors**: the store's.
+    /// **Errors**: store errors.
     pub(crate) fn knows_better(
         &self,
         app: &App,
@@ -393,7 +391,7 @@ impl Announcer {
             return Ok(looked.is_needed(hash));
         }
         let before = match (needed, period(app, cache)) {
-            // Without what may not have been told: who says it again tells it.
+            // No margin for unpublished uses: re-announcing publishes the use.
             (Needed::ByUse, Some(period)) => unix_now().saturating_sub(period.as_secs()),
             (Needed::ByUse, None) => 0,
             (Needed::ByPins, _) => u64::MAX,
@@ -420,7 +418,7 @@ impl Announcer {
         Ok(is_needed)
     }
 
-    /// Has it looked for anew which paths are needed: pins or periods changed.
+    /// Invalidates the cached sets of needed paths after pins or periods change.
     pub(crate) fn forget_unused(&self) {
         self.unused
             .lock()
@@ -429,8 +427,7 @@ impl Announcer {
     }
 }
 
-/// Notes when a path was used here that is about to be evicted: others do not know, and would have it
-/// expire.
+/// Records the last local use of a path about to be evicted. Peers would otherwise expire it early.
 pub(crate) fn note_use(app: &App, cache: &CacheName, hash: &StorePathHash) {
     let Some((cache, mesh)) = app.caches.find(cache.as_str()).zip(app.mesh.get()) else {
         return;
@@ -455,25 +452,25 @@ pub(crate) fn note_use(app: &App, cache: &CacheName, hash: &StorePathHash) {
     }
 }
 
-/// By what a path is needed.
+/// Why a path is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Needed {
-    /// It was used lately, or is needed by what was, or is pinned.
+    /// Recently used, referenced by a recently used path, or pinned.
     ByUse,
-    /// It is needed by what is pinned.
+    /// In the closure of a pin.
     ByPins,
 }
 
-/// Which paths of a cache are needed, by what this node knew lately. Many expire at once.
+/// A short-lived snapshot of a cache's needed paths, since many paths expire at once.
 pub(crate) struct Unused {
     at: Instant,
     needed: Needed,
-    /// Those that are not used; of [`Needed::ByPins`] those that are pinned.
+    /// The unused paths; for [`Needed::ByPins`], the pinned paths.
     paths: HashSet<StorePathHash>,
 }
 
 impl Unused {
-    /// Of a path that came since: it was used lately, and nothing pins it.
+    /// A path newer than the snapshot counts as used but not pinned.
     fn is_needed(&self, hash: &StorePathHash) -> bool {
         let is_listed = self.paths.contains(hash);
         match self.needed {
@@ -483,9 +480,9 @@ impl Unused {
     }
 }
 
-/// Tells the cluster what this node knows of how long its paths are to stay.
+/// Publishes retention periods and path uses to the cluster.
 pub(crate) struct Telling {
-    /// The periods that it told by last, and when.
+    /// Each cache's period at the last publication, and its time.
     told: BTreeMap<CacheName, (Duration, Instant)>,
 }
 
@@ -495,9 +492,9 @@ impl Telling {
         Telling { told }
     }
 
-    /// Tells what is due, and returns how long to rest. Blocks.
+    /// Publishes the records that are due, and returns how long to sleep. Blocks.
     ///
-    /// **Errors**: the store's, and the log's.
+    /// **Errors**: store or log errors.
     pub(crate) fn tell(&mut self, app: &App) -> Result<Duration, ExpireError> {
         let Some(mesh) = app.mesh.get() else {
             return Ok(HOUR);
@@ -529,7 +526,7 @@ impl Telling {
     }
 }
 
-/// Why nothing, or not all, expired.
+/// Why an expiry run failed.
 #[derive(Debug, Error)]
 pub(crate) enum ExpireError {
     /// The store failed.
@@ -538,7 +535,7 @@ pub(crate) enum ExpireError {
     /// A log cannot be read.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// A cache could not be set up anew.
+    /// A cache could not be reconfigured.
     #[error(transparent)]
     Share(#[from] ShareError),
 }
@@ -558,9 +555,9 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const UNUSED_FRESH: Duration = Duration::from_secs(5);
-/// Paths looked at between two words of what expired.
+/// Paths checked per published removal.
 const EXPIRED_AT_ONCE: usize = 64;
-/// Uses of evicted paths that are remembered until they are told of.
+/// Most unpublished uses of evicted paths held in memory.
 const EVICTED_MAX: usize = 1 << 18;
 /// Paths named in one record.
 const TOUCHED_AT_ONCE: usize = 512;

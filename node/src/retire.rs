@@ -1,4 +1,4 @@
-//! Giving up old signing keys when their time is over.
+//! Retires expired signing keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::http::ingest::joined;
 use crate::mesh::announce::ShareError;
 use crate::worker::Worker;
 
-/// Gives up old keys of caches, with the signatures made with them.
+/// Drops expired cache keys and their signatures.
 pub(crate) struct KeyRetirer {
     app: Arc<App>,
 }
@@ -37,7 +37,7 @@ impl Worker for KeyRetirer {
 }
 
 fn retire_due(app: &App) -> Result<(), RetireError> {
-    // A key that is given up because a clock is wrong cannot be had back.
+    // Retiring is irreversible, so do not act on a suspect clock.
     if app.store.clock_jumped_within(JUMP_DOUBTED_FOR) {
         return Ok(());
     }
@@ -56,7 +56,7 @@ fn retire_due(app: &App) -> Result<(), RetireError> {
     Ok(())
 }
 
-/// Signatures first: were it interrupted, the keys would still be known, and due.
+/// Drops signatures first, so after an interruption the keys are still known and due.
 fn retire(app: &App, cache: &Cache, due: &[PublicKey], now: u64) -> Result<(), RetireError> {
     let dropped = app.publisher.drop_signatures(cache, due);
     dropped.map_err(CacheError::Store)?;
@@ -66,12 +66,12 @@ fn retire(app: &App, cache: &Cache, due: &[PublicKey], now: u64) -> Result<(), R
         mesh.announcer.announce_again(app, &cache)?;
     }
     for key in gone {
-        tracing::info!(cache = %cache.name, key = key.name(), "an old key was given up");
+        tracing::info!(cache = %cache.name, key = key.name(), "an old key was retired");
     }
     Ok(())
 }
 
-/// An old key could not be given up, or not everywhere.
+/// An old key could not be fully retired.
 #[derive(Debug, Error)]
 pub(crate) enum RetireError {
     /// On this node.
@@ -83,5 +83,5 @@ pub(crate) enum RetireError {
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a clock that jumped is not believed.
+/// How long the clock is distrusted after a jump.
 const JUMP_DOUBTED_FOR: Duration = Duration::from_secs(60 * 60);

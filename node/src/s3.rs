@@ -1,4 +1,4 @@
-//! The bucket that the configuration names.
+//! Opens the configured bucket.
 
 use std::sync::Arc;
 
@@ -11,29 +11,29 @@ use thiserror::Error;
 use crate::config::S3Config;
 use crate::data_dir::{FileError, read_secret};
 
-/// Why a bucket cannot be asked, whatever its server does.
+/// A local error that prevents using the bucket.
 #[derive(Debug, Error)]
 pub enum S3Error {
-    /// What is configured is wrong.
+    /// The configuration is invalid.
     #[error("[s3] in the configuration")]
     Options(#[from] S3OptionsError),
-    /// There is no key, or half of one.
+    /// The credentials are missing or incomplete.
     #[error("access key of the bucket")]
     Credentials(#[from] CredentialsError),
-    /// A file of the key cannot be read.
+    /// A credentials file cannot be read.
     #[error("access key of the bucket")]
     File(#[from] FileError),
 }
 
-/// Whether the options are right in themselves. Looks at no file.
+/// Validates the options without reading any file.
 ///
-/// **Errors**: what is wanted instead.
+/// **Errors**: a description of the expected value.
 pub(crate) fn check(config: &S3Config) -> Result<(), String> {
     let options = options(config, Credentials::new("", ""));
     options.check().map_err(|error| error.to_string())
 }
 
-/// Opens the bucket, which is asked nothing yet. Blocks on the disk.
+/// Opens the bucket without sending a request. Blocks on the disk.
 ///
 /// **Errors**: any [`S3Error`].
 pub(crate) fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Error> {
@@ -42,7 +42,7 @@ pub(crate) fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Err
     Ok((Arc::new(bucket), name))
 }
 
-/// Opens the bucket as its check wants it: with short pages.
+/// Opens the bucket with short listing pages, for the check.
 ///
 /// **Errors**: any [`S3Error`].
 pub(crate) fn open_for_check(config: &S3Config) -> Result<Arc<dyn Bucket>, S3Error> {
@@ -73,5 +73,5 @@ fn options(config: &S3Config, credentials: Credentials) -> S3Options {
     }
 }
 
-/// A check tries paging with pages of at most so many objects.
+/// Objects per page when checking pagination.
 const CHECK_PAGE_LEN: u16 = 4;

@@ -1,4 +1,4 @@
-//! Text as people's programs save it. The one place that turns the bytes of a file into characters.
+//! Decodes text files as editors save them. All file-to-text conversion happens here.
 
 use std::io::{self, Read};
 
@@ -15,15 +15,15 @@ pub fn read(source: impl Read, len_max: u64) -> io::Result<String> {
     }
 }
 
-/// Takes bytes for UTF-8, or for the UTF-16 that Windows' programs write. A byte order mark goes, and carriage returns
-/// that stand for line breaks become such.
+/// Decodes UTF-8, or the UTF-16 that Windows programs write. Strips a byte order mark, and converts
+/// CR-only line endings to LF.
 ///
 /// **Errors**: [`NotText`] with the first line that is neither.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let text = match *bytes {
         [0xFF, 0xFE, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xFE, 0xFF, ..] => utf16(&bytes[2..], u16::from_be_bytes)?,
-        // Text begins with an ASCII character here, of which UTF-16 makes one byte and a zero.
+        // These files start with ASCII, which UTF-16 encodes as one byte and a zero.
         [1..=0xFF, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0, 1..=0xFF, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_that_is_no_text_is_named() {
+    fn the_undecodable_line_is_reported() {
         assert_eq!(decode(b"a\nb = '\xFC'\n"), Err(NotText { line: 2 }));
         assert_eq!(decode(b"\xFF\xFEa\0\n\0b"), Err(NotText { line: 2 }));
         assert_eq!(decode(b"\xFF\xFEa\0\n\0\0\xDC"), Err(NotText { line: 2 }));

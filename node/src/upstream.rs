@@ -1,18 +1,17 @@
-//! Upstreams: binary caches elsewhere that are asked for what neither this node nor its cluster has.
+//! Upstreams: external binary caches queried for paths that neither this node nor its cluster has.
 //!
-//! A path that an upstream has is answered at once, with the plain NAR as its only form, because its
-//! compressed form here is not known before it is here. The NAR comes when it is asked for: it is
-//! sent while it is stored, and when it is whole the path is published in the cache it was asked of,
-//! as if it had been pushed. From then on it is a path like any other.
+//! An upstream path's narinfo is served at once and offers the plain NAR, because its local
+//! compressed form is unknown until stored. The NAR is fetched on demand and streamed while it is
+//! stored. Once complete, the path is published in the requested cache as if it had been pushed.
 //!
-//! What an upstream says is believed when a key configured for that very upstream signed it, and
-//! passed on with the signatures it came with. Everything that goes wrong is "not here".
+//! A narinfo is trusted only if signed by a key configured for that upstream, and is served with
+//! its original signatures. Every failure is treated as a miss.
 //!
 //! Nodes of a cluster share downloads: [`pull`](crate::mesh::pull).
 //!
-//! - [`health`]: whether an upstream is worth asking; [`client`]: how they are asked;
-//! - [`flight`]: one download per NAR; [`source`]: from whichever upstream can give it; [`body`]: to
-//!   whoever waits for it; [`passing`]: what there is no room for.
+//! - [`health`]: circuit breaker; [`client`]: HTTP client;
+//! - [`flight`]: one download per NAR; [`source`]: failover between upstreams; [`body`]: streaming
+//!   to clients; [`passing`]: relaying NARs that do not fit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -56,7 +55,7 @@ mod source;
 
 pub(crate) use self::flight::{Follower, PullError};
 
-/// All upstreams of a node. What it does ends when it is dropped.
+/// All upstreams of a node. Dropping this stops their tasks.
 pub(crate) struct Upstreams {
     inner: Arc<Inner>,
 }
@@ -70,27 +69,26 @@ struct Inner {
     flights: Flights,
     /// One permit per NAR that is read from an upstream.
     downloads: Arc<Semaphore>,
-    /// One permit per NAR that is first asked of other nodes. Who has one may wait for an upstream, and for
-    /// nodes that do; nobody waits for one of these.
+    /// One permit per NAR requested from peers first. A holder may wait on an upstream or on peers
+    /// that do, but those never wait for one of these permits.
     shares: Arc<Semaphore>,
-    /// One permit per path that is asked about.
+    /// One permit per lookup.
     lookups: Arc<Semaphore>,
-    /// True once what does not move is to end.
+    /// Set at shutdown to end stalled work.
     closing: watch::Sender<bool>,
-    /// True once everything is to end.
+    /// Set to end all work.
     stop: watch::Sender<bool>,
 }
 
-/// One upstream.
 struct Upstream {
     config: UpstreamConfig,
     keys: TrustedKeys,
     client: Client,
-    /// As configured, or as it said itself.
+    /// As configured, or as advertised by the upstream.
     priority: AtomicI32,
     health: Mutex<Health>,
     metrics: UpstreamMetrics,
-    /// Whether it was logged that what it says is not signed as it should be.
+    /// Whether an untrusted narinfo was already logged.
     mistrusted: AtomicBool,
 }
 
@@ -98,71 +96,70 @@ struct Upstream {
 type Key = (u32, StorePathHash);
 
 struct State {
-    /// Look-ups under way.
+    /// Lookups in flight.
     lookups: BTreeMap<Key, UnderWay>,
-    /// What upstreams have.
+    /// Cached hits.
     known: Recent<Key, Arc<Found>>,
-    /// The same by cache and NAR, for longer: clients remember what they were told. Who comes later
-    /// still names the path, and upstreams are asked again.
+    /// Cached hits by cache and NAR, retained longer because clients cache narinfos. After that,
+    /// the path in the NAR's URL is looked up again.
     nars: Recent<(u32, NarHash), Arc<Found>>,
-    /// What no upstream has.
+    /// Cached misses.
     absent: Recent<Key, ()>,
-    /// NARs that an upstream does not have as it says.
+    /// NARs that an upstream advertised but did not deliver correctly.
     spoilt: Recent<(usize, NarHash), ()>,
-    /// Peers that are not asked for NARs of a cluster's cache: they have no upstreams for it, or do not
+    /// Peers skipped for a shared cache, because they have no upstreams for it or failed to
     /// deliver.
     unhelpful: Recent<(NodeId, CacheId), ()>,
 }
 
-/// A look-up that somebody began.
+/// A lookup in flight.
 #[derive(Clone)]
 struct UnderWay {
     begun: Instant,
     outcome: watch::Receiver<Lookup>,
 }
 
-/// How a look-up stands.
+/// The state of a lookup.
 #[derive(Clone, Debug)]
 enum Lookup {
     UnderWay,
     Over(Option<Arc<Found>>),
 }
 
-/// What an upstream has, as it says under a signature that was verified.
+/// An upstream's narinfo with a verified signature.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) info: PathInfo,
-    /// Which upstream.
+    /// Index of the upstream.
     upstream: usize,
-    /// Where its NAR is, and how it comes.
+    /// The NAR's URL.
     url: Url,
     compression: Compression,
     file_hash: Option<FileHash>,
     store_dir: StoreDir,
-    /// All that may be asked for this path.
+    /// All upstreams eligible for this path.
     asked: Arc<[usize]>,
 }
 
-/// What an upstream is asked.
+/// A narinfo query.
 struct Question {
     hash: StorePathHash,
     store_dir: StoreDir,
-    /// All that may be asked it.
+    /// All eligible upstreams.
     asked: Arc<[usize]>,
 }
 
-/// What an upstream said about a path.
+/// An upstream's response to a query.
 enum Answer {
     Found(Arc<Found>),
-    /// It does not have it.
     Absent,
-    /// It was not asked, could not say, or is not believed.
+    /// The query was skipped or failed, or the response is untrusted.
     Unknown,
 }
 
 impl Upstreams {
-    /// The upstreams of a configuration, with their counters in the same order. Nothing is asked
-    /// before [`Upstreams::start`]. Reads the certificates of the machine if there are upstreams.
+    /// Creates the configured upstreams, with `metrics` in the same order. Sends no request before
+    /// [`Upstreams::start`]. Reads the system's certificates if there are upstreams.
     pub(crate) fn new(
         config: &Config,
         publisher: Publisher,
@@ -196,14 +193,15 @@ impl Upstreams {
         }
     }
 
-    /// Begins to learn the priorities that are not configured. In a tokio runtime.
+    /// Starts fetching the priorities that are not configured. Needs a tokio runtime.
     pub(crate) fn start(&self) {
         if self.inner.upstreams.iter().any(Upstream::learns_priority) {
             tokio::spawn(learn_priorities(Arc::clone(&self.inner)));
         }
     }
 
-    /// Whether a key that is configured for an upstream of the cache signed a path: then that has it.
+    /// Whether a key of one of the cache's upstreams signed the path, implying that upstream has
+    /// it.
     pub(crate) fn has_signed(&self, cache: &Cache, info: &PathInfo) -> bool {
         let fingerprint = info.fingerprint(&cache.settings.store_dir);
         let asked = self.inner.of(cache);
@@ -216,20 +214,19 @@ impl Upstreams {
 
     /// The path, if an upstream of the cache has it.
     ///
-    /// Takes at most the deadline, which all who ask while a look-up goes on share: one that is late
-    /// already is waited for by nobody. Dropping the future does not stop a look-up, and what it finds
-    /// is remembered.
+    /// Concurrent callers share one lookup and its deadline, so an overdue lookup is not waited
+    /// for. Dropping the future does not stop the lookup, and its result is cached.
     #[instrument(target = TRACED, level = "debug", name = "upstream lookup", skip_all)]
     pub(crate) async fn path(&self, cache: &Arc<Cache>, hash: StorePathHash) -> Option<Arc<Found>> {
         let patience = self.inner.settings.deadline;
         self.look_up(cache, hash, |begun| begun + patience).await
     }
 
-    /// The path with this hash part and this NAR, if an upstream of the cache has it. Upstreams are
-    /// asked again unless it is remembered what they said.
+    /// Finds the path with this NAR on one of the cache's upstreams, using a cached result if
+    /// possible.
     ///
-    /// Takes at most [`NAR_LOOKUP_MAX`], which is longer than a question after the path itself may take:
-    /// whoever wants the NAR was told that it is here. Dropping the future is safe.
+    /// Takes at most [`NAR_LOOKUP_MAX`], longer than a narinfo lookup, because the client was
+    /// already promised the NAR. Dropping the future is safe.
     pub(crate) async fn path_with_nar(
         &self,
         cache: &Arc<Cache>,
@@ -252,8 +249,7 @@ impl Upstreams {
         Some(found)
     }
 
-    /// What is remembered of a path, or what a look-up finds by the time that `until` makes of its
-    /// beginning.
+    /// Returns a cached hit, or waits for a lookup. `until` maps the lookup's start to a deadline.
     async fn look_up(
         &self,
         cache: &Arc<Cache>,
@@ -284,12 +280,12 @@ impl Upstreams {
         }
     }
 
-    /// Whether any upstream is asked for what a cache does not have.
+    /// Whether the cache has any upstream.
     pub(crate) fn are_asked_for(&self, cache: &Cache) -> bool {
         !self.inner.of(cache).is_empty()
     }
 
-    /// A path of the cache with this NAR, if it is remembered that an upstream has one.
+    /// A cached upstream hit with this NAR, if any.
     pub(crate) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<Found>> {
         if !self.are_asked_for(cache) {
             return None;
@@ -303,7 +299,7 @@ impl Upstreams {
         found.filter(|found| may_show(cache, &found.info))
     }
 
-    /// Whether the NAR of a path is here, is on its way, or can be taken in beside all that are.
+    /// Whether a path's NAR is stored, in flight, or fits alongside the NARs in flight.
     pub(crate) async fn has_room_for(&self, found: &Found) -> bool {
         let (inner, nar) = (Arc::clone(&self.inner), found.info.nar_hash);
         let size = found.info.nar_size;
@@ -319,12 +315,12 @@ impl Upstreams {
         let has_room = joined(spawn_blocking(has_room).await);
         has_room.unwrap_or_else(|error| {
             let cause = chain(&error);
-            tracing::error!(cause, "it is not known what there is room for");
+            tracing::error!(cause, "check whether there is room for an upstream NAR");
             false
         })
     }
 
-    /// Publishes a path whose NAR is here because of another one; whether it was.
+    /// Publishes a path if its NAR is already stored for another path. Returns whether it is.
     pub(crate) async fn adopt(&self, cache: &Arc<Cache>, found: &Arc<Found>) -> bool {
         let (inner, cache) = (Arc::clone(&self.inner), Arc::clone(cache));
         let found = Arc::clone(found);
@@ -344,7 +340,7 @@ impl Upstreams {
         })
     }
 
-    /// Joins in fetching the NAR of a path, or begins to. When it is here the path is published.
+    /// Starts or joins the fetch of a path's NAR. The path is published on completion.
     ///
     /// **Errors**: [`PullError::TooMany`], [`PullError::Ended`].
     pub(crate) fn fetch(
@@ -355,19 +351,18 @@ impl Upstreams {
         self.inner.flights.follow(&self.inner, cache, found)
     }
 
-    /// Joins in fetching a NAR, if that has begun.
+    /// Joins the fetch of a NAR, if one is in flight.
     pub(crate) fn join(&self, nar: &NarHash) -> Option<Follower> {
         self.inner.flights.join(nar)
     }
 
-    /// How they are doing, in the order of the configuration.
+    /// The status of each upstream, in configuration order.
     pub(crate) fn status(&self, caches: &Caches) -> Vec<UpstreamStatus> {
         let status = |upstream: &Upstream| upstream.status(caches);
         self.inner.upstreams.iter().map(status).collect()
     }
 
-    /// Logs which caches the configuration names and the node does not have: they may come later, or be
-    /// a mistake.
+    /// Logs configured caches that do not exist. They may be created later, or be typos.
     pub(crate) fn warn_of_unknown_caches(&self, caches: &Caches) {
         for upstream in &self.inner.upstreams {
             for cache in upstream.unknown_caches(caches) {
@@ -390,8 +385,8 @@ impl Upstreams {
         }
     }
 
-    /// Prepares for the end: nobody waits for answers any more, and a download of which nothing comes
-    /// is given up soon. Those that move go on.
+    /// Begins shutdown: lookups stop waiting and stalled downloads end soon. Active downloads
+    /// continue.
     pub(crate) fn close(&self) {
         self.inner.closing.send_replace(true);
     }
@@ -410,7 +405,7 @@ impl Drop for Upstreams {
 }
 
 impl Inner {
-    /// The upstreams that are asked for what a cache does not have.
+    /// Indices of the cache's upstreams.
     fn of(&self, cache: &Cache) -> Arc<[usize]> {
         let is_for = |upstream: &Upstream| match &*upstream.config.caches {
             [] => cache.settings.public,
@@ -421,7 +416,7 @@ impl Inner {
         asked.map(|(index, _)| index).collect()
     }
 
-    /// What is remembered of a path, if it is still good.
+    /// A cached hit, if still usable.
     fn known(&self, cache: &Cache, key: &Key) -> Option<Arc<Found>> {
         let now = Instant::now();
         let found = self.state().known.find(key, now).cloned()?;
@@ -431,14 +426,13 @@ impl Inner {
         is_good.then_some(found)
     }
 
-    /// Whether nothing speaks against the NAR of a path.
+    /// Whether this upstream's copy of the NAR is not marked bad.
     fn is_sound(&self, found: &Found, now: Instant) -> bool {
         let key = (found.upstream, found.info.nar_hash);
         self.state().spoilt.find(&key, now).is_none()
     }
 
-    /// The look-up of a path: the one under way, or a new one; `None` if it is known to be in vain,
-    /// or there are too many.
+    /// Joins or starts a lookup; `None` for a cached miss, or if too many are in flight.
     fn lookup(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -470,8 +464,8 @@ impl Inner {
         Some(lookup)
     }
 
-    /// Asks upstreams for a path, the preferred ones first; the first good answer counts. Those that
-    /// are not as quick are heard to the end, for what it says about them.
+    /// Queries upstreams by priority; the first good response wins. Slower requests still finish,
+    /// to update their upstreams' health.
     async fn look(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -482,7 +476,7 @@ impl Inner {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let mut groups = groups(&asked, priority);
         let deadline = self.settings.deadline;
-        // A little before whoever waits gives up: the next question must meet what is noted then.
+        // Just before callers time out, so their next query sees the updated health.
         let late_at = Instant::now() + deadline - deadline / 10;
         let mut asking = JoinSet::new();
         let (mut found, mut all_say_no) = (None, true);
@@ -504,12 +498,12 @@ impl Inner {
             }
         }
         self.state().looked(key, found.as_ref(), all_say_no);
-        // Nobody waits for it any more: then it is remembered.
+        // If no caller is waiting, the result is still cached.
         let _ = done.send(Lookup::Over(found));
         while asking.join_next().await.is_some() {}
     }
 
-    /// Asks the next group; whether all of it could be asked.
+    /// Queries the next priority group. False if any upstream in it was skipped.
     fn ask_group(
         self: &Arc<Self>,
         asking: &mut JoinSet<Answer>,
@@ -520,7 +514,7 @@ impl Inner {
         late_at: Instant,
     ) -> bool {
         let left = late_at.saturating_duration_since(Instant::now());
-        // Whoever is asked late is not to be called late for that.
+        // An upstream must not be marked slow just because it was queried late.
         let patience = left.max(self.settings.deadline / HEAD_START);
         let mut all = true;
         for index in groups.pop_front().unwrap_or_default() {
@@ -542,8 +536,7 @@ impl Inner {
         all
     }
 
-    /// Asks one upstream for a path. One that takes longer than `patience` is noted then, and heard all
-    /// the same.
+    /// Queries one upstream. After `patience`, records a timeout but still waits for the response.
     async fn ask(&self, index: usize, question: Question, patience: Duration) -> Answer {
         let (upstream, begun) = (&self.upstreams[index], Instant::now());
         let name = format!("{}.narinfo", question.hash);
@@ -561,7 +554,7 @@ impl Inner {
         match text {
             Ok(text) => {
                 let parsed = text.map(|text| NarInfo::parse(&text, &question.store_dir));
-                // A field that is not as it should be is still one of a narinfo.
+                // A response with a malformed field is still a narinfo.
                 if let Some(Err(error)) = &parsed
                     && !matches!(error, NarInfoError::Field { .. })
                 {
@@ -584,7 +577,7 @@ impl Inner {
         }
     }
 
-    /// What an upstream says, if it answers the question and a key of the upstream signed it.
+    /// Accepts a narinfo if it matches the query and is signed by one of the upstream's keys.
     fn believed(
         &self,
         index: usize,
@@ -600,7 +593,7 @@ impl Inner {
         let narinfo = match parsed {
             Ok(narinfo) => narinfo,
             Err(error) => {
-                upstream.odd(&format!("the narinfo of {hash} is none: {error}"));
+                upstream.odd(&format!("the narinfo of {hash} is malformed: {error}"));
                 return None;
             }
         };
@@ -632,8 +625,7 @@ impl Inner {
         })
     }
 
-    /// The same path from upstreams that were not tried, asked one after the other until it is what is
-    /// wanted.
+    /// Queries untried upstreams for the same path, in turn, until a result satisfies `is_it`.
     async fn another(
         &self,
         first: &Found,
@@ -652,7 +644,7 @@ impl Inner {
                 asked: Arc::clone(&first.asked),
             };
             let patience = self.settings.deadline;
-            // Whoever is late is noted, and not waited for.
+            // A slow upstream is recorded as failing, then abandoned.
             let answer = timeout(patience * 2, self.ask(index, question, patience)).await;
             if let Ok(Answer::Found(found)) = answer
                 && is_it(&found.info)
@@ -663,7 +655,7 @@ impl Inner {
         None
     }
 
-    /// Notes that the NAR of a path is not what the upstream says, and does not believe it for a while.
+    /// Records that an upstream's NAR does not match its narinfo, and distrusts it for a while.
     fn spoilt(&self, found: &Found, fault: &str) {
         let upstream = &self.upstreams[found.upstream];
         let (url, path) = (&upstream.config.url, &found.info.path);
@@ -672,14 +664,14 @@ impl Inner {
         self.disbelieve(found);
     }
 
-    /// Does not believe for a while that an upstream has a NAR: others may.
+    /// Temporarily skips this upstream for the NAR; others may have it.
     fn disbelieve(&self, found: &Found) {
         let key = (found.upstream, found.info.nar_hash);
         self.state().spoilt.keep(key, (), 1, Instant::now());
     }
 
-    /// Forgets what is remembered of a path whose NAR was not to be had: the next question is asked
-    /// of upstreams again, and of others than those which are not believed.
+    /// Drops the cached hit for a path whose NAR was unavailable, so the next lookup queries the
+    /// remaining trusted upstreams.
     fn forget(&self, cache: &Cache, info: &PathInfo) {
         let mut state = self.state();
         state.known.forget(&(cache.id, *info.path.hash()));
@@ -733,7 +725,7 @@ impl State {
 }
 
 impl Found {
-    /// Memory that it takes, about.
+    /// Approximate memory use in bytes.
     fn weight(&self) -> usize {
         let info = &self.info;
         FOUND_BYTES + info.references.len() * REFERENCE_BYTES + info.other_lines.len()
@@ -749,12 +741,12 @@ impl Upstream {
         self.health.lock().expect("no panic under this lock")
     }
 
-    /// Whether it may be asked now.
+    /// Whether the breaker allows a query now.
     fn admits(&self) -> bool {
         self.health().admits(Instant::now())
     }
 
-    /// Whether what it said it has may be fetched now.
+    /// Whether the breaker allows downloading an advertised NAR now.
     fn admits_download(&self) -> bool {
         let mut health = self.health();
         !health.is_dead() || health.admits(Instant::now())
@@ -764,7 +756,7 @@ impl Upstream {
         self.answered(Health::recovered);
     }
 
-    /// Notes a good answer, and in the log that an outage is over.
+    /// Records a good response, and logs the end of an outage.
     fn answered(&self, note: impl FnOnce(&mut Health)) {
         let mut health = self.health();
         let failing_since = health.failing_since().filter(|_| !health.is_well());
@@ -795,7 +787,7 @@ impl Upstream {
         }
     }
 
-    /// Notes an answer that is none of a binary cache.
+    /// Records a response that does not look like a binary cache's.
     fn strange(&self, fault: &str) {
         self.metrics.errors.inc();
         let mut health = self.health();
@@ -808,22 +800,22 @@ impl Upstream {
         }
     }
 
-    /// Notes what is wrong without making it worse to ask.
+    /// Records an error without affecting the breaker.
     fn odd(&self, fault: &str) {
         self.metrics.errors.inc();
-        tracing::info!(url = %self.config.url, fault, "upstream is not as it should be");
+        tracing::info!(url = %self.config.url, fault, "unexpected upstream behaviour");
     }
 
-    /// Notes a path that no key signed which is configured for it.
+    /// Records a path not signed by any of the upstream's keys.
     fn mistrust(&self, fault: &str) {
         self.metrics.errors.inc();
         if !self.mistrusted.swap(true, Ordering::Relaxed) {
             let url = &self.config.url;
-            tracing::warn!(%url, fault, "upstream is not believed: see its public-keys");
+            tracing::warn!(%url, fault, "upstream narinfo has no trusted signature: see its public-keys");
         }
     }
 
-    /// The caches that it is for and that are not there.
+    /// Caches configured for this upstream that do not exist.
     fn unknown_caches(&self, caches: &Caches) -> Vec<CacheName> {
         let named = self.config.caches.iter();
         let unknown = named.filter(|name| caches.find(name.as_str()).is_none());
@@ -852,7 +844,7 @@ impl Upstream {
     }
 }
 
-/// Asks upstreams for the priorities that are not configured: until they say it, and once a day.
+/// Fetches unconfigured priorities, retrying until successful and then refreshing daily.
 async fn learn_priorities(inner: Arc<Inner>) {
     let mut stop = inner.stop.subscribe();
     let learn = async {
@@ -892,7 +884,7 @@ async fn learn_priority(upstream: &Upstream) -> Option<i32> {
     })
 }
 
-/// Upstreams in the order in which they are asked, those of one priority at once. Pure.
+/// Groups upstreams by priority, in query order. Pure.
 fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usize>> {
     let mut groups: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
     for &index in asked {
@@ -901,32 +893,31 @@ fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usiz
     groups.into_values().collect()
 }
 
-/// The priority of an upstream that has not said it.
+/// The priority of an upstream that has not advertised one.
 const PRIORITY_UNKNOWN: i32 = 40;
 const PRIORITIES_EVERY: Duration = Duration::from_secs(24 * 3600);
 const PRIORITIES_AGAIN: Duration = Duration::from_secs(60);
-/// Each group of upstreams is asked alone for this part of the deadline.
+/// Each priority group gets a head start of the deadline divided by this.
 const HEAD_START: u32 = 4;
-/// Paths asked about at a time; beyond, a path is not here.
+/// Concurrent lookups; any more are treated as misses.
 const LOOKUPS_MAX: usize = 1024;
-/// How long upstreams are asked again for a path whose NAR is wanted. None of them is silent for
-/// longer by default.
+/// Timeout of a lookup for a NAR request. Exceeds the default upstream timeout.
 const NAR_LOOKUP_MAX: Duration = Duration::from_secs(20);
-/// How long an answer is given again without asking.
+/// How long a hit is cached.
 const KNOWN_FOR: Duration = Duration::from_secs(600);
 const NARS_KNOWN_FOR: Duration = Duration::from_secs(24 * 3600);
-/// Answers that are remembered, and what they may take, about.
+/// Limits on cached hits: count and approximate bytes.
 const KNOWN_MAX: usize = 16 << 10;
 const KNOWN_BYTES: usize = 32 << 20;
-/// What an answer takes, about, and each of its references.
+/// Approximate bytes per hit and per reference.
 const FOUND_BYTES: usize = 1 << 10;
 const REFERENCE_BYTES: usize = 128;
 const ABSENT_MAX: usize = 64 << 10;
-/// How long an upstream is not believed to have a NAR that it gave wrong, or not at all, at most:
-/// otherwise as long as it is remembered that nobody has a path.
+/// Cap on how long an upstream is skipped for a wrong or missing NAR; below it, the negative TTL
+/// applies.
 const SPOILT_MAX_FOR: Duration = Duration::from_secs(600);
 const SPOILT_MAX: usize = 4096;
-/// How long a peer is not asked again.
+/// How long an unhelpful peer is skipped.
 const UNHELPFUL_FOR: Duration = Duration::from_secs(300);
 const UNHELPFUL_MAX: usize = 4096;
 
@@ -934,7 +925,7 @@ const UNHELPFUL_MAX: usize = 4096;
 mod tests {
     use super::*;
 
-    /// S8: by priority, and those of one at once.
+    /// S8: upstreams are queried by priority, equal priorities in parallel.
     #[test]
     fn s8_upstreams_are_asked_by_priority_and_equal_ones_at_once() {
         let priorities = [40, 10, 40, -1, 50];

@@ -1,5 +1,5 @@
-//! Files of the web, read by whoever imports a binary cache: as upstreams are, but from one thread that
-//! may block, and with nobody who waits for an answer.
+//! HTTP downloads for importing a binary cache. Uses the upstream client, but from a blocking
+//! thread and with no Nix client waiting.
 //!
 //! ```no_run
 //! use std::io::Read;
@@ -30,29 +30,29 @@ use url::Url;
 
 use crate::upstream::client::{Client, FetchError, Resume};
 
-/// Asks servers of the web. Cheap to clone; clones share connections.
+/// An HTTP client. Cheap to clone; clones share connections.
 #[derive(Clone)]
 pub struct Web {
     client: Client,
 }
 
-/// Why a file of the web cannot be read.
+/// Why a download failed.
 #[derive(Debug, Error)]
 #[error(transparent)]
 pub struct WebError(#[from] FetchError);
 
 impl Web {
-    /// A client that trusts the certificates of the machine, which it reads.
+    /// Loads the system's root certificates and creates a client.
     pub fn new() -> Web {
         Web {
             client: Client::new(SILENCE_MAX, SILENCE_MAX),
         }
     }
 
-    /// A file of at most `len_max` bytes; `None` if it is not there. Tried again when the server or the
-    /// way to it fails.
+    /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and
+    /// network errors.
     ///
-    /// **Errors**: of the last attempt.
+    /// **Errors**: the last attempt's error.
     pub async fn small(&self, url: &Url, len_max: usize) -> Result<Option<Bytes>, WebError> {
         let mut failures = 0;
         loop {
@@ -63,9 +63,9 @@ impl Web {
         }
     }
 
-    /// A file of any length, which is asked for when it is read. A download that breaks is resumed.
+    /// Opens a file of any length, requested on first read. Interrupted downloads are resumed.
     ///
-    /// To be read on a thread that may block, while the runtime runs that this is called on.
+    /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn open(&self, url: &Url) -> WebFile {
         WebFile {
             client: self.client.clone(),
@@ -90,15 +90,14 @@ impl Debug for Web {
     }
 }
 
-/// A file of the web that is being read.
+/// A download being read.
 pub struct WebFile {
     client: Client,
     url: Url,
     runtime: Handle,
-    /// What has been read.
     resume: Resume,
     body: Option<Incoming>,
-    /// What came and has not been read.
+    /// Bytes received but not yet read.
     piece: Bytes,
 }
 
@@ -117,7 +116,7 @@ impl Read for WebFile {
 }
 
 impl WebFile {
-    /// The next bytes; none at the end of the file.
+    /// The next bytes; empty at the end of the file.
     async fn next(&mut self) -> Result<Bytes, FetchError> {
         let mut failures = 0;
         loop {
@@ -152,7 +151,7 @@ impl WebFile {
     }
 }
 
-/// Whether to try again after a failure; waits before it says yes.
+/// Whether to retry after a failure. Backs off before returning true.
 async fn again(error: &FetchError, failures: &mut u32) -> bool {
     *failures += 1;
     if !error.is_passing() || *failures > RETRIES_MAX {
@@ -162,8 +161,8 @@ async fn again(error: &FetchError, failures: &mut u32) -> bool {
     true
 }
 
-/// For a connection, and for anything to come over it.
+/// Connect and read timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Of failures in a row.
+/// Most consecutive retries.
 const RETRIES_MAX: u32 = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(125);

@@ -1,7 +1,7 @@
-//! Background work under one contract.
+//! Background workers.
 //!
-//! A worker does one bounded piece of work at a time and says when it wants to do the next. A
-//! failure is logged and tried again, each time later; it never ends the worker.
+//! A worker runs one bounded step at a time and returns the delay until the next. A failed step is
+//! logged and retried with backoff; it never ends the worker.
 
 use std::error::Error;
 use std::time::Duration;
@@ -12,17 +12,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::http::error::chain;
 
-/// Something the node does by itself.
+/// A recurring background task.
 pub(crate) trait Worker: Send + 'static {
     /// For the log.
     const NAME: &'static str;
-    /// Why a piece of work failed.
     type Error: Error + Send + Sync + 'static;
 
-    /// Does one piece of work, and returns how long to rest. Always run to its end.
+    /// Runs one step and returns how long to sleep. Always run to completion.
     fn step(&mut self) -> impl Future<Output = Result<Duration, Self::Error>> + Send;
 
-    /// Ends a rest early. Dropped when the rest is over.
+    /// Resolves to end a sleep early. Dropped when the sleep ends.
     fn woken(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -35,7 +34,7 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// No workers yet; those to come run until `stop` turns true.
+    /// An empty set whose workers run until `stop` turns true.
     pub(crate) fn new(stop: watch::Receiver<bool>) -> Workers {
         Workers {
             tasks: JoinSet::new(),
@@ -43,12 +42,11 @@ impl Workers {
         }
     }
 
-    /// Starts a worker.
     pub(crate) fn spawn<W: Worker>(&mut self, worker: W) {
         self.tasks.spawn(run(worker, self.stop.clone()));
     }
 
-    /// Waits for the pieces of work under way, up to `patience`.
+    /// Waits up to `patience` for running steps.
     pub(crate) async fn finish(mut self, patience: Duration) {
         let all = async {
             while let Some(done) = self.tasks.join_next().await {
@@ -109,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_tried_again_ever_later() {
+    fn backoff_is_exponential_and_capped() {
         let seconds = |failures| backoff(failures).as_secs();
         assert_eq!(
             [1, 2, 3, 9, 10, 1000].map(seconds),

@@ -1,4 +1,4 @@
-//! Any body of a request to the API is an error, or reads the same after it was written.
+//! Every API request body is either rejected or round-trips.
 //!
 //! In `node/`: `cargo +nightly fuzz run api_bodies`.
 

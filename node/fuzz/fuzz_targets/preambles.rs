@@ -1,4 +1,4 @@
-//! What a client of attic says of a path is an error, or a path whose narinfo can be read.
+//! An attic client's upload preamble is either rejected or yields a parsable narinfo.
 //!
 //! In `node/`: `cargo +nightly fuzz run preambles`.
 

@@ -1,4 +1,4 @@
-//! No text is a token that nobody signed, and what a token gives survives the way through one.
+//! Unsigned text never verifies as a token, and rights round-trip through a token.
 //!
 //! In `node/`: `cargo +nightly fuzz run tokens`.
 

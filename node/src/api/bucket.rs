@@ -13,19 +13,19 @@ pub struct BucketView {
     pub name: String,
     /// Whether this node makes paths durable there.
     pub writes: bool,
-    /// Whether it answers.
+    /// Whether the bucket responds.
     pub reachable: bool,
-    /// The last error, in words.
+    /// The last error message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
-    /// Since when every request has failed.
+    /// Start of the current run of failed requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_since: Option<u64>,
     /// Chunks and manifests that are known to be there.
     pub objects: u64,
-    /// Packs of which something is known to be damaged.
+    /// Packs with known damage.
     pub damaged: u64,
-    /// Paths of the cluster that no node has made durable yet, as far as this one knows.
+    /// Cluster paths not yet known to be durable.
     pub waiting: u64,
     /// Records of paths that this node made durable since the start.
     pub written: u64,
@@ -42,21 +42,21 @@ pub struct BucketView {
 /// Requests to a bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketRequests {
-    /// That write an object.
+    /// Object writes.
     pub put: u64,
-    /// That read one, or a part.
+    /// Full or partial object reads.
     pub get: u64,
-    /// That ask for a length.
+    /// Object length queries.
     pub head: u64,
-    /// That ask for a page of a listing.
+    /// Listing pages.
     pub list: u64,
-    /// That delete an object.
+    /// Object deletions.
     pub delete: u64,
     /// Bytes written.
     pub sent_bytes: u64,
     /// Bytes read.
     pub received_bytes: u64,
-    /// Of all of them, how many the server put off.
+    /// Requests of any kind that the server throttled.
     pub throttled: u64,
 }
 
@@ -64,9 +64,9 @@ pub struct BucketRequests {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DurableRequest {
-    /// In which cache.
+    /// The cache.
     pub cache: CacheName,
-    /// Which paths; at most [`DURABLE_PATHS_MAX`].
+    /// The paths; at most [`DURABLE_PATHS_MAX`].
     pub paths: Vec<StorePathHash>,
     /// How long to wait.
     pub timeout_seconds: u64,
@@ -75,65 +75,66 @@ pub struct DurableRequest {
 /// Most paths of a [`DurableRequest`].
 pub const DURABLE_PATHS_MAX: usize = 1000;
 
-/// What became of a [`DurableRequest`].
+/// Result of a [`DurableRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurableReply {
-    /// Paths that are not durable yet: those, too, that the bucket has, if it lacks what opens their cache.
+    /// Paths not yet durable. Includes uploaded paths while the bucket lacks the key to their
+    /// cache.
     pub left: Vec<StorePathHash>,
-    /// What keeps this node from making them durable, if it knows.
+    /// Why this node cannot make them durable, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
 }
 
-/// Deletes from the bucket what nothing needs. Only keepers can.
+/// Deletes unreferenced data from the bucket. Keepers only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CollectRequest {
-    /// Say what would go and change nothing.
+    /// Report the outcome without changing anything.
     #[serde(default)]
     pub dry_run: bool,
-    /// Let more than a fifth of all packs go at once.
+    /// Allow deleting more than a fifth of all packs at once.
     #[serde(default)]
     pub force: bool,
 }
 
-/// Some packs.
+/// Count and size of a set of packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Packs {
-    /// How many.
+    /// Number of packs.
     pub count: u64,
-    /// Their bytes.
+    /// Total size.
     pub bytes: u64,
 }
 
-/// What a [`CollectRequest`] found and did.
+/// Result of a [`CollectRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectReply {
-    /// Whether nothing was to be changed.
+    /// Whether this was a dry run.
     pub dry_run: bool,
-    /// Packs of the bucket, before.
+    /// Packs in the bucket before the run.
     pub packs: Packs,
-    /// Those that nothing needs.
+    /// Unreferenced packs.
     pub going: Packs,
-    /// Of these, those that were seen to be so for less than `s3.grace`.
+    /// Packs seen unreferenced for less than `s3.grace`.
     pub in_grace: Packs,
-    /// Those that were deleted.
+    /// Deleted packs.
     pub deleted: Packs,
-    /// Packs that were about to go and are needed again.
+    /// Packs due for deletion that are referenced again.
     pub saved: u64,
-    /// Packs of which it is not known here whether something needs them.
+    /// Packs for which this node cannot determine references.
     pub unknown: u64,
-    /// Packs that nothing ever named and that are younger than two days.
+    /// Never-referenced packs younger than two days.
     pub young: u64,
-    /// Packs of which less than half is needed, or that are small.
+    /// Packs that are small or less than half live.
     pub sparse: u64,
-    /// Paths that were written anew, without some of these packs: the next runs delete them.
+    /// Paths rewritten out of sparse packs, which later runs delete.
     #[serde(default)]
     pub rewritten: u64,
-    /// Paths of which the bucket has lost packs, and that were written again.
+    /// Paths uploaded again because the bucket lost their packs.
     #[serde(default)]
     pub healed: u64,
-    /// Why nothing was condemned; empty if nothing spoke against it.
+    /// Reasons that prevented condemning packs, if any.
     pub stops: Vec<String>,
     /// See [`BucketCheck::keeps_versions`].
     #[serde(default)]
@@ -142,42 +143,42 @@ pub struct CollectReply {
     pub millis: u64,
 }
 
-/// Makes this node a cluster's, from what the bucket has of it.
+/// Restores a cluster onto this node from the bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RebuildRequest {
     /// The cluster's key, in its text form.
     pub cluster_key: String,
-    /// Which cluster, where the key has founded several.
+    /// The cluster to restore, if the key has founded several.
     #[serde(default)]
     pub cluster: Option<String>,
 }
 
-/// What was found in the bucket.
+/// Result of a rebuild.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebuildReply {
     /// The cluster.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// What people call it.
+    /// The cluster's display name.
     pub name: String,
     /// Logs of members that were found.
     pub logs: u64,
     /// Segments and entries that were damaged.
     pub refused: u64,
-    /// Segments of logs that come after others that are missing: what they say is lost.
+    /// Log segments that follow a gap; their records are lost.
     #[serde(default)]
     pub left_out: u64,
-    /// Private caches that nothing in the bucket opens.
+    /// Private caches whose key is not in the bucket.
     #[serde(default)]
     pub unopened: u64,
-    /// Caches of this node that go by another name now.
+    /// Local caches that were renamed.
     #[serde(default)]
     pub renamed: Vec<super::RenamedCache>,
-    /// Caches of this node, without paths, that made way.
+    /// Empty local caches that were replaced.
     #[serde(default)]
     pub dropped: Vec<CacheName>,
-    /// Its caches, ordered by name.
+    /// The cluster's caches, ordered by name.
     pub caches: Vec<RebuiltCache>,
 }
 
@@ -188,7 +189,7 @@ pub struct RebuiltCache {
     pub name: CacheName,
     /// The key that its paths are signed with.
     pub public_key: String,
-    /// Where Nix finds it.
+    /// The substituter URL for Nix.
     pub substituter: String,
     /// Paths whose NARs are in the bucket.
     pub paths: u64,
@@ -196,35 +197,36 @@ pub struct RebuiltCache {
     pub lost: u64,
 }
 
-/// What a server was found to guarantee.
+/// Result of testing a bucket server's guarantees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketCheck {
     /// `s3://<bucket>/<prefix>`.
     pub name: String,
-    /// Whether it keeps all that is relied on.
+    /// Whether all required guarantees hold.
     pub holds: bool,
-    /// Whether it answered everything.
+    /// Whether the server answered every request.
     #[serde(default)]
     pub answered: bool,
-    /// What was tried.
+    /// The individual checks.
     pub steps: Vec<BucketCheckStep>,
-    /// What could not be cleared away.
+    /// Test data that could not be cleaned up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_behind: Option<String>,
-    /// Whether it keeps old versions: what is deleted takes space until a life-cycle rule removes it.
+    /// Whether the bucket is versioned, so deleted objects take space until a lifecycle rule
+    /// removes them.
     #[serde(default)]
     pub keeps_versions: bool,
 }
 
-/// One thing that was tried.
+/// One check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketCheckStep {
-    /// What should be so.
+    /// The guarantee under test.
     pub guarantee: String,
-    /// How often it was tried.
+    /// Number of attempts.
     pub tries: u32,
-    /// Whether it was so each time.
+    /// Whether the guarantee held on every attempt.
     pub holds: bool,
-    /// What was found, in words.
+    /// Description of the observed behaviour.
     pub found: String,
 }

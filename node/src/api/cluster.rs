@@ -1,4 +1,4 @@
-//! What the admin API says about the cluster a node belongs to.
+//! Admin API types for the node's cluster.
 //!
 //! ```text
 //! GET    cluster                          -> ClusterView    404 in none
@@ -22,11 +22,11 @@
 //! | 404 | `NoSuchPeer` | no member of the cluster has this id |
 //! | 409 | `InCluster` | this node is in a cluster already |
 //! | 409 | `HoldsClusterKey` | to leave would delete the cluster key |
-//! | 410 | `TicketExpired` | the ticket's time is over |
+//! | 410 | `TicketExpired` | the ticket has expired |
 //! | 410 | `TicketUsedUp` | the ticket admitted as many nodes as it may |
 //! | 504 | `NobodyReached` | no member answered; the message lists the addresses tried |
 //!
-//! Which members have what is never said here: paths are listed per cache.
+//! These routes never report which member holds a path; paths are listed per cache.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
@@ -37,17 +37,17 @@ use serde::{Deserialize, Serialize};
 /// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
 pub use attic_p2p::ids::{ClusterId, NodeId};
 
-/// An object without fields: what there is to say is in the request line and the status.
+/// An empty object, for when the request line and status carry all the information.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Nothing {}
 
-/// Makes a cluster of this node alone. Its public caches become caches of the cluster; private ones
-/// stay this node's own until they are shared.
+/// Creates a cluster with this node as its only member. Public caches become shared; private caches
+/// stay local until shared explicitly.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterInit {
-    /// What people call it: 1 to 64 of `[0-9A-Za-z ._-]`; the host's name when left out.
+    /// Display name: 1 to 64 of `[0-9A-Za-z ._-]`. Defaults to the host name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
@@ -55,27 +55,27 @@ pub struct ClusterInit {
 /// The cluster that [`ClusterInit`] made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMade {
-    /// Names it for ever.
+    /// The cluster's permanent id.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// What people call it.
+    /// The cluster's display name.
     pub name: String,
 }
 
-/// Asks for a ticket. Makes a cluster first when the node is in none.
+/// Requests a ticket, first creating a cluster if the node has none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InviteRequest {
-    /// What the ticket's holder becomes.
+    /// The role granted to the ticket's holder.
     pub role: Role,
     /// Caches it may read, as name patterns with `*`; at most [`PATTERNS_MAX`].
     pub read: Vec<String>,
     /// Caches it may write, likewise.
     pub write: Vec<String>,
-    /// For how long, from now; at least 1.
+    /// Lifetime from now; at least 1.
     pub expires_seconds: u64,
-    /// How many nodes it admits, at least 1. `null`, which must be said, means any number: then
-    /// every member can admit, not only a node that issues tickets.
+    /// How many nodes the ticket admits, at least 1. An explicit `null` means unlimited, and lets
+    /// any member admit the holder, not only an issuer.
     #[serde(deserialize_with = "Option::deserialize")]
     pub uses: Option<u32>,
 }
@@ -83,7 +83,7 @@ pub struct InviteRequest {
 /// A ticket.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteReply {
-    /// Its text, one word. Who has it can join: `Debug` does not show it.
+    /// The ticket, one word. Anyone holding it can join, so `Debug` omits it.
     pub ticket: String,
 }
 
@@ -107,37 +107,37 @@ impl Debug for JoinRequest {
     }
 }
 
-/// The cluster that a ticket is for, be it expired, used up or of a cluster that is gone.
+/// The cluster a ticket is for, even if the ticket is expired or used up, or the cluster is gone.
 ///
-/// **Errors**: why the text is no ticket, as a phrase.
+/// **Errors**: a phrase describing why the text is not a ticket.
 pub fn ticket_cluster(text: &str) -> Result<ClusterId, String> {
     let ticket = text.trim().parse::<Ticket>();
     let cluster = ticket.map(|ticket| ticket.genesis().cluster_id());
     cluster.map_err(|error| error.to_string())
 }
 
-/// What joining brought. Peers come up afterwards; [`PeerView`]s show them.
+/// Result of joining. Peers connect afterwards; [`PeerView`]s show them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReply {
     /// The cluster.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// What people call it.
+    /// The cluster's display name.
     pub name: String,
     /// The member that let this node in.
     #[serde(with = "text")]
     pub admitted_by: NodeId,
     /// Its caches that this node may read, ordered by name.
     pub caches: Vec<JoinedCache>,
-    /// Caches of this node that had paths and the name of one of the cluster's. Not those that were
-    /// this one of the cluster's before this node left it.
+    /// Non-empty local caches renamed because a cluster cache has their name. Excludes caches that
+    /// were that same cluster cache before this node left.
     pub renamed: Vec<RenamedCache>,
-    /// Caches of this node that had no paths and gave way to one of the cluster's.
+    /// Empty local caches that a cluster cache replaced.
     pub dropped: Vec<CacheName>,
-    /// Whether the node's id is another now: the one before was revoked, which is for ever.
+    /// Whether the node has a new id because its old id was permanently revoked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_identity: bool,
-    /// Whether not all came in time that a member has: there may be more caches, and other keys.
+    /// Whether the initial sync timed out, so caches and keys may be missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
 }
@@ -147,38 +147,38 @@ pub struct JoinReply {
 pub struct JoinedCache {
     /// Its name on this node.
     pub name: CacheName,
-    /// The name it was made under, when another cache has that on this node.
+    /// The original name, if that name is taken on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founded_as: Option<CacheName>,
     /// Key that its paths are signed with, `name:base64`.
     pub public_key: String,
-    /// Keys used before that are still good, the newest first.
+    /// Previous keys that are still valid, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub old_public_keys: Vec<String>,
-    /// URL of it on this node.
+    /// The cache's URL on this node.
     pub substituter: String,
 }
 
-/// A cache that goes by another name now.
+/// A renamed cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenamedCache {
-    /// Its name before.
+    /// The old name.
     pub from: CacheName,
-    /// Its name from now on.
+    /// The new name.
     pub to: CacheName,
 }
 
-/// How to leave.
+/// Options for leaving the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveRequest {
-    /// Whether to leave though the cluster key goes with it.
+    /// Leave even if that deletes the cluster key.
     #[serde(default)]
     pub delete_cluster_key: bool,
 }
 
-/// What leaving did. Paths stay; caches of the cluster stay as local ones, those that another node
-/// made without the key to sign with. They are the cluster's again when this node comes back.
+/// Result of leaving. Paths stay, and shared caches become local; caches created by another node
+/// lose their signing key. They become shared again if this node rejoins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveReply {
     /// NARs that only this node held and another member took over.
@@ -191,30 +191,30 @@ pub struct LeaveReply {
 /// The cluster, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
-    /// Names it for ever.
+    /// The cluster's permanent id.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// What people call it.
+    /// The cluster's display name.
     pub name: String,
     /// This node.
     #[serde(with = "text")]
     pub node: NodeId,
-    /// What it is in the cluster.
+    /// This node's role.
     pub role: Role,
-    /// When its certificate ends; it is renewed long before, when an issuer can be reached.
+    /// When this node's certificate expires. Renewed well ahead if an issuer is reachable.
     pub certificate_expires: u64,
-    /// That this node is out of the cluster, as far as it was told.
+    /// Set if this node has received notice of its revocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<Revoked>,
-    /// Whether nothing counts that this node says, because its log went on in two ways: its data directory was
-    /// copied, or restored while no other node could be asked how far the log goes.
+    /// Whether this node's records are ignored because its log forked: its data directory was
+    /// copied, or restored while no peer could report the log's head.
     #[serde(default, skip_serializing_if = "is_false")]
     pub forked: bool,
-    /// Whether it can make tickets and admit holders of counted ones.
+    /// Whether this node can issue tickets and admit holders of limited-use tickets.
     pub issuer: bool,
     /// Whether its role is [`Role::Keeper`].
     pub keeper: bool,
-    /// Members known, this one included, and those not that left.
+    /// Known members, including this node and excluding members that left.
     pub members: u64,
     /// Members connected now, this one not included.
     pub connected: u64,
@@ -223,11 +223,11 @@ pub struct ClusterView {
     pub addresses: Vec<String>,
     /// Caches that this node may read, ordered by name.
     pub caches: Vec<ClusterCache>,
-    /// Paths in these caches, wherever they lie.
+    /// Paths in these caches, across all nodes.
     pub paths: u64,
-    /// The logs that all of this is folded from.
+    /// The logs this view is folded from.
     pub log: LogUsage,
-    /// The bucket that its nodes share, if this one was told of it.
+    /// The shared bucket, if configured on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<super::bucket::BucketView>,
 }
@@ -237,7 +237,7 @@ pub struct ClusterView {
 pub struct ClusterCache {
     /// Its name on this node.
     pub name: CacheName,
-    /// The name it was made under, when another cache has that on this node.
+    /// The original name, if that name is taken on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founded_as: Option<CacheName>,
     /// Keys that its paths are signed with, the current one first.
@@ -260,87 +260,87 @@ pub struct LogUsage {
     pub bytes: u64,
 }
 
-/// The cluster in a few words, for `status`.
+/// Cluster summary for `status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// What people call it.
+    /// The cluster's display name.
     pub name: String,
-    /// Members known, this one included, and those not that left.
+    /// Known members, including this node and excluding members that left.
     pub members: u64,
     /// Members connected now, this one not included.
     pub connected: u64,
-    /// Nodes kept out now because they misbehaved.
+    /// Nodes currently banned for misbehaviour.
     pub banned: u64,
-    /// Its caches that have another name on this node, because another cache has theirs.
+    /// Shared caches renamed on this node because their name was taken.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renamed: Vec<RenamedCache>,
-    /// When this node's certificate ends.
+    /// When this node's certificate expires.
     pub certificate_expires: u64,
-    /// That this node is out of the cluster, as far as it was told.
+    /// Set if this node has received notice of its revocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<Revoked>,
-    /// Whether nothing counts that this node says, because its log went on in two ways: its data directory was
-    /// copied, or restored while no other node could be asked how far the log goes.
+    /// Whether this node's records are ignored because its log forked: its data directory was
+    /// copied, or restored while no peer could report the log's head.
     #[serde(default, skip_serializing_if = "is_false")]
     pub forked: bool,
-    /// Paths that were pushed here and that the cluster cannot be told of, for they have too many
-    /// references, as far as that was tried: this node alone serves them.
+    /// Paths pushed here whose announcement failed because they have too many references. Only this
+    /// node serves them.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub untold_paths: u64,
 }
 
-/// How a node knows that it was revoked.
+/// Evidence that this node was revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revoked {
-    /// When, by a revocation that the cluster's key signed and that is here: a proof. Without one,
-    /// what others say may be a lie.
+    /// Time of the revocation signed by the cluster key, if this node has it. Without this proof,
+    /// peers' claims may be false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proven_at: Option<u64>,
-    /// Members that were dialled and did not let this node in for that reason, ordered by id.
+    /// Dialled members that refused this node as revoked, ordered by id.
     pub said_by: Vec<Teller>,
 }
 
-/// A member that said something of this node.
+/// A member that reported this node as revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Teller {
-    /// Which node.
+    /// The member's id.
     #[serde(with = "text")]
     pub node: NodeId,
-    /// What it calls itself, if it said.
+    /// The member's self-reported name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
 
-/// What revoking a node did.
+/// Result of revoking a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokeReply {
-    /// Tickets by which it came and that were good for more nodes: they are good for none any more.
+    /// Tickets the node joined with that had uses left and are now withdrawn.
     pub tickets_withdrawn: u64,
-    /// Caches that it made: nobody else can replace their keys.
+    /// Caches the node created. No other node can replace their keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<CacheName>,
 }
 
-/// Another member, or a node that was let in as one and has not said so to everybody yet, or one
-/// that left. A node that was revoked is none any more and not listed.
+/// Another member, an admitted node that has not announced itself yet, or a member that left.
+/// Revoked nodes are not listed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PeerView {
-    /// Which node.
+    /// The peer's id.
     #[serde(with = "text")]
     pub node: NodeId,
-    /// What it calls itself, if it says.
+    /// The peer's self-reported name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Version of its program, if it says.
+    /// The peer's self-reported version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// Multiaddr of the connection, or the last one it was reached at; absent when it never was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Who made the connection; absent when there is none.
+    /// The side that opened the connection; absent if not connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direction: Option<Direction>,
-    /// What it is in the cluster.
+    /// The peer's role.
     pub role: Role,
     /// When its state began.
     pub since: u64,
@@ -351,30 +351,30 @@ pub struct PeerView {
     pub sent_bytes: u64,
     /// Bytes of NARs received from it since this node's start.
     pub received_bytes: u64,
-    /// Segments of any member's log that it has, as far as known, and this node lacks; absent until
-    /// they have compared.
+    /// Log segments of any member that the peer is known to have and this node lacks; absent before
+    /// the first comparison.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind: Option<u64>,
-    /// Segments that this node had and it lacked when they last compared; absent until they have.
+    /// Segments the peer lacked at the last comparison; absent before the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacks: Option<u64>,
-    /// How often it misbehaved and was kept out, less one for each hour since.
+    /// Number of bans, decreasing by one per hour.
     #[serde(default)]
     pub strikes: u32,
-    /// Whether it wrote two logs with one key: nothing it says counts any more.
+    /// Whether the peer wrote two logs with one key, so its records are ignored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub quarantined: bool,
-    /// Whether it said more than `mesh.log-max` of this node: what is beyond is not heard.
+    /// Whether the peer's log exceeds this node's `mesh.log-max`. The excess is ignored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub log_too_long: bool,
-    /// How it stands.
+    /// The peer's state.
     #[serde(flatten)]
     pub state: PeerState,
-    /// When its certificate ends.
+    /// When the peer's certificate expires.
     pub certificate_expires: u64,
 }
 
-/// How another member stands.
+/// The state of another member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum PeerState {
@@ -382,20 +382,20 @@ pub enum PeerState {
     Connected,
     /// Not connected.
     Away {
-        /// What the last attempt to reach it brought, when it failed.
+        /// The error of the last connection attempt, if it failed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
-    /// No member any more: it said so. Listed until its certificate ends.
+    /// Left the cluster. Listed until its certificate expires.
     Left {
-        /// When, as it said.
+        /// The self-reported time of leaving.
         left_at: u64,
     },
-    /// Not talked to for a while, because it misbehaved.
+    /// Temporarily banned for misbehaviour.
     Banned {
-        /// Until when.
+        /// When the ban ends.
         banned_until: u64,
-        /// What it did.
+        /// The reason for the ban.
         reason: String,
     },
 }
@@ -412,7 +412,7 @@ impl PeerState {
     }
 }
 
-/// Who made a connection.
+/// The side that opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Direction {
@@ -422,13 +422,13 @@ pub enum Direction {
     Outbound,
 }
 
-/// What a node is in its cluster.
+/// A node's role in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Reads and writes what its scopes say.
+    /// Reads and writes the caches in its scopes.
     Member,
-    /// Besides, writes what it may read to the shared bucket, and collects the garbage there.
+    /// Also uploads the caches it may read to the shared bucket, and collects garbage there.
     Keeper,
 }
 
@@ -544,7 +544,7 @@ mod tests {
         }
     }
 
-    /// A ticket for any number of nodes is never made by leaving something out.
+    /// Omitting a field must never yield an unlimited ticket.
     #[test]
     fn unlimited_uses_must_be_asked_for() {
         let mut request = json!({

@@ -1,4 +1,4 @@
-//! Tokens for clients: what is asked, and what is answered.
+//! Request and response types for client tokens.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,62 +12,62 @@ pub use crate::auth::token::TokenId;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenCreate {
-    /// Whom it is for: a name for people, by which its tokens can be revoked.
+    /// Human-readable name of the holder; tokens can be revoked by subject.
     pub subject: String,
-    /// Seconds that it is good for.
+    /// Lifetime in seconds.
     pub validity_seconds: u64,
-    /// What it allows.
+    /// The rights granted.
     pub caches: CacheRights,
 }
 
-/// A token that was issued, here alone with its text.
+/// A newly issued token. No other response includes its text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenCreated {
-    /// What a client presents. Whoever has it may do what it allows.
+    /// The bearer token. Anyone holding it has its rights.
     pub token: String,
-    /// What is remembered of it.
+    /// The stored metadata.
     #[serde(flatten)]
     pub view: TokenView,
 }
 
-/// What a node remembers of a token.
+/// The metadata a node stores for a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenView {
-    /// Names it.
+    /// The token's id.
     pub id: TokenId,
-    /// Whom it is for.
+    /// The holder's name.
     pub subject: String,
     /// Seconds since 1970.
     pub issued_at: u64,
     /// Seconds since 1970.
     pub expires_at: u64,
-    /// What it allows.
+    /// The rights granted.
     pub caches: CacheRights,
-    /// Since when it is revoked, in seconds since 1970.
+    /// Time of revocation, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked_at: Option<u64>,
 }
 
-/// What to revoke.
+/// The target of a revocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenRevoke {
     /// The token with this id.
     Id(TokenId),
-    /// All tokens that this subject was given until now, whoever issued them.
+    /// All tokens issued to this subject so far, by any issuer.
     Subject(String),
 }
 
-/// Asks for a token of this node in exchange for one of an identity provider, and issued when that was. Needs
-/// no other token.
+/// Exchanges an identity provider's token for a node token with the same issue time. Needs no other
+/// token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenExchange {
-    /// What the provider issued.
+    /// The provider's token.
     pub token: String,
 }
 
-/// Asks what a token is worth on this node.
+/// Checks a token's validity and rights on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenInspect {
@@ -75,21 +75,21 @@ pub struct TokenInspect {
     pub token: String,
 }
 
-/// What a token is worth on this node.
+/// A token's validity and rights on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenReport {
-    /// Names it, for `revoke`.
+    /// The token's id, for `revoke`.
     pub id: TokenId,
-    /// Why it does not count; absent if it does.
+    /// Why the token is refused; absent if valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused_because: Option<String>,
-    /// Whom it is for.
+    /// The holder's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     /// Seconds since 1970; never, if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<u64>,
-    /// What it says to allow.
+    /// The rights the token claims.
     #[serde(default)]
     pub caches: CacheRights,
 }

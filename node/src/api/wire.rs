@@ -23,7 +23,7 @@ pub const CHUNK_PROOF_LEN: usize = 64;
 const ID_LEN: usize = 32;
 const CHUNK_PROOF_CONTEXT: &str = "attic-node possession of one chunk 1";
 
-/// What precedes each frame in a `chunks` body.
+/// The header before each frame in a `chunks` body.
 ///
 /// **Shape**: id (32 bytes), `raw_len`, `frame_len` (each `u32` little endian).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl ChunkHeader {
         bytes
     }
 
-    /// Reads a header; every 40 bytes are one.
+    /// Parses a header; any 40 bytes are valid.
     pub fn from_bytes(bytes: &[u8; CHUNK_HEADER_LEN]) -> ChunkHeader {
         let mut id = [0; ID_LEN];
         id.copy_from_slice(&bytes[..ID_LEN]);
@@ -89,17 +89,17 @@ pub fn parse_ids(body: &[u8]) -> Result<Vec<ChunkId>, WireError> {
 
 /// A chunk that a client asks about, with the proof that it has the chunk's bytes.
 ///
-/// Who pushes with a token is told that the node has a chunk only if it has it too: ids are no
-/// secrets, and a chunk may belong to a cache that the token does not open. The node makes the same
-/// proof of its own copy, and calls the chunk missing if it has none or the proofs differ.
+/// A client pushing with a token must hold a chunk to find out that the node has it: ids are not
+/// secret, and the chunk may belong to a cache the token cannot read. The node computes the proof
+/// over its own copy, and reports the chunk missing if it has no copy or the proofs differ.
 ///
-/// **Shape**: id (32 bytes), then BLAKE3 of the plain bytes, keyed with what is derived from the
-/// session's challenge (32 bytes).
+/// **Shape**: id (32 bytes), then BLAKE3 of the plain bytes under a key derived from the session's
+/// challenge (32 bytes).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkProof {
-    /// Which chunk.
+    /// The chunk's id.
     pub id: ChunkId,
-    /// Compared in the same time wherever two differ.
+    /// Compared in constant time.
     proof: blake3::Hash,
 }
 
@@ -180,7 +180,7 @@ pub fn commit_body<'a>(
 
 /// Reads the body of a commit: the request and each path's chunk ids.
 ///
-/// **Errors**: any [`WireError`]; the ids must be exactly as many as the paths say.
+/// **Errors**: any [`WireError`]; the number of ids must match the paths' counts.
 pub fn parse_commit(body: &[u8]) -> Result<(CommitRequest, Vec<Vec<ChunkId>>), WireError> {
     let (len, rest) = body.split_first_chunk().ok_or(WireError::Truncated)?;
     let len = usize::try_from(u32_le(*len)).unwrap_or(usize::MAX);
@@ -194,7 +194,7 @@ pub fn parse_commit(body: &[u8]) -> Result<(CommitRequest, Vec<Vec<ChunkId>>), W
     Ok((request, lists))
 }
 
-/// Deals the concatenated ids out to the paths of `request`.
+/// Splits the concatenated ids among the paths of `request`.
 fn deal(request: &CommitRequest, ids: &[ChunkId]) -> Result<Vec<Vec<ChunkId>>, WireError> {
     let mut rest = ids;
     let mut lists = Vec::with_capacity(request.paths.len().min(ids.len() + 1));
@@ -233,7 +233,7 @@ impl Possession {
         HEXLOWER.encode(self.0.finalize().as_bytes())
     }
 
-    /// Whether `proof` is this proof. Takes the same time wherever they differ.
+    /// Whether `proof` matches, compared in constant time.
     pub fn matches(&self, proof: &str) -> bool {
         let mut bytes = [0; 32];
         let decoded = (proof.len() == 64)
@@ -243,10 +243,10 @@ impl Possession {
     }
 }
 
-/// A body that does not have its shape.
+/// A malformed body.
 #[derive(Debug, Error)]
 pub enum WireError {
-    /// The body ends before what it announced.
+    /// The body is shorter than declared.
     #[error("body is truncated")]
     Truncated,
     /// More ids than the paths of a commit need.
@@ -258,7 +258,7 @@ pub enum WireError {
     /// Not a whole number of proofs.
     #[error("{0} bytes are not a whole number of chunk proofs")]
     ProofsLength(usize),
-    /// The bitmap does not fit the question.
+    /// The bitmap's length does not match the request.
     #[error("bitmap of {len} bytes for {count} chunks")]
     BitmapLength {
         /// Its length.

@@ -1,10 +1,10 @@
-//! The tokens that this node issued at its admin's request, and those that it took back. What it gives in
-//! exchange for others' tokens is not noted: anybody who builds there could fill the book.
+//! Tokens this node issued at its admin's request, and tokens it revoked. Exchanged tokens are not
+//! recorded: any build job at the provider could fill the book.
 //!
-//! In a cluster a revocation goes into the node's log as well: see [`App::rights`](crate::app::App::rights)
-//! for where it counts.
+//! In a cluster, a revocation is also written to the node's log; see
+//! [`App::rights`](crate::app::App::rights) for where it applies.
 //!
-//! **Shape** of the file: JSON, one object. It holds no token, only what names one.
+//! **Shape** of the file: one JSON object. It holds token metadata, never a token's text.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,13 +17,13 @@ use crate::api::token::{TokenRevoke, TokenView};
 use crate::auth::token::{Token, TokenId};
 use crate::data_dir::{FileError, Secrecy, read_file, replace_file};
 
-/// Changes block on the disk; asking does not.
+/// Writes block on the disk; reads do not.
 pub(crate) struct TokenBook {
     file: PathBuf,
-    /// Why the file could not be read as a book. Then nobody knows which tokens were revoked.
+    /// Why the file could not be parsed. If set, the revocations are unknown.
     damage: Option<String>,
     pages: RwLock<Arc<Pages>>,
-    /// Held while the file changes; whoever holds it may replace the pages.
+    /// Held while writing the file and replacing `pages`.
     writer: Mutex<()>,
 }
 
@@ -32,14 +32,15 @@ pub(crate) struct TokenBook {
 struct Pages {
     /// In the order in which they were issued.
     issued: Vec<TokenView>,
-    /// What is revoked, and since when, in seconds since 1970.
+    /// Revocation times, in seconds since 1970.
     revoked: BTreeMap<TokenId, u64>,
 }
 
 impl TokenBook {
-    /// Reads the book in `file`; there need not be any. With one that is damaged every token passes for revoked.
+    /// Reads the book in `file`, which may be missing. If it is damaged, every token is treated as
+    /// revoked.
     ///
-    /// **Errors**: the system keeps it from being read.
+    /// **Errors**: I/O errors.
     pub(crate) fn open(file: PathBuf) -> Result<TokenBook, BookError> {
         let read = match read_file(&file) {
             Ok(text) => serde_json::from_str(&text).map_err(|error| error.to_string()),
@@ -51,7 +52,7 @@ impl TokenBook {
             Ok(pages) => (pages, None),
             Err(damage) => {
                 let error = damaged(&file, &damage);
-                tracing::error!(%error, "no token counts but the admin's");
+                tracing::error!(%error, "refusing all tokens except the admin token");
                 (Pages::default(), Some(damage))
             }
         };
@@ -63,7 +64,7 @@ impl TokenBook {
         })
     }
 
-    /// Notes a token that is about to be handed out. Those that have expired at `now` are forgotten.
+    /// Records a token before it is handed out, and drops tokens expired at `now`.
     ///
     /// **Errors**: the book cannot be written, or is full; then the token must not be handed out.
     pub(crate) fn issue(&self, token: TokenView, now: u64) -> Result<(), BookError> {
@@ -77,7 +78,7 @@ impl TokenBook {
         })
     }
 
-    /// Revokes one token, or all of a subject until `now`.
+    /// Revokes one token, or all tokens issued to a subject up to `now`.
     ///
     /// **Errors**: the book cannot be written, or is full; nothing is revoked then.
     pub(crate) fn revoke(&self, what: &TokenRevoke, now: u64) -> Result<(), BookError> {
@@ -103,7 +104,7 @@ impl TokenBook {
         self.pages().revoked.get(&mark_of_subject(subject)).copied()
     }
 
-    /// The tokens issued here that have not expired at `now`, with those that were revoked.
+    /// Tokens issued here and unexpired at `now`, including revoked ones.
     pub(crate) fn list(&self, now: u64) -> Vec<TokenView> {
         let pages = self.pages();
         let mut tokens = pages.issued.clone();
@@ -116,7 +117,7 @@ impl TokenBook {
         tokens
     }
 
-    /// All that is revoked here.
+    /// All local revocations.
     pub(crate) fn revoked(&self) -> Vec<(TokenId, u64)> {
         let pages = self.pages();
         pages
@@ -142,25 +143,25 @@ impl TokenBook {
         Ok(())
     }
 
-    /// The pages now. Never waits for a change.
+    /// The current snapshot. Never waits for a writer.
     fn pages(&self) -> Arc<Pages> {
         Arc::clone(&self.pages.read().expect("no panic under this lock"))
     }
 }
 
-/// What a revocation of `token` may name: the token, or whom it was made for.
+/// The ids under which `token` can be revoked: its own and its subject's.
 pub(crate) fn marks_of(token: &Token) -> impl Iterator<Item = TokenId> {
     let subject = token.subject.as_deref().map(mark_of_subject);
     [token.id].into_iter().chain(subject)
 }
 
-/// Whether a revocation of `mark`, one of the token's, from `at` on is one of it: a subject may be given
-/// another token afterwards.
+/// Whether revoking `mark` at time `at` covers `token`. Revoking a subject does not cover tokens
+/// issued later.
 pub(crate) fn counts_for(token: &Token, mark: TokenId, at: u64) -> bool {
     mark == token.id || token.issued_at.is_none_or(|issued_at| issued_at <= at)
 }
 
-/// What names something that is revoked, in the book and in logs.
+/// The id of a revocation's target, in the book and in logs.
 fn mark_of(what: &TokenRevoke) -> TokenId {
     match what {
         TokenRevoke::Id(id) => *id,
@@ -168,7 +169,7 @@ fn mark_of(what: &TokenRevoke) -> TokenId {
     }
 }
 
-/// What names a subject that is revoked.
+/// The id under which a subject is revoked.
 pub(crate) fn mark_of_subject(subject: &str) -> TokenId {
     let hash = blake3::derive_key("attic-node subject of tokens 1", subject.as_bytes());
     TokenId::from_bytes(*hash.first_chunk().expect("16 of 32 bytes"))
@@ -181,7 +182,7 @@ fn damaged(file: &Path, damage: &str) -> BookError {
     }
 }
 
-/// Why the book does not take something.
+/// An error from the token book.
 #[derive(Debug, Error)]
 pub enum BookError {
     /// The file cannot be used.
@@ -189,24 +190,24 @@ pub enum BookError {
     File(#[from] FileError),
     /// The file is damaged.
     #[error(
-        "{} does not say any more which tokens were revoked ({damage}): put back a copy of it, or delete it to \
-         have all count again, and restart the node",
+        "token revocation list {} is damaged ({damage}): restore it from a backup, or delete it \
+         to drop its revocations, then restart the node",
         path.display()
     )]
     Damaged {
-        /// Which.
+        /// The file.
         path: PathBuf,
         /// Why it cannot be read.
         damage: String,
     },
-    /// It has as many entries as it may have.
-    #[error("there are {0} of them already")]
+    /// The entry limit is reached.
+    #[error("the token book already has {0} entries")]
     Full(usize),
 }
 
-/// Most tokens in force that one node issued.
+/// Most unexpired tokens issued by one node.
 const ISSUED_MAX: usize = 16_384;
-/// Most revocations: each may be of a token that never ends.
+/// Most revocations. Any of them may be for a token that never expires.
 const REVOKED_MAX: usize = 65_536;
 
 #[cfg(test)]
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn c12_what_is_revoked_stays_revoked_and_a_subject_can_begin_anew() {
+    fn c12_revocations_persist_and_spare_later_tokens_of_a_subject() {
         let dir = tempfile::tempdir().unwrap();
         let open = || TokenBook::open(dir.path().join("tokens.json")).unwrap();
         let book = open();
@@ -256,9 +257,9 @@ mod tests {
         );
     }
 
-    /// Issuing and revoking wait for the disk. Whoever came with a token meanwhile waited, too.
+    /// Issuing and revoking block on the disk, which must not delay token checks.
     #[test]
-    fn c12_tokens_are_judged_while_the_book_changes() {
+    fn c12_token_checks_do_not_wait_for_writes() {
         let dir = tempfile::tempdir().unwrap();
         let book = Arc::new(TokenBook::open(dir.path().join("tokens.json")).unwrap());
         let asked = Arc::clone(&book);
@@ -273,9 +274,9 @@ mod tests {
         assert_eq!(answer, Some(false));
     }
 
-    /// A node with a damaged book serves, and lets nobody in whom it may have locked out.
+    /// With a damaged book the node still serves, but refuses any token it may have revoked.
     #[test]
-    fn c12_with_a_damaged_book_no_token_counts_and_the_file_stays() {
+    fn c12_a_damaged_book_refuses_all_tokens_and_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("tokens.json");
         for damaged in [&b"{\"issued\": 1}"[..], b"{\"issued\": [], \"rev", b"\xff"] {

@@ -1,9 +1,9 @@
-//! Tokens of identity providers (OpenID Connect), exchanged for short ones of this node.
+//! Exchanges OpenID Connect tokens for short-lived node tokens.
 //!
-//! A build service can prove who it is to anybody: it gets a token from its provider, made for one audience,
-//! that says which repository it builds and the like. What such a token is worth here, the configuration
-//! says. Keys of a provider are fetched when a token names one that is not known, and at most every
-//! [`FETCH_PAUSE`]: so a rotation is noticed with the first token after it.
+//! A build service gets a token from its provider, bound to one audience, with claims like the
+//! repository being built. The configuration maps these claims to rights. A provider's keys are
+//! fetched when a token names an unknown key, at most every [`FETCH_PAUSE`], so the first token
+//! after a rotation triggers a refresh.
 
 use std::time::Duration;
 
@@ -27,13 +27,13 @@ use crate::upstream::client::{Client, FetchError};
 /// The identity providers that are configured.
 pub(crate) struct Providers {
     providers: Vec<Provider>,
-    /// Made when it is needed first: that reads the certificates of the machine.
+    /// Created lazily, because that reads the system's certificates.
     client: OnceCell<Client>,
 }
 
 struct Provider {
     config: OidcConfig,
-    /// Held while they are fetched.
+    /// Locked during a fetch.
     keys: Mutex<Keys>,
 }
 
@@ -43,27 +43,27 @@ struct Keys {
     fetched_at: Option<Instant>,
 }
 
-/// What a token of a provider is worth.
+/// The identity and rights a provider's token grants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Standing {
     pub(crate) subject: String,
-    /// When the provider said so, in seconds since 1970; long ago, if it does not say.
+    /// Seconds since 1970; 0 if the token has no `iat`.
     pub(crate) issued_at: u64,
     pub(crate) caches: CacheRights,
 }
 
-/// Why a token of a provider is worth nothing. For the log: who presents it learns no more than that.
+/// Why a provider's token was refused. Logged, but not disclosed to the caller.
 #[derive(Debug, Error)]
 pub(crate) enum OidcError {
-    #[error("no provider is configured that is called so")]
+    #[error("no provider is configured for this issuer")]
     Issuer,
     #[error(transparent)]
     Token(#[from] TokenError),
-    #[error("claim {0} is not as it must be")]
+    #[error("claim {0} does not match")]
     Claim(String),
-    #[error("fetch its keys")]
+    #[error("fetch provider keys")]
     Fetch(#[from] FetchError),
-    #[error("what it publishes cannot be read")]
+    #[error("invalid discovery document or key set")]
     Published,
 }
 
@@ -79,10 +79,10 @@ impl Providers {
         }
     }
 
-    /// What a token gives by the first table whose provider issued it and whose claims it has. Dropping the
-    /// future abandons it.
+    /// Verifies a token against the first table matching its issuer and claims. Dropping the future
+    /// cancels the check.
     ///
-    /// **Errors**: why the last one that was looked at does not let it in.
+    /// **Errors**: the refusal from the last table tried.
     pub(crate) async fn judge(&self, token: &str) -> Result<Standing, OidcError> {
         let issuer = issuer_of(token).ok_or(TokenError::Malformed)?;
         let mut refused = OidcError::Issuer;
@@ -143,7 +143,7 @@ impl Provider {
         if since.is_none_or(|since| since > FETCH_PAUSE) {
             // A key that was withdrawn must not outlive a failure.
             keys.set.clear();
-            // Also when it fails: whoever asks must not make this node ask without end.
+            // Set even if the fetch fails, so callers cannot trigger unlimited fetches.
             keys.fetched_at = Some(Instant::now());
             keys.set = self.fetch(client).await?;
         }
@@ -193,7 +193,7 @@ async fn published<T: DeserializeOwned>(client: &Client, url: &Url) -> Result<T,
     serde_json::from_slice(&text).map_err(|_| OidcError::Published)
 }
 
-/// Whether a claim is there and like this; of a list, whether one item is.
+/// Whether a claim matches the glob `like`; for a list, whether any item does.
 fn has(claims: &Map<String, Value>, name: &str, like: &str) -> bool {
     let fits = |value: &Value| match value {
         Value::String(text) => glob(like.as_bytes(), text.as_bytes()),
@@ -206,7 +206,7 @@ fn has(claims: &Map<String, Value>, name: &str, like: &str) -> bool {
     }
 }
 
-/// With keys that a provider publishes: no secret is one.
+/// Asymmetric only: a published key cannot be a shared secret.
 const ALGORITHMS: &[Algorithm] = &[
     Algorithm::RS256,
     Algorithm::RS384,
@@ -216,9 +216,9 @@ const ALGORITHMS: &[Algorithm] = &[
     Algorithm::ES384,
     Algorithm::EdDSA,
 ];
-/// For how long keys count that a provider may have withdrawn.
+/// How long keys are cached, and so how long a withdrawn key stays valid.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(300);
-/// Between two looks at the keys of a provider.
+/// Minimum time between fetches of a provider's keys.
 const FETCH_PAUSE: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(10);
 const PUBLISHED_LEN_MAX: usize = 1 << 20;

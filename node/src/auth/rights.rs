@@ -1,4 +1,4 @@
-//! What the holder of a token may do, cache by cache: the claim of attic's tokens. Pure.
+//! Per-cache rights of a token, in attic's claim format. Pure.
 
 use std::fmt::{Formatter, Result as FmtResult};
 
@@ -7,37 +7,37 @@ use attic_store::CacheName;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// What may be done with one cache. None of these implies another.
+/// Rights on one cache. No right implies another.
 ///
-/// **Shape** in a token: `{"r":1,"w":1}`; what is not there, or 0, may not be done.
+/// **Shape** in a token: `{"r":1,"w":1}`; an absent or 0 flag denies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rights {
-    /// To read it.
+    /// Read the cache.
     #[serde(rename = "r", with = "flag", skip_serializing_if = "is_off")]
     pub pull: bool,
-    /// To put paths into it.
+    /// Add paths.
     #[serde(rename = "w", with = "flag", skip_serializing_if = "is_off")]
     pub push: bool,
-    /// To take paths out of it.
+    /// Remove paths.
     #[serde(rename = "d", with = "flag", skip_serializing_if = "is_off")]
     pub delete: bool,
-    /// To make it.
+    /// Create the cache.
     #[serde(rename = "cc", with = "flag", skip_serializing_if = "is_off")]
     pub create: bool,
-    /// To change its settings, but for how long it keeps paths.
+    /// Change settings other than retention.
     #[serde(rename = "cr", with = "flag", skip_serializing_if = "is_off")]
     pub configure: bool,
-    /// To say how long it keeps paths.
+    /// Change retention.
     #[serde(rename = "cq", with = "flag", skip_serializing_if = "is_off")]
     pub configure_retention: bool,
-    /// To end it.
+    /// Destroy the cache.
     #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_off")]
     pub destroy: bool,
 }
 
 impl Rights {
-    /// Everything.
+    /// All rights.
     pub const ALL: Rights = Rights {
         pull: true,
         push: true,
@@ -48,7 +48,7 @@ impl Rights {
         destroy: true,
     };
 
-    /// Nothing.
+    /// No rights.
     pub const NONE: Rights = Rights {
         pull: false,
         push: false,
@@ -59,17 +59,17 @@ impl Rights {
         destroy: false,
     };
 
-    /// Whether there is any.
+    /// Whether any right is granted.
     pub fn is_any(self) -> bool {
         self != Rights::default()
     }
 
-    /// What one of the two allows.
+    /// The union of both sets of rights.
     pub fn or(self, other: Rights) -> Rights {
         self.combined(other, |one, other| one || other)
     }
 
-    /// What both of them allow.
+    /// The intersection of both sets of rights.
     pub fn and(self, other: Rights) -> Rights {
         self.combined(other, |one, other| one && other)
     }
@@ -89,10 +89,9 @@ impl Rights {
 
 /// Rights for caches by name or pattern.
 ///
-/// The entry with the very name of a cache counts, else the first whose pattern stands for it, and no
-/// other: rights of several entries do not add up.
+/// An exact name match applies, else the first matching pattern. Entries are never combined.
 ///
-/// **Shape** in a token: a map from pattern to [`Rights`], whose order means something; at most
+/// **Shape** in a token: an ordered map from pattern to [`Rights`]; at most
 /// [`CacheRights::LEN_MAX`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheRights(Vec<(Pattern, Rights)>);
@@ -101,8 +100,8 @@ impl CacheRights {
     /// Most entries.
     pub const LEN_MAX: usize = 256;
 
-    /// Rights such that a cache has those of every entry whose pattern stands for it, as far as one
-    /// pattern lies within another; `None` for too many entries.
+    /// Builds cumulative rights: each pattern also gets the rights of the patterns that contain it.
+    /// `None` for too many entries.
     pub fn adding_up(entries: impl IntoIterator<Item = (Pattern, Rights)>) -> Option<CacheRights> {
         let entries: Vec<_> = entries.into_iter().collect();
         let total = |pattern: &Pattern| {
@@ -114,7 +113,7 @@ impl CacheRights {
             if sorted.iter().any(|(known, _)| known == pattern) {
                 continue;
             }
-            // The narrower one first: the first that fits counts.
+            // Narrower patterns go first, because the first match wins.
             let place = sorted.iter().position(|(known, _)| pattern.within(known));
             let place = place.unwrap_or(sorted.len());
             sorted.insert(place, (pattern.clone(), total(pattern)));
@@ -122,7 +121,7 @@ impl CacheRights {
         (sorted.len() <= CacheRights::LEN_MAX).then_some(CacheRights(sorted))
     }
 
-    /// What may be done with `cache`.
+    /// The rights on `cache`.
     pub fn of(&self, cache: &CacheName) -> Rights {
         let mut entries = self.0.iter();
         let exact = { &mut entries }.find(|(pattern, _)| pattern.as_str() == cache.as_str());
@@ -131,7 +130,7 @@ impl CacheRights {
         entry.map_or(Rights::default(), |(_, rights)| *rights)
     }
 
-    /// The entries, in the order in which they are looked at.
+    /// The entries, in match order.
     pub fn entries(&self) -> &[(Pattern, Rights)] {
         &self.0
     }
@@ -170,12 +169,12 @@ impl<'de> Visitor<'de> for Entries {
     }
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "required by serde")]
 fn is_off(flag: &bool) -> bool {
     !flag
 }
 
-/// A truth value as attic writes it: 1 or 0.
+/// A boolean as attic writes it: 1 or 0.
 mod flag {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -194,7 +193,7 @@ mod flag {
         deserializer: D,
     ) -> Result<bool, D::Error> {
         Ok(match Written::deserialize(deserializer)? {
-            // Anything but 1 is no right.
+            // Only 1 grants the right.
             Written::Number(number) => number == 1,
             Written::Truth(flag) => flag,
         })
@@ -255,7 +254,7 @@ mod tests {
         }
     }
 
-    /// `--pull '*' --push 'team-*'` is to mean both for `team-a`, whatever the order.
+    /// `--pull '*' --push 'team-*'` grants both on `team-a`, in either order.
     #[test]
     fn rights_that_are_asked_for_add_up() {
         let (pull, push) = (r#"{"r":1}"#, r#"{"w":1}"#);

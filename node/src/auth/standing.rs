@@ -1,4 +1,4 @@
-//! What a caller may do with a cache of this node.
+//! Resolves a caller's rights on a cache of this node.
 
 use std::sync::Arc;
 
@@ -15,15 +15,14 @@ use crate::clock::unix_now;
 use crate::mesh::Mesh;
 
 impl App {
-    /// What `caller` may do with the cache called `name`, whether there is one or not. A public cache may be
-    /// read by anybody, which this does not say.
+    /// The rights of `caller` on the cache `name`, whether or not it exists. Does not include
+    /// anonymous read access to public caches.
     ///
-    /// A token of another member of the cluster gives what that member has: it reads what its issuer may
-    /// read, writes what that may write, and settles nothing. It counts for caches of the cluster that go by
-    /// the name here that they go by there.
+    /// A token from another member is limited to that member's read and write access, and grants no
+    /// administrative rights. It applies only to shared caches that were not renamed here.
     ///
-    /// A token does not count any more when this node or its issuer revoked it, or a member that may write
-    /// caches of this name; and one of another member not when that has left.
+    /// A token is invalid once revoked by this node, its issuer, or a member that may write this
+    /// cache name. Another member's token also becomes invalid when that member leaves.
     pub(crate) fn rights(&self, caller: &Caller, name: &str) -> Rights {
         let token = match caller {
             Caller::Admin => return Rights::ALL,
@@ -59,15 +58,15 @@ impl App {
         }
     }
 
-    /// Whether anybody whose word may count revoked a token: for the words of a refusal, not to decide.
+    /// Whether any node revoked the token. For error messages only, not for access decisions.
     pub(crate) fn seems_revoked(&self, token: &Token) -> bool {
         let mesh = self.mesh.get();
         let elsewhere = |mesh: Arc<Mesh>| revokers(token, &mesh).next().is_some();
         self.tokens.has_revoked(token) || mesh.is_some_and(elsewhere)
     }
 
-    /// The time, in whole seconds, that a token for `subject` gets which is made `now`: later than what is
-    /// known to have revoked the subject, so that the token is none of those.
+    /// The issue time in seconds for a new token: `now`, or just after the last known revocation of
+    /// `subject`, so that revocation does not cover it.
     pub(crate) fn issue_time(&self, subject: &str, now: u64) -> u64 {
         let here = self.tokens.subject_revoked_at(subject);
         let mesh = self.mesh.get();
@@ -77,8 +76,8 @@ impl App {
         revoked.map_or(now, |at| now.max(at.saturating_add(1)))
     }
 
-    /// The same caller, but a stranger if his token is of a node that is no member: anybody can make a key and
-    /// call himself one.
+    /// Downgrades the caller to a stranger if a non-member issued its token: anyone can generate a
+    /// node key.
     pub(crate) fn vouched(&self, caller: Caller) -> Caller {
         match matches!(&caller, Caller::Holder(token) if !self.heeds(token.issuer)) {
             true => Caller::Stranger(TokenError::UnknownKey),
@@ -86,7 +85,7 @@ impl App {
         }
     }
 
-    /// Whether a token of this issuer can give anything here.
+    /// Whether this node accepts tokens from `issuer`.
     fn heeds(&self, issuer: Issuer) -> bool {
         let Issuer::Node(node) = issuer else {
             return true;
@@ -96,14 +95,14 @@ impl App {
     }
 }
 
-/// Whether a node is in the cluster, with a certificate that is in force.
+/// Whether a node is in the cluster with an unexpired certificate.
 fn is_member(node: NodeId, mesh: &Mesh) -> bool {
     let certificate = mesh.view.member(node);
     let is_over = certificate.is_none_or(|certificate| certificate.not_after.0 <= unix_now());
     !is_over && !mesh.view.is_out(node) && mesh.view.left_at(node).is_none()
 }
 
-/// What another member can let others do with a cache of the cluster.
+/// The rights another member can delegate on a shared cache.
 fn of_issuer(issuer: NodeId, mesh: &Mesh, cache: CacheId) -> Rights {
     if !is_member(issuer, mesh) {
         return Rights::default();
@@ -117,8 +116,8 @@ fn of_issuer(issuer: NodeId, mesh: &Mesh, cache: CacheId) -> Rights {
     }
 }
 
-/// Whether a member revoked a token whose word counts for it: its issuer, or one that could as well take
-/// away what the token puts there, or could if the cluster had the cache.
+/// Whether an authorized member revoked the token: its issuer, or a member that may write the cache
+/// (or its name, if unshared) and so could delete the token's uploads anyway.
 fn is_revoked(token: &Token, mesh: &Mesh, shared: Option<CacheId>, name: &CacheName) -> bool {
     let may_write = |node: NodeId| match shared {
         Some(cache) => mesh.view.may_write(node, cache),
@@ -128,7 +127,7 @@ fn is_revoked(token: &Token, mesh: &Mesh, shared: Option<CacheId>, name: &CacheN
     revokers(token, mesh).any(has_a_say)
 }
 
-/// Members that revoked a token, or its subject after it was issued, whether their word counts or not.
+/// Members, authorized or not, that revoked the token, or its subject after it was issued.
 fn revokers(token: &Token, mesh: &Mesh) -> impl Iterator<Item = NodeId> {
     marks_of(token).flat_map(move |mark| {
         let revokers = mesh.view.token_revokers(&mark).into_iter();

@@ -1,9 +1,8 @@
-//! Tokens: JSON Web Tokens with the claim of attic's, whoever made them.
+//! JSON Web Tokens carrying attic's claim.
 //!
-//! Three kinds count. Those signed with a key that the configuration names (attic's HS256 secrets and
-//! RS256 keys); those that this node issued, signed with its own key; and those of other members of its
-//! cluster, which give no more than their issuer has: what a member may say of a cache in its log, it may
-//! let somebody say here.
+//! Three kinds are accepted: tokens signed with a configured key (attic's HS256 secrets and RS256
+//! keys), tokens signed with this node's key, and tokens from other cluster members. A member can
+//! delegate only the rights it has itself.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
@@ -21,7 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::auth::rights::CacheRights;
 
-/// Names a token without being one: the beginning of the BLAKE3 hash of its text.
+/// A non-secret token identifier: a prefix of the BLAKE3 hash of the token's text.
 ///
 /// **Shape** as text: 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -76,7 +75,7 @@ impl From<TokenId> for String {
     }
 }
 
-/// The text of a token: whoever has it may do what the token says.
+/// The text of a token: a bearer secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct TokenText(String);
@@ -104,7 +103,6 @@ impl Debug for TokenText {
 pub(crate) struct Token {
     pub(crate) id: TokenId,
     pub(crate) text: TokenText,
-    /// Whom it was made for.
     pub(crate) subject: Option<String>,
     /// Seconds since 1970.
     pub(crate) issued_at: Option<u64>,
@@ -114,16 +112,16 @@ pub(crate) struct Token {
     pub(crate) issuer: Issuer,
 }
 
-/// Who signed a token.
+/// The signer of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Issuer {
-    /// Somebody with a key that the configuration names.
+    /// A configured key.
     Configured,
-    /// A node, of whose standing nothing is known yet.
+    /// A node whose membership has not been checked yet.
     Node(NodeId),
 }
 
-/// The claims that mean something here. Others may be there.
+/// The claims this node uses. Others are ignored.
 #[derive(Deserialize)]
 struct Claims {
     sub: Option<String>,
@@ -139,7 +137,7 @@ struct AtticClaim<Caches = CacheRights> {
     caches: Caches,
 }
 
-/// The claims of a token that this node issues. Not a map of its own order: that of the caches counts.
+/// Claims of a token this node issues. Not a JSON map, which would reorder the caches.
 #[derive(Serialize)]
 struct IssuedClaims<'a> {
     iss: String,
@@ -150,17 +148,17 @@ struct IssuedClaims<'a> {
     attic: AtticClaim<&'a CacheRights>,
 }
 
-/// The keys of the configuration, and what their tokens must say.
+/// The configured keys and their validation rules.
 #[derive(Clone, Default)]
 pub(crate) struct TokenKeys {
     keys: Vec<(DecodingKey, Validation)>,
 }
 
 impl TokenKeys {
-    /// Keys in attic's forms, see [`read_key`], for tokens of `issuer`, if one is given, and for one of
-    /// `audiences`, if there are any.
+    /// Parses keys in attic's formats, see [`read_key`]. Tokens must match `issuer` and one of
+    /// `audiences`, if given.
     ///
-    /// **Errors**: the first text that is no key, by its place.
+    /// **Errors**: the first invalid key, with its index.
     pub(crate) fn new(
         texts: &[Zeroizing<String>],
         issuer: Option<&str>,
@@ -179,9 +177,9 @@ impl TokenKeys {
         Ok(TokenKeys { keys })
     }
 
-    /// Reads a token that one of these keys, or a node, signed, and whose time has come and is not over.
+    /// Verifies that a token is signed by one of these keys or by a node, and is currently valid.
     ///
-    /// **Errors**: why it does not count.
+    /// **Errors**: the reason for refusal.
     pub(crate) fn verify(&self, text: &str) -> Result<Token, TokenError> {
         let header = decode_header(text).map_err(|_| TokenError::Malformed)?;
         if header.alg == Algorithm::EdDSA {
@@ -196,7 +194,7 @@ impl TokenKeys {
                 Ok(data) => return Ok(Token::new(text, data.claims, Issuer::Configured)),
                 Err(error) => match reason_of(error.kind()) {
                     TokenError::UnknownKey => {}
-                    // The right key, which no other one will be.
+                    // This key matched, so no other will.
                     other => reason = other,
                 },
             }
@@ -215,13 +213,13 @@ impl Debug for TokenKeys {
 
 impl Token {
     fn new(text: &str, claims: Claims, issuer: Issuer) -> Token {
-        // Whoever writes fractions of seconds means that one.
+        // Fractional seconds are truncated.
         let seconds = |time: f64| time as u64;
         Token {
             id: TokenId::of(text),
             text: text.into(),
             subject: claims.sub,
-            // Attic's own tokens say only from when on they are good.
+            // Attic's tokens have `nbf` but no `iat`.
             issued_at: claims.iat.or(claims.nbf).map(seconds),
             expires_at: claims.exp.map(seconds),
             caches: claims.attic.map(|claim| claim.caches).unwrap_or_default(),
@@ -230,8 +228,8 @@ impl Token {
     }
 }
 
-/// Issues a token in the name of this node: good until `expires_at`, in seconds since 1970, on every
-/// node of its cluster.
+/// Issues a token signed by this node, valid across its cluster until `expires_at`, in seconds
+/// since 1970.
 pub(crate) fn issue(
     identity: &Identity,
     subject: &str,
@@ -255,10 +253,10 @@ pub(crate) fn issue(
 
 /// The key cannot sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("this node's key signs no tokens")]
+#[error("this node's key cannot sign tokens")]
 pub(crate) struct IssueError;
 
-/// Reads a token that the node signed which it names as its issuer.
+/// Verifies a token against the key of the node it names as issuer.
 fn verify_issued(text: &str) -> Result<Token, TokenError> {
     let issuer = issuer_of(text).and_then(|issuer| issuer.parse::<NodeId>().ok());
     let issuer = issuer.ok_or(TokenError::UnknownKey)?;
@@ -270,7 +268,7 @@ fn verify_issued(text: &str) -> Result<Token, TokenError> {
     Ok(Token::new(text, data.claims, Issuer::Node(issuer)))
 }
 
-/// Who a token says to have issued it. Nothing is verified.
+/// The token's claimed issuer, unverified.
 pub(crate) fn issuer_of(text: &str) -> Option<String> {
     #[derive(Deserialize)]
     struct Named {
@@ -282,10 +280,10 @@ pub(crate) fn issuer_of(text: &str) -> Option<String> {
     Some(named.iss)
 }
 
-/// Reads a key as attic's environment has it: an HS256 secret in base64, or an RSA key, private or
-/// public, as PEM or base64 of that.
+/// Parses a key in the format of attic's environment variables: an HS256 secret in base64, or a
+/// private or public RSA key as PEM or base64-encoded PEM.
 ///
-/// An RSA key never becomes a secret, whatever a token says its algorithm is.
+/// An RSA key is never used as an HMAC secret, whatever algorithm a token claims.
 fn read_key(text: &str) -> Result<DecodingKey, KeyError> {
     let text = text.trim();
     if text.starts_with(PEM) {
@@ -333,17 +331,16 @@ fn validation(key: &DecodingKey, issuer: Option<&str>, audiences: &[String]) -> 
         validation.set_issuer(&[issuer]);
         required.push("iss");
     }
-    // Attic takes tokens without an end.
+    // Attic accepts tokens without an expiry.
     validation.set_required_spec_claims(&required);
     validation
 }
 
-/// Looks at the times of a token. Clocks of its issuer that are a little ahead do not keep it from beginning; it ends
-/// on the second.
+/// Validates times, with leeway for clock skew on `nbf` but none on `exp`.
 pub(crate) fn times_validated(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.validate_nbf = true;
-    // The leeway would count at the end, too.
+    // Cancels the leeway on expiry.
     validation.reject_tokens_expiring_in_less_than = validation.leeway + 1;
     validation
 }
@@ -359,33 +356,31 @@ pub(crate) fn reason_of(error: &ErrorKind) -> TokenError {
     }
 }
 
-/// Why a token does not count.
+/// Why a token was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum TokenError {
-    /// No token, or its claims cannot be read.
+    /// Not a token, or its claims cannot be parsed.
     #[error("it is malformed")]
     Malformed,
     /// Signed with a key that is not known here, or with none.
-    #[error("no key that is known here signed it")]
+    #[error("it is not signed by a known key")]
     UnknownKey,
-    /// Its time is over.
     #[error("it has expired")]
     Expired,
-    /// Its time has not come.
     #[error("it is not valid yet")]
     NotYet,
-    /// Of another issuer or for another audience, or it lacks what says so.
-    #[error("it is of another issuer or for another audience")]
+    /// The issuer or audience is wrong, or a required claim is missing.
+    #[error("it is from another issuer or for another audience")]
     NotForUs,
 }
 
-/// Why a file is no key for tokens.
+/// Why a token key file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum KeyError {
     /// Neither PEM nor base64.
     #[error("neither PEM nor base64")]
     Base64,
-    /// PEM of something else.
+    /// PEM, but not an RSA key.
     #[error("not an RSA key")]
     Rsa,
     /// A secret that could be guessed.
@@ -396,7 +391,7 @@ pub enum KeyError {
 const HEADER: &str = r#"{"typ":"JWT","alg":"EdDSA"}"#;
 const PEM: &str = "-----BEGIN";
 const PRIVATE: &[u8] = b"PRIVATE KEY-----";
-/// As long as what HS256 makes of it.
+/// The output length of HS256.
 const SECRET_LEN_MIN: usize = 32;
 
 #[cfg(test)]

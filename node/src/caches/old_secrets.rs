@@ -1,9 +1,10 @@
-//! Secret halves of a cache's old keys, as long as these are in force.
+//! Secret halves of a cache's old keys, retained until the keys are retired.
 //!
-//! New paths bear signatures of them beside that of the newest key: who trusts an old one alone gets new paths until it
-//! is given up. A node has those that it signed with before; one that was given the newest key later does not.
+//! New paths are signed with these as well as the current key, so a client that trusts only an old
+//! key keeps working until it is retired. A node has only the old secrets it once signed with.
 //!
-//! They are in a file of their own, with a line each, the newest last. Versions before it have only the key in use.
+//! They are stored in a separate file, one per line, newest last. Earlier versions store only the
+//! current key.
 
 use attic_store::{CacheName, SecretKey};
 
@@ -19,7 +20,7 @@ impl Cache {
     }
 }
 
-/// Those of a cache's old keys that count: none where a node may not sign for it.
+/// The old secrets that are still valid; empty if this node cannot sign for the cache.
 pub(super) fn in_force(
     mut old: Vec<SecretKey>,
     settings: &Settings,
@@ -32,7 +33,7 @@ pub(super) fn in_force(
     old
 }
 
-/// The keys of a cache before its next key, which may be the same.
+/// The old secrets after switching to `next`, which may be the current key.
 pub(super) fn before(cache: &Cache, next: Option<&SecretKey>) -> Vec<SecretKey> {
     let mut old = cache.old_secrets.clone();
     let replaced = cache.secret.as_ref();
@@ -45,21 +46,20 @@ pub(super) fn before(cache: &Cache, next: Option<&SecretKey>) -> Vec<SecretKey> 
 }
 
 impl Caches {
-    /// The old keys of a cache as they were written. Without them fewer signatures are made, so what cannot be read is
-    /// left out.
+    /// Reads a cache's old secrets. Unreadable keys are skipped, which only means fewer signatures.
     pub(super) fn read_old_secrets(&self, name: &CacheName) -> Vec<SecretKey> {
         let text = match read_secret(&self.dir.cache_old_keys(name)) {
             Ok(text) => text,
             Err(error) if error.is_not_found() => return Vec::new(),
             Err(error) => {
-                tracing::warn!(cache = %name, cause = chain(&error), "old keys of a cache are not used");
+                tracing::warn!(cache = %name, cause = chain(&error), "ignoring unreadable old cache keys");
                 return Vec::new();
             }
         };
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
-    /// Writes the old keys of a cache, if they are others than `before`.
+    /// Writes a cache's old secrets if they differ from `before`.
     pub(super) fn write_old_secrets(
         &self,
         before: &[SecretKey],
@@ -79,7 +79,7 @@ impl Caches {
     }
 }
 
-/// More of them would take more room in each narinfo than it is worth.
+/// Each key adds a signature to every narinfo.
 const OLD_SECRETS_MAX: usize = 7;
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     use crate::data_dir::DataDir;
 
     #[test]
-    fn old_keys_sign_until_they_are_given_up_also_after_a_restart() {
+    fn old_keys_sign_until_retired_across_restarts() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::new(tmp.path());
         dir.create().unwrap();

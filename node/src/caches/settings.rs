@@ -1,4 +1,4 @@
-//! What can be set about a cache, and its file.
+//! Cache settings and their file format.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::caches::CacheError;
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct Settings {
     pub(crate) public: bool,
-    /// As Nix reads it.
+    /// An `i32`, as Nix parses it.
     #[serde(deserialize_with = "read_priority")]
     pub(crate) priority: i32,
     pub(crate) store_dir: StoreDir,
@@ -29,46 +29,45 @@ pub(crate) struct Settings {
     /// The key others sign with, where this node has no secret key of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) public_key: Option<PublicKey>,
-    /// What the cluster calls it; none for a cache of this node alone.
+    /// The cluster-wide id; `None` for a local cache.
     #[serde(skip_serializing_if = "Option::is_none", with = "text_id")]
     pub(crate) shared_as: Option<CacheId>,
-    /// The name that the cluster's cache was founded under, where another cache has that here.
+    /// The shared cache's original name, if that name is taken here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) founded_as: Option<CacheName>,
-    /// Which cache of which cluster it was when this node left that. In a cache that is shared: what
-    /// is here is yet to be compared with what the cluster says since.
+    /// The cache's identity in the cluster this node left. On a shared cache, marks that local
+    /// contents have yet to be reconciled after rejoining.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) left: Option<Left>,
-    /// Seconds that a path stays which nobody uses, 0 for ever; the node's default if absent.
+    /// Seconds an unused path is retained, 0 for forever; the node's default if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retention_period: Option<u64>,
-    /// Whether what a used path refers to stays with it; only written where it does not.
+    /// Whether a used path keeps its references alive. Only written if false.
     #[serde(skip_serializing_if = "bool::clone")]
     pub(crate) keep_references: bool,
     /// Bytes of NAR that the cache may have on this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) quota: Option<u64>,
-    /// Since when this node knows for how long paths of the cluster's cache stay.
+    /// When this node first saw the shared cache's retention period.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) period_seen: Option<PeriodSeen>,
-    /// Those of the old keys that are not kept for ever.
+    /// The old keys that expire.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) retiring: Vec<Retiring>,
-    /// Present until all paths were looked through for those that the key given last has to sign.
+    /// Present until re-signing with the most recently received key has finished.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) signing: Option<Signing>,
 }
 
-/// What is to be signed with a key that this node was given.
+/// Pending re-signing after this node received a new key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Signing {
-    /// The keys that this node had before, the newest last, as far as what it published with them may
-    /// not be signed with a newer one.
+    /// Keys this node held before, newest last, whose paths may still lack a newer signature.
     pub(crate) held_keys: Vec<PublicKey>,
 }
 
-/// A retention period, and when it was first met here.
+/// A retention period and when this node first saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct PeriodSeen {
@@ -87,7 +86,7 @@ pub(crate) struct Left {
     pub(crate) cache: CacheId,
 }
 
-/// An old key that will be given up.
+/// An old key that will be retired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Retiring {
@@ -96,13 +95,13 @@ pub(crate) struct Retiring {
     pub(crate) until: u64,
 }
 
-/// Files of earlier versions may have a priority that is too large for Nix: the largest takes its place.
+/// Earlier versions allowed priorities too large for Nix; these become the maximum.
 fn read_priority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
     let priority = i64::deserialize(deserializer)?;
     Ok(priority.try_into().unwrap_or(i32::MAX))
 }
 
-/// An id as the text it is shown as.
+/// Serializes an id as text.
 mod text {
     use std::fmt::Display;
     use std::str::FromStr;
@@ -127,7 +126,7 @@ mod text {
     }
 }
 
-/// A cache's id, if there is one, as the text it is shown as.
+/// Serializes an optional cache id as text.
 mod text_id {
     use attic_p2p::ids::CacheId;
     use serde::de::Error;
@@ -179,16 +178,16 @@ impl Default for Settings {
     }
 }
 
-/// Lower than cache.nixos.org's 40, so that Nix asks the node next door first.
+/// Lower than cache.nixos.org's 40, so Nix queries this node first.
 const PRIORITY: i32 = 30;
 const UPSTREAM_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
-/// Longer periods are as good as this one: times can be reckoned with it.
+/// Longer periods are clamped so time arithmetic cannot overflow.
 const RETENTION_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 /// Most keys in one list of settings.
 pub(super) const KEYS_MAX: usize = 64;
 
 impl Settings {
-    /// Of this node alone from now on, which leaves `cluster`.
+    /// Makes the cache local when the node leaves `cluster`.
     pub(super) fn leave(&mut self, cluster: ClusterId) {
         let cache = self.shared_as.take();
         self.left = cache.map(|cache| Left { cluster, cache }).or(self.left);
@@ -197,13 +196,13 @@ impl Settings {
         self.period_seen = None;
     }
 
-    /// For how long a path stays that nobody uses; `None` for ever.
+    /// How long an unused path is retained; `None` for forever.
     pub(crate) fn retention(&self, default: Duration) -> Option<Duration> {
         let period = self.retention_period.map_or(default, Duration::from_secs);
         (!period.is_zero()).then_some(period.min(RETENTION_MAX))
     }
 
-    /// What stays with a path that is used.
+    /// Whether using a path retains its closure or only the path.
     pub(crate) fn reach(&self) -> Reach {
         match self.keep_references {
             true => Reach::Closure,
@@ -211,7 +210,6 @@ impl Settings {
         }
     }
 
-    /// These settings with what `patch` says changed.
     pub(super) fn patched(mut self, patch: &CachePatch) -> Result<Settings, CacheError> {
         if let Some(public) = patch.public {
             self.public = public;

@@ -1,5 +1,5 @@
-//! The settings of caches on disk. Nobody else has them, so there is a copy of each: the one is read when the other
-//! is damaged.
+//! Cache settings on disk. They exist nowhere else, so each file has a backup copy that is read if
+//! the file is damaged.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ impl Caches {
         let file = self.dir.cache_settings(name);
         let error = match read(&file) {
             Ok(settings) => {
-                // An earlier version may have changed them.
+                // An earlier version may have changed the file without updating the copy.
                 self.write_copy(name, &settings);
                 return Ok(settings);
             }
@@ -28,7 +28,7 @@ impl Caches {
         let Some(settings) = copy.flatten() else {
             return Err(error);
         };
-        // The file stays: somebody may have a mistake in it to mend.
+        // Leave the file alone: it may be a manual edit with a typo.
         let cause = chain(&error);
         tracing::warn!(cache = %name, cause, "the settings of a cache are damaged: their copy is used");
         Ok(settings)
@@ -48,14 +48,14 @@ impl Caches {
         Ok(())
     }
 
-    /// Keeps a copy, if the disk takes it.
+    /// Writes the backup copy, best effort.
     fn write_copy(&self, name: &CacheName, settings: &Settings) {
         let (file, text) = (self.dir.cache_settings_copy(name), text_of(settings));
         if read_file(&file).is_ok_and(|copy| copy == text) {
             return;
         }
         if let Err(error) = replace_file(&file, &text, Secrecy::Public) {
-            tracing::debug!(cache = %name, cause = chain(&error), "no copy of the settings");
+            tracing::debug!(cache = %name, cause = chain(&error), "write backup of cache settings");
         }
     }
 
@@ -104,7 +104,7 @@ mod tests {
         let caches = Caches::load(dir.clone()).unwrap();
         caches.create(&name, &patch(7), None).unwrap();
         let (file, copy) = (dir.cache_settings(&name), dir.cache_settings_copy(&name));
-        // As an earlier version changes them.
+        // Edit only the main file, as an earlier version would.
         let changed = fs::read_to_string(&file).unwrap().replace("= 7", "= 8");
         fs::write(&file, changed).unwrap();
         Caches::load(dir.clone()).unwrap();

@@ -1,4 +1,4 @@
-//! Every key of the configuration, once: name, default, what it means.
+//! The name, default and description of every configuration key.
 //!
 //! The file format, the environment variables, `config show --defaults` and the typed
 //! configuration all read this table.
@@ -10,13 +10,13 @@ pub struct Key {
     pub section: &'static str,
     /// Name within its section.
     pub name: &'static str,
-    /// The value when nobody sets it.
+    /// The default value.
     pub default: Default,
-    /// What it means: one or more full sentences, without line breaks.
+    /// Description: one or more full sentences, without line breaks.
     pub doc: &'static str,
 }
 
-/// What a key is worth when nobody sets it.
+/// The default value of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Default {
     /// This value.
@@ -45,7 +45,7 @@ impl Key {
         format!("{ENV_PREFIX}{name}")
     }
 
-    /// Whether a number or a truth value may stand for it: not where any text is a value.
+    /// Whether the key accepts an unquoted number or boolean. Free-text keys do not.
     pub(super) fn may_be_bare(&self) -> bool {
         match self.default {
             Default::EmptyList => false,
@@ -66,12 +66,12 @@ impl Key {
     }
 }
 
-/// A kind of table of which there may be several. No variable and no flag sets their keys.
+/// A repeatable table. Variables and flags cannot set its keys.
 #[derive(Debug)]
 pub struct List {
     /// As in `[[name]]`.
     pub name: &'static str,
-    /// The keys of one.
+    /// The keys of each table.
     pub keys: &'static [Key],
 }
 
@@ -99,7 +99,7 @@ pub(super) fn listed_keys() -> impl Iterator<Item = &'static Key> {
     LISTS.iter().flat_map(|list| list.keys)
 }
 
-/// What the names of all environment variables begin with.
+/// The prefix of all environment variables.
 pub const ENV_PREFIX: &str = "ATTIC_NODE_";
 
 /// All keys, in the order they are shown.
@@ -108,9 +108,9 @@ pub const KEYS: &[Key] = &[
         section: "",
         name: "data-dir",
         default: Default::Unset("/var/lib/attic-node"),
-        doc: "Where the node keeps everything. Here and in all other paths a leading ~/ is the home folder; \
-              variables are not expanded. Unset means $XDG_DATA_HOME/attic-node, and \
-              ~/.local/share/attic-node without that variable.",
+        doc: "Directory for all of the node's data. Here and in all other paths a leading ~/ is \
+              the home folder; variables are not expanded. Unset means \
+              $XDG_DATA_HOME/attic-node, and ~/.local/share/attic-node without that variable.",
     },
     Key {
         section: "http",
@@ -138,15 +138,15 @@ pub const KEYS: &[Key] = &[
         section: "http",
         name: "public-url",
         default: Default::Unset("https://cache.example.org"),
-        doc: "URL under which clients reach this node, which attic's client is told. Unset means the one \
-              by which it asks.",
+        doc: "URL at which clients reach this node, as reported to attic's client. Unset means \
+              the URL of the client's request.",
     },
     Key {
         section: "http",
         name: "connections-max",
         default: Default::Text("4096"),
-        doc: "Connections open at once. Above it, the one that waits for a request for longest \
-              is closed; when all are at work, the new one.",
+        doc: "Connections open at once. Above this limit the longest idle connection is closed, \
+              or the new connection if all are busy.",
     },
     Key {
         section: "http",
@@ -239,15 +239,16 @@ pub const KEYS: &[Key] = &[
         section: "push",
         name: "uploads-max",
         default: Default::Text("16"),
-        doc: "Request bodies taken in at once; further ones wait their turn.",
+        doc: "Request bodies received at once; further requests wait.",
     },
     Key {
         section: "auth",
         name: "token-keys",
         default: Default::EmptyList,
-        doc: "Files with keys whose tokens give rights on this node, besides those that it issues itself: \
-              an HS256 secret in base64, or an RSA key, private or public, as PEM or base64 of that. What \
-              attic has in ATTIC_SERVER_TOKEN_HS256_SECRET_BASE64 and its kind fits.",
+        doc: "Files with keys for verifying tokens that this node did not issue: an HS256 secret \
+              in base64, or an RSA key, private or public, as PEM or base64-encoded PEM. The \
+              values of attic's ATTIC_SERVER_TOKEN_HS256_SECRET_BASE64 and related variables \
+              work.",
     },
     Key {
         section: "auth",
@@ -259,7 +260,7 @@ pub const KEYS: &[Key] = &[
         section: "auth",
         name: "token-audiences",
         default: Default::EmptyList,
-        doc: "Audiences (aud) of which such tokens must name one. Empty means any.",
+        doc: "Audiences (aud) accepted in tokens signed with these keys. Empty means any.",
     },
     Key {
         section: "gc",
@@ -272,10 +273,11 @@ pub const KEYS: &[Key] = &[
         section: "gc",
         name: "default-retention-period",
         default: Default::Text("0s"),
-        doc: "How long a path stays in a cache after it was pushed and read last, if the cache does not \
-              say; 0s is for ever. What a pin or a path needs that was used since stays. Of a cluster's \
-              cache that counts which the node has that made it. A path goes never earlier, and up \
-              to 25 hours later; on a node alone, time for which the machine is off does not count.",
+        doc: "How long a path stays after it was last read or pushed, unless its cache sets a \
+              period; 0s is for ever. Paths needed by a pin or a more recently used path stay. A \
+              cluster's cache uses the value on the node that made it. A path expires up to 25 \
+              hours late, never early; on a lone node, time while the machine is off does not \
+              count.",
     },
     Key {
         section: "gc",
@@ -287,8 +289,8 @@ pub const KEYS: &[Key] = &[
         section: "mesh",
         name: "name",
         default: Default::Unset("build-1"),
-        doc: "What this node is called in the other nodes' lists: 1 to 64 of [0-9A-Za-z ._-]. Unset \
-              means the name of the machine.",
+        doc: "Name of this node as shown on other nodes: 1 to 64 of [0-9A-Za-z ._-]. Unset means \
+              the name of the machine.",
     },
     Key {
         section: "mesh",
@@ -322,23 +324,23 @@ pub const KEYS: &[Key] = &[
         section: "mesh",
         name: "relay-server",
         default: Default::Text("false"),
-        doc: "Whether to carry connections between members that cannot reach each other, for a node \
-              that all of them reach. At most 64 at a time, of an hour and 4 MiB each: what nodes \
-              say passes, NARs do not.",
+        doc: "Whether to relay connections between members that cannot reach each other; for a \
+              node that all of them reach. At most 64 at a time, of an hour and 4 MiB each: \
+              enough for metadata, not for NARs.",
     },
     Key {
         section: "mesh",
         name: "relay-client",
         default: Default::Text("false"),
-        doc: "Whether to connect to nodes through relays where their addresses say so.",
+        doc: "Whether to connect to nodes through the relays in their addresses.",
     },
     Key {
         section: "mesh",
         name: "relays",
         default: Default::EmptyList,
-        doc: "Members with relay-server through which this node is to be reached, as multiaddrs \
+        doc: "Members with relay-server through which this node can be reached, as multiaddrs \
               with their peer ids (\"/ip4/192.0.2.7/tcp/7746/p2p/12D3Koo…\"). Tickets made here \
-              say so. Turns relay-client on.",
+              include them. Turns relay-client on.",
     },
     Key {
         section: "mesh",
@@ -359,22 +361,21 @@ pub const KEYS: &[Key] = &[
         section: "mesh",
         name: "deadline",
         default: Default::Text("250ms"),
-        doc: "How long a narinfo that nobody is known to have is looked for among the connected \
-              nodes and in the bucket before Nix is told that it is not here. The look-up goes on \
-              behind its back.",
+        doc: "How long to search the connected nodes and the bucket for a narinfo that nobody is \
+              known to have, before Nix gets a 404. The lookup continues in the background.",
     },
     Key {
         section: "mesh",
         name: "replicas",
         default: Default::Text("2"),
-        doc: "How many nodes shall hold what is pushed here, this one included.",
+        doc: "Number of nodes that store each path pushed here, including this node.",
     },
     Key {
         section: "mesh",
         name: "log-max",
         default: Default::Text("512 MiB"),
-        doc: "Most bytes of what one node of the cluster says that are kept here, about 300 a path. \
-              What it says beyond that is not heard until it says less. The same on all nodes.",
+        doc: "Most bytes of log stored per node of the cluster, about 300 a path. Records beyond \
+              that are ignored until the log shrinks. Use the same value on all nodes.",
     },
     Key {
         section: "mesh",
@@ -386,8 +387,8 @@ pub const KEYS: &[Key] = &[
         section: "s3",
         name: "bucket",
         default: Default::Unset("nix-cache"),
-        doc: "Bucket that nodes of the cluster share. Keepers write what is pushed to it; a node \
-              that is no keeper only reads, and needs no other right. Unset means none.",
+        doc: "Bucket that nodes of the cluster share. Only a keeper writes pushed paths to it; \
+              other nodes need just read access. Unset means none.",
     },
     Key {
         section: "s3",
@@ -405,8 +406,8 @@ pub const KEYS: &[Key] = &[
         section: "s3",
         name: "prefix",
         default: Default::Text(""),
-        doc: "What all keys in the bucket begin with, such as \"nix/\", with its slash if there is to be \
-              one. Below it each cluster has a part of its own.",
+        doc: "Prefix of all keys in the bucket, such as \"nix/\"; no slash is added. Each \
+              cluster has its own prefix below it.",
     },
     Key {
         section: "s3",
@@ -433,29 +434,32 @@ pub const KEYS: &[Key] = &[
         section: "s3",
         name: "grace",
         default: Default::Text("24h"),
-        doc: "How long `s3 gc` leaves a pack in the bucket after it was first seen that nothing needs \
-              it: somebody may be reading it. It was safe to delete at once.",
+        doc: "How long `s3 gc` leaves a pack in the bucket after first finding that nothing \
+              needs it. The pack is already safe to delete; the delay lets reads in flight \
+              finish.",
     },
     Key {
         section: "s3",
         name: "scrub-period",
         default: Default::Text("1y"),
-        doc: "In what time a keeper reads its share of the bucket's packs once, to find what decayed there \
-              before somebody needs it; 0s is never. By default 3 GB a day of each TB, over all keepers.",
+        doc: "Period in which a keeper reads its share of the bucket's packs once, to detect \
+              corruption early; 0s is never. The default reads 3 GB a day per TB, over all \
+              keepers.",
     },
     Key {
         section: "pull-through",
         name: "deadline",
         default: Default::Text("2s"),
-        doc: "How long upstreams are asked for a path before Nix is told that it is not here. The \
-              question goes on behind its back.",
+        doc: "How long to wait for upstreams to find a path before Nix gets a 404. The lookup \
+              continues in the background.",
     },
     Key {
         section: "pull-through",
         name: "negative-ttl",
         default: Default::Text("60s"),
-        doc: "How long it is remembered that no upstream has a path. A push of the path ends it. As long, \
-              and 10 minutes at most, an upstream that gave a wrong NAR, or none, is not asked for it.",
+        doc: "How long to remember that no upstream has a path; a push of the path clears this. \
+              An upstream that sent a wrong NAR, or none, is skipped for that NAR equally long, \
+              up to 10 minutes.",
     },
     Key {
         section: "pull-through",
@@ -468,15 +472,15 @@ pub const KEYS: &[Key] = &[
         section: "log",
         name: "level",
         default: Default::Text("info"),
-        doc: "What is logged: off, error, warn, info, debug or trace, or a list such as \
+        doc: "Log filter: off, error, warn, info, debug or trace, or a list such as \
               \"info,attic_store=debug\".",
     },
     Key {
         section: "log",
         name: "otlp-endpoint",
         default: Default::Unset("http://127.0.0.1:4318"),
-        doc: "URL of an OpenTelemetry collector. It is sent a span for each request, with those for what \
-              other nodes and upstreams were asked for. No names and hashes are in them.",
+        doc: "URL of an OpenTelemetry collector. It receives a span for each request, with child \
+              spans for requests to other nodes and upstreams. Spans contain no names or hashes.",
     },
 ];
 
@@ -486,30 +490,31 @@ const UPSTREAM_KEYS: &[Key] = &[
         section: "upstream",
         name: "url",
         default: Default::Unset("https://cache.nixos.org"),
-        doc: "A binary cache that is asked for what neither this node nor its cluster has. What it has \
-              is kept here and passed on with its own signatures. http or https, without credentials; \
-              proxies of the environment are not used.",
+        doc: "A binary cache to query for paths that neither this node nor its cluster has. Its \
+              paths are stored here and served with their original signatures. http or https, \
+              without credentials; proxies of the environment are not used.",
     },
     Key {
         section: "upstream",
         name: "public-keys",
         default: Default::EmptyList,
-        doc: "Keys of which one must have signed what comes from this upstream, as in Nix's \
-              trusted-public-keys. At least one; what no key here signed counts as not there.",
+        doc: "Keys trusted for this upstream, as in Nix's trusted-public-keys. At least one; a \
+              path signed by none of them counts as missing.",
     },
     Key {
         section: "upstream",
         name: "priority",
         default: Default::Unset("40"),
-        doc: "The upstream with the lowest is asked first, those with equal ones at once. Unset means \
-              what the upstream says in its nix-cache-info, and 40 until it did.",
+        doc: "Lower values are queried first, equal values in parallel. Unset means the priority \
+              in the upstream's nix-cache-info, or 40 until that is fetched.",
     },
     Key {
         section: "upstream",
         name: "caches",
         default: Default::EmptyList,
-        doc: "Caches of this node whose missing paths are looked for there. Empty means all public \
-              ones. A private cache must be named: its upstream learns what it is asked for.",
+        doc: "Caches of this node whose missing paths are looked up there. Empty means all \
+              public caches. A private cache must be named, because the upstream sees which \
+              paths are requested.",
     },
     Key {
         section: "upstream",
@@ -531,22 +536,23 @@ const OIDC_KEYS: &[Key] = &[
         section: "oidc",
         name: "issuer",
         default: Default::Unset("https://token.actions.githubusercontent.com"),
-        doc: "An identity provider (OpenID Connect) whose tokens `token exchange` takes for ones of this node, \
-              which are good for an hour. Its keys are fetched from it, by https but from this machine.",
+        doc: "An identity provider (OpenID Connect) whose tokens `token exchange` trades for \
+              tokens of this node, valid for an hour. Its keys are fetched by https, unless it \
+              runs on this machine.",
     },
     Key {
         section: "oidc",
         name: "audience",
         default: Default::Unset("https://cache.example.org"),
-        doc: "For whom (aud) its tokens must be. Choose one that only this cluster has: whoever is given a \
-              token for it can exchange it.",
+        doc: "Audience (aud) that its tokens must name. Make it unique to this cluster: anyone \
+              who receives a token for this audience can exchange it.",
     },
     Key {
         section: "oidc",
         name: "claims",
         default: Default::EmptyList,
-        doc: "What its tokens must claim, as \"repository=acme/*\": all of these, where \"*\" stands for any \
-              characters. At least one, as anybody may have a token of a public provider.",
+        doc: "Required claims, as \"repository=acme/*\", where \"*\" stands for any characters. \
+              All must match. At least one, as anybody can get a token from a public provider.",
     },
     Key {
         section: "oidc",

@@ -1,4 +1,4 @@
-//! Reading settings from where they are written, without judging their values.
+//! Reads settings from their sources without validating values.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,24 +13,24 @@ use super::keys::{Default, ENV_PREFIX, KEYS, Key, List, listed_keys};
 use super::{ConfigError, Origin};
 use crate::text::decode;
 
-/// A value as somebody wrote it.
+/// A raw value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Setting {
     Text(String),
     List(Vec<String>),
 }
 
-/// What somebody set, by full key name, and who.
+/// Values and their origins, by full key name.
 pub(super) type Settings = BTreeMap<String, (Setting, Origin)>;
 
-/// What a file says, without judging it.
+/// The unvalidated contents of a file.
 #[derive(Default)]
 pub(super) struct FileSettings {
     /// By full key name.
     pub(super) set: Settings,
-    /// Its `[[upstream]]` and other such tables, in their order.
+    /// Repeatable tables like `[[upstream]]`, in file order.
     pub(super) tables: Vec<ListedTable>,
-    /// What is wrong besides values.
+    /// Errors other than invalid values.
     pub(super) faults: Vec<ConfigError>,
 }
 
@@ -38,14 +38,14 @@ pub(super) struct FileSettings {
 #[derive(Clone, Debug)]
 pub(super) struct ListedTable {
     pub(super) list: &'static List,
-    /// Where it begins.
+    /// The table's first line.
     pub(super) origin: Origin,
     /// By full key name.
     pub(super) set: Settings,
 }
 
 impl ListedTable {
-    /// The error for a key that it lacks.
+    /// The error for a missing key.
     pub(super) fn missing(&self, name: &'static str, wanted: &str) -> ConfigError {
         ConfigError::Value {
             origin: self.origin.clone(),
@@ -56,7 +56,6 @@ impl ListedTable {
     }
 }
 
-/// Settings of a file.
 pub(super) fn read_file(file: &Path) -> Result<FileSettings, ConfigError> {
     let bytes = fs::read(file).map_err(|error| ConfigError::Read {
         file: file.to_owned(),
@@ -201,15 +200,15 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Option<String> {
     }
 }
 
-/// Settings of the environment. A variable that is no key but looks like one, or like the
-/// end of one, is refused; others with our prefix belong to somebody else.
+/// Reads the environment. An unknown variable that resembles a key, or a key's suffix, is refused;
+/// others with our prefix are ignored.
 pub(super) fn read_env(env: &BTreeMap<OsString, OsString>) -> (Settings, Vec<ConfigError>) {
     let (mut set, mut faults) = (BTreeMap::new(), Vec::new());
     for (name, value) in env {
         let Some(name) = name.to_str().filter(|name| name.starts_with(ENV_PREFIX)) else {
             continue;
         };
-        // The command line's own, though a key ends like it.
+        // Belongs to the CLI, although it is also a key's suffix.
         if name == ENDPOINT_VARIABLE {
             continue;
         }
@@ -230,11 +229,11 @@ pub(super) fn read_env(env: &BTreeMap<OsString, OsString>) -> (Settings, Vec<Con
     (set, faults)
 }
 
-/// Which node the command line asks.
+/// Selects the node the CLI connects to.
 const ENDPOINT_VARIABLE: &str = "ATTIC_NODE_ENDPOINT";
 
-/// The variable of a key that ends with the same words as `name`, which lacks those before them:
-/// `ATTIC_NODE_STORE_SIZE_CAP` for `ATTIC_NODE_SIZE_CAP`.
+/// The variable that `name` abbreviates by dropping leading words: `ATTIC_NODE_STORE_SIZE_CAP` for
+/// `ATTIC_NODE_SIZE_CAP`.
 fn ending_like(name: &str) -> Option<String> {
     let words = name.strip_prefix(ENV_PREFIX)?;
     let end = format!("_{words}");
@@ -242,7 +241,7 @@ fn ending_like(name: &str) -> Option<String> {
     known.find(|known| !words.is_empty() && known.ends_with(&end))
 }
 
-/// A value from a place without types: a list is written with commas or spaces.
+/// Parses an untyped value. List items are separated by commas or spaces.
 pub(super) fn setting_from_text(key: &Key, text: &str) -> Setting {
     if key.default != Default::EmptyList {
         return Setting::Text(text.to_owned());
@@ -274,7 +273,7 @@ fn nearest(name: &str, known: impl Iterator<Item = String>, min: f64) -> Option<
     (best.0 >= min).then_some(best.1)
 }
 
-/// Similarity from which a known name is worth suggesting for one that is refused anyway.
+/// Minimum similarity for suggesting a name in place of an unknown key.
 const SUGGESTION_MIN: f64 = 0.6;
-/// Similarity from which a variable is taken for a misspelt key: one or two wrong letters.
+/// Minimum similarity for treating a variable as a misspelt key: one or two wrong letters.
 const MISSPELT_MIN: f64 = 0.85;

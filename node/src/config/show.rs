@@ -6,7 +6,7 @@ use super::Origin;
 use super::keys::{Default, KEYS, Key, LISTS, List};
 use super::read::{ListedTable, Setting};
 
-/// The configuration file in which each key has the value `lookup` finds for it, with these tables of lists.
+/// Renders a configuration file from the values of `lookup` and the given `tables`.
 pub(super) fn render(
     lookup: impl Fn(&Key) -> (Option<Setting>, Origin),
     tables: &[ListedTable],
@@ -44,7 +44,7 @@ fn explain(text: &mut String, key: &Key) {
     }
 }
 
-/// A table of a list as it is configured.
+/// Renders a configured table.
 fn listed(text: &mut String, table: &ListedTable) {
     let list = table.list;
     let _ = writeln!(text, "# From: {}\n[[{}]]\n", table.origin, list.name);
@@ -56,7 +56,7 @@ fn listed(text: &mut String, table: &ListedTable) {
     }
 }
 
-/// What a table of a list looks like, as a comment.
+/// Renders a commented-out example table.
 fn template(text: &mut String, list: &List) {
     let _ = writeln!(
         text,

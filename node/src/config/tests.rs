@@ -1,4 +1,4 @@
-//! What a user may write, and what is answered to mistakes.
+//! Accepted configuration syntax and error messages.
 
 use std::fs;
 
@@ -69,9 +69,9 @@ fn every_key_is_in_the_defaults_text_and_in_the_environment() {
     }
 }
 
-/// A misspelt level was taken for the name of a module: the log stayed empty.
+/// A misspelt level would be parsed as a module name, leaving the log empty.
 #[test]
-fn a_log_level_that_is_none_is_refused() {
+fn an_invalid_log_level_is_refused() {
     let check = |level: &str, fits: bool| {
         let loaded = load("", &[("ATTIC_NODE_LOG_LEVEL", level)]);
         assert_eq!(loaded.is_ok(), fits, "{level:?}: {loaded:?}");
@@ -197,9 +197,9 @@ fn g16_unknown_keys_are_refused_with_file_line_and_suggestion() {
     }
 }
 
-/// `config check` said that a file is valid whose wrong value a variable replaced.
+/// `config check` must report a bad value in the file even if a variable overrides it.
 #[test]
-fn g16_all_faults_are_found_also_in_what_is_replaced() {
+fn g16_faults_in_overridden_values_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config.toml");
     let file = "[http]\nlisten = 'here'\nconnections-max = 0\n[gc]\ncolour = 1\ninterval = []\n";
@@ -232,9 +232,9 @@ fn g16_all_faults_are_found_also_in_what_is_replaced() {
     assert!(Layers::faults(&Sources::only(Vec::new())).is_empty());
 }
 
-/// G16: what takes any text takes it in quotes only.
+/// G16: free-text keys require quotes.
 #[test]
-fn g16_a_number_is_no_name_and_no_path() {
+fn g16_names_and_paths_must_be_quoted() {
     for (text, key) in [
         ("data-dir = 3", "data-dir"),
         ("[http]\nunix-socket = true", "unix-socket"),
@@ -250,9 +250,9 @@ fn g16_a_number_is_no_name_and_no_path() {
     load("[http]\nconnections-max = 7\n[mesh]\nmdns = false", &[]).unwrap();
 }
 
-/// G16: `data-dir = "~/cache"` made a folder called `~`.
+/// G16: `data-dir = "~/cache"` must not create a folder called `~`.
 #[test]
-fn g16_a_path_may_begin_at_home_and_is_refused_where_it_cannot_be_meant() {
+fn g16_tilde_is_expanded_and_implausible_paths_are_refused() {
     let file = "data-dir = '~/cache'\nhttp.unix-socket = '~/s'\nauth.token-keys = ['~/k']\n";
     let config = load(file, &[]).unwrap();
     assert_eq!(config.data_dir, Path::new("/home/somebody/cache"));
@@ -287,7 +287,7 @@ fn a_configuration_file_may_be_named_from_home() {
 }
 
 #[test]
-fn variables_of_others_are_left_alone() {
+fn unrelated_variables_are_ignored() {
     for name in [
         "ATTIC_NODE_CONFIG",
         "ATTIC_NODE_ENDPOINT",
@@ -383,9 +383,9 @@ fn upstreams_are_tables_with_a_url_and_keys() {
     assert!(load("", &[]).unwrap().upstreams.is_empty());
 }
 
-/// G16: so are mistakes in upstreams.
+/// G16: invalid upstreams are refused.
 #[test]
-fn g16_mistakes_in_upstreams_are_told_with_file_and_line() {
+fn g16_upstream_errors_name_file_and_line() {
     let url = "url = 'https://h'\n";
     let keys = format!("public-keys = ['{KEY}']\n");
     let many: String = (0..17)

@@ -11,7 +11,7 @@ use url::{Host, Url};
 /// Reads a duration: a whole number and one of `ms s m h d w month y` or the name of a unit, with or without a
 /// space between. A month is 30.44 days, a year 365.25.
 ///
-/// **Errors**: what a duration looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let scaled = with_unit(text, |unit| match unit {
         "ms" => Some(1),
@@ -31,7 +31,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// Reads a size in bytes: a number and one of `B KiB MiB GiB TiB kB KB MB GB TB`, or none. A decimal
 /// fraction of a unit is rounded down to whole bytes.
 ///
-/// **Errors**: what a size looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub fn size(text: &str) -> Result<u64, String> {
     let scaled = size_of_number(text.trim());
     scaled.ok_or_else(|| "a size such as \"500 MB\", \"1.5 GiB\" or \"1 TiB\"".to_owned())
@@ -45,7 +45,7 @@ fn size_of_number(text: &str) -> Option<u64> {
         .find(|c: char| !c.is_ascii_digit())
         .unwrap_or(rest.len());
     let (fraction, unit) = rest.split_at(digits);
-    // Half a byte is nothing.
+    // Fractions need a unit larger than a byte.
     let factor = size_unit(unit.trim_start()).filter(|factor| *factor > 1)?;
     let is_number = whole.bytes().all(|byte| byte.is_ascii_digit());
     if !is_number || !(1..=FRACTION_DIGITS_MAX).contains(&fraction.len()) {
@@ -76,7 +76,7 @@ fn size_unit(unit: &str) -> Option<u64> {
 ///
 /// `tracing` itself takes a misspelt level for a target, and would log nothing else.
 ///
-/// **Errors**: what a filter looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn log_filter(text: &str) -> Result<String, String> {
     let is_level = |text: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(text));
     let in_target = |c: char| c.is_ascii_alphanumeric() || "_-:".contains(c);
@@ -106,7 +106,7 @@ pub(crate) fn count(text: &str, min: usize, max: usize) -> Result<usize, String>
 
 /// Reads a share as `0%` to `100%`.
 ///
-/// **Errors**: what a share looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn percent(text: &str) -> Result<f64, String> {
     let number = with_unit(text, |unit| (unit == "%").then_some(1));
     let number = number
@@ -119,7 +119,7 @@ pub(crate) fn percent(text: &str) -> Result<f64, String> {
 
 /// Reads the path of a file or folder. `~` stands for `home`, as in a shell; nothing else is expanded.
 ///
-/// **Errors**: what a path looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn path(text: &str, home: Option<&Path>) -> Result<PathBuf, String> {
     let text = text.trim();
     let (first, rest) = text.split_once('/').unwrap_or((text, ""));
@@ -141,9 +141,9 @@ pub(crate) fn path(text: &str, home: Option<&Path>) -> Result<PathBuf, String> {
     Err(wanted.to_owned())
 }
 
-/// Reads where a unix socket is to be; `None` for nowhere.
+/// Reads a unix socket path; `None` for "off".
 ///
-/// **Errors**: what may stand there, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn socket(text: &str, home: Option<&Path>) -> Result<Option<PathBuf>, String> {
     let is_switch = |word: &&str| text.trim().eq_ignore_ascii_case(word);
     match text.trim() {
@@ -155,14 +155,14 @@ pub(crate) fn socket(text: &str, home: Option<&Path>) -> Result<Option<PathBuf>,
 
 /// Reads `true` or `false`.
 ///
-/// **Errors**: the two, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn switch(text: &str) -> Result<bool, String> {
     text.trim().parse().map_err(|_| "true or false".to_owned())
 }
 
 /// Reads the multiaddr of a node and keeps it as text.
 ///
-/// **Errors**: what such a multiaddr looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn multiaddr(text: &str) -> Result<String, String> {
     let address: Option<Multiaddr> = text.trim().parse().ok();
     let address = address.filter(is_node_address);
@@ -170,9 +170,9 @@ pub(crate) fn multiaddr(text: &str) -> Result<String, String> {
     Ok(address.to_string())
 }
 
-/// Reads what a node is called.
+/// Reads a node name.
 ///
-/// **Errors**: what a name looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn node_name(text: &str) -> Result<String, String> {
     let name = text.trim();
     let is_name = !name.is_empty() && name.len() <= NAME_LEN_MAX;
@@ -190,9 +190,9 @@ pub(crate) fn is_name_char(c: char) -> bool {
 /// Longest name of a node, in characters.
 pub(crate) const NAME_LEN_MAX: usize = 64;
 
-/// Reads the multiaddr of a node that is named in it, and keeps it as text.
+/// Reads a multiaddr that ends in a peer id, and keeps it as text.
 ///
-/// **Errors**: what such a multiaddr looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn relay(text: &str) -> Result<String, String> {
     let text = multiaddr(text)?;
     let named = (text.parse::<Multiaddr>().ok())
@@ -207,7 +207,7 @@ pub(crate) fn relay(text: &str) -> Result<String, String> {
 
 /// Reads the URL of a server that speaks HTTP.
 ///
-/// **Errors**: what such a URL looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn server_url(text: &str) -> Result<String, String> {
     let text = text.trim();
     let url = Url::parse(text).ok();
@@ -223,9 +223,9 @@ pub(crate) fn server_url(text: &str) -> Result<String, String> {
     }
 }
 
-/// Reads the URL of a collector of spans. It is sent them without TLS.
+/// Reads the URL of a span collector. Spans are sent without TLS.
 ///
-/// **Errors**: what such a URL looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn collector_url(text: &str) -> Result<String, String> {
     let url = server_url(text).ok();
     let url = url.filter(|url| url.starts_with("http://"));
@@ -234,15 +234,15 @@ pub(crate) fn collector_url(text: &str) -> Result<String, String> {
 
 /// Reads the URL by which others reach this node; it ends with a `/`.
 ///
-/// **Errors**: what such a URL looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn public_url(text: &str) -> Result<Url, String> {
     let text = server_url(text).map_err(|_| "a URL, \"https://cache.example.org\"".to_owned())?;
     Url::parse(&format!("{text}/")).map_err(|error| error.to_string())
 }
 
-/// Reads the name of an identity provider: a URL, without a `/` at its end unless it has one.
+/// Reads an identity provider's URL, without adding a trailing `/`.
 ///
-/// **Errors**: what such a URL looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn issuer(text: &str) -> Result<String, String> {
     let text = text.trim();
     let url = Url::parse(text).ok().filter(Url::has_host);
@@ -258,9 +258,9 @@ pub(crate) fn issuer(text: &str) -> Result<String, String> {
         .ok_or_else(|| "an https URL, \"https://token.actions.githubusercontent.com\"".to_owned())
 }
 
-/// Reads what a claim must be like: its name and a pattern.
+/// Reads a required claim, `name=pattern`.
 ///
-/// **Errors**: how that is written, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn claim(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=');
     let parts = parts.filter(|(name, pattern)| !name.trim().is_empty() && !pattern.is_empty());
@@ -268,9 +268,9 @@ pub(crate) fn claim(text: &str) -> Result<(String, String), String> {
     Ok((name.trim().to_owned(), pattern.to_owned()))
 }
 
-/// Reads the URL of a binary cache; a `/` at its end makes it a folder to which names are added.
+/// Reads the URL of a binary cache, adding a trailing `/` so names can be joined to it.
 ///
-/// **Errors**: what such a URL looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn upstream_url(text: &str) -> Result<Url, String> {
     let wanted = "the URL of a binary cache, \"https://cache.nixos.org\"";
     let mut url = Url::parse(text.trim()).map_err(|_| wanted.to_owned())?;
@@ -292,7 +292,7 @@ pub(crate) fn upstream_url(text: &str) -> Result<Url, String> {
 
 /// Reads a public key.
 ///
-/// **Errors**: what one looks like, as a phrase.
+/// **Errors**: a phrase describing the expected format.
 pub(crate) fn public_key(text: &str) -> Result<PublicKey, String> {
     let wanted = |error| format!("a key, \"name:base64\" ({error})");
     text.trim().parse().map_err(wanted)
@@ -311,11 +311,11 @@ fn with_unit(text: &str, factor: impl Fn(&str) -> Option<u64>) -> Option<u64> {
         .checked_mul(factor(unit.trim_start())?)
 }
 
-/// Digits behind the point of a size.
+/// Decimal places allowed in a size.
 const FRACTION_DIGITS_MAX: usize = 18;
 /// In milliseconds.
 const DAY: u64 = 86_400_000;
-/// Words that somebody may take for a way to turn a socket on or off.
+/// Words a user may mean as a switch rather than a socket path.
 const SWITCHES: [&str; 8] = ["on", "off", "true", "false", "yes", "no", "none", "null"];
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_begin_at_home_and_name_no_variables() {
+    fn paths_expand_tilde_but_not_variables() {
         let home = Some(Path::new("/home/somebody"));
         let rows = [
             ("/var/lib/x", Some("/var/lib/x")),
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_is_no_switch() {
+    fn boolean_words_are_not_socket_paths() {
         let at = |path: &str| Ok(Some(PathBuf::from(path)));
         assert_eq!(socket("off", None), Ok(None));
         assert_eq!(socket("/run/node.sock", None), at("/run/node.sock"));
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn upstreams_are_folders_on_the_web() {
+    fn upstream_urls_are_http_and_end_in_a_slash() {
         let rows = [
             ("https://cache.nixos.org", "https://cache.nixos.org/"),
             ("http://[::1]:80/a/b", "http://[::1]/a/b/"),
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_is_named() {
+    fn a_relay_address_needs_a_peer_id() {
         let peer = "12D3KooWRYyfRQXYSSu1fyfQ8xLBbbWkBgBGx1y8Ao3nBqyDsSKh";
         let named = format!("/dns4/relay.example.org/tcp/7746/p2p/{peer}");
         assert_eq!(relay(&named), Ok(named.clone()));

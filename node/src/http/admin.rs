@@ -1,7 +1,7 @@
 //! The admin API: caches, paths, pins, collection, verification. See [`crate::api`].
 //!
-//! Every route but those of pushes needs the admin token, or one with a [right](may_ask) for the cache it is
-//! about; that is decided before the route is looked at.
+//! Except for pushes, every route needs the admin token or a token with a [right](may_ask) on the
+//! cache concerned. This is checked before routing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,7 +72,7 @@ pub(crate) fn routes(app: &Arc<App>) -> Router<Arc<App>> {
         .fallback(no_such_route)
         .method_not_allowed_fallback(no_such_method)
         .layer(from_fn_with_state(Arc::clone(app), admit))
-        // Tokens let in who pushes, too; and who has one of somebody else comes for one.
+        // Pushes and token exchange do their own authentication.
         .merge(push::routes(app))
         .merge(tokens::open_routes())
 }
@@ -88,10 +88,10 @@ async fn admit(State(app): State<Arc<App>>, mut request: Request, next: Next) ->
     next.run(request).await
 }
 
-/// Whether who is not the admin may ask this, by a token's rights for the cache that it is about.
+/// Whether a non-admin caller's rights on the cache allow this request.
 fn may_ask(app: &App, caller: &Caller, method: &Method, path: &str) -> bool {
     if path == "/caches" {
-        // What is to be made is in the body.
+        // The cache's name is in the body, so the handler checks the right.
         return method == Method::POST && matches!(caller, Caller::Holder(_));
     }
     let Some(below) = path.strip_prefix("/caches/") else {
@@ -100,7 +100,7 @@ fn may_ask(app: &App, caller: &Caller, method: &Method, path: &str) -> bool {
     let (name, what) = below.split_once('/').unwrap_or((below, ""));
     let rights = app.rights(caller, name);
     match (method.as_str(), what) {
-        // How a cache is set up may be known to whoever may read it.
+        // Anyone who may read a cache may see its settings.
         ("GET", "") => rights.pull || is_public(app, name),
         ("GET", "paths") => rights.pull,
         ("POST", "remove") => rights.delete,
@@ -115,8 +115,7 @@ fn is_public(app: &App, name: &str) -> bool {
     cache.is_some_and(|cache| cache.settings.public)
 }
 
-/// Refuses settings that are not for who has a token to say: what a cache may take of this node, and what its
-/// cluster gets to know.
+/// Refuses settings that a token holder may not change. Quota and sharing are admin-only.
 ///
 /// **Errors**: 403.
 fn check_settings(rights: &Rights, caller: &Caller, patch: &CachePatch) -> Result<(), Failure> {
@@ -135,7 +134,7 @@ fn check_settings(rights: &Rights, caller: &Caller, patch: &CachePatch) -> Resul
     match is_refused {
         true => Err(Failure::new(
             Kind::Forbidden,
-            "the token does not allow to change this setting",
+            "the token does not allow changing this setting",
         )),
         false => Ok(()),
     }
@@ -196,14 +195,14 @@ async fn create(
     if !app.rights(&caller, name.as_str()).create {
         app.admitted(&caller)?;
     }
-    // Who makes it says how it is.
+    // The right to create covers the initial settings.
     check_settings(&Rights::ALL, &caller, &settings)?;
     let secret = key.map(|key| parse_secret(&key)).transpose()?;
     let view = blocking(move || create_cache(&app, &name, &settings, secret));
     Ok((StatusCode::CREATED, Json(view.await?)))
 }
 
-/// Makes a cache, and one of the cluster's if that is wanted and can be. Blocks on the disk.
+/// Creates a cache, and shares it if wanted and allowed. Blocks on the disk.
 pub(crate) fn create_cache(
     app: &App,
     name: &CacheName,
@@ -255,7 +254,7 @@ async fn patch(
     Ok(Json(cache.await?.view()))
 }
 
-/// Changes settings of a cache, for the whole cluster if it has it. Blocks on the disk.
+/// Changes a cache's settings, cluster-wide if it is shared. Blocks on the disk.
 pub(crate) fn patch_cache(
     app: &App,
     name: &CacheName,
@@ -266,7 +265,7 @@ pub(crate) fn patch_cache(
         quota: None,
         ..patch.clone()
     };
-    // What this node takes is no setting of the cluster's cache.
+    // The quota is per node, not a cluster setting.
     let mesh = match others == CachePatch::default() {
         true => None,
         false => own_or_alone(app, &current)?,
@@ -288,7 +287,7 @@ pub(crate) fn patch_cache(
     }
 }
 
-/// The mesh, if this node can make a cache of this name one of its cluster's.
+/// The mesh, if this node may share a cache of this name.
 ///
 /// **Errors**: 404 in no cluster; 403 for a name that this node may not write.
 fn mesh_to_share(app: &App, name: &CacheName) -> Result<Arc<Mesh>, Failure> {
@@ -300,13 +299,13 @@ fn mesh_to_share(app: &App, name: &CacheName) -> Result<Arc<Mesh>, Failure> {
     }
 }
 
-/// Makes a local cache one of the cluster's, and gives it as it is then.
+/// Shares a local cache and returns its updated state.
 fn share(app: &App, mesh: &Mesh, cache: &Cache) -> Result<Arc<Cache>, Failure> {
     mesh.announcer.share(app, cache)?;
     find_cache(app, &cache.name)
 }
 
-/// Refuses to take back what the cluster was told, or to tell it what it was not to know.
+/// Refuses to unshare a shared cache or change its visibility.
 fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
     if cache.settings.shared_as.is_none() {
         return Ok(());
@@ -314,12 +313,11 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
     let message = match (cache.settings.public, patch.public, patch.shared) {
         (_, _, Some(false)) => "the cluster has this cache: destroy it, or leave the cluster",
         (true, Some(false), _) => {
-            "the whole cluster knows what is in this cache and does not forget it: \
-             create a private cache and push to that"
+            "the contents of this cache were published to the whole cluster: create a private \
+             cache and push to that"
         }
         (false, Some(true), _) => {
-            "what readers of this cache were told in private stays private: \
-             create a public cache and push to that"
+            "a shared private cache stays private: create a public cache and push to that"
         }
         (_, _, _) => return Ok(()),
     };
@@ -335,7 +333,7 @@ async fn destroy(
     Ok(Json(cache.await?.view()))
 }
 
-/// Ends a cache, for the whole cluster if it has it. Blocks on the disk.
+/// Destroys a cache, cluster-wide if it is shared. Blocks on the disk.
 pub(crate) fn destroy_cache(app: &App, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(app, name)?;
     match (cache.settings.shared_as, app.mesh.get()) {
@@ -346,7 +344,7 @@ pub(crate) fn destroy_cache(app: &App, name: &CacheName) -> Result<Arc<Cache>, F
         (_, _) => {}
     }
     match app.caches.destroy(name, &app.store) {
-        // What the cluster says of it was done here meanwhile.
+        // The published deletion was already applied locally.
         Err(CacheError::Absent(_)) if cache.settings.shared_as.is_some() => {}
         destroyed => drop(destroyed?),
     }
@@ -372,7 +370,7 @@ async fn rotate_key(
 ) -> Result<Json<CacheView>, Failure> {
     let rotate: KeyRotate = match has_body(request.headers()) {
         true => json_body(&app, request, JSON_LEN_MAX).await?,
-        // Nothing has to be said.
+        // The body is optional.
         false => KeyRotate::default(),
     };
     let name = parse_name(&name)?;
@@ -380,7 +378,7 @@ async fn rotate_key(
     Ok(Json(cache.await?.view()))
 }
 
-/// Signs with another key from now on, and adds its signature to every path there is. Blocks on the disk.
+/// Switches to another signing key and re-signs every path. Blocks on the disk.
 pub(crate) fn replace_key(
     app: &App,
     name: &CacheName,
@@ -400,7 +398,7 @@ pub(crate) fn replace_key(
     Ok(cache)
 }
 
-/// The mesh, if the cache is the cluster's and this node's to change; `None` for a local one.
+/// The mesh, if the cache is shared and owned by this node; `None` for a local cache.
 ///
 /// **Errors**: 403 for a cache that another node owns.
 fn own_or_alone(app: &App, cache: &Cache) -> Result<Option<Arc<Mesh>>, Failure> {
@@ -413,7 +411,6 @@ fn own_or_alone(app: &App, cache: &Cache) -> Result<Option<Arc<Mesh>>, Failure> 
     }
 }
 
-/// Which page of a list.
 #[derive(Deserialize)]
 struct PageQuery {
     after: Option<StorePathHash>,
@@ -500,10 +497,10 @@ async fn pushed_by(
     Ok(Json(reply))
 }
 
-/// The mesh, if the cache is the cluster's; `None` for a local one.
+/// The mesh, if the cache is shared; `None` for a local cache.
 ///
-/// **Errors**: 403 where this node may not write the cache. For some seconds after it joined, its log does not show yet
-/// that it may: 503 until then.
+/// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, until
+/// its log shows the permission.
 fn shared_to_write(app: &App, cache: &Cache) -> Result<Option<(CacheId, Arc<Mesh>)>, Failure> {
     let Some((id, mesh)) = cache.settings.shared_as.zip(app.mesh.get()) else {
         return Ok(None);
@@ -525,7 +522,10 @@ fn shared_to_write(app: &App, cache: &Cache) -> Result<Option<(CacheId, Arc<Mesh
 }
 
 fn log_does_not_take_it() -> Failure {
-    Failure::new(Kind::Busy, "this node's log takes nothing now: try again")
+    Failure::new(
+        Kind::Busy,
+        "this node's log is not accepting records: try again",
+    )
 }
 
 fn remove_paths(
@@ -578,7 +578,7 @@ fn remove_paths(
     Ok(reply)
 }
 
-/// What refers to what in a cache, in a cluster's on all nodes.
+/// A cache's reference graph, across all nodes if it is shared.
 fn references(app: &App, cache: &Cache) -> Result<References, StoreError> {
     let mut references = References::default();
     if let Some((id, mesh)) = cache.settings.shared_as.zip(app.mesh.get()) {
@@ -600,7 +600,8 @@ fn elsewhere(app: &App, cache: &Cache, hash: &StorePathHash) -> Option<StorePath
         if let Some(record) = mesh.view.path(id, hash) {
             return Some(record.info.path);
         }
-        // Only what the directory knows can be removed; what peers told of, it will know soon.
+        // Only paths in the directory can be removed. A path that a peer reported will be there
+        // soon.
         mesh.finder.heard_of(id, hash)?;
         if started.elapsed() > GOSSIP_PATIENCE {
             return None;
@@ -609,11 +610,11 @@ fn elsewhere(app: &App, cache: &Cache, hash: &StorePathHash) -> Option<StorePath
     }
 }
 
-/// How long a removal waits for the directory to know what a peer told of.
+/// How long a removal waits for a peer-reported path to reach the directory.
 const GOSSIP_PATIENCE: Duration = Duration::from_secs(2);
 const GOSSIP_PAUSE: Duration = Duration::from_millis(50);
 
-/// Every path that some pin's closure holds, with the name of one such pin.
+/// Every path in a pin's closure, with the name of one pin that covers it.
 fn pinned_paths(app: &App, cache: &Cache) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
     let shared = cache.settings.shared_as.zip(app.mesh.get());
     let mut pinned = BTreeMap::new();
@@ -837,7 +838,6 @@ async fn verify_store(app: &Arc<App>, repair: bool) -> Result<VerifyReport, Fail
     .await
 }
 
-/// The cache called `name`.
 pub(crate) fn find_cache(app: &App, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = app.caches.find(name.as_str());
     cache.ok_or_else(|| CacheError::Absent(name.clone()).into())

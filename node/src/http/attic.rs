@@ -1,9 +1,8 @@
-//! The API of attic, as its client speaks it: `/_api/v1/…`.
+//! The API used by attic's client: `/_api/v1/…`.
 //!
-//! What is different from attic is on the far side of the door: a NAR that is sent whole is stored like any
-//! other, its signatures are verified where their keys are known, and nobody learns more of a cache that
-//! is not for him than of one that does not exist. Who has no right at all to a name is answered 401 either
-//! way, before anything is looked up.
+//! The differences from attic are server-side: an uploaded NAR is stored like any other, signatures
+//! by known keys are verified, and an inaccessible cache looks like a nonexistent one. A caller
+//! with no rights on a name gets 401 before any lookup.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -51,7 +50,7 @@ async fn no_such_route() -> Failure {
     Failure::new(Kind::NotFound, "no such route")
 }
 
-/// A failure in attic's words, which its users know.
+/// A failure using attic's error names.
 struct Refusal(Failure);
 
 impl<E: Into<Failure>> From<E> for Refusal {
@@ -72,9 +71,10 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// Refuses who may not do something with the cache called `name`.
+/// Checks that the caller has `right` on the cache `name`.
 ///
-/// **Errors**: 401 for who has no right to it at all; for who has others 404 if there is none, and 403 if there is.
+/// **Errors**: 401 without any right on the cache. With only other rights, 404 if the cache is
+/// missing, else 403.
 fn check(
     app: &App,
     caller: &Caller,
@@ -88,7 +88,7 @@ fn check(
     check_right(&rights, right)
 }
 
-/// The same for a cache that need not be there.
+/// Like `check`, but the cache need not exist.
 fn check_right(rights: &Rights, right: impl Fn(&Rights) -> bool) -> Result<(), Failure> {
     match right(rights) {
         true => Ok(()),
@@ -100,7 +100,7 @@ fn check_right(rights: &Rights, right: impl Fn(&Rights) -> bool) -> Result<(), F
     }
 }
 
-/// Who asks, if it is somebody who may have rights: others are refused before their body is read.
+/// The authenticated caller. Others are refused before their body is read.
 fn known(app: &App, headers: &HeaderMap) -> Result<Caller, Failure> {
     match caller(app, headers) {
         caller @ (Caller::Admin | Caller::Holder(_)) => Ok(caller),
@@ -133,8 +133,8 @@ async fn missing_paths(
     check(&app, &caller, &wanted.cache, |rights| rights.push)?;
     let look_up = move || {
         let cache = find_cache(&app, &parse_name(&wanted.cache)?)?;
-        // The client names no contents. So it cannot vouch for what no key in force vouches for, and
-        // sends its own.
+        // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.
+        // The client must upload its own copy.
         let may_vouch = cache.settings.shared_as.is_some() && cache.secret.is_some();
         let (mut missing, mut present) = (Vec::new(), Vec::new());
         let now = unix_now();
@@ -152,7 +152,7 @@ async fn missing_paths(
                 false => missing.push(hash),
             }
         }
-        // The client takes these for pushed.
+        // The client treats these as pushed.
         app.publisher.say_again(&cache, &present)?;
         for hash in present {
             if app.store.path(&cache.name, &hash)?.is_none() {
@@ -165,7 +165,7 @@ async fn missing_paths(
     Ok(Json(MissingPathsReply { missing_paths }))
 }
 
-/// What a client says of the NAR that it sends.
+/// The client's metadata for an uploaded NAR.
 #[derive(Deserialize)]
 struct UploadedPath {
     cache: String,
@@ -184,7 +184,7 @@ struct UploadedPath {
 struct UploadReply {
     kind: UploadKind,
     file_size: Option<u64>,
-    /// Of the NAR's bytes, those that were there before.
+    /// Fraction of the NAR's bytes that were already stored.
     frac_deduplicated: Option<f64>,
 }
 
@@ -212,7 +212,7 @@ async fn upload_path(
         len_max,
         idle: app.config.http.body_idle_timeout,
     };
-    // Before a permit is taken: who is slow to say what he sends, or may not push, keeps nobody else waiting.
+    // Before taking a permit, so slow or unauthorized clients do not block others.
     let (path, cache, begun) = admit(&app, &caller, announced, &mut body).await?;
     let permit = app
         .uploads
@@ -225,13 +225,13 @@ async fn upload_path(
         store_path(&taking, (&caller, &cache), path, nar_len, &mut nar)
     });
     let (imported, publication) = taken.await??;
-    // Others take what time they like to sign it.
+    // Signing on a peer can take a long time.
     drop(permit);
     let published = publication.results().await;
     Ok(Json(conclude(&app, &imported, published)?))
 }
 
-/// What a client says that it sends, the cache that takes it, and what came of the NAR along with that.
+/// Authorizes an upload. Returns its metadata, its cache, and any NAR bytes already read.
 async fn admit(
     app: &App,
     caller: &Caller,
@@ -251,10 +251,10 @@ async fn admit(
     Ok((path, cache, begun))
 }
 
-/// Where a client says what it sends.
+/// The location of the upload metadata.
 enum Announced {
     Here(Box<UploadedPath>),
-    /// In so many bytes before the NAR.
+    /// A preamble of this many bytes before the NAR.
     InBody(u64),
 }
 
@@ -284,12 +284,12 @@ fn parse_path(text: &[u8]) -> Result<UploadedPath, Failure> {
         .map_err(|error| Failure::bad_request(format_args!("upload info: {error}")))
 }
 
-/// What a client says of a path that it sends, as [`store_path`] reads it; `None` if that is an error.
+/// Parses upload metadata as [`store_path`] does; `None` if invalid.
 pub(crate) fn parse_upload(text: &[u8], store_dir: &StoreDir) -> Option<PathInfo> {
     path_info(&parse_path(text).ok()?, store_dir).ok()
 }
 
-/// Reads a body as any of those that are small.
+/// Parses `body` as each of the small request types.
 pub(crate) fn parse_bodies(body: &[u8]) {
     let _ = serde_json::from_slice::<MissingPathsRequest>(body);
     if let Ok(settings) = serde_json::from_slice::<Settings>(body) {
@@ -298,7 +298,7 @@ pub(crate) fn parse_bodies(body: &[u8]) {
     }
 }
 
-/// Stores the NAR that is `body`, compares it with what was said, and publishes it.
+/// Stores the NAR in `body`, checks it against the metadata, and publishes it.
 fn store_path(
     app: &Arc<App>,
     (caller, cache): (&Caller, &Arc<Cache>),
@@ -326,7 +326,7 @@ fn store_path(
     Ok((imported, publication))
 }
 
-/// Says that a path was published, if it was.
+/// Builds the response from the result of publishing.
 fn conclude(
     app: &App,
     imported: &Imported,
@@ -358,7 +358,7 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
     let wrong = |field: &str, error: &dyn std::fmt::Display| {
         Failure::bad_request(format_args!("{field}: {error}"))
     };
-    // Attic's client sends whole paths here and base names there.
+    // Attic's client sends full paths in some fields and base names in others.
     let store_path = |field, text: &str| {
         let parsed = match text.contains('/') {
             true => StorePath::parse_full(store_dir, text),
@@ -400,7 +400,7 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
     Ok(info)
 }
 
-/// A cache as attic's client is told.
+/// A cache's configuration in attic's format.
 #[derive(Serialize)]
 struct CacheConfig {
     substituter_endpoint: String,
@@ -453,7 +453,7 @@ async fn show(
     config(&app, &name, request.headers()).map(Json)
 }
 
-/// Answers `/<cache>/attic-cache-info`, the older name of the same.
+/// Serves `/<cache>/attic-cache-info`, the older URL of the cache configuration.
 pub(crate) fn cache_info(app: &App, name: &str, headers: &HeaderMap) -> hyper::Response<Body> {
     let config = config(app, name, headers).map(Json);
     config.into_response().map(Body::routed)
@@ -469,7 +469,7 @@ fn config(app: &App, name: &str, headers: &HeaderMap) -> Result<CacheConfig, Ref
     Ok(CacheConfig::new(cache.view(), &base_url(app, headers)))
 }
 
-/// Where clients reach this node: as configured, or as they just did.
+/// The node's URL: as configured, or derived from the request.
 fn base_url(app: &App, headers: &HeaderMap) -> String {
     if let Some(url) = &app.config.http.public_url {
         return url.to_string();
@@ -482,8 +482,8 @@ fn base_url(app: &App, headers: &HeaderMap) -> String {
     format!("{scheme}://{}/", text(HOST.as_str()).unwrap_or("localhost"))
 }
 
-/// Settings as attic's client sends them. When a cache is made all but the period are there; when it is
-/// changed, those that its user named, and the period always.
+/// Settings from attic's client. Creation sends all but the retention period; an update sends those
+/// the user gave, and always the period.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Settings {
@@ -502,7 +502,7 @@ enum Keypair {
 }
 
 impl Settings {
-    /// Whether there is any besides the period.
+    /// Whether any setting other than the retention period is present.
     fn has_others(&self) -> bool {
         self.keypair.is_some()
             || self.is_public.is_some()
@@ -511,7 +511,7 @@ impl Settings {
             || self.upstream_cache_key_names.is_some()
     }
 
-    /// **Errors**: 400 for what is no key.
+    /// **Errors**: 400 for an invalid key.
     fn secret(&self) -> Result<Option<SecretKey>, Failure> {
         match &self.keypair {
             Some(Keypair::Keypair(text)) => {
@@ -522,8 +522,8 @@ impl Settings {
         }
     }
 
-    /// What changes. Of the `known` keys those are heeded whose names are given; other names are kept for
-    /// attic's client, which looks at no more than names.
+    /// Converts to a patch. Names of `known` keys resolve to those keys; other names are stored for
+    /// attic's client, which only compares names.
     fn patch(&self, known: &[PublicKey]) -> CachePatch {
         let names = self.upstream_cache_key_names.as_ref();
         let (mut keys, mut others) = (Vec::new(), Vec::new());
@@ -578,7 +578,7 @@ async fn configure(
         Some(RetentionPeriod::Period(_)) => {
             check(&app, &caller, &name, |rights| rights.configure_retention)?;
         }
-        // The client says this whatever its user wants to change: it is meant when nothing else is.
+        // The client sends this on every update, so it only applies if nothing else changes.
         Some(RetentionPeriod::Global)
             if settings.has_others() || !app.rights(&caller, &name).configure_retention =>
         {
@@ -617,5 +617,5 @@ const INFO_HEADER: &str = "x-attic-nar-info";
 const PREAMBLE_LEN_HEADER: &str = "x-attic-nar-info-preamble-size";
 const PREAMBLE_LEN_MAX: u64 = 1 << 20;
 const SETTINGS_LEN_MAX: u64 = 1 << 20;
-/// Of the closure of a system: 40 bytes a path.
+/// Enough for a system closure, at 40 bytes per path.
 const MISSING_LEN_MAX: u64 = 32 << 20;

@@ -1,7 +1,7 @@
-//! What small objects must look like to be taken. Pure.
+//! Validation of small uploaded objects. Pure.
 //!
-//! They are stored as they were sent, and clients follow what they say: where debug information lies, which output
-//! a derivation has.
+//! They are stored verbatim, and clients rely on them to locate debug information and derivation
+//! outputs.
 
 use attic_store::StorePath;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use thiserror::Error;
 use crate::http::target::{BlobKey, BlobKind};
 use crate::nar_file::NarFile;
 
-/// An object is not what its name promises.
+/// An object's contents do not match its name.
 #[derive(Debug, Error)]
 pub(crate) enum BlobFault {
     /// Not JSON, or a field is absent or of another type.
@@ -66,7 +66,7 @@ pub(crate) fn archive(text: &[u8]) -> Option<NarFile> {
     serde_json::from_slice::<DebugInfo>(text).ok()?.file()
 }
 
-/// The same debug information, pointing to another file; `None` for what is none.
+/// Rewrites debug information to point to `file`; `None` if it cannot be parsed.
 pub(crate) fn with_archive(text: &[u8], file: &NarFile) -> Option<Bytes> {
     let mut fields: Map<String, Value> = serde_json::from_slice(text).ok()?;
     fields.insert("archive".to_owned(), format!("../nar/{file}").into());

@@ -41,7 +41,6 @@ enum Content {
 }
 
 impl Body {
-    /// These bytes.
     pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
         Body {
             content: Content::Bytes(Some(bytes.into())),
@@ -49,7 +48,6 @@ impl Body {
         }
     }
 
-    /// No bytes.
     pub(crate) fn empty() -> Body {
         Body {
             content: Content::Bytes(None),
@@ -65,7 +63,7 @@ impl Body {
         }
     }
 
-    /// A NAR as it comes from elsewhere.
+    /// A NAR streamed while it is fetched.
     pub(crate) fn flight(flight: FlightBody) -> Body {
         Body {
             content: Content::Flight(Box::new(flight)),
@@ -81,7 +79,7 @@ impl Body {
         }
     }
 
-    /// The same body, which keeps its connection busy.
+    /// Marks the connection busy until the body is dropped.
     pub(crate) fn held(self, busy: Busy) -> Body {
         Body {
             _busy: Some(busy),
@@ -140,24 +138,24 @@ impl HttpBody for Body {
 /// Yields exactly the announced length, or an error that makes the server break the connection.
 pub(crate) struct NarBody {
     app: Arc<App>,
-    /// The next block, when it is here.
+    /// The next block, once read.
     ready: Option<Bytes>,
-    /// The block after it, when it is being read.
+    /// The read in flight.
     ahead: Option<BoxFuture<'static, Block>>,
-    /// When nothing is being read.
+    /// Present while no read is in flight.
     reader: Option<BlockReader>,
-    /// Leave to hold a block that the socket has not asked for.
+    /// Permit to read ahead of the socket.
     leave: Option<OwnedSemaphorePermit>,
-    /// What repairs damage that is met on the way, once.
+    /// Repairs damage found while reading, at most once.
     mender: Option<Mender>,
     left: u64,
 }
 
-/// A reader on its way back, with what it read.
+/// The result of a read, with the reader handed back.
 pub(crate) type Block = (BlockReader, Result<Option<Bytes>, StoreError>);
 
 impl NarBody {
-    /// `first`, which `reader` has just yielded, and what follows it: `len` bytes together.
+    /// A body of `len` bytes: `first`, then the rest of `reader`.
     pub(crate) fn new(
         app: Arc<App>,
         (first, reader): (Bytes, BlockReader),
@@ -218,8 +216,8 @@ impl NarBody {
         Poll::Ready(Some(Ok(block)))
     }
 
-    /// Reads the next block already, unless many bodies do: two hundred slow clients must not hold
-    /// two blocks each.
+    /// Prefetches the next block if a permit is free, so hundreds of slow clients cannot hold two
+    /// blocks each.
     fn read_ahead(&mut self) {
         if self.leave.is_none() {
             self.leave = Arc::clone(&self.app.read_ahead).try_acquire_owned().ok();
@@ -256,18 +254,18 @@ pub(crate) struct FlightBody {
     left: u64,
 }
 
-/// What reads a NAR while it comes.
+/// Reads a NAR while it is fetched.
 pub(crate) enum Reader {
     Peers(FlightReader),
     Upstream(PullReader),
     Passing(Passing),
 }
 
-/// A reader on its way back, with what landed and where it came from.
+/// A received block and its source, with the reader handed back.
 type Landed = (Reader, Result<Option<(Source, Bytes)>, NarBodyError>);
 
 impl FlightBody {
-    /// What `reader` yields: `len` bytes.
+    /// A body of `len` bytes from `reader`.
     pub(crate) fn new(app: Arc<App>, reader: Reader, len: u64) -> FlightBody {
         FlightBody {
             app,
@@ -321,10 +319,8 @@ pub(crate) enum NarBodyError {
     /// A block could not be read undamaged.
     #[error("read NAR")]
     Read(#[source] StoreError),
-    /// It could not be had from peers.
     #[error("fetch NAR from peers")]
     Flight(#[source] FlightError),
-    /// It could not be had from upstreams.
     #[error("fetch NAR from upstream")]
     Pull(#[source] PullError),
     /// The store yielded more or fewer bytes than it announced.

@@ -1,7 +1,7 @@
-//! Bringing paths here that a client takes for stored, though only the cluster or an upstream has them.
+//! Fetches paths that a client assumes are stored here, but only the cluster or an upstream has.
 //!
-//! Nix sends no NAR of a path whose narinfo it was given. `nix store sign` sends just the narinfo again, with one more
-//! signature; `nix copy --to` sends nothing at all.
+//! Nix does not upload a NAR if the cache serves its narinfo. `nix store sign` sends only the
+//! narinfo, with one more signature; `nix copy --to` sends nothing.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,8 +16,8 @@ use crate::caches::Cache;
 use crate::http::nar::{PULL_READY_MAX, begin_pull};
 use crate::upstream::Found;
 
-/// Holds the NAR of a path of the cache that is not here, if the cluster or an upstream has the path with that NAR.
-/// Waits until it is here.
+/// Fetches and leases the NAR of a missing path, if the cluster or an upstream has the path with
+/// that NAR.
 pub(super) async fn bring(
     app: &Arc<App>,
     cache: &Arc<Cache>,
@@ -55,7 +55,7 @@ async fn bring_from_peers(
     Some(())
 }
 
-/// Fetches the NAR of a path from an upstream; the path is published then.
+/// Fetches a path's NAR from an upstream, which publishes the path.
 pub(super) async fn pull_whole(
     app: &Arc<App>,
     cache: &Arc<Cache>,
@@ -75,7 +75,7 @@ pub(super) async fn pull_whole(
 
 /// Paths of upstreams that are fetched in the background.
 pub(crate) struct Wishes {
-    /// By cache and path, also those that wait for their turn.
+    /// Running and queued fetches, by cache and path.
     open: Mutex<BTreeSet<(u32, StorePathHash)>>,
     turns: Semaphore,
 }
@@ -95,8 +95,8 @@ impl Wishes {
     }
 }
 
-/// Fetches a path of an upstream in the background, because somebody who may push asked for its narinfo: `nix copy
-/// --to` does, and takes the path for stored. Where too many wait it is not fetched.
+/// Fetches an upstream path in the background after a caller with push rights requested its
+/// narinfo: `nix copy --to` then assumes the path is stored. Skipped if the queue is full.
 pub(super) fn keep(app: &Arc<App>, cache: &Arc<Cache>, found: Arc<Found>) {
     let key = (cache.id, *found.info.path.hash());
     {
@@ -119,7 +119,7 @@ pub(super) fn keep(app: &Arc<App>, cache: &Arc<Cache>, found: Arc<Found>) {
     });
 }
 
-/// Downloads for wishes at once; those that clients wait for come beside them.
+/// Concurrent background downloads, not counting those that clients wait for.
 const AT_ONCE: usize = 8;
 /// The paths of a few systems.
 const WISHES_MAX: usize = 16 << 10;

@@ -1,4 +1,4 @@
-//! The admin API of the bucket: how it does, waiting for it, checking it, rebuilding a cluster from it.
+//! The bucket's admin API: status, waiting for durability, checks, and cluster rebuild.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -49,8 +49,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/cluster/rebuild", post(rebuild))
 }
 
-/// The bucket, as it is now; `None` without one. It is asked, for a node that only reads may have asked it
-/// nothing since long before an outage.
+/// The bucket's current status; `None` without a bucket. Sends a probe, because a read-only node
+/// may not have noticed an outage.
 pub(crate) async fn current(app: &Arc<App>) -> Option<BucketView> {
     let shared = app.mesh.get().and_then(|mesh| mesh.bucket.clone());
     let is_silent = match &shared {
@@ -66,7 +66,7 @@ pub(crate) async fn current(app: &Arc<App>) -> Option<BucketView> {
     Some(view)
 }
 
-/// The bucket as far as it is known without a request. Looks through the directory.
+/// The bucket's last known status, without a request. Scans the directory.
 fn known(app: &App) -> Option<BucketView> {
     let (remote, name) = app.open_bucket("")?;
     let mesh = app.mesh.get();
@@ -123,7 +123,7 @@ async fn show(State(app): State<Arc<App>>) -> Result<Json<BucketView>, Failure> 
 fn no_bucket() -> Failure {
     Failure::new(
         Kind::NoBucket,
-        "this node was told of no bucket: set s3.bucket",
+        "this node has no bucket configured: set s3.bucket",
     )
 }
 
@@ -131,12 +131,12 @@ async fn run_check(State(app): State<Arc<App>>) -> Result<Json<BucketCheck>, Fai
     Ok(Json(checked(&app).await?))
 }
 
-/// What the server keeps of what it must.
+/// Tests the server for the required guarantees.
 async fn checked(app: &App) -> Result<BucketCheck, Failure> {
     let (remote, name) = app.open_bucket("").ok_or_else(no_bucket)?;
     let mut clients = vec![remote];
     if let Some(s3) = app.config.s3.clone() {
-        // Connections of their own, and pages short enough that one follows another.
+        // Separate connections, with pages short enough to exercise pagination.
         let opened = spawn_blocking(move || {
             let open = |_| crate::s3::open_for_check(&s3);
             (0..CHECK_CLIENTS).map(open).collect::<Result<Vec<_>, _>>()
@@ -175,9 +175,9 @@ pub(crate) fn does_collect_bucket(app: &App) -> bool {
     mesh.is_some_and(|mesh| mesh.is_writing_behind())
 }
 
-/// Deletes from the bucket what nothing needs, and notes how that went.
+/// Deletes unreferenced data from the bucket and records the result.
 ///
-/// **Errors**: 409 where it cannot be done now; the server's.
+/// **Errors**: 409 if collection cannot run now; server errors.
 pub(crate) async fn collect_bucket(
     app: &Arc<App>,
     request: CollectRequest,
@@ -205,7 +205,7 @@ pub(crate) async fn collect_bucket(
     outcome
 }
 
-/// What a collection of the bucket would do once these paths are gone.
+/// A dry run of bucket collection, assuming the paths in `without` are gone.
 ///
 /// **Errors**: as [`collect_bucket`].
 pub(crate) async fn foresee_bucket(
@@ -241,7 +241,7 @@ async fn collect_once(
         let message = format!("{} does not answer", shared.name);
         return Err(Failure::new(Kind::NobodyReached, message));
     }
-    // What is deleted by a server that does not keep its word may be what somebody needs.
+    // Without the server's guarantees, collection could delete live data.
     if !dry_run {
         let check = checked(app).await?;
         if let Some(step) = check.steps.iter().find(|step| !step.holds) {
@@ -250,7 +250,8 @@ async fn collect_once(
                 return Err(Failure::new(Kind::NobodyReached, message));
             }
             let message = format!(
-                "the bucket does not keep what collection relies on ({}: {}): see `s3 check`",
+                "the bucket does not keep a guarantee that collection relies on ({}: {}): see \
+                 `s3 check`",
                 step.guarantee, step.found
             );
             return Err(Failure::new(Kind::Conflict, message));
@@ -260,7 +261,7 @@ async fn collect_once(
     let remote = Arc::clone(&shared.remote);
     let (told, collected) = oneshot::channel();
     let (app, collecting) = (Arc::clone(app), Arc::clone(&mesh));
-    // It goes on when nobody waits for it any more, and ends with the mesh.
+    // The task outlives the request and ends with the mesh.
     mesh.spawn(async move {
         let _ = told.send(collect(&app, &collecting, &shared, order, gone).await);
     });
@@ -336,7 +337,7 @@ async fn durable(
     let id = local.settings.shared_as.ok_or_else(|| {
         Failure::new(
             Kind::Conflict,
-            format!("cache {cache} is not the cluster's: the bucket is for caches that are"),
+            format!("cache {cache} is not the cluster's: the bucket only stores shared caches"),
         )
     })?;
     let asked = Arc::clone(&mesh);
@@ -377,7 +378,7 @@ async fn durable(
     }
 }
 
-/// Whether a private cache is in escrow. One that was made just now is in a moment.
+/// Whether a private cache is in escrow. Waits briefly in case it was just created.
 async fn is_in_escrow(mesh: &Arc<Mesh>, cache: CacheId) -> bool {
     let deadline = Instant::now() + ESCROW_PATIENCE;
     loop {
@@ -402,13 +403,14 @@ impl Mesh {
         self.is_writing_behind() || peers.any(|peer| keepers.contains(&peer.node))
     }
 
-    /// Whether some node may write to a bucket; of others it is known only that they would be allowed to.
+    /// Whether any node might write to a bucket. For peers, only the role is known.
     fn may_write_behind(&self) -> bool {
         let mut keepers = self.view.keepers().into_iter();
         self.bucket.is_some() || keepers.any(|node| node != self.me)
     }
 
-    /// Relies on what keepers wrote as if they had called it durable: their last words may be lost. Blocks.
+    /// Trusts paths that keepers wrote as if announced durable, since their last log records may be
+    /// lost. Blocks.
     fn trust_written(&self, written: &[Dot]) {
         let living = self.view.living();
         let is_unsaid = |dot: &&Dot| living.get(*dot) == Some(&false);
@@ -419,7 +421,7 @@ impl Mesh {
         }
     }
 
-    /// Whether the bucket has a path, and nothing was said of it since that it may not have.
+    /// Whether a path is durable and has no newer announcement pending.
     fn is_path_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         !self.announcer.is_noted(cache, &hash) && self.view.is_durable(cache, hash)
     }
@@ -470,7 +472,7 @@ async fn rebuild(
     };
     let before = local_caches(&app);
     let mesh = start(&app, &identity, files, charter, Some(Vec::new())).await?;
-    // Caches of this node give way, as they do when it joins. All that is to be known is known.
+    // Local caches yield their names, as on joining. The logs are already complete.
     let (renamed, dropped) = settle(&app, &mesh, &before).await?;
     if let Some(shared) = &mesh.bucket {
         shared
@@ -526,7 +528,7 @@ async fn find_genesis(
                 .map(|one| one.cluster_id().to_string())
                 .collect();
             Err(Failure::bad_request(format!(
-                "this key founded several clusters in {name}: say which of {}",
+                "this key founded several clusters in {name}: choose one of {}",
                 ids.join(", ")
             )))
         }
@@ -598,21 +600,21 @@ async fn rebuilt_caches(app: &Arc<App>, mesh: &Arc<Mesh>) -> Result<Vec<RebuiltC
     .await
 }
 
-/// Connections a check uses, as far as the server keeps them apart.
+/// Connections a check uses, if the server keeps them separate.
 const CHECK_CLIENTS: usize = 3;
 const CHECK_ROUNDS: u32 = 5;
-/// Lost paths that are named.
+/// Most lost paths listed in a message.
 const LOST_NAMED_MAX: usize = 8;
 /// A genesis is a few hundred bytes.
 const GENESIS_LEN_MAX: u64 = 64 << 10;
-/// How long somebody waits for the bucket who wants to know how it is.
+/// Timeout of the status probe.
 const LOOK_MAX: Duration = Duration::from_secs(2);
 /// How long a collection waits for the bucket before it begins.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Longest wait of one request; who wants more asks again.
+/// Longest wait per request; clients repeat the request to wait longer.
 const WAIT_SECONDS_MAX: u64 = 60;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const NO_KEEPER: &str = "no keeper of the bucket is connected";
-const NO_KEYS: &str = "no keeper says that the bucket has the keys of this private cache";
-/// How long the log may take to say that a cache is in escrow.
+const NO_KEYS: &str = "no keeper has confirmed that the bucket has the keys of this private cache";
+/// How long to wait for a cache's escrow record to appear in the log.
 const ESCROW_PATIENCE: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! The admin API of the cluster: found, invite, join, leave, look at peers, revoke.
+//! The cluster's admin API: init, invite, join, leave, list peers, revoke.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,9 +52,9 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/peers/{node}/revoke", post(revoke))
 }
 
-/// Starts the mesh of a node that is in a cluster. Requests that wait for it go on.
+/// Starts the mesh if the node is in a cluster, and releases requests waiting for it.
 ///
-/// **Errors**: [`MeshError`]; the node should not run then, or it would seem to be a lone one.
+/// **Errors**: [`MeshError`]; the node should then not run, as it would act as a standalone node.
 pub(crate) async fn resume(app: &Arc<App>) -> Result<(), MeshError> {
     let files = ClusterFiles::new(&app.data);
     let charter = {
@@ -88,8 +88,8 @@ async fn init(
     Ok((StatusCode::CREATED, Json(made)))
 }
 
-/// Makes a cluster of this node alone, and its public caches the cluster's. Private ones are shared
-/// when somebody says so, never by the way.
+/// Creates a single-node cluster and shares the public caches. Private caches are only shared
+/// explicitly.
 async fn found(app: &Arc<App>, name: Option<String>) -> Result<Arc<Mesh>, Failure> {
     if app.mesh.get().is_some() {
         return Err(Failure::new(
@@ -162,7 +162,9 @@ async fn invite(
     let request: InviteRequest = json_body(&app, request, JSON_LEN_MAX).await?;
     let scopes = scopes(&request)?;
     if request.expires_seconds == 0 {
-        return Err(Failure::bad_request("a ticket must be good for a while"));
+        return Err(Failure::bad_request(
+            "a ticket must be valid for at least 1 second",
+        ));
     }
     let mesh = match app.mesh.get() {
         Some(mesh) => mesh,
@@ -206,7 +208,7 @@ async fn invite(
     Ok((StatusCode::CREATED, Json(InviteReply { ticket })))
 }
 
-/// A network that has just started does not know yet where it listens.
+/// A newly started network has no listen addresses yet.
 async fn wait_for_addresses(mesh: &Mesh) {
     for _ in 0..ADDRESS_TRIES {
         if !mesh.network.listen_addresses().is_empty() {
@@ -216,7 +218,7 @@ async fn wait_for_addresses(mesh: &Mesh) {
     }
 }
 
-/// Nodes that have just connected do not say at once where they listen.
+/// Newly connected peers report their listen addresses after a delay.
 async fn wait_for_introductions(mesh: &Mesh) {
     let told =
         |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;
@@ -265,7 +267,7 @@ async fn join(State(app): State<Arc<App>>, request: Request) -> Result<Json<Join
     let mut admitted = ask_in(&identity, &files, &ticket).await;
     let is_revoked = matches!(&admitted, Err(JoinError::Refused(Refusal::Revoked)));
     if is_revoked {
-        // A key that was revoked is out for ever; whoever gave the ticket may let its owner in again.
+        // A key is revoked permanently, but the ticket can admit this node under a new one.
         identity = Identity::generate();
         admitted = ask_in(&identity, &files, &ticket).await;
     }
@@ -289,7 +291,7 @@ async fn join(State(app): State<Arc<App>>, request: Request) -> Result<Json<Join
     }
     let before: Vec<CacheName> = local_caches(&app);
     let mesh = start(&app, &identity, files, charter, Some(addresses)).await?;
-    // To its end, also if nobody waits for the answer any more.
+    // Spawned, so it finishes even if the client disconnects.
     let settling = {
         let (app, mesh) = (Arc::clone(&app), Arc::clone(&mesh));
         tokio::spawn(async move {
@@ -320,9 +322,9 @@ pub(crate) fn local_caches(app: &App) -> Vec<CacheName> {
     local.map(|cache| cache.name.clone()).collect()
 }
 
-/// Waits until this node has all that a member has, the newest settings of each cache among it, and the
-/// keys of private caches that may be for it ([`lacks_no_key`]). False if not all has come that a member
-/// has; if only keys are missing, whoever has them may be away.
+/// Waits until this node has synced with a member, including the latest cache settings and any
+/// private cache keys due to it ([`lacks_no_key`]). False if the sync is incomplete. Missing keys
+/// are tolerated, as their holder may be offline.
 async fn catch_up(mesh: &Mesh) -> bool {
     let started = Instant::now();
     loop {
@@ -338,16 +340,16 @@ async fn catch_up(mesh: &Mesh) -> bool {
     }
 }
 
-/// Whether this node has what one of the members connected now has.
+/// Whether this node has caught up with a connected member.
 fn has_all_of_a_member(mesh: &Mesh) -> bool {
-    // A cluster that was made just now has a log without a word for a moment. The first is of caches,
-    // and that its author is a member follows.
+    // A new cluster's log is briefly empty. Its cache records come first, then the author's
+    // membership record.
     let mut members = mesh.view.members().into_iter();
     let is_told = members.any(|member| member.node != mesh.me);
     is_told && mesh.view.has_caught_up() && mesh.view.has_all_of_a_peer()
 }
 
-/// Takes on the cluster's caches that are known, and makes room for those whose name is taken here.
+/// Adopts the cluster's known caches, freeing their names if local caches use them.
 pub(crate) async fn settle(
     app: &Arc<App>,
     mesh: &Arc<Mesh>,
@@ -370,8 +372,8 @@ pub(crate) async fn settle(
     settled.await
 }
 
-/// Whether no private cache waits for its key that this node's certificate may be good for. Which those
-/// are called is not known before.
+/// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
+/// name is unknown until the key arrives.
 fn lacks_no_key(mesh: &Mesh) -> bool {
     let Some(certificate) = mesh.members.certificate() else {
         return true;
@@ -381,7 +383,7 @@ fn lacks_no_key(mesh: &Mesh) -> bool {
         Ok(name) => !known
             .iter()
             .any(|(_, _, config)| config.genesis.name == name),
-        // It stands for many.
+        // A wildcard may match any unopened cache.
         Err(_) => true,
     };
     let scopes = &certificate.value().scopes;
@@ -389,8 +391,8 @@ fn lacks_no_key(mesh: &Mesh) -> bool {
     !(patterns.any(is_open) && mesh.view.unopened_caches() > 0)
 }
 
-/// Takes `local` caches out of the way of the cluster's: those without paths go, others get another
-/// name. A cache that this node left with the cluster is in nobody's way.
+/// Frees the names of cluster caches: conflicting `local` caches are dropped if empty, else
+/// renamed. A cache left over from this cluster does not conflict.
 fn make_room(
     app: &App,
     mesh: &Mesh,
@@ -405,7 +407,7 @@ fn make_room(
         let Some(cache) = taken.filter(|_| !is_here && local.contains(&name)) else {
             continue;
         };
-        // The key of a cache that this node owns in another cluster is of use there.
+        // Preserve the key of a cache this node owns in another cluster.
         let is_owned = cache.settings.left.is_some() && cache.secret.is_some();
         if app.store.paths(&cache.name, None, 1)?.is_empty() && !is_owned {
             app.caches.destroy(&cache.name, &app.store)?;
@@ -434,7 +436,7 @@ fn joined_caches(app: &App, mesh: &Mesh) -> Vec<JoinedCache> {
     });
     shared
         .map(|cache| {
-            // Of a cache that this node owns the cluster may not have heard the newest yet.
+            // For a cache this node owns, local settings may be newer than the cluster's.
             let view = cache.view();
             JoinedCache {
                 name: cache.name.clone(),
@@ -503,7 +505,7 @@ async fn leave(
         app.narinfos.clear();
         files.leave().map_err(Failure::internal)?;
         if is_forked {
-            // Nothing that is said with this key counts any more, in that cluster.
+            // That cluster ignores all records signed with this key.
             app.replace_identity(Identity::generate())
                 .map_err(Failure::internal)?;
         }
@@ -570,7 +572,7 @@ fn role(is_keeper: bool) -> Role {
     }
 }
 
-/// The cluster in a few words; `None` in none.
+/// A cluster summary; `None` outside a cluster.
 pub(crate) fn brief(app: &App) -> Option<ClusterStatus> {
     let mesh = app.mesh.get()?;
     let status = mesh.network.status();
@@ -587,14 +589,14 @@ pub(crate) fn brief(app: &App) -> Option<ClusterStatus> {
     })
 }
 
-/// How many members there are, this one included: its log may not show yet that it is one.
+/// Number of members, including this node even if its log does not show that yet.
 fn members(mesh: &Mesh) -> u64 {
     let known = mesh.view.members();
     let is_counted = known.iter().any(|member| member.node == mesh.me) || mesh.view.is_out(mesh.me);
     known.len() as u64 + u64::from(!is_counted)
 }
 
-/// Caches of the cluster that have another name here, ordered by that.
+/// Shared caches renamed on this node, ordered by local name.
 fn renamed(app: &App) -> Vec<RenamedCache> {
     let snapshot = app.caches.snapshot();
     let renamed = snapshot.values().filter_map(|cache| {
@@ -605,7 +607,7 @@ fn renamed(app: &App) -> Vec<RenamedCache> {
     renamed.collect()
 }
 
-/// What this node knows of its own revocation. Strangers at the address of a member are not heard.
+/// Evidence of this node's revocation. Claims by non-members are ignored.
 fn revoked(mesh: &Mesh) -> Option<Revoked> {
     let proven_at = mesh.members.own_revocation().map(|own| own.at.0);
     let said_by = mesh.members.shut_out_by().into_iter();
@@ -627,7 +629,7 @@ async fn revoke(
         .parse()
         .map_err(|_| Failure::new(Kind::NoSuchPeer, "not the id of a node"))?;
     if node == mesh.me {
-        let message = "this is the node itself: it goes with `attic-node leave`";
+        let message = "this is the node itself: use `attic-node leave`";
         return Err(Failure::new(Kind::BadRequest, message));
     }
     if mesh.view.member(node).is_none() && !mesh.view.is_quarantined(node) {
@@ -646,12 +648,12 @@ async fn revoke(
         let withdrawn = members.withdraw_tickets_of(node);
         withdrawn.map_err(Failure::internal)
     });
-    // Whoever is revoked is out though its tickets cannot be taken back.
+    // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = withdrawn.await;
     let (announcer, granting) = (Arc::clone(&mesh.announcer), Arc::clone(&app));
     blocking(move || {
         announcer.say_all(vec![Record::Revoke(revocation)]);
-        // What is pushed from now on is sealed under keys that the node does not get.
+        // Seal future pushes under keys the revoked node does not receive.
         announcer.grant_to_all(&granting).map_err(Failure::from)
     })
     .await?;
@@ -667,13 +669,13 @@ async fn revoke(
     }))
 }
 
-/// Ten years: a later end is a mistake.
+/// Ten years: a longer lifetime is a mistake.
 const TICKET_AGE_MAX: u64 = 10 * 365 * 24 * 3600;
 const ADDRESS_TRIES: u32 = 50;
 const ADDRESS_PAUSE: Duration = Duration::from_millis(20);
-/// How long joining waits for what a member has.
+/// How long joining waits for the initial sync.
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(15);
-/// How long it waits for the keys of private caches: they may be for others.
+/// How long joining waits for private cache keys, which may not be meant for this node.
 const CACHES_PATIENCE: Duration = Duration::from_secs(10);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 const REVOKED_BAN: Duration = Duration::from_secs(3600);

@@ -1,23 +1,22 @@
-//! Which part of a representation a request wants: ranges and entity tags. Pure.
+//! Range and conditional requests. Pure.
 //!
-//! **Source**: RFC 9110, sections 13 and 14. A range that is malformed, or more than one, is
-//! ignored, as the RFC allows: the whole is always a right answer, and a thousand ranges buy
-//! nothing.
+//! **Source**: RFC 9110, sections 13 and 14. Malformed and multiple ranges are ignored, as the RFC
+//! allows: the full response is always valid, and many ranges gain nothing.
 
 use std::ops::Range;
 
-/// What to send of a representation.
+/// The part of a representation to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Selection {
     /// All of it: 200.
     Whole,
     /// These bytes, not empty: 206.
     Part(Range<u64>),
-    /// Nothing that was asked for exists: 416.
+    /// The range is unsatisfiable: 416.
     Beyond,
 }
 
-/// Judges a `Range` header, honoured only if `If-Range`, when present, is exactly `etag`.
+/// Evaluates a `Range` header, honoured only if `If-Range`, when present, is exactly `etag`.
 pub(crate) fn select(
     range: Option<&[u8]>,
     if_range: Option<&[u8]>,
@@ -79,7 +78,7 @@ fn parse_range(header: &[u8]) -> Option<Wanted> {
     }
 }
 
-/// Digits only; a number beyond 64 bits is beyond every end.
+/// Digits only; saturates at `u64::MAX`.
 fn number(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().unwrap_or(u64::MAX))
@@ -133,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn if_range_must_be_the_very_tag() {
+    fn if_range_must_match_exactly() {
         let rows: [(&[u8], bool); 5] = [
             (b"\"e\"", true),
             (b" \"e\" ", true),

@@ -1,7 +1,7 @@
-//! What one connection is doing, and for how long it may.
+//! Per-connection activity tracking and timeouts.
 //!
-//! The connection's task notes reads, writes and requests in atomics; the accept loop looks at all
-//! of them from time to time and closes those that take too long. Nothing is armed per request.
+//! The connection's task records reads, writes and requests in atomics. The accept loop
+//! periodically closes connections that timed out, so requests need no timers.
 
 use std::io;
 use std::pin::Pin;
@@ -14,48 +14,48 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::http::linger::Linger;
 
-/// Marks of one connection. Times are milliseconds since `start`, plus one: 0 means never.
+/// Activity of one connection. Times are milliseconds since `start`, plus one: 0 means never.
 #[derive(Debug)]
 pub(crate) struct Activity {
     start: Instant,
-    /// Requests whose answer is not wholly handed over.
+    /// Requests whose response is not fully sent.
     requests: AtomicU32,
-    /// When the first byte of a request head came that is not complete.
+    /// Arrival of the first byte of an incomplete request head.
     head_since: AtomicU64,
-    /// When the last byte moved.
+    /// Time of the last read or write.
     moved_at: AtomicU64,
-    /// When the client stopped taking bytes.
+    /// When the client stopped reading.
     blocked_since: AtomicU64,
-    /// Whether the last answer was a refusal that the client may get while it still sends.
+    /// Whether the last request was refused, possibly while the client was still sending.
     refused: AtomicBool,
 }
 
-/// How long a connection may take for what.
+/// Time limits for a client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
     /// To send the head of a request, from its first byte; for the first one, from connecting.
     pub(crate) head: Duration,
     /// To begin another request.
     pub(crate) idle: Duration,
-    /// To take some bytes of an answer.
+    /// To read any bytes of a response.
     pub(crate) send: Duration,
 }
 
-/// What to do about a connection.
+/// The state of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It is at work.
+    /// A request is in flight.
     Busy,
-    /// It waits for a request since then (comparable between connections of one server).
+    /// Idle since this time (comparable between connections of one server).
     Idle(u64),
-    /// It waits for the rest of a request's head since then.
+    /// Reading a request head since this time.
     Head(u64),
-    /// It took too long.
+    /// Timed out.
     Close(&'static str),
 }
 
 impl Activity {
-    /// A connection that came just now, on a server that began at `start`.
+    /// A new connection on a server started at `start`.
     pub(crate) fn new(start: Instant) -> Activity {
         let now = mark(start, Instant::now());
         Activity {
@@ -68,7 +68,7 @@ impl Activity {
         }
     }
 
-    /// Notes that a request came; it is under way until the result is dropped.
+    /// Marks a request as in flight until the guard is dropped.
     pub(crate) fn begin(self: &Arc<Activity>) -> Busy {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.head_since.store(0, Ordering::Relaxed);
@@ -83,7 +83,7 @@ impl Activity {
         self.refused.store(true, Ordering::Relaxed);
     }
 
-    /// Judges the connection at `now`.
+    /// The connection's state at `now`.
     pub(crate) fn judge(&self, now: Instant, timeouts: &Timeouts) -> Verdict {
         let now = mark(self.start, now);
         let expired = |since: u64, limit: Duration| {
@@ -143,7 +143,7 @@ fn mark(start: Instant, now: Instant) -> u64 {
     u64::try_from(millis).unwrap_or(u64::MAX - 1) + 1
 }
 
-/// A request under way.
+/// Guard for a request in flight.
 #[derive(Debug)]
 pub(crate) struct Busy {
     activity: Arc<Activity>,
@@ -158,11 +158,11 @@ impl Drop for Busy {
     }
 }
 
-/// A stream that notes what moves.
+/// A stream that records its activity.
 pub(crate) struct Watched<S> {
     stream: S,
     activity: Arc<Activity>,
-    /// Once this side is closed and the client's may not be.
+    /// Set while draining the client after closing the write side.
     linger: Option<Linger>,
 }
 
@@ -250,7 +250,7 @@ mod tests {
         send: Duration::from_secs(600),
     };
 
-    /// A connection made at the start of its server, judged after so many seconds.
+    /// The connection's state `seconds` after its server started.
     fn judge(activity: &Activity, seconds: u64) -> Verdict {
         activity.judge(activity.start + Duration::from_secs(seconds), &TIMEOUTS)
     }

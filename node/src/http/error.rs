@@ -1,4 +1,4 @@
-//! From what went wrong to a status and a phrase.
+//! Maps errors to HTTP responses.
 //!
 //! A stranger gets the status, a stable name and one line; causes and paths go to the log.
 
@@ -31,12 +31,12 @@ pub(crate) struct Failure {
     cause: Option<Box<dyn Error + Send + Sync>>,
 }
 
-/// What went wrong, as far as the client is concerned. Each has one status and one name.
+/// Client-visible error categories, each with one status and one name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     BadRequest,
     Unauthorized,
-    /// The token is not the admin's; what a token cannot help is [`Kind::Forbidden`].
+    /// The token is invalid. Other denials are [`Kind::Forbidden`].
     WrongToken,
     Forbidden,
     NoSuchCache,
@@ -44,7 +44,7 @@ pub(crate) enum Kind {
     MethodNotAllowed,
     Timeout,
     Conflict,
-    /// Attic's name and status for it; its own API says [`Kind::Conflict`].
+    /// Attic's name and status; the node's own API uses [`Kind::Conflict`].
     CacheAlreadyExists,
     LengthRequired,
     TooLarge,
@@ -155,8 +155,8 @@ impl Failure {
         Failure::new(Kind::BadRequest, message)
     }
 
-    /// For a cause that the client cannot help: it goes to the log. A full disk has an answer of its
-    /// own, whichever file did not fit.
+    /// A server-side error whose cause is only logged. A full disk gets its own status, whichever
+    /// write failed.
     pub(crate) fn internal(cause: impl Error + Send + Sync + 'static) -> Failure {
         if comes_from_a_full_disk(&cause) {
             return Failure::no_space(None, cause);
@@ -173,7 +173,7 @@ impl Failure {
         self.kind
     }
 
-    /// What the client is told.
+    /// The client-visible message.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
@@ -186,7 +186,7 @@ impl Failure {
         )
     }
 
-    /// For want of space: below the size cap, if there is one that was reached, else on the disk.
+    /// Out of space: under the size cap if `cap` is given, else on the disk.
     fn no_space(cap: Option<u64>, cause: impl Error + Send + Sync + 'static) -> Failure {
         let (kind, message) = match cap {
             Some(cap) => (
@@ -202,8 +202,8 @@ impl Failure {
         }
     }
 
-    /// For a path whose references were evicted: both do not fit below the size cap, or the client's
-    /// memory of the cache is older than that.
+    /// A path's references were evicted: either the closure exceeds the size cap, or the client's
+    /// narinfo cache predates the eviction.
     fn torn(refused: &StoreError) -> Failure {
         Failure::new(
             Kind::CapReached,
@@ -214,7 +214,7 @@ impl Failure {
         )
     }
 
-    /// What the client is told; the cause goes to the log.
+    /// Logs the cause and returns the client-visible message.
     pub(crate) fn into_message(self) -> String {
         self.log();
         self.message
@@ -234,7 +234,7 @@ impl Failure {
         response
     }
 
-    /// An [`ErrorBody`] that calls what went wrong `name`.
+    /// An [`ErrorBody`] with the error name `name`.
     pub(crate) fn into_json(self, name: &str) -> Response<axum::body::Body> {
         self.log();
         let body = ErrorBody {
@@ -463,9 +463,9 @@ mod tests {
         assert_eq!(failure.into_text().status(), 507);
     }
 
-    /// `cache create` and `key rotate` called a full disk a failure of the node.
+    /// `cache create` and `key rotate` must not report a full disk as an internal error.
     #[test]
-    fn a_full_disk_is_no_failure_of_the_node_whichever_file_does_not_fit() {
+    fn a_full_disk_is_507_for_any_file() {
         let file = |kind: io::ErrorKind| FileError::new("write", "/secret".as_ref(), kind.into());
         let (full, quota) = (io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded);
         let rows: [(Failure, u16); 7] = [
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_learn_how_to_authenticate() {
+    fn a_401_has_a_www_authenticate_header() {
         let response = Failure::new(Kind::Unauthorized, "x").into_text();
         assert_eq!(
             response.headers()[WWW_AUTHENTICATE],

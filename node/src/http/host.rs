@@ -1,12 +1,11 @@
-//! Which names a request may address this node by. Pure.
+//! The `Host` allowlist. Pure.
 //!
-//! A web page can make a browser resolve a name the page's owner controls to this machine's
-//! loopback address and then talk to the node as if it were that page's own server. Such a request
-//! carries the foreign name; an address or `localhost` cannot be rebound.
+//! Prevents DNS rebinding: a web page can resolve its own name to this machine's loopback address
+//! and then reach the node as its own origin. Those requests carry the page's name; an IP address
+//! or `localhost` cannot be rebound.
 
 use std::net::IpAddr;
 
-/// The names that are answered to.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AllowedHosts {
     /// Lower case.
@@ -14,12 +13,12 @@ pub(crate) struct AllowedHosts {
 }
 
 impl AllowedHosts {
-    /// Answers to `names`, given in lower case, besides addresses and `localhost`.
+    /// Allows the lower-case `names`, plus IP addresses and `localhost`.
     pub(crate) fn new(names: Vec<String>) -> AllowedHosts {
         AllowedHosts { names }
     }
 
-    /// Judges the value of a `Host` header, or the authority of an absolute target.
+    /// Checks the value of a `Host` header, or the authority of an absolute target.
     pub(crate) fn allow(&self, authority: &[u8]) -> bool {
         let Ok(authority) = std::str::from_utf8(authority) else {
             return false;
@@ -37,7 +36,7 @@ impl AllowedHosts {
     }
 }
 
-/// The host without its port; `None` if the port is no number.
+/// The host without its port; `None` if the port is not a number.
 fn host(authority: &str) -> Option<&str> {
     let bracket = authority.rfind(']').map_or(0, |at| at + 1);
     match authority[bracket..].split_once(':') {

@@ -1,8 +1,8 @@
 //! Request bodies: into memory when small, into a blocking reader when large.
 //!
-//! Storing a NAR is work for a blocking thread, its body arrives on an asynchronous one. Between
-//! them lies a channel of [`QUEUE`] pieces: a slow disk slows the client down, and memory stays
-//! flat. An upload whose client vanishes ends in an error, never in a short body taken for whole.
+//! A NAR arrives on an async task and is stored on a blocking thread. A channel of [`QUEUE`] pieces
+//! between them applies backpressure and bounds memory. A client disconnect is always an error,
+//! never mistaken for the end of the body.
 
 use std::io::{self, BufRead, Read};
 use std::panic::resume_unwind;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::decode::{Encoding, SmallError, decode_small};
 
-/// What a body may cost.
+/// Limits on a request body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// Bytes.
@@ -29,7 +29,7 @@ pub(crate) struct Limits {
     pub(crate) idle: Duration,
 }
 
-/// Why a body was not taken.
+/// Why a body was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum BodyFault {
     /// The client paused for too long.
@@ -38,7 +38,7 @@ pub(crate) enum BodyFault {
     /// More bytes than allowed.
     #[error("the request body is longer than {0} bytes")]
     TooLarge(u64),
-    /// Neither a length nor chunks: its end could not be told from a break.
+    /// Neither a length nor chunked encoding, so truncation would be undetectable.
     #[error("the request body has no length")]
     Unframed,
     /// The connection broke, or the framing is malformed.
@@ -49,8 +49,8 @@ pub(crate) enum BodyFault {
     Encoding(String),
 }
 
-/// Looks at the head of a request before its body is read: it must say where that ends, and if it announces a
-/// length, that must be within `len_max` bytes.
+/// Checks that the request declares its body's framing, and that any declared length is within
+/// `len_max` bytes.
 pub(crate) fn check_announced(headers: &HeaderMap, len_max: u64) -> Result<(), BodyFault> {
     if !has_body(headers) {
         return Err(BodyFault::Unframed);
@@ -61,12 +61,12 @@ pub(crate) fn check_announced(headers: &HeaderMap, len_max: u64) -> Result<(), B
     }
 }
 
-/// Whether the head of a request says where its body ends, and so that it has one.
+/// Whether the headers declare a body.
 pub(crate) fn has_body(headers: &HeaderMap) -> bool {
     headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING)
 }
 
-/// The length that the head of a request announces, if it does.
+/// The `Content-Length`, if any.
 pub(crate) fn announced_len(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
@@ -87,8 +87,8 @@ where
     Ok(whole.freeze())
 }
 
-/// Reads the first `len` bytes of a body, and gives apart what came along with them. Dropping the future
-/// loses what was read.
+/// Returns the first `len` bytes of a body, and any excess read with them. Dropping the future
+/// loses the bytes read.
 pub(crate) async fn read_front<B>(
     body: &mut B,
     len: usize,
@@ -106,7 +106,7 @@ where
     Ok((front.freeze(), rest.freeze()))
 }
 
-/// Reads a small body and undoes its `Content-Encoding`. The limit counts for both forms.
+/// Reads a small body and decodes its `Content-Encoding`. The limit applies to both forms.
 pub(crate) async fn read_decoded<B>(
     headers: &HeaderMap,
     body: B,
@@ -124,7 +124,7 @@ where
     })
 }
 
-/// How the head of a request says that its body is encoded.
+/// Parses the request's `Content-Encoding`.
 ///
 /// **Errors**: [`BodyFault::Encoding`].
 pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<Encoding, BodyFault> {
@@ -157,7 +157,7 @@ where
     pumped.map(|()| outcome)
 }
 
-/// Passes a body on until its end, or until nobody reads it any more.
+/// Forwards a body until it ends or the reader is dropped.
 async fn pump<B>(body: &mut B, limits: Limits, pieces: Sender<Piece>) -> Result<(), BodyFault>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -171,7 +171,7 @@ where
             return Ok(());
         }
     }
-    // A reader that is gone by now had all it wanted.
+    // A reader that is already gone needed no more data.
     let _ = pieces.send(Piece::End).await;
     Ok(())
 }
@@ -187,14 +187,14 @@ where
             .map_err(|_| BodyFault::Idle)?;
         let Some(frame) = frame else { return Ok(None) };
         let data = frame.map_err(|_| BodyFault::Broken)?.into_data();
-        // Trailers say nothing the node needs.
+        // Trailers are ignored.
         if let Some(data) = data.ok().filter(|data| !data.is_empty()) {
             return Ok(Some(data));
         }
     }
 }
 
-/// The outcome of a blocking task; its panic goes on here, and its end with the runtime without a word.
+/// Unwraps a task's result. Propagates its panic, and unwinds silently if the runtime cancelled it.
 pub(crate) fn joined<T>(outcome: Result<T, tokio::task::JoinError>) -> T {
     match outcome {
         Ok(outcome) => outcome,
@@ -204,10 +204,10 @@ pub(crate) fn joined<T>(outcome: Result<T, tokio::task::JoinError>) -> T {
     }
 }
 
-/// What a [`BodyReader`] is told.
+/// A message to a [`BodyReader`].
 pub(crate) enum Piece {
     Data(Bytes),
-    /// The body is whole. Without it, it broke off.
+    /// The body is complete. A channel closed without this means truncation.
     End,
 }
 
@@ -219,7 +219,7 @@ pub(crate) struct BodyReader {
 }
 
 impl BodyReader {
-    /// A reader, and where the pieces go in that it reads.
+    /// A reader and the sender that feeds it.
     pub(crate) fn channel() -> (Sender<Piece>, BodyReader) {
         let (pieces, receiver) = channel(QUEUE);
         (pieces, BodyReader::new(receiver))

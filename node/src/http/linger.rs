@@ -1,8 +1,8 @@
 //! Closing a connection whose client is still sending.
 //!
-//! An answer may come before the end of a request: an upload that is too large is refused at once. A socket that is
-//! closed with unread bytes resets the connection, and the reset can overtake the answer. So the node ends only its
-//! own side first, and reads on until the client, which has the answer by then, ends the other.
+//! A response can precede the end of its request, as when an upload is too large. Closing a socket
+//! with unread bytes sends a reset, which can overtake the response. So the node closes only its
+//! write side, and drains the socket until the client closes.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Reads and drops what a client still sends. Nothing is kept of it.
+/// Discards any bytes the client still sends.
 pub(crate) struct Linger {
     until: Instant,
     pause: Pin<Box<Sleep>>,
@@ -49,7 +49,7 @@ impl Linger {
         if Instant::now() >= self.until {
             return Poll::Ready(());
         }
-        // Others have their turn.
+        // Yield to other tasks.
         cx.waker().wake_by_ref();
         Poll::Pending
     }

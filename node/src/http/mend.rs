@@ -1,5 +1,4 @@
-//! Damage on the disk made good by peers and the bucket, when it is met in the middle of a response and
-//! when a verification finds it.
+//! Repairs damaged NARs from peers and the bucket, during a response or after verification.
 
 use std::sync::Arc;
 
@@ -15,18 +14,18 @@ use crate::http::error::chain;
 use crate::http::ingest::joined;
 use crate::http::nar::ServedForm;
 
-/// Reads on where a block turned out to have decayed, once its NAR was fetched again.
+/// Resumes a response at a corrupt block after refetching its NAR.
 ///
-/// Of the NAR only chunks that are damaged are fetched. The client waits until the whole is known to
-/// be right, and sees nothing of it: a NAR has one sequence of bytes, wherever they come from.
+/// Only damaged chunks are fetched. The client just sees a pause until the NAR is verified: its
+/// bytes are the same from every source.
 pub(crate) struct Mender {
     pub(super) app: Arc<App>,
     pub(super) cache: CacheId,
     pub(super) nar_hash: NarHash,
-    /// Of the frames whose beginning was sent.
+    /// Hash of the frames already partly sent.
     pub(super) file_hash: FileHash,
     pub(super) form: ServedForm,
-    /// Where the response ends in the file.
+    /// File offset at which the response ends.
     pub(super) end: u64,
 }
 
@@ -36,7 +35,7 @@ impl Mender {
         let Some(nar) = self.fetch().await else {
             return (reader, Err(error));
         };
-        tracing::info!(nar = %self.nar_hash, "damage was made good");
+        tracing::info!(nar = %self.nar_hash, "repaired damaged NAR");
         let range = self.end - left..self.end;
         let read = spawn_blocking(move || {
             let mut reader = self.form.read(&nar, range);
@@ -46,14 +45,14 @@ impl Mender {
         joined(read.await)
     }
 
-    /// The NAR, whole again; `None` if nobody has it, or framed in another way.
+    /// The repaired NAR; `None` if it is unavailable or framed differently.
     async fn fetch(&self) -> Option<NarReader> {
         let nar = fetch(&self.app, self.cache, self.nar_hash, Priority::Client).await?;
         (nar.row().file_hash == self.file_hash).then_some(nar)
     }
 }
 
-/// Fetches NARs that are damaged here, of which only chunks that are; how many came.
+/// Refetches the damaged chunks of `nars`. Returns the number of NARs repaired.
 pub(super) async fn fetch_all(app: &Arc<App>, nars: Vec<NarHash>) -> u64 {
     let caches = app.caches.snapshot();
     let shared = caches.values().filter_map(|cache| cache.settings.shared_as);
@@ -80,7 +79,7 @@ pub(super) async fn fetch_all(app: &Arc<App>, nars: Vec<NarHash>) -> u64 {
     count
 }
 
-/// A NAR of a cache, fetched from peers or the bucket; `None` if nobody has it.
+/// Fetches a NAR from peers or the bucket; `None` if unavailable.
 async fn fetch(
     app: &Arc<App>,
     cache: CacheId,
@@ -99,7 +98,7 @@ async fn fetch(
         Err(error) => Err(error),
     };
     if let Err(error) = fetched {
-        tracing::warn!(nar = %nar_hash, cause = chain(&error), "damage stays");
+        tracing::warn!(nar = %nar_hash, cause = chain(&error), "damaged NAR not repaired");
         return None;
     }
     let store = app.store.clone();
@@ -107,5 +106,5 @@ async fn fetch(
     opened.ok().flatten()
 }
 
-/// NARs that a verification has fetched at a time.
+/// Concurrent repairs after a verification.
 const FETCHED_AT_ONCE: usize = 4;

@@ -1,14 +1,13 @@
-//! `nar/<hash>.nar.zst` and `nar/<hash>.nar`: the bytes themselves.
+//! Serves `nar/<hash>.nar.zst` and `nar/<hash>.nar`.
 //!
 //! `.nar.zst` is the stored frames one after the other, so a given range is the same bytes on every
 //! node that holds the NAR, today and after a restart: a download cut anywhere resumes anywhere.
 //!
-//! Before the status line every chunk is located, every pack that holds one is there and long
-//! enough, and the first block is read, and thereby checked. A NAR that turns out to have decayed on
-//! the disk is fetched from the cluster again as far as it is damaged, be it in the middle of a
-//! response ([`Mender`]). When nobody has it, later blocks that decayed break the connection, never
-//! end it as if it were whole: nothing wrong is sent, and from then on the NAR is a 404 until it is
-//! pushed again. So decay costs at most a truncated 200 to those who are reading at that moment.
+//! Before sending the status line, the node locates every chunk, checks that each pack exists and
+//! is long enough, and reads and verifies the first block. Corrupt chunks are refetched from the
+//! cluster, even mid-response ([`Mender`]). If no source has them, the connection is aborted
+//! without sending wrong bytes, and the NAR is a 404 until pushed again. So corruption costs at
+//! most a truncated 200 for the requests in flight.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -46,11 +45,11 @@ use crate::node::TRACED;
 use crate::upstream::body::PullReader;
 use crate::upstream::{Follower as Pull, Found, PullError};
 
-/// What is asked for.
+/// The requested NAR.
 #[derive(Clone, Copy)]
 pub(crate) struct Wanted {
     pub(crate) file: NarFile,
-    /// The path for which it was named, if that was told.
+    /// The store path named in the URL, if any.
     pub(crate) path: Option<StorePathHash>,
 }
 
@@ -100,7 +99,7 @@ pub(crate) async fn get(
     }
 }
 
-/// Answers with a NAR that is not here, if the cluster or an upstream has it.
+/// Serves a missing NAR from the cluster or an upstream.
 async fn fetch(app: &Arc<App>, cache: &Arc<Cache>, wanted: Wanted, head: &Parts) -> Response<Body> {
     let from_peers = fetch_from_peers(app, cache, wanted.file, head).await;
     if let Some(response) = from_peers.filter(|found| found.status() != StatusCode::NOT_FOUND) {
@@ -110,7 +109,7 @@ async fn fetch(app: &Arc<App>, cache: &Arc<Cache>, wanted: Wanted, head: &Parts)
     pulled.unwrap_or_else(not_found)
 }
 
-/// Answers with a NAR that is not here; `None` or 404 if the cluster does not have it.
+/// Serves a missing NAR from the cluster; `None` or 404 if unavailable.
 async fn fetch_from_peers(
     app: &Arc<App>,
     cache: &Cache,
@@ -129,9 +128,9 @@ async fn fetch_from_peers(
     }
 }
 
-/// Answers with a NAR that an upstream has, as far as its name is one of ours.
+/// Serves a NAR from an upstream, if the file name is one this node generates.
 ///
-/// Whoever was told of it long ago names the path: upstreams are asked for that again.
+/// If the NAR is no longer remembered, the path in the URL is looked up upstream again.
 async fn pull(
     app: &Arc<App>,
     cache: &Arc<Cache>,
@@ -185,8 +184,8 @@ async fn pull(
     Some(selected(Response::new(body), cache, &entry, &selection))
 }
 
-/// A NAR from an upstream whose byte at `position` is here. An upstream that gave something else is
-/// not asked a second time, so another one may be.
+/// Starts an upstream fetch and waits for the byte at `position`. After a wrong NAR, retries with
+/// another upstream.
 #[instrument(target = TRACED, level = "debug", name = "upstream fetch", skip_all)]
 pub(super) async fn begin_pull(
     app: &Arc<App>,
@@ -210,8 +209,8 @@ pub(super) async fn begin_pull(
     None
 }
 
-/// Answers with the frames of a NAR that an upstream has, once it is here: for who was told of them
-/// before they were collected.
+/// Fetches a whole NAR from an upstream, then serves its frames. For clients whose narinfo predates
+/// the NAR's collection.
 async fn pull_frames(
     app: &Arc<App>,
     cache: &Arc<Cache>,
@@ -231,11 +230,11 @@ fn flying(app: &Arc<App>, reader: Reader, len: u64) -> Body {
     Body::flight(FlightBody::new(Arc::clone(app), reader, len))
 }
 
-/// Answers `GET` and `HEAD` of a NAR that peers have, while it comes from them.
+/// Serves `GET` and `HEAD` of a NAR while fetching it from peers.
 ///
-/// The status line waits, up to [`READY_MAX`], until every chunk is here or has a source that is
-/// connected, and what is sent first is here and checked.
-/// Dropping the future, or the response, leaves the flight.
+/// The status line waits, up to [`READY_MAX`], until every chunk is local or has a connected
+/// source, and the first block is verified. Dropping the future, or the response, leaves the
+/// flight.
 #[instrument(target = TRACED, level = "debug", name = "cluster fetch", skip_all)]
 async fn serve_flight(
     app: &Arc<App>,
@@ -295,16 +294,16 @@ fn unavailable(app: &App, nar: &NarHash, error: &FlightError) {
     if let (FlightError::Late | FlightError::Fetch(_), Some(mesh)) = (error, app.mesh.get()) {
         mesh.finder.nothing_came_of(nar);
     }
-    tracing::info!(%nar, cause = chain(error), "NAR not to be had from peers");
+    tracing::info!(%nar, cause = chain(error), "NAR unavailable from peers");
 }
 
-/// Whether a connected node is said to hold a NAR of a cache.
+/// Whether a connected peer reportedly holds the NAR.
 pub(super) fn is_held_elsewhere(app: &App, cache: &Cache, nar: &NarHash) -> bool {
     let mesh = cache.settings.shared_as.and_then(|_| app.mesh.get());
     mesh.is_some_and(|mesh| mesh.finder.is_offered(nar))
 }
 
-/// What a file name stands for in a cache.
+/// A resolved NAR file name.
 struct Entry {
     nar_hash: NarHash,
     form: Form,
@@ -314,12 +313,12 @@ struct Entry {
     etag: HeaderValue,
 }
 
-/// Whether the bytes of a file can be had here.
+/// How a file's bytes are produced.
 #[derive(Clone, Copy)]
 enum Form {
     /// From the store as it is.
     Served(ServedForm),
-    /// It was uploaded in a compression the store does not keep, and is compressed again for those who ask.
+    /// Uploaded in a compression the store does not hold, so recompressed per request.
     Recompressed(Compression),
 }
 
@@ -341,7 +340,7 @@ impl ServedForm {
 
 /// The NAR that can be read under a file name of a cache.
 ///
-/// **Errors**: the store's.
+/// **Errors**: store errors.
 pub(super) fn named(
     store: &Store,
     cache: &Cache,
@@ -350,10 +349,10 @@ pub(super) fn named(
     Ok(find(store, cache, file, true)?.map(|entry| entry.nar_hash))
 }
 
-/// Looks up a file of a cache: our own name for a NAR, or a name that one was uploaded under.
+/// Looks up a NAR by its canonical name or the name it was uploaded under.
 ///
-/// Until a path of the cache has it, an upload is there for those who ask whether it came, and not
-/// for those who want to have its bytes.
+/// Until a path in the cache references it, an upload is visible to existence checks but cannot be
+/// read.
 fn find(
     store: &Store,
     cache: &Cache,
@@ -388,8 +387,8 @@ fn find(
     }))
 }
 
-/// The NAR, if a path of this cache has it. NARs are stored once for all caches: the hash of one
-/// that only another cache has, or that this one had, opens nothing here.
+/// The NAR, if a path in this cache references it. Storage is shared by all caches, so knowing a
+/// hash must not grant access.
 fn visible_nar(store: &Store, cache: &Cache, hash: &NarHash) -> Result<Option<NarRow>, StoreError> {
     let Some(row) = store.nar(hash)? else {
         return Ok(None);
@@ -433,7 +432,7 @@ fn etag(digits: &str) -> HeaderValue {
     HeaderValue::try_from(format!("\"{digits}\"")).expect("digits make a header value")
 }
 
-/// `None` when the NAR was just found not to be whole.
+/// `None` if the NAR turns out to be damaged.
 async fn serve(
     app: &Arc<App>,
     cache: &Cache,
@@ -456,7 +455,7 @@ async fn serve(
     match body {
         Ok(Some(body)) => Some(selected(Response::new(body), cache, &entry, &selection)),
         Ok(None) => {
-            // It was just looked up: it is hidden now, and so are its narinfos.
+            // The store hid the NAR after the lookup, so its cached narinfos are stale.
             app.narinfos.clear();
             None
         }
@@ -468,7 +467,7 @@ async fn serve(
     }
 }
 
-/// What of a file is wanted; or the answer, if it takes no bytes.
+/// The requested part of a file, or the final response if it has no body.
 fn chosen(cache: &Cache, entry: &Entry, head: &Parts) -> Result<Selection, Box<Response<Body>>> {
     if is_known(&head.headers, entry.etag.as_bytes()) {
         let response = dressed(Response::new(Body::empty()), cache, entry, 0..0);
@@ -484,7 +483,6 @@ fn chosen(cache: &Cache, entry: &Entry, head: &Parts) -> Result<Selection, Box<R
 }
 
 impl Selection {
-    /// The bytes it selects of a file.
     fn range(&self, entry: &Entry) -> Range<u64> {
         match self {
             Selection::Whole => 0..entry.len,
@@ -494,7 +492,7 @@ impl Selection {
     }
 }
 
-/// A response with what was selected.
+/// Adds the status and headers for `selection`.
 fn selected(
     response: Response<Body>,
     cache: &Cache,
@@ -546,10 +544,10 @@ async fn open(
 /// How long a client waits for the status line of a NAR that peers have.
 const READY_MAX: Duration = Duration::from_secs(20);
 
-/// The same of one that comes from an upstream, of which the wanted part may be the last: an upstream
-/// that is silent is given up long before. Nix gives up after 300 s.
+/// Status line timeout for an upstream NAR. Long, because the requested range may be at its end; a
+/// stalled upstream times out much earlier. Nix gives up after 300 s.
 pub(super) const PULL_READY_MAX: Duration = Duration::from_secs(240);
-/// How often a NAR is begun anew because what came was wrong from its first chunk on.
+/// Most attempts at a NAR whose data is wrong from the first chunk.
 const PULLS_MAX: usize = 3;
 
 /// A response with the headers of a NAR. `Accept-Ranges` is on every one of them, partial ones too:

@@ -1,8 +1,8 @@
-//! `<hash>.narinfo`, the request of which there are most.
+//! `<hash>.narinfo`, the most frequent request.
 //!
-//! Answers are kept rendered in memory. A `GET` or `HEAD` of one that is there is answered without
-//! awaiting, allocating a task or parsing more than the target ([`remembered`]); everything else
-//! takes the long way ([`get`]), with the same answer.
+//! Rendered responses are cached in memory. A hit is served without awaiting, allocating a task or
+//! parsing more than the target ([`remembered`]). Other requests take the slow path ([`get`]),
+//! which gives the same response.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::metrics::{Route, Source};
 use crate::nar_file::{NarFile, NarSuffix};
 use crate::narinfo_memory::Rendered;
 
-/// The answer, if it is a remembered narinfo of a public cache; `None` for everything else.
+/// Fast path for a cached narinfo of a public cache; `None` otherwise.
 pub(crate) fn remembered<B>(app: &App, request: &Request<B>, wall: Wall) -> Option<Response<Body>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
@@ -61,7 +61,7 @@ pub(crate) fn remembered<B>(app: &App, request: &Request<B>, wall: Wall) -> Opti
     Some(response)
 }
 
-/// Answers from the store, and remembers the answer. Dropping the future abandons the request.
+/// Serves from the store and caches the response. Dropping the future abandons the request.
 pub(crate) async fn get(
     app: &Arc<App>,
     cache: Arc<Cache>,
@@ -90,11 +90,10 @@ pub(crate) async fn get(
     }
 }
 
-/// Answers with what the cluster has, if somebody who is connected has it, or with what an upstream
-/// has.
+/// Serves a narinfo from a connected source in the cluster, or from an upstream.
 ///
-/// The cluster is asked alone at first: what the office has is not to come over the internet again.
-/// Where it takes long to say no, both are asked.
+/// The cluster is queried first, to avoid downloading over the internet a path that a peer has. If
+/// it is slow, upstreams are queried in parallel.
 async fn elsewhere(
     app: &Arc<App>,
     cache: &Arc<Cache>,
@@ -158,7 +157,7 @@ fn may_push(app: &App, cache: &Cache, headers: &HeaderMap) -> bool {
         && app.rights(&caller(app, headers), cache.name.as_str()).push
 }
 
-/// The path in the cluster.
+/// Looks up the path in the cluster.
 async fn peers(app: &App, cache: &Cache, hash: &StorePathHash) -> Option<Arc<PathRecord>> {
     let id = cache.settings.shared_as?;
     app.mesh.started().await?.finder.path(id, *hash).await
@@ -182,7 +181,7 @@ fn render_and_keep(
     Ok(Some(rendered))
 }
 
-/// The narinfo for a client that reads no zstd. It is made for each request: such clients are few.
+/// The narinfo for a client without zstd support. Not cached, as these clients are rare.
 fn render_plain(
     app: &App,
     cache: &Cache,
@@ -198,7 +197,7 @@ fn render_plain(
     Ok(Some(Arc::new(Rendered::new(text))))
 }
 
-/// Whether a client reads zstd: Nix does from 2.4 on, and says in each request which version it is.
+/// Whether the client supports zstd, going by its `User-Agent`. Nix does since 2.4.
 fn reads_zstd(headers: &HeaderMap) -> bool {
     let agent = headers
         .get(USER_AGENT)

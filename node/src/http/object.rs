@@ -33,7 +33,7 @@ pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
     )
 }
 
-/// `<hash>.ls`: what is in the NAR of a path. Dropping the future abandons it.
+/// `<hash>.ls`: the listing of a path's NAR. Dropping the future abandons the request.
 pub(crate) async fn listing(
     app: &Arc<App>,
     cache: Arc<Cache>,
@@ -68,15 +68,15 @@ pub(crate) async fn blob(
     found_or_not(app, &cache, found, content_type(kind), head)
 }
 
-/// Debug information that points to a plain NAR: dwarffs reads no zstd, and nixseparatedebuginfod only the first of
-/// several frames.
+/// Points debug information at the plain NAR: dwarffs cannot read zstd, and nixseparatedebuginfod
+/// reads only the first frame.
 fn with_plain_archive(store: &Store, cache: &Cache, text: Bytes) -> Result<Bytes, StoreError> {
     let Some(archive) = archive(&text) else {
         return Ok(text);
     };
     let hash = match named(store, cache, &archive)? {
         Some(nar) => *nar.as_bytes(),
-        // The node's own name holds the hash of a NAR that only others have.
+        // A canonical name contains the NAR hash, even if only peers have the NAR.
         None if archive.suffix == NarSuffix::Zstd
             && store
                 .upload_name(&cache.name, &archive.to_string())?
@@ -137,7 +137,7 @@ fn small(cache: &Cache, bytes: Bytes, content_type: &'static str, head: &Parts) 
     response
 }
 
-/// Says on what was found in a public cache that it is one, as attic's servers tell proxies.
+/// Marks a response from a public cache for proxies, as attic does.
 pub(crate) fn show_visibility(headers: &mut HeaderMap, cache: &Cache) {
     if cache.settings.public {
         headers.insert(&VISIBILITY, HeaderValue::from_static("public"));
@@ -146,15 +146,15 @@ pub(crate) fn show_visibility(headers: &mut HeaderMap, cache: &Cache) {
 
 static VISIBILITY: HeaderName = HeaderName::from_static("x-attic-cache-visibility");
 
-/// Whether the client says it has the representation with this tag.
+/// Whether `If-None-Match` matches `etag`.
 pub(crate) fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
     headers
         .get(IF_NONE_MATCH)
         .is_some_and(|known| none_match(known.as_bytes(), etag))
 }
 
-/// Freshness of what may change or go: whoever keeps it asks each time whether it still holds, so that
-/// a removal or another push is seen at once. That costs a round trip without a body.
+/// `Cache-Control` for mutable objects. Always revalidating costs a round trip without a body, but
+/// makes removals and pushes visible at once.
 pub(crate) fn revalidated(cache: &Cache) -> HeaderValue {
     HeaderValue::from_static(match cache.settings.public {
         true => "public, no-cache",
@@ -162,7 +162,7 @@ pub(crate) fn revalidated(cache: &Cache) -> HeaderValue {
     })
 }
 
-/// Freshness of what never changes under its name.
+/// `Cache-Control` for immutable objects.
 pub(crate) fn immutable(cache: &Cache) -> HeaderValue {
     HeaderValue::from_static(match cache.settings.public {
         true => "public, max-age=31536000, immutable",

@@ -1,5 +1,5 @@
-//! `/healthz`, `/readyz`, `/metrics`: for whoever watches the node; and `/`, for whoever wonders what
-//! it is. They need no token and say nothing about contents, nor which caches there are.
+//! `/healthz`, `/readyz` and `/metrics` for monitoring, and an about page at `/`. They need no
+//! token and reveal neither cache names nor contents.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/metrics", get(metrics))
 }
 
-/// A node whose disk is full goes on serving all that it and others have.
+/// A node with a full disk is still ready: it can serve local and remote paths.
 async fn ready(State(app): State<Arc<App>>) -> (StatusCode, &'static str) {
     match app.is_ready() {
         true if app.is_full() => (StatusCode::OK, READY_BUT_FULL),
@@ -76,7 +76,7 @@ This is attic-node, a binary cache for Nix.
 Have the Nix of this machine substitute from one of its caches:  attic-node use CACHE
 Push a path to one, with all that it refers to:                  attic-node push CACHE PATH
 ";
-/// Raises a counter to what was counted elsewhere.
+/// Raises a counter to a total tracked elsewhere.
 fn raise(counter: &Counter, total: u64) {
     counter.inc_by(total.saturating_sub(counter.get()));
 }
@@ -97,9 +97,9 @@ mod tests {
     use crate::config::{Config, Sources};
     use crate::data_dir::DataDir;
 
-    /// G11: ready is who listens and is not about to stop.
+    /// G11: a node is ready while listening and not stopping.
     #[tokio::test]
-    async fn g11_readyz_says_no_before_listening_and_while_stopping() {
+    async fn g11_readyz_fails_before_listening_and_while_stopping() {
         let tmp = tempfile::tempdir().unwrap();
         let data = DataDir::new(tmp.path());
         data.create().unwrap();

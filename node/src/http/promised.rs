@@ -1,8 +1,8 @@
-//! NARs in the form that a client was promised, and that the store does not keep.
+//! Serves NARs in a compression that a client expects but the store does not hold.
 //!
-//! Nix remembers a narinfo for 30 days, and with it the URL of the NAR and how that is compressed: as `nix copy`
-//! uploaded it, or as the attic did that was at this address before. Such a NAR is compressed again for each
-//! request, so its length is not known before its end, and a download that breaks off starts over.
+//! Nix caches a narinfo for 30 days, including the NAR's URL and compression. These may come from a
+//! `nix copy` upload, or from an attic server previously at this address. The NAR is recompressed
+//! per request, so its length is unknown and downloads cannot resume.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::http::object::show_visibility;
 use crate::metrics::Source;
 use crate::nar_file::{NarFile, NarSuffix};
 
-/// Answers for the NAR of a path under the name that attic gave it.
+/// Serves a path's NAR under attic's URL for it.
 pub(super) async fn get_of_attic(
     app: &Arc<App>,
     cache: Arc<Cache>,
@@ -118,7 +118,7 @@ pub(super) async fn recompressed(
     let (encoder, first) = match opened {
         Ok(opened) => opened,
         Err(error) => {
-            tracing::error!(cause = chain(&error), "compress a NAR again");
+            tracing::error!(cause = chain(&error), "recompress NAR");
             return not_found();
         }
     };
@@ -166,7 +166,7 @@ impl Pieces {
                 self.app.metrics.nar_sent.inc_by(len);
                 self.encoder = Some(encoder);
             }
-            Err(error) => tracing::error!(cause = chain(error), "compress a NAR again"),
+            Err(error) => tracing::error!(cause = chain(error), "recompress NAR"),
         }
         Some((piece, self))
     }
@@ -174,7 +174,7 @@ impl Pieces {
 
 type Encoder = Box<dyn Read + Send>;
 
-/// The next bytes of an encoder, none at its end.
+/// The encoder's next bytes; empty at the end.
 fn read_piece(mut encoder: Encoder) -> (Encoder, io::Result<Bytes>) {
     let mut piece = Vec::with_capacity(PIECE_LEN);
     let read = encoder
@@ -202,10 +202,9 @@ impl Read for Blocks {
     }
 }
 
-/// How attic compressed the NAR of a path, if that was imported from there and is not how it is served here. Reads
-/// the index.
+/// The compression attic used for an imported path, unless it was zstd. Reads the index.
 ///
-/// **Errors**: the store's.
+/// **Errors**: store errors.
 fn promised_by_attic(
     store: &Store,
     cache: &Cache,
@@ -220,15 +219,15 @@ fn promised_by_attic(
     Ok(None)
 }
 
-/// The name under which a NAR of attic is noted; attic called all of them `<path>.nar`.
+/// The upload name recorded for an imported NAR. Attic used `<path>.nar` for every compression.
 fn name_at_attic(path: &StorePathHash, compression: Compression) -> String {
     format!("{path}.nar as {compression}")
 }
 
-/// Those that attic had besides zstd.
+/// Attic's compressions other than zstd.
 const OF_ATTIC: [Compression; 3] = [Compression::None, Compression::Xz, Compression::Br];
 
-/// Notes how attic compressed NARs that were imported from there. Paths that the cache lacks are passed over.
+/// Records attic's compression of imported NARs. Skips paths not in the cache.
 pub(super) async fn note_attic_nars(
     State(app): State<Arc<App>>,
     Path(name): Path<String>,
@@ -248,7 +247,7 @@ pub(super) async fn note_attic_nars(
                 cache: cache.name.clone(),
                 file: name_at_attic(path, *compression),
                 nar_hash,
-                // Nobody asks for the file that attic had.
+                // Placeholders: attic's original file is never requested.
                 body_hash: FileHash::from_bytes(*nar_hash.as_bytes()),
                 body_len: row.info.nar_size,
             });

@@ -1,8 +1,8 @@
-//! The push API: which paths, which chunks, and then all at once.
+//! The chunk-level push API.
 //!
-//! A push is a plan (one request, and the last one if nothing is missing), questions about chunks,
-//! bodies of chunks, and commits. Every body is bounded, everything but the commit is idempotent,
-//! and a commit is too: whoever lost an answer sends the request again.
+//! A push consists of a plan (the only request if nothing is missing), chunk queries, chunk
+//! uploads, and commits. Every body is bounded and every request is idempotent, so a client can
+//! retry after a lost response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read};
@@ -41,7 +41,7 @@ use crate::push::Session;
 
 mod commit;
 
-/// The routes, below the prefix of the API. The admin may use them, and who has a token to push to the cache.
+/// The routes, below the API prefix. They need the admin token or push rights on the cache.
 pub(crate) fn routes(app: &Arc<App>) -> Router<Arc<App>> {
     Router::new()
         .route("/push", post(plan))
@@ -53,7 +53,7 @@ pub(crate) fn routes(app: &Arc<App>) -> Router<Arc<App>> {
         .layer(from_fn_with_state(Arc::clone(app), admit))
 }
 
-/// Keeps strangers from all of it; who has a token shows later what for.
+/// Refuses unauthenticated callers. A token's rights are checked later, once the cache is known.
 async fn admit(State(app): State<Arc<App>>, mut request: Request, next: Next) -> Response {
     let caller = caller(&app, request.headers());
     if !matches!(caller, Caller::Holder(_))
@@ -65,7 +65,7 @@ async fn admit(State(app): State<Arc<App>>, mut request: Request, next: Next) ->
     next.run(request).await
 }
 
-/// A request in a session, by somebody who may push to its cache still.
+/// A request in a session, from a caller that still has push rights on its cache.
 struct Pushing {
     caller: Caller,
     id: String,
@@ -93,7 +93,7 @@ impl FromRequestParts<Arc<App>> for Pushing {
     }
 }
 
-/// Refuses who may not push to the cache called `name`, whether there is one or not.
+/// Checks push rights on the cache `name`, whether or not it exists.
 ///
 /// **Errors**: 403.
 fn check(app: &App, caller: &Caller, name: &CacheName) -> Result<(), Failure> {
@@ -102,7 +102,7 @@ fn check(app: &App, caller: &Caller, name: &CacheName) -> Result<(), Failure> {
     }
     let message = match caller {
         Caller::Holder(token) if app.seems_revoked(token) => "the token was revoked",
-        _ => "the token does not allow to push there",
+        _ => "the token does not allow pushing to this cache",
     };
     Err(Failure::new(Kind::Forbidden, message))
 }
@@ -120,7 +120,7 @@ async fn plan(
     check(&app, &caller, &plan.cache)?;
     let cache = find_cache(&app, &plan.cache)?;
     let opened = plan.session.clone();
-    // What is read again is as much work as a commit.
+    // A recheck costs as much as a commit.
     let _permit = match plan.recheck {
         true => Some(app.commits.acquire().await.expect("it stays open")),
         false => None,
@@ -142,7 +142,7 @@ async fn plan(
         let (session, grant) = grant(&app, &of, &by, opened.as_deref())?;
         if absent.len() < plan.paths.len() {
             hold_present(&app, &plan, &absent, &session);
-            // And what was evicted before that.
+            // Also finds paths evicted before the hold.
             absent = say_present(&app, &of, &plan, &absent)?;
         }
         Ok((absent, space, Some(grant)))
@@ -176,7 +176,7 @@ async fn plan(
     }))
 }
 
-/// Whether the cluster that has a cache cannot be told of a path.
+/// Whether a path of a shared cache cannot be announced.
 fn is_untold(app: &App, cache: &Cache, hash: &StorePathHash) -> bool {
     let shared = cache.settings.shared_as.zip(app.mesh.get());
     shared.is_some_and(|(id, mesh)| mesh.announcer.is_untold(id, hash))
@@ -201,8 +201,8 @@ fn absent_paths(
     Ok(absent)
 }
 
-/// Keeps what the client need not send, and what that refers to, from being evicted for what it does
-/// send: the session holds it, and it counts as used now.
+/// Leases and touches the paths already present, so this push cannot evict them or their
+/// references.
 fn hold_present(app: &App, plan: &PushPlan, absent: &[StorePathHash], session: &Session) {
     let absent: BTreeSet<_> = absent.iter().collect();
     let paths = plan.paths.iter();
@@ -215,8 +215,7 @@ fn hold_present(app: &App, plan: &PushPlan, absent: &[StorePathHash], session: &
     }
 }
 
-/// Says to the cluster once more what the client need not send, and looks again for what is absent. A
-/// plan that nothing will be sent for says nothing.
+/// Re-announces the paths already present, unless this is a dry run. Returns the paths now absent.
 fn say_present(
     app: &App,
     cache: &Cache,
@@ -227,7 +226,7 @@ fn say_present(
         let absent: BTreeSet<_> = absent.iter().collect();
         let hashes = plan.paths.iter().map(|path| path.hash);
         let present: Vec<_> = hashes.filter(|hash| !absent.contains(hash)).collect();
-        // What is said is when it was used.
+        // Touch first: the announcement carries the time of last use.
         let now = unix_now();
         for hash in &present {
             app.store.touch(&cache.name, hash, now);
@@ -237,8 +236,8 @@ fn say_present(
     Ok(absent_paths(app, plan, false)?)
 }
 
-/// The length of NAR that fits, if a path of the plan is longer, whatever is evicted for it. The client finds out
-/// whether such a path fits once it is compressed.
+/// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks
+/// whether that path fits once compressed.
 fn room(app: &App, plan: &PushPlan, absent: &[StorePathHash]) -> Result<Option<u64>, StoreError> {
     let absent: BTreeSet<_> = absent.iter().collect();
     let sizes = plan.paths.iter().filter(|path| absent.contains(&path.hash));
@@ -250,8 +249,8 @@ fn room(app: &App, plan: &PushPlan, absent: &[StorePathHash]) -> Result<Option<u
     Ok((room < *largest).then_some(room))
 }
 
-/// Bytes of NAR that the absent paths may have below the quota of the cache, if it has one. They may take
-/// the place of others.
+/// NAR bytes available to the absent paths under the cache's quota, if any, including the bytes of
+/// paths they replace.
 fn quota_left(
     app: &App,
     cache: &Cache,
@@ -299,8 +298,8 @@ async fn close(State(app): State<Arc<App>>, pushing: Pushing) -> Result<StatusCo
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Whether somebody is told that a chunk is here only if it has the chunk, too. The admin may read all
-/// there is.
+/// Whether the caller must prove it holds a chunk before the node confirms having it. The admin can
+/// read everything anyway.
 fn must_prove(caller: &Caller) -> bool {
     !matches!(caller, Caller::Admin)
 }
@@ -329,14 +328,14 @@ async fn missing(
     Ok(bitmap(&missing))
 }
 
-/// For each chunk, whether it has to be sent: also when it is here and the client does not prove that it
-/// has it. Of several proofs for one chunk the first counts.
+/// For each chunk, whether it must be sent because it is missing or unproven. Only the first proof
+/// per chunk is checked.
 fn missing_or_unproven(
     store: &Store,
     session: &Session,
     proofs: &[ChunkProof],
 ) -> Result<Vec<bool>, StoreError> {
-    // Each chunk once: the time that many wrong proofs of one take would tell whether it is here.
+    // Deduplicate: timing many wrong proofs for one chunk would reveal whether it is stored.
     let mut first = BTreeMap::new();
     for proof in proofs {
         first.entry(proof.id).or_insert(proof);
@@ -352,7 +351,7 @@ fn missing_or_unproven(
     Ok(proofs.iter().map(|it| wanted.contains(&it.id)).collect())
 }
 
-/// Whether the session has sent a chunk that is here, or proves to have it.
+/// Whether the session has uploaded a stored chunk or proves possession of it.
 fn is_shown(store: &Store, session: &Session, proof: &ChunkProof) -> Result<bool, StoreError> {
     let id = &proof.id;
     if session.has_shown(id) {
@@ -363,7 +362,7 @@ fn is_shown(store: &Store, session: &Session, proof: &ChunkProof) -> Result<bool
     Ok(holds && session.proven(id))
 }
 
-/// Which part of a list.
+/// The offset of this part of a chunk list.
 #[derive(Deserialize)]
 struct ListQuery {
     from: usize,
@@ -468,7 +467,7 @@ impl Batch {
             rest = after;
         }
         match app.store.put_frames(&session.lease, &records) {
-            // Sessions whose clients are gone or found no space themselves hold some.
+            // Abandoned and starved sessions may be holding space.
             Err(ImportError::Store(StoreError::NoSpace { .. }))
                 if app.sessions.make_way(Instant::now()) > 0 =>
             {
@@ -493,7 +492,7 @@ fn broken(_: io::Error) -> Failure {
     Failure::bad_request("the body ends inside a record")
 }
 
-/// Has a session for which there was no space give way: what it holds is the space of others.
+/// Marks a session that ran out of space, so its chunks can be reclaimed for other pushes.
 fn starve_if_full(session: &Session, failure: &Failure) {
     if failure.is_disk_full() {
         session.starve();

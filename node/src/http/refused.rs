@@ -1,10 +1,9 @@
-//! Uploads that were refused for want of space a moment ago.
+//! Uploads recently refused for lack of space.
 //!
-//! Nix tries an upload that was answered 507 again, several times. It announces the body once more
-//! and goes on where it had stopped (seen with 2.8 and 2.26): it sends nothing, so that each try would
-//! last until the body counts as stalled, or only the rest, which is no NAR. Either would end in an
-//! answer that says nothing of space. Who comes back so soon has [`PATIENCE`] to send something, and is
-//! told again why it was refused unless that is a NAR.
+//! Nix retries an upload several times after a 507. It declares the full body but does not rewind
+//! it (seen with 2.8 and 2.26), so it sends either nothing, which stalls, or only the tail, which
+//! is not a NAR. Both errors would hide the real cause. A retry therefore gets only [`PATIENCE`] to
+//! send data, and receives the original error unless it sends a valid NAR.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -12,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::error::{Failure, Kind};
 use crate::recent::{Bounds, Recent};
 
-/// The latest refusals, by target, and what the client was told.
+/// Recent refusals and their messages, by target.
 pub(crate) struct RefusedLately {
     refusals: Mutex<Recent<String, (Kind, String)>>,
 }
@@ -38,7 +37,7 @@ impl RefusedLately {
             .keep(target.to_owned(), said, 1, Instant::now());
     }
 
-    /// The answer to an upload that was refused lately, in case nothing of it comes, or no NAR.
+    /// The earlier refusal of `target`, to repeat if the retry stalls or is malformed.
     pub(crate) fn find(&self, target: &str) -> Option<Failure> {
         let refusals = self.refusals();
         let (kind, message) = refusals.find(&target.to_owned(), Instant::now())?;
@@ -50,8 +49,8 @@ impl RefusedLately {
     }
 }
 
-/// How long the body of an upload may pause that was refused lately.
+/// Body idle timeout for a recently refused upload.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
-/// Longer than a client goes on trying: five tries, each of them as long as [`PATIENCE`] and a pause.
+/// Outlasts a client's retries: five attempts, each taking [`PATIENCE`] plus a pause.
 const LATELY: Duration = Duration::from_secs(60);
 const REFUSALS_MAX: usize = 1024;

@@ -1,7 +1,7 @@
-//! The accept loop: connections come, are watched, and finish.
+//! The accept loop.
 //!
-//! Each listener has one loop that owns its connections. At the limit, the connection that waits for
-//! longest makes way for a new one: whoever parks connections cannot keep a build's client out.
+//! Each listener has one loop that owns its connections. At the limit, the longest-waiting
+//! connection is closed to admit a new one, so parked connections cannot lock out a build.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use crate::http::{ConnectionService, Door};
 pub(crate) struct ServeOptions {
     pub(crate) connections_max: usize,
     pub(crate) timeouts: Timeouts,
-    /// Time that requests under way get after the stop.
+    /// Grace period for requests in flight at shutdown.
     pub(crate) shutdown: Duration,
 }
 
-/// Serves until `stop` turns true, then finishes what was accepted.
+/// Serves until `stop` turns true, then drains accepted connections.
 ///
 /// Dropping the future closes all connections at once.
 pub(crate) async fn serve<L: Listener>(
@@ -79,7 +79,7 @@ impl Connections {
             .header_read_timeout(None)
             .max_header_size(HEAD_LEN_MAX)
             .max_buf_size(BUFFER_LEN_MAX)
-            // A client may end its sending side once it has asked.
+            // A client may close its write side after sending a request.
             .half_close(true);
         Connections {
             door,
@@ -92,7 +92,7 @@ impl Connections {
         }
     }
 
-    /// Serves a new connection, or closes it when the limit is reached and none waits.
+    /// Serves a new connection, or closes it if the limit is reached and all others are busy.
     fn admit<S>(&mut self, stream: S)
     where
         S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
@@ -114,7 +114,7 @@ impl Connections {
         self.door.app.metrics.connections.inc();
     }
 
-    /// The next connection that ended; never, if there is none.
+    /// Waits for a connection to end; pending forever without connections.
     async fn next_done(&mut self) -> Done {
         match self.tasks.join_next_with_id().await {
             Some(done) => done,
@@ -137,7 +137,7 @@ impl Connections {
         }
     }
 
-    /// Closes what takes too long.
+    /// Closes timed-out connections.
     fn sweep(&mut self) {
         let now = Instant::now();
         for (activity, handle) in self.table.values() {
@@ -148,8 +148,8 @@ impl Connections {
         }
     }
 
-    /// Makes room by closing the connection that waits for longest, rather one between requests
-    /// than one inside a head; false if none waits.
+    /// Closes the longest-waiting connection, preferring an idle one to one sending a head. False
+    /// if all are busy.
     fn close_longest_waiting(&mut self) -> bool {
         let now = Instant::now();
         let waiting = self.table.iter().filter_map(|(id, (activity, _))| {
@@ -171,7 +171,7 @@ impl Connections {
         true
     }
 
-    /// Lets requests under way finish, up to the bound; idle connections close at once.
+    /// Drains requests in flight until the timeout; idle connections close at once.
     async fn finish(mut self) {
         // Taken out: shutting down consumes it, and it waits for every watched connection.
         let graceful = std::mem::take(&mut self.graceful);
@@ -192,6 +192,5 @@ impl Connections {
 
 /// Longest head of a request.
 const HEAD_LEN_MAX: usize = 32 << 10;
-/// Bytes hyper buffers in each direction of a connection: as many, and a block, wait for a client that
-/// does not read.
+/// hyper's buffer size per direction. A stalled client holds this much, plus one block.
 const BUFFER_LEN_MAX: usize = 128 << 10;

@@ -1,7 +1,7 @@
-//! What a request for a cache's contents asks for: its target, parsed strictly. Pure.
+//! Strict parsing of request targets below a cache. Pure.
 //!
-//! Nothing of a target ever becomes a file name; still, only well-formed names get past this
-//! module, so that what is looked up, stored and logged has a known shape.
+//! Targets never become file names. Still, only well-formed names pass, so everything looked up,
+//! stored or logged has a known shape.
 
 use std::borrow::Cow;
 
@@ -12,9 +12,9 @@ use crate::nar_file::{NarFile, PATH_PARAMETER};
 /// A target below a cache.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Target<'a> {
-    /// What stands where the cache's name does; not checked.
+    /// The cache name segment, unvalidated.
     pub(crate) cache: &'a str,
-    /// What is asked of the cache; `None` if no cache can have it.
+    /// The requested object; `None` if its name is invalid.
     pub(crate) object: Option<Object>,
 }
 
@@ -25,7 +25,7 @@ pub(crate) enum Object {
     CacheInfo,
     /// `<hash>.narinfo`
     NarInfo(StorePathHash),
-    /// `nar/<file>`, and for which path it was named: `?hash=<hash>`
+    /// `nar/<file>`, optionally with its store path: `?hash=<hash>`
     Nar {
         file: NarFile,
         path: Option<StorePathHash>,
@@ -42,7 +42,7 @@ pub(crate) enum Object {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BlobKey {
     pub(crate) kind: BlobKind,
-    /// Path below the cache, decoded and in one spelling.
+    /// Path below the cache, decoded and normalized.
     pub(crate) text: String,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct BlobKey {
 pub(crate) enum BlobKind {
     /// Build log of a derivation.
     Log,
-    /// Where an output of a content-addressed derivation lies; Nix until 2.34.
+    /// Output path of a content-addressed derivation; Nix until 2.34.
     Realisation,
     /// The same; Nix from 2.35.
     BuildTrace,
@@ -106,15 +106,15 @@ impl Object {
 /// Letters of a path's hash part, and `.nar`.
 const NAR_OF_LEN: usize = 32 + 4;
 
-/// The path that a query names; `None` also for a query of somebody else's making.
+/// The path that a query names, if any. Unknown parameters are ignored.
 fn path_of(query: &str) -> Option<StorePathHash> {
     let mut parameters = query.split('&').filter_map(|pair| pair.split_once('='));
     let (_, hash) = parameters.find(|(name, _)| *name == PATH_PARAMETER)?;
     hash.parse().ok()
 }
 
-/// A log's name may hold `?`, which some clients send as it is: what follows it belongs to the name
-/// when the whole ends like a derivation, and is a query otherwise.
+/// A log's name may contain `?`, which some clients do not escape. The rest is part of the name if
+/// it ends in `.drv`, and a query otherwise.
 fn log(name: &str) -> Option<Object> {
     let name = match name.split_once('?') {
         Some((path, _)) if !name.ends_with(".drv") => path,
@@ -138,7 +138,7 @@ fn build_trace(name: &str) -> Option<String> {
     is_output(output.strip_suffix(".doi")?).then(|| format!("build-trace-v2/{name}"))
 }
 
-/// Clients ask with and without an ending; both name the same object.
+/// The `.debug` suffix is optional; clients use both forms.
 fn debug_info(name: &str) -> Option<String> {
     let id = name.strip_suffix(".debug").unwrap_or(name);
     is_hex(id, 40).then(|| format!("debuginfo/{id}"))
@@ -174,7 +174,7 @@ fn is_output(text: &str) -> bool {
 
 const OUTPUT_LEN_MAX: usize = 211;
 
-/// Replaces `%41` by `A`, once; `None` when that leaves no text.
+/// Decodes once; `None` for a bad escape or invalid UTF-8.
 fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains('%') {
         return Some(Cow::Borrowed(text));

@@ -1,4 +1,4 @@
-//! Tokens for clients: issued, listed, looked at, revoked. For the admin alone.
+//! Routes to issue, list, inspect and revoke tokens (admin only), and to exchange them.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/tokens/revoke", post(revoke))
 }
 
-/// Those that need no token of this node.
+/// Routes that need no node token.
 pub(crate) fn open_routes() -> Router<Arc<App>> {
     Router::new().route("/tokens/exchange", post(exchange))
 }
@@ -77,7 +77,7 @@ fn made(
     Ok(TokenCreated { token, view })
 }
 
-/// Who presents a token of an identity provider is told no more than whether it is good for one.
+/// Exchanges an identity provider's token. A refusal does not disclose its reason.
 async fn exchange(
     State(app): State<Arc<App>>,
     request: Request,
@@ -97,7 +97,7 @@ async fn exchange(
         return Err(good_for_nothing("its subject is too long"));
     }
     let now = unix_now();
-    // As old as what it is made of: a revocation of the subject since then is one of this token.
+    // Inherit the issue time, so any later revocation of the subject covers this token.
     let times = (issued_at.min(now), now.saturating_add(EXCHANGED_VALIDITY));
     let created = made(&app, subject, caches, times)?;
     let TokenView { id, subject, .. } = &created.view;
@@ -154,7 +154,7 @@ impl From<BookError> for Failure {
     }
 }
 
-/// Providers put names of organisations, repositories and branches into them.
+/// Providers put organisation, repository and branch names in subjects.
 const SUBJECT_LEN_MAX: usize = 512;
 const EXCHANGE_LEN_MAX: u64 = 64 << 10;
 /// An hour: row P10.

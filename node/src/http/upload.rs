@@ -1,9 +1,9 @@
 //! `PUT` by plain `nix copy --to http://…`.
 //!
-//! A NAR is stored under the hash of its contents as it streams in, whatever it is compressed with,
-//! and stays invisible; that it came under some file name is noted, because Nix asks for that name
-//! before it sends. Its narinfo, which may come hours later, is parsed, compared with the stored
-//! bytes, signed and published. Nothing that a client wrote is passed on as it was.
+//! A NAR in any compression is stored under its content hash as it streams in, and stays invisible.
+//! Its upload file name is recorded, because Nix checks for that name before sending. The narinfo,
+//! which may come hours later, is parsed, checked against the stored bytes, signed and published.
+//! Neither is served verbatim.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, Read};
@@ -39,7 +39,7 @@ use crate::mesh::signing::Publication;
 use crate::nar_file::{NarFile, NarSuffix, unknown_ending};
 use crate::publish::{Arrival, PublishError, Publisher};
 
-/// Answers a `PUT` of the admin. Dropping the future abandons it; what is not answered is not
+/// Handles an authorized `PUT`. Dropping the future abandons it; an unanswered upload is not
 /// visible.
 pub(crate) async fn put(
     app: &Arc<App>,
@@ -77,7 +77,7 @@ pub(crate) async fn put(
             *response.status_mut() = StatusCode::CREATED;
             Ok(response)
         }
-        // What comes of a body that was refused in its middle may be nothing, or only its rest.
+        // The retry of a refused upload may send nothing, or only the body's tail.
         (Err(failure), Some(refused))
             if matches!(failure.kind(), Kind::Timeout | Kind::BadRequest) =>
         {
@@ -93,7 +93,7 @@ pub(crate) async fn put(
     }
 }
 
-/// Takes an object in, when it is its turn.
+/// Waits for a permit, then receives the object.
 async fn take(
     app: &Arc<App>,
     cache: Arc<Cache>,
@@ -144,8 +144,7 @@ fn no_such_object() -> Failure {
     Failure::new(Kind::NotFound, "a cache has no object of this name")
 }
 
-/// What is wrong with the name of an object that no cache can have. Reading it is answered 404 as
-/// ever; who writes learns what to change.
+/// Explains an invalid object name to an uploader. Readers just get a 404.
 fn misnamed(target: &str) -> Failure {
     let path = target.split('?').next().unwrap_or(target);
     let name = path.splitn(3, '/').nth(2).unwrap_or_default();
@@ -195,7 +194,7 @@ async fn put_narinfo(
         taken = joined(publish(Some(nar)).await);
     }
     let (nar_size, references, publication) = taken.inspect_err(|_| app.refused())?;
-    // Others take what time they like to sign it.
+    // Signing on a peer can take a long time.
     drop(permit);
     let published = publication.results().await.into_iter();
     published
@@ -208,7 +207,7 @@ async fn put_narinfo(
     Ok(())
 }
 
-/// Bytes of the NAR, what the path refers to, and what becomes of it.
+/// Returns the NAR size, the path's references, and the publication.
 fn publish_narinfo(
     app: &Arc<App>,
     (caller, cache): (&Caller, &Arc<Cache>),
@@ -224,11 +223,11 @@ fn publish_narinfo(
 }
 
 impl App {
-    /// Tells the cluster again of what a path refers to that came just now, all the way down: Nix pushes nothing that
-    /// it finds here, and who has not heard of the path may have removed what it needs. What was told of so, or came
-    /// so, lately is not repeated. Blocks on the disk.
+    /// Re-announces the closure of a newly uploaded path. Nix does not push paths it finds here,
+    /// and a peer unaware of the new path may have removed its references. Skips recently announced
+    /// or uploaded paths. Blocks on the disk.
     ///
-    /// **Errors**: the store's; what was told of could not be noted.
+    /// **Errors**: store errors, or the announcement could not be recorded.
     fn say_references(
         &self,
         cache: &Cache,
@@ -296,9 +295,9 @@ struct Stored {
     new_bytes: u64,
 }
 
-/// Imports a NAR from the body of its upload, and notes the file name once the body is whole and
-/// hashes to that name. What is longer than the quota of the cache leaves room for could never be
-/// published, and others' paths would be evicted for it: it is not taken.
+/// Imports an uploaded NAR, and records its file name once the full body hashes to that name.
+/// Refuses a NAR over the remaining quota: it could never be published, yet would evict other
+/// paths.
 fn store_nar(
     publisher: &Publisher,
     cache: &Cache,
@@ -326,7 +325,7 @@ fn store_nar(
         }
         imported?
     };
-    // Brotli does not look beyond its end; the hash must cover what follows.
+    // Brotli stops at the end of its stream; the hash must cover trailing bytes too.
     std::io::copy(&mut body, &mut std::io::sink()).map_err(ImportError::Source)?;
     let body_hash = FileHash::from_bytes(body.hasher.finalize().into());
     if *body_hash.as_bytes() != file.hash {
@@ -381,7 +380,7 @@ fn read_up_to<'a>(input: &mut impl Read, buffer: &'a mut [u8]) -> Result<&'a [u8
     Ok(&buffer[..len])
 }
 
-/// Hashes and counts what is read through it.
+/// A reader that hashes and counts its bytes.
 struct Hashing<'a> {
     inner: &'a mut BodyReader,
     hasher: Sha256,
@@ -400,8 +399,8 @@ impl Read for Hashing<'_> {
     }
 }
 
-/// Listings are made by the node from the NAR itself; one that is sent is looked at and dropped, so
-/// that clients which send them are content.
+/// The node generates listings from the NAR. An uploaded listing is validated and dropped, so
+/// clients that send one succeed.
 async fn put_listing(text: Bytes) -> Result<(), Failure> {
     let checked = spawn_blocking(move || check_json(&text)).await;
     joined(checked)
@@ -440,8 +439,8 @@ fn check_json(text: &[u8]) -> Result<(), Failure> {
 const READ_LEN: usize = 128 << 10;
 const LISTING_LEN_MAX: u64 = 64 << 20;
 const LOG_LEN_MAX: u64 = 64 << 20;
-/// Old clients list all realisations that one depends on.
+/// Old clients list all dependent realisations.
 const TRACE_LEN_MAX: u64 = 256 << 10;
 const DEBUG_INFO_LEN_MAX: u64 = 8 << 10;
-/// As `?compression=` has them.
+/// Spelled as in `?compression=`.
 const COMPRESSIONS: &str = "zstd, xz, bzip2, br, gzip and none";

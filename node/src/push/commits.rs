@@ -1,7 +1,7 @@
-//! The commits of a session, so that a client whose answer was lost can send one again.
+//! Tracks a session's commits, so a client can retry after a lost response.
 //!
-//! A proxy gives up on a slow commit while the node goes on with it. The repeated commit waits for the
-//! first, and finds there what came of it: its chunks need not be listed, nor its NARs read, twice.
+//! A proxy may time out a slow commit while the node continues. The retry waits for the first
+//! commit and reuses its result, so chunks are not listed, nor NARs read, twice.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -12,7 +12,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 /// The commits of one session.
 #[derive(Default)]
 pub(crate) struct Commits {
-    /// Those under way, by their first path.
+    /// Commits in flight, by their first path.
     running: Mutex<BTreeMap<StorePathHash, Weak<AsyncMutex<()>>>>,
     done: Mutex<BTreeMap<StorePathHash, Committed>>,
 }
@@ -28,8 +28,7 @@ pub(crate) struct Committed {
 }
 
 impl Commits {
-    /// Waits until no other commit that begins with this path is under way. This one is until the guard is
-    /// dropped.
+    /// Serializes commits with the same first path, until the guard is dropped.
     pub(crate) async fn begin(&self, first: StorePathHash) -> OwnedMutexGuard<()> {
         let turn = {
             let mut running = self.running.lock().expect("no panic under this lock");
@@ -50,7 +49,7 @@ impl Commits {
         done.filter(|done| done.nar_hash == *nar)
     }
 
-    /// Notes what came of a path; of one that is new here only if there is room for it.
+    /// Records a path's result. A new entry is only added if `has_room` allows it.
     pub(super) fn note(
         &self,
         path: StorePathHash,
@@ -63,7 +62,7 @@ impl Commits {
         }
     }
 
-    /// Paths that are remembered.
+    /// Number of recorded paths.
     pub(super) fn len(&self) -> usize {
         self.done().len()
     }

@@ -50,7 +50,7 @@ fn sessions_end_when_unused_and_not_while_in_use() {
 }
 
 #[test]
-fn at_the_limit_the_one_that_nobody_uses_ends() {
+fn at_the_limit_an_idle_session_ends() {
     let fixture = Fixture::new();
     let sessions = Sessions::new(2, Duration::from_secs(60));
     let (first, second) = (fixture.open(&sessions, 0), fixture.open(&sessions, 1));
@@ -71,7 +71,7 @@ fn at_the_limit_the_one_that_nobody_uses_ends() {
 }
 
 #[test]
-fn a_session_without_space_gives_way_when_nobody_uses_it() {
+fn a_starved_session_yields_when_idle() {
     let fixture = Fixture::new();
     let sessions = Sessions::new(2, Duration::from_secs(60));
     let (starved, fed) = (fixture.open(&sessions, 0), fixture.open(&sessions, 0));
@@ -98,7 +98,7 @@ fn uploads_are_remembered_with_their_length() {
 }
 
 #[test]
-fn what_was_sent_or_proven_has_been_shown() {
+fn sent_and_proven_chunks_count_as_shown() {
     let fixture = Fixture::new();
     let sessions = Sessions::new(2, Duration::from_secs(60));
     let id = fixture.open(&sessions, 0);
@@ -134,7 +134,7 @@ fn lists_grow_in_parts_and_are_bounded() {
     session.list(other, 0, &many).unwrap();
 }
 
-/// A token for `subject`, one of many.
+/// A fresh token for `subject`.
 fn holder(subject: &str) -> Caller {
     let text = HEXLOWER.encode(&random::<8>());
     Caller::Holder(Box::new(Token {
@@ -148,7 +148,7 @@ fn holder(subject: &str) -> Caller {
     }))
 }
 
-/// One token could take all sessions, and leave even the admin without.
+/// One token must not be able to take all sessions.
 #[test]
 fn g13_there_are_sessions_left_for_others() {
     let fixture = Fixture::new();
@@ -164,7 +164,7 @@ fn g13_there_are_sessions_left_for_others() {
     assert!(open(&Caller::Admin) && open(&holder("three")));
 }
 
-/// One token could fill the memory, by lists of chunks that need not exist.
+/// One token must not be able to fill memory with lists of nonexistent chunks.
 #[test]
 fn g10_sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
     let fixture = Fixture::new();
@@ -190,7 +190,7 @@ fn g10_sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
     second.uploaded(&ids[0], 2).unwrap();
     other.list(path, 0, &ids).unwrap();
 
-    // A session that is used after its end counts until then.
+    // A closed session counts until its last request ends.
     sessions.close(&id).unwrap();
     assert_eq!(second.list(path, 0, &ids), Err(SessionError::Crowded));
     first.share.give_back(IDS_MAX / 2 - 20);

@@ -9,7 +9,7 @@ use crate::config::{Config, Sources};
 use crate::nar_file::NarFile;
 use crate::node::Node;
 
-/// G3: whatever a node has not told yet of what was read there, no path expires before its time.
+/// G3: unpublished reads never cause a path to expire early.
 #[test]
 fn g3_no_path_expires_before_its_period_is_over() {
     let now = 1_800_000_000;
@@ -19,7 +19,7 @@ fn g3_no_path_expires_before_its_period_is_over() {
         assert!(margin <= 25 * HOUR && margin < period);
         let last_told = now - period.as_secs() - margin.as_secs();
         assert_eq!(expires_before(now, period), last_told);
-        // Read just short of what had been told of, and told of by nobody.
+        // Worst case: a read just too early to be published.
         let read = last_told + told_after(period).as_secs();
         let told = read + told_every(period).as_secs();
         assert!(told <= now - period.as_secs(), "{hours}");
@@ -86,7 +86,7 @@ impl Old {
         Old { _dir, node, rows }
     }
 
-    /// Asks for a file of the cache, and says which paths are used since.
+    /// Requests a file and returns, per path, whether it now counts as used.
     async fn used_after(&self, method: &str, file: &str) -> Vec<bool> {
         let mut stream = TcpStream::connect(self.node.tcp_address()).await.unwrap();
         let request = format!(
@@ -103,7 +103,7 @@ impl Old {
     }
 }
 
-/// G3: Nix remembers a narinfo for 30 days: a path that was downloaded daily seemed unused.
+/// G3: Nix caches a narinfo for 30 days, so NAR downloads must count as uses.
 #[tokio::test]
 async fn g3_reading_a_nar_is_a_use_of_each_path_that_has_it() {
     let old = Old::new().await;

@@ -1,4 +1,4 @@
-//! Reading a plain NAR while it comes from an upstream.
+//! Streams a plain NAR while it is fetched from an upstream.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,26 +14,26 @@ use crate::http::ingest::joined;
 
 /// A range of a NAR in flight.
 ///
-/// Yields what is stored, as soon as it is and everything before it. The last chunk of the NAR is
-/// held back until the whole is known to be what was announced: who gets to the end has the right
-/// bytes. Reads a block ahead. What a slow reader has not asked for waits on the disk.
+/// Yields chunks in order as they are stored, reading one block ahead. The last chunk is withheld
+/// until the NAR is verified, so a reader that reaches the end has the right bytes. A slow reader's
+/// backlog stays on disk.
 pub(crate) struct PullReader {
     follower: Follower,
     store: Store,
     stages: watch::Receiver<Stage>,
-    /// What is yet to be yielded.
+    /// The bytes not yet yielded.
     range: Range<u64>,
-    /// Where the next block begins: what is before it is read, or being read.
+    /// Offset of the next block; earlier bytes are read or being read.
     next: u64,
     ready: VecDeque<Bytes>,
     ahead: Option<JoinHandle<Block>>,
 }
 
-/// Chunks side by side, with where each begins.
+/// Consecutive chunks with their offsets.
 type Block = Result<Vec<(u64, Bytes)>, PullError>;
 
 impl PullReader {
-    /// A reader of the bytes `range`, clipped to what there is.
+    /// A reader of `range`, clipped to the NAR's size.
     pub(crate) fn new(store: Store, follower: Follower, range: Range<u64>) -> PullReader {
         let size = follower.flight.size;
         let range = range.start.min(size)..range.end.min(size);
@@ -76,7 +76,7 @@ impl PullReader {
         Ok(self.ready.pop_front())
     }
 
-    /// Waits until the next chunk may be read; returns those that may.
+    /// Waits for the next readable chunks.
     async fn landed(&mut self) -> Result<Vec<Landed>, PullError> {
         loop {
             self.stages.mark_unchanged();

@@ -1,4 +1,4 @@
-//! Asking an upstream over HTTP: bounded in time, in size and in redirects.
+//! HTTP client for upstreams, with limits on time, size and redirects.
 
 use std::error::Error;
 use std::io;
@@ -33,11 +33,11 @@ pub(crate) struct Client {
 #[derive(Clone)]
 enum Connections {
     Tls(Pool<HttpsConnector<HttpConnector>, Empty<Bytes>>),
-    /// Where the machine has no certificates to trust.
+    /// Fallback if the system has no root certificates.
     Plain(Pool<HttpConnector, Empty<Bytes>>),
 }
 
-/// Why there is no answer that can be used.
+/// Why a request failed.
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
     #[error("no answer for {0:?}")]
@@ -54,19 +54,19 @@ pub(crate) enum FetchError {
     TooLong(u64),
     #[error("the answer has a content encoding that is not read here")]
     Encoded,
-    #[error("the answer is not encoded as it says")]
+    #[error("the answer does not match its declared encoding")]
     Damaged(#[source] io::Error),
-    #[error("redirected in a way that is not followed")]
+    #[error("redirected too often or to an invalid location")]
     Redirect,
-    #[error("{0} cannot be asked for")]
+    #[error("{0} cannot be requested")]
     Url(Box<str>),
-    /// What was asked for the rest of is not the same any more.
+    /// The file changed before the download was resumed.
     #[error("it changed while it was read")]
     Changed,
 }
 
 impl FetchError {
-    /// What it cost.
+    /// Classifies the error for the circuit breaker.
     pub(crate) fn trouble(&self) -> Trouble {
         let timed_out = match self {
             FetchError::Silent(_) => true,
@@ -79,12 +79,12 @@ impl FetchError {
         }
     }
 
-    /// Whether what was asked for is not there.
+    /// Whether the file does not exist.
     pub(crate) fn is_absence(&self) -> bool {
         matches!(self, FetchError::Status(status) if is_absent(*status))
     }
 
-    /// Whether asking the same again may help.
+    /// Whether a retry may succeed.
     pub(crate) fn is_passing(&self) -> bool {
         match self {
             FetchError::Silent(_)
@@ -102,7 +102,7 @@ impl FetchError {
     }
 }
 
-/// Stores of objects answer 403 for what is not there, and Nix reads it so.
+/// Object stores return 403 for missing objects, and Nix treats it as a miss.
 fn is_absent(status: StatusCode) -> bool {
     matches!(
         status,
@@ -122,29 +122,29 @@ fn is_time_out(error: &(dyn Error + 'static)) -> bool {
     false
 }
 
-/// From where on the rest of a file is wanted.
+/// State for resuming a download.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resume {
-    /// Bytes that are here.
+    /// Bytes already received.
     pub(crate) at: u64,
     /// Strong tag of the file.
     pub(crate) etag: Option<HeaderValue>,
-    /// Bytes of the whole, if they are known.
+    /// Total length, if known.
     pub(crate) len: Option<u64>,
 }
 
 /// A body that can be read from [`Opened::at`] on.
 pub(crate) struct Opened {
     pub(crate) body: Incoming,
-    /// Where in the file the body begins.
+    /// File offset at which the body begins.
     pub(crate) at: u64,
     pub(crate) etag: Option<HeaderValue>,
-    /// Bytes of the whole file, if they are known.
+    /// Total file length, if known.
     pub(crate) len: Option<u64>,
 }
 
 impl Client {
-    /// A client that waits for so long for a connection, and for what comes over it.
+    /// A client with the given connect and read timeouts.
     ///
     /// Reads the certificates of the machine, so it may block.
     pub(crate) fn new(connect_timeout: Duration, silence_max: Duration) -> Client {
@@ -185,7 +185,8 @@ impl Client {
             status if is_absent(status) => return Ok(None),
             status => return Err(FetchError::Status(status)),
         }
-        // Nix may store them so, and servers say it whatever they are asked for.
+        // Nix may store these files encoded, and servers send that encoding regardless of the
+        // request.
         let encoding = encoding(&response).ok_or(FetchError::Encoded)?;
         let (mut body, mut whole) = (response.into_body(), BytesMut::new());
         while let Some(piece) = self.next_piece(&mut body).await? {
@@ -201,7 +202,7 @@ impl Client {
         })
     }
 
-    /// Opens a file to read it, or the rest of one of which something is here.
+    /// Starts or resumes a download.
     pub(crate) async fn open(&self, url: &Url, resume: &Resume) -> Result<Opened, FetchError> {
         let response = self.get(url, Some(resume)).await?;
         check_plain(&response)?;
@@ -297,7 +298,7 @@ fn request(url: &Url, resume: Option<&Resume>) -> Result<Request<Empty<Bytes>>, 
     request.body(Empty::new()).map_err(|_| refused())
 }
 
-/// A large file must not be encoded: it has another length then than it says, and other ranges.
+/// A large file must not be content-encoded: its length and ranges would not match.
 fn check_plain(response: &Response<Incoming>) -> Result<(), FetchError> {
     match encoding(response) {
         Some(Encoding::Identity) => Ok(()),
@@ -305,7 +306,7 @@ fn check_plain(response: &Response<Incoming>) -> Result<(), FetchError> {
     }
 }
 
-/// `None` if the node does not know it.
+/// `None` for an unsupported encoding.
 fn encoding(response: &Response<Incoming>) -> Option<Encoding> {
     match response.headers().get(CONTENT_ENCODING) {
         Some(name) => Encoding::of_content(name.to_str().ok()?),
@@ -313,7 +314,7 @@ fn encoding(response: &Response<Incoming>) -> Option<Encoding> {
     }
 }
 
-/// Begin, and bytes of the whole if they are told, of `bytes 5-9/10`.
+/// Parses `bytes 5-9/10` into the start offset and the total length, if given.
 fn content_range(value: &HeaderValue) -> Option<(u64, Option<u64>)> {
     let range = value.to_str().ok()?.strip_prefix("bytes ")?;
     let (range, len) = range.split_once('/')?;

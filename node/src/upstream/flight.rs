@@ -1,16 +1,13 @@
-//! Downloads of NARs from upstreams: one at a time for each NAR, however many wait for it.
+//! NAR downloads from upstreams: one per NAR, shared by all waiting clients.
 //!
-//! A flight imports the NAR and tells of every chunk that is stored; whoever wants the NAR holds a
-//! [`Follower`] and reads chunks as they land ([`PullReader`](super::body::PullReader)). What was read
-//! by then may be wrong, and is seen to be when the whole is hashed: therefore the last chunk is for
-//! nobody before. When the NAR is what was announced, the paths for which it was fetched are
-//! published, and then it has *landed*. Of what another node of the cluster gives nothing is for anybody
-//! before the whole is known to be right: peers are believed less than upstreams, and their bytes reach no
-//! client unless they are the right ones.
+//! A flight imports the NAR and reports each stored chunk. Each reader holds a [`Follower`] and
+//! reads chunks as they arrive ([`PullReader`](super::body::PullReader)). The data is unverified
+//! until the whole NAR is hashed, so the last chunk is withheld until then. If the NAR matches its
+//! narinfo, the requested paths are published and the flight has *landed*. Peers are trusted less
+//! than upstreams: no bytes from a peer reach a client before the whole NAR is verified.
 //!
-//! One follower leaving disturbs no other. A flight that nobody follows goes on for [`LINGER`], so
-//! that a client whose connection was cut finds it where it was, and is then ended: what nobody
-//! waits for is not worth the line, which others use.
+//! Followers leave independently. A flight without followers continues for [`LINGER`], so a
+//! disconnected client can resume, and is then cancelled to save bandwidth.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -32,15 +29,15 @@ use crate::http::error::chain;
 use crate::http::ingest::joined;
 use crate::publish::{Arrival, PublishError};
 
-/// The most flights at a time, also those that wait. Whoever wants one more is refused.
+/// Most concurrent flights, including queued ones. Further requests are refused.
 const FLIGHTS_MAX: usize = 256;
-/// Paths that one flight is for.
+/// Most paths that one flight publishes.
 const WISHES_MAX: usize = 64;
 /// A flight without followers ends after this long.
 const LINGER: Duration = Duration::from_secs(10);
-/// Bytes of a NAR of which somebody is told at once that they landed.
+/// NAR bytes reported per call of `landed_from`.
 const LANDED_LEN: u64 = 8 << 20;
-/// While the node stops, a flight of which nothing comes for this long ends.
+/// During shutdown, a flight that stalls this long is cancelled.
 const STALLED_MAX: Duration = Duration::from_secs(2);
 
 /// All flights of a node.
@@ -61,17 +58,17 @@ pub(super) struct Shared {
     pub(super) nar: NarHash,
     /// Bytes of the NAR.
     pub(super) size: u64,
-    /// Holds what landed, as long as anybody refers to the flight.
+    /// Protects the stored chunks while the flight is referenced.
     lease: Lease,
     landed: Mutex<Vec<Landed>>,
-    /// Whether some of it came from a peer: then nothing is read before the whole is known to be right.
+    /// Whether any data came from a peer. If so, reads wait until the NAR is verified.
     guarded: Arc<AtomicBool>,
     /// Marked as changed whenever a chunk has landed.
     stage: watch::Sender<Stage>,
-    /// Bytes received so far, as they came.
+    /// Bytes received so far, as transferred.
     received: Arc<AtomicU64>,
     followers: watch::Sender<usize>,
-    /// How many of these are clients of this node.
+    /// Followers that are clients of this node.
     clients: AtomicUsize,
     wishes: Mutex<Vec<(Arc<Cache>, PathInfo)>>,
 }
@@ -80,12 +77,12 @@ pub(super) struct Shared {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Landed {
     pub(super) chunk: ChunkId,
-    /// Where it begins in the NAR, and ends.
+    /// The chunk's byte range in the NAR.
     pub(super) begin: u64,
     pub(super) end: u64,
 }
 
-/// How far a flight is.
+/// The state of a flight.
 #[derive(Clone, Debug)]
 pub(super) enum Stage {
     Flying,
@@ -94,25 +91,25 @@ pub(super) enum Stage {
     Failed(PullError),
 }
 
-/// Why there is no NAR.
+/// Why a NAR could not be fetched.
 #[derive(Clone, Debug, Error)]
 pub(crate) enum PullError {
-    /// No upstream could give it.
-    #[error("no upstream gave it: {0}")]
+    /// No upstream delivered the NAR.
+    #[error("no upstream delivered the NAR: {0}")]
     Unavailable(Box<str>),
-    /// What came is not the NAR that was announced.
-    #[error("what came is not the NAR that was announced")]
+    /// The data does not match the narinfo.
+    #[error("the download is not the NAR that was announced")]
     WrongNar,
-    /// It did not begin to come in time; the flight goes on.
-    #[error("it does not come in time")]
+    /// No data arrived in time; the flight continues.
+    #[error("the NAR did not arrive in time")]
     Late,
     /// [`FLIGHTS_MAX`].
     #[error("too many downloads")]
     TooMany,
-    /// The node stops, or everybody left.
+    /// The node is stopping, or all followers left.
     #[error("the download was ended")]
     Ended,
-    /// No chunk begins there.
+    /// The offset is not a chunk boundary.
     #[error("no chunk begins at {0}")]
     Misplaced(u64),
     /// A chunk was lost after it was stored.
@@ -177,7 +174,7 @@ impl Flights {
         table.flights.get(nar).cloned().map(Follower::new)
     }
 
-    /// Bytes of the NARs under way; `None` if `nar` is one of them.
+    /// Total size of the NARs in flight; `None` if `nar` is one of them.
     pub(super) fn others_len(&self, nar: &NarHash) -> Option<u64> {
         let table = self.table();
         let lens = table.flights.values().map(|flight| flight.size);
@@ -195,7 +192,7 @@ impl Flights {
         !table.closed
     }
 
-    /// Waits for the end of all flights, which have been told to end. There are no more after that.
+    /// Refuses new flights and waits for the running ones, which must already be stopping.
     pub(super) async fn finish(&self) {
         let mut tasks = {
             let mut table = self.table();
@@ -205,7 +202,7 @@ impl Flights {
         while tasks.join_next().await.is_some() {}
     }
 
-    /// Takes a flight out of the table if nobody follows it; whether it did.
+    /// Removes a flight if it has no followers. Returns whether it did.
     fn remove_unfollowed(&self, flight: &Shared) -> bool {
         let mut table = self.table();
         let unfollowed = *flight.followers.borrow() == 0;
@@ -215,7 +212,7 @@ impl Flights {
         unfollowed
     }
 
-    /// Takes a flight that is over out of the table, unless another took its place.
+    /// Removes a finished flight, unless another replaced it.
     fn remove(&self, flight: &Arc<Shared>) {
         let mut table = self.table();
         let here = table.flights.get(&flight.nar);
@@ -229,7 +226,7 @@ impl Flights {
     }
 }
 
-/// A flight from its beginning to its end.
+/// Runs a flight to completion.
 async fn run(inner: Arc<Inner>, flight: Arc<Shared>, wanted: (Arc<Cache>, Arc<Found>)) {
     let (end, ended) = watch::channel(false);
     let mut stop = inner.stop.subscribe();
@@ -256,7 +253,7 @@ async fn run(inner: Arc<Inner>, flight: Arc<Shared>, wanted: (Arc<Cache>, Arc<Fo
     };
     inner.flights.remove(&flight);
     if let Err(error) = &outcome {
-        tracing::info!(nar = %flight.nar, cause = chain(error), "NAR not to be had from upstreams");
+        tracing::info!(nar = %flight.nar, cause = chain(error), "NAR unavailable from upstreams");
     }
     flight.stage.send_replace(match outcome {
         Ok(()) => Stage::Landed,
@@ -278,7 +275,7 @@ async fn stalled(inner: &Inner, received: &AtomicU64) {
     }
 }
 
-/// Waits for its turn, and imports the NAR. Not to be dropped once it has begun to.
+/// Waits for a permit and imports the NAR. Must not be dropped once the import has begun.
 async fn work(
     inner: &Arc<Inner>,
     flight: &Arc<Shared>,
@@ -319,12 +316,12 @@ async fn work(
 }
 
 impl Shared {
-    /// Blocks until the NAR is here and published, or cannot be had.
+    /// Blocks until the NAR is stored and published, or the fetch fails.
     fn import(&self, inner: &Inner, mut source: NarSource) -> Result<(), PullError> {
         loop {
             match self.try_to_import(inner, &mut source) {
                 Err(PullError::WrongNar | PullError::Unavailable(_)) if source.begin_again() => {
-                    // Nobody has read any of it.
+                    // No follower has read these chunks.
                     self.landed().clear();
                     self.guarded.store(false, Ordering::Release);
                 }
@@ -377,10 +374,10 @@ impl Shared {
         self.stage.send_modify(|_| {});
     }
 
-    /// Chunks of the NAR, from the one in which `position` lies, that may be read now: up to `len`
-    /// bytes, and one chunk if there is any.
+    /// The readable chunks starting at the one containing `position`: up to `len` bytes, but at
+    /// least one chunk if available.
     ///
-    /// **Errors**: why there will be no more.
+    /// **Errors**: the flight's failure.
     pub(super) fn readable(&self, position: u64, len: u64) -> Result<Vec<Landed>, PullError> {
         let is_whole = match &*self.stage.borrow() {
             Stage::Flying => false,
@@ -405,7 +402,7 @@ impl Shared {
         self.stage.subscribe()
     }
 
-    /// Notes a path that is to be published when the NAR has landed.
+    /// Registers a path to publish when the NAR has landed.
     fn wish(&self, cache: &Arc<Cache>, info: &PathInfo) {
         let mut wishes = self.wishes();
         let is_there = |(there, said): &(Arc<Cache>, PathInfo)| {
@@ -416,14 +413,14 @@ impl Shared {
         }
     }
 
-    /// Forgets where the NAR was said to be.
+    /// Drops the cached lookups that led to this NAR.
     fn forget(&self, inner: &Inner) {
         for (cache, info) in &*self.wishes() {
             inner.forget(cache, info);
         }
     }
 
-    /// Waits until nobody has followed for [`LINGER`], and takes it out of the table.
+    /// Waits until the flight has had no followers for [`LINGER`], then removes it.
     async fn abandoned(&self, flights: &Flights) {
         let mut followers = self.followers.subscribe();
         loop {
@@ -453,7 +450,7 @@ pub(super) fn publish(inner: &Inner, cache: &Cache, info: PathInfo) {
     let path = info.path.clone();
     let outcome = inner.publisher.publish(cache, vec![info], Arrival::Pulled);
     for error in outcome.into_iter().filter_map(Result::err) {
-        // It is served all the same, and fetched again once it was collected.
+        // The NAR is still served, and refetched after collection.
         match &error {
             PublishError::NoKey(_) | PublishError::Out(_) | PublishError::Quota(..) => {
                 tracing::debug!(%path, cache = %cache.name, cause = chain(&error), "path not kept");
@@ -465,8 +462,8 @@ pub(super) fn publish(inner: &Inner, cache: &Cache, info: PathInfo) {
     }
 }
 
-/// Keeps a path that came from a peer as the cluster says it, so that not everybody says it anew; whether
-/// it could. The lease that holds the NAR must live until this returns. Blocks.
+/// Stores a path from a peer as a replica of the cluster's record, so not every node announces it.
+/// Returns whether that worked. The NAR's lease must live until this returns. Blocks.
 fn keep_said(inner: &Inner, cache: &Cache, info: &PathInfo) -> bool {
     let publisher = &inner.publisher;
     let Some((id, mesh)) = cache.settings.shared_as.zip(publisher.mesh.get()) else {
@@ -481,28 +478,28 @@ fn keep_said(inner: &Inner, cache: &Cache, info: &PathInfo) -> bool {
         Ok(false) => {}
         Err(error) => {
             let path = &info.path;
-            tracing::debug!(%path, cause = chain(&error), "path not kept as the cluster says it");
+            tracing::debug!(%path, cause = chain(&error), "path not kept as a replica of the cluster's record");
             return false;
         }
     }
     true
 }
 
-/// Somebody who wants a flight to go on. What it fetches is not collected while there is one.
+/// A handle that keeps a flight running and protects its chunks from collection.
 pub(crate) struct Follower {
     pub(super) flight: Arc<Shared>,
     is_client: bool,
 }
 
 impl Follower {
-    /// Only under the table's lock: a flight that nobody follows is taken out under it.
+    /// Call only under the table's lock, which also guards removal of unfollowed flights.
     fn new(flight: Arc<Shared>) -> Follower {
         flight.followers.send_modify(|followers| *followers += 1);
         let is_client = false;
         Follower { flight, is_client }
     }
 
-    /// The same, who is a client of this node.
+    /// Marks this follower as a client of this node.
     pub(crate) fn for_client(mut self) -> Follower {
         if !self.is_client {
             self.flight.clients.fetch_add(1, Ordering::Relaxed);
@@ -516,14 +513,15 @@ impl Follower {
         self.flight.clients.load(Ordering::Relaxed) > 0
     }
 
-    /// Bytes received so far, as they came.
+    /// Bytes received so far, as transferred.
     pub(crate) fn received(&self) -> u64 {
         self.flight.received.load(Ordering::Relaxed)
     }
 
     /// Waits until the byte at `position` may be read. May be dropped and called again.
     ///
-    /// **Errors**: [`PullError::Late`] when `deadline` passes; the flight goes on. Why it failed.
+    /// **Errors**: the flight's failure, or [`PullError::Late`] at `deadline`, which leaves the
+    /// flight running.
     pub(crate) async fn ready(&self, position: u64, deadline: Instant) -> Result<(), PullError> {
         let mut stages = self.flight.stages();
         loop {
@@ -542,9 +540,9 @@ impl Follower {
         }
     }
 
-    /// Chunks of the NAR that may be read now, the first of which begins at `from`, with how long each is.
+    /// The readable chunks starting at offset `from`, with their lengths.
     ///
-    /// **Errors**: as [`Follower::ready`]; none begins there.
+    /// **Errors**: as [`Follower::ready`], or `from` is not a chunk boundary.
     pub(crate) fn landed_from(&self, from: u64) -> Result<Vec<(ChunkId, u32)>, PullError> {
         let landed = self.flight.readable(from, LANDED_LEN)?;
         if landed.first().is_some_and(|first| first.begin != from) {

@@ -1,43 +1,43 @@
-//! Whether an upstream is worth asking. Pure: time is an argument.
+//! A circuit breaker for an upstream. Pure: time is an argument.
 //!
-//! A breaker. Whoever does not answer in time is left alone for [`OPEN_MAX`]; whoever fails at once,
-//! which costs nobody time, only after some failures in a row, and for a second at first. When that
-//! is over one request is let through to find out, and the others once it was answered in time.
+//! A timeout opens the breaker for [`OPEN_MAX`]. Immediate failures cost no time, so they open it
+//! only after several in a row, initially for a second. After the pause one probe is allowed, and a
+//! timely response closes the breaker.
 //!
-//! Whoever answered after all, too late for those who waited, is *slow*: it is asked no more questions
-//! for that time, and what it said is good.
+//! An upstream that responds after its timeout is *slow*: it gets no queries during the pause, but
+//! its responses stay usable.
 
 use std::time::{Duration, Instant};
 
 /// How a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
-    /// Somebody waited for nothing.
+    /// The request timed out.
     Silent,
-    /// It was known at once.
+    /// The request failed immediately.
     Broken,
 }
 
-/// What is known of an upstream.
+/// Breaker state and statistics of an upstream.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
     /// Exponentially weighted mean of how long answers to narinfo requests took.
     latency: Option<Duration>,
-    /// In a row.
+    /// Consecutive failures.
     failures: u32,
-    /// Nobody asks before; at it, one request may.
+    /// Requests are blocked until this time, when one probe is allowed.
     open_until: Option<Instant>,
-    /// Whether it answered since it failed, but late.
+    /// Whether a late response arrived since the last failure.
     slow: bool,
-    /// Whether its last answer was none of a binary cache.
+    /// Whether the last response did not look like a binary cache's.
     strange: bool,
     failing_since: Option<Instant>,
     last_error: Option<String>,
 }
 
 impl Health {
-    /// Whether a request may be sent now. One that may while the breaker is open is the only one for
-    /// [`OPEN_MAX`], whatever becomes of it.
+    /// Whether a request may be sent now. An open breaker admits at most one probe per
+    /// [`OPEN_MAX`], even if the probe never completes.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
         match self.open_until {
             None => true,
@@ -49,23 +49,22 @@ impl Health {
         }
     }
 
-    /// Whether requests are kept away.
+    /// Whether requests are blocked.
     pub(crate) fn is_open(&self) -> bool {
         self.open_until.is_some()
     }
 
-    /// Whether it does what it should, as far as is known.
+    /// Whether the upstream appears healthy.
     pub(crate) fn is_well(&self) -> bool {
         !self.is_open() && !self.strange
     }
 
-    /// Whether nothing can be had from it. One that is merely slow gives what it said it has.
+    /// Whether the upstream is unusable. A merely slow one still serves the NARs it advertised.
     pub(crate) fn is_dead(&self) -> bool {
         self.is_open() && !self.slow
     }
 
-    /// Notes an answer, whatever it said. One that took longer than `patience` came for nobody, and
-    /// does not close the breaker.
+    /// Records a response, hit or miss. One slower than `patience` does not close the breaker.
     pub(crate) fn answered(&mut self, took: Duration, patience: Duration) {
         self.latency = Some(match self.latency {
             Some(mean) => (mean * 7 + took) / 8,
@@ -77,7 +76,7 @@ impl Health {
         }
     }
 
-    /// Notes that it does what it should.
+    /// Closes the breaker.
     pub(crate) fn recovered(&mut self) {
         self.failures = 0;
         self.open_until = None;
@@ -86,8 +85,8 @@ impl Health {
         self.failing_since = None;
     }
 
-    /// Notes an answer that is none of a binary cache: somebody else may answer in its place, such as the log-in
-    /// page of a network. That costs nobody time, so it is asked on.
+    /// Records a response that does not look like a binary cache's, as from a captive portal. That
+    /// costs no time, so it does not open the breaker.
     pub(crate) fn answered_strangely(&mut self, now: Instant, error: String) {
         self.strange = true;
         self.failing_since.get_or_insert(now);
@@ -120,15 +119,15 @@ impl Health {
         self.failing_since
     }
 
-    /// The last failure there was, be it over or not.
+    /// The most recent error, even after recovery.
     pub(crate) fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
     }
 }
 
-/// How long an upstream that does not answer is left alone.
+/// How long a timeout opens the breaker.
 pub(crate) const OPEN_MAX: Duration = Duration::from_secs(60);
-/// Failures in a row, none of which cost time, before it is left alone.
+/// Consecutive immediate failures that open the breaker.
 const FAILURES_MAX: u32 = 3;
 
 #[cfg(test)]
@@ -144,7 +143,7 @@ mod tests {
 
     /// S8: a dead upstream costs at most one timeout per 60 s.
     #[test]
-    fn s8_one_silence_keeps_all_away_for_a_minute_and_then_one_asks() {
+    fn s8_a_timeout_allows_one_probe_per_minute() {
         let (mut health, start) = (Health::default(), Instant::now());
         assert!(health.admits(start) && health.admits(start));
         fails(&mut health, start, Trouble::Silent);
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_that_is_never_heard_of_counts_as_one() {
+    fn an_unfinished_probe_still_counts() {
         let (mut health, start) = (Health::default(), Instant::now());
         fails(&mut health, start, Trouble::Silent);
         assert!(health.admits(start + OPEN_MAX));
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_at_once_open_it_only_in_a_row_and_ever_longer() {
+    fn consecutive_fast_failures_back_off_exponentially() {
         let (mut health, start) = (Health::default(), Instant::now());
         for _ in 0..10 {
             fails(&mut health, start, Trouble::Broken);
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_answers_strangely_is_asked_on_and_not_called_well() {
+    fn strange_responses_are_unhealthy_but_keep_the_breaker_closed() {
         let (mut health, start) = (Health::default(), Instant::now());
         for _ in 0..10 {
             health.answered_strangely(start, "a web page".to_owned());
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latency_is_a_mean_that_forgets() {
+    fn latency_is_a_moving_average() {
         let mut health = Health::default();
         assert_eq!(health.latency(), None);
         health.answered(Duration::from_millis(800), PATIENCE);

@@ -1,7 +1,6 @@
-//! NARs of upstreams that are passed on to one client without being stored, because there is no room for them.
+//! Relays an upstream NAR to one client when there is no room to store it.
 //!
-//! Whatever part is wanted, a NAR is read from its beginning. Its end is held back until the whole is known to be
-//! right.
+//! The NAR is read from its start for any range. Its end is withheld until its hash is verified.
 
 use std::io::Read;
 use std::ops::Range;
@@ -17,17 +16,17 @@ use super::source::{NarSource, SourceParts};
 use super::{Found, PullError, Upstreams};
 use crate::http::ingest::joined;
 
-/// A range of a plain NAR on its way through this node.
+/// A range of a plain NAR being relayed.
 pub(crate) struct Passing {
     pieces: mpsc::Receiver<Result<Bytes, PullError>>,
     /// The next piece, if it is here.
     ready: Option<Result<Bytes, PullError>>,
-    /// True when nobody wants it any more.
+    /// Set on drop to cancel the download.
     end: watch::Sender<bool>,
 }
 
 impl Upstreams {
-    /// Begins to pass on a part of the NAR of a path. Waits while as many NARs are read as may be at a time.
+    /// Starts relaying a range of a path's NAR, after waiting for a download permit.
     ///
     /// **Errors**: [`PullError::Ended`] while the node stops.
     pub(crate) async fn pass(
@@ -69,7 +68,7 @@ impl Upstreams {
 impl Passing {
     /// Waits until the first bytes are here. May be dropped and called again.
     ///
-    /// **Errors**: [`PullError::Late`] when `deadline` passes; why there will be none.
+    /// **Errors**: [`PullError::Late`] when `deadline` passes, or the download's failure.
     pub(crate) async fn begun(&mut self, deadline: Instant) -> Result<(), PullError> {
         if self.ready.is_none() {
             let piece = timeout_at(deadline, self.pieces.recv()).await;
@@ -83,7 +82,7 @@ impl Passing {
 
     /// The next bytes; `None` at the end of the range. May be dropped and called again.
     ///
-    /// **Errors**: why there are no more.
+    /// **Errors**: the download's failure.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
         match self.ready.take() {
             Some(piece) => piece.map(Some),
@@ -127,6 +126,6 @@ fn read(
     Ok(())
 }
 
-/// Read at a time, and as many of them may wait for the client.
+/// Bytes per read, and pieces buffered for the client.
 const PIECE_LEN: usize = 256 << 10;
 const PIECES_MAX: usize = 8;

@@ -1,4 +1,4 @@
-//! Reading a NAR from another node of the cluster, which has it of an upstream or gets it there.
+//! Reads an upstream NAR through a peer that has it or fetches it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
@@ -14,14 +14,14 @@ use crate::caches::Cache;
 use crate::http::ingest::Piece;
 use crate::mesh::pull::{Pull, Transfer};
 
-/// Who is asked for a NAR before upstreams are.
+/// The peers to try for a NAR before the upstreams.
 pub(super) struct Delegates {
     cache: CacheId,
     nodes: VecDeque<NodeId>,
 }
 
 impl Delegates {
-    /// Those for a path of a cache; `None` if nobody else has the cache. Blocks.
+    /// The peers to ask for this path; `None` if the cache is not shared. Blocks.
     pub(super) fn find(inner: &Inner, cache: &Cache, found: &Found) -> Option<Delegates> {
         let (cache, mesh) = cache.settings.shared_as.zip(inner.publisher.mesh.get())?;
         let info = &found.info;
@@ -33,12 +33,10 @@ impl Delegates {
         Some(Delegates { cache, nodes })
     }
 
-    /// Whether there is none.
     pub(super) fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// The next one.
     pub(super) fn next(&mut self) -> Option<NodeId> {
         self.nodes.pop_front()
     }
@@ -49,14 +47,14 @@ impl Delegates {
 }
 
 impl Inner {
-    /// Does not ask a peer for a while.
+    /// Temporarily skips a peer for this cache.
     pub(super) fn avoid(&self, node: NodeId, cache: CacheId) {
         let now = Instant::now();
         self.state().unhelpful.keep((node, cache), (), 1, now);
     }
 }
 
-/// Brings the frames of a NAR from a peer to its reader.
+/// Streams a NAR's frames from a peer to the reader.
 pub(super) struct PeerPump {
     pub(super) inner: Arc<Inner>,
     pub(super) node: NodeId,
@@ -65,23 +63,23 @@ pub(super) struct PeerPump {
     pub(super) pieces: Sender<Piece>,
     pub(super) stop: watch::Receiver<bool>,
     pub(super) received: Arc<AtomicU64>,
-    /// Why it broke off, if it did.
+    /// The transfer's error, if any.
     pub(super) broken: Arc<Mutex<Option<String>>>,
 }
 
 impl PeerPump {
-    /// Until the NAR is there, its reader has gone, or nobody wants it any more.
+    /// Runs until the NAR is complete, the reader is dropped, or the download is cancelled.
     pub(super) async fn run(self) {
         let mut stop = self.stop.clone();
         let outcome = tokio::select! {
             outcome = self.all() => outcome,
-            // It may have been given up because nothing came.
+            // The cancellation may be due to this peer stalling.
             _ = stop.wait_for(|stop| *stop) => Err("it was not quick enough"),
         };
         if let Err(why) = outcome {
             self.inner.avoid(self.node, self.cache);
-            tracing::debug!(peer = %self.node, nar = %self.found.info.nar_hash, why, "not from a peer");
-            // Before the channel ends: the reader looks for it then.
+            tracing::debug!(peer = %self.node, nar = %self.found.info.nar_hash, why, "fetch upstream NAR from a peer");
+            // Set before the channel closes, which is when the reader checks.
             *self.broken.lock().expect("no panic under this lock") = Some(why.to_owned());
         }
     }
@@ -108,5 +106,5 @@ impl PeerPump {
     }
 }
 
-/// How long the whole may take. Less than clients wait for a first byte.
+/// Time limit for a whole transfer. Less than clients wait for a first byte.
 const WHOLE_MAX: Duration = Duration::from_secs(150);

@@ -1,12 +1,10 @@
-//! The plain NAR of a path, from whichever upstream can give it: what an import reads.
+//! Reads a path's plain NAR for import, failing over between upstreams.
 //!
-//! A node of the cluster that has the NAR of an upstream, or is to fetch it there for others, is as good
-//! as an upstream, and asked before.
+//! Peers that have the NAR, or are designated to fetch it for the cluster, are tried first.
 //!
-//! A download that breaks off is resumed where it broke. When that does not help, or what came is
-//! not the file that was announced, the NAR is read again from another upstream that has the same
-//! one, and what of it has been read before is skipped. So whoever reads sees one stream, or an error
-//! when nobody is left. Only the whole is known to be right: the reader hashes it.
+//! An interrupted download is resumed. If that fails or the file is wrong, the same NAR is read
+//! from another upstream, skipping the bytes already read. The reader sees one stream, or an error
+//! when no source is left, and must verify the NAR's hash.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
@@ -29,7 +27,7 @@ use crate::decode::{Decoder, Encoding};
 use crate::http::error::chain;
 use crate::http::ingest::{BodyReader, Piece};
 
-/// Reads a NAR, each byte once. Blocks, and must be used on a thread that may.
+/// Reads a NAR, each byte once. Must be used on a blocking thread.
 pub(super) struct NarSource {
     parts: SourceParts,
     /// Other nodes to ask.
@@ -37,43 +35,43 @@ pub(super) struct NarSource {
     /// Upstreams that were tried.
     tried: BTreeSet<usize>,
     current: Option<Download>,
-    /// What was read from in part before.
+    /// Earlier sources that supplied part of the NAR.
     earlier: Vec<Origin>,
     /// Bytes of the NAR that were read.
     read: u64,
-    /// Whether a part came from a peer that gave no more: then all of it is read anew, so that it can be
-    /// sent on while it comes.
+    /// Whether a peer failed midway. The NAR is then read from the start, so it can be streamed to
+    /// clients.
     spoilt: bool,
     /// Why the last download failed.
     fault: Option<String>,
-    /// To read from upstreams.
+    /// Permit to download from upstreams.
     turn: Option<OwnedSemaphorePermit>,
 }
 
-/// What a NAR is read with.
+/// Shared state for reading a NAR.
 pub(super) struct SourceParts {
     pub(super) inner: Arc<Inner>,
-    /// Where it is.
+    /// The first upstream to try.
     pub(super) first: Arc<Found>,
-    /// Turns true when nobody wants it any more.
+    /// Turns true on cancellation.
     pub(super) stop: watch::Receiver<bool>,
-    /// Bytes that came, from wherever.
+    /// Bytes received from all sources.
     pub(super) received: Arc<AtomicU64>,
-    /// Set before a byte that a peer gave is read.
+    /// Set before any byte from a peer is returned.
     pub(super) guarded: Arc<AtomicBool>,
 }
 
-/// Where a file comes from.
+/// The source of a download.
 #[derive(Clone)]
 enum Origin {
     Upstream(Arc<Found>),
     Peer(NodeId, CacheId),
 }
 
-/// A file on its way, and what it is read through.
+/// A download in flight and its decoder.
 struct Download {
     origin: Origin,
-    /// Bytes of the NAR that others gave before.
+    /// NAR bytes supplied by earlier sources.
     begun_at: u64,
     decoder: Decoder<Hashed<BodyReader>>,
     broken: Broken,
@@ -88,8 +86,8 @@ enum Broken {
 }
 
 impl NarSource {
-    /// Of a NAR for which `delegates` are asked first. Without a `turn` to read from upstreams it takes one
-    /// when it comes to that.
+    /// A source that tries `delegates` first. Without a `turn`, it acquires a download permit when
+    /// needed.
     pub(super) fn new(
         parts: SourceParts,
         delegates: Option<Delegates>,
@@ -108,8 +106,8 @@ impl NarSource {
         }
     }
 
-    /// Begins anew without the peers that were tried, if what was read is from such in part; whether it
-    /// does.
+    /// If any data came from a peer, restarts without the peers already tried. Returns whether it
+    /// restarted.
     pub(super) fn begin_again(&mut self) -> bool {
         let parts = &self.parts;
         if !parts.guarded.load(Ordering::Relaxed) || *parts.stop.borrow() {
@@ -126,16 +124,16 @@ impl NarSource {
         self.fault.as_deref()
     }
 
-    /// Whether all of it came from another node of the cluster.
+    /// Whether the whole NAR came from a peer.
     pub(super) fn came_from_peer(&self) -> bool {
         let origin = self.current.as_ref().map(|download| &download.origin);
         self.earlier.is_empty() && matches!(origin, Some(Origin::Peer(..)))
     }
 
-    /// Notes that what was read is not the NAR, though it looked like one.
+    /// Records that the data read is not the expected NAR.
     ///
-    /// Of several that gave a part, those before the last are not believed any more: whether the last
-    /// one is at fault shows when the NAR is read from it alone.
+    /// If several sources contributed, all but the last are distrusted. Reading the NAR from the
+    /// last alone will show whether it is at fault.
     pub(super) fn disown(&mut self) {
         let last = self.current.take().map(|download| download.origin);
         let guilty = match self.earlier.is_empty() {
@@ -146,15 +144,15 @@ impl NarSource {
         for origin in guilty {
             match origin {
                 Origin::Upstream(found) => self.parts.inner.spoilt(&found, fault),
-                // It may have got it from two upstreams, one of which is at fault.
+                // The peer may have combined two upstreams, one of them faulty.
                 Origin::Peer(node, cache) => self.parts.inner.avoid(node, cache),
             }
         }
         self.fault = Some(fault.to_owned());
     }
 
-    /// Looks at the hash of the file itself, once the NAR is known to be right: then the file did its
-    /// service, and another hash is a sign of disorder at the upstream.
+    /// Checks the file hash after the NAR is verified. A mismatch is harmless, but indicates a
+    /// problem at the upstream.
     pub(super) fn check_file(&self) {
         let Some(download) = &self.current else {
             return;
@@ -170,7 +168,7 @@ impl NarSource {
         }
     }
 
-    /// Gives up the download under way, if there is one, because of what was read from it.
+    /// Abandons the current download, if any, after a read error.
     fn give_up(&mut self, error: &io::Error) {
         let Some(download) = self.current.take() else {
             return;
@@ -207,9 +205,9 @@ impl NarSource {
         });
     }
 
-    /// Goes on with the next node or upstream.
+    /// Switches to the next peer or upstream.
     ///
-    /// **Errors**: there is none.
+    /// **Errors**: no source is left.
     fn go_on(&mut self) -> io::Result<()> {
         loop {
             if self.spoilt {
@@ -245,7 +243,7 @@ impl NarSource {
         }
     }
 
-    /// Waits until it may read from upstreams; `None` if nobody wants it any more.
+    /// Waits for a download permit; `None` if cancelled.
     async fn take_turn(&self) -> Option<OwnedSemaphorePermit> {
         let mut stop = self.parts.stop.clone();
         let downloads = Arc::clone(&self.parts.inner.downloads);
@@ -255,7 +253,8 @@ impl NarSource {
         }
     }
 
-    /// Which node is asked next; `None` if none is, or a part is here: nodes give NARs from their beginning.
+    /// The next peer to try. `None` once any bytes were read, because peers send NARs from the
+    /// start.
     fn next_peer(&mut self) -> Option<Origin> {
         if self.read > 0 || *self.parts.stop.borrow() {
             return None;
@@ -265,7 +264,7 @@ impl NarSource {
         Some(Origin::Peer(node, delegates.cache()))
     }
 
-    /// Where the NAR is tried next; `None` if there is nowhere left.
+    /// The next upstream to try, if any.
     async fn next_found(&mut self) -> Option<Arc<Found>> {
         if *self.parts.stop.borrow() {
             return None;
@@ -372,7 +371,7 @@ impl Read for NarSource {
     }
 }
 
-/// Brings a file from an upstream to its reader.
+/// Streams a file from an upstream to the reader.
 struct Pump {
     inner: Arc<Inner>,
     found: Arc<Found>,
@@ -383,7 +382,7 @@ struct Pump {
 }
 
 impl Pump {
-    /// Until the file is there, its reader has gone, or nobody wants it any more.
+    /// Runs until the file is complete, the reader is dropped, or the download is cancelled.
     async fn run(mut self) {
         let mut stop = self.stop.clone();
         let outcome = tokio::select! {
@@ -395,7 +394,7 @@ impl Pump {
             Ok(()) => upstream.recovered(),
             Err(error) => {
                 upstream.failed(&error);
-                // Before the channel ends: the reader looks for it then.
+                // Set before the channel closes, which is when the reader checks.
                 *self.broken.lock().expect("no panic under this lock") = Some(error);
             }
         }
@@ -403,7 +402,8 @@ impl Pump {
 
     /// The whole file, in as many requests as it takes.
     ///
-    /// Whoever has not sent a byte is not asked twice: others may have it, and somebody waits.
+    /// An upstream that sent no bytes is not retried: a client is waiting, and others may have the
+    /// file.
     async fn all(&mut self) -> Result<(), FetchError> {
         let (mut resume, mut failures) = (Resume::default(), 0);
         loop {
@@ -425,7 +425,7 @@ impl Pump {
         }
     }
 
-    /// What follows [`Resume::at`]. Ends well when the reader has gone.
+    /// Downloads from [`Resume::at`] onward. A dropped reader is not an error.
     async fn rest(&self, resume: &mut Resume) -> Result<(), FetchError> {
         let upstream = &self.inner.upstreams[self.found.upstream];
         let client = &upstream.client;
@@ -485,9 +485,9 @@ impl<R: BufRead> Read for Hashed<R> {
     }
 }
 
-/// Requests in a row for the rest of a file that bring less than [`PROGRESS_MIN`] of it.
+/// Most consecutive retries that each gain less than [`PROGRESS_MIN`] bytes.
 const RETRIES_MAX: u32 = 3;
 const PROGRESS_MIN: u64 = 256 << 10;
-/// After the first of them; then twice as long, and so on.
+/// Delay after the first failed retry; grows linearly.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 const LEN_SLACK: u64 = 1 << 20;

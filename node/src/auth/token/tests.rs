@@ -3,10 +3,10 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// What attic's claim is called.
+/// The name of attic's claim.
 const CLAIM: &str = "https://jwt.attic.rs/v1";
 const SECRET: &[u8] = &[7; 64];
-/// Made for this test; nobody has the other half.
+/// Generated for this test; the private key was discarded.
 const PUBLIC_KEY: &str = "\
 -----BEGIN PUBLIC KEY-----\n\
 MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEAwI6LRgFRMe7CB6jhv927\n\
@@ -45,7 +45,7 @@ fn claims(change: Value) -> Value {
 }
 
 #[test]
-fn g13_times_issuer_and_audience_are_heeded() {
+fn g13_times_issuer_and_audience_are_checked() {
     let (text, key) = secret(SECRET);
     let texts = [Zeroizing::new(text)];
     let any = TokenKeys::new(&texts, None, &[]).unwrap();
@@ -82,10 +82,9 @@ fn g13_times_issuer_and_audience_are_heeded() {
     }
 }
 
-/// When a token was made decides whether a revocation of its subject counts for it. Attic's say only from
-/// when on they are good.
+/// The issue time decides whether a subject revocation applies. Attic's tokens only have `nbf`.
 #[test]
-fn g13_a_token_is_as_old_as_it_says_in_either_way() {
+fn g13_issue_time_comes_from_iat_or_nbf() {
     let (text, key) = secret(SECRET);
     let keys = keys(&[&text]);
     for (change, wanted) in [
@@ -100,7 +99,7 @@ fn g13_a_token_is_as_old_as_it_says_in_either_way() {
 }
 
 #[test]
-fn g13_several_keys_count_at_once_and_no_other() {
+fn g13_only_configured_keys_are_accepted() {
     let ((one, first), (two, second), (_, third)) =
         (secret(&[1; 32]), secret(&[2; 32]), secret(&[3; 32]));
     let keys = keys(&[&one, &two]);
@@ -121,9 +120,9 @@ fn g13_several_keys_count_at_once_and_no_other() {
     );
 }
 
-/// A public key is known to everybody: it must not verify what somebody signed with its text.
+/// A public key must not verify a token that used its text as an HMAC secret.
 #[test]
-fn g13_a_public_key_is_no_secret_and_no_signature_is_none() {
+fn g13_algorithm_confusion_and_unsigned_tokens_are_refused() {
     let forms = [PUBLIC_KEY.to_owned(), BASE64.encode(PUBLIC_KEY.as_bytes())];
     for form in &forms {
         let keys = keys(&[form]);
@@ -147,7 +146,7 @@ fn g13_a_public_key_is_no_secret_and_no_signature_is_none() {
 }
 
 #[test]
-fn a_node_vouches_for_its_tokens_alone() {
+fn a_node_token_needs_its_issuers_signature() {
     let (one, two) = (Identity::from_seed([1; 32]), Identity::from_seed([2; 32]));
     let caches: CacheRights = serde_json::from_str(r#"{"team-*":{"w":1},"*":{"r":1}}"#).unwrap();
     let until = 4_000_000_000;
@@ -171,7 +170,7 @@ fn a_node_vouches_for_its_tokens_alone() {
 }
 
 #[test]
-fn a_token_ends_on_the_second_and_may_begin_a_little_later() {
+fn leeway_applies_to_nbf_but_not_exp() {
     let (text, key) = secret(&[1; 32]);
     let now = crate::clock::unix_now();
     let verify = |times: Value| {
@@ -188,7 +187,7 @@ fn a_token_ends_on_the_second_and_may_begin_a_little_later() {
 }
 
 #[test]
-fn what_is_no_key_is_refused() {
+fn invalid_keys_are_refused() {
     let rows = [
         ("not base64!", KeyError::Base64),
         ("c2hvcnQ=", KeyError::Short),

@@ -1,4 +1,4 @@
-//! What is known of the cluster's other nodes.
+//! The peer list of the admin API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +36,7 @@ fn views(app: &App, mesh: &Mesh) -> Vec<PeerView> {
         let members = mesh.view.members().into_iter();
         members.map(|member| (member.node, member)).collect()
     };
-    // They leave the list when nobody would let them in any more.
+    // Members that left are listed until their certificates expire.
     let left: BTreeMap<NodeId, (Certificate, UnixTime)> = {
         let left = mesh.view.members_left().into_iter();
         left.filter(|(member, _)| now() <= member.not_after)
@@ -46,7 +46,7 @@ fn views(app: &App, mesh: &Mesh) -> Vec<PeerView> {
     let status = mesh.network.status();
     let peers: BTreeMap<_, _> = status.peers.iter().map(|peer| (peer.node, peer)).collect();
     let bans: BTreeMap<_, _> = status.bans.iter().map(|ban| (ban.node, ban)).collect();
-    // Who was let in and has not written into its log yet is shown all the same.
+    // Include admitted nodes that have not written to their log yet.
     let known = members.keys().chain(left.keys());
     let known = known.chain(peers.keys()).chain(bans.keys());
     let nodes: BTreeSet<NodeId> = known.copied().collect();
@@ -73,7 +73,7 @@ fn views(app: &App, mesh: &Mesh) -> Vec<PeerView> {
     views.collect()
 }
 
-/// What a view is made with.
+/// Context for building peer views.
 struct Looker<'a> {
     app: &'a App,
     mesh: &'a Mesh,
@@ -154,7 +154,7 @@ impl Looker<'_> {
         }
     }
 
-    /// Why a node is away: what it said, or what its certificate or this node's does.
+    /// Why a node is away: a refusal, or an expired certificate on either side.
     fn reason(&self, node: NodeId, certificate_end: UnixTime) -> Option<String> {
         let own_end = UnixTime(self.mesh.certificate_expires());
         let refusals = self.mesh.members.refusals().into_iter();
@@ -164,7 +164,7 @@ impl Looker<'_> {
                 Some(own_expired(own_end))
             }
             Some((_, Refusal::Expired { not_after })) => Some(its_expired(not_after)),
-            // Those whom this node holds for revoked are not listed.
+            // Revoked peers are not listed, so this refusal is about this node.
             Some((_, Refusal::Revoked)) => Some("it says that this node is revoked".to_owned()),
             Some((_, refusal)) => Some(refusal.to_string()),
             None if own_end < now() => Some(own_expired(own_end)),
@@ -185,7 +185,7 @@ fn its_expired(end: UnixTime) -> String {
     format!("its certificate expired at {end}: the node that made the cluster renews it")
 }
 
-/// When a node's certificate ends: it may have shown a newer one than its log has.
+/// When a node's certificate expires. It may have presented a newer one than its log has.
 fn certificate_end(member: Option<&Certificate>, met: Option<Met>) -> UnixTime {
     let told = member.map(|member| member.not_after);
     let shown = met.map(|met| met.not_after);

@@ -1,4 +1,4 @@
-//! Commits: NARs are put together from their chunks, compared with what is claimed, and published.
+//! Commits: assembles NARs from chunks, verifies the client's claims, and publishes the paths.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -37,7 +37,7 @@ pub(super) async fn commit(
         return Err(Failure::new(Kind::TooLarge, message));
     }
     let cache = find_cache(&app, &session.cache)?;
-    // Held until the work is done, even if nobody waits for the answer any more.
+    // Held until the work is done, even if the client disconnects.
     let turn = match commit.paths.first() {
         Some(first) => Some(session.commits.begin(*first.info.path.hash()).await),
         None => None,
@@ -56,7 +56,7 @@ pub(super) async fn commit(
         assembled.inspect_err(|failure| starve_if_full(&filled, failure))
     });
     let (results, sent, publication) = assembled.await?;
-    // Others take what time they like to sign it.
+    // Signing on a peer can take a long time.
     drop(permit);
     let published = publication.results().await;
     session.used(Instant::now());
@@ -67,14 +67,14 @@ pub(super) async fn commit(
 
 /// A path that is being published.
 struct Sent {
-    /// Its place in the commit.
+    /// Index in the commit.
     place: usize,
     nar_hash: NarHash,
     nar_size: u64,
 }
 
-/// Assembles every path, then publishes those that hold in one commit. A path for which there is no
-/// space costs those that refer to it, and not those before it.
+/// Assembles every path, then publishes the valid ones in one commit. A path that does not fit also
+/// fails its referrers, but not earlier paths.
 fn assemble_all(
     app: &Arc<App>,
     session: &Session,
@@ -114,7 +114,7 @@ fn assemble_all(
     Ok((results, sent, publication))
 }
 
-/// Has the session remember the paths that were published, in case the commit is repeated.
+/// Records published paths in the session, in case the commit is retried.
 fn note_committed(
     session: &Session,
     results: &[CommitResult],
@@ -142,9 +142,9 @@ fn note_committed(
     }
 }
 
-/// Adds to the results what became of the paths that were published.
+/// Merges the outcome of publishing into the results.
 ///
-/// **Errors**: the store's, or that nobody signs just now. The same commit can be sent again then.
+/// **Errors**: store errors, or no signer is available. The commit can then be retried.
 fn conclude(
     app: &App,
     session: &Session,
@@ -185,7 +185,7 @@ fn conclude(
 
 /// The outcome for one path, as far as its NAR decides that.
 ///
-/// **Errors**: the store's, except for want of space.
+/// **Errors**: store errors other than lack of space.
 fn judge(
     app: &App,
     session: &Session,
@@ -201,7 +201,7 @@ fn judge(
         return Ok(rejected(reason));
     };
     if must_prove(caller) {
-        // Nor does a commit tell whether a chunk is here.
+        // A commit must not reveal whether a chunk is stored either.
         let numbered = (0..).zip(chunks.iter());
         let unshown = numbered.filter(|(_, id)| !session.has_shown(id));
         let missing: Vec<u32> = unshown.map(|(at, _)| at).collect();
@@ -255,9 +255,9 @@ fn is_rejected(outcome: &CommitOutcome) -> bool {
     matches!(outcome, CommitOutcome::Rejected { .. })
 }
 
-/// Puts one path's NAR together and checks it against what the client claims and must prove.
+/// Assembles one path's NAR and verifies its hash and possession proof.
 ///
-/// **Errors**: only the store's; what is wrong with the path is its outcome.
+/// **Errors**: store errors only; a bad path is reported in the outcome.
 fn assemble(
     app: &App,
     session: &Session,
@@ -301,7 +301,7 @@ fn assemble(
     Ok(CommitOutcome::Ok {
         file_size: imported.file_size,
         new_bytes,
-        // That is known once it is published.
+        // Set after publishing.
         untold: false,
     })
 }
