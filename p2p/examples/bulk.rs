@@ -54,7 +54,7 @@ fn start(seed: u8) -> (Network, mpsc::Receiver<NetworkEvent>) {
     Network::start(options, Arc::new(Everybody), identity).expect("a network")
 }
 
-/// Sends to the first who opens a stream.
+/// Sends to the first peer that opens a stream.
 async fn send(total: u64, frame: usize) {
     let (_network, mut events) = start(1);
     let body = vec![7; frame];
@@ -68,7 +68,7 @@ async fn send(total: u64, frame: usize) {
                 for _ in 0..total / frame as u64 {
                     sender.send(&[0; 10], &body).await.expect("sent");
                 }
-                // Until the other side has everything, what is sent may not have left.
+                // Sent frames may still be buffered, so wait for the receiver to finish.
                 let _ = receiver.receive().await;
                 println!("{}", cpu_seconds() - before);
                 return;
@@ -118,7 +118,7 @@ fn tokio_child(mib: u64, frame_kib: u64) -> (process::Child, tokio::fs::File) {
     (child, tokio::fs::File::from_std(output.into()))
 }
 
-/// What this process has used, from `/proc` (in hundredths of a second).
+/// CPU time of this process. `/proc` counts in hundredths of a second.
 fn cpu_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/self/stat").expect("procfs");
     let fields = stat.rsplit(')').next().expect("fields");

@@ -21,8 +21,8 @@ use crate::network::{GOSSIP_LEN_MAX, NetworkOptions, StartError, TOPICS_MAX};
 use crate::probe::Probe;
 use crate::{bulk, control};
 
-/// What nodes of one protocol generation call themselves. A number follows that differs for each start:
-/// see [`Peers::runs_as`](crate::swarm::peers::Peers::runs_as).
+/// Identifies the protocol generation. It is followed by a number that differs for each start: see
+/// [`Peers::runs_as`](crate::swarm::peers::Peers::runs_as).
 const PROTOCOL_VERSION: &str = "/attic/1";
 
 /// Connections that peers opened.
@@ -31,56 +31,55 @@ const INBOUND_MAX: u32 = 256;
 /// Connections that we opened.
 pub(crate) const OUTBOUND_MAX: u32 = 128;
 
-/// Attempts in progress, of each direction.
+/// Pending connections per direction.
 pub(crate) const PENDING_MAX: u32 = 32;
 
 /// Connections to one peer: one is kept, and both sides may be opening another.
 const PER_PEER_MAX: u32 = 4;
 
-/// Of a gossip message beyond its payload: source, number, topic, signature and key.
+/// Overhead of a gossip message: source, sequence number, topic, signature and key.
 const GOSSIP_ENVELOPE_MAX: usize = 1024;
 
 /// The longest gossip message with its envelope.
 const GOSSIP_MESSAGE_MAX: usize = GOSSIP_LEN_MAX + GOSSIP_ENVELOPE_MAX;
 
-/// What a gossip stream is read by (`asynchronous-codec`).
+/// Read size on a gossip stream (`asynchronous-codec`).
 const GOSSIP_READ_LEN: usize = 8 * 1024;
 
-/// What may have been read of a gossip stream and not been taken out yet: all but a byte of a
-/// message, and then whatever one read brings.
+/// Maximum undecoded bytes on a gossip stream: an almost complete message plus one read.
 ///
-/// `libp2p-gossipsub` 0.50 compares this, not the length of one message, with its `max_transmit_size`
-/// (`validate_rpc_limits`), and gives up the stream when it is more. Whoever writes to that stream is
-/// not told, and is not heard any more as long as the connection lasts.
+/// `libp2p-gossipsub` 0.50 compares the buffer length, not the message length, with
+/// `max_transmit_size` (`validate_rpc_limits`) and drops the stream if it is larger. The sender is
+/// not notified, and its gossip is lost for the rest of the connection.
 const GOSSIP_BUFFER_MAX: usize = GOSSIP_MESSAGE_MAX + GOSSIP_READ_LEN;
 
-/// Messages named in one `IHAVE`, and asked for of one peer in a second. At 18 bytes each they fit,
-/// with the topic, into the 16 KiB of `max_control_message_size`; for more the stream is given up.
+/// Message ids per `IHAVE`, and requested from one peer per second. At 18 bytes each they fit, with
+/// the topic, into the 16 KiB of `max_control_message_size`. Exceeding that drops the stream.
 const GOSSIP_IDS_MAX: usize = 800;
 
-/// Gossip waiting for one slow peer, in messages. What is beyond is dropped.
+/// Gossip messages queued for one slow peer. Further messages are dropped.
 const GOSSIP_QUEUE_MAX: usize = 256;
 
 /// Nodes that can be reached through a relay. Each keeps a connection to it.
 const RESERVATIONS_MAX: u32 = 1024;
 
-/// Connections that a relay carries, together and for one node at either end. Each is a stream of the
-/// connections to both ends, of which members of earlier versions take no more than 64.
+/// Circuits on a relay, in total and per node at either end. Each takes a stream on the connections
+/// to both ends, and older versions accept only 64 streams.
 const CIRCUITS_MAX: usize = 4096;
 const CIRCUITS_PER_PEER_MAX: usize = 16;
 
-/// How long a relay carries one, and for how many bytes of both directions: as many as the logs of a
-/// million paths have, which a new member fetches.
+/// Maximum duration and bytes (both directions) of a circuit. Enough for a new member to fetch the
+/// logs of a million paths.
 const CIRCUIT_TIME_MAX: Duration = Duration::from_secs(3600);
 const CIRCUIT_BYTES_MAX: u64 = 1 << 30;
 
-/// How often one node may ask a relay for something: so often at once, and then once in this time. The
-/// [`Dialer`](crate::dialer::Dialer) asks less, also where all others are switched off.
+/// Burst size and refill interval for one node's relay requests. The
+/// [`Dialer`](crate::dialer::Dialer) stays below this even if all other members are offline.
 const RELAY_ASKED_AT_ONCE: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
 const RELAY_ASKED_EVERY: Duration = Duration::from_millis(100);
 
-/// For so long a connection is young, and of two young ones to a peer one is closed. After it, a
-/// second one is closed by whichever side notices.
+/// A connection counts as young for this long. Of two young connections to a peer, one is closed.
+/// Later, whichever side notices a duplicate closes it.
 pub(crate) const SURPLUS_AFTER: Duration = Duration::from_secs(5);
 
 /// How often a connection is probed, and how long the answer may take.
@@ -92,7 +91,7 @@ type Gossipsub = gossipsub::Behaviour<
     MaxCountSubscriptionFilter<WhitelistSubscriptionFilter>,
 >;
 
-/// All protocols of a connection. Limits come first: what they deny costs nothing further.
+/// All protocols of a connection. Limits come first so that denied connections cost nothing more.
 #[derive(NetworkBehaviour)]
 pub(crate) struct Behaviour {
     limits: connection_limits::Behaviour,
@@ -113,7 +112,7 @@ pub(crate) struct Behaviour {
 }
 
 impl Behaviour {
-    /// The protocols as `options` want them.
+    /// Builds the protocols that `options` enables.
     ///
     /// **Errors**: [`StartError::Gossip`]. mDNS that cannot start is left out, with a warning.
     pub(crate) fn new(
@@ -124,7 +123,7 @@ impl Behaviour {
         let peer_id = identity.peer_id();
         let relay = (options.relay_server).then(|| relay_server(peer_id));
         let reserving = relay.as_ref().map_or(0, |_| RESERVATIONS_MAX);
-        // Without circuits there is nobody to meet.
+        // Hole punching is coordinated over a circuit.
         let punch = options.hole_punching && circuits.is_some();
         let punch = punch.then(|| dcutr::Behaviour::new(peer_id));
         let limits = ConnectionLimits::default()
@@ -166,11 +165,11 @@ impl Behaviour {
     }
 }
 
-/// Carries connections between members that cannot reach each other: for what they say, not for what they
-/// store, which they open no streams for over a relay.
+/// Relays connections between members that cannot reach each other. Circuits carry messages only,
+/// never bulk streams.
 ///
-/// libp2p's own limits are for strangers: 30 requests of a node, and 60 of an address, within an hour. Attempts
-/// at members that are switched off count, and a whole office has one address.
+/// libp2p's default limits suit public relays: 30 requests per node and 60 per address in an hour.
+/// Dials to offline members count against them, and a whole office shares one address.
 fn relay_server(me: PeerId) -> relay::Behaviour {
     let config = relay::Config {
         max_reservations: RESERVATIONS_MAX as usize,
@@ -186,12 +185,12 @@ fn relay_server(me: PeerId) -> relay::Behaviour {
         .reservation_rate_per_peer(RELAY_ASKED_AT_ONCE, RELAY_ASKED_EVERY)
         .circuit_src_per_peer(RELAY_ASKED_AT_ONCE, RELAY_ASKED_EVERY);
     let mut relay = relay::Behaviour::new(me, config);
-    // Whether others can reach it is for whoever configured it to know.
+    // The operator is responsible for making the relay reachable.
     relay.set_status(Some(relay::Status::Enable));
     relay
 }
 
-/// mDNS over IPv4 or IPv6, unless it is off or cannot be had.
+/// mDNS over IPv4 or IPv6, unless it is disabled or fails to start.
 pub(crate) fn discovery(
     me: PeerId,
     options: &NetworkOptions,
@@ -220,7 +219,7 @@ fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, St
     for topic in &topics {
         config.max_transmit_size_for_topic(GOSSIP_MESSAGE_MAX, topic.hash());
     }
-    // Few messages, small meshes: with up to nine nodes everybody is in everybody's.
+    // Traffic is low, so meshes are small. Up to nine nodes form a full mesh.
     let config = config
         .mesh_n(4)
         .mesh_n_low(3)
@@ -263,8 +262,8 @@ fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, St
     Ok(gossip)
 }
 
-/// Only what cannot happen to an honest peer costs points: messages that were rejected. A quiet
-/// peer, a slow one and a whole office behind one address are no offenders.
+/// Penalises only rejected messages, which an honest peer never sends. Being quiet, being slow or
+/// sharing an address costs nothing.
 fn scores(topics: &[IdentTopic]) -> (PeerScoreParams, PeerScoreThresholds) {
     let topic = TopicScoreParams {
         topic_weight: 1.0,
@@ -272,7 +271,8 @@ fn scores(topics: &[IdentTopic]) -> (PeerScoreParams, PeerScoreThresholds) {
         first_message_deliveries_weight: 0.0,
         mesh_message_deliveries_weight: 0.0,
         mesh_failure_penalty_weight: 0.0,
-        // Squared and halved every seven seconds: the fourth within seconds silences a peer.
+        // The count is squared and halves every seven seconds: four in quick succession silence a
+        // peer.
         invalid_message_deliveries_weight: -10.0,
         invalid_message_deliveries_decay: 0.9,
         ..TopicScoreParams::default()

@@ -1,8 +1,7 @@
 //! Bulk streams: long-lived byte streams between two nodes, cut into frames.
 //!
-//! A stream carries opaque frames both ways, each whole or not at all. What is in them is the
-//! business of whoever opened it. Streams are few and live long: opening one costs a round trip,
-//! and a node gives each peer a handful.
+//! A stream carries opaque frames both ways, each delivered whole or not at all. Streams are few
+//! and long-lived: opening one costs a round trip, and each peer gets only a handful.
 //!
 //! **Shape** on the wire: a big-endian `u32`, then that many bytes, at most [`FRAME_LEN_MAX`].
 
@@ -27,21 +26,21 @@ use crate::ids::NodeId;
 /// Longest frame, in bytes: a mebibyte and its header.
 pub const FRAME_LEN_MAX: usize = 1024 * 1024 + 128;
 
-/// Within it a frame that has begun to arrive must be complete.
+/// Time allowed between the first and the last byte of a frame.
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(15);
 
 /// Streams a node has open to one peer at a time, not counting those the peer opened.
 pub const STREAMS_OUT_MAX: usize = 4;
 
-/// Streams a peer may have open to us on one connection. Beyond what it is told to use, because it
-/// may close a stream and open the next before we have noticed.
+/// Inbound streams per connection. Higher than the outbound limit, because a peer may open a new
+/// stream before we notice that it closed the previous one.
 const STREAMS_IN_MAX: usize = 8;
 
-/// How much of a frame goes out together with its length: what the multiplexer sends at once.
+/// Bytes written together with the length prefix. Matches the multiplexer's send size.
 const FIRST_WRITE_LEN: usize = 16 * 1024;
 
-/// An open bulk stream. Dropping it ends it for both sides, and frames that were sent but have not
-/// left yet are lost; after [`BulkSender::finish`] and the peer's end they have arrived.
+/// An open bulk stream. Dropping it closes both directions and loses buffered frames. To ensure
+/// delivery, call [`BulkSender::finish`] and wait for the peer to finish.
 pub struct BulkStream {
     sender: BulkSender,
     receiver: BulkReceiver,
@@ -70,12 +69,12 @@ impl BulkStream {
         }
     }
 
-    /// Who is at the other end.
+    /// The remote node.
     pub fn node(&self) -> NodeId {
         self.sender.node
     }
 
-    /// Its two directions, to be used by two tasks. The stream ends when both are dropped.
+    /// Splits the stream for use by two tasks. It closes when both halves are dropped.
     pub fn split(self) -> (BulkSender, BulkReceiver) {
         (self.sender, self.receiver)
     }
@@ -93,13 +92,13 @@ pub struct BulkSender {
     writer: WriteHalf<Stream>,
     /// The length and the beginning of the frame that is being sent.
     first: BytesMut,
-    /// Whether what was sent so far ends at the end of a frame.
+    /// Whether the bytes sent so far end on a frame boundary.
     whole: bool,
     _slot: Arc<OwnedSemaphorePermit>,
 }
 
 impl BulkSender {
-    /// Who is at the other end.
+    /// The remote node.
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -107,11 +106,10 @@ impl BulkSender {
     /// Sends one frame, which is `head` then `body`: two slices save a copy where the frame is a
     /// header and a chunk.
     ///
-    /// Waits while the peer does not read; how long that may take is for the caller to decide.
-    /// The bytes are on their way when this returns, with no flush needed.
+    /// Waits while the peer is not reading; the caller must set its own timeout. No flush is
+    /// needed.
     ///
-    /// **Cancellation**: dropping it in the middle leaves half a frame behind; every later call
-    /// gives [`BulkError::Torn`].
+    /// **Cancellation**: leaves a partial frame, and every later call returns [`BulkError::Torn`].
     ///
     /// **Errors**: [`BulkError::Length`], with nothing sent; [`BulkError::Io`] when the peer or the
     /// connection is gone.
@@ -137,7 +135,7 @@ impl BulkSender {
         Ok(())
     }
 
-    /// Tells the peer that no more frames come. The other direction stays open.
+    /// Closes the outgoing direction. The incoming direction stays open.
     ///
     /// **Errors**: [`BulkError::Io`] when the peer or the connection is gone.
     pub async fn finish(mut self) -> Result<(), BulkError> {
@@ -152,19 +150,19 @@ pub struct BulkReceiver {
     part: Part,
     /// Bytes of `part` that have arrived.
     filled: usize,
-    /// When the frame that has begun must be complete.
+    /// Deadline of the partially received frame.
     deadline: Option<Instant>,
     _slot: Arc<OwnedSemaphorePermit>,
 }
 
-/// What is being read.
+/// The part of a frame being read.
 enum Part {
     Length([u8; 4]),
     Frame(BytesMut),
 }
 
 impl BulkReceiver {
-    /// Who is at the other end.
+    /// The remote node.
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -175,9 +173,9 @@ impl BulkReceiver {
     ///
     /// **Cancellation**: may be dropped and called again; no byte is lost.
     ///
-    /// **Errors**: [`BulkError::Length`] for a longer frame than there are, before anything is
-    /// allocated for it; [`BulkError::Deadline`]; [`BulkError::Io`] when the peer or the connection
-    /// is gone, and when the stream ends within a frame. The stream is of no use after any of them.
+    /// **Errors**: [`BulkError::Length`] for an oversized frame, before allocating;
+    /// [`BulkError::Deadline`]; [`BulkError::Io`] when the peer or the connection is gone or the
+    /// stream ends mid-frame. The stream is unusable after any error.
     pub async fn receive(&mut self) -> Result<Option<Bytes>, BulkError> {
         loop {
             if let Some(frame) = self.advance()? {
@@ -206,7 +204,7 @@ impl BulkReceiver {
         }
     }
 
-    /// Goes to the next part when this one is complete; the frame, if that completes one.
+    /// Moves to the next part if the current part is complete. Returns a completed frame.
     fn advance(&mut self) -> Result<Option<Bytes>, BulkError> {
         if let Part::Length(bytes) = &self.part
             && self.filled == bytes.len()
@@ -231,16 +229,16 @@ impl BulkReceiver {
     }
 }
 
-/// Why a bulk stream is of no use any more.
+/// A bulk stream failure.
 #[derive(Debug, Error)]
 pub enum BulkError {
     /// A frame longer than [`FRAME_LEN_MAX`].
-    #[error("a frame of {0} bytes")]
+    #[error("frame of {0} bytes is too long")]
     Length(usize),
     /// A frame began and did not end in time.
     #[error("a frame not complete within {} s", FRAME_DEADLINE.as_secs())]
     Deadline,
-    /// An earlier frame was not sent to its end.
+    /// An earlier frame was only partly sent.
     #[error("a frame was left half sent")]
     Torn,
     /// The peer or the connection is gone.
@@ -251,16 +249,16 @@ pub enum BulkError {
 /// Why no bulk stream was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum OpenError {
-    /// There is no connection to the peer, only one through a relay, or it went away.
+    /// There is no direct connection to the peer, or it closed.
     #[error("not connected")]
     NotConnected,
     /// [`STREAMS_OUT_MAX`] are open already.
-    #[error("as many bulk streams as may be are open")]
+    #[error("too many open bulk streams")]
     TooMany,
     /// The peer did not answer, or does not speak this protocol.
-    #[error("the peer does not take bulk streams")]
+    #[error("the peer does not accept bulk streams")]
     Unsupported,
-    /// The network is not running, or has too much to do.
+    /// The network is stopped or overloaded.
     #[error("the network is not available")]
     Unavailable,
 }

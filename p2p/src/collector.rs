@@ -1,49 +1,47 @@
-//! Makes paths durable in the cluster's bucket, and takes out of it what nothing refers to.
+//! Makes paths durable in the cluster's bucket and deletes unreferenced packs.
 //!
-//! Pure: what is to be asked of the bucket comes out, its answers go in. Every state says what is to be
-//! done next, and only the answer to that leads to the next state; so the order, from which all safety
-//! follows, cannot be got wrong:
+//! Does no I/O. Each state names the next bucket request, and only its response leads to the next
+//! state. This enforces the order that safety depends on:
 //!
-//! - a [`Writer`] writes a reference *and then* looks for condemnations and for the packs;
-//! - a [`Collector`] condemns packs *and then* looks for references, deletes the packs that have none
-//!   *and then* looks whether they are gone before it stops naming them.
+//! - a [`Writer`] writes a reference *and then* checks the condemnations and that the packs exist;
+//! - a [`Collector`] condemns packs *and then* looks for references. It deletes unreferenced packs
+//!   *and then* confirms that they are gone before it stops listing them.
 //!
-//! So one of the two always sees the other, without clocks, locks or conditional writes, with any number
-//! of keepers at once, and whatever becomes of their requests. It takes that names of packs are never used
-//! again ([`attic_store::PackId`]) and that no upload is repeated under its name.
+//! One of the two therefore always sees the other, without clocks, locks or conditional writes, for
+//! any number of keepers and any outcome of their requests. This requires that pack names are never
+//! reused ([`attic_store::PackId`]) and that no upload is retried under the same name.
 //!
-//! # Records that were written anew
+//! # Rewritten records
 //!
-//! A record with a reference to other packs can do without those of the first. Its condemned packs go if one
-//! of its references is whole: neither this keeper nor another condemns any of its packs, and all are there.
-//! A collector finds that out in the order of a writer: it condemns, *then* reads the journals, *then* the
-//! condemnations of all, *then* looks for the packs. Where no reference is whole, all keep their packs.
+//! A record needs only one of its references. Its condemned packs are deleted if some reference is
+//! whole: all of its packs exist and no keeper condemns any of them. A collector checks this in the
+//! same order as a writer: it condemns, *then* reads the journals, *then* all condemnations, *then*
+//! checks the packs. If no reference is whole, all references keep their packs.
 //!
-//! Two keepers never take away each other's copy, nor do several in a ring. Say that a living record's
-//! reference A loses a pack on account of B. Whoever doomed that pack had condemned it before it saw B
-//! uncondemned, and B's packs there after that. A pack that was there then and uncondemned had not been
-//! doomed: a doomed one is named until it is seen to be gone. So if B loses a pack, too, that one was
-//! condemned later than A's, by somebody who then read the journals, found B there – it was, before A's
-//! keeper read the condemnations – and let it go on account of a third. The condemnations along such a chain
-//! are each later than the one before, so it does not come back to where it was; and as it only ends at a
-//! reference that loses nothing, there is one. What holds for the reference with which a [`Writer`] called
-//! the record durable so holds for the record. Whether anybody ever called it durable on account of B does
-//! not matter: B's packs were there, and from then on only a condemnation that comes later threatens them.
+//! Keepers never delete each other's copies, even in a cycle. Suppose reference A of a live record
+//! loses a pack because of reference B. The keeper condemned that pack, then saw B uncondemned,
+//! then saw that B's packs existed. These packs were not doomed, since a doomed pack stays listed
+//! until it is seen to be gone. So if B also loses a pack, that pack was condemned later than A's.
+//! Its keeper then read the journals, found B (written before A's keeper read the condemnations),
+//! and relied on a third reference. Each condemnation in this chain is later than the previous one,
+//! so the chain has no cycle and must end at a reference that loses nothing. The guarantee for the
+//! reference with which a [`Writer`] declared the record durable thus extends to the record. B
+//! itself need not have been declared durable: its packs existed, and only a later condemnation can
+//! threaten them.
 //!
-//! That is why the journals come before the condemnations: whoever condemns B later must find it there.
+//! Journals are read before condemnations so that a keeper that condemns B later is sure to find B.
 //!
-//! [`References`] says what refers to which packs, and a [`Plan`] which of them go, and why. A plan may be
-//! wrong or old: what is safe does not depend on it.
+//! [`References`] maps records to packs, and a [`Plan`] selects the packs to delete. Safety does
+//! not depend on the plan being correct or current.
 //!
 //! # Versions
 //!
-//! What a keeper condemns is the content of its highest version ([`Condemnations`]); where there are
-//! several of that number, what any of them names is named. A number is one more than the highest that is
-//! there or was answered, so a version that comes late – its answer was lost, and its keeper has begun
-//! again since – is at most one ahead of what a listing shows. A keeper that begins again therefore writes
-//! one version that says what is there already. From the second on, no late one can stand above its own
-//! or beside them; nothing is saved or deleted before that. Nothing needs to be remembered outside the
-//! bucket.
+//! A keeper's condemnations are its highest version ([`Condemnations`]), or the union if several
+//! objects have that number. A new number is one above the highest listed or acknowledged. A late
+//! write (its response was lost and the keeper has restarted) is thus at most one ahead of a
+//! listing. A restarting keeper therefore first writes a version that repeats the current state. No
+//! late write can equal or exceed its second version, and no pack is saved or deleted before that.
+//! No state is needed outside the bucket.
 
 use std::collections::BTreeSet;
 
@@ -67,26 +65,25 @@ mod references;
 mod replaced;
 mod writer;
 
-/// One keeper that collects, between two requests.
+/// The state of a collecting keeper between two requests.
 ///
-/// When a request fails in a way that leaves open whether it took effect, or at all, the collector is
-/// dropped, and begins again with [`Collector::resume`].
+/// After any failed request, whether or not it took effect, drop the collector and restart with
+/// [`Collector::resume`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Collector {
     /// Nothing is condemned.
     Idle(Idle),
-    /// A version is to be written.
+    /// Write a version.
     Write(Write),
-    /// Journals are to be read for references to what is condemned.
+    /// Read the journals for references to condemned packs.
     Look(Look),
-    /// What is condemned is referred to by records that may have another reference: all keys of
-    /// condemnations are to be listed.
+    /// List all condemnation keys: records that need condemned packs may have another reference.
     List(ListCondemnations),
-    /// Condemnations are to be read.
+    /// Read the condemnations.
     Read(ReadCondemnations),
-    /// Packs are to be looked for that would do instead.
+    /// Check that the replacement packs exist.
     Seek(SeekPacks),
-    /// Packs are to be deleted.
+    /// Delete packs.
     Delete(Delete),
 }
 
@@ -96,7 +93,7 @@ pub struct Idle {
     version: u64,
 }
 
-/// A version is to be written.
+/// The next step is writing a version.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
     version: u64,
@@ -104,7 +101,7 @@ pub struct Write {
     then: Then,
 }
 
-/// What follows a version that was written.
+/// The state after the write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Then {
     Look,
@@ -112,14 +109,14 @@ enum Then {
     Idle,
 }
 
-/// Journals are to be read for references to what is condemned.
+/// The next step is reading the journals for references to condemned packs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Look {
     version: u64,
     sets: Condemnations,
 }
 
-/// Packs are to be deleted. Nothing saves them any more.
+/// The next step is deleting packs, which can no longer be saved.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Delete {
     version: u64,
@@ -128,8 +125,8 @@ pub struct Delete {
 }
 
 impl Collector {
-    /// Begins, or begins again, with what the bucket has of this keeper: the number of its highest
-    /// version, 0 if there is none, and what all keys of that number say.
+    /// Starts or restarts from this keeper's state in the bucket: its highest version number (0 if
+    /// absent) and the contents of all keys with that number.
     pub fn resume<'a>(
         version: u64,
         newest: impl IntoIterator<Item = &'a Condemnations>,
@@ -139,7 +136,8 @@ impl Collector {
             sets.condemned.extend(&one.condemned);
             sets.doomed.extend(&one.doomed);
         }
-        // Of versions of one number none was acted upon, so what one of them may yet save is not doomed.
+        // Versions that share a number were never acted on, so a pack that any of them only
+        // condemns is not doomed.
         sets.doomed.retain(|pack| !sets.condemned.contains(pack));
         if sets == Condemnations::default() {
             return Collector::Idle(Idle { version });
@@ -155,11 +153,11 @@ impl Collector {
 impl Idle {
     /// Condemns packs, [`CONDEMNED_MAX`] at most; no more are taken from `packs`.
     ///
-    /// A listing must have shown each of them, some time: of a pack that never was there nobody can see that
-    /// it is gone for good, as its upload may be on its way still.
+    /// Each pack must have appeared in a listing. Otherwise its upload may still be in flight, and
+    /// its absence would not prove deletion.
     ///
-    /// What the logs say, as far as the plan followed from it, must be in a journal: otherwise a removal
-    /// could get lost, and the path come back without its packs.
+    /// The log records that the plan relied on must be in a journal. Otherwise a removal could be
+    /// lost and the path could reappear without its packs.
     pub fn condemn(self, packs: impl IntoIterator<Item = PackId>) -> Collector {
         let condemned: BTreeSet<PackId> = packs.into_iter().take(CONDEMNED_MAX).collect();
         if condemned.is_empty() {
@@ -177,22 +175,22 @@ impl Idle {
 }
 
 impl Write {
-    /// The key to write it under, in one attempt. `random` must differ each time.
+    /// The key for a single write attempt. `random` must differ each time.
     pub fn key(&self, keeper: &NodeId, random: u32) -> String {
         condemnations_key(keeper, self.version, random)
     }
 
-    /// Its number.
+    /// The version number.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// What it says.
+    /// The content to write.
     pub fn condemnations(&self) -> &Condemnations {
         &self.sets
     }
 
-    /// The bucket said that it was written.
+    /// Advances after the bucket acknowledged the write.
     pub fn written(self) -> Collector {
         let Write {
             version,
@@ -213,13 +211,13 @@ impl Write {
 }
 
 impl Look {
-    /// The packs of which is asked whether something refers to them.
+    /// The packs to find references to.
     pub fn condemned(&self) -> &BTreeSet<PackId> {
         &self.sets.condemned
     }
 
-    /// Dooms what nothing refers to; goes on to what could do instead where something does. `references` are
-    /// those of all journals, as listings said that began after the version was written.
+    /// Dooms unreferenced packs and looks for replacements of referenced packs. `references` must
+    /// cover all journals, from listings started after the version was written.
     pub fn looked(self, references: &References, life: impl FnMut(&Dot) -> Life) -> Collector {
         let claims = references.claims(&self.sets, life);
         let Look { version, sets } = self;
@@ -231,14 +229,14 @@ impl Look {
         found.compare()
     }
 
-    /// Saves everything: there is something among the journals that cannot be read, and it may refer to it.
+    /// Saves all condemned packs, because an unreadable journal object may refer to them.
     pub fn unreadable(self) -> Collector {
         let all = self.sets.condemned.clone();
         doom(self.version, self.sets, &all)
     }
 }
 
-/// Dooms what is condemned and not saved.
+/// Dooms the condemned packs that are not in `saved`.
 fn doom(version: u64, sets: Condemnations, saved: &BTreeSet<PackId>) -> Collector {
     let Condemnations {
         condemned,
@@ -260,18 +258,18 @@ fn doom(version: u64, sets: Condemnations, saved: &BTreeSet<PackId>) -> Collecto
 }
 
 impl Delete {
-    /// What is to be deleted, any number at a time; that a pack is not there is success.
+    /// The packs left to delete, in batches of any size. A missing pack counts as deleted.
     pub fn left(&self) -> &BTreeSet<PackId> {
         &self.left
     }
 
-    /// Everything that was doomed, gone or not.
+    /// All doomed packs, deleted or not.
     pub fn doomed(&self) -> &BTreeSet<PackId> {
         &self.doomed
     }
 
-    /// Goes on to what is still there by a look that began after the deletions were answered. Once nothing
-    /// is, the packs need not be named any more.
+    /// Continues with the packs that still exist. The check must start after the deletions
+    /// returned. Once all packs are gone, the condemnations are cleared.
     pub fn looked(mut self, is_there: impl Fn(&PackId) -> bool) -> Collector {
         self.left.retain(is_there);
         if !self.left.is_empty() {
@@ -285,8 +283,8 @@ impl Delete {
     }
 }
 
-/// The keys, of a listing, of versions of `keeper` that nobody looks at any more. The highest and the one
-/// before stay: somebody may have listed them and be about to read.
+/// The keys of obsolete versions of `keeper`. The two highest versions are kept, since another
+/// keeper may have listed them and be about to read them.
 pub fn outdated<'a>(keeper: &NodeId, keys: &[&'a str]) -> Vec<&'a str> {
     let own = |key: &&&'a str| {
         crate::journal::read_condemnations_key(key).is_some_and(|(whose, _)| whose == *keeper)
@@ -304,10 +302,9 @@ pub fn outdated<'a>(keeper: &NodeId, keys: &[&'a str]) -> Vec<&'a str> {
     old
 }
 
-/// Packs that a keeper condemns at once. Whoever writes reads them all before each batch.
+/// Maximum packs that a keeper condemns at once. Writers read the whole list before each batch.
 pub const CONDEMNED_MAX: usize = 16_384;
 
-/// Versions of a keeper that stay.
 const KEPT_VERSIONS: usize = 2;
 
 #[cfg(test)]

@@ -14,18 +14,18 @@ use libp2p::request_response::{self, ProtocolSupport};
 /// Longest request, in bytes.
 pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 
-/// Longest response, in bytes: any chunk and what is said of it.
+/// Longest response, in bytes. Fits any chunk and its metadata.
 pub const RESPONSE_LEN_MAX: usize = (1024 + 64) * 1024;
 
-/// From sending a request to having read all of its response.
+/// Time allowed between sending a request and reading its whole response.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Requests that wait for one peer's responses at a time. One more fails at once.
+/// Requests in flight to one peer. Further requests fail immediately.
 pub const REQUESTS_PER_PEER_MAX: usize = 16;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/sync/1");
 
-/// Of one connection, both ways. What a peer asks beyond it is dropped.
+/// Streams per connection, in both directions together. Excess inbound requests are dropped.
 const STREAMS_MAX: usize = 2 * REQUESTS_PER_PEER_MAX;
 
 pub(crate) type Behaviour = request_response::Behaviour<Codec>;
@@ -95,10 +95,10 @@ where
     if usize::try_from(len).map_or(true, |len| len > len_max) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("a message of {len} bytes"),
+            format!("message of {len} bytes is too long"),
         ));
     }
-    // Grows with what arrives, not with what was announced.
+    // Allocate as bytes arrive instead of trusting the length prefix.
     let mut body = Vec::new();
     io.take(u64::from(len)).read_to_end(&mut body).await?;
     if body.len() != len as usize {
@@ -115,7 +115,7 @@ where
     let Some(len) = len.filter(|_| body.len() <= len_max) else {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("a message of {} bytes", body.len()),
+            format!("message of {} bytes is too long", body.len()),
         ));
     };
     io.write_all(&len.to_be_bytes()).await?;
@@ -157,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(body: Vec<u8>) {
+        fn messages_round_trip(body: Vec<u8>) {
             let mut io = Cursor::new(Vec::new());
             block_on(write(&mut io, &body, REQUEST_LEN_MAX)).unwrap();
             let mut io = Cursor::new(io.into_inner());

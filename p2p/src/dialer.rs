@@ -1,10 +1,9 @@
-//! Whom to dial, where and when: a value without clock, sockets or randomness.
+//! Schedules dials. Uses no clock, sockets or randomness.
 //!
-//! A node learns addresses from its configuration, from tickets, from the peers themselves, from what
-//! they say of others and from mDNS. The dialer keeps them, and asks for a connection to everybody it knows and has none to:
-//! at once, then at growing intervals, again at once when the network changes or somebody who was lost
-//! is back. Who was connected lately is tried every few seconds. Time is an argument and jitter follows
-//! from a seed.
+//! Addresses come from the configuration, tickets, mDNS and peers (their own and other nodes'). The
+//! dialer dials every known node that is not connected: immediately, then with backoff, and
+//! immediately again when the network changes or a lost peer returns. Recently connected peers are
+//! retried every few seconds. Time is an argument and jitter is derived from a seed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,10 +13,10 @@ use libp2p::multiaddr::Protocol;
 
 use crate::ids::NodeId;
 
-/// Whom it knows at most. Beyond, whoever was hardest to reach is forgotten, if not configured.
+/// Maximum known targets. When full, the least reachable target that is not configured is evicted.
 pub const TARGETS_MAX: usize = 512;
 
-/// Addresses kept for one node. Beyond, the one that has been there longest goes.
+/// Maximum addresses per node. When full, the oldest is evicted.
 pub const ADDRESSES_MAX: usize = 8;
 
 /// Longest address, in bytes of its binary form.
@@ -26,68 +25,69 @@ pub const ADDRESS_LEN_MAX: usize = 128;
 /// Attempts in progress at a time.
 const DIALS_MAX: usize = 16;
 
-/// The pause after a first failure; doubled by every further one.
+/// The initial backoff. Doubles with each further failure.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
-/// The longest pause for somebody who does not answer, by how long ago the last connection went: what
-/// parts a network mostly heals, and nothing but an attempt tells. For others it is the last one.
+/// Maximum backoff by time since the last connection closed. Partitions usually heal, and only a
+/// dial detects that. Other targets use `PAUSE_MAX`.
 const PAUSES_MAX: [(Duration, Duration); 2] = [
     (Duration::from_secs(3600), PAUSE_LOST_MAX),
     (Duration::from_secs(24 * 3600), Duration::from_secs(60)),
 ];
-/// The longest pause for somebody we were connected to within the last hour. With many who do not answer
-/// it is longer, so that attempts at others find room.
+/// Maximum backoff for a peer that was connected within the last hour. It is raised when many peers
+/// are unreachable, to leave room for other dials.
 pub const PAUSE_LOST_MAX: Duration = Duration::from_secs(6);
-/// The longest pause for each of those that were lost: attempts at them must leave room for others.
+/// The backoff cap is at least this much per lost peer, to leave room for other dials.
 const LOST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
-/// The pause after a refusal: only people can change its cause.
+/// The backoff after a refusal, which only an operator can resolve.
 const PAUSE_REFUSED: Duration = Duration::from_secs(60);
-/// Failures after which somebody who is there again is a sign that others are, too.
+/// A peer that returns after this many failures suggests that a partition healed.
 const FAILURES_LOST: u32 = 3;
-/// How late the first attempts after a change are at most, so that not all nodes dial at once.
+/// Maximum jitter of the first dials after a change, so that nodes do not all dial at once.
 const SPREAD: Duration = Duration::from_millis(250);
-/// How much later the one of two nodes dials that should leave it to the other.
+/// Extra delay for one of two nodes that discover each other, so that only the other dials.
 const COURTESY: Duration = Duration::from_millis(500);
 
-/// Nodes known by hearsay that are dialed as they come, and the pause between those beyond.
+/// Burst size and interval for dialing unverified addresses.
 const STRANGERS_AT_ONCE: u32 = 32;
 const STRANGER_PAUSE: Duration = Duration::from_millis(100);
 
 /// How an address became known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Somebody wrote it down: configuration or ticket. Never forgotten.
+    /// From the configuration or a ticket. Never evicted.
     Configured,
-    /// It worked before, or the peer said so itself.
+    /// Worked before, or was announced by the peer itself.
     Remembered,
-    /// mDNS: both sides find each other at the same moment, and strangers are among them.
+    /// From mDNS. Both sides discover each other at the same time, and the node may not be a
+    /// member.
     Discovered,
-    /// A peer says so of somebody else. Pushes out nothing.
+    /// Reported by a peer for another node. Never evicts an address.
     Told,
 }
 
 impl Origin {
-    /// Whether somebody else may have made it up.
+    /// Whether a third party may have forged the address.
     fn is_hearsay(self) -> bool {
         matches!(self, Origin::Discovered | Origin::Told)
     }
 }
 
-/// Somebody to be connected to.
+/// A dial target.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
-    /// A node by its name.
+    /// A node by its id.
     Node(NodeId),
-    /// Whoever answers at this address.
+    /// Any node at this address.
     Address(Multiaddr),
 }
 
 /// An attempt to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
-    /// Whom it is for.
+    /// The target to dial.
     pub target: Target,
-    /// Where, without a trailing `/p2p`. Never empty.
+    /// Its addresses, without a trailing `/p2p`. Never empty.
     pub addresses: Vec<Multiaddr>,
 }
 
@@ -97,7 +97,7 @@ pub struct Dialer {
     me: NodeId,
     seed: u64,
     targets: BTreeMap<Target, Entry>,
-    /// Up to when attempts at nodes known by hearsay are given away.
+    /// The last time slot assigned to an unverified address.
     strangers_until: Option<Instant>,
 }
 
@@ -109,9 +109,9 @@ struct Entry {
     state: State,
     /// Attempts in a row that failed.
     failures: u32,
-    /// Whether the last one was refused.
+    /// Whether the last attempt was refused.
     refused: bool,
-    /// When the last connection went.
+    /// When the last connection closed.
     lost: Option<Instant>,
     /// Whether an attempt has ended, or the node connected by itself.
     tried: bool,
@@ -119,15 +119,15 @@ struct Entry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Not connected; to be dialed then.
+    /// Not connected. Holds the time of the next dial.
     Waiting(Instant),
     Dialing,
-    /// Connected to this node: for an address, whoever answered.
+    /// Connected. For an address target, holds the node that answered.
     Connected(NodeId),
 }
 
 impl Dialer {
-    /// One that knows nobody. `seed` differs between nodes and decides their jitter.
+    /// Creates an empty dialer. `seed` determines the jitter and should differ between nodes.
     pub fn new(me: NodeId, seed: u64) -> Dialer {
         Dialer {
             me,
@@ -137,10 +137,10 @@ impl Dialer {
         }
     }
 
-    /// Takes note of an address; with a trailing `/p2p` it is that node's.
+    /// Adds an address. A trailing `/p2p` identifies its node.
     ///
-    /// Ignored: our own, too long ones, and any that leads to nobody in particular (no TCP port,
-    /// the unspecified address).
+    /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port,
+    /// unspecified IP).
     pub fn learn(&mut self, now: Instant, address: &Multiaddr, origin: Origin) {
         let Some((node, address)) = split(address) else {
             return;
@@ -148,7 +148,7 @@ impl Dialer {
         if node == Some(self.me) || !is_dialable(&address) {
             return;
         }
-        // A relay must be told whom to connect to.
+        // A relay needs the id of the destination.
         if node.is_none() && is_circuit(&address) {
             return;
         }
@@ -189,14 +189,14 @@ impl Dialer {
             entry.addresses.remove(0);
         }
         entry.addresses.push(address);
-        // A new address is a reason to try again, unless we were refused, which it does not change.
+        // A new address triggers a retry, except after a refusal.
         entry.bring_forward(first);
     }
 
-    /// A connection to `node` exists. `target` is what was dialed, if we were the ones.
+    /// Records a connection to `node`. `target` is set if this node dialed.
     ///
-    /// If it did not answer for a while, whoever does not answer either is tried again at once: what parted
-    /// them may have healed.
+    /// If `node` was unreachable for a while, a partition may have healed, so all other unreachable
+    /// targets are retried immediately.
     pub fn connected(&mut self, now: Instant, node: NodeId, target: Option<&Target>) {
         let mut was_lost = false;
         for target in [Some(&Target::Node(node)), target].into_iter().flatten() {
@@ -215,7 +215,7 @@ impl Dialer {
         }
     }
 
-    /// Somebody whose address is known says that it is there.
+    /// Retries a target whose known address was discovered again.
     fn try_again(&mut self, now: Instant, target: &Target) {
         let first = now + self.delay_first(target, Origin::Discovered);
         let first = first.max(self.turn_of_stranger(now));
@@ -235,17 +235,17 @@ impl Dialer {
         }
     }
 
-    /// The attempt for `target` did not reach anybody.
+    /// Records that `target` was unreachable.
     pub fn failed(&mut self, now: Instant, target: &Target) {
         self.postpone(now, target, false);
     }
 
-    /// Whoever answered for `target` does not want us, or is nobody we want.
+    /// Records that either side refused the connection to `target`.
     pub fn refused(&mut self, now: Instant, target: &Target) {
         self.postpone(now, target, true);
     }
 
-    /// The machine woke up, or has new addresses: everybody may be reachable now.
+    /// Retries all targets after the machine woke up or its addresses changed.
     pub fn network_changed(&mut self, now: Instant) {
         let seed = self.seed;
         for (target, entry) in &mut self.targets {
@@ -256,7 +256,7 @@ impl Dialer {
         }
     }
 
-    /// The attempts to make now, at most `room` of them; they count as begun.
+    /// Returns up to `room` due dials and marks them as in flight.
     pub fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
         let busy = (self.targets.values())
             .filter(|entry| entry.state == State::Dialing)
@@ -280,7 +280,7 @@ impl Dialer {
             .collect()
     }
 
-    /// When [`Dialer::due`] has something to say, if nothing else happens.
+    /// When [`Dialer::due`] next returns a dial, absent other events.
     pub fn next_wake(&self) -> Option<Instant> {
         let waiting = self.targets.values().filter_map(|entry| match entry.state {
             State::Waiting(at) => Some(at),
@@ -289,7 +289,7 @@ impl Dialer {
         waiting.min()
     }
 
-    /// Whether everybody it knows is connected or was dialed to the end once.
+    /// Whether every target has connected or finished one dial attempt.
     pub fn has_tried_all(&self) -> bool {
         self.targets.values().all(|entry| entry.tried)
     }
@@ -300,7 +300,7 @@ impl Dialer {
         entry.map_or(&[], |entry| &entry.addresses)
     }
 
-    /// Everything it knows, as it would have to be told to [`Dialer::learn`].
+    /// All known addresses, in the form that [`Dialer::learn`] takes.
     pub fn known(&self) -> impl Iterator<Item = (Multiaddr, Origin)> {
         self.targets.iter().flat_map(|(target, entry)| {
             let origin = match entry.configured {
@@ -344,26 +344,26 @@ impl Dialer {
         entry.state = State::Waiting(now + pause);
     }
 
-    /// Makes room for one more target; `false` if there is none for this origin.
+    /// Makes room for a new target. Returns `false` if this origin may not evict any.
     fn make_room(&mut self, origin: Origin) -> bool {
         if self.targets.len() < TARGETS_MAX {
             return true;
         }
         let worst = (self.targets.iter())
             .filter(|(_, entry)| !entry.configured && matches!(entry.state, State::Waiting(_)))
-            // Hearsay does not push out who has not failed yet.
+            // An unverified address only evicts targets that have failed.
             .filter(|(_, entry)| !origin.is_hearsay() || entry.failures > 0)
             .max_by_key(|(_, entry)| (entry.refused, entry.failures))
             .map(|(target, _)| target.clone());
         worst.is_some_and(|target| self.targets.remove(&target).is_some())
     }
 
-    /// When one more node known by hearsay may be dialed: [`STRANGERS_AT_ONCE`] now, then one
-    /// each [`STRANGER_PAUSE`]. Anybody on the network can make up nodes.
+    /// The next time slot for an unverified address: [`STRANGERS_AT_ONCE`] now, then one per
+    /// [`STRANGER_PAUSE`]. Any host on the network can announce fake nodes.
     fn turn_of_stranger(&mut self, now: Instant) -> Instant {
         let earliest = now.checked_sub(STRANGER_PAUSE * STRANGERS_AT_ONCE);
         let until = self.strangers_until.max(earliest).unwrap_or(now);
-        // No more than that wait, however many there were.
+        // At most `TARGETS_MAX` targets are waiting.
         let latest = now + STRANGER_PAUSE * TARGETS_MAX as u32;
         let turn = latest.min(until + STRANGER_PAUSE);
         self.strangers_until = Some(turn);
@@ -386,7 +386,7 @@ impl Dialer {
 }
 
 impl Entry {
-    /// Has it dialed then, if not before; unless it was refused, which only people can change.
+    /// Moves the next dial to `to` if that is earlier, except after a refusal.
     fn bring_forward(&mut self, to: Instant) {
         if let State::Waiting(at) = &mut self.state
             && !self.refused
@@ -396,10 +396,10 @@ impl Entry {
     }
 }
 
-/// Times a pause is doubled: the longest is reached before.
+/// Enough doublings to reach the maximum backoff.
 const DOUBLINGS_MAX: u32 = 16;
 
-/// A part of `below` that is the same for the same arguments.
+/// A deterministic duration less than `below`.
 fn jitter(seed: u64, target: &Target, round: u32, below: Duration) -> Duration {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&seed.to_le_bytes());
@@ -416,7 +416,7 @@ fn jitter(seed: u64, target: &Target, round: u32, below: Duration) -> Duration {
     below * share / (1 << 16)
 }
 
-/// The node an address ends in and the address without it; `None` if that is no node's name.
+/// Splits off a trailing `/p2p`. `None` if it is not a valid node id.
 pub(crate) fn split(address: &Multiaddr) -> Option<(Option<NodeId>, Multiaddr)> {
     let mut rest = address.clone();
     match rest.iter().last() {
@@ -428,7 +428,7 @@ pub(crate) fn split(address: &Multiaddr) -> Option<(Option<NodeId>, Multiaddr)> 
     }
 }
 
-/// The address with its target's name, if that has one.
+/// Appends the target's node id, if any, to the address.
 fn whole(target: &Target, address: &Multiaddr) -> Multiaddr {
     match target {
         Target::Node(node) => match node.peer_id() {
@@ -444,8 +444,7 @@ pub(crate) fn is_circuit(address: &Multiaddr) -> bool {
     address.iter().any(|part| part == Protocol::P2pCircuit)
 }
 
-/// Whether an address is a host and a TCP port, or a circuit through the node that is there, and
-/// nothing else.
+/// Whether an address is exactly a host and TCP port, optionally followed by a relay circuit.
 pub(crate) fn is_dialable(address: &Multiaddr) -> bool {
     let mut parts = address.iter();
     let host = match parts.next() {
@@ -462,8 +461,8 @@ pub(crate) fn is_dialable(address: &Multiaddr) -> bool {
     host && port && rest && address.len() <= ADDRESS_LEN_MAX
 }
 
-/// Whether a node can be reached at an address of this form, which may name it: over TCP, as a host
-/// and a port, or through a relay that is there.
+/// Whether an address is a host and TCP port or a relay circuit through one, optionally followed by
+/// a node id.
 pub fn is_node_address(address: &Multiaddr) -> bool {
     let mut place = address.clone();
     if let Some(Protocol::P2p(_)) = place.iter().last() {

@@ -1,26 +1,22 @@
-//! What the cluster has, folded from everybody's logs.
+//! The cluster's state, folded from the logs of all members.
 //!
-//! Every node writes a log of signed segments and hands on everybody else's. The directory is what
-//! follows from them: which caches there are, which paths they have, who holds which NAR. It is a
-//! function of the logs alone – not of the order in which they came, not of time, not of which node
-//! folds them ([`Directory::digest`] compares two).
+//! Every node writes a log of signed segments and forwards all other logs. The directory derives
+//! from them the caches, their paths and the holders of each NAR. It depends only on the logs, not
+//! on arrival order, time or the folding node ([`Directory::digest`] compares two directories).
 //!
-//! - A record is named for ever by its [`Dot`]. A path is removed by naming the dots of its
-//!   records, so what somebody pushed again meanwhile survives, and no replay brings back what was
-//!   removed.
-//! - Each log is taken in order, without gaps. Where it names records of another log it must wait
-//!   until these were said ([`Refused::Waiting`]); checkpoints that name each other come into force
-//!   together.
-//! - Trust is asked when a question is asked: the fold keeps what was said, and a query looks at
-//!   the certificates and keys that are valid then. A certificate counts in its node's own log only.
-//! - A node that wrote two logs is quarantined: no record of either counts. Of a revoked node the
-//!   revocation says how much of its log counts.
-//! - Records of private caches are folded by who has the keys ([`crate::private`]). What is folded
-//!   from sealed records is kept apart: the digests, and who holds what in the open, are the same
-//!   with keys and without.
+//! - A record is permanently identified by its [`Dot`]. A removal names the dots of a path's
+//!   records, so a concurrent push survives and a replay cannot restore a removed path.
+//! - Each log is folded in order, without gaps. A segment that names records of another log waits
+//!   for them ([`Refused::Waiting`]). Checkpoints that name each other take effect together.
+//! - Trust is checked at query time, against the certificates and keys valid then. A certificate
+//!   counts only in its own node's log.
+//! - A node that forks its log is quarantined, and all its records are ignored. A revocation states
+//!   how much of the revoked node's log counts.
+//! - Records of private caches are folded by nodes with the keys ([`crate::private`]). Their state
+//!   is kept separate, so digests and public holders are the same with and without keys.
 //!
-//! **Memory**: what grows with the number of paths is kept as an index only, 70 to 125 bytes measured
-//! for a path of ten holders; the records themselves are read back from the [`Log`].
+//! **Memory**: paths are only indexed, at a measured 70 to 125 bytes for a path with ten holders.
+//! The records are read back from the [`Log`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -63,7 +59,7 @@ mod tokens;
 mod trust;
 mod uses;
 
-/// The state that follows from all logs.
+/// The state derived from all logs.
 pub struct Directory {
     genesis: Genesis,
     cluster: ClusterId,
@@ -74,34 +70,34 @@ pub struct Directory {
     paths: Table<PathRow>,
     by_nar: Table<NarRow>,
     holders: Holders,
-    /// Of NARs of private caches, as sealed records say.
+    /// Holders of private caches' NARs, from sealed records.
     sealed_holders: BTreeMap<CacheId, Holders>,
     removals: Table<Removal>,
     durable: Table<Durable>,
     touches: Table<TouchRow>,
-    /// By what marks them, and who said so.
+    /// Keyed by token mark and revoking author.
     revoked_tokens: BTreeMap<([u8; 16], u16), UnixTime>,
     members: Versions<NodeId, Signed<Certificate>>,
     caches: Versions<CacheId, Signed<CacheConfig>>,
-    /// With the record that says each.
+    /// Each grant with the dot of its record.
     grants: Versions<(CacheId, NodeId, Right), (Signed<Grant>, Dot)>,
     pins: BTreeMap<(u16, Spot), Pin>,
     forks: Sticky<NodeId, ForkProof>,
     revocations: Sticky<(Subject, [u8; 32]), Signed<Revocation>>,
-    /// Whether a log may have to be taken out since that was last looked at.
+    /// Set when a new revocation or fork may require removing a log.
     has_new_cut: bool,
-    /// Nodes of which a checkpoint came into force since that was last asked.
+    /// Nodes whose checkpoint took effect since the last `settle`.
     enacted: BTreeSet<NodeId>,
     ignored: u64,
-    /// Nodes whose logs go on beyond what could be folded of them: a segment in between is damaged,
-    /// or another log comes first.
+    /// Nodes with stored segments that cannot be folded yet, because an earlier segment is damaged
+    /// or another log must be folded first.
     unfolded: BTreeSet<NodeId>,
     verified: Mutex<Verified>,
 }
 
 /// Opens records of private caches.
 pub trait Unseal: Send + Sync {
-    /// The record in `sealed`, which `author` said, in its wire form; `None` without the key.
+    /// Decrypts a record of `author` to its wire form. `None` without the key.
     fn unseal(&self, author: NodeId, sealed: &SealedRecord) -> Option<Vec<u8>>;
 }
 
@@ -115,12 +111,12 @@ impl Unseal for NoKeys {
     }
 }
 
-/// Something that may be different now. What it has become, a query says.
+/// A possible change. Query the directory for the new state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A path of a cache appeared, changed or was removed.
     Path {
-        /// In which cache.
+        /// The path's cache.
         cache: CacheId,
         /// Its hash part.
         hash: StorePathHash,
@@ -129,22 +125,22 @@ pub enum Change {
     Cache(CacheId),
     /// A grant to this node.
     Grant(NodeId),
-    /// What this node may do; or that it was revoked or quarantined.
+    /// This node's rights, revocation or quarantine.
     Member(NodeId),
-    /// Who holds this NAR.
+    /// The holders of this NAR.
     Holders(NarTag),
     /// Pins of a cache.
     Pins(CacheId),
-    /// That this node said which paths the bucket has.
+    /// This node declared records durable.
     Durable(NodeId),
-    /// More than could be listed: ask anew for all that matters.
+    /// Too many changes to list. Query everything again.
     Everything,
 }
 
-/// How far a log has been folded, and with which segment it ends.
+/// The last folded segment of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogTip {
-    /// Whose log.
+    /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
     pub seq: u64,
@@ -159,25 +155,25 @@ pub struct Stats {
     pub logs: usize,
     /// Path records that are not superseded; removed ones included until their author compacts.
     pub paths: usize,
-    /// NARs somebody holds.
+    /// NARs with at least one holder.
     pub held_nars: usize,
     /// Removals that are kept.
     pub removals: usize,
-    /// Words of keepers that a record is durable.
+    /// Durability claims by keepers.
     pub durable: usize,
-    /// Words of nodes on when a path was read.
+    /// Last-read times reported by nodes.
     pub touches: usize,
     /// Caches that were ever named.
     pub caches: usize,
     /// Nodes in quarantine.
     pub quarantined: usize,
-    /// Records that were kept in the log but not folded: of an unknown kind, damaged, beyond a
-    /// bound, or sealed for others.
+    /// Records stored in the log but not folded: unknown, damaged, over a limit, or sealed with a
+    /// key that this node lacks.
     pub ignored: u64,
 }
 
 impl Directory {
-    /// An empty one.
+    /// Creates an empty directory.
     pub fn new(genesis: Genesis, unseal: Arc<dyn Unseal>) -> Directory {
         Directory {
             cluster: genesis.cluster_id(),
@@ -210,9 +206,8 @@ impl Directory {
 
     /// Folds everything that `log` has.
     ///
-    /// Signatures are not verified again: what the log has was verified when it came. A log of which
-    /// a segment cannot be read is folded up to there; what follows stays where it is, and is folded
-    /// when that segment has come from somebody else.
+    /// Signatures are not checked again, since segments are verified on arrival. Folding a log
+    /// stops at an unreadable segment and resumes once that segment is received from a peer.
     ///
     /// **Errors**: the log cannot be read or cut.
     pub fn load<L: Log>(
@@ -225,10 +220,11 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Folds everything anew, with the keys it has. What no log carries stays known. False, and all
-    /// is as it was, if the logs cannot be folded as far as they were: there is no way back.
+    /// Rebuilds the directory with the current keys, keeping uncarried statements. Returns false
+    /// and changes nothing if the rebuild does not reach the current tips, which must never move
+    /// back.
     ///
-    /// **Errors**: the log cannot be read; all is as it was.
+    /// **Errors**: the log cannot be read. The directory is unchanged.
     pub(crate) fn refold<L: Log>(&mut self, log: &mut L) -> Result<bool, LogError> {
         let unseal = Arc::clone(&self.unseal);
         let mut anew = Directory::load(self.genesis.clone(), unseal, log)?;
@@ -264,21 +260,20 @@ impl Directory {
 
     /// The number of the next segment of `node` to fetch.
     ///
-    /// It is beyond the end of the log while a checkpoint arrives whose predecessors are not here,
-    /// and while one waits for the logs it names.
+    /// This is ahead of the folded log while a checkpoint is arriving without its predecessors or
+    /// waiting for other logs.
     pub fn next_wanted(&self, node: NodeId) -> u64 {
         self.author(node)
             .map_or(1, |author| author.received().seq + 1)
     }
 
-    /// The first segment of `node` that another node needs to fold what counts of its log.
+    /// The first segment that a peer needs to fold the log of `node`.
     pub fn first_needed(&self, node: NodeId) -> u64 {
         let base = self.author(node).and_then(Author::base);
         base.map_or(1, |run| run.start)
     }
 
-    /// How far every log that counts is folded, by node, ascending. Empty and quarantined ones are
-    /// not among them.
+    /// The tips of all logs, sorted by node. Omits empty and quarantined logs.
     pub fn tips(&self) -> Vec<LogTip> {
         let known = self.authors.keys().map(|number| self.nodes.name(*number));
         let mut tips: Vec<LogTip> = known
@@ -319,7 +314,7 @@ impl Directory {
         self.authors.get(&self.nodes.number(&node)?)
     }
 
-    /// The last segment of `node` that counts, if a revocation says so.
+    /// The last valid segment of `node`, if a revocation sets a limit.
     fn cut(&self, node: NodeId) -> Option<u64> {
         let revocations = self.revocations_of(Subject::Node(node));
         revocations
@@ -336,9 +331,9 @@ impl Directory {
     }
 }
 
-/// A path of a cache, as its author's newest record has it.
+/// Indexes an author's newest record for a path in a cache.
 ///
-/// **Order**: by cache, then as hash parts order, then by author: a look-up is a range.
+/// **Order**: by cache, hash part, then author, so a lookup is a range scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PathRow {
     cache: u16,
@@ -381,16 +376,16 @@ fn reversed(hash: &[u8; 20]) -> [u8; 20] {
     reversed
 }
 
-/// That a cache has a path with this NAR.
+/// Links a NAR to the paths of a cache that use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct NarRow {
     tag: NarTag,
     cache: u16,
-    /// Of [`PathRow::hash`].
+    /// The first bytes of [`PathRow::hash`].
     hash_prefix: [u8; 4],
 }
 
-/// That `by` removed the record at `spot` of `author`, and why; withdrawn pins have no reason of their
+/// A removal, by node `by`, of the record at `spot` of `author`. Unpins have no reason of their
 /// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Removal {
@@ -412,7 +407,7 @@ impl Removal {
     }
 }
 
-/// That `by` says that what the record at `spot` of `author` needs is in the bucket.
+/// A claim, by node `by`, that the data of the record at `spot` of `author` is in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Durable {
     author: u16,
@@ -420,7 +415,7 @@ struct Durable {
     by: u16,
 }
 
-/// Small numbers for long names, in the order in which they were met.
+/// Interns long names as small numbers, in first-seen order.
 #[derive(Clone, Debug)]
 struct Numbers<N> {
     names: Vec<N>,
@@ -449,7 +444,7 @@ impl<N: Copy + Ord> Numbers<N> {
         self.names.len() > usize::from(u16::MAX)
     }
 
-    /// The number of `name`, given now if it has none; `None` when all are used up.
+    /// Returns or assigns the number of `name`. `None` when numbers are exhausted.
     fn give(&mut self, name: N) -> Option<u16> {
         if let Some(number) = self.number(&name) {
             return Some(number);

@@ -1,8 +1,8 @@
-//! Who may connect: the question the transport asks before anything else is spoken.
+//! Connection admission.
 //!
-//! The transport knows who the remote *is* from its handshake. Whether it *may* is decided here, by
-//! one message each way, before a multiplexer or any protocol exists: whoever is not admitted never
-//! reaches them. What the messages say is the gate's business; the transport carries bytes.
+//! The transport handshake authenticates the remote. The gate then authorises it with one message
+//! each way, before the multiplexer or any protocol starts, so a refused node never reaches them.
+//! The messages are opaque to the transport.
 
 use std::fmt::Display;
 
@@ -14,47 +14,45 @@ use crate::ids::NodeId;
 /// Longest message of a gate, in bytes. A longer one ends the connection, unread or unsent.
 pub const GATE_MESSAGE_LEN_MAX: usize = 16 * 1024;
 
-/// Decides about connections. Called from many connections at once.
+/// Admits or refuses connections. Called from many connections at once.
 ///
 /// **Order**: the dialer's [`Gate::hello`], the listener's [`Gate::answer`], the dialer's
-/// [`Gate::accept`]. A connection exists once all three agree. All of it must happen within five
-/// seconds of the handshake's begin.
+/// [`Gate::accept`]. All three must succeed within five seconds of the start of the handshake.
 ///
-/// **Cancellation**: the future of `answer` is dropped when the remote goes away or time runs out;
-/// what it had begun must be harmless to do again for the same remote. A panic in a gate ends the
-/// one connection.
+/// **Cancellation**: the future of `answer` is dropped on disconnect or timeout, so its work must
+/// be safe to repeat for the same remote. A panic in a gate closes only that connection.
 pub trait Gate: Send + Sync + 'static {
     /// The dialer's message to `remote`.
     fn hello(&self, remote: NodeId) -> Vec<u8>;
 
-    /// The listener's judgement of a dialer's message.
+    /// Checks the dialer's message on the listener.
     fn answer(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, Answer>;
 
-    /// The dialer's judgement of the listener's message.
+    /// Checks the listener's message on the dialer.
     ///
-    /// **Errors**: why not; the connection ends.
+    /// **Errors**: the reason for refusal. The connection is closed.
     fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), Refusal>;
 }
 
-/// What a listener says to a dialer.
+/// A listener's response to a dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// Sent in any case, at most [`GATE_MESSAGE_LEN_MAX`] bytes.
     pub reply: Vec<u8>,
-    /// Whether the connection goes on after it.
+    /// Whether the connection stays open after the reply.
     pub admit: bool,
 }
 
-/// Why a remote is not wanted, or does not want us, in words for people.
+/// A human-readable reason why either side refused a connection.
 ///
-/// **Shape**: at most [`Refusal::LEN_MAX`] bytes, without control characters: the remote may have
-/// chosen them.
+/// **Shape**: at most [`Refusal::LEN_MAX`] bytes and no control characters, since the remote may
+/// have chosen the text.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
 pub struct Refusal(String);
 
 impl Refusal {
-    /// Longest text; what is longer is cut.
+    /// Maximum length. Longer text is truncated.
     pub const LEN_MAX: usize = 512;
 
     /// A refusal for `reason`.

@@ -41,16 +41,17 @@ impl Identity {
         }
     }
 
-    /// A new identity, which is in no file yet.
+    /// Generates an identity without saving it.
     pub fn generate() -> Identity {
         Identity {
             keypair: Keypair::generate_ed25519(),
         }
     }
 
-    /// Puts this identity into `file` in the place of the one there, durably.
+    /// Durably replaces the identity in `file` with this identity.
     ///
-    /// **Errors**: [`IdentityError::Io`]; the file is as before, unless only its name was not synced.
+    /// **Errors**: [`IdentityError::Io`]. The file is unchanged, unless only the directory sync
+    /// failed.
     pub fn replace(&self, file: &Path) -> Result<(), IdentityError> {
         let draft = draft_path(file);
         let replaced = encode(&self.keypair)
@@ -89,7 +90,7 @@ impl Identity {
         (keypair.key_type() == KeyType::Ed25519).then_some(Identity { keypair })
     }
 
-    /// The identity that follows from `seed`, for tests and simulations.
+    /// Derives an identity from `seed`, for tests and simulations.
     pub fn from_seed(seed: [u8; 32]) -> Identity {
         let keypair = Keypair::ed25519_from_bytes(seed).expect("every 32 bytes are a seed");
         Identity { keypair }
@@ -100,9 +101,9 @@ impl Identity {
         NodeId::from_peer_id(&self.peer_id()).expect("the key is an ed25519 one")
     }
 
-    /// A secret of 32 bytes that follows from the key and `context`, for keys of other kinds.
+    /// Derives a 32-byte secret from the key and `context`, for other kinds of keys.
     ///
-    /// Whoever learns it learns nothing of the key. `context` is a constant of the program.
+    /// The secret reveals nothing about the key. `context` must be a hard-coded constant.
     pub fn derive_secret(&self, context: &str) -> [u8; 32] {
         let pair = self.keypair.clone().try_into_ed25519();
         let secret = pair.expect("the key is an ed25519 one").secret();
@@ -129,7 +130,7 @@ impl Debug for Identity {
     }
 }
 
-/// Why there is no identity.
+/// An error loading or saving an identity.
 #[derive(Debug, Error)]
 pub enum IdentityError {
     /// The file cannot be opened, read or written.
@@ -139,10 +140,10 @@ pub enum IdentityError {
         action: &'static str,
         /// The identity file.
         file: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Other users may read or write the file: the key must be taken as known to them.
+    /// Other users can access the file, so the key must be considered exposed.
     #[error("identity {} has mode {mode:04o}, wanted 0600", file.display())]
     Mode {
         /// The identity file.
@@ -159,7 +160,7 @@ pub enum IdentityError {
     Key {
         /// The identity file.
         file: PathBuf,
-        /// What is wrong. Never contains key material.
+        /// The defect. Never contains key material.
         reason: &'static str,
     },
 }
@@ -174,7 +175,7 @@ impl IdentityError {
     }
 }
 
-/// Reads the small file `file` after checking that it is its owner's alone.
+/// Reads a small file after checking that only its owner can access it.
 fn read_private(file: &Path) -> Result<String, IdentityError> {
     let io = |source| IdentityError::io("read", file, source);
     let opened = File::open(file).map_err(io)?;
@@ -210,7 +211,7 @@ fn encode(keypair: &Keypair) -> io::Result<String> {
     Ok(BASE64.encode(&bytes) + "\n")
 }
 
-/// Puts a fresh key at `file`, whole or not at all. A file that exists by then is success.
+/// Atomically writes a new key to `file`. Also succeeds if another process created the file first.
 fn create(file: &Path) -> io::Result<()> {
     let draft = draft_path(file);
     let written =
@@ -238,8 +239,8 @@ fn link(draft: &Path, file: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether the file system that `file` is on keeps permissions: exFAT and many network shares show the same ones
-/// for every file. Where no file can be made beside it, it is taken to keep them.
+/// Whether the file system of `file` stores permissions. exFAT and many network shares report one
+/// mode for all files. Assumes that it does if no probe file can be created.
 pub fn keeps_modes(file: &Path) -> bool {
     static PROBES: AtomicU32 = AtomicU32::new(0);
     let number = PROBES.fetch_add(1, Ordering::Relaxed);
@@ -263,7 +264,7 @@ fn write_new(file: &Path, text: &str) -> io::Result<()> {
     new.sync_all()
 }
 
-/// A name beside `file` that no other live process drafts under.
+/// A temporary name beside `file`, unique among running processes.
 fn draft_path(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(format!(".{}.tmp", process::id()));

@@ -10,8 +10,8 @@ use thiserror::Error;
 
 /// A node: its ed25519 public key, the one libp2p knows it by.
 ///
-/// **Shape**: 32 bytes; the text form is libp2p's peer id (`12D3KooW…`). Not every value is a
-/// point on the curve: what such a node is said to have signed never verifies.
+/// **Shape**: 32 bytes; the text form is libp2p's peer id (`12D3KooW…`). A value may be off the
+/// curve, in which case no signature verifies against it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; 32]);
 
@@ -33,7 +33,7 @@ impl NodeId {
         key.try_into().ok().map(NodeId)
     }
 
-    /// What libp2p calls it; `None` if the bytes are not a public key.
+    /// The libp2p peer id. `None` if the bytes are not a public key.
     pub fn peer_id(&self) -> Option<PeerId> {
         let key = ed25519::PublicKey::try_from_bytes(&self.0).ok()?;
         Some(PublicKey::from(key).to_peer_id())
@@ -64,7 +64,7 @@ impl FromStr for NodeId {
     }
 }
 
-/// Of an identity multihash that holds an ed25519 key in protobuf.
+/// The prefix of an identity multihash that holds an ed25519 key in protobuf.
 const PEER_ID_PREFIX: [u8; 6] = [0, 36, 8, 1, 18, 32];
 
 macro_rules! hex_id {
@@ -143,7 +143,7 @@ impl ManifestId {
 /// Names one record for ever: the `index`-th of the `seq`-th segment of a node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// Whose log.
+    /// The log's author.
     pub node: NodeId,
     /// Number of the segment, from 1.
     pub seq: u64,

@@ -1,4 +1,4 @@
-//! What keepers write into the cluster's bucket beside packs: journals, and what they condemn.
+//! Journals and condemnations, which keepers write to the cluster's bucket alongside packs.
 //!
 //! All keys are written once, and each below a prefix of its one writer:
 //!
@@ -8,11 +8,10 @@
 //! | `log/<keeper>/<number>-<random>` | that keeper | [`Entry`]: references, and segments of all logs |
 //! | `gc/<keeper>/<version>-<random>` | that keeper | [`Condemnations`]; the highest version counts |
 //!
-//! A reference says that a record of a path needs packs. It is there before its writer looks whether
-//! somebody condemned one of them, and who collects condemns before it looks for references: one of
-//! the two sees the other. So only after the entry was written, the condemnations read, and then every
-//! pack seen to be there, a path is durable ([`Record::Durable`]); and a reference without that may name
-//! a pack that is gone.
+//! A reference lists the packs that a path record needs. A writer stores it before reading
+//! condemnations, and a collector condemns before reading references, so one always sees the other.
+//! A path is durable ([`Record::Durable`]) only after the entry was written, the condemnations were
+//! read, and then every pack was seen to exist. Until then a reference may name a deleted pack.
 //!
 //! Journals carry the logs themselves, so that the cluster's directory can be folded from the bucket
 //! alone ([`Restore`]).
@@ -32,25 +31,25 @@ use crate::record::{Record, kind};
 use crate::segment::{Segment, SegmentKind};
 use crate::signed::{Signed, Statement};
 
-/// Where the keys of all journals begin.
+/// The key prefix of all journals.
 pub const JOURNALS: &str = "log/";
-/// Where the keys of all condemnations begin.
+/// The key prefix of all condemnations.
 pub const CONDEMNATIONS: &str = "gc/";
 
 /// One object of a keeper's journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Of which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Whose journal.
+    /// The journal's writer.
     pub keeper: NodeId,
-    /// What needs which packs.
+    /// The packs that records need.
     pub references: Vec<Reference>,
-    /// Segments of anybody's log that the journal did not have.
+    /// Segments of any log that the journal did not have yet.
     pub segments: Vec<Vec<u8>>,
 }
 
-/// That a record of a path needs packs.
+/// The packs that a path record needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Reference {
     /// The record.
@@ -67,22 +66,22 @@ impl Statement for Entry {
 /// Longest entry, in bytes, without its signature.
 pub const ENTRY_LEN_MAX: usize = 16 << 20;
 
-/// What a keeper is about to delete.
+/// The packs that a keeper is about to delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Condemnations {
-    /// What it deletes unless it finds a reference.
+    /// Packs to delete unless a reference is found.
     pub condemned: BTreeSet<PackId>,
-    /// What it deletes. Nothing saves these any more.
+    /// Packs to delete, which can no longer be saved.
     pub doomed: BTreeSet<PackId>,
 }
 
 impl Condemnations {
-    /// Whether nothing may rely on a pack.
+    /// Whether a pack is condemned or doomed, and so must not be relied on.
     pub fn names(&self, pack: &PackId) -> bool {
         self.condemned.contains(pack) || self.doomed.contains(pack)
     }
 
-    /// All that nothing may rely on.
+    /// All condemned and doomed packs.
     pub fn packs(&self) -> impl Iterator<Item = PackId> {
         self.condemned.iter().chain(&self.doomed).copied()
     }
@@ -104,7 +103,7 @@ pub fn entry_key(keeper: &NodeId, number: u64, random: u32) -> String {
     format!("{JOURNALS}{keeper}/{number:016x}-{random:08x}")
 }
 
-/// Whose journal an object belongs to, and its number there; `None` if it is no entry.
+/// Parses an entry key into keeper and number. `None` for other keys.
 pub fn read_entry_key(key: &str) -> Option<(NodeId, u64)> {
     read_key(key.strip_prefix(JOURNALS)?)
 }
@@ -115,8 +114,8 @@ pub fn condemnations_key(keeper: &NodeId, version: u64, random: u32) -> String {
     format!("{CONDEMNATIONS}{keeper}/{version:016x}-{random:08x}")
 }
 
-/// Whose condemnations an object is, and which version; `None` if it is none. There are less than 2^63
-/// versions, so that there is always a next one.
+/// Parses a condemnation key into keeper and version. `None` for other keys. Versions are below
+/// 2^63, so incrementing cannot overflow.
 pub fn read_condemnations_key(key: &str) -> Option<(NodeId, u64)> {
     let read = read_key(key.strip_prefix(CONDEMNATIONS)?);
     read.filter(|(_, version)| version >> 63 == 0)
@@ -141,13 +140,13 @@ fn read_key(rest: &str) -> Option<(NodeId, u64)> {
 /// A keeper's highest version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newest<'a> {
-    /// Which.
+    /// The version number.
     pub version: u64,
-    /// Its keys. There are several where an answer was lost; then what any of them names is named.
+    /// Its keys. After a lost response there can be several, and their union counts.
     pub keys: Vec<&'a str>,
 }
 
-/// Each keeper's highest version among the keys of a listing. What is no version is passed over.
+/// Each keeper's highest version in a listing. Other keys are skipped.
 pub fn newest_condemnations<'a>(
     keys: impl IntoIterator<Item = &'a str>,
 ) -> BTreeMap<NodeId, Newest<'a>> {
@@ -171,14 +170,14 @@ pub fn newest_condemnations<'a>(
     newest
 }
 
-/// Why an object of the bucket is not what it should be.
+/// Why a journal object is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum JournalError {
-    /// It cannot be read.
-    #[error("it is damaged")]
+    /// The object is unreadable.
+    #[error("the object is damaged")]
     Damaged,
-    /// It is of another cluster, or of another writer than its key says.
-    #[error("it is of another writer")]
+    /// The object's cluster is wrong, or its writer does not match its key.
+    #[error("the object belongs to another writer")]
     Foreign,
 }
 
@@ -195,16 +194,16 @@ impl Signed<Entry> {
     }
 }
 
-/// What came of [`Restore`].
+/// The result of a [`Restore`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// Logs of which something was kept.
+    /// Logs with at least one restored segment.
     pub logs: usize,
     /// Segments that were kept.
     pub segments: usize,
-    /// Segments that are damaged, of strangers, or contradict others.
+    /// Segments that are damaged, from another cluster, or conflicting.
     pub refused: usize,
-    /// Segments that come after others that are missing.
+    /// Segments dropped because they follow a gap.
     pub left_out: usize,
 }
 
@@ -217,7 +216,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Nothing yet.
+    /// Starts with no segments.
     pub fn new(cluster: ClusterId) -> Restore {
         Restore {
             cluster,
@@ -226,8 +225,7 @@ impl Restore {
         }
     }
 
-    /// Takes one segment. Its signature is verified; of two that contradict each other the one that
-    /// came first is kept.
+    /// Verifies and adds a segment. Of two conflicting segments, the first is kept.
     pub fn add(&mut self, bytes: Bytes) {
         let segment = Segment::decode(bytes).ok();
         let segment = segment
@@ -245,7 +243,7 @@ impl Restore {
         }
     }
 
-    /// The caches that were put into escrow, as their owners said it last; destroyed ones are among them.
+    /// The latest escrow of each cache, including destroyed caches.
     pub fn escrowed(&self, key: &ClusterKey) -> Vec<Escrowed> {
         let mut newest: BTreeMap<CacheId, Escrowed> = BTreeMap::new();
         let segments = self.logs.values().flat_map(BTreeMap::values);
@@ -265,10 +263,10 @@ impl Restore {
         newest.into_values().collect()
     }
 
-    /// Writes what was collected into a log that has nothing of these nodes. What comes after a gap is
-    /// kept if it begins with a checkpoint.
+    /// Writes the segments to `log`, which must have no segments of these nodes. Segments after a
+    /// gap are kept if they start with a checkpoint.
     ///
-    /// **Errors**: the log's; a part is kept then.
+    /// **Errors**: from the log, which is then partly written.
     pub fn write<L: Log>(self, log: &mut L) -> Result<Restored, LogError> {
         let mut restored = Restored {
             refused: self.refused,
@@ -288,8 +286,7 @@ impl Restore {
     }
 }
 
-/// The segments without a gap that say most: from the first one or the newest whole checkpoint on, up
-/// to the end of what follows it.
+/// The newest gapless run that starts at the first segment or at a complete checkpoint.
 fn newest_run(segments: &BTreeMap<u64, Segment>) -> Vec<&Segment> {
     let mut best: Vec<&Segment> = Vec::new();
     let mut run: Vec<&Segment> = Vec::new();
@@ -306,7 +303,7 @@ fn newest_run(segments: &BTreeMap<u64, Segment>) -> Vec<&Segment> {
             }
         }
         run.push(segment);
-        // A later run stands for an earlier one only once its checkpoint is whole.
+        // A later run replaces an earlier run only once its checkpoint is complete.
         if says_enough(&run) {
             best.clone_from(&run);
         }
@@ -314,7 +311,7 @@ fn newest_run(segments: &BTreeMap<u64, Segment>) -> Vec<&Segment> {
     best
 }
 
-/// Whether a run stands by itself: from the first segment on, or with all parts of its checkpoint.
+/// Whether a run is self-contained: it starts at the first segment or with a complete checkpoint.
 fn says_enough(run: &[&Segment]) -> bool {
     let Some(first) = run.first() else {
         return false;
@@ -393,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_checkpoint_is_a_beginning() {
+    fn restore_can_start_at_a_complete_checkpoint() {
         let all = segments(7, Some(4));
         assert_eq!(restored(&all[3..]).0, Some((4, 7)));
         assert_eq!(restored(&all[4..]).0, None, "its first part is missing");
@@ -402,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_foreign_is_refused() {
+    fn damaged_and_foreign_segments_are_refused() {
         let all = segments(3, None);
         let mut restore = Restore::new(ClusterId::from_bytes([4; 16]));
         restore.add(all[0].bytes().clone());
@@ -416,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn c7_of_a_cache_in_escrow_the_last_epoch_is_found() {
+    fn c7_latest_escrow_epoch_is_found() {
         let key = ClusterKey::from_seed([5; 32]);
         let cluster = key.found("office".parse().unwrap(), [0; 16]);
         let (seed, author) = ([7; 32], Identity::from_seed([1; 32]));
@@ -479,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_its_keepers_and_its_clusters() {
+    fn entry_is_bound_to_its_keeper_and_cluster() {
         let keeper = Identity::from_seed([1; 32]);
         let pack = PackId::from_bytes([7; 16]);
         let dot = Dot {

@@ -1,4 +1,4 @@
-//! What nodes say to each other: who belongs to a cluster, who has what, and the bytes.
+//! The protocols between nodes: cluster membership, the directory of paths, and NAR transfer.
 //!
 //! The crate has two halves. The *machines* are values: events go in, actions come out, time and
 //! randomness are arguments; a simulator runs the same code as a node. The *network* moves their
@@ -9,11 +9,11 @@
 //! - a node's **identity** is its ed25519 key ([`identity`]); its public half names it everywhere;
 //! - a **certificate** makes it a member of a cluster, with scopes ([`membership`]); without one it
 //!   does not get past the handshake ([`gate`]);
-//! - every node writes a signed **log** ([`segment`], [`record`]); the [`directory`] is what follows
-//!   from all of them, and a [`replica`] keeps them, by gossip and by comparing ([`reconcile`]);
-//! - what keepers write into a bucket is their **journal** ([`journal`]), and what nothing refers to any
-//!   more a **collector** ([`collector`]) takes out of it;
-//! - what logs say of a **private** cache only its readers can open ([`private`]);
+//! - every node writes a signed **log** ([`segment`], [`record`]); the [`directory`] is derived
+//!   from all logs, and a [`replica`] syncs them by gossip and reconciliation ([`reconcile`]);
+//! - each keeper writes a **journal** ([`journal`]) to the bucket, and a **collector**
+//!   ([`collector`]) deletes unreferenced packs;
+//! - the records of a **private** cache are encrypted for its readers ([`private`]);
 //! - a **fetch** ([`mod@fetch`]) gets one NAR from several peers at once, a [`provider`] serves such
 //!   requests, in the frames of [`wire`];
 //! - the [`network`] is the one task that owns all connections.

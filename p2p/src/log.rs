@@ -1,7 +1,7 @@
-//! Where segments are kept.
+//! Segment storage.
 //!
-//! The log is the truth a [`Directory`] is folded from, on every start anew; and it is where the
-//! directory reads bodies back from, so that it need not keep them in memory.
+//! The log is the source of truth, from which a [`Directory`] is rebuilt on every start. The
+//! directory also reads record bodies from it instead of keeping them in memory.
 //!
 //! [`Directory`]: crate::directory::Directory
 
@@ -13,21 +13,21 @@ use thiserror::Error;
 
 use crate::ids::NodeId;
 
-/// Keeps the segments of all nodes.
+/// Stores the segments of all nodes.
 ///
 /// **Order**: segments of one node are appended in rising order of their number. There may be one
 /// gap, in front of a checkpoint whose earlier segments were never there.
 ///
-/// **Atomicity**: an appended segment is either wholly there after a crash or not at all, and none
-/// is there without every one appended before it *for the same node*. What this node says itself
-/// must survive a crash once `append` returned, or it may say something else under the same number
-/// and be taken for a forger; segments of others may be lost and are fetched again.
+/// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all
+/// earlier appends *for the same node* are. This node's own segments must be durable when `append`
+/// returns, or it could reuse a number and fork its log. Other nodes' segments may be lost and are
+/// fetched again.
 ///
 /// **Cancellation**: calls are not asynchronous.
 pub trait Log {
-    /// Appends the `seq`-th segment of `node`, which is higher than all of it that are there.
+    /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
     ///
-    /// **Errors**: nothing was kept.
+    /// **Errors**: nothing was stored.
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
 
     /// The `seq`-th segment of `node`, if it is kept.
@@ -35,8 +35,7 @@ pub trait Log {
     /// **Errors**: it may be there but cannot be read.
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError>;
 
-    /// Puts the `seq`-th segment of `node` where one is missing or cannot be read, below others that
-    /// are kept.
+    /// Replaces the missing or unreadable segment `seq` of `node`, below other stored segments.
     ///
     /// **Errors**: everything is as it was, or the segments above are lost as well.
     fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
@@ -54,26 +53,25 @@ pub trait Log {
     /// All nodes of which segments are kept, ascending.
     fn nodes(&self) -> Vec<NodeId>;
 
-    /// Numbers of the first and last segment of `node` that are kept, or of which it is known that
-    /// they were.
+    /// The first and last segment numbers of `node` that are stored or known to have been stored.
     fn range(&self, node: NodeId) -> Option<(u64, u64)>;
 
-    /// The lowest such number that is not below `seq`.
+    /// The lowest segment number from `seq` on that is stored or known to have been stored.
     fn first_from(&self, node: NodeId, seq: u64) -> Option<u64>;
 
-    /// Bytes of the kept segments of `node`, about.
+    /// Approximate size of the stored segments of `node`, in bytes.
     fn len_bytes(&self, node: NodeId) -> u64;
 }
 
-/// A log that does not do as asked.
+/// A log storage failure.
 #[derive(Debug, Error)]
 #[error("log of {node}, segment {seq}")]
 pub struct LogError {
-    /// Whose log.
+    /// The log's author.
     pub node: NodeId,
-    /// Which segment.
+    /// The segment number.
     pub seq: u64,
-    /// What the system said.
+    /// The underlying error.
     pub source: io::Error,
 }
 
@@ -81,12 +79,12 @@ pub struct LogError {
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLog {
     segments: BTreeMap<(NodeId, u64), Bytes>,
-    /// Bytes of each node's.
+    /// Stored bytes per node.
     lens: BTreeMap<NodeId, u64>,
 }
 
 impl MemoryLog {
-    /// Replaces the bytes of a segment without a look at them, as a failing disk would.
+    /// Overwrites a segment without checks, to simulate disk corruption.
     pub fn bend(&mut self, node: NodeId, seq: u64, bytes: Bytes) {
         self.insert(node, seq, bytes);
     }
@@ -96,7 +94,7 @@ impl MemoryLog {
         self.lens.values().sum()
     }
 
-    /// In the place of what is there.
+    /// Replaces any existing segment.
     fn insert(&mut self, node: NodeId, seq: u64, bytes: Bytes) {
         self.remove(node, seq);
         *self.lens.entry(node).or_default() += bytes.len() as u64;

@@ -1,9 +1,8 @@
-//! Who belongs to a cluster, and with which rights.
+//! Cluster membership and rights.
 //!
-//! A cluster is a key pair. Its public half stands in the [`genesis`] record, and the hash of that
-//! record is the cluster's id: who knows the id knows whose word counts. Everything else is a
-//! signed statement that leads back to this key in one or two steps, so any node can judge any
-//! other alone, offline, without asking who else is there:
+//! A cluster is a key pair. Its public key is in the [`genesis`] record, whose hash is the cluster
+//! id, so the id pins the root of trust. Every other statement chains to this key in one or two
+//! steps, so any node can verify any other offline:
 //!
 //! ```text
 //! cluster key ── certificate                    a founder, a renewal, a counted ticket
@@ -15,20 +14,19 @@
 //!
 //! - a [`certificate`] names a node, its role and [`scopes`], for 30 days; a **delegation** lets
 //!   another key make certificates, never with more rights or a longer life than its own;
-//! - a [`ticket`] is the text that people hand on; an [`invite`] is what its issuer remembers of it;
-//! - a [`revocation`] is for ever: who was revoked comes back under a new key or not at all;
-//! - the [`gate`] is what two nodes say to each other before anything else, in the messages of
-//!   [`hello`];
+//! - a [`ticket`] is the text given to a new member; an [`invite`] is the issuer's record of it;
+//! - a [`revocation`] is permanent: a revoked node can only rejoin with a new key;
+//! - the [`gate`] admits connections, using the messages of [`hello`];
 //! - [`sealing`] hides a cache's secrets from everybody but the nodes they are for.
 //!
-//! **What a certificate proves.** That somebody entitled let this key in – not that the key's owner
-//! agreed. The holder of an open ticket can write a certificate for any node, naming a sealing key
-//! of its own. So a certificate counts only where its node itself shows it: over a channel the
-//! node's key opened, or in a log that key signed.
+//! **Consent.** A certificate proves that an authorised issuer admitted a key, not that the key's
+//! owner agreed. The holder of an open ticket can issue one for any node, with its own sealing key.
+//! A certificate therefore counts only if its node presents it, on a channel authenticated by the
+//! node's key or in a log signed by that key.
 //!
-//! **Time.** Expiry is looked at when nodes meet and nowhere else: two nodes with the same records
-//! hold the same members, whatever their clocks say. Everything here is pure: the time, random
-//! bytes and the files are the caller's. Only [`gate::MemberGate`] awaits, and only its caller.
+//! **Time.** Expiry is checked only when nodes connect, so nodes with the same records agree on the
+//! members regardless of their clocks. This module is pure: the caller supplies time, randomness
+//! and files. Only [`gate::MemberGate`] awaits, and only on its caller.
 
 use serde::{Deserialize, Serialize};
 
@@ -50,11 +48,11 @@ pub mod time;
 /// The version of every statement of this module. Higher ones are refused, not guessed at.
 pub const VERSION: u8 = 1;
 
-/// What a node is in its cluster. Ordered: a later role has every right of an earlier one.
+/// A node's role in its cluster. Each role includes the rights of the roles before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// Reads and writes what its scopes say. Trusted for nothing but its own words.
+    /// Reads and writes within its scopes. Trusted only for its own records.
     Member,
-    /// Also makes pushes durable and collects garbage. Trusted but for crashes and partitions.
+    /// Also makes pushes durable and collects garbage. Trusted, but may crash or be partitioned.
     Keeper,
 }

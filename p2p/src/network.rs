@@ -1,11 +1,11 @@
-//! The mesh as the rest of the node sees it: a handle to ask with, and a queue of events.
+//! The node's interface to the mesh: a command handle and an event queue.
 //!
-//! One task owns all connections. It decides quickly and never waits for the node: what the node is
-//! too slow to take is dropped as [`NetworkEvent`] says for each kind, except that a peer came or
-//! went, which is always told. Should the task panic, it is started anew; meanwhile requests fail.
+//! One task owns all connections and never waits for the node. If the node is too slow, events are
+//! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts
+//! after a panic, and requests fail in the meantime.
 //!
-//! The handle is cheap to clone. All its methods may be dropped at any point: what was asked for
-//! may then happen or not.
+//! The handle is cheap to clone. Any call may be cancelled, in which case it may or may not take
+//! effect.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::io;
@@ -31,32 +31,32 @@ use crate::supervisor;
 /// Longest gossip message, in bytes.
 pub const GOSSIP_LEN_MAX: usize = 64 * 1024;
 
-/// Topics of a node.
+/// Maximum topics per node.
 pub const TOPICS_MAX: usize = 16;
 
-/// Events that wait for the node.
+/// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 1024;
 
-/// Wishes that wait for the network's task. Whoever has one more waits.
+/// Capacity of the command queue. Callers wait when it is full.
 const COMMANDS_MAX: usize = 256;
 
-/// What a network is started with.
+/// Options for starting the network.
 #[derive(Clone, Debug)]
 pub struct NetworkOptions {
-    /// Where to listen: `/ip4/0.0.0.0/tcp/0` and the like. Only TCP.
+    /// Listen addresses, like `/ip4/0.0.0.0/tcp/0`. TCP only.
     pub listen: Vec<Multiaddr>,
-    /// Whom to be connected to always: from configuration and tickets, with `/p2p/…` or without.
-    /// Host names (`/dns/…`) are resolved by the system.
+    /// Peers to stay connected to, from the configuration and tickets. `/p2p/…` is optional. Host
+    /// names (`/dns/…`) are resolved by the system.
     pub peers: Vec<Multiaddr>,
-    /// Addresses that [`NetworkEvent::Reached`] told in earlier runs, with `/p2p/…`.
+    /// Addresses from [`NetworkEvent::Reached`] in earlier runs, with `/p2p/…`.
     pub remembered: Vec<Multiaddr>,
     /// Whether to find nodes on the local network, and to be found.
     pub mdns: bool,
-    /// Addresses of this node besides those it listens at, for others to be told.
+    /// Addresses to announce in addition to the listen addresses.
     pub external: Vec<Multiaddr>,
-    /// Whether to connect through relays where an address says so (`…/p2p/<relay>/p2p-circuit`).
+    /// Whether to dial relay addresses (`…/p2p/<relay>/p2p-circuit`).
     pub relay_client: bool,
-    /// Relays to be reached through, with `/p2p/…`. Being connected to them always is part of it.
+    /// Relays to be reachable through, with `/p2p/…`. The node stays connected to them.
     pub relays: Vec<Multiaddr>,
     /// Whether to be a relay for other members, within limits that keep bulk streams out.
     pub relay_server: bool,
@@ -64,7 +64,7 @@ pub struct NetworkOptions {
     pub hole_punching: bool,
     /// Whether to ask peers which of our addresses they can reach, and to find out for them.
     pub autonat: bool,
-    /// What gossip is about. At most [`TOPICS_MAX`]; nothing else is forwarded.
+    /// Gossip topics, at most [`TOPICS_MAX`]. Other topics are not forwarded.
     pub topics: Vec<Topic>,
     /// Name and version shown to peers.
     pub agent: String,
@@ -75,7 +75,7 @@ pub struct NetworkOptions {
 }
 
 impl Default for NetworkOptions {
-    /// Nobody to connect to, and no place to listen.
+    /// No peers and no listen addresses.
     fn default() -> NetworkOptions {
         NetworkOptions {
             listen: Vec::new(),
@@ -103,12 +103,12 @@ impl NetworkOptions {
     }
 }
 
-/// What a gossip message is about.
+/// A gossip topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Topic(Arc<str>);
 
 impl Topic {
-    /// The topic of this name, the same for all who use it.
+    /// The topic with this name.
     pub fn new(name: impl Into<Arc<str>>) -> Topic {
         Topic(name.into())
     }
@@ -125,55 +125,53 @@ impl Display for Topic {
     }
 }
 
-/// What the network tells the node. At most [`EVENTS_MAX`] wait; the drops are counted in
-/// [`Counters`].
+/// An event from the network. At most [`EVENTS_MAX`] are queued. Drops are counted in [`Counters`].
 #[derive(Debug)]
 pub enum NetworkEvent {
-    /// An admitted node is connected, the first time since it was not. Never dropped.
+    /// The first connection to an admitted node opened. Never dropped.
     PeerUp {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// Where it is: for an inbound connection, not where it listens.
+        /// The remote address. For an inbound connection, this is not a listen address.
         address: Multiaddr,
-        /// Who dialed.
+        /// The side that dialed.
         direction: Direction,
     },
-    /// The last connection to a node is gone. Never dropped, but an up and a down that were both
-    /// not taken yet may cancel each other.
+    /// The last connection to a node closed. Never dropped, but an undelivered up and down may
+    /// cancel out.
     PeerDown {
-        /// Who.
+        /// The peer.
         node: NodeId,
     },
-    /// Somebody was reached by dialing this address, which may be kept for
-    /// [`NetworkOptions::remembered`]. Dropped when the queue is full: it comes again.
+    /// A dial succeeded. The address can be saved for [`NetworkOptions::remembered`]. Dropped when
+    /// the queue is full, since the event recurs.
     Reached {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// Where, without `/p2p/…`.
+        /// The address, without `/p2p/…`.
         address: Multiaddr,
     },
-    /// A gossip message, sent on to others only after [`Network::report`] accepts it. Dropped
-    /// when the queue is full or its sender sends too many: anti-entropy brings it.
+    /// A gossip message, forwarded only after [`Network::report`] accepts it. Dropped when the
+    /// queue is full or the sender is rate-limited; anti-entropy recovers it.
     Gossip {
-        /// Who gave it to us; not who wrote it.
+        /// The forwarding peer, not necessarily the author.
         from: NodeId,
-        /// What about.
+        /// The topic.
         topic: Topic,
         /// At most [`GOSSIP_LEN_MAX`].
         bytes: Bytes,
         /// To be handed to [`Network::report`].
         token: GossipToken,
     },
-    /// Gossip for this peer was dropped because it did not take it in time. Told at most once a second
-    /// for each peer. Dropped when the queue is full: anti-entropy brings the peer what it lacks, later.
+    /// Gossip for a slow peer was dropped. Reported at most once a second per peer. Dropped when
+    /// the queue is full; anti-entropy catches the peer up later.
     GossipUnsent {
-        /// Who lacks it.
+        /// The slow peer.
         node: NodeId,
     },
-    /// A control request. Dropping `reply` tells the peer that it failed. Dropped when the queue
-    /// is full, with the same effect.
+    /// A control request. Dropping `reply` fails the request, as does a full queue.
     Request {
-        /// Who asks.
+        /// The requesting peer.
         from: NodeId,
         /// At most [`REQUEST_LEN_MAX`].
         bytes: Bytes,
@@ -182,46 +180,46 @@ pub enum NetworkEvent {
     },
     /// A peer opened a bulk stream. Reset when the queue is full: the peer tries again.
     Bulk {
-        /// Who.
+        /// The peer.
         from: NodeId,
         /// The stream.
         stream: BulkStream,
     },
-    /// A peer does so much by itself that it is no honest one. What becomes of it is the node's to
-    /// decide, see [`Network::ban`]. Told again after as much again.
+    /// A peer far exceeded a rate limit. The node decides whether to call [`Network::ban`].
+    /// Repeated after the same excess again.
     Misbehaved {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// What it does.
+        /// The offence.
         what: Misbehaviour,
     },
     /// We listen at this address. Never dropped.
     Listening(Multiaddr),
 }
 
-/// What no honest peer does.
+/// Abuse by a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Misbehaviour {
-    /// Sends gossip without measure.
+    /// Too many gossip messages.
     #[error("floods with gossip")]
     GossipFlood,
-    /// Asks without measure.
+    /// Too many requests.
     #[error("floods with requests")]
     RequestFlood,
-    /// Opens streams without measure.
+    /// Too many streams.
     #[error("floods with streams")]
     StreamFlood,
-    /// Connects without measure.
-    #[error("connects without end")]
+    /// Too many connections.
+    #[error("floods with connections")]
     ConnectionFlood,
 }
 
-/// Who opened a connection.
+/// The side that opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// The peer.
     Inbound,
-    /// We.
+    /// This node.
     Outbound,
 }
 
@@ -232,14 +230,14 @@ pub struct GossipToken {
     pub(crate) from: NodeId,
 }
 
-/// What becomes of a gossip message.
+/// The result of validating a gossip message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Good: sent on to others.
+    /// Valid: forward the message.
     Accept,
-    /// Not to be sent on, and nobody's fault.
+    /// Drop the message without penalty.
     Ignore,
-    /// Bad: whoever gave it to us is scored for it, and shunned after a few.
+    /// Invalid: penalise the forwarding peer, which is ignored after a few rejections.
     Reject,
 }
 
@@ -253,68 +251,68 @@ impl From<replica::Verdict> for Verdict {
     }
 }
 
-/// How the network stands.
+/// A snapshot of the network.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// Who is connected, ordered by node.
+    /// Connected peers, ordered by node.
     pub peers: Vec<PeerInfo>,
-    /// Where we listen, through relays too, and what else others can reach.
+    /// Listen addresses, including relayed and external addresses.
     pub listen_addresses: Vec<Multiaddr>,
-    /// Who is kept out, ordered by node.
+    /// Banned nodes, ordered by node.
     pub bans: Vec<BanInfo>,
-    /// Whether, at some time since the start, everybody whose address was known was connected or had been
-    /// dialed to the end.
+    /// Whether, at some point since the start, every known target had connected or finished a dial
+    /// attempt.
     pub tried_all: bool,
-    /// What happened since the start.
+    /// Totals since the start.
     pub counters: Counters,
 }
 
 /// A connected node.
 #[derive(Clone, Debug)]
 pub struct PeerInfo {
-    /// Who.
+    /// The peer.
     pub node: NodeId,
-    /// Where: of the connection first, then where it says it listens.
+    /// The connection's address, then the peer's announced listen addresses.
     pub addresses: Vec<Multiaddr>,
-    /// Who dialed.
+    /// The side that dialed.
     pub direction: Direction,
-    /// Since when there is a connection.
+    /// When the peer connected.
     pub since: Instant,
     /// The last round trip that was measured; `None` in the first moments.
     pub rtt: Option<Duration>,
-    /// Name and version it gives itself; empty until it has. At most 128 characters.
+    /// The peer's reported name and version, empty until received. At most 128 characters.
     pub agent: String,
-    /// Connections to it: one, and for moments another.
+    /// Open connections. Normally one, briefly two.
     pub connections: usize,
-    /// Whether a relay carries all of them: then there are no bulk streams.
+    /// Whether all connections are relayed, which rules out bulk streams.
     pub relayed: bool,
 }
 
-/// A node that is kept out.
+/// A banned node.
 #[derive(Clone, Debug)]
 pub struct BanInfo {
-    /// Who.
+    /// The node.
     pub node: NodeId,
-    /// Until when.
+    /// When the ban ends.
     pub until: Instant,
-    /// What for.
+    /// The reason.
     pub why: String,
 }
 
-/// What happened since the start, for metrics.
+/// Totals since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Remotes that were not admitted, or failed on the way.
     pub inbound_failed: u64,
-    /// Attempts of ours that reached nobody.
+    /// Dials that reached no node.
     pub dials_failed: u64,
-    /// Attempts of ours that were refused, or that we ended ourselves.
+    /// Dials that either side refused.
     pub dials_refused: u64,
     /// Gossip messages dropped because the node did not take them in time.
     pub gossip_dropped: u64,
     /// Gossip messages dropped because their sender sent too many.
     pub gossip_limited: u64,
-    /// Gossip messages for a peer dropped because it did not take them in time; for each peer one.
+    /// Gossip messages dropped for slow peers, counted once per peer.
     pub gossip_unsent: u64,
     /// Requests dropped because the node did not take them in time.
     pub requests_dropped: u64,
@@ -328,9 +326,9 @@ pub struct Counters {
     pub confirmed: u64,
     /// Circuits carried for others.
     pub circuits_carried: u64,
-    /// Direct connections made with somebody who was reached through a relay before.
+    /// Successful hole punches.
     pub punched: u64,
-    /// Times that did not succeed.
+    /// Failed hole punches.
     pub punches_failed: u64,
 }
 
@@ -362,7 +360,7 @@ impl Network {
         Ok((network, outbox))
     }
 
-    /// Sends a message to all who follow the topic, through whoever is near.
+    /// Gossips a message to all subscribers of the topic.
     ///
     /// **Errors**: [`PublishError`]; the message is not sent.
     pub async fn publish(&self, topic: &Topic, bytes: Bytes) -> Result<(), PublishError> {
@@ -378,8 +376,8 @@ impl Network {
         published.await.unwrap_or(Err(PublishError::Unavailable))
     }
 
-    /// Says what becomes of a gossip message. Later than about ten seconds after it came, and for
-    /// a message from before a restart, this has no effect.
+    /// Reports the verdict on a gossip message. Has no effect after about ten seconds or after a
+    /// restart.
     pub async fn report(&self, token: GossipToken, verdict: Verdict) {
         let _ = self.commands.send(Command::Report { token, verdict }).await;
     }
@@ -403,10 +401,10 @@ impl Network {
         opened.await.unwrap_or(Err(OpenError::Unavailable))
     }
 
-    /// Connects to whoever is at `address`, now, and says who that is.
+    /// Dials `address` now and returns the node's id.
     ///
-    /// One attempt, within about ten seconds; see [`Network::learn`] for more. With a trailing
-    /// `/p2p/…` nobody else will do, and an existing connection does.
+    /// Makes one attempt of up to about ten seconds; use [`Network::learn`] for retries. With a
+    /// trailing `/p2p/…`, only that node is accepted and an existing connection is reused.
     ///
     /// **Errors**: [`DialError`], with the reason of a peer that refuses us.
     pub async fn dial(&self, address: Multiaddr) -> Result<NodeId, DialError> {
@@ -414,19 +412,19 @@ impl Network {
         dialed.await.unwrap_or(Err(DialError::Unavailable))
     }
 
-    /// Stays connected to whoever is at these addresses from now on, as [`NetworkOptions::peers`].
+    /// Adds addresses to stay connected to, like [`NetworkOptions::peers`].
     pub async fn learn(&self, addresses: Vec<Multiaddr>) {
         let _ = self.commands.send(Command::Learn { addresses }).await;
     }
 
-    /// Tries to connect to whom a peer says to be at these addresses, each with `/p2p/…`; others are
-    /// ignored. They push out no other addresses, and are forgotten before others are.
+    /// Dials addresses reported by a peer, ignoring any without `/p2p/…`. They never evict other
+    /// addresses and are evicted first.
     pub async fn suggest(&self, addresses: Vec<Multiaddr>) {
         let _ = self.commands.send(Command::Suggest { addresses }).await;
     }
 
-    /// Tries everybody it knows and is not connected to, at once, as after a change of the network:
-    /// whoever refused this node may take it now.
+    /// Immediately redials all known disconnected nodes, as after a network change. Includes nodes
+    /// that refused this node.
     pub async fn retry(&self) {
         let _ = self.commands.send(Command::Retry).await;
     }
@@ -443,7 +441,7 @@ impl Network {
         let _ = self.commands.send(Command::Disconnect { node }).await;
     }
 
-    /// How the network stands, at most a second ago.
+    /// The network's status, at most a second old.
     pub fn status(&self) -> Arc<Status> {
         Arc::clone(&self.status.borrow())
     }
@@ -455,17 +453,17 @@ impl Network {
         let _ = status.wait_for(|status| wanted(status)).await;
     }
 
-    /// Who is connected, ordered by node.
+    /// Connected peers, ordered by node.
     pub fn peers(&self) -> Vec<PeerInfo> {
         self.status.borrow().peers.clone()
     }
 
-    /// Where we listen.
+    /// The listen addresses.
     pub fn listen_addresses(&self) -> Vec<Multiaddr> {
         self.status.borrow().listen_addresses.clone()
     }
 
-    /// Ends the network and waits until its task has ended. All handles are of no use after it.
+    /// Stops the network and waits for its task to end. All handles become unusable.
     pub async fn shutdown(&self) {
         let _ = self.commands.send(Command::Shutdown).await;
         self.commands.closed().await;
@@ -479,7 +477,7 @@ impl Network {
     }
 }
 
-/// A wish of the node. Dropping one unanswered tells its sender that the network is not available.
+/// A command for the network task. If it is dropped unanswered, the caller gets `Unavailable`.
 #[derive(Debug)]
 pub(crate) enum Command {
     Publish {
@@ -527,12 +525,12 @@ pub(crate) enum Command {
 /// Why a network does not start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Nothing can listen there.
+    /// An address cannot be bound.
     #[error("listen at {address}")]
     Listen {
-        /// Where.
+        /// The address.
         address: Multiaddr,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
     /// The identity cannot sign handshakes.
@@ -547,15 +545,15 @@ pub enum StartError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PublishError {
     /// Longer than [`GOSSIP_LEN_MAX`].
-    #[error("a gossip message of {0} bytes")]
+    #[error("gossip message of {0} bytes is too long")]
     Length(usize),
-    /// Nobody is there to take it.
+    /// No peer subscribes to the topic.
     #[error("no peer follows this topic")]
     NoPeers,
     /// The same bytes were sent within two minutes.
     #[error("published already")]
     Duplicate,
-    /// All who are there are too slow.
+    /// All subscribed peers are too slow.
     #[error("the peers are too slow")]
     Congested,
     /// The network is not running.
@@ -567,13 +565,13 @@ pub enum PublishError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
     /// Longer than [`REQUEST_LEN_MAX`].
-    #[error("a request of {0} bytes")]
+    #[error("request of {0} bytes is too long")]
     Length(usize),
     /// There is no connection to the peer.
     #[error("not connected")]
     NotConnected,
     /// [`REQUESTS_PER_PEER_MAX`](crate::control::REQUESTS_PER_PEER_MAX) wait for this peer already.
-    #[error("too many requests wait for this peer")]
+    #[error("too many requests in flight to this peer")]
     TooMany,
     /// No response within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
     #[error("no response in time")]
@@ -587,26 +585,26 @@ pub enum RequestError {
     Unavailable,
 }
 
-/// Why nobody was reached.
+/// Why a dial failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DialError {
-    /// Whoever is there does not want us, or we do not want it.
+    /// Either side refused the connection.
     #[error("{0}")]
     Refused(Refusal),
-    /// Nobody answers there, or nobody of this kind.
+    /// No compatible node answered.
     #[error("{0}")]
     Unreachable(String),
     /// The address is of a kind that cannot be dialed.
     #[error("{0} is not an address of a node")]
     Address(Multiaddr),
-    /// It is our own.
+    /// The address belongs to this node.
     #[error("this is the address of this node")]
     Myself,
-    /// Somebody else answers there.
+    /// A different node answered.
     #[error("another node answers there: {0}")]
     Other(NodeId),
-    /// As many attempts as may be are being made, or the peer is banned.
-    #[error("no connection may be made now")]
+    /// A connection limit was reached, or the peer is banned.
+    #[error("connection denied by a limit or a ban")]
     Denied,
     /// The network is not running.
     #[error("the network is not available")]

@@ -1,4 +1,4 @@
-//! What was learnt about each peer: how fast, how far, how reliable.
+//! Per-peer throughput, latency and reliability.
 //!
 //! One table serves all downloads of a node. Times are durations since any fixed moment.
 
@@ -7,61 +7,61 @@ use std::time::Duration;
 
 use crate::ids::NodeId;
 
-/// The most peers remembered. Beyond it the one not used for longest is forgotten, unbanned first.
+/// Maximum tracked peers. The least recently used is evicted, unbanned peers first.
 pub const PEERS_MAX: usize = 1024;
-/// What may be under way at a peer whatever is known about it.
+/// Lower bound of a peer's in-flight limit, in bytes.
 pub const IN_FLIGHT_MIN: u64 = 1 << 20;
-/// What may be under way at any peer.
+/// Upper bound of a peer's in-flight limit, in bytes.
 pub const IN_FLIGHT_MAX: u64 = 32 << 20;
 /// How long a peer that made no progress is avoided.
 pub const DEMOTED_FOR: Duration = Duration::from_secs(30);
-/// How long a peer's first proven lie keeps it out.
+/// Duration of a peer's first ban.
 pub const BANNED_FOR: Duration = Duration::from_secs(600);
-/// How long any number of lies keeps it out: each doubles the time.
+/// Maximum ban duration. Each strike doubles the duration.
 pub const BANNED_FOR_MAX: Duration = Duration::from_secs(6 * 3600);
-/// A lie is forgiven after this long without another.
+/// A strike expires after this long without another.
 pub const STRIKE_DECAY: Duration = Duration::from_secs(3600);
 
-/// Everything learnt, per peer, within [`PEERS_MAX`].
+/// Statistics for up to [`PEERS_MAX`] peers.
 #[derive(Debug, Default)]
 pub struct PeerTable {
     peers: BTreeMap<NodeId, Peer>,
-    /// Who was used when, as numbers that only grow.
+    /// Peers in LRU order, keyed by an increasing counter.
     uses: BTreeMap<u64, NodeId>,
     next_use: u64,
 }
 
-/// What is known of one peer; for people and metrics.
+/// One peer's statistics, for display and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerSummary {
     /// The peer.
     pub node: NodeId,
-    /// Bytes per second while it was asked for something; 0 when unknown.
+    /// Bytes per second while requests were in flight; 0 when unknown.
     pub goodput: u64,
     /// The shortest time to a first answer.
     pub rtt: Option<Duration>,
-    /// Bytes asked for and not arrived.
+    /// Bytes in flight.
     pub outstanding: u64,
     /// Avoided until then.
     pub demoted_until: Option<Duration>,
-    /// Kept out until then.
+    /// When the ban ends.
     pub banned_until: Option<Duration>,
 }
 
-/// How a peer stands at a moment, for whoever chooses whom to ask.
+/// A snapshot of a peer, for source selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
-    /// Bytes asked of it and not arrived, over all downloads.
+    /// Bytes in flight, over all downloads.
     pub outstanding: u64,
-    /// How much may be under way: twice what fills the way to it and back.
+    /// The in-flight limit in bytes: twice the bandwidth-delay product.
     pub in_flight_max: u64,
-    /// How good it is to ask it next; higher is better.
+    /// Preference for the next request; higher is better.
     pub score: u64,
     /// Bytes per second while asked; 0 when unknown.
     pub goodput: u64,
-    /// Whether it is avoided.
+    /// Whether the peer is demoted.
     pub demoted: bool,
-    /// Whether it is kept out.
+    /// Whether the peer is banned.
     pub banned: bool,
 }
 
@@ -86,7 +86,7 @@ struct Window {
 }
 
 impl PeerTable {
-    /// A table of nobody.
+    /// Creates an empty table.
     pub fn new() -> PeerTable {
         PeerTable::default()
     }
@@ -117,20 +117,20 @@ impl PeerTable {
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
     }
 
-    /// The first answer after a quiet time took this long, or a ping did.
+    /// Records a round-trip sample from a ping or from the first response after an idle period.
     pub fn observe_rtt(&mut self, node: NodeId, rtt: Duration) {
         let peer = self.touch(node);
         peer.rtt = Some(peer.rtt.map_or(rtt, |known| known.min(rtt)));
     }
 
-    /// Avoids the peer for [`DEMOTED_FOR`]; it is asked only for what nobody else has.
+    /// Demotes the peer for [`DEMOTED_FOR`]. It is then used only for data that no other peer has.
     pub fn demote(&mut self, now: Duration, node: NodeId) {
         let peer = self.touch(node);
         peer.demoted_until = Some(now + DEMOTED_FOR);
         peer.goodput /= 2;
     }
 
-    /// Keeps the peer out; returns for how long. Repeated lies keep it out longer.
+    /// Bans the peer and returns the duration, which grows with repeated strikes.
     pub fn ban(&mut self, now: Duration, node: NodeId) -> Duration {
         let peer = self.touch(node);
         peer.strikes = peer.unforgiven(now).saturating_add(1);
@@ -141,18 +141,18 @@ impl PeerTable {
         time
     }
 
-    /// Lies of the peer that are not forgiven yet.
+    /// The peer's unexpired strikes.
     pub fn strikes(&self, now: Duration, node: &NodeId) -> u32 {
         self.peers.get(node).map_or(0, |peer| peer.unforgiven(now))
     }
 
-    /// Until when the peer is kept out, if it is.
+    /// When the peer's ban ends, if it is banned.
     pub fn banned_until(&self, now: Duration, node: &NodeId) -> Option<Duration> {
         let peer = self.peers.get(node)?;
         peer.banned_until.filter(|until| *until > now)
     }
 
-    /// How the peer stands. Unknown peers are taken for decent ones, so that they are tried.
+    /// A snapshot of the peer. Unknown peers get a decent score so that they are tried.
     pub fn standing(&self, now: Duration, node: &NodeId) -> Standing {
         let unknown = Peer::default();
         let peer = self.peers.get(node).unwrap_or(&unknown);
@@ -191,7 +191,7 @@ impl PeerTable {
         peer
     }
 
-    /// Forgets the unbanned peer not used for longest, or the banned one if there are no others.
+    /// Evicts the least recently used peer, preferring unbanned peers.
     fn forget_one(&mut self) {
         let unbanned = |node: &&NodeId| {
             let peer = self.peers.get(*node);
@@ -213,7 +213,7 @@ impl Peer {
         self.strikes.saturating_sub(forgiven)
     }
 
-    /// Goodput over what it owes already, in integers: owing less than a block hardly matters.
+    /// Goodput divided by bytes in flight, scaled so that less than a block hardly matters.
     fn score(&self) -> u64 {
         let goodput = match self.goodput {
             0 => GOODPUT_UNKNOWN,
@@ -228,8 +228,7 @@ impl Peer {
         u64::try_from(bytes).unwrap_or(u64::MAX).min(IN_FLIGHT_MAX)
     }
 
-    /// Turns arrivals into a sample once they span enough time not to be one burst, or once nothing
-    /// more is to come.
+    /// Takes a goodput sample once arrivals span more than a burst or no bytes are in flight.
     fn sample(&mut self, now: Duration) {
         let span = now.saturating_sub(self.window.start);
         let enough = span >= SAMPLE_SPAN.max(2 * self.rtt.unwrap_or_default());
@@ -238,7 +237,7 @@ impl Peer {
         }
         let rate = u128::from(self.window.bytes) * 1_000_000_000 / span.as_nanos();
         let rate = u64::try_from(rate).unwrap_or(u64::MAX).max(1);
-        // Quick to believe in more, so that long fat ways fill within seconds; slow to give up.
+        // Rise quickly, so that long fat pipes fill within seconds, and fall slowly.
         self.goodput = match self.goodput {
             0 => rate,
             known if rate > known => known + (rate - known).div_ceil(2),
@@ -276,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_fat_way_is_filled_within_two_seconds() {
+    fn long_fat_pipe_fills_within_two_seconds() {
         // 1 Gbit/s, 50 ms there and back: 6.25 MB fill it.
         let (rate, rtt, peer) = (125_000_000u64, at(50), node(1));
         let mut table = PeerTable::new();
@@ -329,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_owes_less_or_sends_faster_is_better() {
+    fn idle_and_fast_peers_score_higher() {
         let mut table = PeerTable::new();
         table.requested(at(0), node(1), 8 << 20);
         assert!(score(&table, 2) > score(&table, 1));

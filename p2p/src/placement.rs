@@ -1,7 +1,7 @@
-//! Which nodes: rendezvous hashing.
+//! Node selection by rendezvous hashing.
 //!
-//! Every node that knows the same candidates makes the same choice without a word, and a candidate
-//! that comes or goes moves only what it gains or loses.
+//! Nodes with the same candidates make the same choice without coordination. Adding or removing a
+//! candidate moves only that candidate's keys.
 
 use crate::ids::NodeId;
 
@@ -14,7 +14,7 @@ pub fn choose(key: &[u8], nodes: impl IntoIterator<Item = NodeId>, count: usize)
     ranked
 }
 
-/// All nodes in the order in which they answer for `key`.
+/// All nodes ranked for `key`, best first.
 pub fn rank(key: &[u8], nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
     let mut weighed: Vec<_> = nodes
         .into_iter()
@@ -25,7 +25,7 @@ pub fn rank(key: &[u8], nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> 
     weighed.into_iter().map(|(_, node)| node).collect()
 }
 
-/// How strongly `node` answers for `key`: the highest weight is first in rank.
+/// The weight of `node` for `key`. The highest weight ranks first.
 pub fn weight(key: &[u8], node: &NodeId) -> u64 {
     let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
     hasher.update(node.as_bytes());
@@ -61,7 +61,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_leaver_moves_only_its_own(key: [u8; 8], count in 2u8..20, leaver in 0u8..20) {
+        fn removing_a_node_moves_only_its_keys(key: [u8; 8], count in 2u8..20, leaver in 0u8..20) {
             let all = rank(&key, (0..count).map(node));
             let rest = rank(&key, (0..count).rev().filter(|n| *n != leaver).map(node));
             let kept: Vec<_> = all.into_iter().filter(|n| *n != node(leaver)).collect();

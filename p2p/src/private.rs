@@ -1,43 +1,42 @@
-//! Private caches: told to the whole cluster, understood by their readers.
+//! Private caches: replicated to the whole cluster, readable only with a key.
 //!
-//! Every member keeps and forwards every log, so what a log says of a private cache is sealed with a
-//! key that only its readers have. Sealed is all there is to say of it: how it is set up, its paths
-//! with their hashes, names, references and signatures, its pins, and who holds which of its NARs.
+//! Every member stores and forwards every log, so a private cache's records are sealed with a key
+//! that only its readers have. This covers its configuration, its paths (hashes, names, references,
+//! signatures), its pins and the holders of its NARs.
 //!
-//! **What an outsider sees**, a member without the right to read the cache:
+//! **Outsiders**, members without read access, can see:
 //!
-//! - that there is a cache, by an id that follows from its name *and* a random number: names cannot
-//!   be tried against it;
-//! - which nodes say something of it, when, how often and how long it is; which of these records are
-//!   withdrawn again (a removal names them by their place in the log, which says nothing);
+//! - the cache's id, which is derived from its name *and* a random nonce, so it cannot confirm a
+//!   guessed name;
+//! - the author, time, number and size of its records, and which are removed (a removal reveals
+//!   only log positions);
 //! - which nodes its owner made readers and signers, and when its key changed;
-//! - the patterns in certificates. An invitation that names a cache says its name to everybody: a
-//!   pattern with a `*`, or a name that means nothing, does not.
+//! - the patterns in certificates. An invitation that names a cache reveals the name to all
+//!   members; a `*` pattern or a meaningless name avoids this.
 //!
-//! It sees no name, no store path, no hash of a path, a NAR, a manifest or a chunk, and no public
-//! key. It cannot tell whether something it knows by other ways is in the cache: questions about the
-//! cache are put to readers only, and whoever is asked by somebody else answers as if there were
-//! nothing. NARs and chunks go to whoever may read *some* cache that has the NAR; so what a public
-//! cache has as well is no secret, and knowing a hash opens nothing.
+//! Outsiders see no name, store path or public key, and no hash of a path, NAR, manifest or chunk.
+//! They cannot probe for known content: queries about the cache go only to readers, which answer
+//! "not found" to other nodes. NARs and chunks are served to readers of *any* cache that has the
+//! NAR. Content that is also in a public cache is thus not secret, and knowing a hash grants no
+//! access.
 //!
-//! **What a reader can do** is anything with what it has read. A reader that is shut out keeps what
-//! it has, and opens nothing that is said under the next key: its owner's node, which alone makes
-//! keys, changes the key when it learns that a reader is none any more. Until then, and while the
-//! owner's node is away, records go on under the old key; they reach the former reader only through
-//! a member that breaks the rules, because no other talks to it.
+//! **Readers** can do anything with data they have read. A removed reader keeps that data but
+//! cannot open records sealed with the next key. Only the owner's node makes keys, and it rotates
+//! the key when it sees that a reader lost access. Until then, including while that node is
+//! offline, records use the old key. They reach the former reader only through a misbehaving
+//! member, since no other member talks to it.
 //!
-//! **Keys.** The keys of a cache form a chain that is walked backwards only ([`EpochKey`]): from
-//! the newest everybody computes the older ones, so a reader is given one key whatever was before,
-//! and nobody computes the next. A reader gets it in a [`Grant`] sealed to its node ([`grant_read`]),
-//! together with the record that founded the cache: the cache's id is the hash of that record, and the
-//! record names the key that must have signed the grant, so no other can be passed off.
+//! **Keys.** A cache's keys form a one-way chain ([`EpochKey`]): each key yields all older keys but
+//! not the next, so a reader needs only the newest. It arrives in a [`Grant`] sealed to the reader
+//! ([`grant_read`]), along with the cache's genesis record. The cache id is the hash of that
+//! record, which names the key that must sign the grant, so grants cannot be forged.
 //!
-//! Who may write a private cache may read it: it cannot say what it may not see.
+//! Write access to a private cache implies read access, since writing needs the key.
 //!
-//! **Escrow.** Whoever has the cluster's key can read every cache: it lets in whom it likes, and that
-//! one is given the keys. So what owns a cache, a public one too, is sealed to that key as well
-//! ([`put_into_escrow`]): then the logs are enough to rebuild a cluster of which no node is left, with
-//! the cluster's key and nothing else.
+//! **Escrow.** The holder of the cluster key can already read every cache by admitting a node of
+//! its choice. The owner key of every cache, public or private, is therefore also sealed to the
+//! cluster key ([`put_into_escrow`]). The logs and the cluster key then suffice to rebuild a
+//! cluster that lost all its nodes.
 //!
 //! [`Grant`]: crate::record::Grant
 

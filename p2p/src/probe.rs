@@ -1,11 +1,11 @@
-//! autonat's client, with a bound on what it is told, and patience.
+//! Wraps the autonat client to bound its candidates and delay its probes.
 //!
-//! Every peer says at which address it sees us. libp2p's client tries each such address once and
-//! keeps all of them for ever; a member that says another one each time would fill our memory.
+//! Every peer reports the address at which it sees us. libp2p's client tries each address once and
+//! stores it forever, so a member that keeps reporting new addresses could exhaust memory.
 //!
-//! A connection that closes while a peer is asked over it takes the question with it, and the address
-//! is never tried again. The peer answers by a second connection, and of two that are young one is
-//! closed ([`SURPLUS_AFTER`]): so nobody is asked over a young one.
+//! If a connection closes during a probe, the address is never retried. The peer answers over a
+//! second connection, and one of two young connections is closed ([`SURPLUS_AFTER`]), so probes
+//! must avoid young connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -31,12 +31,12 @@ use crate::dialer::{is_circuit, is_dialable};
 #[derive(Default)]
 pub(crate) struct Probe {
     client: client::Behaviour,
-    /// What it was told of.
+    /// The addresses passed to the client.
     candidates: BTreeSet<Multiaddr>,
-    /// Connections we made over which nothing was heard yet, and until when they are young. What is
-    /// heard first is that the peer can be asked.
+    /// Outbound connections without a handler event yet, and when they stop being young. The first
+    /// event signals that the peer supports probes.
     young: BTreeMap<ConnectionId, Instant>,
-    /// What was heard first over a young connection.
+    /// First events, held back while their connection is young.
     held: BTreeMap<(Instant, ConnectionId), (PeerId, THandlerOutEvent<client::Behaviour>)>,
     timer: Option<Pin<Box<Sleep>>>,
 }
@@ -51,7 +51,7 @@ impl Probe {
         self.candidates.contains(address) || (has_room && self.candidates.insert(address.clone()))
     }
 
-    /// Tells the client what was held long enough.
+    /// Passes due held events to the client.
     fn release(&mut self, cx: &mut Context<'_>) {
         while let Some(next) = self.held.first_entry() {
             let (until, id) = *next.key();
@@ -137,11 +137,10 @@ impl NetworkBehaviour for Probe {
     }
 }
 
-/// For clocks and wires: the peer, too, must find the connection old.
+/// Margin for latency and clock differences: the peer must also consider the connection old.
 const SLACK: Duration = Duration::from_secs(1);
 
-/// Addresses that are tried from one start of the network to the next: an honest node has a few each
-/// time it moves.
+/// Maximum addresses probed per network start. A node normally gains a few each time it moves.
 const CANDIDATES_MAX: usize = 256;
 
 #[cfg(test)]
@@ -149,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_peers_say_is_bounded() {
+    fn candidates_are_bounded() {
         let mut probe = Probe::default();
         let mut tell = |text: String| {
             let addr: Multiaddr = text.parse().unwrap();

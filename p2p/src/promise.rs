@@ -1,18 +1,18 @@
-//! Who is bound to keep a path that is not durable: the rules of one node for one path.
+//! One node's obligation to keep a path that is not durable yet.
 //!
-//! A node that pushed a path is bound to keep it until it is durable, or another node has promised to keep it
-//! in its place. A promise binds like a push. So at any time some node that holds the path is bound to keep it:
+//! A node that pushed or promised a path must keep it until it is durable or another node promises
+//! to keep it. These rules ensure that some holder is always bound:
 //!
 //! - a node marks a path as leaving, *and then* asks another for its promise;
-//! - it lets go once the answer came, if the mark still stands;
-//! - it promises nothing that is leaving itself.
+//! - it releases the path after the promise arrives, if the mark is still set;
+//! - it never promises a path that it has marked as leaving.
 //!
-//! Two nodes cannot let go on each other's account: whoever asked first is leaving when it is asked, and
-//! refuses. Marks are lost in a crash, promises are not: they are written down before they are given.
+//! Two nodes cannot rely on each other: the first to ask is already leaving and refuses. Marks are
+//! lost in a crash, but promises are persisted before they are sent.
 
 use crate::ids::NodeId;
 
-/// What binds a node to a path, besides that it pushed it, and what frees it.
+/// A node's promise and hand-over state for one path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bond {
     is_promised: bool,
@@ -21,14 +21,14 @@ pub struct Bond {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Leaving {
-    /// Somebody is asked for its promise.
+    /// A promise request is in flight.
     Asking,
-    /// This node gave it.
+    /// The given node promised.
     Kept(NodeId),
 }
 
 impl Bond {
-    /// What is left of it after a start: whether this node has promised.
+    /// The state after a restart, which preserves only this node's promise.
     pub fn restored(is_promised: bool) -> Bond {
         Bond {
             is_promised,
@@ -41,12 +41,12 @@ impl Bond {
         self.is_promised
     }
 
-    /// Whether the path is leaving: somebody is asked, or has promised.
+    /// Whether another node's promise was requested or received.
     pub fn is_leaving(&self) -> bool {
         self.leaving.is_some()
     }
 
-    /// Who promised to keep the path in this node's place.
+    /// The node that promised to keep the path instead of this node.
     pub fn keeper(&self) -> Option<NodeId> {
         match self.leaving {
             Some(Leaving::Kept(keeper)) => Some(keeper),
@@ -54,19 +54,19 @@ impl Bond {
         }
     }
 
-    /// Whether this node must keep the path, which it pushed or not. `does_keep` says whether the promise of
-    /// another still counts: it is a member, and says to hold the path.
+    /// Whether this node must keep the path. `is_own` is whether it pushed the path. `does_keep`
+    /// checks that another node's promise still counts: it is a member and announces the path.
     pub fn binds(&self, is_own: bool, does_keep: impl FnOnce(NodeId) -> bool) -> bool {
         (is_own || self.is_promised) && !self.keeper().is_some_and(does_keep)
     }
 
-    /// The path is pushed here: it stays.
+    /// Clears the leaving mark because the path was pushed here.
     pub fn stay(&mut self) {
         self.leaving = None;
     }
 
-    /// Promises, to somebody else, to keep the path; false if it is leaving. The node must hold it, and not
-    /// evict it in between.
+    /// Promises to keep the path, or returns false if it is leaving. The node must hold the path
+    /// and not evict it in between.
     pub fn promise(&mut self) -> bool {
         if self.is_leaving() {
             return false;
@@ -80,7 +80,7 @@ impl Bond {
         self.leaving = Some(Leaving::Asking);
     }
 
-    /// It answered: who promised, if it did. Too late if the mark does not stand any more.
+    /// Records the response, with the promising node if any. Ignored if the mark was cleared.
     pub fn answered(&mut self, keeper: Option<NodeId>) {
         if self.leaving == Some(Leaving::Asking) {
             self.leaving = keeper.map(Leaving::Kept);

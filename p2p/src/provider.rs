@@ -1,18 +1,16 @@
-//! Whom to send what, and in which order: the answering side of the bulk stream.
+//! The serving side of the bulk stream.
 //!
-//! A [`Provider`] is a value: frames of askers, answers of the store and progress of the streams go
-//! in; look-ups, reads and frames to send come out. It holds no bytes of its own but those of
-//! manifests being sent.
+//! A [`Provider`] does no I/O. It takes request frames, store results and stream progress, and
+//! returns lookups, reads and frames to send. It buffers only the manifests being sent.
 //!
-//! - At most [`SLOTS_MAX`] peers are served at a time. Others are told when to ask again rather than
-//!   queued, and a peer that has had its [`TURN_LEN`] makes room when others wait.
-//! - Peers are served in turn, a like number of bytes each; whoever fetches for a client comes
-//!   before whoever replicates.
-//! - Whoever asks what is held of an object is fetching it, and hears who else is: so those who fetch
-//!   the same at the same time meet at its holders and trade. Nothing of it is told to anybody who
-//!   does not ask for that very object, or who must not know of it.
-//! - What is read for a peer and has not left for it is bounded by [`UNSENT_MAX`], what it has not
-//!   yet consumed by the credit it gave.
+//! - At most [`SLOTS_MAX`] peers are served at a time. Others get a retry delay instead of being
+//!   queued. A peer yields its slot after [`TURN_LEN`] if others are waiting.
+//! - Peers are served round-robin, with similar byte counts. Client fetches take priority over
+//!   replication.
+//! - A peer that queries an object is fetching it, and receives the list of other fetchers so that
+//!   they can exchange chunks. The list goes only to authorised peers that query that object.
+//! - Data read but not yet sent to a peer is bounded by [`UNSENT_MAX`]. Unconsumed data is bounded
+//!   by the peer's credit.
 //!
 //! Times are durations since any fixed moment.
 
@@ -39,18 +37,18 @@ pub use event::{Action, Event, Holding, JobId, ProviderStats};
 
 /// The most peers served at a time.
 ///
-/// About as many as a download asks ([`ACTIVE_MAX`](crate::fetch::ACTIVE_MAX)), so that demand fits
-/// supply and a refused peer finds an idle one. With more, a crowd crowds around the nodes that were
-/// first: in the simulated flash crowd of 32 the median is 1.6 of the ideal with 16 slots, 1.3 with
-/// 8, 1.2 with 6.
+/// Close to the number of sources per download ([`ACTIVE_MAX`](crate::fetch::ACTIVE_MAX)), so that
+/// demand matches supply and a refused peer finds an idle source. More slots concentrate load on
+/// the first holders: in a simulated flash crowd of 32, the median is 1.6 times the ideal with 16
+/// slots, 1.3 with 8 and 1.2 with 6.
 pub const SLOTS_MAX: usize = 6;
-/// Of these, how many may be replicating; the rest is kept for clients.
+/// Slots available for replication. The rest are reserved for clients.
 pub const BACKGROUND_SLOTS_MAX: usize = 3;
 /// The most unanswered requests of one peer; more are refused as busy.
 pub const REQUESTS_MAX: usize = 64 + crate::wire::OBJECTS_MAX;
 /// The most objects one peer may watch; more are answered as not found.
 pub const WATCHES_MAX: usize = 256;
-/// Bytes read for one peer that have not left for it, beyond one chunk.
+/// Maximum bytes read but not yet sent to one peer. May be exceeded by one chunk.
 pub const UNSENT_MAX: u64 = 512 << 10;
 /// Bytes after which a peer makes room for others that wait.
 pub const TURN_LEN: u64 = 64 << 20;
@@ -63,13 +61,13 @@ pub const RETRY: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub struct Provider {
     askers: BTreeMap<NodeId, Asker>,
-    /// Whom to serve next, first to last; every peer with requests, once.
+    /// The round-robin queue. Holds each peer with requests once.
     turns: VecDeque<NodeId>,
     lookups: BTreeMap<JobId, Lookup>,
     reads: BTreeMap<JobId, ReadUnderWay>,
     watchers: BTreeMap<Object, BTreeSet<(NodeId, RequestNumber)>>,
     next_job: u64,
-    /// When somebody was last refused a slot.
+    /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
     stats: ProviderStats,
 }
@@ -103,12 +101,12 @@ struct ReadUnderWay {
 }
 
 impl Provider {
-    /// Serves nobody yet.
+    /// Creates an idle provider.
     pub fn new() -> Provider {
         Provider::default()
     }
 
-    /// Takes in what happened; returns what to do, in order.
+    /// Handles an event and returns the actions to run, in order.
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
         match event {
@@ -131,7 +129,7 @@ impl Provider {
         actions
     }
 
-    /// How busy it is.
+    /// Current load and totals.
     pub fn stats(&self) -> ProviderStats {
         ProviderStats {
             slots: self.slots(),
@@ -312,7 +310,7 @@ impl Provider {
         }
     }
 
-    /// Answers as if there were no such thing; nothing is told later either.
+    /// Responds as if the object did not exist, and sends no later updates.
     fn forbidden(&mut self, job: JobId, actions: &mut Vec<Action>) {
         let Some(lookup) = self.take_lookup(job) else {
             return;
@@ -388,7 +386,7 @@ impl Provider {
         let wanted = asker.read_done(req);
         let frame = match (wanted, bytes) {
             (Some(last), Some(bytes)) => {
-                // The store says how long it really was.
+                // Account for the actual length.
                 asker.unsent = (asker.unsent + bytes.len() as u64).saturating_sub(read.len);
                 asker.sent_in_turn += bytes.len() as u64;
                 self.stats.sent += bytes.len() as u64;
@@ -428,7 +426,7 @@ impl Provider {
         });
     }
 
-    /// Reads for whoever is next, until nobody can be sent more.
+    /// Serves peers in turn until all are blocked.
     fn serve(&mut self, now: Duration, actions: &mut Vec<Action>) {
         for priority in [Priority::Client, Priority::Background] {
             let mut blocked = 0;
@@ -501,13 +499,13 @@ impl Provider {
 }
 
 impl Lookup {
-    /// Whether it counts as a request: one that will move bytes.
+    /// Whether the lookup leads to a transfer and so counts as a request.
     fn is_request(&self) -> bool {
         !matches!(self.wanted, Wanted::Have)
     }
 }
 
-/// Says that an object is not held, whether or not the peer may know.
+/// The response for both absent and forbidden objects.
 fn not_found(peer: NodeId, req: RequestNumber, actions: &mut Vec<Action>) {
     let frame = Frame::NotFound { req, chunk: None };
     actions.push(Action::Send { peer, frame });

@@ -1,19 +1,18 @@
-//! How two nodes find out what one of them lacks.
+//! The protocol for finding and fetching missing log segments.
 //!
-//! State is a union of gap-free logs, so the ends of the logs say everything. A node asks another
-//! in three steps, each one request and one response of bounded length:
+//! State is a union of gap-free logs, so the log tips describe it fully. A sync has three steps,
+//! each one request and one response of bounded length:
 //!
 //! 1. [`Ask::Hello`] with a hash of all its log ends. Equal: done. Otherwise the answer has one
 //!    hash for each of 64 buckets of nodes.
 //! 2. [`Ask::Tips`] for the buckets that differ: the ends of the logs in them.
 //! 3. [`Ask::Pull`] of the segments that are missing, as often as needed.
 //!
-//! Nodes at equal ends have equal logs, and should have folded equal states. Now and then they compare
-//! these as well, by [`Ask::Shards`]; what a difference leads to is said in the replica.
+//! Nodes with equal tips have equal logs and should have folded equal states. They occasionally
+//! verify this with [`Ask::Shards`]. The replica handles any mismatch.
 //!
-//! Only the asker learns; a node that is asked hello by one that knows other things asks back.
-//! Log ends include the hash of the last segment, so that two logs of one node are noticed even
-//! when they are of one length.
+//! Data flows only to the requester, so a node that receives a differing hello starts its own sync.
+//! Tips include the hash of the last segment, which detects forks of equal length.
 //!
 //! **Shape**: version, then postcard.
 
@@ -40,9 +39,9 @@ pub const RANGES_MAX: usize = 1024;
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// Is there anything to learn?
+    /// Compares summaries.
     Hello {
-        /// Of everything the asker has folded, see [`Summary`].
+        /// The hash of the requester's log tips, see [`Summary`].
         summary: u64,
         /// Whether the other side may ask back.
         ask_back: bool,
@@ -59,26 +58,26 @@ pub enum Ask {
     },
     /// Digests of the state, [`SHARDS_PER_ASK`] at a time.
     Shards {
-        /// Of all log ends. Where they differ there is nothing to compare.
+        /// The hash of all log tips. States are comparable only if it matches.
         summary: u64,
-        /// What else must be equal, see [`Terms`](crate::directory::Terms).
+        /// Must also match, see [`Terms`](crate::directory::Terms).
         terms: u64,
         /// The first shard, a multiple of [`SHARDS_PER_ASK`].
         first: u8,
     },
 }
 
-/// Shards of which one request asks the digests.
+/// Shard digests per request.
 pub const SHARDS_PER_ASK: u8 = 8;
 
 /// Segments of one log, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// Whose log.
+    /// The log's author.
     pub node: NodeId,
-    /// The first segment wanted. If what counts of the log begins later, the answer begins there.
+    /// The first segment wanted. If the log's live part starts later, the response starts there.
     pub from: u64,
-    /// The last one.
+    /// The last segment wanted.
     pub to: u64,
 }
 
@@ -89,7 +88,7 @@ pub enum Answer {
     Hello {
         /// The number of the last segment the answerer has of the asker's own log.
         yours: u64,
-        /// A hash of each bucket; `None` if there is nothing to learn.
+        /// A hash of each bucket; `None` if the summaries match.
         buckets: Option<Vec<u64>>,
     },
     /// To [`Ask::Tips`].
@@ -107,14 +106,14 @@ pub enum Answer {
     Shards(Option<Vec<u64>>),
 }
 
-/// The end of a log, short.
+/// An abbreviated log tip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TipHint {
-    /// Whose log.
+    /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
     pub seq: u64,
-    /// Beginning of that segment's id: equal numbers with different ones are a fork.
+    /// A prefix of that segment's id. Equal numbers with different ids indicate a fork.
     pub id: [u8; 8],
 }
 
@@ -132,14 +131,14 @@ impl From<&LogTip> for TipHint {
 /// Hashes of all log ends, by bucket and together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Of all buckets.
+    /// The hash over all buckets.
     pub all: u64,
-    /// Of each one.
+    /// The hash of each bucket.
     pub buckets: [u64; BUCKETS],
 }
 
 impl Summary {
-    /// Of these log ends, which must be in ascending order of nodes.
+    /// Summarises `tips`, which must be sorted by node.
     pub fn of(tips: &[LogTip]) -> Summary {
         let mut hashers = vec![blake3::Hasher::new(); BUCKETS];
         for tip in tips {
@@ -158,7 +157,7 @@ impl Summary {
         Summary { all, buckets }
     }
 
-    /// The buckets that `others` says are different, as [`Ask::Tips`] wants them.
+    /// The buckets that differ from `others`, as a mask for [`Ask::Tips`].
     pub fn differing(&self, others: &[u64]) -> u64 {
         let pairs = self.buckets.iter().zip(others).enumerate();
         let differing = pairs.filter(|(_, (mine, other))| mine != other);
@@ -187,7 +186,7 @@ pub fn tips_in(tips: &[LogTip], buckets: u64) -> (Vec<TipHint>, u64) {
     (hints, left)
 }
 
-/// The bucket of the log of `node`, as [`Ask::Tips`] wants it.
+/// The bucket of `node`, as a mask for [`Ask::Tips`].
 pub fn bucket_of(node: &NodeId) -> u64 {
     1 << bucket(node)
 }
@@ -328,16 +327,16 @@ fn versioned(bytes: &[u8]) -> Result<&[u8], MessageError> {
     }
 }
 
-/// Why bytes are no message.
+/// Why a message cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MessageError {
     /// Empty, or longer than its bound.
     #[error("message length out of bounds")]
     Length,
-    /// Of a version this one does not know.
-    #[error("message of version {0}")]
+    /// The version is unsupported.
+    #[error("unsupported message version {0}")]
     Version(u8),
-    /// Not the form of a message.
+    /// The encoding is invalid.
     #[error("message is malformed")]
     Malformed,
 }
@@ -466,7 +465,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(kind in 0u8..5, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn decode_never_panics(kind in 0u8..5, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let bytes = Bytes::from([&[VERSION, kind][..], &bytes].concat());
             let _ = Ask::decode(&bytes);
             let _ = Answer::decode(&bytes);

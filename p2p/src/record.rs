@@ -1,11 +1,10 @@
-//! Records: what nodes say in their logs.
+//! The records that nodes publish in their logs.
 //!
-//! **Shape**: `kind (1 byte) ‖ length (varint) ‖ body`. A body is postcard, except that bytes after
-//! the value are allowed: they are fields of a newer version. A record is kept and forwarded in the
-//! bytes its author wrote; one of an unknown kind, or that cannot be read, is kept all the same and
-//! means nothing here.
+//! **Shape**: `kind (1 byte) ‖ length (varint) ‖ body`. The body is postcard, with trailing bytes
+//! allowed for fields of newer versions. Records are stored and forwarded byte for byte. Unknown or
+//! unreadable records are kept but ignored.
 //!
-//! A record alone proves nothing. Whether it counts is for the [`Directory`] to decide.
+//! A record alone proves nothing. The [`Directory`] decides whether it counts.
 //!
 //! [`Directory`]: crate::directory::Directory
 
@@ -26,22 +25,21 @@ use crate::signed::{Signed, SignedError, Statement};
 mod cache;
 mod path;
 
-/// Longest body of a record, in bytes; with it, its head and a signature a segment stays within
-/// its own bound.
+/// Longest record body, in bytes. Leaves room in a segment for the head and signature.
 pub const RECORD_LEN_MAX: usize = 60 * 1024;
 
-/// One thing a node says.
+/// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A node is a member. Every log begins with its author's own.
+    /// A membership certificate. Every log begins with its author's certificate.
     Member(Signed<Certificate>),
-    /// A member, an invitation or a cache is none any more.
+    /// Revokes a member, an invitation or a cache.
     Revoke(Signed<Revocation>),
-    /// A cache is like this.
+    /// A cache's configuration.
     Cache(Signed<CacheConfig>),
     /// A node may read, or sign for, a cache.
     Grant(Signed<Grant>),
-    /// A cache has this path. An author's newer one replaces its older one of the same path.
+    /// Publishes a path in a cache, replacing the author's earlier record for that path.
     Path(PathRecord),
     /// The author holds these NARs completely.
     Hold(Vec<NarTag>),
@@ -49,25 +47,24 @@ pub enum Record {
     Release(Vec<NarTag>),
     /// Paths that were read.
     Touch(Touch),
-    /// A path is to be kept.
+    /// Pins a path.
     Pin(Pin),
     /// Pins that are withdrawn.
     Unpin(Vec<Dot>),
     /// Paths that are removed: exactly these records, which the author has seen.
     Del(Del),
-    /// A record of a private cache, for those who have its key.
+    /// An encrypted record of a private cache.
     Sealed(SealedRecord),
-    /// A node wrote two logs.
+    /// Proof that a node forked its log.
     Fork(ForkProof),
     /// In a checkpoint: logs its author had folded up to these segments when it wrote it.
     After(Vec<Frontier>),
-    /// The author has left the cluster, and is no member until it shows a certificate again after
-    /// this.
+    /// The author left the cluster and is not a member until it publishes a certificate again.
     Left(Left),
-    /// The cluster's bucket has what these records need, for good: it survives the loss of every node.
-    /// Said by a keeper, which looked, of paths and of what puts caches into escrow.
+    /// A keeper verified that the data of these path or escrow records is in the bucket, and so
+    /// survives the loss of all nodes.
     Durable(Vec<Dot>),
-    /// Tokens of clients that do not count any more.
+    /// Revoked client tokens.
     RevokedTokens(Vec<RevokedToken>),
     /// A record of a newer version, kept as it is.
     Unknown {
@@ -78,9 +75,9 @@ pub enum Record {
     },
 }
 
-/// Names a NAR among few: the first 8 bytes of its hash.
+/// A short NAR id: the first 8 bytes of its hash.
 ///
-/// Two NARs of one tag are possible for who tries; a tag is a hint where to ask, never a proof.
+/// Collisions can be crafted, so a tag is only a hint for finding holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NarTag([u8; 8]);
 
@@ -105,17 +102,17 @@ impl NarTag {
 /// Paths of a cache that were read in one hour.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Touch {
-    /// Whose.
+    /// The cache.
     pub cache: CacheId,
     /// Hours since 1970.
     pub hour: u32,
-    /// Which.
+    /// The paths that were read.
     pub paths: Vec<PathTag>,
 }
 
 /// Names a path among those of its cache: the first 8 bytes of its hash part.
 ///
-/// What is said of one path counts for another of one tag, too: it lives longer than it would, no more.
+/// A touch applies to all paths with the tag. A collision only delays expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PathTag([u8; 8]);
 
@@ -127,34 +124,34 @@ impl PathTag {
     }
 }
 
-/// That tokens do not count any more: one, or all that one subject was given by then.
+/// Revokes one token, or all tokens issued to a subject up to a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokedToken {
-    /// Names the token or the subject, and says neither.
+    /// Identifies the token or subject without revealing it.
     pub mark: [u8; 16],
-    /// Since when.
+    /// The time of revocation.
     pub at: UnixTime,
 }
 
-/// That a member left. Of whom: of the author, and nobody else can be named.
+/// Announces that the record's author left the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Left {
-    /// When, for people. Decides nothing.
+    /// The time of leaving. Informational only.
     pub at: UnixTime,
 }
 
 /// A path to be kept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// Where.
+    /// The cache.
     pub cache: CacheId,
-    /// What people call it.
+    /// The pin's name.
     pub name: String,
-    /// What is kept, with all it refers to.
+    /// The path to keep, with its closure.
     pub path: StorePath,
     /// How many of the newest pins of this name stay.
     pub keep: u32,
-    /// When it was set, for people, and to tell the newest.
+    /// The creation time, used for display and to find the newest pins.
     pub created_at: UnixTime,
 }
 
@@ -163,27 +160,28 @@ pub struct Pin {
 pub struct Del {
     /// The records that are removed.
     pub dots: Vec<Dot>,
-    /// Why.
+    /// The reason.
     pub reason: DelReason,
 }
 
 /// Why paths were removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DelReason {
-    /// Older than the cache keeps, as far as its author knew. Who knows better says the path again.
+    /// Past the retention period, as far as the author knew. A node that knows of a later use
+    /// republishes the path.
     Expired,
-    /// Somebody asked.
+    /// Removed on request.
     Removed,
-    /// Something is wrong with it.
+    /// The path is faulty.
     Quarantine,
 }
 
-/// A record of a private cache. What is inside is known to who has the key of `epoch`.
+/// A record of a private cache, encrypted with the key of `epoch`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedRecord {
     /// The cache whose key opens it.
     pub cache: CacheId,
-    /// Which key.
+    /// The key's epoch.
     pub epoch: u32,
     /// Differs for every record under one key.
     pub nonce: [u8; 24],
@@ -194,23 +192,23 @@ pub struct SealedRecord {
 /// How far a log goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Frontier {
-    /// Whose log.
+    /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
     pub seq: u64,
 }
 
-/// A record in the bytes its author wrote. Not yet looked into.
+/// An undecoded record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RawRecord<'a> {
-    /// What the body is.
+    /// The record's kind.
     pub kind: u8,
     /// At most [`RECORD_LEN_MAX`] bytes.
     pub body: &'a [u8],
 }
 
 impl<'a> RawRecord<'a> {
-    /// Reads a record from the front of `bytes`; what follows it is returned.
+    /// Reads a record from the front of `bytes` and returns it with the remaining bytes.
     ///
     /// **Errors**: [`RecordError::Length`] and [`RecordError::Malformed`].
     pub fn take(bytes: &'a [u8]) -> Result<(RawRecord<'a>, &'a [u8]), RecordError> {
@@ -221,7 +219,7 @@ impl<'a> RawRecord<'a> {
         Ok((RawRecord { kind, body }, rest))
     }
 
-    /// What it says; [`Record::Unknown`] when this version cannot tell.
+    /// Decodes the body. Returns [`Record::Unknown`] if this version cannot read it.
     pub fn read(&self) -> Record {
         read_known(self.kind, self.body).unwrap_or_else(|_| Record::Unknown {
             kind: self.kind,
@@ -250,8 +248,8 @@ impl Record {
 
     /// Reads one record that fills `bytes`.
     ///
-    /// **Errors**: [`RecordError::Length`] and [`RecordError::Malformed`]; a body that cannot be
-    /// read is none, see [`RawRecord::read`].
+    /// **Errors**: [`RecordError::Length`] and [`RecordError::Malformed`]. An unreadable body is
+    /// not an error, see [`RawRecord::read`].
     pub fn decode(bytes: &[u8]) -> Result<Record, RecordError> {
         let (raw, rest) = RawRecord::take(bytes)?;
         if !rest.is_empty() {
@@ -385,13 +383,13 @@ impl Serialize for Bytes<'_> {
     }
 }
 
-/// Why there is no record.
+/// Why a record cannot be encoded or decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RecordError {
     /// Longer than a record may be.
     #[error("record is longer than {RECORD_LEN_MAX} bytes")]
     Length,
-    /// Not the form of a record.
+    /// The encoding is invalid.
     #[error("record is malformed")]
     Malformed,
     /// A signed statement inside cannot be read.
@@ -520,7 +518,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(kind in 0u8..20, body in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn decode_never_panics(kind in 0u8..20, body in proptest::collection::vec(any::<u8>(), 0..300)) {
             let raw = RawRecord { kind, body: &body };
             let record = Record::decode(&raw.encode()).unwrap();
             prop_assert_eq!(record.kind(), kind);

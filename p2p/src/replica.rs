@@ -1,24 +1,22 @@
-//! A node's copy of everybody's logs: writes its own, spreads it, and fetches what it lacks.
+//! A node's copy of all logs. Writes and publishes its own log and fetches missing segments.
 //!
-//! A value without clock, randomness or network: [`Replica::handle`] takes an [`Event`] and says
-//! in [`Action`]s what is to be done. It writes to its [`Log`] itself, for what is folded must
-//! be in the log.
+//! Uses no clock, randomness or network: [`Replica::handle`] takes an [`Event`] and returns
+//! [`Action`]s. It writes to its [`Log`] directly, because every folded segment must be stored.
 //!
-//! Gossip makes it fast and is not relied upon. On connecting, three times a minute with a random
-//! peer, whenever something arrives whose predecessors are missing, and when a peer could not be sent
-//! all gossip, it compares log ends with a peer and fetches the difference ([`crate::reconcile`]).
+//! Gossip only speeds things up. The replica compares log tips with a peer and fetches the
+//! difference ([`crate::reconcile`]) on connect, three times a minute with a random peer, when a
+//! segment arrives before its predecessors, and when gossip to a peer was dropped.
 //!
-//! **The own log.** To write two segments of one number is to be taken for a forger by everybody,
-//! for ever. A node whose disk was set back would do so unknowingly. Therefore it first asks a
-//! peer how far its own log goes, and fetches what it has forgotten; see [`Replica::is_starting`].
+//! **Own log.** Writing two segments with one number is a fork and gets the node quarantined
+//! forever. A node whose disk was rolled back would do this unknowingly, so it first asks a peer
+//! for the tip of its own log and fetches any lost segments; see [`Replica::is_starting`].
 //!
-//! **How much one node may say.** Everybody keeps what a member says, so a member could fill
-//! everybody's disk. Of a log longer than [`Setup::log_len_max`] nothing more is taken until its author
-//! has restated it shorter; this node keeps its own below that. What was taken until then counts.
+//! **Size limit.** Every node stores every log, so one member could fill all disks. Once a log
+//! exceeds [`Setup::log_len_max`], further segments are refused until its author compacts it.
+//! Earlier segments still count. This node keeps its own log below the limit.
 //!
-//! **Damage.** Disks and memory fail. The log is verified now and then, and what is folded is
-//! compared with what others have folded; both are mended from signed segments alone, see
-//! [`Replica::repairs`].
+//! **Corruption.** The log is verified periodically, and the folded state is compared with peers.
+//! Both are repaired from signed segments only, see [`Replica::repairs`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +51,7 @@ mod waiting;
 
 pub use crate::replica::repair::Repairs;
 
-/// A node's copy of everybody's logs.
+/// A node's copy of all logs.
 pub struct Replica<L> {
     me: NodeId,
     identity: Identity,
@@ -66,52 +64,51 @@ pub struct Replica<L> {
     sync: Sync,
     lags: Lags,
     log_len_max: u64,
-    /// Of whom something was refused because the log is too long, and until when they are not asked
-    /// about.
+    /// Authors whose logs hit the size limit, and when to resume fetching them.
     too_long: BTreeMap<NodeId, Millis>,
     repair: Repair,
-    /// Whether this value has written to the own log.
+    /// Whether this instance has written to this node's log.
     has_written: bool,
-    /// Bytes of own segments since the log was last looked through for what is obsolete.
+    /// Bytes written to this node's log since the last scan for obsolete records.
     unexamined_bytes: usize,
-    /// How many of them are worth looking through it again.
+    /// The value of `unexamined_bytes` that triggers the next scan.
     examine_after: usize,
     wake: Option<Millis>,
 }
 
-/// What a replica is made of.
+/// The parameters of a replica.
 pub struct Setup<L> {
-    /// Signs the own log.
+    /// Signs this node's log.
     pub identity: Identity,
     /// The cluster.
     pub genesis: Genesis,
-    /// Of this node: the first record of its log.
+    /// This node's certificate, the first record of its log.
     pub certificate: Signed<Certificate>,
     /// Opens records of private caches.
     pub unseal: Arc<dyn Unseal>,
-    /// What was received so far.
+    /// The stored segments.
     pub log: L,
-    /// Most bytes of one node's log; while it restates itself twice as many.
+    /// Maximum bytes of one node's log. Doubled while a checkpoint is arriving.
     pub log_len_max: u64,
-    /// Of all random choices.
+    /// The seed for all random choices.
     pub seed: u64,
 }
 
-/// What happens to a replica.
+/// An input to a replica.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The node has something to say.
+    /// Records to publish.
     Local(Vec<Record>),
     /// A segment came by gossip.
     Gossip {
-        /// Who forwarded it.
+        /// The forwarding peer.
         from: NodeId,
         /// The message.
         bytes: Bytes,
     },
-    /// A peer asks; to be answered with [`Action::Respond`] of this id.
+    /// A peer's request, answered by an [`Action::Respond`] with this id.
     Request {
-        /// Who asks.
+        /// The requesting peer.
         from: NodeId,
         /// Chosen by the caller.
         id: u64,
@@ -120,86 +117,86 @@ pub enum Event {
     },
     /// A peer answered an [`Action::Request`].
     Response {
-        /// Who answers.
+        /// The responding peer.
         from: NodeId,
-        /// Of the request.
+        /// The request's id.
         id: u64,
-        /// The message; `None` if there will be none.
+        /// The message; `None` if the request failed.
         bytes: Option<Bytes>,
     },
-    /// Segments of any logs that no peer sent: the cluster's bucket has them. They are taken as far as they
-    /// fit; nobody is blamed for the others.
+    /// Segments read from the cluster's bucket. Segments that do not fit are not blamed on any
+    /// peer.
     Found(Vec<Bytes>),
     /// A member is connected.
     PeerUp(NodeId),
-    /// It is not any more.
+    /// A member disconnected.
     PeerDown(NodeId),
-    /// Not all that was gossiped reached this peer.
+    /// Gossip to this peer was dropped.
     Unsent(NodeId),
     /// The time of the last [`Action::Wake`] has come; any other time does no harm.
     Tick,
 }
 
-/// What is to be done.
+/// An output of a replica.
 #[derive(Debug)]
 pub enum Action {
-    /// Gossip this.
+    /// Gossip this message.
     Publish(Bytes),
-    /// Say this to the one who forwarded the message of the last [`Event::Gossip`].
+    /// Report this verdict on the last [`Event::Gossip`].
     Judge(Verdict),
     /// Send this request.
     Request {
-        /// To whom.
+        /// The peer.
         to: NodeId,
-        /// To name the response by.
+        /// Identifies the response.
         id: u64,
         /// At most [`crate::reconcile::ASK_LEN_MAX`].
         bytes: Bytes,
     },
     /// Answer a request.
     Respond {
-        /// Of the request.
+        /// The request's id.
         id: u64,
         /// At most [`crate::reconcile::ANSWER_LEN_MAX`]; empty if there is no answer.
         bytes: Bytes,
     },
-    /// Something may be different now.
+    /// The directory may have changed.
     Changed(Vec<Change>),
-    /// A peer did what an honest one does not.
+    /// A peer violated the protocol.
     Misbehaved {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// For people.
+        /// A human-readable reason.
         why: String,
     },
-    /// Records of [`Event::Local`] that were not taken, because they cannot be written or too
-    /// many wait already.
+    /// Records of [`Event::Local`] that were refused because they cannot be written or the outbox
+    /// is full.
     Rejected(Vec<Record>),
-    /// The log does not do as asked. What could not be written is tried again.
+    /// Log storage failed. Failed writes are retried.
     LogFailed(LogError),
-    /// Send [`Event::Tick`] then. Replaces all earlier ones.
+    /// Send [`Event::Tick`] at this time. Replaces any earlier timer.
     Wake(Millis),
 }
 
-/// What becomes of a gossiped message.
+/// The result of validating a gossip message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Forward it.
+    /// Forward the message.
     Accept,
-    /// Do not forward it.
+    /// Drop the message.
     Ignore,
-    /// Nor trust who sent it.
+    /// Drop the message and penalise the sender.
     Reject,
 }
 
-/// What waits in a replica.
+/// The pending work of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// Bytes of records that are not written yet.
     pub outbox_bytes: usize,
     /// Bytes of segments that came before their predecessors.
     pub waiting_bytes: usize,
-    /// Conversations with peers that this node leads.
+    /// Active sync sessions started by this node.
     pub sessions: usize,
 }
 
@@ -208,30 +205,30 @@ impl Backlog {
     pub const OUTBOX_BYTES_MAX: usize = outbox::WAITING_BYTES_MAX;
     /// Most bytes of segments that wait for others; when they are reached, all are dropped.
     pub const WAITING_BYTES_MAX: usize = waiting::BYTES_MAX;
-    /// Most conversations at a time.
+    /// Maximum concurrent sync sessions.
     pub const SESSIONS_MAX: usize = sync::SESSIONS_MAX;
 }
 
 /// Whether this node may write its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Not yet: peers may know more of it.
+    /// Not yet: peers may have later segments of the log.
     Starting {
-        /// When that was first asked.
+        /// When the wait began.
         since: Option<Millis>,
-        /// How far it is known to go, by what the disk had or peers say.
+        /// The log's highest known segment, from the disk or from peers.
         goes_to: u64,
         /// Whether the disk lost a part.
         damaged: bool,
     },
-    /// Yes.
+    /// The log is writable.
     Running,
-    /// Never again: two logs were written with its key.
+    /// Never again: this node's log was forked.
     Retired,
 }
 
 impl<L: Log> Replica<L> {
-    /// Folds what the log has.
+    /// Creates a replica by folding the stored log.
     ///
     /// **Errors**: the log cannot be read.
     pub fn new(setup: Setup<L>) -> Result<Replica<L>, LogError> {
@@ -273,11 +270,10 @@ impl<L: Log> Replica<L> {
         })
     }
 
-    /// Takes what happened `now` and says what to do.
+    /// Handles an event and returns the actions to run.
     ///
-    /// May block on the log. Each call does a bounded amount of work, except that a checkpoint of
-    /// the own log is written in one go, and that everything is folded anew, at most once an hour,
-    /// where a difference to a peer demands it.
+    /// May block on the log. Work per call is bounded, with two exceptions: writing a checkpoint,
+    /// and a full refold after a mismatch with a peer (at most once an hour).
     pub fn handle(&mut self, now: Millis, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
         match event {
@@ -317,27 +313,27 @@ impl<L: Log> Replica<L> {
         self.log
     }
 
-    /// Whether nothing is written yet because peers may know more of this node's log than it does.
+    /// Whether writes are on hold because peers may have later segments of this node's log.
     ///
-    /// Lasts until one peer was asked, or for three seconds when there is none. A disk that is
-    /// known to have lost a part of the log is not trusted alone however long that takes.
+    /// Lasts until one peer has responded, or for three seconds without peers. There is no timeout
+    /// if the disk is known to have lost part of the log.
     pub fn is_starting(&self) -> bool {
         matches!(self.phase, Phase::Starting { .. })
     }
 
-    /// Whether, at some time since the start, this node had all that a peer had, or as much of it as it
-    /// takes.
+    /// Whether this node has, at some point since the start, fetched all acceptable segments of a
+    /// peer.
     pub fn has_caught_up(&self) -> bool {
         self.sync.has_caught_up()
     }
 
-    /// Whether nothing is written any more because two logs were written with this node's key. It
-    /// needs a new identity.
+    /// Whether writing has stopped because this node's log was forked. The node needs a new
+    /// identity.
     pub fn is_retired(&self) -> bool {
         self.phase == Phase::Retired
     }
 
-    /// Whether something that `node` said was not taken because its log is too long.
+    /// Whether a segment of `node` was refused because its log is too long.
     pub fn is_too_long(&self, node: NodeId) -> bool {
         self.too_long.contains_key(&node)
     }
@@ -347,7 +343,7 @@ impl<L: Log> Replica<L> {
         self.too_long.len()
     }
 
-    /// What waits in it, for metrics.
+    /// Pending work, for metrics.
     pub fn backlog(&self) -> Backlog {
         Backlog {
             outbox_bytes: self.outbox.bytes(),
@@ -356,14 +352,15 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Opens with these keys what could not be opened before, and says what may be different now.
+    /// Switches to new keys, decrypts previously unreadable records and returns the possible
+    /// changes.
     ///
     /// **Errors**: the log cannot be read; the replica must not be used then.
     pub fn set_keys(&mut self, unseal: Arc<dyn Unseal>) -> Result<Vec<Change>, LogError> {
         self.directory.unseal_with(unseal, &mut self.log)
     }
 
-    /// Does what is due.
+    /// Runs all due work.
     fn proceed(&mut self, now: Millis, actions: &mut Vec<Action>) {
         self.settle(now);
         if self.phase == Phase::Running {
@@ -395,14 +392,14 @@ impl<L: Log> Replica<L> {
         self.wake = next;
     }
 
-    /// Begins to write the own log as soon as it is known how far it goes.
+    /// Enables writing once the tip of this node's log is known.
     fn settle(&mut self, now: Millis) {
         if self.directory.is_quarantined(self.me) {
             self.phase = Phase::Retired;
         }
         let last = self.log.range(self.me).map_or(0, |(_, last)| last);
         if self.phase == Phase::Running && last > self.directory.seq(self.me) {
-            // It decayed, and was folded anew: what would be written next has been written.
+            // A refold stopped at a damaged segment, so the next number is already taken.
             self.phase = Phase::Starting {
                 since: None,
                 goes_to: last,
@@ -438,9 +435,9 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// A peer says how far it knows the own log.
+    /// Records a peer's tip for this node's log.
     ///
-    /// As long as nothing was written it is not too late to fetch what was forgotten.
+    /// Lost segments can still be fetched as long as this instance has not written.
     fn hear_of_own_log(&mut self, now: Millis, seq: u64) {
         let is_news = seq > self.directory.seq(self.me);
         match &mut self.phase {
@@ -478,8 +475,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Whether the own log does not become too long by this record. The last eighth is for what
-    /// makes it shorter again, and for what is about the cluster.
+    /// Whether this node's log has room for the record. The last eighth is reserved for removals
+    /// and cluster administration.
     fn has_room_for(&self, record: &Record) -> bool {
         match record {
             Record::Path(_)
@@ -494,7 +491,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Repeats what must not be forgotten and nobody's log says any more.
+    /// Republishes proofs and revocations that no log carries.
     fn say_uncarried(&mut self, now: Millis) {
         if !self.outbox.is_empty() || !self.directory.has_uncarried() {
             return;
@@ -509,7 +506,7 @@ impl<L: Log> Replica<L> {
         let outcome = self.receive(now, from, bytes, actions);
         let verdict = match &outcome {
             Ok(()) => Verdict::Accept,
-            // From somebody who has shown no certificate here yet.
+            // The author's certificate is not known yet.
             Err(Refused::Gap { next: 1 }) => {
                 self.sync.ask_soon(from);
                 Verdict::Ignore
@@ -532,7 +529,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Takes in a segment, and whatever waited for it.
+    /// Folds a segment and any segments that were waiting for it.
     fn receive(
         &mut self,
         now: Millis,
@@ -560,14 +557,14 @@ impl<L: Log> Replica<L> {
         actions: &mut Vec<Action>,
     ) -> Result<(), Refused> {
         let segment = Segment::decode(bytes)?;
-        // Known ones are many, and cost no signature check.
+        // Duplicates are common, so skip their signature check.
         match self.directory.check(&segment, &self.log) {
             Err(refused @ (Refused::Known | Refused::Cluster)) => return Err(refused),
             Ok(()) | Err(_) => segment.verify()?,
         }
         let author = segment.head().node;
         if author == self.me && self.phase == Phase::Running && !self.is_contradiction(&segment) {
-            // Nobody but this node appends to its log once it writes itself.
+            // Once this node is writing, only it may append to its log.
             return Err(Refused::Known);
         }
         if author != self.me && self.exceeds(&segment) {
@@ -593,8 +590,8 @@ impl<L: Log> Replica<L> {
         outcome
     }
 
-    /// Whether the log of a segment's author would become too long by it. A restatement has room of
-    /// its own, for it comes before what it replaces is forgotten.
+    /// Whether the segment would make its log too long. A checkpoint gets extra room, because it
+    /// arrives before the segments it replaces are deleted.
     fn exceeds(&self, segment: &Segment) -> bool {
         let max = match segment.head().kind {
             SegmentKind::Append => self.log_len_max,
@@ -630,7 +627,7 @@ impl<L: Log> Replica<L> {
                 match self.take(&segment, actions) {
                     Ok(()) => progress = true,
                     Err(Refused::Waiting(_)) => self.waiting.add(sender, segment),
-                    // It is fetched again, and judged, if anybody needs it.
+                    // The segment is fetched and checked again if needed.
                     Err(_) => {}
                 }
             }
@@ -638,7 +635,7 @@ impl<L: Log> Replica<L> {
     }
 }
 
-/// Until a log that is too long is asked about again.
+/// Delay before an oversized log is fetched again.
 const TOO_LONG_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// How long to wait for a first peer.

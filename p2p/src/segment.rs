@@ -1,12 +1,12 @@
-//! Segments: what logs are made of.
+//! Log segments.
 //!
 //! A segment is a short signed head and a body of records that the head names by hash. The
 //! signature thereby covers everything, while two heads alone, a few hundred bytes, prove that a
 //! node wrote two different logs ([`ForkProof`]).
 //!
-//! **Shape**: `length of the signed head (u16, big endian) ‖ signed head ‖ body`. The body of an
-//! append is records end to end; that of a checkpoint has before each record the place it had
-//! when it was first said: `seq (varint) ‖ index (varint)`.
+//! **Shape**: `length of the signed head (u16, big endian) ‖ signed head ‖ body`. The body is
+//! concatenated records. In a checkpoint, each is prefixed with its original position: `seq
+//! (varint) ‖ index (varint)`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use crate::ids::{ClusterId, Dot, NodeId};
 use crate::record::{RawRecord, RecordError};
 use crate::signed::{Signed, SignedError, Signer, Statement};
 
-/// Longest encoding of a segment, in bytes. Few are nearly as long: those with one long record.
+/// Longest encoding of a segment, in bytes. Only a segment with one long record comes close.
 pub const SEGMENT_LEN_MAX: usize = 63 * 1024;
 
 /// Most bytes of records in one segment that this version writes.
@@ -30,7 +30,7 @@ pub const PARTS_MAX: u32 = 1 << 16;
 pub struct SegmentId([u8; 32]);
 
 impl SegmentId {
-    /// What the first segment of every log in `cluster` names as its predecessor.
+    /// The predecessor id of the first segment of every log in `cluster`.
     pub fn before_first(cluster: &ClusterId) -> SegmentId {
         SegmentId(*blake3::hash(cluster.as_bytes()).as_bytes())
     }
@@ -48,38 +48,38 @@ impl SegmentId {
     }
 }
 
-/// What a segment says about itself.
+/// A segment's signed header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentHead {
-    /// Of the form of the segment.
+    /// The format version.
     pub version: u8,
-    /// Where the log counts.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Whose log it is.
+    /// The author.
     pub node: NodeId,
     /// Number of the segment, from 1, without gaps.
     pub seq: u64,
     /// The segment before it.
     pub prev: SegmentId,
-    /// Hybrid logical clock, in milliseconds: never less than in the segment before. For people.
+    /// Hybrid logical clock, in milliseconds. Never decreases within a log. Informational.
     pub hlc: u64,
-    /// What the records mean.
+    /// Append or checkpoint.
     pub kind: SegmentKind,
     /// BLAKE3 of the body.
     pub body: [u8; 32],
 }
 
-/// What the records of a segment mean.
+/// How a segment's records are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SegmentKind {
-    /// They are new.
+    /// New records.
     Append,
-    /// They restate, with all other parts of the same checkpoint, whatever is still valid of the
-    /// log before the first part. Nothing else of it counts once the last part is there.
+    /// One part of a restatement of the log's live records. Once all parts are present, they
+    /// replace the log before the first part.
     Checkpoint {
         /// Position of this part, from 0. Parts follow each other without other segments between.
         part: u32,
-        /// How many there are.
+        /// The number of parts.
         parts: u32,
     },
 }
@@ -89,7 +89,7 @@ impl Statement for SegmentHead {
     const LEN_MAX: usize = 448;
 }
 
-/// A segment that has the right form. Whether its author signed it: [`Segment::verify`].
+/// A well-formed segment. [`Segment::verify`] checks its signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
     head: Signed<SegmentHead>,
@@ -98,21 +98,21 @@ pub struct Segment {
     body_at: usize,
 }
 
-/// A record and the place where it was first said.
+/// A record and its original position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Number of the segment. In a checkpoint 0 means: said by the checkpoint itself.
+    /// Number of the segment. 0 for a checkpoint's own records.
     pub seq: u64,
-    /// Position in it.
+    /// Position in the segment.
     pub index: u16,
     /// The record.
     pub record: RawRecord<'a>,
 }
 
-/// Where a segment goes in its author's log.
+/// A segment's position in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Where the log counts.
+    /// The cluster.
     pub cluster: ClusterId,
     /// Number of the segment.
     pub seq: u64,
@@ -125,7 +125,7 @@ pub struct Place {
 impl Segment {
     /// Signs new records, given in wire form, end to end.
     ///
-    /// **Errors**: [`SegmentError::Length`] and [`SegmentError::Record`] when `body` is not a body.
+    /// **Errors**: [`SegmentError::Length`] and [`SegmentError::Record`] if `body` is invalid.
     pub fn append(
         signer: &impl Signer,
         place: Place,
@@ -146,7 +146,7 @@ impl Segment {
         Segment::write(signer, place, SegmentKind::Checkpoint { part, parts }, body)
     }
 
-    /// A record as the body of a checkpoint has it: first said at `seq` and `index`.
+    /// Encodes a record for a checkpoint, with its original `seq` and `index`.
     pub fn restate(seq: u64, index: u16, record: &[u8]) -> Vec<u8> {
         let mut out = postcard::to_stdvec(&(seq, index)).expect("plain data");
         out.extend_from_slice(record);
@@ -213,7 +213,7 @@ impl Segment {
         outcome.map(drop).map_err(|_| SegmentError::Signature)
     }
 
-    /// What it says about itself.
+    /// The header.
     pub fn head(&self) -> &SegmentHead {
         self.head.value()
     }
@@ -223,7 +223,7 @@ impl Segment {
         &self.head
     }
 
-    /// Its name.
+    /// The segment's id.
     pub fn id(&self) -> SegmentId {
         self.id
     }
@@ -280,7 +280,7 @@ fn check_head(head: &SegmentHead) -> Result<(), SegmentError> {
     if head.version != VERSION {
         return Err(SegmentError::Version(head.version));
     }
-    // Indexes keep 32 bits of it.
+    // Indexes store `seq` in 32 bits.
     if head.seq == 0 || head.seq > u64::from(u32::MAX) {
         return Err(SegmentError::Seq(head.seq));
     }
@@ -313,7 +313,7 @@ pub struct ForkProof {
 }
 
 impl ForkProof {
-    /// The proof in two segments of one author, if they are one.
+    /// A fork proof, if the two segments conflict.
     pub fn between(one: &Segment, other: &Segment) -> Option<ForkProof> {
         let mut heads = [one.signed_head(), other.signed_head()];
         heads.sort_by_key(|head| (head.value().seq, SegmentId::of(head)));
@@ -324,7 +324,7 @@ impl ForkProof {
         proof.contradicts().then_some(proof)
     }
 
-    /// Who forked, if the proof holds in `cluster`.
+    /// The node that forked its log, if the proof is valid in `cluster`.
     pub fn culprit(&self, cluster: &ClusterId) -> Option<NodeId> {
         let head = self.first.value();
         let holds = head.cluster == *cluster
@@ -355,7 +355,7 @@ impl Entry<'_> {
     }
 }
 
-/// Why bytes are no segment.
+/// Why a segment is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SegmentError {
     /// Too short or longer than [`SEGMENT_LEN_MAX`].
@@ -364,19 +364,19 @@ pub enum SegmentError {
     /// The head cannot be read.
     #[error("head: {0}")]
     Head(SignedError),
-    /// Of a version this one does not know.
+    /// The version is unsupported.
     #[error("version {0}")]
     Version(u8),
-    /// A number that no segment has.
+    /// The sequence number is out of range.
     #[error("number {0} is out of bounds")]
     Seq(u64),
-    /// A part of a checkpoint that there cannot be.
+    /// The checkpoint's part number or count is invalid.
     #[error("impossible part of a checkpoint")]
     Part,
     /// The body is not the one that the head names.
     #[error("body is not the one that was signed")]
     Body,
-    /// A record in the body has no form.
+    /// A record in the body is malformed.
     #[error("record: {0}")]
     Record(RecordError),
     /// Not signed by the author it names.
@@ -497,7 +497,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
+        fn decode_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
             let _ = Segment::decode(bytes.into());
         }
 

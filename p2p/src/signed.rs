@@ -1,8 +1,8 @@
-//! Signed statements: exact bytes, who said them, and what for.
+//! Signed statements with domain separation.
 //!
-//! A statement is stored and forwarded as the bytes that were signed and never encoded anew, so a
-//! newer version's unknown fields survive the trip. The signature covers a domain that differs for
-//! every kind of statement: one kind can never be passed off as another.
+//! A statement is stored and forwarded as the signed bytes and never re-encoded, so unknown fields
+//! from newer versions survive. The signature covers a domain unique to each kind of statement, so
+//! one kind cannot be passed off as another.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -15,13 +15,13 @@ use crate::ids::NodeId;
 
 /// Something that can be signed.
 pub trait Statement: Serialize + DeserializeOwned {
-    /// What the signature is for, unique to this kind and version.
+    /// The signature domain, unique to this kind and version.
     const DOMAIN: &'static str;
     /// Longest encoding that is read.
     const LEN_MAX: usize;
 }
 
-/// Whoever can sign: a node, a cluster, an invitation, a cache's owner.
+/// A signing key: of a node, a cluster, an invitation or a cache's owner.
 pub trait Signer {
     /// The public key that verifies.
     fn public(&self) -> NodeId;
@@ -31,7 +31,7 @@ pub trait Signer {
 
 /// A statement with its signature, in the bytes that were signed.
 ///
-/// Having one says nothing about who signed it: ask [`Signed::verify`].
+/// The signature is unchecked until [`Signed::verify`] is called.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Signed<T> {
     value: T,
@@ -51,12 +51,12 @@ impl<T: Statement> Signed<T> {
         }
     }
 
-    /// What is stated. Not verified.
+    /// The statement, unverified.
     pub fn value(&self) -> &T {
         &self.value
     }
 
-    /// What is stated, if `signer` signed it.
+    /// The statement, if `signer` signed it.
     ///
     /// **Errors**: [`SignedError::Signature`]. Weak keys verify nothing.
     pub fn verify(&self, signer: &NodeId) -> Result<&T, SignedError> {
@@ -110,14 +110,14 @@ impl<'de, T: Statement> Deserialize<'de> for Signed<T> {
     }
 }
 
-/// What a signature covers: the domain with its length, then the body.
+/// The signed bytes: the length-prefixed domain, then the body.
 fn covered<T: Statement>(body: &[u8]) -> Vec<u8> {
     let domain = T::DOMAIN.as_bytes();
     let len = u8::try_from(domain.len()).expect("domains are short");
     [&[len], domain, body].concat()
 }
 
-/// Why bytes are no signed statement.
+/// Why a signed statement is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SignedError {
     /// Shorter than a signature, or longer than its kind may be.
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn one_kind_is_never_another() {
+    fn domains_separate_statement_kinds() {
         let me = identity();
         let promise = Signed::new(Promise("cake".into()), &me);
         let threat = Signed::<Threat>::decode(&promise.encode()).unwrap();

@@ -1,4 +1,4 @@
-//! Keeps the network's task running: builds the swarm, and builds it anew after a panic.
+//! Builds the swarm, and rebuilds it after a panic.
 //!
 //! A panic may happen in the task itself or in one of the tasks libp2p starts for connections. The
 //! second would leave a connection that is neither alive nor closed, so both end the swarm with all
@@ -31,14 +31,14 @@ use crate::swarm::durable::Durable;
 use crate::swarm::{End, Task};
 use crate::upgrade;
 
-/// How long the network rests after a panic; doubled by every further one, up to the second.
+/// Initial and maximum restart delay. The delay doubles with each panic.
 const REST_FIRST: Duration = Duration::from_millis(100);
 const REST_MAX: Duration = Duration::from_secs(30);
 
-/// Having run that long, a swarm counts as sound: the next rest is a short one again.
+/// The restart delay resets after a swarm has run this long.
 const SOUND_AFTER: Duration = Duration::from_secs(60);
 
-/// Connections of nobody in particular close after it; members' are kept.
+/// Closes idle connections. Members' connections are kept alive.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Between the swarm and the tasks of its connections, in messages each.
@@ -47,7 +47,7 @@ const CONNECTION_BUFFER: usize = 64;
 /// Inbound streams of a connection whose protocol is not yet agreed on.
 const NEGOTIATING_MAX: usize = 64;
 
-/// Starts the supervisor; it ends at [`Command::Shutdown`] and when nobody can send commands.
+/// Starts the supervisor. It ends on [`Command::Shutdown`] or when all handles are dropped.
 pub(crate) fn start(
     options: NetworkOptions,
     gate: Arc<dyn Gate>,
@@ -138,7 +138,7 @@ impl Supervisor {
         end
     }
 
-    /// Rests, and refuses what is asked meanwhile.
+    /// Waits before a restart, refusing commands that need a swarm.
     async fn rest(&mut self, time: Duration) -> ControlFlow<()> {
         let until = Instant::now() + time;
         loop {
@@ -186,7 +186,7 @@ impl Supervisor {
             address: address.clone(),
             source,
         };
-        // All before the first listens: a socket of IPv6 may ask for the port of IPv4 as well.
+        // Check all addresses before listening on any: an IPv6 socket may also claim the IPv4 port.
         for address in &self.durable.options.listen {
             look(address).map_err(|source| refused(address, source))?;
         }
@@ -204,10 +204,10 @@ impl Supervisor {
     }
 }
 
-/// Fails if somebody else listens at an address.
+/// Fails if the address is already in use.
 ///
-/// libp2p shares ports, so that two programs of one user would take turns at the connections. A
-/// socket that does not share tells whether the port is free.
+/// libp2p enables port reuse, so two programs of one user would split the connections between them.
+/// Binding without reuse shows whether the port is free.
 fn look(address: &Multiaddr) -> io::Result<()> {
     let mut parts = address.iter();
     let ip: IpAddr = match parts.next() {

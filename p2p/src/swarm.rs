@@ -1,7 +1,7 @@
-//! The task that owns all connections: turns what libp2p reports into events, and wishes of the
-//! node into calls.
+//! The task that owns all connections. Turns libp2p events into network events, and commands into
+//! libp2p calls.
 //!
-//! Nothing here waits for anybody: no disk, no hashing of more than a message, no full queue.
+//! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue.
 
 pub(crate) mod conduct;
 mod dialing;
@@ -49,12 +49,11 @@ const TICK: Duration = Duration::from_secs(1);
 /// A difference between the two clocks that means the machine slept.
 const SLEPT: Duration = Duration::from_secs(30);
 
-/// Of the addresses a peer says it listens at, how many are looked at.
+/// Maximum listen addresses accepted from a peer.
 const LISTEN_ADDRESSES_MAX: usize = 16;
 
-/// How a swarm came to its end.
+/// Why a swarm ended.
 pub(crate) enum End {
-    /// Because it was asked to.
     Shutdown,
     /// It panicked, or can no longer do its work.
     Broken,
@@ -66,7 +65,7 @@ pub(crate) struct Task<'a> {
     durable: &'a mut Durable,
     peers: Peers,
     listen_addresses: Vec<Multiaddr>,
-    /// What else others can reach.
+    /// Other addresses at which this node is reachable.
     external_addresses: Vec<Multiaddr>,
     reservations: Vec<Reservation>,
     /// Attempts in progress.
@@ -127,7 +126,7 @@ impl<'a> Task<'a> {
                 Some((channel, body)) = self.replies.next() => {
                     if let Some(body) = body {
                         let control = &mut self.swarm.behaviour_mut().control;
-                        // The peer may be gone; then so is its interest.
+                        // Fails only if the peer is gone.
                         let _ = control.send_response(channel, body);
                     }
                 }
@@ -190,7 +189,7 @@ impl<'a> Task<'a> {
                     false => Direction::Inbound,
                 };
                 let address = match &endpoint {
-                    // Of who came through a relay only the relay's address is known.
+                    // For a relayed peer, only the relay's address is known.
                     ConnectedPoint::Listener { local_addr, .. } if endpoint.is_relayed() => {
                         local_addr
                     }
@@ -324,7 +323,7 @@ impl<'a> Task<'a> {
             }
             BehaviourEvent::Relay(event) => self.on_relay(event),
             BehaviourEvent::Punch(event) => self.on_punch(event),
-            // Subscriptions, sent identifications, and what expired: nothing follows from them.
+            // Subscriptions, sent identifications and expiries need no action.
             _ => {}
         }
     }
@@ -362,9 +361,9 @@ impl<'a> Task<'a> {
         if let Some(reply) = attempt.and_then(|attempt| attempt.reply) {
             let _ = reply.send(Ok(node));
         }
-        // Of two nodes that dialed each other at once, one decides which connection stays. To one that
-        // has been there for a while another is made on purpose, to see whether that can be done: it
-        // may need the old one to tell.
+        // After a simultaneous dial, the node with the lower id picks the connection to keep. A
+        // second connection to an established peer is a reachability probe, whose result may need
+        // the first.
         if self.durable.me < node && self.peers.is_fresh(node, now) {
             self.close_all_but_best(node);
         }
@@ -385,7 +384,7 @@ impl<'a> Task<'a> {
             return;
         };
         if self.peers.runs_as(node, &info.protocol_version) {
-            tracing::info!(%node, "peer has started again: it is met anew");
+            tracing::info!(%node, "peer restarted, reconnecting");
             if let Some(peer) = node.peer_id() {
                 // Both sides dial again.
                 let _ = self.swarm.disconnect_peer_id(peer);
@@ -444,10 +443,10 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// What could not be sent since the last heartbeat.
+    /// Reports the gossip dropped since the last heartbeat.
     fn on_gossip_unsent(&mut self, node: NodeId, failed: &FailedMessages) {
         let messages = failed.priority + failed.non_priority;
-        tracing::info!(%node, messages, "gossip dropped: the peer takes it too slowly");
+        tracing::info!(%node, messages, "gossip dropped: the peer is too slow");
         self.durable.counters.gossip_unsent += messages as u64;
         self.durable
             .outbox
@@ -627,7 +626,7 @@ impl<'a> Task<'a> {
     }
 }
 
-/// An address without the name of whoever is there.
+/// Strips the trailing peer id from an address.
 fn bare(address: Multiaddr) -> Multiaddr {
     split(&address).map_or(address, |(_, bare)| bare)
 }

@@ -1,7 +1,7 @@
 //! The transport: TCP or a circuit through a relay, noise, the gate, yamux.
 //!
-//! A relay carries bytes and learns nothing from them; whoever comes over one passes the same gate,
-//! and so does whoever comes through a hole that was punched.
+//! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same
+//! gate.
 //!
 //! The secured upgrade is noise under a name of our own, so that other libp2p programs on the same
 //! network do not even begin a handshake, followed by the gate's two messages inside the encrypted
@@ -39,7 +39,7 @@ use crate::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
 use crate::identity::Identity;
 use crate::ids::NodeId;
 
-/// What the secured upgrade is called.
+/// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";
 
 /// For noise and the gate together.
@@ -48,24 +48,23 @@ const UPGRADE_DEADLINE: Duration = Duration::from_secs(5);
 /// For connecting, negotiating and the upgrade together.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Streams of one connection at a time, of both sides. Whoever opens one more loses the connection.
+/// Concurrent streams per connection, from both sides. Exceeding this closes the connection.
 ///
 /// Peers that keep to the limits of the protocols above use at most 52: 32 control requests, 12
 /// bulk streams, and 8 of gossip, ping and identify. Each may hold 256 KiB in flight.
 const STREAMS_MAX: usize = 64;
 
-/// What the dialer sends when it accepts.
+/// The dialer's acceptance byte.
 const ACCEPTED: u8 = 1;
 
-/// A connection is probed after it was silent for so long, and then this often.
+/// TCP keepalive idle time and interval.
 const PROBE_AFTER: Duration = Duration::from_secs(10);
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
-/// A machine that confirms nothing, or has no room for anything, for so long is lost.
+/// A connection is dropped after this long without acknowledgements or with a full receive window.
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
-/// The transport of a node: whatever comes out of it has passed `gate`. Without `circuits` it knows
-/// no relays.
+/// Builds a node's transport. Every connection passes `gate`. Relays require `circuits`.
 ///
 /// **Errors**: [`noise::Error`] when the identity cannot sign.
 pub(crate) fn transport(
@@ -76,8 +75,8 @@ pub(crate) fn transport(
     with_streams(identity, gate, circuits, STREAMS_MAX)
 }
 
-/// The same with another number of streams: for programs that try what a node does with peers that
-/// keep to no limits.
+/// Builds a transport with a custom stream limit, for testing a node against peers that ignore
+/// limits.
 ///
 /// **Errors**: [`noise::Error`] when the identity cannot sign.
 pub fn with_streams(
@@ -96,7 +95,7 @@ pub fn with_streams(
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
     let tcp = tcp.map(|socket, _| {
         if let Err(error) = notice_loss(&socket.0) {
-            tracing::debug!(%error, "the loss of a connection is noticed late");
+            tracing::debug!(%error, "cannot set TCP keepalive");
         }
         socket
     });
@@ -109,7 +108,7 @@ pub fn with_streams(
         .boxed())
 }
 
-/// Has the system end a connection soon after the other machine is gone without a word.
+/// Makes the OS close a connection soon after the remote machine silently disappears.
 fn notice_loss(socket: &tokio::net::TcpStream) -> io::Result<()> {
     set_socket_keepalive(socket, true)?;
     set_tcp_keepidle(socket, PROBE_AFTER)?;
@@ -254,20 +253,20 @@ where
 /// Why a connection was not upgraded.
 #[derive(Debug, Error)]
 pub(crate) enum UpgradeError {
-    /// Our gate does not want a listener we dialed, or the listener said it does not want us.
+    /// Either side refused an outbound connection.
     #[error("{0}")]
     Refused(Refusal),
-    /// Our gate does not want a dialer; it was told why.
+    /// Our gate refused a dialer and sent the reason.
     #[error("the dialer is not admitted")]
     Denied,
-    /// The dialer did not want us.
+    /// The dialer refused us.
     #[error("the dialer did not accept the answer")]
     NotAccepted,
-    #[error("a message of {0} bytes")]
+    #[error("message of {0} bytes is too long")]
     Length(usize),
     #[error("the remote's key is not an ed25519 one")]
     KeyType,
-    #[error("no end within {} s", UPGRADE_DEADLINE.as_secs())]
+    #[error("handshake not complete within {} s", UPGRADE_DEADLINE.as_secs())]
     Deadline,
     #[error("panic")]
     Panicked,

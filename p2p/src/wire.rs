@@ -26,10 +26,10 @@
 //! | 13 | [`Frame::ManifestQuery`] | asker | object |
 //! | 14 | [`Frame::Manifest`] | answerer | offset `u32`, total `u32`, part |
 //! | 15 | [`Frame::Others`] | answerer | nodes, 32 bytes each |
-//! | 16 | – | asker | cache 16: the next frame asks for what that cache has |
+//! | 16 | – | asker | cache 16: the cache that the next frame refers to |
 //!
-//! An object is a NarHash and a manifest's id, 64 bytes. Its cache goes in front of the frame that asks for
-//! it, where nodes of earlier versions pass over it.
+//! An object is a NarHash and a manifest id, 64 bytes. Its cache is sent in a separate frame before
+//! the request, which older versions skip.
 
 mod credit;
 mod decoder;
@@ -75,14 +75,14 @@ pub const MANIFEST_LEN_MAX: usize = 64 << 20;
 /// An asker's number of one of its requests on one stream.
 pub type RequestNumber = u32;
 
-/// What can be asked for: one NAR, cut and framed in one way, as a cache has it.
+/// The subject of a request: one NAR of a cache, with a specific chunking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object {
     /// The NAR.
     pub nar: NarHash,
-    /// How it is cut.
+    /// The NAR's chunking.
     pub manifest: ManifestId,
-    /// The cache for which it is asked; nodes of earlier versions do not say.
+    /// The cache that the request is for. Older versions omit it.
     pub cache: Option<CacheId>,
 }
 
@@ -102,29 +102,29 @@ pub struct Hello {
 /// Which segments of an object a node holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Have {
-    /// None of it, and none is on its way.
+    /// No segments, and the node is not fetching.
     Nothing,
-    /// All of it.
+    /// All segments.
     Complete,
-    /// Some of it; more will follow.
+    /// Some segments; more will follow.
     Partial(SegmentSet),
 }
 
 /// A run of chunks of one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkRange {
-    /// Index of the first.
+    /// Index of the first chunk.
     pub first: u32,
-    /// How many; not zero, and `first + count` does not overflow.
+    /// Number of chunks. Not zero, and `first + count` does not overflow.
     pub count: u32,
 }
 
-/// Who is waiting for the bytes.
+/// The priority of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Priority {
-    /// A client.
+    /// A client is waiting.
     Client,
-    /// Nobody: replication.
+    /// Replication.
     Background,
 }
 
@@ -135,7 +135,7 @@ pub enum ErrorCode {
     Expired,
     /// The asker may not read the object.
     Forbidden,
-    /// It makes no sense: a range beyond the object.
+    /// The request is invalid, for example a range beyond the object.
     Malformed,
     /// The answerer's own fault; another attempt may succeed.
     Internal,
@@ -148,20 +148,19 @@ pub enum ErrorCode {
 pub enum Frame {
     /// The sender's version and window.
     Hello(Hello),
-    /// Asks what the other side holds of an object, now and from now on: answered by [`Frame::Have`],
-    /// then by deltas until the request is cancelled. Asked again under the same number, it is
-    /// answered again.
+    /// Subscribes to the peer's segments of an object. Answered by [`Frame::Have`], then by deltas
+    /// until cancelled. Repeating it with the same number gets a fresh answer.
     HaveQuery {
         /// Number of the request.
         req: RequestNumber,
-        /// Of what.
+        /// The object.
         object: Object,
     },
-    /// What is held. Replaces whatever was said before.
+    /// Announces the held segments, replacing earlier announcements.
     Have {
         /// Number of the request.
         req: RequestNumber,
-        /// What is held.
+        /// The held segments.
         have: Have,
     },
     /// Segments held in addition.
@@ -171,8 +170,7 @@ pub enum Frame {
         /// At most [`DELTA_MAX`].
         segments: Vec<u32>,
     },
-    /// Nodes that asked the same, and so are fetching the object: they will hold some of it. A hint
-    /// that binds nobody.
+    /// Other nodes that queried the object and so are fetching it. Only a hint.
     Others {
         /// Number of the request.
         req: RequestNumber,
@@ -184,30 +182,30 @@ pub enum Frame {
     Get {
         /// Number of the request.
         req: RequestNumber,
-        /// Of what.
+        /// The object.
         object: Object,
         /// 1 to [`RANGES_MAX`].
         ranges: Vec<ChunkRange>,
-        /// Who waits.
+        /// The request's priority.
         priority: Priority,
-        /// After this long the answer is of no use; whole milliseconds.
+        /// The timeout, in whole milliseconds.
         deadline: Duration,
     },
     /// Asks for small NARs whole. Object `i` is answered under number `req + i` by its manifest and
     /// all its chunks, or by [`Frame::NotFound`]; one missing object leaves the others alone.
     GetMany {
-        /// Number of the first.
+        /// The request number of the first object.
         req: RequestNumber,
         /// 1 to [`OBJECTS_MAX`], all of one cache.
         objects: Vec<Object>,
     },
-    /// One chunk, as its stored zstd frame. Worth nothing until verified.
+    /// One chunk, as its stored zstd frame. Untrusted until verified.
     Data {
         /// Number of the request.
         req: RequestNumber,
         /// Index of the chunk.
         chunk: u32,
-        /// Whether the request is answered completely with it.
+        /// Whether this chunk completes the request.
         last: bool,
         /// The frame.
         bytes: Bytes,
@@ -219,7 +217,7 @@ pub enum Frame {
         /// When to ask again; whole milliseconds.
         retry: Duration,
     },
-    /// Not held, whatever was said before.
+    /// The data is not held, despite any earlier announcement.
     NotFound {
         /// Number of the request.
         req: RequestNumber,
@@ -235,26 +233,26 @@ pub enum Frame {
     Error {
         /// Number of the request.
         req: RequestNumber,
-        /// Why.
+        /// The reason.
         code: ErrorCode,
     },
-    /// So many more bytes of [`Frame::Data`] may be sent.
+    /// Allows more bytes of [`Frame::Data`] to be sent.
     Credit {
-        /// How many.
+        /// The additional bytes.
         bytes: u32,
     },
     /// Asks for an encoded manifest.
     ManifestQuery {
         /// Number of the request.
         req: RequestNumber,
-        /// Of what.
+        /// The object.
         object: Object,
     },
     /// A part of an encoded manifest. Parts come in order.
     Manifest {
         /// Number of the request.
         req: RequestNumber,
-        /// Where the part begins.
+        /// The part's byte offset.
         offset: u32,
         /// Bytes of the whole, at most [`MANIFEST_LEN_MAX`].
         total: u32,
@@ -263,7 +261,7 @@ pub enum Frame {
     },
 }
 
-/// Why bytes are no frames. The stream is of no further use.
+/// A frame decoding error. The stream is unusable afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum WireError {
     /// A payload longer than its type allows.
@@ -274,7 +272,7 @@ pub enum WireError {
         /// Bytes it claims.
         len: u32,
     },
-    /// A payload that does not hold what its type says.
+    /// A payload that is invalid for its type.
     #[error("malformed frame of type {kind}")]
     Malformed {
         /// Type of the frame.

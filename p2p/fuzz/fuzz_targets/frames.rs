@@ -1,5 +1,5 @@
-//! Any bytes are frames of a bulk stream that are written as they were read, or an error that lasts,
-//! however they are split. Their number chooses the split.
+//! Any input, however it is split, decodes to bulk frames that round-trip or to a permanent error.
+//! The input length chooses the split.
 //!
 //! In `p2p/`: `cargo +nightly fuzz run frames`.
 

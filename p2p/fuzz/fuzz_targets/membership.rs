@@ -1,6 +1,5 @@
-//! Any bytes are a ticket, a certificate, a message of the handshake and so on that are written as
-//! they were read, or an error. And no bytes let a stranger in: the gate admits what the cluster
-//! signed and nothing else.
+//! Tickets, certificates and handshake messages either round-trip or fail to decode. No input makes
+//! the gate admit a node that the cluster has not certified.
 //!
 //! In `p2p/`: `cargo +nightly fuzz run membership`.
 
@@ -49,7 +48,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 fn admits_nobody(view: &GateView, stranger: NodeId, hello: &Hello) {
-    // A ticket's table has the last word on this one; here it is empty.
+    // `Redeem` is decided by the ticket table, which is empty here.
     let judged = judge_hello(view, NOW, stranger, hello);
     assert!(
         matches!(judged, Err(_) | Ok(Judgement::Redeem { .. })),
@@ -63,7 +62,7 @@ fn signed<T: Statement + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
     }
 }
 
-/// What an issuer knows whose key the fuzzer has not.
+/// The view of an issuer whose key the fuzzer does not have.
 fn view() -> GateView {
     let identity = Identity::from_seed([1; 32]);
     let key = ClusterKey::from_seed([2; 32]);

@@ -1,7 +1,7 @@
-//! Whatever frames two peers send, a provider answers within its bounds and stays of use: no frame
-//! makes it panic, and nothing is read that was not asked for.
+//! For any frames from two peers, a provider stays within its limits, does not panic and reads only
+//! requested chunks.
 //!
-//! The first byte of each piece says whose frame it is, and whether what waits is done before.
+//! The first byte of each piece selects the sender and whether pending actions run.
 //!
 //! In `p2p/`: `cargo +nightly fuzz run provider`.
 
@@ -37,7 +37,7 @@ fuzz_target!(|input: &[u8]| {
     desk.work(input.len());
 });
 
-/// A provider and what it waits for.
+/// A provider and its pending actions.
 struct Desk {
     provider: Provider,
     layout: Arc<Layout>,
@@ -77,7 +77,7 @@ impl Desk {
         self.step(seconds, Event::Sent { peer, bytes });
     }
 
-    /// Does everything that waits.
+    /// Runs all pending actions.
     fn work(&mut self, seconds: usize) {
         for _ in 0..WORK_MAX {
             let Some(action) = self.waiting.pop() else {
@@ -99,7 +99,7 @@ impl Desk {
         }
     }
 
-    /// Half of all objects are there.
+    /// Half of all objects exist.
     fn holding(&self, object: &Object) -> Option<Holding> {
         let manifest = Bytes::from_static(&[1; 3000]);
         let is_there = object.nar.as_bytes()[0] % 2 == 0;
@@ -113,7 +113,7 @@ impl Desk {
 
 const CHUNKS: usize = 40;
 const CHUNK_LEN: u32 = 1000;
-/// Long enough for the longest frames of an asker.
+/// Fits the longest frame of a requester.
 const PIECE_LEN: usize = 700;
-/// Each look-up and read leads to others; a provider asks for no more than it was asked for.
+/// Bounds the chain of lookups and reads. A provider does no more work than was requested.
 const WORK_MAX: usize = 100_000;

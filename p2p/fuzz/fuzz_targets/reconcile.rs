@@ -1,4 +1,4 @@
-//! Any bytes are a question and an answer about logs within their bounds, or an error.
+//! Any input decodes to a log sync request or response within the limits, or to an error.
 //!
 //! In `p2p/`: `cargo +nightly fuzz run reconcile`.
 
@@ -25,11 +25,19 @@ fuzz_target!(|bytes: &[u8]| {
             }
             Answer::Tips { .. } => {}
             Answer::Segments(segments) => {
-                assert!(segments.iter().all(|segment| segment.len() <= SEGMENT_LEN_MAX));
+                assert!(
+                    segments
+                        .iter()
+                        .all(|segment| segment.len() <= SEGMENT_LEN_MAX)
+                );
             }
             Answer::Shards(digests) => {
                 let whole = usize::from(SHARDS_PER_ASK);
-                assert!(digests.as_ref().is_none_or(|digests| digests.len() == whole));
+                assert!(
+                    digests
+                        .as_ref()
+                        .is_none_or(|digests| digests.len() == whole)
+                );
             }
         }
         assert_eq!(Answer::decode(&answer.encode()), Ok(answer));

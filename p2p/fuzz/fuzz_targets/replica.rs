@@ -1,8 +1,8 @@
-//! No conversation with a malicious member makes a replica panic, loop, or believe what nobody
-//! signed: whatever comes by gossip, as a question or as an answer.
+//! No gossip, request or response from a malicious member makes a replica panic, loop or accept
+//! unsigned data.
 //!
-//! The input is cut into messages: a byte that says of what kind, two for the length, the bytes. Time
-//! goes on between them, so that answers find a question.
+//! The input is split into messages: a kind byte, two length bytes, the payload. Time advances
+//! between messages so that responses find a pending request.
 //!
 //! In `p2p/`: `cargo +nightly fuzz run replica`.
 
@@ -39,7 +39,7 @@ fuzz_target!(|input: &[u8]| {
         rest = after;
     }
     world.step(TICK, Bytes::new());
-    // A cache takes a signature of its owner, and a second member one of the cluster.
+    // A cache needs its owner's signature, and another member needs the cluster's.
     let directory = world.replica.directory();
     assert!(directory.caches().is_empty());
     assert!(directory.members().count() <= 2);
@@ -50,14 +50,14 @@ fn head(bytes: &[u8]) -> Option<(u8, usize, &[u8])> {
     Some((*kind, usize::from(u16::from_be_bytes([*high, *low])), rest))
 }
 
-/// A replica and the one member it knows, who is the fuzzer.
+/// A replica and its only peer, played by the fuzzer.
 struct World {
     replica: Replica<MemoryLog>,
     now: Millis,
     villain: Identity,
-    /// Of the villain's log: it can go on with it.
+    /// The tip of the villain's log.
     tip: (u64, SegmentId),
-    /// Questions that wait, by number.
+    /// Pending requests by id.
     asked: BTreeMap<u64, NodeId>,
 }
 
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    /// Goes on with the villain's own log, properly signed, with this body.
+    /// Appends a validly signed segment with `body` to the villain's log.
     fn say(&mut self, body: &[u8]) {
         let place = Place {
             cluster: self.replica.directory().cluster(),
@@ -150,5 +150,5 @@ impl World {
 }
 
 const TICK: u8 = 5;
-/// Short, so that it is reached.
+/// Small enough for the fuzzer to reach.
 const LOG_LEN_MAX: u64 = 1 << 16;

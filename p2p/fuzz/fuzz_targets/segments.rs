@@ -1,6 +1,5 @@
-//! Any bytes are a segment in the form it is forwarded in, or an error; so is each record in it, and
-//! any bytes as a record. What has a valid form and a bent head is put right first, so that the
-//! records are reached: the hash of the body is the last thing a fuzzer guesses.
+//! Segments and records either round-trip or fail to decode. The input is also wrapped in a valid
+//! head to reach the record decoder, since a fuzzer cannot guess the body hash.
 //!
 //! In `p2p/`: `cargo +nightly fuzz run segments`.
 
@@ -47,7 +46,7 @@ fn look_at(segment: &Segment) {
     }
 }
 
-/// What is written of a record is read as the same record.
+/// Asserts that a record round-trips.
 fn same_again(record: &Record) {
     if let Ok(encoded) = record.encode() {
         assert_eq!(Record::decode(&encoded).as_ref(), Ok(record));

@@ -1,7 +1,7 @@
 //! Opens and accepts bulk streams on the connections of the swarm.
 //!
-//! An inbound stream travels to the node as an event like any other, so none is lost on the way
-//! there; one beyond its peer's share is reset where it arrives.
+//! Inbound streams reach the node as ordinary events, so they are never lost. A stream over the
+//! peer's limit is reset on arrival.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{Debug, Formatter, Result as FmtResult};
@@ -28,28 +28,26 @@ use crate::ids::NodeId;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/bulk/1");
 
-/// Who waits for a stream to be open.
+/// Returns the opened stream to the caller.
 type Opener = oneshot::Sender<Result<BulkStream, OpenError>>;
 
-/// What happened to bulk streams.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A peer opened one.
+    /// A peer opened a stream.
     Opened(BulkStream),
-    /// A peer wanted more of them than it may have; this one was reset.
+    /// A peer exceeded its stream limit, and the stream was reset.
     Surplus(NodeId),
 }
 
-/// The part of the swarm that knows bulk streams.
 #[derive(Default)]
 pub(crate) struct Behaviour {
-    /// Open connections that no relay carries, in the order in which they were made.
+    /// Open direct connections, oldest first.
     connections: BTreeMap<NodeId, Vec<ConnectionId>>,
     events: VecDeque<ToSwarm<Event, Open>>,
 }
 
 impl Behaviour {
-    /// Opens a stream to `node`, on the newest direct connection to it, and tells `opener`.
+    /// Opens a stream on the newest direct connection to `node` and sends the result to `opener`.
     pub(crate) fn open(&mut self, node: NodeId, opener: Opener) {
         let newest = self.connections.get(&node).and_then(|ids| ids.last());
         let (Some(id), Some(peer_id)) = (newest, node.peer_id()) else {
@@ -64,8 +62,8 @@ impl Behaviour {
     }
 }
 
-/// For a connection to `peer`. Where a relay carries it no stream is let in: its few bytes are for
-/// other things.
+/// Creates a connection handler. Relayed connections accept no bulk streams, to save their byte
+/// budget.
 fn handler(peer: PeerId, address: &Multiaddr) -> Result<Handler, ConnectionDenied> {
     let node = NodeId::from_peer_id(&peer).ok_or_else(|| ConnectionDenied::new(NoNode))?;
     let inbound = match is_circuit(address) {
@@ -141,9 +139,9 @@ impl NetworkBehaviour for Behaviour {
     }
 }
 
-/// A peer whose key is not a node's. The transport lets none through.
+/// The peer's key is not a node key. The transport already rejects these peers.
 #[derive(Debug, thiserror::Error)]
-#[error("the peer's key is not a node's")]
+#[error("the peer's key is not a node key")]
 struct NoNode;
 
 /// Asks a connection for a stream.
@@ -155,12 +153,12 @@ impl Debug for Open {
     }
 }
 
-/// The bulk streams of one connection. Keeps the connection open: only members get one.
+/// The bulk streams of one connection. Keeps the connection alive, since only members can connect.
 pub(crate) struct Handler {
     node: NodeId,
     outbound: Arc<Semaphore>,
     inbound: Arc<Semaphore>,
-    /// At most one event for each stream that the muxer has let in, or that we asked for.
+    /// At most one event per accepted or requested stream.
     events: VecDeque<ConnectionHandlerEvent<ReadyUpgrade<StreamProtocol>, Pending, Event>>,
 }
 

@@ -1,32 +1,32 @@
-//! What records need of condemned packs, as long as nothing else will do.
+//! Claims of records on condemned packs, which hold unless a replacement is found.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::PackId;
 
-/// What saves condemned packs, and what would make that unnecessary.
+/// The claims that save condemned packs, and their alternatives.
 ///
-/// **Memory**: 4 bytes for each pack of each alternative. What is saved anyway takes none.
+/// **Memory**: 4 bytes per pack of each alternative. Settled claims take no memory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Claims {
-    /// Condemned packs that records need that have no alternative.
+    /// Condemned packs needed by records without an alternative.
     saved: BTreeSet<PackId>,
     open: Vec<Claim>,
     /// The packs that `open` names, by their numbers.
     packs: BTreeMap<u32, PackId>,
 }
 
-/// What one record needs of condemned packs. Packs go by numbers.
+/// One record's claim on condemned packs. Packs are identified by number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Claim {
     /// The condemned packs that its references name.
     pub(super) needs: Vec<u32>,
-    /// Its references that name none. Any of them will do that is whole.
+    /// Its references without condemned packs. One whole reference is enough.
     pub(super) alternatives: Vec<Vec<u32>>,
 }
 
 impl Claims {
-    /// What these say, if packs have such numbers.
+    /// `pack` maps pack numbers to ids.
     pub(super) fn new(open: Vec<Claim>, pack: impl Fn(u32) -> PackId) -> Claims {
         let packs = open.iter().flat_map(Claim::packs);
         let packs = packs.map(|number| (number, pack(number))).collect();
@@ -38,7 +38,7 @@ impl Claims {
         claims.settle()
     }
 
-    /// What nothing makes unnecessary any more.
+    /// The packs that are definitely saved.
     pub(super) fn saved(&self) -> &BTreeSet<PackId> {
         &self.saved
     }
@@ -61,7 +61,7 @@ impl Claims {
         self.settle()
     }
 
-    /// Saves what has no alternative, and forgets what nothing depends on any more.
+    /// Saves the packs of claims without an alternative, and drops settled claims.
     fn settle(mut self) -> Claims {
         for claim in &self.open {
             if claim.alternatives.is_empty() {

@@ -1,4 +1,4 @@
-//! Which packs go, which stay, and why.
+//! Decides which packs to delete.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -11,15 +11,15 @@ use crate::collector::references::{Life, Need, References};
 use crate::ids::Dot;
 use crate::membership::time::UnixTime;
 
-/// What is known of every pack of the bucket, and what follows.
+/// The state and fate of every pack in the bucket.
 ///
-/// A plan saves work and waste; whether it is right decides nothing about safety.
+/// A plan is an optimisation. Safety does not depend on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// All packs, ascending, and what becomes of each.
+    /// All packs with their fates, ascending.
     pub packs: Vec<(Listed, Fate)>,
-    /// Living records, ascending, that have no reference of which all packs are there. They are not in the
-    /// bucket, or not yet; of one that was called durable something is lost.
+    /// Live records without a complete reference, ascending. They are not in the bucket yet or, if
+    /// they were declared durable, have lost data.
     pub broken: Vec<Dot>,
     /// Reasons to collect nothing.
     pub stops: Vec<Stop>,
@@ -27,41 +27,41 @@ pub struct Plan {
     pub totals: Totals,
 }
 
-/// What a plan follows from.
+/// The input of a plan.
 #[derive(Clone, Copy, Debug)]
 pub struct PlanInput<'a> {
     /// The packs of the bucket, by a listing that began after the journals were read.
     pub listed: &'a [Listed],
-    /// What all journals say.
+    /// The references from all journals.
     pub references: &'a References,
     /// Keys of objects among the journals that could not be read as entries.
     pub damaged: &'a [String],
-    /// Packs of which something is known to be damaged. Records that need them have lost something.
+    /// Packs known to be damaged. Records that need them have lost data.
     pub spoilt: &'a [PackId],
-    /// What other keepers condemn: a record does not make do with these packs instead of others. They go all
-    /// the same, for nobody knows whether whoever condemned them ever comes back.
+    /// Packs condemned by other keepers. They cannot serve as replacements. They are still eligible
+    /// for deletion, since their keeper may never return.
     pub condemned: &'a [PackId],
-    /// Packs that the operator said may go, however many go with them.
+    /// Packs that the operator exempted from the share limit.
     pub allowed: &'a [PackId],
     /// The time by the server's clock, and by this machine's.
     pub now: Clocks,
-    /// When not to go on.
+    /// Safety limits.
     pub limits: Limits,
 }
 
-/// The time by two clocks.
+/// The current time on two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clocks {
-    /// By the server's, which dates objects.
+    /// The server's clock, which dates objects.
     pub server: UnixTime,
-    /// By this machine's, which dates what people do.
+    /// This machine's clock, which dates user actions.
     pub own: UnixTime,
 }
 
 /// A pack, as a listing shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Its name.
+    /// The pack's id.
     pub pack: PackId,
     /// Bytes of the object.
     pub len: u64,
@@ -69,13 +69,13 @@ pub struct Listed {
     pub modified: UnixTime,
 }
 
-/// When not to go on, and how long to wait.
+/// Safety limits and delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The most of the bucket's packs that may go at once, in percent; 100 when the operator said so. A pack
-    /// does not count that is [replaced](Fate::Replaced): what needs it was seen to be in others.
+    /// Maximum percentage of packs deleted at once; 100 if the operator overrides it.
+    /// [Replaced](Fate::Replaced) packs do not count, since their data was seen in other packs.
     pub share_max_percent: u8,
-    /// How old a pack must be that no journal ever named. It may be that one is about to.
+    /// Minimum age for deleting a pack that no journal references. A reference may be in flight.
     pub unnamed_age: Duration,
     /// How far the two clocks may be apart.
     pub clocks_apart_max: Duration,
@@ -91,21 +91,21 @@ impl Default for Limits {
     }
 }
 
-/// What becomes of a pack.
+/// The decision for a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It stays.
+    /// Keep.
     Stays(Blocked),
-    /// It goes: every record that needed it is dead.
+    /// Delete: every record that needed the pack is dead.
     Dead,
-    /// It goes: every record that needs it and is not dead has another reference that is whole.
+    /// Delete: every record that needs the pack is dead or has another whole reference.
     Replaced,
-    /// It goes: no journal ever named it, and it is old.
+    /// Delete: the pack is old and no journal ever referenced it.
     Unnamed,
 }
 
 impl Fate {
-    /// Whether the pack goes.
+    /// Whether the pack should be deleted.
     pub fn goes(self) -> bool {
         matches!(self, Fate::Dead | Fate::Replaced | Fate::Unnamed)
     }
@@ -114,44 +114,44 @@ impl Fate {
 /// Why a pack stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blocked {
-    /// Records that live need it.
+    /// Live records need the pack.
     Live {
-        /// The bytes that they need of it. What several need counts several times, so it is this at most.
+        /// Upper bound on the needed bytes. Shared bytes count once per record.
         len_max: u64,
-        /// Whether other records need it, too, which linger or are not known.
+        /// Whether lingering or unknown records also need the pack.
         mixed: bool,
     },
-    /// Records need it that are gone, but not for long enough.
+    /// Recently removed records need the pack.
     Lingering,
-    /// Records need it of which is not known whether they live.
+    /// Records of unknown state need the pack.
     Unknown,
-    /// Nothing ever named it, and it is too young for that to mean something.
+    /// The pack was never referenced but is too new to delete.
     Young,
 }
 
-/// Why a pack is worth being written anew.
+/// Why a pack is worth rewriting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repack {
-    /// Less than half of it is needed.
+    /// Less than half of the pack is needed.
     Sparse,
-    /// It is small.
+    /// The pack is small.
     Small,
 }
 
 /// Why nothing is collected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Stop {
-    /// More would go than is plausible.
-    #[error("{going} of {packs} packs would go, more than {max_percent} %")]
+    /// Implausibly many packs would be deleted.
+    #[error("{going} of {packs} packs would be deleted, more than {max_percent} %")]
     TooMany {
-        /// Packs that would go, and that nobody allowed to go.
+        /// Packs that would be deleted without the operator's approval.
         going: usize,
         /// Packs of the bucket.
         packs: usize,
-        /// The most that may, in percent.
+        /// The limit, in percent.
         max_percent: u8,
     },
-    /// An object among the journals cannot be read: what it refers to is not known.
+    /// A journal object is unreadable, so its references are unknown.
     #[error("object {key} among the journals cannot be read")]
     Damaged {
         /// Its key.
@@ -160,13 +160,13 @@ pub enum Stop {
     /// The server's clock and this machine's are too far apart: one of them is wrong.
     #[error("the bucket's clock and this machine's are {} s apart", apart.as_secs())]
     Clocks {
-        /// How far.
+        /// The difference.
         apart: Duration,
     },
-    /// Something is lost already, so there is a mistake somewhere.
+    /// Data is already lost, which indicates a fault.
     #[error("packs of {records} durable records are missing in the bucket, or damaged")]
     Lost {
-        /// Durable records of which packs are not there, or damaged.
+        /// Durable records with missing or damaged packs.
         records: usize,
     },
 }
@@ -178,14 +178,14 @@ pub struct Totals {
     pub packs: usize,
     /// Their bytes.
     pub bytes: u64,
-    /// Packs that go.
+    /// Packs to delete.
     pub going: usize,
     /// Their bytes.
     pub freed: u64,
 }
 
 impl Plan {
-    /// Plans. Whether a record lives is asked once for each that a journal names.
+    /// Builds a plan. Calls `life` once per referenced record.
     pub fn new(input: PlanInput<'_>, life: impl FnMut(&Dot) -> Life) -> Plan {
         let mut listed = input.listed.to_vec();
         listed.sort_unstable_by_key(|listed| listed.pack);
@@ -213,14 +213,14 @@ impl Plan {
         }
     }
 
-    /// The packs that go once nothing stops it, ascending.
+    /// The packs to delete, ignoring stops, ascending.
     pub fn would_go(&self) -> impl Iterator<Item = PackId> {
         let going = self.packs.iter().filter(|(_, fate)| fate.goes());
         going.map(|(listed, _)| listed.pack)
     }
 
-    /// The packs that are worth being written anew, ascending. All that needs them is known to live, and has
-    /// no better reference.
+    /// The packs worth rewriting, ascending. All records that need them are known to be live and
+    /// have no better reference.
     pub fn repack(&self) -> impl Iterator<Item = (PackId, Repack)> {
         self.packs.iter().filter_map(|(listed, fate)| {
             let Fate::Stays(Blocked::Live {
@@ -236,10 +236,10 @@ impl Plan {
 }
 
 impl Repack {
-    /// Whether a pack is, of which `live_len` bytes are needed at most.
+    /// The reason to rewrite a pack with at most `live_len` needed bytes, if any.
     fn of(listed: &Listed, live_len: u64) -> Option<Repack> {
         match () {
-            // The frame of one that holds little else would be taken for waste, again and again.
+            // Exclude the framing, or a tiny pack would be rewritten forever.
             () if live_len.saturating_mul(2) < listed.len.saturating_sub(FRAME_LEN) => {
                 Some(Repack::Sparse)
             }
@@ -249,7 +249,7 @@ impl Repack {
     }
 }
 
-/// What is needed of one pack.
+/// Usage of one pack.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     live_len: u64,
@@ -257,15 +257,15 @@ struct Tally {
     is_live: bool,
     is_lingering: bool,
     is_unknown: bool,
-    /// Whether a record that is not dead named it and does without.
+    /// Whether a record that is not dead references the pack but can do without it.
     is_replaced: bool,
 }
 
-/// What is needed of all packs, in the order of the listing.
+/// Usage of all packs, in listing order.
 struct Tallies {
     packs: Vec<Tally>,
     broken: Vec<Dot>,
-    /// How many of these are durable.
+    /// The number of durable records in `broken`.
     lost: usize,
 }
 
@@ -315,7 +315,7 @@ impl Tallies {
         Tallies { packs, ..tallies }
     }
 
-    /// Of packs of which nothing is known but which of them journals name.
+    /// Tallies with only `is_named` set.
     fn named(listed: &[Listed], places: &[Option<usize>]) -> Tallies {
         let mut packs = vec![Tally::default(); listed.len()];
         for place in places.iter().flatten() {
@@ -328,7 +328,7 @@ impl Tallies {
         }
     }
 
-    /// Counts what one record needs by several references; of each pack once.
+    /// Adds the needs of one record's references, counting each pack once.
     fn count(&mut self, needs: &mut [Need], places: &[Option<usize>], life: Life) {
         needs.sort_unstable_by_key(|need| (need.pack, need.len));
         for same in needs.chunk_by(|one, next| one.pack == next.pack) {
@@ -352,22 +352,21 @@ impl Tallies {
     }
 }
 
-/// Which reference a record keeps that has several.
+/// Chooses the reference to keep for a record that has several.
 ///
-/// It keeps one, of which no pack goes then: so two packs are never both replaced on account of each other.
-/// Which one does not depend on who asks or in which order journals were read, so keepers that see the
-/// same choose the same.
+/// All packs of the chosen reference are kept, so two packs never replace each other. The choice is
+/// independent of the keeper and of the order in which journals were read.
 struct Choice<'a> {
     listed: &'a [Listed],
     places: &'a [Option<usize>],
     /// Packs that are spoilt or condemned.
     unreliable: HashSet<PackId>,
-    /// What is needed if all references count.
+    /// Usage counting all references.
     tallies: &'a [Tally],
 }
 
 impl Choice<'_> {
-    /// What is needed of each pack if no record needs more than what it keeps.
+    /// Usage of each pack, counting only the kept references.
     fn packs(&self, references: &References, lives: &[Life]) -> Vec<Tally> {
         let mut kept = Tallies::named(self.listed, self.places);
         let mut lives = lives.iter();
@@ -391,15 +390,15 @@ impl Choice<'_> {
         kept.packs
     }
 
-    /// The whole reference that is worth most: with the fewest bytes in packs that are worth being written
-    /// anew, or else with the newest pack, as what was written last was meant to replace the rest.
+    /// The best whole reference: the fewest bytes in packs worth rewriting, then the newest pack,
+    /// since the last write was meant to replace earlier writes.
     fn whole<'a>(&self, all: &[&'a [Need]]) -> Option<&'a [Need]> {
         let is_reliable = |need: &Need| {
             let listed = self.listed(need);
             listed.is_some_and(|listed| !self.unreliable.contains(&listed.pack))
         };
         let whole = all.iter().copied().filter(|needs| {
-            // One without packs would say that the record needs nothing.
+            // An empty reference would imply that the record needs no packs.
             !needs.is_empty() && needs.iter().all(is_reliable)
         });
         whole.min_by_key(|needs| {
@@ -411,7 +410,7 @@ impl Choice<'_> {
         })
     }
 
-    /// Bytes in packs that are worth being written anew.
+    /// Bytes in packs that are worth rewriting.
     fn wasteful_len(&self, needs: &[Need]) -> u64 {
         let len = |need: &Need| {
             let place = self.places[need.pack as usize]?;
@@ -458,7 +457,7 @@ fn fate(listed: &Listed, tally: &Tally, input: &PlanInput<'_>) -> Fate {
     }
 }
 
-/// Bytes of a pack that are none of its contents, at most, where these are few.
+/// Upper bound on the framing bytes of a pack with few entries.
 const FRAME_LEN: u64 = 4096;
 
 fn totals(packs: &[(Listed, Fate)]) -> Totals {

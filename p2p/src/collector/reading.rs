@@ -1,4 +1,4 @@
-//! The condemnations that count, read one after the other.
+//! Reads the current condemnations of all keepers, one object at a time.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -8,16 +8,14 @@ use crate::collector::writer::Unreadable;
 use crate::ids::NodeId;
 use crate::journal::{CONDEMNATIONS, Condemnations, newest_condemnations, read_condemnations_key};
 
-/// Which packs are condemned, as far as it is known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Reading {
-    /// There is more to be read.
     Next(Unread),
-    /// All was read, and of the packs in question it names these.
+    /// All objects were read. Holds the queried packs that they list.
     Done(BTreeSet<PackId>),
 }
 
-/// Condemnations that are to be read.
+/// Condemnations left to read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Unread {
     next: (NodeId, String),
@@ -60,12 +58,12 @@ impl Reading {
 }
 
 impl Unread {
-    /// Whose condemnations are to be read, and under which key.
+    /// The keeper and key of the next object to read.
     pub(super) fn next(&self) -> (&NodeId, &str) {
         (&self.next.0, &self.next.1)
     }
 
-    /// They say this, and `packs` are in question.
+    /// Records which of `packs` the object lists, and advances.
     pub(super) fn read(
         mut self,
         condemnations: &Condemnations,

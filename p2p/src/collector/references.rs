@@ -1,4 +1,4 @@
-//! What journals say of which records need which packs.
+//! The packs that each record needs, according to the journals.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -9,8 +9,8 @@ use crate::collector::claims::{Claim, Claims};
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
 
-/// All references of all journals. None is ever withdrawn: one counts as long as its record lives. Each names
-/// all packs that its record needs, so of several to one record any will do.
+/// The references of all journals. A reference is never withdrawn and counts while its record is
+/// live. It names all packs that the record needs, so any one reference is enough.
 ///
 /// **Memory**: 16 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
@@ -29,12 +29,12 @@ struct Row {
     node: u16,
     index: u16,
     seq: u32,
-    /// Of its packs, in `needs`.
+    /// Index of its first pack in `needs`.
     first: u32,
     count: u32,
 }
 
-/// Tells records apart: the number of the node, and the rest of the dot.
+/// A dot, with the node replaced by its number.
 type RecordKey = (u16, u32, u16);
 
 impl Row {
@@ -48,45 +48,45 @@ impl Row {
 pub(super) struct Need {
     /// Number of the pack.
     pub(super) pack: u32,
-    /// The bytes it needs of it.
+    /// Bytes needed from the pack.
     pub(super) len: u32,
 }
 
-/// Whether a record lives.
+/// The liveness of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Life {
-    /// It lives, and a keeper called it durable.
+    /// Live, and declared durable by a keeper.
     Durable,
-    /// It lives.
+    /// Live.
     Live,
-    /// It was removed, or replaced, so lately that somebody may still be reading.
+    /// Removed or replaced so recently that a read may still be in flight.
     Lingering,
-    /// It is not known here whether it lives: its log is not folded so far, or it is sealed for others.
+    /// Unknown: its log is not folded that far, or it is sealed and this node has no key.
     Unknown,
-    /// Its author's log is folded beyond it, and it was removed, replaced, or does not count.
+    /// Removed, replaced or invalid, and its author's log is folded past it.
     Dead,
 }
 
 impl Life {
-    /// Whether it is certain that nobody needs what the record needs.
+    /// Whether the record's data is certainly no longer needed.
     pub fn is_over(self) -> bool {
         self == Life::Dead
     }
 }
 
-/// More nodes, packs or references than can be numbered. Nothing may be collected by what was taken in.
+/// Too many nodes, packs or references to number. The partial set must not be used for collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("more references than can be kept in memory")]
 pub struct ReferencesFull;
 
 impl References {
-    /// Adds what an entry of a journal says. Whose it is does not matter: it can keep packs, or say where else
-    /// a record's content is; whoever would lie about that can write to the bucket, and so delete from it.
+    /// Adds a reference from a journal entry. The author is not checked: anyone who can forge a
+    /// reference can write to the bucket, and could delete from it directly.
     ///
     /// **Errors**: [`ReferencesFull`].
     pub fn add(&mut self, reference: &Reference) -> Result<(), ReferencesFull> {
         let Dot { node, seq, index } = reference.dot;
-        // No segment has a number beyond that, so no record has that dot; its packs were named all the same.
+        // No record has a sequence number this large, but the packs still count as referenced.
         let Ok(seq) = u32::try_from(seq) else {
             let mut packs = reference.packs.iter();
             return packs.try_for_each(|(pack, _)| self.number(*pack).map(|_| ()));
@@ -114,13 +114,13 @@ impl References {
         self.rows.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no references.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// What records that live, or may live, need of what a keeper condemned, and by which references that
-    /// do not need anything it condemned or doomed they could do without.
+    /// The condemned packs that possibly live records need, and these records' alternative
+    /// references, which use no pack in `sets`.
     pub(super) fn claims(
         &self,
         sets: &Condemnations,
@@ -149,7 +149,7 @@ impl References {
                 .filter(is_condemned)
                 .map(|need| need.pack)
                 .collect();
-            // One without packs would say that the record needs nothing.
+            // An empty reference would imply that the record needs no packs.
             let is_free = |needs: &&[Need]| {
                 let mut packs = needs.iter().map(|need| need.pack);
                 !needs.is_empty()
@@ -167,9 +167,9 @@ impl References {
         Claims::new(open, |number| self.packs[number as usize])
     }
 
-    /// The records, dead or alive, that need one of these packs. Whoever called them durable must not be
-    /// believed any more once the packs are doomed: a record that was removed can come back, when the word
-    /// of who removed it does not count any more.
+    /// The records, dead or live, that need any of `packs`. Once the packs are doomed, their
+    /// durability claims must not be trusted: a removed record reappears if its remover loses
+    /// authority.
     pub fn records_of(&self, packs: &BTreeSet<PackId>) -> BTreeSet<Dot> {
         let numbers = self.numbers(packs);
         let needs_one = |row: &&Row| {
@@ -195,12 +195,12 @@ impl References {
         }
     }
 
-    /// The packs that are named, by their numbers.
+    /// The referenced packs, indexed by number.
     pub(super) fn packs(&self) -> &[PackId] {
         &self.packs
     }
 
-    /// The numbers of those that are named.
+    /// The numbers of the referenced packs among `packs`.
     fn numbers(&self, packs: &BTreeSet<PackId>) -> HashSet<u32> {
         let numbers = packs.iter().filter_map(|pack| self.pack_numbers.get(pack));
         numbers.copied().collect()

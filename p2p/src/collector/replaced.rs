@@ -1,4 +1,4 @@
-//! What a collector does before it lets a pack go that a record needs, on account of another reference.
+//! The checks before a collector deletes a pack that another reference replaces.
 
 use std::collections::BTreeSet;
 
@@ -10,27 +10,27 @@ use crate::collector::{Collector, doom};
 use crate::ids::NodeId;
 use crate::journal::Condemnations;
 
-/// All keys of condemnations are to be listed.
+/// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ListCondemnations {
     found: Found,
 }
 
-/// Condemnations are to be read.
+/// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadCondemnations {
     found: Found,
     unread: Unread,
 }
 
-/// Packs are to be looked for that would do instead of condemned ones.
+/// The next step is checking that the replacement packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SeekPacks {
     found: Found,
     packs: BTreeSet<PackId>,
 }
 
-/// What the journals said of what the version before condemns.
+/// The claims found in the journals on the packs that `version` condemns.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Found {
     pub(super) version: u64,
@@ -39,7 +39,7 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// Goes on to what could do instead, unless nothing depends on it.
+    /// Goes on to check the alternatives, if there are any.
     pub(super) fn compare(self) -> Collector {
         match self.claims.alternatives().is_empty() {
             true => self.doom(),
@@ -64,7 +64,7 @@ impl Found {
         }
     }
 
-    /// What is not known may condemn all that would do instead.
+    /// Drops all alternatives, since an unreadable object may condemn any of them.
     fn without_alternatives(mut self) -> Collector {
         let all = self.claims.alternatives();
         self.claims = self.claims.without(&all);
@@ -77,8 +77,9 @@ impl Found {
 }
 
 impl ListCondemnations {
-    /// Goes on with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), of a listing that
-    /// began after the journals were read. Where one cannot be understood, what has a reference is saved.
+    /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a
+    /// listing started after the journals were read. An unrecognised key saves all referenced
+    /// packs.
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Collector {
         match Reading::listed(keys) {
             Ok(reading) => self.found.read(reading),
@@ -88,31 +89,33 @@ impl ListCondemnations {
 }
 
 impl ReadCondemnations {
-    /// Whose condemnations are to be read, and under which key. This keeper's own are among them.
+    /// The keeper and key of the next object to read. Includes this keeper's own.
     pub fn next(&self) -> (&NodeId, &str) {
         self.unread.next()
     }
 
-    /// They say this.
+    /// Continues with the object's content.
     pub fn read(self, condemnations: &Condemnations) -> Collector {
         let packs = self.found.claims.alternatives();
         let reading = self.unread.read(condemnations, packs.into_iter());
         self.found.read(reading)
     }
 
-    /// They are damaged, or gone as a newer version has taken their place. What has a reference is saved.
+    /// Saves all referenced packs, because the object is damaged or was replaced by a newer
+    /// version.
     pub fn unreadable(self) -> Collector {
         self.found.without_alternatives()
     }
 }
 
 impl SeekPacks {
-    /// The packs of which is asked whether they are there.
+    /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
     }
 
-    /// Goes on with those that are, by looks that all began after the condemnations were read.
+    /// Continues with the packs that exist. All checks must start after the condemnations were
+    /// read.
     pub fn sought(mut self, there: &BTreeSet<PackId>) -> Collector {
         let gone: BTreeSet<PackId> = self.packs.difference(there).copied().collect();
         self.found.claims = self.found.claims.without(&gone);

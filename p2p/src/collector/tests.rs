@@ -26,7 +26,7 @@ fn keeper(seed: u8) -> NodeId {
     Identity::from_seed([seed; 32]).node_id()
 }
 
-/// What is to be written next, and what follows once it is.
+/// The next version to write, and the state after writing it.
 #[track_caller]
 fn written(collector: Collector) -> (u64, Condemnations, Collector) {
     let Collector::Write(write) = collector else {
@@ -67,7 +67,7 @@ fn a_collection_condemns_looks_dooms_deletes_and_forgets() {
 }
 
 #[test]
-fn what_is_all_referred_to_is_named_no_more() {
+fn referenced_packs_are_no_longer_condemned() {
     let (_, _, collector) = written(Collector::resume(1, [&sets([1], [])]));
     let Collector::Look(look) = collector else {
         panic!("{collector:?}");
@@ -91,7 +91,7 @@ fn said_by(all: &[Reference]) -> References {
     references
 }
 
-/// Only the first record does.
+/// Only the first record may be live.
 fn one_lives(dot: &Dot) -> Life {
     match dot.seq {
         1 => Life::Unknown,
@@ -99,8 +99,7 @@ fn one_lives(dot: &Dot) -> Life {
     }
 }
 
-/// Of what is condemned, if journals and other keepers say that, and these packs are there: what is
-/// doomed, and how many keys were listed and read and packs sought.
+/// Runs a collector. Returns the doomed packs and the numbers of listings, reads and checked packs.
 fn released(
     own: &Condemnations,
     said: &[Reference],
@@ -139,7 +138,7 @@ fn released(
 }
 
 #[test]
-fn a_record_saves_nothing_that_has_another_reference_that_is_whole() {
+fn record_with_another_whole_reference_saves_no_packs() {
     let own = sets([1, 2], [3]);
     let two = [reference(1, [1, 5]), reference(1, [6, 7])];
     let all = packs([1, 2, 3, 5, 6, 7, 8]);
@@ -148,22 +147,22 @@ fn a_record_saves_nothing_that_has_another_reference_that_is_whole() {
     };
     let saved = packs([2, 3]);
     let gone = packs([1, 2, 3]);
-    // Without another reference nothing is asked.
+    // Without a second reference, there are no requests.
     assert_eq!(check(&two[..1], &[], &all), (saved.clone(), [0, 0, 0]));
     assert_eq!(check(&two, &[], &all), (gone.clone(), [1, 0, 2]));
     assert_eq!(
         check(&two, &[sets([8], [5])], &all),
         (gone.clone(), [1, 1, 2])
     );
-    // Another keeper condemns a pack of it.
+    // Another keeper condemns a pack of the second reference.
     for other in [sets([7], []), sets([], [6])] {
         let others = [sets([8], []), other];
         assert_eq!(check(&two, &others, &all), (saved.clone(), [1, 2, 0]));
     }
-    // A pack of it is not there.
+    // A pack of the second reference is missing.
     let without = packs([1, 2, 3, 5, 6, 8]);
     assert_eq!(check(&two, &[], &without), (saved.clone(), [1, 0, 2]));
-    // This keeper condemns it, or has doomed it, or it says nothing.
+    // The second reference is empty, or this keeper condemned or doomed one of its packs.
     for other in [reference(1, [2, 6]), reference(1, [3, 6]), reference(1, [])] {
         let doomed = match other.packs.contains(&(pack(2), 10)) {
             true => packs([3]),
@@ -174,10 +173,10 @@ fn a_record_saves_nothing_that_has_another_reference_that_is_whole() {
             (doomed, [0, 0, 0])
         );
     }
-    // It is another record's.
+    // The second reference belongs to another record.
     let of_dead = [two[0].clone(), reference(2, [6, 7])];
     assert_eq!(check(&of_dead, &[], &all), (saved.clone(), [0, 0, 0]));
-    // One of several will do.
+    // One whole reference is enough.
     let three = [reference(1, [1]), reference(1, [6]), reference(1, [7])];
     let others = [sets([6], [])];
     assert_eq!(check(&three, &others, &all), (gone, [1, 1, 1]));
@@ -185,7 +184,7 @@ fn a_record_saves_nothing_that_has_another_reference_that_is_whole() {
 }
 
 #[test]
-fn nothing_goes_for_another_beside_what_cannot_be_understood() {
+fn unreadable_condemnations_prevent_replacement() {
     let (_, _, collector) = written(Collector::resume(1, [&sets([1, 2], [])]));
     let Collector::Look(look) = collector else {
         panic!("{collector:?}");
@@ -205,7 +204,7 @@ fn nothing_goes_for_another_beside_what_cannot_be_understood() {
 }
 
 #[test]
-fn a_start_goes_on_with_what_the_highest_version_says() {
+fn resume_continues_from_the_highest_version() {
     let condemned = sets([1], []);
     let doomed = sets([], [1, 2]);
     let nothing = sets([], []);
@@ -215,7 +214,7 @@ fn a_start_goes_on_with_what_the_highest_version_says() {
         (vec![&condemned], Some(sets([1], []))),
         (vec![&doomed], Some(sets([], [1, 2]))),
         (vec![&doomed, &nothing], Some(sets([], [1, 2]))),
-        // One of them came late, so neither was acted upon.
+        // One version arrived late, so neither was acted on.
         (vec![&doomed, &condemned], Some(sets([1], [2]))),
     ] {
         let collector = Collector::resume(4, found.clone());
@@ -229,7 +228,7 @@ fn a_start_goes_on_with_what_the_highest_version_says() {
 }
 
 #[test]
-fn what_is_doomed_is_said_twice_before_it_is_deleted() {
+fn resume_writes_doomed_packs_twice_before_deleting() {
     let (one, first, collector) = written(Collector::resume(4, [&sets([], [1])]));
     let (two, second, collector) = written(collector);
     assert_eq!((one, first), (5, sets([], [1])));
@@ -284,7 +283,7 @@ fn reference<const N: usize>(seq: u64, packs: [u8; N]) -> Reference {
 }
 
 #[test]
-fn a_record_is_durable_whose_packs_nobody_condemned_and_that_are_there() {
+fn record_is_durable_if_its_packs_exist_uncondemned() {
     let references = vec![
         reference(1, [1, 2]),
         reference(2, [2, 3]),
@@ -340,7 +339,7 @@ fn a_record_is_durable_whose_packs_nobody_condemned_and_that_are_there() {
 }
 
 #[test]
-fn nothing_is_durable_beside_what_cannot_be_understood() {
+fn unreadable_condemnations_block_durability() {
     for odd in ["gc/other", "gc/v2/x-1", "gc/v2/0000000000000001-00000001"] {
         let Writer::Refer(refer) = Writer::new(vec![reference(1, [1])]) else {
             panic!("references come first");

@@ -1,4 +1,4 @@
-//! What a keeper does to call paths durable, once it knows which packs hold them.
+//! The steps to declare paths durable, once their packs are known.
 
 use std::collections::BTreeSet;
 
@@ -9,45 +9,45 @@ use crate::collector::reading::{Reading, Unread};
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
 
-/// A keeper that makes paths durable, between two requests.
+/// The state, between two requests, of a keeper that makes paths durable.
 ///
-/// When a request fails it is dropped, and the paths begin again, with packs chosen anew. The references
-/// stay in the journal; they name packs that may go, which hurts nobody as long as no record is called
-/// durable on their account.
+/// After a failed request, drop the writer and start over, choosing packs again. Its references
+/// stay in the journal and may name packs that get deleted. That is harmless, since no record was
+/// declared durable through them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Writer {
-    /// References are to be written.
+    /// Write the references.
     Refer(Refer),
-    /// All keys of condemnations are to be listed.
+    /// List all condemnation keys.
     List(List),
-    /// Condemnations are to be read.
+    /// Read the condemnations.
     Read(Read),
-    /// Packs are to be looked for.
+    /// Check that the packs exist.
     Seek(Seek),
-    /// It is known which records are durable.
+    /// Finished.
     Done(Done),
 }
 
-/// References are to be written.
+/// The next step is writing the references.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Refer {
     references: Vec<Reference>,
 }
 
-/// All keys of condemnations are to be listed.
+/// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct List {
     references: Vec<Reference>,
 }
 
-/// Condemnations are to be read.
+/// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Read {
     references: Vec<Reference>,
     unread: Unread,
 }
 
-/// Packs are to be looked for.
+/// The next step is checking that the packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Seek {
     references: Vec<Reference>,
@@ -55,36 +55,35 @@ pub struct Seek {
     condemned: BTreeSet<PackId>,
 }
 
-/// It is known which records are durable.
+/// The result of a writer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Done {
-    /// The records that are.
+    /// The durable records.
     pub durable: Vec<Dot>,
-    /// Packs that nothing is to rely on: they are condemned, or gone. Records that refer to them need
-    /// others.
+    /// Condemned or missing packs. Records that refer to them need other packs.
     pub unreliable: BTreeSet<PackId>,
 }
 
-/// There is something among condemnations that cannot be understood: maybe of a newer version. Nothing
-/// can be called durable as long as it is there.
+/// An unrecognised object among the condemnations, possibly from a newer version. No record can be
+/// declared durable while it exists.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("object {0} is among condemnations and is none")]
+#[error("object {0} is not a valid condemnation list")]
 pub struct Unreadable(pub String);
 
 impl Writer {
-    /// Begins with the packs that records need. New packs among them were written: the bucket said so.
+    /// Starts with the records' references. The bucket must have acknowledged all new packs.
     pub fn new(references: Vec<Reference>) -> Writer {
         Writer::Refer(Refer { references })
     }
 }
 
 impl Refer {
-    /// What is to be written into the journal.
+    /// The references to write to the journal.
     pub fn references(&self) -> &[Reference] {
         &self.references
     }
 
-    /// The bucket said that it has them all.
+    /// Advances after the bucket acknowledged all references.
     pub fn written(self) -> Writer {
         Writer::List(List {
             references: self.references,
@@ -93,8 +92,8 @@ impl Refer {
 }
 
 impl List {
-    /// Goes on with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), of a listing that
-    /// began after the references were written.
+    /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a
+    /// listing started after the references were written.
     ///
     /// **Errors**: [`Unreadable`].
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Result<Writer, Unreadable> {
@@ -103,12 +102,13 @@ impl List {
 }
 
 impl Read {
-    /// Whose condemnations are to be read, and under which key.
+    /// The keeper and key of the next object to read.
     pub fn next(&self) -> (&NodeId, &str) {
         self.unread.next()
     }
 
-    /// They say this. If they are gone, a newer version has taken their place: drop the writer.
+    /// Continues with the object's content. If it is missing, a newer version replaced it: drop the
+    /// writer.
     pub fn read(self, condemnations: &Condemnations) -> Writer {
         let reading = self.unread.read(condemnations, packs(&self.references));
         read(self.references, reading)
@@ -129,12 +129,13 @@ fn read(references: Vec<Reference>, reading: Reading) -> Writer {
 }
 
 impl Seek {
-    /// The packs of which is asked whether they are there.
+    /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
     }
 
-    /// Goes on with those that are, by looks that all began after the condemnations were read.
+    /// Continues with the packs that exist. All checks must start after the condemnations were
+    /// read.
     pub fn sought(self, there: &BTreeSet<PackId>) -> Writer {
         let mut unreliable = self.condemned;
         unreliable.extend(self.packs.difference(there));

@@ -17,7 +17,7 @@ fn dialer() -> (Dialer, Instant) {
     (Dialer::new(node(0), 7), Instant::now())
 }
 
-/// Lets everything that is due within `time` fail; how many attempts that made.
+/// Fails every dial that is due within `time`. Returns their number.
 fn fail_for(dialer: &mut Dialer, start: Instant, time: Duration) -> usize {
     let mut count = 0;
     while let Some(wake) = dialer.next_wake().filter(|wake| *wake <= start + time) {
@@ -55,7 +55,7 @@ fn pauses_grow_and_are_bounded() {
 }
 
 #[test]
-fn a_refusal_is_not_asked_again_within_half_a_minute() {
+fn refused_dial_is_not_retried_within_half_a_minute() {
     let (mut dialer, now) = dialer();
     dialer.learn(now, &named(1, node(1)), Origin::Configured);
     let due = dialer.due(now, 1);
@@ -76,17 +76,16 @@ fn a_lost_peer_is_dialed_again_within_a_second() {
     assert!(dialer.next_wake().unwrap() <= now + Duration::from_secs(1));
 }
 
-/// Ten minutes without any of them, and then one is there: all are tried at once. Without a sign, within
-/// seconds.
+/// After a ten-minute partition, peers are retried within seconds, or immediately once one returns.
 #[test]
-fn c9_who_was_lost_is_found_soon_after_a_partition_heals() {
+fn c9_lost_peers_are_found_soon_after_a_partition_heals() {
     let (mut dialer, now) = dialer();
     for seed in 1..=4 {
         dialer.learn(now, &named(1, node(seed)), Origin::Remembered);
         dialer.connected(now, node(seed), None);
         dialer.disconnected(now, node(seed));
     }
-    // One who was never met.
+    // A node that was never connected.
     dialer.learn(now, &named(1, node(5)), Origin::Remembered);
     fail_for(&mut dialer, now, Duration::from_secs(600));
     let healed = now + Duration::from_secs(600);
@@ -157,7 +156,7 @@ fn of_two_nodes_that_discover_each_other_one_waits() {
 }
 
 #[test]
-fn nonsense_is_not_learnt() {
+fn invalid_addresses_are_ignored() {
     let (mut dialer, now) = dialer();
     for text in [
         "/ip4/10.0.0.1",
@@ -179,7 +178,7 @@ fn nonsense_is_not_learnt() {
 }
 
 #[test]
-fn strangers_do_not_push_out_who_is_configured_or_new() {
+fn discovery_does_not_evict_configured_or_new_targets() {
     let (mut dialer, now) = dialer();
     dialer.learn(now, &named(1, node(1)), Origin::Configured);
     for port in 1..=2 * u16::try_from(TARGETS_MAX).unwrap() {
@@ -194,7 +193,7 @@ fn strangers_do_not_push_out_who_is_configured_or_new() {
 }
 
 #[test]
-fn what_is_known_can_be_learnt_again() {
+fn known_addresses_round_trip() {
     let (mut dialer, now) = dialer();
     dialer.learn(now, &named(1, node(1)), Origin::Configured);
     dialer.learn(now, &named(2, node(2)), Origin::Remembered);
@@ -217,7 +216,7 @@ fn attempts_at_a_time_are_bounded() {
     assert_eq!(dialer.due(now, 100).len(), 0);
 }
 
-/// A stranger who makes up nodes makes this one dial a few of them, not all.
+/// Fake node announcements must not cause a flood of dials.
 #[test]
 fn discovered_nodes_are_dialed_a_few_at_a_time() {
     let (mut dialer, now) = dialer();
@@ -248,7 +247,6 @@ fn discovered_nodes_are_dialed_a_few_at_a_time() {
     assert!(dialed(30) >= 100, "all in time");
 }
 
-/// Whoever comes after however many made-up nodes waits a minute at most.
 #[test]
 fn made_up_nodes_delay_others_by_a_minute_at_most() {
     let (mut dialer, now) = dialer();
@@ -257,7 +255,7 @@ fn made_up_nodes_delay_others_by_a_minute_at_most() {
 }
 
 #[test]
-fn what_a_peer_tells_pushes_out_no_other_address() {
+fn reported_address_evicts_no_other() {
     let (mut dialer, now) = dialer();
     for port in 1..=ADDRESSES_MAX as u16 {
         dialer.learn(now, &named(port, node(1)), Origin::Remembered);
@@ -268,7 +266,7 @@ fn what_a_peer_tells_pushes_out_no_other_address() {
 }
 
 #[test]
-fn whom_a_peer_tells_of_is_dialed() {
+fn reported_node_is_dialed() {
     let (mut dialer, now) = dialer();
     dialer.learn(now, &named(1, node(1)), Origin::Told);
     let due = dialer.due(now + COURTESY + SPREAD, 10);
@@ -290,7 +288,7 @@ fn all_were_tried_once_each_is_connected_or_has_failed() {
     assert!(!dialer.has_tried_all());
     dialer.refused(now, &Target::Node(node(3)));
     assert!(dialer.has_tried_all());
-    // That the network changed makes nobody new.
+    // A network change does not reset `tried`.
     dialer.network_changed(now);
     assert!(dialer.has_tried_all());
 }

@@ -34,7 +34,7 @@ impl Tip {
 /// Place of a record in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Spot {
-    /// 0 for what a checkpoint itself says.
+    /// 0 for a checkpoint's own records.
     pub(crate) seq: u32,
     pub(crate) index: u16,
 }
@@ -48,17 +48,18 @@ impl Spot {
     }
 }
 
-/// How far another log must be known.
+/// A dependency on another log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Need {
-    /// Its author must have said so much: records of it are named.
+    /// The log must be received up to here, because its records are named.
     pub(crate) said: u64,
-    /// So much must count: what is not restated was about what that dropped.
+    /// The log must be folded up to here, because omitted records referred to records that it
+    /// dropped.
     pub(crate) counts: u64,
 }
 
 impl Need {
-    /// What must be said, and what must count, of the log of `node`.
+    /// The frontiers in the log of `node` that must be received and folded, respectively.
     pub(crate) fn of(self, node: NodeId) -> (Frontier, Frontier) {
         let frontier = |seq| Frontier { node, seq };
         (frontier(self.said), frontier(self.counts))
@@ -71,14 +72,14 @@ pub(crate) struct Run {
     /// Number of the first part.
     pub(crate) start: u64,
     parts: u32,
-    /// The first place in each part that is there. Places rise through all parts.
+    /// The first spot of each received part. Spots ascend across all parts.
     firsts: Vec<Spot>,
     last: Option<Spot>,
     /// The newest part.
     tip: Option<Tip>,
     /// Whether segments before the first part were never seen here.
     jumped: bool,
-    /// The other logs it names.
+    /// Dependencies on other logs.
     needs: BTreeMap<NodeId, Need>,
 }
 
@@ -95,7 +96,7 @@ impl Run {
         }
     }
 
-    /// Adds the next part; false, and the run is void, if it cannot be one.
+    /// Adds the next part. Returns false, which voids the run, if the segment does not fit.
     fn add(&mut self, segment: &Segment, part: u32, parts: u32) -> bool {
         let Some(fit) = self.fit(segment, part, parts) else {
             return false;
@@ -111,7 +112,7 @@ impl Run {
         true
     }
 
-    /// What `segment` adds, if it can be the next part.
+    /// The contribution of `segment`, if it is a valid next part.
     fn fit(&self, segment: &Segment, part: u32, parts: u32) -> Option<Fit> {
         if part as usize != self.firsts.len() || parts != self.parts {
             return None;
@@ -135,7 +136,6 @@ impl Run {
         (count <= NEEDS_MAX).then_some(Fit { first, last, needs })
     }
 
-    /// The other logs it names, and how far.
     pub(crate) fn needs(&self) -> &BTreeMap<NodeId, Need> {
         &self.needs
     }
@@ -161,7 +161,7 @@ impl Run {
     }
 }
 
-/// What a segment adds to the parts before it.
+/// A segment's contribution to a checkpoint.
 struct Fit {
     first: Spot,
     last: Spot,
@@ -174,10 +174,10 @@ pub(crate) struct Author {
     head: Tip,
     /// The checkpoint in force.
     base: Option<Run>,
-    /// One that is not complete, or waits for other logs.
+    /// A checkpoint that is incomplete or waiting for other logs.
     run: Option<Run>,
-    /// The last segment received, if it is beyond the head: a part of a checkpoint that jumped, or
-    /// what follows one that waits.
+    /// The last received segment, if it is past the head: part of a checkpoint that jumped, or a
+    /// successor of a waiting checkpoint.
     beyond: Option<Tip>,
     pub(crate) hlc: u64,
     /// Records that are kept in memory.
@@ -186,28 +186,28 @@ pub(crate) struct Author {
     pub(crate) sealed_statements: u32,
     /// Paths whose last touch is kept.
     pub(crate) touched: u32,
-    /// The same, under seals.
+    /// Like `touched`, for sealed records.
     pub(crate) sealed_touched: u32,
-    /// Caches it has named in the open, and under no seal before.
+    /// Caches named in unsealed records and in no earlier sealed record.
     pub(crate) caches: BTreeSet<u16>,
-    /// Caches it has said something of under a seal, opened or not.
+    /// Caches with sealed records, decrypted or not.
     pub(crate) sealed_caches: BTreeSet<CacheId>,
-    /// Whether some of that cannot be opened.
+    /// Whether the key for any sealed record is missing.
     pub(crate) has_shut: bool,
-    /// When it left, unless it showed a certificate since.
+    /// When the node left, unless it has published a certificate since.
     pub(crate) left: Option<UnixTime>,
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
 }
 
-/// What a segment does to the state.
+/// The effect of a segment.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// Its records count.
+    /// Fold its records.
     Append,
-    /// It waits, or is void.
+    /// The segment is waiting or void.
     Nothing,
-    /// A checkpoint is complete: it comes into force with the logs it names.
+    /// A checkpoint is complete and takes effect once its dependencies are met.
     Complete,
 }
 
@@ -231,7 +231,7 @@ impl Author {
         }
     }
 
-    /// Forgets what was counted of its records.
+    /// Resets the state derived from the author's records.
     pub(crate) fn clear(&mut self) {
         self.statements = 0;
         self.sealed_statements = 0;
@@ -244,13 +244,13 @@ impl Author {
         self.revoked_tokens = 0;
     }
 
-    /// The end of what is folded.
+    /// The last folded segment.
     pub(crate) fn head(&self) -> Tip {
         self.head
     }
 
-    /// The end of what was received: beyond the head while a checkpoint arrives whose
-    /// predecessors are not here, and while one waits for other logs.
+    /// The last received segment. Past the head while a checkpoint is arriving without its
+    /// predecessors or waiting for other logs.
     pub(crate) fn received(&self) -> Tip {
         self.beyond.unwrap_or(self.head)
     }
@@ -265,11 +265,11 @@ impl Author {
         self.run.as_ref().filter(|run| run.is_complete())
     }
 
-    /// Puts the pending checkpoint in force. What was received after it is to be folded anew.
+    /// Applies the pending checkpoint. The caller must replay the segments received after it.
     pub(crate) fn enact(&mut self) {
         let run = self.run.take_if(|run| run.is_complete());
         if let Some((mut run, tip)) = run.and_then(|run| run.tip.map(|tip| (run, tip))) {
-            // Met for good.
+            // Dependencies stay met.
             run.needs.clear();
             self.head = tip;
             self.base = Some(run);
@@ -277,7 +277,7 @@ impl Author {
         }
     }
 
-    /// Whether `segment` can begin a jump, or continue the one there is.
+    /// Whether `segment` can start a jump or continue the current jump.
     pub(crate) fn can_jump(&self, segment: &Segment) -> bool {
         match segment.head().kind {
             SegmentKind::Append => false,
@@ -297,7 +297,7 @@ impl Author {
         self.base.as_ref()
     }
 
-    /// The segment in which the record of `spot` is to be found, if it counts at all.
+    /// The segment that holds the record at `spot`, if the record still counts.
     pub(crate) fn segment_of(&self, spot: Spot) -> Option<u64> {
         let seq = u64::from(spot.seq);
         match &self.base {
@@ -307,7 +307,7 @@ impl Author {
         }
     }
 
-    /// Goes on to `segment`, which fits where it is put.
+    /// Advances to `segment`, whose position was already checked.
     pub(crate) fn advance(&mut self, segment: &Segment) -> Step {
         let head = segment.head();
         self.hlc = self.hlc.max(head.hlc);
@@ -349,7 +349,7 @@ impl Author {
     }
 }
 
-/// The logs of others that `segment` names, and how far.
+/// The dependencies of `segment` on other logs.
 pub(crate) fn needs(segment: &Segment) -> BTreeMap<NodeId, Need> {
     let mut needs: BTreeMap<NodeId, Need> = BTreeMap::new();
     let mut says = |dot: Dot| {
@@ -358,7 +358,7 @@ pub(crate) fn needs(segment: &Segment) -> BTreeMap<NodeId, Need> {
     };
     let mut logs = Vec::new();
     for entry in segment.entries() {
-        // Others, which are nearly all, are not decoded.
+        // Most records have no dependencies, so skip decoding them.
         if !matches!(entry.record.kind, kind::DEL | kind::UNPIN | kind::AFTER) {
             continue;
         }
@@ -377,5 +377,5 @@ pub(crate) fn needs(segment: &Segment) -> BTreeMap<NodeId, Need> {
     needs
 }
 
-/// Most logs that a checkpoint may name: as many as there can be.
+/// A checkpoint may depend on every possible log.
 const NEEDS_MAX: usize = u16::MAX as usize;

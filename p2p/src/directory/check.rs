@@ -1,4 +1,4 @@
-//! Which segments are let into the fold.
+//! Checks segments before they are folded.
 
 use thiserror::Error;
 
@@ -12,52 +12,52 @@ use crate::segment::{ForkProof, Segment, SegmentError, SegmentKind};
 /// Why a segment is not folded.
 #[derive(Debug, Error)]
 pub enum Refused {
-    /// It is there already.
+    /// The segment is already stored.
     #[error("segment is known")]
     Known,
     /// Segments before it are missing.
     #[error("segments from {next} on are missing")]
     Gap {
-        /// The first one.
+        /// The first missing segment.
         next: u64,
     },
-    /// It names records that are not here yet, or a log that is not folded so far.
-    #[error("segment {} of {} comes first", .0.seq, .0.node)]
+    /// The segment depends on a part of another log that is not received or folded yet.
+    #[error("waiting for segment {} of {}", .0.seq, .0.node)]
     Waiting(Frontier),
-    /// Its author says two different things. The author is in quarantine once the proof is folded.
+    /// The author forked its log, and is quarantined once the proof is folded.
     #[error("author wrote two logs")]
     Fork(Box<ForkProof>),
-    /// Its author wrote two logs before.
+    /// The author forked its log earlier.
     #[error("author is in quarantine")]
     Quarantined,
-    /// A revocation says that it does not count.
+    /// A revocation excludes the segment.
     #[error("author was revoked")]
     Revoked,
-    /// Its author has shown no certificate of this cluster.
+    /// The author has published no certificate for this cluster.
     #[error("author is not a member")]
     NotMember,
-    /// Of another cluster.
+    /// The segment belongs to another cluster.
     #[error("segment of another cluster")]
     Cluster,
-    /// Cannot be where it says.
-    #[error("segment does not belong where it says")]
+    /// The segment does not fit its claimed position.
+    #[error("segment does not fit its position in the log")]
     Misplaced,
-    /// Its author said as much as one node may.
+    /// The author's log has reached the size limit.
     #[error("log of its author is too long")]
     TooLong,
-    /// There are as many authors as can be.
+    /// The limit on authors is reached.
     #[error("too many authors")]
     Full,
     /// Not a segment, or not signed by its author.
     #[error("not a segment: {0}")]
     Form(#[from] SegmentError),
-    /// The log does not do as asked. The segment is not folded.
+    /// Log storage failed. The segment is not folded.
     #[error(transparent)]
     Log(#[from] LogError),
 }
 
 impl Refused {
-    /// Whether an honest node never sends such a segment on: it must have refused it itself.
+    /// Whether an honest node would have refused the segment instead of forwarding it.
     pub fn is_misbehaviour(&self) -> bool {
         match self {
             Refused::NotMember | Refused::Cluster | Refused::Misplaced | Refused::Form(_) => true,
@@ -77,7 +77,7 @@ impl Refused {
 impl Directory {
     /// Whether `segment`, whose signature was verified, can be folded now.
     ///
-    /// **Errors**: why not.
+    /// **Errors**: the reason for refusing it.
     pub fn check<L: Log>(&self, segment: &Segment, log: &L) -> Result<(), Refused> {
         let head = segment.head();
         if head.cluster != self.cluster {
@@ -99,7 +99,7 @@ impl Directory {
         self.check_context(segment)
     }
 
-    /// Whether `node` may write `record` now: it does not name what is not folded here.
+    /// Whether `node` may write `record` now: all its dependencies are folded.
     pub(crate) fn can_say(&self, node: NodeId, record: &Record) -> bool {
         match record {
             Record::Del(del) => self.is_known(node, del.dots.iter().map(frontier)),
@@ -135,8 +135,7 @@ impl Directory {
         }
     }
 
-    /// In a checkpoint without predecessors there is nothing between the parts, and nothing wrong
-    /// with any of them.
+    /// The parts of a checkpoint without predecessors must be consecutive and all valid.
     fn check_jump(&self, segment: &Segment) -> Result<(), Refused> {
         let fits = match self.author(segment.head().node) {
             Some(author) => author.can_jump(segment),
@@ -145,8 +144,8 @@ impl Directory {
         fits.then_some(()).ok_or(Refused::Misplaced)
     }
 
-    /// The authors of the records that `segment` names must have said them. What a checkpoint names
-    /// is looked at when it is complete: it may name another one that names it.
+    /// Checks that the records named by `segment` have been written. A checkpoint is checked only
+    /// when complete, because two checkpoints may depend on each other.
     fn check_context(&self, segment: &Segment) -> Result<(), Refused> {
         if !matches!(segment.head().kind, SegmentKind::Append) {
             return Ok(());
@@ -158,25 +157,25 @@ impl Directory {
         }
     }
 
-    /// How far the log of `node` is missing for `need`, if it is.
+    /// The frontier that the log of `node` must still reach to meet `need`.
     fn unmet(&self, node: NodeId, need: Need) -> Option<Frontier> {
         let (said, counts) = need.of(node);
         let unsaid = (!self.has_said(&said)).then_some(said);
         unsaid.or((!self.has_folded(&counts)).then_some(counts))
     }
 
-    /// Whether all that `named` says of other logs is folded here, or will never count.
+    /// Whether every frontier of another log in `named` is folded or will never count.
     fn is_known(&self, author: NodeId, mut named: impl Iterator<Item = Frontier>) -> bool {
         named.all(|frontier| frontier.node == author || self.has_folded(&frontier))
     }
 
-    /// Whether the author wrote so much: it signed a segment with this or a higher number, be it that
-    /// what came before is not here. So nobody removes what is not written yet.
+    /// Whether the author signed a segment with this or a higher number, even if earlier segments
+    /// are missing. Prevents removing a record before it is written.
     pub(super) fn has_said(&self, frontier: &Frontier) -> bool {
         self.next_wanted(frontier.node) > frontier.seq || self.never_counts(frontier)
     }
 
-    /// Whether the log is folded so far, or will never count so far.
+    /// Whether the log is folded up to `frontier` or will never count that far.
     pub(super) fn has_folded(&self, frontier: &Frontier) -> bool {
         self.seq(frontier.node) >= frontier.seq || self.never_counts(frontier)
     }
@@ -186,7 +185,7 @@ impl Directory {
         self.forks.contains(&frontier.node) || cut.is_some_and(|cut| cut < frontier.seq)
     }
 
-    /// Whether the author showed a certificate with what is here already.
+    /// Whether an earlier segment of the author, and thus its certificate, was accepted.
     fn is_let_in(&self, author: NodeId) -> bool {
         self.author(author)
             .is_some_and(|author| author.received().seq > 0)
@@ -211,7 +210,7 @@ fn frontier(dot: &Dot) -> Frontier {
     }
 }
 
-/// The fork that `segment` and the `seq`-th one of its author prove, if they do.
+/// A fork proof, if `segment` conflicts with its author's stored segment `seq`.
 fn contradiction<L: Log>(
     segment: &Segment,
     seq: u64,

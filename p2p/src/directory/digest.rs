@@ -1,12 +1,12 @@
 //! Comparing the states of two nodes.
 //!
-//! Numbers given to nodes and caches differ from node to node and so does the order of rows; each
-//! row is therefore hashed under its full names, and the hashes are added up. This finds
-//! differences that damage or a bug made; against who makes rows for it, it proves nothing.
+//! Node and cache numbers, and thus row order, differ between nodes. Each row is therefore hashed
+//! with its full ids, and the hashes are summed. This detects corruption and bugs, but not crafted
+//! rows.
 //!
-//! Nor do all nodes have the same keys. What an author says of a cache under a seal is therefore left
-//! out, with all it says of that cache: which these are everybody sees. So nodes with different keys
-//! compare, and nobody learns sealed rows by guessing them.
+//! Nodes also hold different keys. If an author has sealed records for a cache, which every node
+//! can see, all its rows for that cache are left out. Digests thus match regardless of keys and
+//! cannot be used to guess sealed rows.
 
 use crate::directory::{Directory, PathRow};
 #[cfg(test)]
@@ -16,13 +16,12 @@ use crate::ids::{CacheId, Dot};
 /// Number of parts that are compared one by one.
 pub const SHARDS: usize = 256;
 
-/// What two nodes must agree on, besides the ends of their logs, for their digests to be equal:
-/// the rules of the fold.
+/// The version of the fold rules. Digests are comparable only with equal terms and log tips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Terms(pub u64);
 
 impl Directory {
-    /// Equal on two nodes that folded the same logs. Looks at everything.
+    /// A digest that is equal on nodes that folded the same logs. Scans all rows.
     pub fn digest(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
         for tip in self.tips() {
@@ -37,8 +36,8 @@ impl Directory {
         *hasher.finalize().as_bytes()
     }
 
-    /// Of the paths whose hash part, and the holders of the NARs whose tag, begins with this byte
-    /// in the order in which rows lie. Looks at those alone.
+    /// The digest of the paths and holders whose hash part (in row byte order) or NAR tag starts
+    /// with `shard`. Scans only these rows.
     pub fn shard_digest(&self, shard: u8) -> u128 {
         let mut sum = 0u128;
         for cache in 0..self.cache_numbers.names.len() {
@@ -62,12 +61,12 @@ impl Directory {
         sum
     }
 
-    /// What must be equal on a peer for its digests to mean anything.
+    /// The terms that a peer must share for digests to be comparable.
     pub fn terms(&self) -> Terms {
         Terms(RULES)
     }
 
-    /// Whether `author` speaks of `cache` under a seal.
+    /// Whether `author` has sealed records for `cache`.
     fn is_sealed(&self, author: u16, cache: &CacheId) -> bool {
         let author = self.authors.get(&author);
         author.is_some_and(|author| author.sealed_caches.contains(cache))
@@ -124,7 +123,7 @@ impl Directory {
             }
             add(of("pin", (self.dot(*author, *spot), pin)));
         }
-        // Two finders may hold different proofs against one node.
+        // Nodes may hold different proofs against the same node.
         for (node, _) in self.forks.iter() {
             add(of("fork", node));
         }
@@ -134,7 +133,7 @@ impl Directory {
         sum
     }
 
-    /// Changes what is folded, and nothing else, in the shard of `tag`: as memory that fails would.
+    /// Simulates memory corruption in the shard of `tag`.
     #[cfg(test)]
     pub(crate) fn bend(&mut self, tag: crate::record::NarTag, node: NodeId) {
         let number = self.nodes.number(&node).expect("a node that wrote");
@@ -151,5 +150,5 @@ fn of(kind: &str, row: impl serde::Serialize) -> u128 {
     u128::from_le_bytes(*first)
 }
 
-/// Of the fold: to be raised when the same logs come to other rows than before.
+/// Increase this whenever the same logs fold to different rows.
 const RULES: u64 = 3;

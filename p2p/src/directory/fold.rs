@@ -1,8 +1,8 @@
 //! How segments become state.
 //!
-//! What one log contributes is a function of that log; what the directory shows is a function of
-//! the contributions. So a log can be taken out and folded anew at any time, which is what
-//! checkpoints, quarantine and revocation come to.
+//! Each log's contribution depends only on that log, and the directory only on the contributions. A
+//! log can thus be removed and refolded at any time, which is how checkpoints, quarantine and
+//! revocation work.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,21 +26,20 @@ use crate::signed::Signed;
 mod pending;
 mod unfolded;
 
-/// What folding a segment did.
+/// The result of folding a segment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Folded {
-    /// What may be different now; not in any order that means something.
+    /// Possible changes, in no particular order.
     pub changes: Vec<Change>,
-    /// Checkpoints came into force: segments of these nodes below these numbers are not needed any
-    /// more.
+    /// For each node whose checkpoint took effect, the first segment that is still needed.
     pub needless_before: Vec<(NodeId, u64)>,
 }
 
 impl Directory {
     /// Puts `segment`, whose signature was verified, into `log` and folds it.
     ///
-    /// **Errors**: why it was not; as [`Directory::check`]. After [`Refused::Log`] the directory
-    /// may lag behind the log, and is to be loaded anew.
+    /// **Errors**: as [`Directory::check`]. After [`Refused::Log`] the directory may lag behind the
+    /// log and must be reloaded.
     pub fn take<L: Log>(&mut self, segment: &Segment, log: &mut L) -> Result<Folded, Refused> {
         self.check(segment, log)?;
         let node = segment.head().node;
@@ -55,8 +54,8 @@ impl Directory {
         })
     }
 
-    /// Takes in a proof that was found here, not in a log. Somebody must say it in a log:
-    /// see [`Directory::uncarried`].
+    /// Adds a locally detected fork proof. It must still be published in a log: see
+    /// [`Directory::uncarried`].
     ///
     /// **Errors**: the log cannot be read.
     pub fn quarantine<L: Log>(
@@ -70,8 +69,8 @@ impl Directory {
         Ok(changes.list())
     }
 
-    /// What is known and must not be forgotten, but that no log carries: proofs that were found
-    /// here, and what only a log carried that does not count any more.
+    /// Fork proofs and revocations that must be published because no log carries them: they were
+    /// detected locally, or their only log no longer counts.
     pub fn uncarried(&self) -> Vec<Record> {
         let forks = self.forks.uncarried().cloned().map(Record::Fork);
         let revocations = self.revocations.uncarried().cloned().map(Record::Revoke);
@@ -83,9 +82,9 @@ impl Directory {
         self.forks.uncarried().next().is_some() || self.revocations.uncarried().next().is_some()
     }
 
-    /// Opens with other keys what could not be opened with those before.
+    /// Switches to new keys and decrypts the records that were unreadable before.
     ///
-    /// The logs it stands in are folded anew; those of which everything was opened are not looked at.
+    /// Only logs with undecrypted records are refolded.
     ///
     /// **Errors**: the log cannot be read; the directory must not be used then.
     pub fn unseal_with<L: Log>(
@@ -131,7 +130,7 @@ impl Directory {
             }
         }
         for node in waiting {
-            // What does not count, however long it waits.
+            // These segments will never count.
             if self.forks.contains(&node) || self.cut(node).is_some() {
                 log.forget_after(node, self.next_wanted(node) - 1)?;
             } else {
@@ -142,14 +141,14 @@ impl Directory {
         Ok(())
     }
 
-    /// Folds what `log` has of `node` beyond what is folded, as far as it fits.
+    /// Folds the stored, unfolded segments of `node` until one is refused.
     fn replay<L: Log>(
         &mut self,
         node: NodeId,
         log: &L,
         changes: &mut Changes,
     ) -> Result<(), LogError> {
-        // Numbers of which nothing is kept are passed over: an author chooses how many there are.
+        // Skip gaps instead of iterating over them: the author controls their size.
         let mut next = Some(self.next_wanted(node));
         while let Some(seq) = next.and_then(|from| log.first_from(node, from)) {
             next = seq.checked_add(1);
@@ -201,12 +200,12 @@ impl Directory {
             Step::Nothing => Ok(()),
             Step::Append => self.fold_segment(number, segment, log, changes),
             Step::Complete if self.can_enact_alone(number) => self.enact(&[number], log, changes),
-            // It is looked at with the others.
+            // Handled together with the other pending checkpoints.
             Step::Complete => Ok(()),
         }
     }
 
-    /// Puts the checkpoint that is in force now in the place of all that its author said.
+    /// Replaces the author's contribution with its current checkpoint.
     fn fold_checkpoint<L: Log>(
         &mut self,
         number: u16,
@@ -258,7 +257,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Notes that `author` says something of `cache` under a seal. False if it may not: of too many.
+    /// Notes that `author` has a sealed record for `cache`. Returns false if it has too many
+    /// caches.
     fn notes_seal(&mut self, author: u16, cache: CacheId, inside: &Inside) -> bool {
         let Some(author) = self.authors.get_mut(&author) else {
             return false;
@@ -271,7 +271,7 @@ impl Directory {
         has_room || author.sealed_caches.contains(&cache)
     }
 
-    /// What a record of `author` turns out to be.
+    /// Decodes a record of `author`, decrypting it if possible.
     pub(super) fn open(&self, author: u16, raw: &RawRecord<'_>) -> Opened {
         match raw.read() {
             Record::Unknown { .. } => Opened::Unknown,
@@ -288,7 +288,7 @@ impl Directory {
         }
     }
 
-    /// Folds what was said `by` an author, under the seal of a cache or in the open.
+    /// Folds one record. `by` is its author and, if it was sealed, its cache.
     fn fold_record<L: Log>(
         &mut self,
         by: (u16, Seal),
@@ -330,7 +330,7 @@ impl Directory {
             }
             Record::Touch(touch) => self.fold_touch(by, &touch),
             Record::RevokedTokens(tokens) => self.fold_revoked_tokens(author, &tokens),
-            // Decides nothing here: it is for the order.
+            // Only affects ordering.
             Record::After(_) => {}
             Record::Sealed(_) | Record::Unknown { .. } => self.ignored += 1,
         }
@@ -367,7 +367,7 @@ impl Directory {
         changes.add(change);
     }
 
-    /// Whether anybody removed a record, be it somebody who may not.
+    /// Whether any node removed the record, authorised or not.
     fn has_removal(&self, dot: &Dot) -> bool {
         let spot = self.nodes.number(&dot.node).zip(Spot::of(dot));
         spot.is_some_and(|spot| {
@@ -388,7 +388,7 @@ impl Directory {
         from.take_while(move |row| row.cache == cache && row.hash == hash)
     }
 
-    /// Removes the way from the NAR to a path that is gone, unless another path needs it.
+    /// Removes the NAR row of a removed path, unless another path needs it.
     fn unlink(&mut self, gone: &PathRow) {
         let link = gone.nar_row();
         if !self.rows_linked_by(link).any(|_| true) {
@@ -396,7 +396,7 @@ impl Directory {
         }
     }
 
-    /// The paths that a NAR row may mean.
+    /// The paths that match a NAR row.
     pub(super) fn rows_linked_by(&self, link: super::NarRow) -> impl Iterator<Item = &PathRow> {
         let mut hash = [0; 20];
         let (prefix, _) = hash.split_at_mut(link.hash_prefix.len());
@@ -443,7 +443,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Whose word counts is asked later; of a log that does not count, it means nothing and stays.
+    /// Authority is checked at query time. Claims about a log that does not count are kept but have
+    /// no effect.
     fn fold_durable(&mut self, by: u16, dots: &[Dot], changes: &mut Changes) {
         for dot in dots {
             let spot = Spot::of(dot);
@@ -456,7 +457,7 @@ impl Directory {
         changes.add(Change::Durable(self.nodes.name(by)));
     }
 
-    /// `None` if it can have no effect: of a log that does not count, or not so far.
+    /// `None` if the target record does not count anyway.
     fn removal(&mut self, (by, reason): (u16, DelReason), dot: &Dot) -> Option<Removal> {
         let spot = Spot::of(dot)?;
         let counts =
@@ -488,14 +489,14 @@ impl Directory {
         changes.add(Change::Member(node));
     }
 
-    /// Nobody says of another that it left: a log speaks of its author.
+    /// A `Left` record always applies to its own author.
     fn fold_left(&mut self, author: u16, left: Left, changes: &mut Changes) {
         if self.set_left(author, Some(left.at)) {
             changes.add(Change::Member(self.nodes.name(author)));
         }
     }
 
-    /// Notes when an author left, or that it is here; whether that changes anything.
+    /// Sets or clears the time an author left. Returns whether it changed.
     fn set_left(&mut self, author: u16, left: Option<UnixTime>) -> bool {
         let author = self.authors.get_mut(&author);
         author.is_some_and(|author| std::mem::replace(&mut author.left, left) != left)
@@ -511,7 +512,7 @@ impl Directory {
             self.has_new_cut = true;
             match subject {
                 Subject::Node(node) => changes.add(Change::Member(node)),
-                // Whoever came with this ticket may have lost its rights.
+                // Any node that joined with this ticket may have lost its rights.
                 Subject::Invite(_) => changes.everything(),
                 Subject::Cache(cache) => changes.add(Change::Cache(cache)),
             }
@@ -571,8 +572,8 @@ impl Directory {
         }
     }
 
-    /// Counts one more record of an author that is kept in memory, if it may have one. What is
-    /// sealed counts apart: not every node can tell what it is.
+    /// Counts an in-memory record against its author's quota, if there is room. Sealed records have
+    /// a separate quota, since not every node can read them.
     fn has_room(&mut self, (author, seal): (u16, Seal)) -> bool {
         let Some(author) = self.authors.get_mut(&author) else {
             return false;
@@ -588,7 +589,7 @@ impl Directory {
 
     pub(super) fn cache_number(&mut self, author: u16, cache: CacheId) -> Option<u16> {
         let author = self.authors.get_mut(&author)?;
-        // Those under a seal were counted, and not every node can open them.
+        // Sealed caches were counted separately, since not every node can read their records.
         if author.sealed_caches.contains(&cache) {
             return self.cache_numbers.give(cache);
         }
@@ -605,7 +606,7 @@ impl Directory {
         Some(number)
     }
 
-    /// Takes out what `author` contributed.
+    /// Removes the contribution of `author`.
     fn clear(&mut self, author: u16, changes: &mut Changes) {
         let mut gone = Vec::new();
         self.paths.retain(|row| {
@@ -641,7 +642,7 @@ impl Directory {
         let before = self.removals.len();
         self.removals.retain(|removal| removal.by != by);
         if self.removals.len() < before {
-            // Which paths these were is not in memory.
+            // The affected paths are not in memory.
             changes.everything();
         }
     }
@@ -677,9 +678,9 @@ impl Directory {
         self.revocations.remove_carrier(author);
     }
 
-    /// Takes out logs that do not count, or not so far.
+    /// Removes quarantined logs and truncates revoked logs.
     ///
-    /// To take one out may change nothing about another: proofs and revocations stay once known.
+    /// Removing a log cannot restore another, since proofs and revocations are never forgotten.
     fn enforce<L: Log>(&mut self, log: &mut L, changes: &mut Changes) -> Result<(), LogError> {
         while std::mem::take(&mut self.has_new_cut) {
             self.drop_void_removals();
@@ -738,34 +739,34 @@ impl Directory {
     }
 }
 
-/// The cache under whose seal something was said; none in the open.
+/// The cache that a record was sealed for. `None` for an unsealed record.
 pub(super) type Seal = Option<CacheId>;
 
-/// What a record turned out to be.
+/// A decoded record.
 pub(super) enum Opened {
-    /// Readable by everybody.
+    /// Not sealed.
     Open(Record),
-    /// Under the seal of a cache.
+    /// Sealed for a cache.
     Sealed(CacheId, Inside),
     /// Of a newer version, or damaged.
     Unknown,
 }
 
-/// What is under a seal.
+/// The content of a sealed record.
 #[expect(
     clippy::large_enum_variant,
     reason = "there is one at a time, on the stack, and it is nearly always a record"
 )]
 pub(super) enum Inside {
     Record(Record),
-    /// Not known: the key is not here.
+    /// The key is missing.
     Shut,
-    /// Nothing that belongs under a seal.
+    /// Not valid inside a sealed record.
     Void,
 }
 
 impl Opened {
-    /// What it says, if that can be known here.
+    /// The record, if this node can read it.
     pub(super) fn record(self) -> Option<Record> {
         match self {
             Opened::Open(record) | Opened::Sealed(_, Inside::Record(record)) => Some(record),
@@ -774,7 +775,8 @@ impl Opened {
     }
 }
 
-/// What is sealed for a cache speaks of that cache, and is nothing others must be able to read.
+/// A sealed record must concern its own cache and must not be of a kind that all nodes need to
+/// read.
 fn fits_seal(inside: &Record, cache: CacheId) -> bool {
     match inside {
         Record::Cache(signed) => {
@@ -793,12 +795,12 @@ fn hash(bytes: &[u8]) -> [u8; 32] {
     *blake3::hash(bytes).as_bytes()
 }
 
-/// A list of changes that gives up when it gets long.
+/// A list of changes that collapses to `Everything` when it gets long.
 #[derive(Default)]
 pub(super) struct Changes {
     list: Vec<Change>,
     everything: bool,
-    /// Listed in any case: whoever looks at everything it has would not look at these.
+    /// Listed even after a collapse, because a caller's scan of its own paths would miss them.
     insisted: Vec<Change>,
 }
 
@@ -840,11 +842,10 @@ impl Changes {
 /// Most changes that are listed one by one.
 const CHANGES_MAX: usize = 4096;
 
-/// Most changes that are listed one by one in any case.
 const INSISTED_MAX: usize = 1 << 16;
 
-/// Most records of one author that are kept in memory: certificates, configurations, grants, pins
-/// and proofs. What is beyond is ignored, the same on every node.
+/// Maximum in-memory records per author: certificates, configurations, grants, pins and proofs.
+/// Every node ignores the same excess records.
 const STATEMENTS_MAX: u32 = 4096;
 
 /// Most caches one author can name.

@@ -1,7 +1,7 @@
-//! Who holds which NAR.
+//! The holders of each NAR.
 //!
-//! Sets of holders repeat – what one office has, most of its nodes have – so each distinct set is
-//! kept once. Even where every NAR has a set of its own, ten holders cost about 50 bytes.
+//! Holder sets repeat, since the nodes of an office store mostly the same NARs, so sets are
+//! interned. Even a unique set of ten holders costs only about 50 bytes.
 
 use crate::directory::table::Table;
 use crate::record::NarTag;
@@ -16,17 +16,17 @@ pub(crate) struct Holders {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct HolderRow {
     tag: NarTag,
-    /// In bytes, so that the row is 12 long.
+    /// A byte array keeps the row at 12 bytes.
     set: [u8; 4],
 }
 
 impl Holders {
-    /// Number of NARs that somebody holds.
+    /// Number of NARs with a holder.
     pub(crate) fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Who holds it, ascending.
+    /// The holders of a NAR, ascending.
     pub(crate) fn of(&self, tag: NarTag) -> &[u16] {
         self.row(tag).map_or(&[], |row| self.sets.members(row.id()))
     }
@@ -46,7 +46,7 @@ impl Holders {
         rows.map(|row| (row.tag, self.sets.members(row.id())))
     }
 
-    /// Says that `node` holds it; false if that was known.
+    /// Adds a holder. Returns false if it was present.
     pub(crate) fn insert(&mut self, tag: NarTag, node: u16) -> bool {
         let mut members = self.of(tag).to_vec();
         let Err(at) = members.binary_search(&node) else {
@@ -57,7 +57,7 @@ impl Holders {
         true
     }
 
-    /// Says that `node` does not hold it; false if that was known.
+    /// Removes a holder. Returns false if it was absent.
     pub(crate) fn remove(&mut self, tag: NarTag, node: u16) -> bool {
         let mut members = self.of(tag).to_vec();
         let Ok(at) = members.binary_search(&node) else {
@@ -68,7 +68,7 @@ impl Holders {
         true
     }
 
-    /// Forgets `node` everywhere; the NARs it held.
+    /// Removes `node` from all sets and returns the NARs it held.
     pub(crate) fn remove_node(&mut self, node: u16) -> Vec<NarTag> {
         let held = self.held_by(node);
         for tag in &held {
@@ -107,7 +107,7 @@ impl HolderRow {
     }
 }
 
-/// Each distinct set once, with the number of its users.
+/// Interned, reference-counted sets.
 #[derive(Clone, Debug, Default)]
 struct Sets {
     sets: Vec<Set>,
@@ -185,7 +185,8 @@ impl Sets {
         }
     }
 
-    /// Closes the holes, which were an eighth at least: paid for by what made them.
+    /// Closes the holes. Runs only when they exceed an eighth of the arena, so the cost is
+    /// amortised.
     fn compact(&mut self) {
         let mut arena = Vec::with_capacity(self.arena.len() - self.holes);
         for set in &mut self.sets {
@@ -198,14 +199,14 @@ impl Sets {
     }
 }
 
-/// Room for `more`, by a sixteenth and not by doubling.
+/// Reserves room for `more`, growing by a sixteenth instead of doubling.
 fn grow_gently<T>(vec: &mut Vec<T>, more: usize) {
     if vec.capacity() - vec.len() < more {
         vec.reserve_exact(more.max(vec.len() / 16).max(64));
     }
 }
 
-/// FNV-1a: sets are told apart by their members, the hash only finds candidates.
+/// FNV-1a. The hash only finds candidates, which are then compared by members.
 fn hash(members: &[u16]) -> u32 {
     let step = |hash: u32, member: &u16| (hash ^ u32::from(*member)).wrapping_mul(0x0100_0193);
     members.iter().fold(0x811c_9dc5, step)
@@ -228,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map_of_sets(steps in proptest::collection::vec((any::<bool>(), 0u8..20, 0u16..8), 0..600)) {
+        fn behaves_like_a_map_of_sets(steps in proptest::collection::vec((any::<bool>(), 0u8..20, 0u16..8), 0..600)) {
             let mut holders = Holders::default();
             let mut twin = BTreeMap::<NarTag, BTreeSet<u16>>::new();
             for (add, number, node) in steps {

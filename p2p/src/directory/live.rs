@@ -1,4 +1,4 @@
-//! What of a node's own log is still worth saying: the contents of its next checkpoint.
+//! The live records of a node's own log, which form its next checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,22 +14,22 @@ use crate::segment::Segment;
 /// A record to be restated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveRecord {
-    /// Number of the segment that said it first.
+    /// Number of the record's original segment.
     pub seq: u64,
-    /// Position in it.
+    /// Position in that segment.
     pub index: u16,
     /// The record in wire form.
     pub encoded: Vec<u8>,
 }
 
-/// What of one log is still valid.
+/// The live part of a log.
 #[derive(Clone, Debug, Default)]
 pub struct Live {
-    /// What is to be restated, by rising place.
+    /// The records to restate, in log order.
     pub records: Vec<LiveRecord>,
-    /// Bytes of the whole log, that which is not valid included.
+    /// Bytes of the whole log, including obsolete records.
     pub log_bytes: usize,
-    /// Logs that must be known first: what is not restated any more was about these.
+    /// Logs that must be folded first, because omitted records referred to them.
     after: BTreeMap<NodeId, u64>,
 }
 
@@ -44,7 +44,7 @@ impl Live {
         self.records.iter().map(|live| live.encoded.len()).sum()
     }
 
-    /// The logs that must be known before the checkpoint counts, as records of its own.
+    /// The checkpoint's dependencies on other logs, as records.
     pub fn context(&self) -> Vec<Record> {
         let frontier = |(node, seq): (&NodeId, &u64)| Frontier {
             node: *node,
@@ -59,32 +59,31 @@ impl Live {
 /// 36 to 42 bytes each.
 const AFTER_PER_RECORD: usize = 256;
 
-/// What is gathered while a log is walked through.
+/// State of a scan through a log.
 struct Walk {
     live: Live,
-    /// NARs held in the open that were not restated yet.
+    /// Publicly held NARs not restated yet.
     held: BTreeSet<NarTag>,
     sealed: BTreeMap<CacheId, SealedHolds>,
 }
 
-/// What a log says of holding NARs of one private cache. A sealed record is restated as it is or not
-/// at all.
+/// The holds of one private cache. A sealed record is restated unchanged or not at all.
 #[derive(Default)]
 struct SealedHolds {
     /// Held, and not restated yet.
     held: BTreeSet<NarTag>,
-    /// What the restated records leave held.
+    /// NARs that count as held after the records restated so far.
     restated: BTreeSet<NarTag>,
 }
 
 impl Directory {
-    /// What of the log of `node`, which should be this node's own, is still valid; without its
-    /// certificate, which belongs in front of everything else.
+    /// The live records of `node`, which should be this node. Omits its certificate, which must
+    /// come first in a checkpoint.
     ///
     /// Reads the whole log.
     ///
-    /// **Errors**: the log cannot be read, or a segment of it is damaged: a checkpoint without its
-    /// records would take them back.
+    /// **Errors**: the log cannot be read or a segment is damaged. A checkpoint without that
+    /// segment's records would retract them.
     pub fn live_records<L: Log>(&self, node: NodeId, log: &L) -> Result<Live, LogError> {
         let mut walk = Walk {
             live: Live::default(),
@@ -110,7 +109,7 @@ impl Directory {
                     seq,
                     index: entry.index,
                 });
-                // Parts of a checkpoint that was never finished say nothing.
+                // Ignore parts of an unfinished checkpoint.
                 let Some(spot) = spot.filter(|spot| self.is_in(number, *spot, seq)) else {
                     continue;
                 };
@@ -135,7 +134,8 @@ impl Directory {
     ) -> Result<(), LogError> {
         let keep = match raw.read() {
             Record::After(frontiers) => {
-                // Inherited: who starts with this checkpoint has not seen the one before.
+                // Inherited, since a node that starts from this checkpoint has not seen the
+                // previous checkpoint.
                 frontiers
                     .into_iter()
                     .for_each(|frontier| walk.live.require(frontier));
@@ -156,7 +156,7 @@ impl Directory {
                 (!dots.is_empty()).then_some(kept).and_then(encoded)
             }
             Record::Durable(dots) => {
-                // Of records that their authors say no more nobody asks.
+                // Drop claims about records that their authors have dropped.
                 let mut said = Vec::new();
                 for dot in dots {
                     if self.is_said_by_its_author(log, dot)? {
@@ -174,7 +174,7 @@ impl Directory {
                 let kept = (!tags.is_empty()).then_some(Record::Hold(tags));
                 kept.and_then(encoded)
             }
-            // What is released was not restated.
+            // The matching hold was not restated.
             Record::Release(_) => None,
             Record::Touch(touch) => {
                 let paths = match self.is_forgotten(author, &touch) {
@@ -199,7 +199,7 @@ impl Directory {
         Ok(())
     }
 
-    /// What is sealed is restated as it is, unless what is inside is known to be obsolete.
+    /// Restates a sealed record unchanged, unless its content is known to be obsolete.
     fn walk_sealed(
         &self,
         author: u16,
@@ -222,7 +222,7 @@ impl Directory {
                 let is_needed = tags.iter().any(|tag| holds.restated.contains(tag));
                 if is_needed {
                     holds.restated.retain(|tag| !tags.contains(tag));
-                    // What is held again since must be said again after it.
+                    // A NAR that is held again needs its later hold restated.
                     let is_held = |tag: &NarTag| self.is_held_under(cache, *tag, author);
                     holds.held.extend(tags.into_iter().filter(is_held));
                 }
@@ -231,7 +231,7 @@ impl Directory {
             Opened::Sealed(_, Inside::Record(record)) => {
                 self.is_worth_keeping(author, spot, &record)
             }
-            // Void may be of a newer version.
+            // A void record may come from a newer version.
             Opened::Sealed(_, Inside::Shut | Inside::Void) => true,
             Opened::Open(_) | Opened::Unknown => true,
         };
@@ -255,7 +255,7 @@ impl Directory {
                 let Grant {
                     cache, node, right, ..
                 } = *signed.value();
-                // Whose word counts is known of known caches only; anybody can say more.
+                // Any node can publish a grant, and grants can only be verified for known caches.
                 let newest = self.grants(cache, node, right).into_iter().next();
                 newest.is_none_or(|newest| newest == signed)
             }
@@ -263,7 +263,7 @@ impl Directory {
                 let config = self.cache(pin.cache);
                 !config.is_some_and(|config| self.is_removed(author, spot, &config.genesis.name))
             }
-            // Restated as it is: under a seal.
+            // A sealed touch, which cannot be trimmed.
             Record::Touch(touch) => {
                 self.is_last_touch(author, touch) && !self.is_forgotten(author, touch)
             }
@@ -286,7 +286,7 @@ impl Directory {
         }
     }
 
-    /// Whether it is its author's newest of the path, and not removed.
+    /// Whether this is the author's newest record for the path and is not removed.
     fn is_current(&self, author: u16, spot: Spot, path: &crate::record::PathRecord) -> bool {
         let Some(cache) = self.cache_numbers.number(&path.cache) else {
             return true;
@@ -300,7 +300,7 @@ impl Directory {
         newest && !removed
     }
 
-    /// Whether the log that `dot` is of still has it, be it under a seal that cannot be opened.
+    /// Whether the author's log still contains the record, even if it cannot be decrypted.
     fn is_said_by_its_author<L: Log>(&self, log: &L, dot: Dot) -> Result<bool, LogError> {
         match (self.nodes.number(&dot.node), Spot::of(&dot)) {
             (Some(author), Some(spot)) => Ok(self.open_spot(author, spot, log)?.is_some()),
@@ -308,8 +308,8 @@ impl Directory {
         }
     }
 
-    /// The dots that others still say. The rest their authors have dropped, in checkpoints that
-    /// whoever does not hear of the removal must know.
+    /// The dots that are still in their authors' logs. The rest were dropped by checkpoints, which
+    /// become dependencies in place of the removal.
     fn needed_removals<L: Log>(
         &self,
         dots: Vec<Dot>,

@@ -1,4 +1,4 @@
-//! What the directory answers.
+//! Directory queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,24 +14,24 @@ use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Pin, Record, Right};
 use crate::segment::Segment;
 use crate::signed::Signed;
 
-/// A cache and the name it goes by.
+/// A cache and its effective name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheView<'a> {
-    /// Which cache.
+    /// The cache's id.
     pub id: CacheId,
-    /// Unique among living caches: of several that were founded under one name the one with the
-    /// lowest id has it, the others are [`told_apart`].
+    /// Unique among live caches. If several were created with one name, the lowest id gets it and
+    /// the others are [`told_apart`].
     pub name: CacheName,
-    /// How it is set up.
+    /// The cache's configuration.
     pub config: &'a CacheConfig,
 }
 
-/// A pin that counts.
+/// A valid pin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PinView<'a> {
-    /// The record, to withdraw it by.
+    /// The pin's record, needed to remove it.
     pub dot: Dot,
-    /// What is pinned.
+    /// The pin.
     pub pin: &'a Pin,
 }
 
@@ -39,7 +39,7 @@ impl Directory {
     /// All living caches, by name: neither destroyed by their owner nor ended by the cluster key.
     pub fn caches(&self) -> Vec<CacheView<'_>> {
         let mut views = BTreeMap::new();
-        // Ids ascend, so the first of a name has it.
+        // Ids ascend, so the lowest id gets the name.
         for id in self.caches.subjects() {
             let Some((_, config)) = self.living(*id) else {
                 continue;
@@ -54,14 +54,13 @@ impl Directory {
         views.into_values().collect()
     }
 
-    /// The living cache that goes by `name`.
+    /// The live cache with this effective name.
     pub fn cache_by_name(&self, name: &CacheName) -> Option<CacheView<'_>> {
         self.caches().into_iter().find(|view| view.name == *name)
     }
 
-    /// The path with this hash part, if the cache has it: said by somebody who may write the
-    /// cache, signed with a key of the cache, and not removed. Of several the one with the lowest
-    /// dot, so all nodes answer alike.
+    /// Looks up a path by hash part. Its record must be published by a writer of the cache, signed
+    /// with a key of the cache, and not removed. The lowest dot wins, so all nodes agree.
     ///
     /// **Errors**: the log cannot be read.
     pub fn path<L: Log>(
@@ -77,7 +76,7 @@ impl Directory {
         self.first_trusted(log, config, rows, |_| true)
     }
 
-    /// A path of the cache with this NAR, as [`Directory::path`] would answer it.
+    /// Looks up a path by NAR, with the same checks as [`Directory::path`].
     ///
     /// **Errors**: the log cannot be read.
     pub fn nar<L: Log>(
@@ -103,9 +102,8 @@ impl Directory {
         })
     }
 
-    /// Up to `limit` hash parts of paths somebody said the cache has and nobody removed, in order,
-    /// from the one after `after`. Whether they are signed is not looked at: ask
-    /// [`Directory::path`].
+    /// Up to `limit` hash parts of published, unremoved paths after `after`, in order. Signatures
+    /// are not checked: use [`Directory::path`].
     pub fn paths(
         &self,
         cache: CacheId,
@@ -131,8 +129,8 @@ impl Directory {
         hashes
     }
 
-    /// Private caches of which something is said that could not be opened: this node has no key of
-    /// them, or not yet. None that the cluster key ended.
+    /// Private caches whose records this node has no key for. Excludes caches ended by the cluster
+    /// key.
     pub fn unopened_caches(&self) -> BTreeSet<CacheId> {
         let authors = self.authors.values();
         let sealed = authors.flat_map(|author| &author.sealed_caches).copied();
@@ -153,8 +151,8 @@ impl Directory {
         of_cache.filter(move |row| Some(row.store_path_hash()) != after)
     }
 
-    /// Who says to hold this NAR completely, in no order that means something. Members only, and
-    /// none that was revoked or has left.
+    /// The members that announced the complete NAR, in no particular order. Excludes members that
+    /// were revoked or left.
     pub fn holders(&self, tag: NarTag) -> Vec<NodeId> {
         let all = std::iter::once(&self.holders).chain(self.sealed_holders.values());
         let named: BTreeSet<u16> = all.flat_map(|holders| holders.of(tag)).copied().collect();
@@ -164,14 +162,14 @@ impl Directory {
             .collect()
     }
 
-    /// The NARs that `node` says in the open to hold, ascending. Looks through all of them.
+    /// The NARs that `node` announced in unsealed records, ascending. Scans all NARs.
     pub fn held_by(&self, node: NodeId) -> Vec<NarTag> {
         let number = self.nodes.number(&node);
         number.map_or(Vec::new(), |number| self.holders.held_by(number))
     }
 
-    /// The NARs that `node` says to hold to the readers of a private cache, ascending. Looks through
-    /// all of them.
+    /// The NARs that `node` announced to the readers of a private cache, ascending. Scans all its
+    /// NARs.
     pub fn held_by_under(&self, cache: CacheId, node: NodeId) -> Vec<NarTag> {
         let of_cache = self.sealed_holders.get(&cache);
         let number = self.nodes.number(&node);
@@ -179,7 +177,7 @@ impl Directory {
         held.map_or(Vec::new(), |(holders, number)| holders.held_by(number))
     }
 
-    /// The living dots of one path, trusted or not: what to name to remove it.
+    /// The live dots of a path, trusted or not. A removal must name all of them.
     pub fn dots(&self, cache: CacheId, hash: StorePathHash) -> Vec<Dot> {
         let Some((number, config)) = self.living(cache) else {
             return Vec::new();
@@ -190,14 +188,14 @@ impl Directory {
         living.map(|row| self.dot(row.author, row.spot)).collect()
     }
 
-    /// Whether a keeper says that the bucket has what the record `dot` needs.
+    /// Whether a keeper declared the record's data to be in the bucket.
     pub fn is_durable(&self, dot: Dot) -> bool {
         let place = self.nodes.number(&dot.node).zip(Spot::of(&dot));
         place.is_some_and(|(author, spot)| self.is_spot_durable(author, spot))
     }
 
-    /// Up to `limit` hash parts of paths of a cache of which a living record is not durable, in order,
-    /// from the one after `after`, each with these records. Whether they are signed is not looked at.
+    /// Up to `limit` hash parts after `after`, in order, each with its live records that are not
+    /// durable. Signatures are not checked.
     pub fn not_durable(
         &self,
         cache: CacheId,
@@ -235,8 +233,8 @@ impl Directory {
         of_spot.any(|durable| self.is_keeper(self.nodes.name(durable.by)))
     }
 
-    /// Number of the segment in which `node` said last that a cache has a path, whether that was
-    /// removed since or not; `None` if its log does not say so.
+    /// The segment in which `node` last published a path, even if it was removed since. `None` if
+    /// the path is not in its log.
     pub fn said_at(&self, node: NodeId, cache: CacheId, hash: StorePathHash) -> Option<u64> {
         let (author, cache) = (
             self.nodes.number(&node)?,
@@ -247,7 +245,7 @@ impl Directory {
         Some(u64::from(row.spot.seq))
     }
 
-    /// Pins of a cache that count, by dot.
+    /// The valid pins of a cache, sorted by dot.
     pub fn pins(&self, cache: CacheId) -> Vec<PinView<'_>> {
         let Some((_, config)) = self.known(cache) else {
             return Vec::new();
@@ -274,8 +272,8 @@ impl Directory {
         said.map(|(grant, _)| grant).collect()
     }
 
-    /// The records by which its owner put a cache into escrow, each with the epoch up to which it can be
-    /// read by that, highest first.
+    /// The owner's escrow records for a cache, each with the last epoch it makes readable, highest
+    /// first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(Dot, u32)> {
         let said = self.grants_said((cache, self.genesis.cluster_key, Right::Own));
         said.map(|(grant, dot)| (*dot, grant.value().epoch))
@@ -303,19 +301,20 @@ impl Directory {
         nodes.filter_map(newest).collect()
     }
 
-    /// Grants by which somebody claims to make `node` a reader, highest epoch of each cache first.
-    /// Who signed them is not looked at: see [`open_read_grant`](crate::private::open_read_grant).
+    /// Unverified read grants to `node`, highest epoch first within each cache. See
+    /// [`open_read_grant`](crate::private::open_read_grant) for verification.
     pub fn read_grants(&self, node: NodeId) -> impl Iterator<Item = &Signed<Grant>> {
         let subjects = self.grants.subjects();
         let of_node = subjects.filter(move |(_, to, right)| (*to, *right) == (node, Right::Read));
         of_node.flat_map(|subject| self.grants.of(subject).map(|(_, carried)| &carried.value.0))
     }
 
-    /// Whether a record of a path lives, as far as that is certain.
+    /// The liveness of a path record.
     ///
     /// **Errors**: the log cannot be read.
     pub fn life<L: Log>(&self, log: &L, dot: Dot) -> Result<Life, LogError> {
-        // It never counts, whether it was heard before that or only a journal has it.
+        // A record past the cut never counts, whether it was received earlier or is only in a
+        // journal.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(Life::Dead);
         }
@@ -332,17 +331,17 @@ impl Directory {
         let Some(seq) = known.segment_of(spot) else {
             return Ok(Life::Dead);
         };
-        // What the disk damaged is no less alive for that.
+        // A damaged record may still be live.
         let Some(Ok(segment)) = log.read(dot.node, seq)?.map(Segment::decode) else {
             return Ok(Life::Unknown);
         };
         let mut entries = segment.entries();
         let Some(entry) = entries.find(|entry| (entry.seq, entry.index) == (dot.seq, dot.index))
         else {
-            // A checkpoint is in the place of what said it, and does not say it any more.
+            // A checkpoint replaced the segment and dropped the record.
             return Ok(Life::Dead);
         };
-        // Nor is what cannot be read here.
+        // An unreadable record may still be live.
         let Some(Record::Path(path)) = self.open(author, &entry.record).record() else {
             return Ok(Life::Unknown);
         };
@@ -366,8 +365,8 @@ impl Directory {
         })
     }
 
-    /// Looks at every record of a path that lives, by [`life`](Directory::life), and whether it is durable.
-    /// Quicker than to ask for each.
+    /// Visits every live path record and whether it is durable. Faster than calling
+    /// [`life`](Directory::life) for each.
     pub fn each_living(&self, mut look: impl FnMut(Dot, bool)) {
         for view in self.caches() {
             let Some((number, config)) = self.living(view.id) else {
@@ -381,7 +380,7 @@ impl Directory {
         }
     }
 
-    /// What the record `dot` says, if its author's log still says it; removed or not.
+    /// The record at `dot`, removed or not, if it is still in its author's log.
     ///
     /// **Errors**: the log cannot be read.
     pub fn record<L: Log>(&self, log: &L, dot: Dot) -> Result<Option<Record>, LogError> {
@@ -423,13 +422,13 @@ impl Directory {
         Ok(None)
     }
 
-    /// Whether somebody says it who may, and nobody removed it who may.
+    /// Whether the row has an authorised author and no authorised removal.
     pub(super) fn is_said(&self, row: &PathRow, name: &CacheName) -> bool {
         self.may_write(self.nodes.name(row.author), name)
             && !self.is_removed(row.author, row.spot, name)
     }
 
-    /// Whether its author removed it, or somebody who may write the cache called `name`.
+    /// Whether the record was removed by its author or by a writer of the cache `name`.
     pub(super) fn is_removed(&self, author: u16, spot: Spot, name: &CacheName) -> bool {
         self.removals_of(author, spot, name).next().is_some()
     }
@@ -445,7 +444,7 @@ impl Directory {
         Ok(opened.and_then(Opened::record))
     }
 
-    /// What is at `spot`; `None` if its author's log does not say it any more.
+    /// The record at `spot`. `None` if it is no longer in its author's log.
     pub(super) fn open_spot<L: Log>(
         &self,
         author: u16,
@@ -462,7 +461,7 @@ impl Directory {
         let Some(bytes) = log.read(self.nodes.name(author), seq)? else {
             return Ok(None);
         };
-        // A segment that the disk damaged is as good as none.
+        // Treat a damaged segment as missing.
         let Ok(segment) = Segment::decode(bytes) else {
             return Ok(None);
         };
@@ -473,9 +472,8 @@ impl Directory {
     }
 }
 
-/// Names of a cache that was founded as `name`, where another cache has that: `<name>-<8 hex digits of
-/// its id>`, with 16 and with all 32 digits where that is taken, too. The name is cut where the result
-/// would be too long. The same everywhere.
+/// Fallback names for a cache whose `name` is taken: `<name>-<8 hex digits of its id>`, then with
+/// 16 and 32 digits. `name` is truncated to fit. All nodes derive the same names.
 pub fn told_apart(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheName> + use<> {
     let (name, digits) = (name.clone(), id.to_string());
     DIGITS.into_iter().filter_map(move |count| {
@@ -485,5 +483,5 @@ pub fn told_apart(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheNa
     })
 }
 
-/// How many digits of an id tell caches of one name apart.
+/// Lengths of the id suffix in fallback names.
 const DIGITS: [usize; 3] = [8, 16, 32];

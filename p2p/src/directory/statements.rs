@@ -1,10 +1,10 @@
-//! Signed statements that logs carry: who said them first does not matter, who repeats them may.
+//! Signed statements and the logs that carry them. The first publisher has no special status.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Statements by subject, in versions of rising rank.
 ///
-/// A statement is there as long as one log carries it.
+/// A statement exists as long as any log carries it.
 #[derive(Clone, Debug)]
 pub(crate) struct Versions<K, T> {
     subjects: BTreeMap<K, BTreeMap<Rank, Carried<T>>>,
@@ -39,7 +39,7 @@ impl<K: Copy + Ord, T> Versions<K, T> {
         carried.carriers.insert(carrier);
     }
 
-    /// Forgets what only `carrier` carries; the subjects it spoke of.
+    /// Removes `carrier` and the statements that only it carries. Returns the affected subjects.
     pub(crate) fn remove_carrier(&mut self, carrier: u16) -> Vec<K> {
         let mut touched = Vec::new();
         self.subjects.retain(|subject, versions| {
@@ -56,7 +56,7 @@ impl<K: Copy + Ord, T> Versions<K, T> {
         touched
     }
 
-    /// What is said of `subject`, highest rank first.
+    /// The statements about `subject`, highest rank first.
     pub(crate) fn of(
         &self,
         subject: &K,
@@ -79,7 +79,7 @@ impl<K: Copy + Ord, T> Versions<K, T> {
     }
 }
 
-/// Statements that stay once they were heard, because to forget them would be dangerous.
+/// Statements that are never dropped, because forgetting them would be unsafe.
 #[derive(Clone, Debug)]
 pub(crate) struct Sticky<K, T> {
     entries: BTreeMap<K, Carried<T>>,
@@ -94,7 +94,7 @@ impl<K, T> Default for Sticky<K, T> {
 }
 
 impl<K: Copy + Ord, T> Sticky<K, T> {
-    /// Adds what `carrier` says, or what was found here; true if it is new.
+    /// Adds a statement, without a `carrier` if it was detected locally. Returns whether it is new.
     pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u16>) -> bool {
         let is_new = !self.entries.contains_key(&key);
         let carried = self.entries.entry(key).or_insert_with(|| Carried {
@@ -125,13 +125,13 @@ impl<K: Copy + Ord, T> Sticky<K, T> {
             .map(|(key, carried)| (key, &carried.value))
     }
 
-    /// Those whose key is `start` or above, ascending.
+    /// Entries from `start` on, ascending.
     pub(crate) fn from(&self, start: K) -> impl Iterator<Item = (&K, &T)> {
         let entries = self.entries.range(start..);
         entries.map(|(key, carried)| (key, &carried.value))
     }
 
-    /// What no log carries any more: whoever knows it must say it again.
+    /// Statements that no log carries and that must be republished.
     pub(crate) fn uncarried(&self) -> impl Iterator<Item = &T> {
         let lost = self
             .entries

@@ -2,12 +2,11 @@
 
 /// A sorted set in chunks of bounded length, each grown by a few values at a time.
 ///
-/// Against a B-tree of the standard library it keeps a value in its own size and about 3 %, where
-/// that one needs half as much again. Look-ups are two binary searches; an insertion moves half a
-/// chunk.
+/// Memory overhead is about 3 %, against 50 % for the standard B-tree. A lookup is two binary
+/// searches, and an insertion moves half a chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Table<T> {
-    /// None is empty; every value of one is below every value of the next.
+    /// Non-empty chunks in ascending order, without overlap.
     chunks: Vec<Vec<T>>,
     len: usize,
 }
@@ -22,7 +21,6 @@ impl<T> Default for Table<T> {
 }
 
 impl<T: Copy + Ord> Table<T> {
-    /// Number of values.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -69,7 +67,6 @@ impl<T: Copy + Ord> Table<T> {
         true
     }
 
-    /// Keeps the values that `keep` says yes to.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         for chunk in &mut self.chunks {
             let before = chunk.len();
@@ -100,17 +97,17 @@ impl<T: Copy + Ord> Table<T> {
         self.chunks.iter().flatten()
     }
 
-    /// The chunk that has `value` if any has: the last that does not begin above it.
+    /// The chunk where `value` belongs: the last chunk that does not start above it.
     fn chunk_of(&self, value: &T) -> usize {
         let below = self.chunks.partition_point(|chunk| chunk[0] <= *value);
         below.saturating_sub(1)
     }
 }
 
-/// A chunk is split when it has so many values.
+/// A chunk is split at this length.
 const CHUNK_MAX: usize = 512;
 
-/// How many values a full chunk gets room for.
+/// Capacity added to a full chunk.
 const GROWTH: usize = 8;
 
 #[cfg(test)]
@@ -123,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_sorted_set(steps in proptest::collection::vec((any::<bool>(), 0u16..3000), 0..4000)) {
+        fn behaves_like_a_sorted_set(steps in proptest::collection::vec((any::<bool>(), 0u16..3000), 0..4000)) {
             let (mut table, mut twin) = (Table::default(), BTreeSet::new());
             for (add, value) in steps {
                 if add {

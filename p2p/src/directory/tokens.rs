@@ -1,7 +1,7 @@
-//! Tokens of clients that do not count any more, as members say.
+//! Client token revocations published by members.
 //!
-//! Anybody may say it of any token; for which caches that counts is for whoever is shown one to decide,
-//! by what the member that said it may do itself.
+//! Any member may revoke any token. The node that checks a token decides, from the revoker's own
+//! rights, which caches the revocation covers.
 
 use super::Directory;
 use crate::ids::NodeId;
@@ -9,7 +9,7 @@ use crate::membership::time::UnixTime;
 use crate::record::RevokedToken;
 
 impl Directory {
-    /// Who said of what is marked so that it is revoked, and since when.
+    /// The members that revoked `mark`, with the revocation times.
     pub fn token_revokers(&self, mark: &[u8; 16]) -> Vec<(NodeId, UnixTime)> {
         let said = self.revoked_tokens.range((*mark, 0)..=(*mark, u16::MAX));
         said.map(|((_, author), at)| (self.nodes.name(*author), *at))
@@ -34,5 +34,5 @@ impl Directory {
     }
 }
 
-/// Tokens that one member can revoke. What is beyond is ignored, the same on every node.
+/// Maximum token revocations per member. Every node ignores the same excess.
 const REVOKED_PER_AUTHOR_MAX: usize = 65_536;

@@ -1,4 +1,4 @@
-//! Who may say what, asked when somebody wants to know.
+//! Authorisation checks, made at query time.
 
 use std::collections::BTreeSet;
 
@@ -13,20 +13,20 @@ use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, PathRecord};
 use crate::signed::Signed;
 
-/// Paths whose signature was found good.
+/// Cache of successful path signature checks.
 #[derive(Debug, Default)]
 pub(crate) struct Verified {
-    /// Hashes of path and keys together: no change of keys can make one of them wrong.
+    /// Each hash covers the path and the keys, so a key change cannot make an entry stale.
     good: BTreeSet<[u8; 16]>,
 }
 
-/// How many are kept; then all are forgotten, and verified again when they are asked for.
+/// The cache is cleared when it reaches this size.
 const VERIFIED_MAX: usize = 65_536;
 
 impl Directory {
-    /// The newest certificate that `node` has shown in its own log and that still stands.
+    /// The newest certificate in the log of `node` whose issuer is not revoked.
     ///
-    /// Whether it has expired is not looked at, and decides nothing about records.
+    /// Expiry is not checked and does not affect records.
     pub fn member(&self, node: NodeId) -> Option<&Certificate> {
         let shown = self.members.of(&node).map(|(_, carried)| &carried.value);
         shown
@@ -40,17 +40,17 @@ impl Directory {
         nodes.filter_map(|node| self.member(*node))
     }
 
-    /// Whether the cluster key took `node` out.
+    /// Whether the cluster key revoked `node`.
     pub fn is_revoked(&self, node: NodeId) -> bool {
         self.is_subject_revoked(Subject::Node(node))
     }
 
-    /// When `node` left the cluster, as it said itself; `None` if it did not, or came again since.
+    /// When `node` announced that it left. `None` if it never left or has rejoined.
     pub fn left_at(&self, node: NodeId) -> Option<UnixTime> {
         self.author(node)?.left
     }
 
-    /// Whether `node` wrote two logs.
+    /// Whether `node` forked its log.
     pub fn is_quarantined(&self, node: NodeId) -> bool {
         self.forks.contains(&node)
     }
@@ -61,7 +61,7 @@ impl Directory {
             .is_some_and(|certificate| certificate.scopes.may_write(name))
     }
 
-    /// Whether `node` is a keeper, and was not taken out.
+    /// Whether `node` is a keeper and not revoked.
     pub fn is_keeper(&self, node: NodeId) -> bool {
         !self.is_revoked(node)
             && (self.member(node)).is_some_and(|certificate| certificate.role == Role::Keeper)
@@ -76,7 +76,7 @@ impl Directory {
         self.revocations_of(subject).next().is_some()
     }
 
-    /// Every revocation that was said, by subject.
+    /// All known revocations, by subject.
     pub fn revocations(&self) -> impl Iterator<Item = &Signed<Revocation>> {
         self.revocations.iter().map(|(_, revocation)| revocation)
     }
@@ -98,8 +98,8 @@ impl Directory {
         }
     }
 
-    /// The configuration of a cache: the newest that its owner signed and that somebody with the
-    /// right to write a cache of this name carries. Destroyed caches have one too.
+    /// The newest configuration of a cache that is signed by its owner and carried by a member with
+    /// write access to its name. Includes destroyed caches.
     pub fn cache(&self, cache: CacheId) -> Option<&CacheConfig> {
         let versions = self.caches.of(&cache);
         let trusted = versions.map(|(_, carried)| carried).find(|carried| {
@@ -110,12 +110,12 @@ impl Directory {
         trusted.map(|carried| carried.value.value())
     }
 
-    /// Whether the cluster key ended a cache. It has no paths any more, for good.
+    /// Whether the cluster key ended a cache, which permanently removes its paths.
     pub fn is_ended(&self, cache: CacheId) -> bool {
         self.is_subject_revoked(Subject::Cache(cache))
     }
 
-    /// The nodes that say how a cache is set up: who has the key that owns it, or had it.
+    /// The nodes that published a cache's configuration, and so have or had its owner key.
     pub fn makers(&self, cache: CacheId) -> BTreeSet<NodeId> {
         let versions = self.caches.of(&cache);
         let carriers = versions.flat_map(|(_, carried)| &carried.carriers);
@@ -124,11 +124,10 @@ impl Directory {
 
     /// Whether `path` is signed with a key of its cache.
     ///
-    /// That it is not is no misbehaviour, neither of who sent it nor of its author, though that one
-    /// signed the log it stands in. The keys are those of the newest configuration that is here: a
-    /// newer one may be on its way, and what was signed well under an older one is wrong from the next
-    /// on. Whoever owns a cache chooses them, and by a change of keys, under one name even, could have
-    /// everybody kept out who wrote to it.
+    /// A bad signature is not misbehaviour by the sender or the author. The keys come from the
+    /// newest local configuration: a newer one may be in flight, and a key change invalidates
+    /// earlier signatures. The owner could otherwise get every writer banned by changing keys, even
+    /// under the same key name.
     pub(crate) fn is_signed(&self, path: &PathRecord, config: &CacheConfig) -> bool {
         let fingerprint = path.info.fingerprint(&config.store_dir);
         let mark = mark(fingerprint.as_ref(), path, config);
@@ -152,7 +151,7 @@ impl Directory {
     }
 }
 
-/// Of everything that the verdict follows from.
+/// Hashes all inputs of the signature check.
 fn mark(fingerprint: &[u8], path: &PathRecord, config: &CacheConfig) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new();
     let mut part = |bytes: &[u8]| {

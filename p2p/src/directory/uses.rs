@@ -1,7 +1,7 @@
-//! When paths were used last: what a collector decides about them by.
+//! Last-use times of paths, for garbage collection.
 //!
-//! Each author's last word counts, and of several the latest. Words are cheap, so a member can keep any
-//! path of a cache that it may read from expiring; nobody can have one expire early.
+//! The latest touch by any author counts. Touches are not verified, so a member can keep any path
+//! that it may read from expiring, but cannot make a path expire early.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
 use crate::record::{DelReason, PathTag, Record, Touch};
 
-/// That `author` knew a path to have been read in an hour; its latest word.
+/// The latest hour in which `author` reported a read of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TouchRow {
     pub(super) cache: u16,
@@ -24,36 +24,36 @@ pub(super) struct TouchRow {
     pub(super) hour: u32,
 }
 
-/// A path of a cache, and what keeps it there.
+/// A path of a cache and the data that determines its retention.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathUse {
     /// Its hash part.
     pub hash: StorePathHash,
-    /// The living records that say it is there, trusted or not: what to name to remove it.
+    /// The path's live records, trusted or not. A removal must name all of them.
     pub dots: Vec<Dot>,
-    /// When it was pushed or read last, as far as anybody said.
+    /// The latest reported push or read.
     pub used_at: UnixTime,
-    /// What it refers to by any of these records.
+    /// The references from all of these records.
     pub references: Vec<StorePathHash>,
 }
 
-/// A record that is to go, as what it renews was removed.
+/// A record that must be removed because the records it renews were removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outlived {
-    /// Which.
+    /// The renewing record.
     pub dot: Dot,
-    /// Why the others were removed.
+    /// Why the renewed records were removed.
     pub reason: DelReason,
-    /// By whom.
+    /// The nodes that removed them.
     pub removed_by: BTreeSet<NodeId>,
 }
 
 impl Directory {
-    /// Up to `limit` paths that somebody said a cache has and nobody removed, in order, from the one
-    /// after `after`. Whether they are signed is not looked at.
+    /// Up to `limit` published, unremoved paths after `after`, in order. Signatures are not
+    /// checked.
     ///
-    /// **Errors**: the log cannot be read, or has not what the directory knows: what a path refers to is
-    /// not known then.
+    /// **Errors**: the log cannot be read or lacks an indexed record, so a path's references are
+    /// unknown.
     pub fn uses<L: Log>(
         &self,
         log: &L,
@@ -66,9 +66,9 @@ impl Directory {
         each.collect()
     }
 
-    /// One path, as [`Directory::uses`] has it; `None` if the cache is not said to have it.
+    /// One path, as in [`Directory::uses`]. `None` if it has no live record.
     ///
-    /// **Errors**: as there.
+    /// **Errors**: the log cannot be read or lacks an indexed record.
     pub fn path_use<L: Log>(
         &self,
         log: &L,
@@ -100,7 +100,7 @@ impl Directory {
         Ok(Some(path))
     }
 
-    /// The end of the last hour in which a path was read, as far as anybody said; 0 if nobody did.
+    /// The end of the last hour with a reported read of the path, or 0 if there is no report.
     pub fn touched_at(&self, cache: CacheId, hash: StorePathHash) -> UnixTime {
         let Some(cache) = self.cache_numbers.number(&cache) else {
             return UnixTime(0);
@@ -110,10 +110,10 @@ impl Directory {
         UnixTime(last.map_or(0, |hour| (u64::from(hour) + 1) * HOUR))
     }
 
-    /// Why a path is not in a cache any more: nobody says that it is. Each record went for the gravest
-    /// reason of those who removed it and may; of several records the lightest reason counts, because
-    /// whoever gave a graver one did not mean, or did not know, the other record. `None` if the path is
-    /// there, or nobody has anything to say of it any more.
+    /// Why a path is no longer in a cache. For each record, the most severe authorised reason
+    /// counts. Across records the mildest counts, since the author of a more severe removal did not
+    /// mean or know the other record. `None` if the path is present or no removed record of it
+    /// remains.
     pub fn why_removed(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
         let (number, config) = self.living(cache)?;
         let name = &config.genesis.name;
@@ -129,8 +129,8 @@ impl Directory {
         why
     }
 
-    /// Records of a path that only [renew](crate::record::PathRecord::renews) others, all of which were removed by somebody who may:
-    /// whoever renewed them had not heard of that.
+    /// A path's records that [renew](crate::record::PathRecord::renews) only validly removed
+    /// records. Their authors had not received the removals yet.
     ///
     /// **Errors**: the log cannot be read.
     pub fn outlived<L: Log>(
@@ -216,7 +216,7 @@ impl Directory {
         }
     }
 
-    /// What is sealed counts apart: not every node can tell what it is.
+    /// Sealed touches have a separate quota, since not every node can read them.
     fn has_room_to_touch(&mut self, author: u16, seal: Seal) -> bool {
         let Some(author) = self.authors.get_mut(&author) else {
             return false;
@@ -230,7 +230,7 @@ impl Directory {
         has_room
     }
 
-    /// Whether a read was so long ago, by the clock of who said it, that it keeps nothing any more.
+    /// Whether a touch is too old, by its author's clock, to retain any path.
     pub(super) fn is_forgotten(&self, author: u16, touch: &Touch) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
@@ -242,7 +242,7 @@ impl Directory {
         read_at.saturating_add(counts) < now
     }
 
-    /// Whether a record is the last word of its author on some path.
+    /// Whether the record is its author's latest touch of any path.
     pub(super) fn is_last_touch(&self, author: u16, touch: &Touch) -> bool {
         touch
             .paths
@@ -250,7 +250,7 @@ impl Directory {
             .any(|tag| self.is_last_touch_of(author, touch, *tag))
     }
 
-    /// The paths of which a record is the last word of its author.
+    /// The paths for which the record is its author's latest touch.
     pub(super) fn last_touches(&self, author: u16, touch: &Touch) -> Vec<PathTag> {
         let last = |tag: &&PathTag| self.is_last_touch_of(author, touch, **tag);
         touch.paths.iter().filter(last).copied().collect()
@@ -278,7 +278,7 @@ impl Directory {
         from.take_while(move |row| (row.cache, row.tag) == (cache, tag))
     }
 
-    /// Those that count: its author's, or of somebody who may write the cache called `name`.
+    /// The valid removals of a record: by its author or by a writer of the cache `name`.
     pub(super) fn removals_of<'a>(
         &'a self,
         author: u16,
@@ -294,9 +294,9 @@ impl Directory {
     }
 }
 
-/// Paths of which one author's last touches are kept. What is beyond is ignored, the same on every node.
+/// Maximum touched paths per author. Every node ignores the same excess.
 const TOUCHED_MAX: u32 = 1 << 20;
 const HOUR: u64 = 60 * 60;
-/// How long reads are restated beyond twice the period of their cache: longer than clocks are apart and
-/// words are on their way.
+/// Touches are restated for twice the retention period plus this margin, which covers clock skew
+/// and propagation delay.
 const FORGOTTEN_AFTER: u64 = 7 * 24 * HOUR;

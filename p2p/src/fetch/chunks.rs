@@ -1,4 +1,4 @@
-//! Which chunks are held, asked for, or open.
+//! Tracks which chunks are held, requested or open.
 
 use std::sync::Arc;
 
@@ -6,11 +6,11 @@ use crate::wire::{ChunkRange, Layout, RANGES_MAX, SegmentSet};
 
 /// The state of every chunk of one NAR.
 ///
-/// A chunk is held, or asked for by some requests, or open.
+/// A chunk is open if it is neither held nor requested.
 #[derive(Debug)]
 pub(super) struct ChunkMap {
     layout: Arc<Layout>,
-    /// Requests that ask for each chunk, or [`HELD`].
+    /// Number of requests for each chunk, or [`HELD`].
     asked: Vec<u8>,
     /// Chunks of each segment that are not held.
     missing: Vec<u32>,
@@ -19,14 +19,14 @@ pub(super) struct ChunkMap {
     held: SegmentSet,
 }
 
-/// What became of a chunk that was marked as held.
+/// The result of marking a chunk as held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Held {
-    /// It was before.
+    /// Already held.
     Before,
-    /// It was not.
+    /// Newly held.
     Now,
-    /// It was not, and this segment was waiting for nothing else.
+    /// Newly held, which completes this segment.
     Segment(u32),
 }
 
@@ -56,12 +56,11 @@ impl ChunkMap {
         self.asked[chunk as usize] == HELD
     }
 
-    /// Whether some request asks for it.
     pub(super) fn is_asked(&self, chunk: u32) -> bool {
         self.asks(chunk) > 0
     }
 
-    /// How many requests ask for it.
+    /// Number of requests for the chunk.
     pub(super) fn asks(&self, chunk: u32) -> u8 {
         match self.asked[chunk as usize] {
             HELD => 0,
@@ -79,7 +78,7 @@ impl ChunkMap {
         (self.open_in(segment) as usize) < self.layout.chunks_of(segment).len()
     }
 
-    /// Marks a chunk as held; one that does not exist counts as held before.
+    /// Marks a chunk as held. An out-of-range chunk counts as already held.
     pub(super) fn hold(&mut self, chunk: u32) -> Held {
         match self.asked.get(chunk as usize).copied() {
             None | Some(HELD) => return Held::Before,
@@ -99,7 +98,7 @@ impl ChunkMap {
         }
     }
 
-    /// One more request asks for the chunk, which is not held.
+    /// Adds a request for the chunk, which must not be held.
     pub(super) fn ask(&mut self, chunk: u32) {
         let asked = &mut self.asked[chunk as usize];
         if *asked == 0 {
@@ -108,7 +107,7 @@ impl ChunkMap {
         *asked = (*asked + 1).min(HELD - 1);
     }
 
-    /// One request less asks for it; nothing if it is held.
+    /// Removes a request for the chunk. Does nothing if it is held.
     pub(super) fn release(&mut self, chunk: u32) {
         let asked = &mut self.asked[chunk as usize];
         match *asked {

@@ -1,4 +1,4 @@
-//! What happens to a download, and what it wants done.
+//! The events and actions of a download.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use thiserror::Error;
 use crate::ids::NodeId;
 use crate::wire::{ChunkRange, Have};
 
-/// How far away a source is. Nearer ones that have what is needed are asked first.
+/// Network distance of a source. Nearer sources are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tier {
     /// On the same network segment.
@@ -16,7 +16,7 @@ pub enum Tier {
     Site,
     /// Anywhere else.
     Wan,
-    /// Not a peer but where everything comes from, at a price.
+    /// The origin, which is not a peer and is costly to read from.
     Origin,
 }
 
@@ -30,157 +30,158 @@ impl RequestId {
         RequestId(number)
     }
 
-    /// Its number: the first is 0, each next one higher.
+    /// Its number, counting up from 0.
     pub const fn number(self) -> u32 {
         self.0
     }
 }
 
-/// What happened.
+/// An input to a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A peer says what it holds; replaces what it said before. A peer that is fetching itself says
-    /// [`Have::Partial`], even if it has nothing yet. A bitmap of another length makes it no source.
+    /// A peer announced its segments, replacing its earlier announcement. A peer that is still
+    /// fetching sends [`Have::Partial`], even if empty. A bitmap of the wrong length disqualifies
+    /// the peer.
     Source {
-        /// Who.
+        /// The source.
         node: NodeId,
-        /// How far away.
+        /// Its distance.
         tier: Tier,
-        /// What.
+        /// Its segments.
         have: Have,
     },
-    /// A source holds more.
+    /// A source gained segments.
     Gained {
-        /// Who.
+        /// The source.
         node: NodeId,
-        /// Which segments; those that do not exist are ignored.
+        /// The new segments. Out-of-range segments are ignored.
         segments: Vec<u32>,
     },
     /// The connection to a source ended.
     Gone {
-        /// Who.
+        /// The source.
         node: NodeId,
     },
     /// A chunk arrived and was verified; it counts even if the request is over.
     Arrived {
-        /// From whom.
+        /// The source.
         node: NodeId,
-        /// In answer to what.
+        /// The request for the chunk.
         request: RequestId,
-        /// Which.
+        /// The chunk's index.
         chunk: u32,
     },
-    /// A chunk came to be held in another way.
+    /// A chunk was stored by other means.
     Present {
-        /// Which.
+        /// The chunk's index.
         chunk: u32,
     },
-    /// A source sent bytes that are not what they claim to be.
+    /// A source sent bytes that failed verification.
     Bad {
-        /// Who.
+        /// The source.
         node: NodeId,
     },
-    /// A source has no free slot; nothing of the request will come.
+    /// A source has no free slot and rejected the whole request.
     Busy {
-        /// Who.
+        /// The source.
         node: NodeId,
-        /// Which request.
+        /// The rejected request.
         request: RequestId,
         /// When to ask again.
         retry: Duration,
     },
-    /// A source does not hold what it said; stale, not malicious.
+    /// A source lacks data that it announced. Treated as stale, not malicious.
     NotFound {
-        /// Who.
+        /// The source.
         node: NodeId,
-        /// Which request.
+        /// The request.
         request: RequestId,
-        /// Which chunk; `None`: nothing of this NAR.
+        /// The missing chunk, or `None` for the whole NAR.
         chunk: Option<u32>,
     },
     /// A request failed at the source's end or on the way.
     Error {
-        /// Who.
+        /// The source.
         node: NodeId,
-        /// Which request.
+        /// The failed request.
         request: RequestId,
     },
     /// The reader needs this chunk next.
     Reader {
-        /// Which; the number of chunks when it needs nothing more.
+        /// The chunk's index, or the chunk count when the reader is done.
         chunk: u32,
     },
     /// Time passed.
     Tick,
 }
 
-/// What to do.
+/// An output of a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Ask a source for chunks.
     Request {
-        /// Whom.
+        /// The source.
         node: NodeId,
-        /// Number for the answers.
+        /// Identifies the responses.
         request: RequestId,
-        /// What: at most [`RANGES_MAX`](crate::wire::RANGES_MAX) runs of one segment.
+        /// At most [`RANGES_MAX`](crate::wire::RANGES_MAX) chunk ranges of one segment.
         ranges: Vec<ChunkRange>,
-        /// How long an answer is of use.
+        /// The request timeout.
         deadline: Duration,
     },
-    /// Tell a source that a request no longer matters.
+    /// Cancel a request.
     Cancel {
-        /// Whom.
+        /// The source.
         node: NodeId,
-        /// Which.
+        /// The request.
         request: RequestId,
     },
-    /// Keep a node out. The table has noted it.
+    /// Ban a node. The peer table has already recorded the ban.
     Ban {
-        /// Whom.
+        /// The node.
         node: NodeId,
-        /// For how long.
+        /// The ban's duration.
         time: Duration,
-        /// Why.
+        /// The reason.
         why: BanReason,
     },
-    /// Every chunk of a segment is held: tell whoever asked.
+    /// A segment is complete. Announce it to interested peers.
     Complete {
-        /// Which.
+        /// The segment's index.
         segment: u32,
     },
-    /// Something is needed that no usable source holds: look for more. At most once a second.
+    /// Look for more sources: no usable source holds a needed segment. At most once a second.
     FindSources,
     /// Every chunk is held. The last action.
     Done,
-    /// The download is given up; what arrived remains good. The last action.
+    /// The download failed. Received chunks remain valid. The last action.
     Failed(FetchError),
 }
 
-/// Why a node is kept out.
+/// Why a node is banned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BanReason {
-    /// It sent bytes that are not the chunk they were sent as.
+    /// The node sent a chunk that failed verification.
     WrongBytes,
 }
 
-/// Why a download is given up.
+/// Why a download failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FetchError {
-    /// Nobody is known to hold what is missing.
-    #[error("no source holds what is missing")]
+    /// No known source holds the missing chunks.
+    #[error("no source holds the missing chunks")]
     NoSource,
-    /// Those who claim to hold it do not deliver.
-    #[error("no source delivers what it holds")]
+    /// The sources of the missing chunks do not deliver them.
+    #[error("no source delivers the chunks it holds")]
     NoProgress,
 }
 
-/// What a download cost.
+/// Statistics of a download.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FetchStats {
     /// Bytes of chunks that arrived and were needed.
     pub arrived: u64,
-    /// Bytes asked for a second time while the first request stood.
+    /// Bytes requested again while the first request was in flight.
     pub hedged: u64,
     /// Bytes that arrived although they were held already.
     pub wasted: u64,

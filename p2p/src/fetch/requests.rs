@@ -1,4 +1,4 @@
-//! What is under way, and how long such things take.
+//! In-flight requests and their latencies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -6,18 +6,19 @@ use std::time::Duration;
 use super::{RequestId, Tier};
 use crate::ids::NodeId;
 
-/// One request whose answer is not complete.
+/// An in-flight request.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) node: NodeId,
     pub(super) segment: u32,
-    /// Chunks that have not come, ascending.
+    /// Outstanding chunks, ascending.
     pub(super) chunks: Vec<u32>,
     pub(super) issued: Duration,
     pub(super) expires: Duration,
-    /// Another request asks for the same.
+    /// Another request covers the same chunks.
     pub(super) hedged: bool,
-    /// Nothing else was under way at the source when it was made, and nothing has come yet.
+    /// Usable as a round-trip sample: the source was idle when it was sent, and no chunk has
+    /// arrived yet.
     pub(super) times_way: bool,
 }
 
@@ -64,7 +65,7 @@ impl Requests {
         first.then(|| now.saturating_sub(request.issued))
     }
 
-    /// A chunk came; whether the request was waiting for it.
+    /// Records a received chunk. Returns whether the request was waiting for it.
     pub(super) fn answered(
         &mut self,
         now: Duration,
@@ -80,12 +81,12 @@ impl Requests {
         known.is_some()
     }
 
-    /// A chunk will not come; whether the request was waiting for it.
+    /// Records a refused chunk. Returns whether the request was waiting for it.
     pub(super) fn refused(&mut self, id: RequestId, node: NodeId, chunk: u32) -> bool {
         self.refuse(id, node, chunk).is_some()
     }
 
-    /// Strikes a chunk off; `Some(Some(issued))` if the request is over with it.
+    /// Removes a chunk from a request. Returns `Some(Some(issued))` if that ends the request.
     fn refuse(&mut self, id: RequestId, node: NodeId, chunk: u32) -> Option<Option<Duration>> {
         let request = self
             .live
@@ -100,7 +101,7 @@ impl Requests {
         Some(over)
     }
 
-    /// Strikes a chunk off all requests; returns whose they were and whether they are over.
+    /// Removes a chunk from all requests. Returns each affected request and whether it ended.
     pub(super) fn unask(&mut self, chunk: u32) -> Vec<(NodeId, RequestId, bool)> {
         let asking = self.live.iter().filter(|(_, request)| {
             let chunks = &request.chunks;
@@ -114,7 +115,7 @@ impl Requests {
         asking.into_iter().map(strike).collect()
     }
 
-    /// Removes a request; returns what it was waiting for.
+    /// Removes a request and returns its outstanding chunks.
     pub(super) fn take(&mut self, id: RequestId, node: NodeId) -> Option<Vec<u32>> {
         self.live.get(&id).filter(|request| request.node == node)?;
         self.live.remove(&id).map(|request| request.chunks)
@@ -128,7 +129,7 @@ impl Requests {
         ids.into_iter().filter_map(take).collect()
     }
 
-    /// The time within which nine of ten requests to a tier are answered.
+    /// The 90th percentile of a tier's request latency.
     pub(super) fn usual(&self, tier: Tier) -> Duration {
         self.times[tier as usize].percentile_90
     }

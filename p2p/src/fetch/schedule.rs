@@ -1,4 +1,4 @@
-//! Whom to ask for what next.
+//! Chooses the next chunks and their sources.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ struct Open {
     block: u64,
 }
 
-/// What makes one segment beyond the window come before another; the least first.
+/// Priority of a segment beyond the window, lowest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
-    /// Begun: once complete, others can have it.
+    /// Started segments come first, since only complete segments can be shared.
     Started(u16, u64),
-    /// Rarest first, ties by lot.
+    /// Rarest first, with random tie-breaking.
     Rare(u16, u64),
 }
 
 impl Fetch {
-    /// Asks for as much as sources have room for.
+    /// Sends requests until the sources are saturated.
     pub(super) fn schedule(
         &mut self,
         now: Duration,
@@ -50,7 +50,7 @@ impl Fetch {
         }
     }
 
-    /// Segments of which something is missing, as far as the reader lets us go.
+    /// Incomplete segments within the read-ahead limit.
     pub(super) fn needed(&self) -> impl Iterator<Item = u32> + '_ {
         let missing = (0..self.layout.segments()).filter(|s| !self.held().contains(*s));
         missing.filter(|segment| self.within_reach(*segment))
@@ -95,7 +95,7 @@ impl Fetch {
         });
     }
 
-    /// The segment at which the reader is, or would be if it did not rest at the end.
+    /// The reader's segment, or the last segment if the reader is done.
     pub(super) fn reader_segment(&self) -> u32 {
         let last = self.layout.chunks() - 1;
         self.layout.segment_of(self.reader.min(last))
@@ -110,8 +110,9 @@ impl Fetch {
         begin < limit || segment == self.reader_segment()
     }
 
-    /// Sources with room. When enough are at work, only those; silent ones take no place. While a crowd counts on this node to
-    /// take something from a complete source, there is a place for one.
+    /// Sources that can take a request. At the limit of active sources, no idle source is added;
+    /// silent sources do not count. One slot is reserved for a complete source while a crowd relies
+    /// on this node to fetch from one.
     fn open_sources(&self, now: Duration, peers: &PeerTable) -> Vec<Open> {
         let reserved = usize::from(self.crowd.counts_on_us());
         let at_work = |source: &&Source| source.owed > 0 && now < source.heard + SILENT_AFTER;
@@ -136,7 +137,7 @@ impl Fetch {
         .collect()
     }
 
-    /// The most urgent segment with something open that one of the sources may be asked for.
+    /// The most urgent segment with open chunks that a source in `open` can serve.
     fn next_segment(&self, now: Duration, open: &[Open]) -> Option<u32> {
         let head = self.reader_segment();
         let window = head..head.saturating_add(WINDOW);
@@ -166,7 +167,7 @@ impl Fetch {
         }
     }
 
-    /// The better of two sources drawn by lot.
+    /// The better of two randomly chosen sources.
     fn choose<'a>(&mut self, now: Duration, segment: u32, open: &'a [Open]) -> Option<&'a Open> {
         let mut fit: Vec<&Open> = open
             .iter()
@@ -207,14 +208,14 @@ impl Fetch {
     }
 }
 
-/// Whether another request may be sent to a peer. One that has yet to show that it answers gets one
-/// at a time, so that what black holes swallow stays within what may be asked for twice.
+/// Whether a peer can take another request. An unproven peer gets one at a time, so that requests
+/// lost to unresponsive peers fit in the hedge budget.
 pub(super) fn has_room(standing: &Standing) -> bool {
     let owes = standing.outstanding;
     owes == 0 || standing.goodput > 0 && owes + block(standing) <= standing.in_flight_max
 }
 
-/// Bytes of one request: two of them keep the way filled.
+/// Bytes per request, sized so that two requests fill the pipe.
 fn block(standing: &Standing) -> u64 {
     match standing.goodput {
         0 => BLOCK_MIN,
@@ -224,7 +225,7 @@ fn block(standing: &Standing) -> u64 {
 
 const BLOCK_MIN: u64 = 128 << 10;
 const BLOCK_MAX: u64 = 4 << 20;
-/// A source that owes something and sent nothing for so long is not at work.
+/// A source with outstanding requests stops counting as active after this much silence.
 const SILENT_AFTER: Duration = Duration::from_millis(100);
-/// How long an answer is of use: far beyond when its source counts as stalled.
+/// The request timeout. Far longer than stall detection takes.
 const DEADLINE: Duration = Duration::from_secs(15);

@@ -1,4 +1,4 @@
-//! Who holds which segments.
+//! The sources of a NAR and their segments.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,17 +16,17 @@ use crate::wire::SegmentSet;
 pub(super) struct Source {
     pub(super) tier: Tier,
     pub(super) have: SegmentSet,
-    /// Holds everything: it fetches nothing itself.
+    /// Holds the whole NAR and is not fetching.
     pub(super) complete: bool,
-    /// Bytes this download asked of it and did not get.
+    /// Bytes that this download has in flight from the source.
     pub(super) owed: u64,
-    /// When it last sent something, or began to owe.
+    /// When the source last sent a chunk, or got a request while idle.
     pub(super) heard: Duration,
-    /// Not asked before.
+    /// No requests are sent before this time.
     pub(super) retry_at: Duration,
-    /// Asked only for what nobody else has.
+    /// Used only for segments that no other source has.
     pub(super) demoted: bool,
-    /// Since when it has been much slower than its like.
+    /// When the source became much slower than comparable sources.
     pub(super) slow_since: Option<Duration>,
     errors: u32,
     /// Its weight in rendezvous, before the segment is mixed in.
@@ -42,7 +42,7 @@ pub(super) struct Sources {
     holders: Vec<u16>,
     /// Of these, how many are fetching themselves.
     fetching: Vec<u16>,
-    /// Changes with every change of who is a source.
+    /// Incremented whenever the set of sources changes.
     version: u64,
 }
 
@@ -107,7 +107,7 @@ impl Sources {
         }
     }
 
-    /// Notes who is avoided and who no longer is.
+    /// Updates which sources are demoted.
     pub(super) fn refresh(&mut self, demoted: impl Fn(&NodeId) -> bool) {
         let mut changed = false;
         for (node, source) in &mut self.map {
@@ -136,7 +136,7 @@ impl Sources {
         self.map.keys().copied().collect()
     }
 
-    /// A chunk came from it; returns its tier.
+    /// Records a chunk from `node` and returns its tier.
     pub(super) fn heard(&mut self, now: Duration, node: NodeId) -> Option<Tier> {
         let source = self.map.get_mut(&node)?;
         source.heard = now;
@@ -159,7 +159,7 @@ impl Sources {
         }
     }
 
-    /// Does not ask it before `until`.
+    /// Pauses requests to `node` until `until`.
     pub(super) fn avoid(&mut self, node: NodeId, until: Duration) {
         if let Some(source) = self.map.get_mut(&node) {
             source.retry_at = source.retry_at.max(until);
@@ -192,7 +192,8 @@ impl Sources {
         self.fetching.get(segment as usize) == Some(&0)
     }
 
-    /// How many sources hold everything, and how many are fetching no farther away than those.
+    /// Counts the complete sources, and the fetching sources no farther away than the nearest of
+    /// them.
     pub(super) fn census(&self) -> (usize, usize) {
         let usable = || self.map.values().filter(|source| !source.demoted);
         let complete = usable().filter(|source| source.complete);
@@ -201,7 +202,7 @@ impl Sources {
         (complete.count(), usable().filter(near).count())
     }
 
-    /// Changes with every change of who is a source.
+    /// Changes whenever the set of sources changes.
     pub(super) fn version(&self) -> u64 {
         self.version
     }

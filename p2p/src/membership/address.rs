@@ -1,8 +1,7 @@
-//! Where a node can be dialled, in the form that tickets and refusals carry.
+//! Node addresses in tickets and refusals.
 //!
-//! Nothing here dials: the text is kept as somebody wrote it and handed to the transport, which
-//! alone knows what protocols it speaks. What is checked is what a terminal and a log file need:
-//! short, one line, plain ASCII.
+//! The text is passed unchanged to the transport, which decides whether it is dialable. It is only
+//! checked to be safe for terminals and logs: short, one line, plain ASCII.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
@@ -28,7 +27,7 @@ impl Address {
 
     /// The address `multiaddr` of `node`.
     ///
-    /// **Errors** when the text has another shape. Whether anything can dial it is not looked at.
+    /// **Errors** when the text has another shape. Dialability is not checked.
     pub fn new(multiaddr: &str, node: NodeId) -> Result<Address, AddressError> {
         let plain = multiaddr.bytes().all(|byte| byte.is_ascii_graphic());
         if multiaddr.len() > Address::LEN_MAX || !plain || !multiaddr.starts_with('/') {
@@ -45,7 +44,7 @@ impl Address {
         &self.multiaddr
     }
 
-    /// Who must answer.
+    /// The node expected at this address.
     pub fn node(&self) -> NodeId {
         self.node
     }

@@ -1,4 +1,4 @@
-//! Lists from strangers: their length is checked before anything is kept of them.
+//! Length-limited deserialisation of untrusted lists.
 
 use std::fmt::{Formatter, Result as FmtResult};
 use std::marker::PhantomData;
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_of_everything_allocates_nothing() {
+    fn huge_length_prefix_is_refused() {
         let claim = [0xff, 0xff, 0xff, 0xff, 0x0f];
         assert!(postcard::from_bytes::<Few>(&claim).is_err());
     }

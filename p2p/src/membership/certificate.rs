@@ -1,14 +1,12 @@
-//! What makes a node a member: a certificate, and the chain from it to the cluster key.
+//! Membership certificates and their chains to the cluster key.
 //!
-//! A chain has one link or two. Directly, the cluster key signs the certificate. Through a
-//! delegation, it signs a statement about another key, and that key signs the certificate; a
-//! delegate's word never reaches further than its own: role, scopes and end of life of the
-//! certificate must lie within the delegation's. There is no third link, so checking anything a
-//! stranger shows takes two signatures at most.
+//! Either the cluster key signs a certificate, or it signs a delegation to another key that does. A
+//! delegated certificate's role, scopes and expiry must be within the delegation's. There is no
+//! third link, so verifying untrusted input takes at most two signature checks.
 //!
-//! [`Signed::<Certificate>::verify_chain`] asks whether a certificate was ever right, which is the
-//! same on every node at every time; [`Signed::<Certificate>::check`] also asks whether it is right
-//! now. Whether it was revoked is for [`super::revocation::Revocations`] to say.
+//! [`Signed::<Certificate>::verify_chain`] checks that a certificate was ever valid, with the same
+//! result on every node at any time. [`Signed::<Certificate>::check`] also checks expiry.
+//! [`super::revocation::Revocations`] checks revocation.
 
 use std::time::Duration;
 
@@ -26,50 +24,51 @@ use crate::signed::{Signed, Statement};
 /// A random number that tells two statements of equal content apart.
 pub type Serial = [u8; 16];
 
-/// Makes `node` a member of `cluster`. Worth nothing unless its chain is checked.
+/// Makes `node` a member of `cluster`. Untrusted until its chain is checked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     /// [`VERSION`] of this record.
     pub version: u8,
-    /// Of which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Whom it makes a member.
+    /// The member.
     pub node: NodeId,
-    /// What secrets for this node are sealed to. The node's own word, see [`super`].
+    /// The key that secrets for this node are sealed to. Counts only if the node presents it, see
+    /// [`super`].
     pub sealing_key: SealingKey,
-    /// What the node is.
+    /// The node's role.
     pub role: Role,
-    /// What the node may do.
+    /// The node's cache permissions.
     pub scopes: Scopes,
     /// Random.
     pub serial: Serial,
-    /// When it was made, by its maker's clock.
+    /// The time of issue, by the issuer's clock.
     pub issued_at: UnixTime,
-    /// The last second it is good for.
+    /// The last second of validity.
     pub not_after: UnixTime,
-    /// Who made it.
+    /// The signer.
     pub issuer: Issuer,
 }
 
-/// Whose signature a certificate bears.
+/// The signer of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Issuer {
-    /// The cluster key's.
+    /// The cluster key.
     Cluster,
-    /// That of the key named in this delegation.
+    /// The key named in this delegation.
     Delegate(Box<Signed<Delegation>>),
 }
 
-/// Whom a certificate is for and what it allows: all of it that its issuer chooses.
+/// The subject and rights of a certificate, as chosen by its issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
     /// The node.
     pub node: NodeId,
-    /// What secrets for it are sealed to.
+    /// The key that secrets for the node are sealed to.
     pub sealing_key: SealingKey,
-    /// What it will be.
+    /// The node's role.
     pub role: Role,
-    /// What it may do.
+    /// The node's cache permissions.
     pub scopes: Scopes,
 }
 
@@ -106,13 +105,13 @@ impl Certificate {
         }
     }
 
-    /// From when on the node should ask for the next one: two thirds of the lifetime.
+    /// When the node should request renewal: after two thirds of the lifetime.
     pub fn renew_after(&self) -> UnixTime {
         let lifetime = self.not_after.since(self.issued_at);
         self.issued_at.plus(lifetime - lifetime / 3)
     }
 
-    /// Whom it is for and what it allows.
+    /// The certificate's subject and rights.
     pub fn holder(&self) -> Holder {
         Holder {
             node: self.node,
@@ -129,9 +128,9 @@ impl Statement for Certificate {
 }
 
 impl Signed<Certificate> {
-    /// The certificate, if the cluster of `genesis` stood behind it when it was made.
+    /// The certificate, if it chains to the cluster key of `genesis`.
     ///
-    /// Looks at no clock and no revocation: the answer never changes.
+    /// Ignores expiry and revocations, so the result never changes.
     ///
     /// **Errors**: every [`CertificateError`] but [`CertificateError::Expired`].
     pub fn verify_chain(&self, genesis: &Genesis) -> Result<&Certificate, CertificateError> {
@@ -152,11 +151,12 @@ impl Signed<Certificate> {
             .map_err(|_| CertificateError::Signature)
     }
 
-    /// The certificate, if the cluster of `genesis` stands behind it `now`.
+    /// The certificate, if it chains to the cluster key of `genesis` and has not expired.
     ///
-    /// Its begin is not looked at: the issuer's clock may run ahead.
+    /// The time of issue is not checked, since the issuer's clock may run ahead.
     ///
-    /// **Errors**: every [`CertificateError`]; an expired certificate is otherwise right.
+    /// **Errors**: any [`CertificateError`]. Expiry is reported only for an otherwise valid
+    /// certificate.
     pub fn check(
         &self,
         genesis: &Genesis,
@@ -177,11 +177,11 @@ impl Signed<Certificate> {
 pub struct Delegation {
     /// [`VERSION`] of this record.
     pub version: u8,
-    /// For which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Whose certificates count.
+    /// The key that may issue certificates.
     pub key: NodeId,
-    /// What the key is for.
+    /// The key's purpose.
     pub usage: DelegationUse,
     /// The highest role it may give.
     pub role: Role,
@@ -189,16 +189,16 @@ pub struct Delegation {
     pub scopes: Scopes,
     /// Random.
     pub serial: Serial,
-    /// The last second that its certificates may be good for.
+    /// The latest expiry of its certificates.
     pub not_after: UnixTime,
 }
 
-/// What a delegated key is for.
+/// The purpose of a delegated key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DelegationUse {
-    /// It is the key of an open ticket, known to whoever holds the ticket.
+    /// The key of an open ticket, known to every holder of the ticket.
     Invite,
-    /// It is the key of a node that redeems tickets and renews certificates.
+    /// The key of a node that redeems tickets and renews certificates.
     Issuer,
 }
 
@@ -220,7 +220,7 @@ impl Statement for Delegation {
 }
 
 impl Signed<Delegation> {
-    /// The delegation, if the cluster key of `genesis` made it. Looks at no clock.
+    /// The delegation, if the cluster key of `genesis` signed it. Ignores expiry.
     ///
     /// **Errors**: [`CertificateError::Version`], [`CertificateError::Cluster`],
     /// [`CertificateError::Signature`].
@@ -246,34 +246,34 @@ fn require_ours(
     Ok(())
 }
 
-/// Why a certificate or delegation counts for nothing.
+/// Why a certificate or delegation is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum CertificateError {
-    /// Of a version this program does not know.
-    #[error("certificate has version {found}, known is {VERSION}")]
+    /// The version is unsupported.
+    #[error("certificate has version {found}, expected {VERSION}")]
     Version {
         /// The version it claims.
         found: u8,
     },
-    /// Of another cluster.
+    /// Issued for another cluster.
     #[error("certificate of another cluster, {found}")]
     Cluster {
         /// The cluster it names.
         found: ClusterId,
     },
-    /// A signature in the chain is not the right key's.
+    /// A signature in the chain is invalid.
     #[error("certificate not signed by the cluster or its delegate")]
     Signature,
     /// A delegate gave a role or scopes that it does not have.
     #[error("certificate allows more than its issuer may give")]
     Rights,
-    /// It lives longer than a certificate may, or than its delegation.
+    /// The lifetime exceeds the maximum or outlasts the delegation.
     #[error("certificate lives longer than its issuer may make it")]
     Lifetime,
-    /// Its time is over; all else is in order.
+    /// Expired, but otherwise valid.
     #[error("certificate expired at {not_after}")]
     Expired {
-        /// The last second it was good for.
+        /// The last second of validity.
         not_after: UnixTime,
     },
 }

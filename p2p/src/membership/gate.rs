@@ -1,21 +1,18 @@
-//! Judging who comes in, and letting in who may.
+//! Admits members and joining nodes.
 //!
-//! The judgement is pure: a [`GateView`] is all that a node knows at one moment, and
-//! [`judge_hello`] and [`judge_reply`] say what follows from it. [`MemberGate`] puts them at the
-//! transport's door and does what they cannot: ask an issuer's table of invitations, which is on
-//! disk, and pass on what was learnt.
+//! The checks are pure: [`judge_hello`] and [`judge_reply`] decide from a [`GateView`], a snapshot
+//! of the node's state. [`MemberGate`] connects them to the transport and does the I/O: it consults
+//! the issuer's on-disk invitation table and passes on received revocations and certificates.
 //!
-//! **Renewal happens here too.** A member whose certificate has passed two thirds of its life and
-//! that dials an issuer is handed the next one with the answer, on the same terms. One that is
-//! connected already asks for it, and is judged by the same rules: [`judge_renewal`]. An issuer
-//! renews even a certificate that ran out, up to [`RENEWAL_GRACE`], and connects to its holder: a
-//! laptop may sleep longer than 30 days, its key proves who it is, and where certificates are made,
-//! revocations are known first. Everybody else refuses what has expired.
+//! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime gets a
+//! new certificate, with the same terms, in the reply. A connected member requests one under the
+//! same rules: [`judge_renewal`]. An issuer also connects to and renews an expired member, up to
+//! [`RENEWAL_GRACE`]: a laptop may sleep longer than 30 days, its key still authenticates it, and
+//! issuers receive revocations first. All other nodes refuse expired certificates.
 //!
-//! **A member is never talked down.** The holder of an open ticket can write certificates for
-//! others, with fewer rights than they have or a sealing key of its own choice. So what a listener
-//! hands over is adopted only if the cluster or an issuer signed it, for the very keys of this
-//! node.
+//! **No downgrades.** The holder of an open ticket can issue certificates for other nodes, with
+//! fewer rights or a sealing key of its choice. A node therefore adopts a certificate only if the
+//! cluster or an issuer signed it for exactly this node's keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,61 +32,61 @@ use crate::gate::{Answer, Gate};
 use crate::ids::NodeId;
 use crate::signed::Signed;
 
-/// How long after its end an issuer still renews a certificate.
+/// How long after expiry an issuer still renews a certificate.
 pub const RENEWAL_GRACE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 
-/// All that a judgement rests on, at one moment.
+/// A snapshot of the state that admission depends on.
 #[derive(Clone, Debug)]
 pub struct GateView {
     /// This node.
     pub node: NodeId,
-    /// What secrets for it are sealed to.
+    /// This node's sealing key.
     pub sealing_key: SealingKey,
-    /// The cluster it is in or wants into.
+    /// The cluster that this node belongs to or is joining.
     pub genesis: Genesis,
-    /// Which of the two.
+    /// Whether this node is a member or joining.
     pub standing: Standing,
-    /// Who is out.
+    /// The known revocations.
     pub revocations: Revocations,
-    /// Whether it redeems tickets and renews certificates.
+    /// Whether this node redeems tickets and renews certificates.
     pub issues: bool,
-    /// Who else does, for those it has to send away.
+    /// Other issuers, to redirect joining nodes to.
     pub issuers: Vec<Address>,
 }
 
-/// How a node stands to its cluster.
+/// A node's membership state.
 #[derive(Clone, Debug)]
 pub enum Standing {
-    /// It holds a counted ticket with this key.
+    /// The node holds a counted ticket with this key.
     Joining(InviteKey),
-    /// It holds this certificate, which may have expired.
+    /// The node holds this certificate, which may have expired.
     Member(Signed<Certificate>),
 }
 
-/// What a hello that is not refused leads to.
+/// The outcome of a hello that is not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Judgement {
-    /// The dialer comes in.
+    /// Admit the dialer.
     Admit,
-    /// It should be given its next certificate. If none can be made, `otherwise` holds.
+    /// Renew the dialer's certificate. If that fails, `otherwise` applies.
     Renew {
-        /// Whom and what for.
+        /// The subject and rights of the new certificate.
         holder: Holder,
         /// Admitted with the certificate it has, or refused.
         otherwise: Result<(), Refusal>,
     },
-    /// It comes in if this ticket lets one more in.
+    /// Admit the dialer if this ticket has a use left.
     Redeem {
         /// The public half of the ticket's key.
         invite: NodeId,
-        /// For its certificate.
+        /// The sealing key for the dialer's certificate.
         sealing_key: SealingKey,
     },
 }
 
-/// What follows from the hello of `remote`, whose key the handshake has proved.
+/// Checks the hello of `remote`, which the handshake has authenticated.
 ///
-/// **Errors**: why it stays out.
+/// **Errors**: the reason for refusal.
 pub fn judge_hello(
     view: &GateView,
     now: UnixTime,
@@ -128,10 +125,10 @@ fn judge_member(
     otherwise.map(|()| Judgement::Admit)
 }
 
-/// For whom to make a next certificate, when the connected member `remote` shows the one it has;
-/// `None` if it is not due, or not made here.
+/// Checks a renewal request from the connected member `remote`. `None` if renewal is not due or
+/// this node is not an issuer.
 ///
-/// **Errors**: why `remote` should have none.
+/// **Errors**: the reason for refusal.
 pub fn judge_renewal(
     view: &GateView,
     now: UnixTime,
@@ -144,9 +141,9 @@ pub fn judge_renewal(
     }
 }
 
-/// The certificate that `remote` hands to this node on its request, if this node should adopt it.
+/// Checks a renewed certificate before this node adopts it.
 ///
-/// **Errors**: why not.
+/// **Errors**: the reason for refusal.
 pub fn judge_renewed<'a>(
     view: &GateView,
     now: UnixTime,
@@ -186,20 +183,20 @@ fn judge_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Judgement,
     })
 }
 
-/// What a dialer takes from a reply.
+/// The verified contents of a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accepted {
-    /// The listener's, checked.
+    /// The listener's certificate.
     pub certificate: Signed<Certificate>,
-    /// Its new certificate, checked.
+    /// The dialer's new certificate.
     pub granted: Option<Signed<Certificate>>,
     /// Revocations of this cluster, each checked; some may be known already.
     pub revocations: Vec<Signed<Revocation>>,
 }
 
-/// What follows from the reply of `remote`, whose key the handshake has proved.
+/// Checks the reply of `remote`, which the handshake has authenticated.
 ///
-/// **Errors**: why the listener did not let us in, or why we do not want it.
+/// **Errors**: why either side refused the other.
 pub fn judge_reply(
     view: &GateView,
     now: UnixTime,
@@ -215,7 +212,7 @@ pub fn judge_reply(
         return Err(Refusal::NotAMember);
     }
     let not_after = certificate.not_after;
-    // It will ask for the next one.
+    // The listener will request a renewal.
     let renewable = view.issues && now <= not_after.plus(RENEWAL_GRACE);
     if now > not_after && !renewable {
         return Err(Refusal::Expired { not_after });
@@ -268,21 +265,21 @@ fn require_for_us<'a>(
     Ok(granted)
 }
 
-/// What a [`MemberGate`] asks of its node. Called from many connections at once.
+/// The node state that a [`MemberGate`] uses. Called from many connections at once.
 pub trait GateState: Send + Sync + 'static {
     /// The time. May be wrong; never waits.
     fn now(&self) -> UnixTime;
 
-    /// What the node knows, as of now. Never waits for disk or network.
+    /// The current snapshot. Never waits for disk or network.
     fn view(&self) -> Arc<GateView>;
 
-    /// Lets `joiner` in by the ticket with this key, and gives it its certificate.
+    /// Redeems the ticket `invite` for `joiner` and issues its certificate.
     ///
-    /// **Order**: the use is durable before this is ready. **Cancellation**: dropped when the
-    /// joiner goes away; the use may then be counted, and asking again succeeds.
+    /// **Order**: the use is durable before the future completes. **Cancellation**: dropped when
+    /// the joiner disconnects. The use may then be counted, and a retry succeeds.
     ///
-    /// **Errors**: those of [`super::invite::Invites::redeem`], [`Refusal::Unavailable`] when the
-    /// use could not be written down.
+    /// **Errors**: as [`super::invite::Invites::redeem`], and [`Refusal::Unavailable`] if the use
+    /// cannot be saved.
     fn redeem(
         &self,
         invite: NodeId,
@@ -290,35 +287,33 @@ pub trait GateState: Send + Sync + 'static {
         sealing_key: SealingKey,
     ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>>;
 
-    /// Makes a member's next certificate; `None` if that cannot be done. Nothing is counted.
+    /// Issues a renewed certificate, or `None` on failure. Counts no ticket use.
     fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>>;
 
-    /// Takes in checked revocations. Never waits: durability may come later, gossip brings them
-    /// again.
+    /// Stores verified revocations. Never waits: if they are lost, gossip delivers them again.
     fn learn(&self, revocations: Vec<Signed<Revocation>>);
 
-    /// Takes on a checked certificate of this node. Never waits: if it is lost, the issuer gives
+    /// Adopts a verified certificate for this node. Never waits: if it is lost, the issuer sends
     /// another.
     fn adopt(&self, certificate: Signed<Certificate>);
 
-    /// Hears of the certificate of somebody who is about to be connected: it was checked, and is
-    /// its latest. Never waits.
+    /// Reports the latest verified certificate of a peer that is about to connect. Never waits.
     fn met(&self, certificate: &Certificate);
 
-    /// Hears why `remote`, which we dialled, is not connected: for `join` and `peers` to tell.
+    /// Reports why a dial to `remote` was refused, for `join` and `peers` to display.
     fn refused(&self, remote: NodeId, refusal: &Refusal, by: RefusedBy);
 }
 
-/// Whose word a refusal is.
+/// The side that refused a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusedBy {
-    /// The listener said it, and may lie.
+    /// The listener, whose reason is not trusted.
     Listener,
-    /// We do not want the listener.
+    /// This node.
     Us,
 }
 
-/// The transport's gate of a node that is in a cluster or wants into one.
+/// The transport gate of a member or joining node.
 pub struct MemberGate<S> {
     state: S,
 }
@@ -381,7 +376,7 @@ impl<S: GateState> MemberGate<S> {
         found.cloned()
     }
 
-    /// Learns from a refusal what proves it, whoever sent that.
+    /// Stores a valid revocation attached to a refusal, regardless of the sender.
     fn learn_from_refusal(&self, reply: &[u8]) {
         let Some(revocation) = Reply::revocation_in(reply) else {
             return;

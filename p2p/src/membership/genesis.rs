@@ -1,9 +1,8 @@
 //! The founding record of a cluster and the key behind it.
 //!
-//! Founding a cluster is choosing a key and writing down its public half, a name for people and a
-//! nonce. The id is the hash of exactly that, so nobody can pass another key off under a known id,
-//! and two clusters of one name are never confused. The record needs no signature: it is the thing
-//! that signatures are checked against, and it travels in tickets, beside the id it hashes to.
+//! The record holds the cluster's public key, a display name and a nonce. The id is its hash, so
+//! the key behind an id cannot be swapped and clusters with the same name stay distinct. The record
+//! is unsigned: it is the root of trust, and tickets carry it alongside its id.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
@@ -17,16 +16,16 @@ use super::VERSION;
 use crate::ids::{ClusterId, NodeId};
 use crate::signed::Signer;
 
-/// What founds a cluster.
+/// The founding record of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Genesis {
     /// [`VERSION`] of this record.
     pub version: u8,
-    /// The key whose word is final.
+    /// The cluster's root public key.
     pub cluster_key: NodeId,
     /// Random: tells apart clusters founded with one key and name.
     pub nonce: [u8; 16],
-    /// What people call the cluster.
+    /// The cluster's display name.
     pub name: ClusterName,
 }
 
@@ -49,8 +48,8 @@ impl Genesis {
         postcard::to_stdvec(self).expect("a genesis is plain data")
     }
 
-    /// Reads what [`Genesis::encode`] wrote, and nothing else: one record has one encoding, or it
-    /// would have two ids.
+    /// Accepts only the canonical output of [`Genesis::encode`], so that a record has exactly one
+    /// id.
     ///
     /// **Errors**: [`GenesisError::Version`], [`GenesisError::Malformed`].
     pub fn decode(bytes: &[u8]) -> Result<Genesis, GenesisError> {
@@ -66,7 +65,7 @@ impl Genesis {
     }
 }
 
-/// What people call a cluster.
+/// A cluster's display name.
 ///
 /// **Shape**: a letter or digit, then up to 63 of `[a-zA-Z0-9 ._-]`. Serialised as this text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -122,7 +121,7 @@ impl From<ClusterName> for String {
     }
 }
 
-/// The secret key of a cluster. Whoever has it decides who belongs.
+/// The secret key of a cluster, which controls membership.
 ///
 /// **Shape** of the text form: `attic-node-cluster-key-1:` and the 32 bytes of the seed in padded
 /// base64. `Debug` shows the public half only, there is no `Display`, and the bytes are wiped when
@@ -131,7 +130,7 @@ impl From<ClusterName> for String {
 pub struct ClusterKey(SigningKey);
 
 impl ClusterKey {
-    /// The key that grows from `seed`, which must be random.
+    /// Derives the key from `seed`, which must be random.
     pub fn from_seed(seed: [u8; 32]) -> ClusterKey {
         ClusterKey(SigningKey::from_bytes(&seed))
     }
@@ -141,7 +140,7 @@ impl ClusterKey {
         format!("{KEY_TEXT_PREFIX}{}", BASE64.encode(self.0.as_bytes()))
     }
 
-    /// The secret half of what [`SealingKey::of_cluster`] seals to.
+    /// The secret key for [`SealingKey::of_cluster`].
     ///
     /// [`SealingKey::of_cluster`]: crate::membership::sealing::SealingKey::of_cluster
     pub(super) fn opening_secret(&self) -> [u8; 32] {
@@ -188,7 +187,7 @@ impl FromStr for ClusterKey {
             .map_err(|_| GenesisError::Key)?;
         let seed: [u8; 32] = seed.try_into().map_err(|_| GenesisError::Key)?;
         let key = ClusterKey::from_seed(seed);
-        // The decoder takes several padded texts one after another.
+        // The decoder also accepts concatenated padded texts.
         if key.to_text() != text {
             return Err(GenesisError::Key);
         }
@@ -196,7 +195,7 @@ impl FromStr for ClusterKey {
     }
 }
 
-/// Why this founds no cluster.
+/// An invalid genesis record, cluster name or cluster key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum GenesisError {
     /// Written by a newer version of the program.
@@ -213,7 +212,7 @@ pub enum GenesisError {
         "cluster name must be 1 to 64 letters, digits, spaces and `._-`, first a letter or digit"
     )]
     Name,
-    /// Not the text of a cluster key. Never says more: the text may be a secret.
+    /// Not a cluster key. Gives no details, since the text may be a secret.
     #[error("not a cluster key")]
     Key,
 }

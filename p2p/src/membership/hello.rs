@@ -1,13 +1,13 @@
-//! What two nodes say to each other before anything else.
+//! The admission messages.
 //!
-//! One message each way, after the handshake has proved both keys and before any protocol exists.
-//! The dialer shows a certificate, or proves that it holds a counted ticket; the listener shows its
-//! own certificate and hands over what the dialer lacks, or says why not. Both messages begin with
-//! a version byte that is read before the rest, and a listener answers in the version it was spoken
-//! to: so of two programs, the older one always understands that it is the older one.
+//! One message goes each way, after the handshake has authenticated both keys and before any
+//! protocol starts. The dialer presents a certificate or proves that it holds a counted ticket. The
+//! listener presents its certificate and any updates for the dialer, or refuses. Both messages
+//! start with a version byte that is read first, and the listener replies in the dialer's version,
+//! so the older program can always detect that it is older.
 //!
-//! The proof names both ends of the channel. The handshake has tied their keys to it, so there is
-//! no nonce: sent on by anybody else, or to anybody else, the proof proves nothing.
+//! The proof names both authenticated ends of the channel. It needs no nonce, since it is invalid
+//! from any other sender or to any other receiver.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -26,18 +26,18 @@ use crate::signed::{Signed, Statement};
 /// The dialer's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// Why it should be let in.
+    /// The dialer's credential.
     pub credential: Credential,
-    /// [`super::revocation::Revocations::digest`] of those it knows.
+    /// The dialer's [`super::revocation::Revocations::digest`].
     pub revocations_digest: [u8; 32],
 }
 
-/// Why a dialer should be let in.
+/// A dialer's proof that it may connect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {
-    /// It is a member. Holders of an open ticket are: they wrote their certificate themselves.
+    /// A member's certificate. Holders of an open ticket issue their own.
     Member(Signed<Certificate>),
-    /// It wants to become one.
+    /// A request to join.
     Join(Join),
 }
 
@@ -72,14 +72,14 @@ impl Join {
     }
 }
 
-/// What the key of a counted ticket signs.
+/// The statement signed with the key of a counted ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinProof {
-    /// Into which cluster.
+    /// The cluster to join.
     pub cluster: ClusterId,
-    /// Who wants in, the dialer.
+    /// The dialer.
     pub joiner: NodeId,
-    /// Who is asked, the listener.
+    /// The listener.
     pub listener: NodeId,
     /// The dialer's sealing key, for its certificate.
     pub sealing_key: SealingKey,
@@ -107,20 +107,20 @@ impl Hello {
 /// The listener's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The dialer may come in, if it wants to.
+    /// The dialer is admitted.
     Admitted(Box<Admission>),
-    /// It may not.
+    /// The dialer is refused.
     Refused(Refusal),
 }
 
-/// What a dialer that is let in is told.
+/// The reply to an admitted dialer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
     /// The listener's own certificate.
     pub certificate: Signed<Certificate>,
-    /// A new one for the dialer: it redeemed a ticket, or its own is near its end.
+    /// A new certificate for a dialer that redeemed a ticket or is due for renewal.
     pub granted: Option<Signed<Certificate>>,
-    /// The latest revocations, if the dialer does not know the same ones.
+    /// The latest revocations, if the dialer's digest differs.
     #[serde(deserialize_with = "bounded::list::<_, _, { Admission::REVOCATIONS_MAX }>")]
     pub revocations: Vec<Signed<Revocation>>,
 }
@@ -136,14 +136,13 @@ impl Reply {
         encode(self)
     }
 
-    /// [`Refusal::Revoked`] with the revocation behind it, so that the dialer need not believe the
-    /// listener. An earlier version passes over what is behind.
+    /// Encodes [`Refusal::Revoked`] followed by the revocation, so that the dialer can verify it.
+    /// Older versions ignore the trailing bytes.
     pub fn encode_revoked(revocation: &Signed<Revocation>) -> Vec<u8> {
         encode(&(Reply::Refused(Refusal::Revoked), revocation))
     }
 
-    /// What [`Reply::encode_revoked`] put behind a refusal; `None` in all other messages. The
-    /// signature is not verified.
+    /// The revocation appended by [`Reply::encode_revoked`], if any. The signature is not verified.
     pub fn revocation_in(bytes: &[u8]) -> Option<Signed<Revocation>> {
         let (reply, revocation) = decode::<(Reply, Signed<Revocation>)>(bytes).ok()?;
         (reply == Reply::Refused(Refusal::Revoked)).then_some(revocation)
@@ -157,66 +156,65 @@ impl Reply {
     }
 }
 
-/// Why a node is not let in.
+/// Why a node is refused.
 ///
-/// The text says what is so, not whom it is about: who tells it puts "… refused us:" or "we
-/// refused …:" before it.
+/// The text does not name the node. Callers prefix it with "… refused us:" or "we refused …:".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum Refusal {
     /// The certificate does not lead back to the cluster's key, or is another node's.
-    #[error("not a member: the cluster does not stand behind this certificate")]
+    #[error("not a member: the certificate is not valid for this node and cluster")]
     NotAMember,
     /// A member, but of another cluster.
     #[error("member of another cluster")]
     OtherCluster,
-    /// Was a member, and too long ago to be renewed here.
+    /// The certificate has expired and cannot be renewed here.
     #[error("certificate expired at {not_after}: connect to an issuer or join again")]
     Expired {
-        /// The last second it was good for.
+        /// The last second of validity.
         not_after: UnixTime,
     },
-    /// The node, or who let it in, was taken out of the cluster.
+    /// The node or its issuer was revoked.
     #[error("revoked: this key is out of the cluster for good")]
     Revoked,
-    /// The ticket's time is over.
+    /// The ticket has expired.
     #[error("ticket expired at {not_after}: ask for a new one")]
     TicketExpired {
-        /// The last second it was good for.
+        /// The last second of validity.
         not_after: UnixTime,
     },
-    /// As many nodes came by the ticket as it was good for.
+    /// The ticket has no uses left.
     #[error("ticket is used up: ask for a new one")]
     TicketUsedUp,
-    /// Not a ticket of this issuer, or one it took back.
+    /// This issuer did not create the ticket, or withdrew it.
     #[error("ticket is unknown here: withdrawn, or made by another issuer")]
     TicketUnknown,
-    /// The ticket's key was taken out of the cluster.
+    /// The ticket's key was revoked.
     #[error("ticket is revoked: ask for a new one")]
     TicketRevoked,
     /// The proof is not by the ticket's key, or for another pair of nodes.
     #[error("proof of the ticket is wrong")]
     BadProof,
     /// Counted tickets are redeemed elsewhere.
-    #[error("not an issuer, who alone redeems this ticket{}", ask(issuers))]
+    #[error("not an issuer, so cannot redeem this ticket{}", ask(issuers))]
     NotAnIssuer {
-        /// Where issuers can be found, if that is known; at most [`Refusal::ISSUERS_MAX`].
+        /// Known issuer addresses, at most [`Refusal::ISSUERS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { Refusal::ISSUERS_MAX }>")]
         issuers: Vec<Address>,
     },
     /// The listener has no certificate itself yet.
     #[error("has not joined the cluster yet: try another member")]
     NotJoined,
-    /// An issuer could not write down what it was about to promise.
+    /// The issuer could not save the redemption.
     #[error("issuer cannot record this now: try again later")]
     Unavailable,
-    /// Spoken to in a version that it does not know.
+    /// The receiver does not support the message's version.
     #[error("too new for a node that knows version {known}: update that node")]
     VersionTooNew {
         /// The highest version it knows.
         known: u8,
     },
     /// The message cannot be read, or breaks the rules.
-    #[error("message of membership is malformed")]
+    #[error("membership message is malformed")]
     Malformed,
 }
 

@@ -1,9 +1,8 @@
-//! What an issuer remembers of the counted tickets it handed out.
+//! An issuer's table of counted tickets.
 //!
-//! A ticket is a bearer's secret: counting its uses takes one place where they are counted. That
-//! place is the table here, kept in a file by the node that made the ticket. The table knows who
-//! redeemed, not only how many did: a newcomer whose answer was lost on the way asks again and is
-//! given what it was promised, at no further use.
+//! A ticket is a bearer secret, so its uses must be counted in one place: this table, stored in a
+//! file on the node that created the ticket. The table records which nodes redeemed it, so a node
+//! whose reply was lost can retry without consuming another use.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +19,12 @@ use super::{Role, bounded};
 use crate::ids::NodeId;
 use crate::signed::Signer;
 
-/// The key of a ticket, known to whoever holds it. `Debug` shows the public half only; wiped when
-/// dropped.
+/// The key of a ticket, known to its holders. `Debug` shows only the public key. Wiped on drop.
 #[derive(Clone)]
 pub struct InviteKey(SigningKey);
 
 impl InviteKey {
-    /// The key that grows from `seed`, which must be random.
+    /// Derives the key from `seed`, which must be random.
     pub fn from_seed(seed: [u8; 32]) -> InviteKey {
         InviteKey(SigningKey::from_bytes(&seed))
     }
@@ -36,7 +34,7 @@ impl InviteKey {
         NodeId::from_bytes(self.0.verifying_key().to_bytes())
     }
 
-    /// What [`InviteKey::from_seed`] takes: the ticket's secret.
+    /// The ticket's secret, as passed to [`InviteKey::from_seed`].
     pub fn seed(&self) -> &[u8; 32] {
         self.0.as_bytes()
     }
@@ -58,12 +56,12 @@ impl Debug for InviteKey {
     }
 }
 
-/// What an invitation offers.
+/// The terms of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// What the newcomer becomes.
+    /// The new member's role.
     pub role: Role,
-    /// What it may do.
+    /// The new member's cache permissions.
     pub scopes: Scopes,
     /// The last second of the offer.
     pub not_after: UnixTime,
@@ -79,10 +77,10 @@ pub struct Invite {
 }
 
 impl Invite {
-    /// Most nodes that one invitation is good for. For more, an open ticket.
+    /// Maximum uses of an invitation. Use an open ticket for more.
     pub const USES_MAX: u32 = 1024;
 
-    /// An invitation by the key `key`, good for `uses` nodes, of which none came yet.
+    /// Creates an unused invitation for `uses` nodes.
     ///
     /// **Errors**: [`InviteError::Uses`].
     pub fn new(key: NodeId, terms: Terms, uses: u32) -> Result<Invite, InviteError> {
@@ -102,18 +100,18 @@ impl Invite {
         self.key
     }
 
-    /// What it offers.
+    /// The invitation's terms.
     pub fn terms(&self) -> &Terms {
         &self.terms
     }
 
-    /// How many more nodes it is good for.
+    /// The number of remaining uses.
     pub fn uses_left(&self) -> u32 {
         let used = u32::try_from(self.redeemed.len()).unwrap_or(u32::MAX);
         self.uses.saturating_sub(used)
     }
 
-    /// Who came by it.
+    /// The nodes that redeemed the invitation.
     pub fn redeemed(&self) -> &BTreeSet<NodeId> {
         &self.redeemed
     }
@@ -132,8 +130,8 @@ impl Invites {
     /// Most invitations that are remembered.
     pub const COUNT_MAX: usize = 1024;
 
-    /// Remembers `invite`. A full table drops expired ones first; until then they are kept, so
-    /// that a late newcomer hears the true reason.
+    /// Adds `invite`. Expired invitations are dropped only when the table is full, so that a late
+    /// joiner gets an accurate error.
     ///
     /// **Errors**: [`InviteError::Full`], [`InviteError::Known`]; no open invitation is lost.
     pub fn add(&mut self, invite: Invite, now: UnixTime) -> Result<(), InviteError> {
@@ -152,7 +150,7 @@ impl Invites {
         }
     }
 
-    /// Counts `node` as one that came by the invitation `key`, and says what it was offered.
+    /// Redeems the invitation `key` for `node` and returns its terms.
     ///
     /// A node that was counted before is not counted again. The answer must not leave this node
     /// before the table is durable.
@@ -174,12 +172,12 @@ impl Invites {
         Ok(&invite.terms)
     }
 
-    /// All of them, ordered by key.
+    /// All invitations, ordered by key.
     pub fn list(&self) -> impl Iterator<Item = &Invite> {
         self.by_key.values()
     }
 
-    /// Forgets the invitation `key`; `false` if it is unknown. Who came by it stays a member.
+    /// Removes the invitation `key`; `false` if it is unknown. Nodes that redeemed it stay members.
     pub fn revoke(&mut self, key: NodeId) -> bool {
         self.by_key.remove(&key).is_some()
     }
@@ -214,19 +212,19 @@ impl TryFrom<RawInvites> for Invites {
     }
 }
 
-/// Why an invitation is not remembered.
+/// Why an invitation cannot be added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum InviteError {
-    /// Good for nobody, or for more than can be counted.
+    /// The number of uses is zero or too large.
     #[error("invitation for {found} nodes, not 1 to {max}", max = Invite::USES_MAX)]
     Uses {
         /// The number asked for.
         found: u32,
     },
-    /// Every place is taken by an invitation that still holds.
+    /// The table is full of unexpired invitations.
     #[error("{max} invitations are open already: revoke some", max = Invites::COUNT_MAX)]
     Full,
-    /// One with this key is there already.
+    /// An invitation with this key already exists.
     #[error("invitation is known already")]
     Known,
 }

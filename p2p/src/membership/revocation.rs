@@ -1,20 +1,18 @@
-//! Taking nodes, tickets and caches out again.
+//! Revocation of nodes, tickets and caches.
 //!
-//! A revocation is signed by the cluster key and is for ever: the set of them only grows, so any
-//! two nodes that exchange theirs agree, in whatever order they heard of them. Nobody is ever
-//! un-revoked; a node that was revoked by mistake joins again under a new key.
+//! A revocation is signed by the cluster key and is permanent. The set only grows, so nodes
+//! converge regardless of arrival order. A node revoked by mistake must rejoin with a new key.
 //!
-//! A revoked key taints what it signed for others too. Certificates made with the key of a revoked
-//! ticket or by a revoked issuer are refused, because who held the key can have dated them at will.
-//! Members that came in by an open ticket outlive its revocation once an issuer renewed them: then
-//! the cluster itself stands behind them.
+//! Certificates issued by a revoked ticket or issuer are also refused, because the key's holder
+//! could have backdated them. A member that joined with an open ticket survives its revocation once
+//! an issuer has renewed its certificate.
 //!
-//! A cache is changed and ended by the key that owns it, which only the node that made it has. When that
-//! node is out nobody is left who could, while it still has the keys that sign for the cache. So the
-//! cluster key can end a cache too. It gains no more by that than it has: it could take out all who
-//! write the cache. And nobody is made to believe a path by it. A cache that takes its place has another
-//! id and other keys. Whether its owner is out is for who holds the cluster key to look at; were it a
-//! condition here, what is ended could come back when another log turns up.
+//! Only a cache's owner key, held by the node that created it, can change or destroy it. If that
+//! node is revoked, it keeps the cache's signing keys and no member can destroy the cache. The
+//! cluster key can therefore end a cache. This adds no power: it could already revoke all writers,
+//! and ending a cache makes no path trusted. A replacement cache has a new id and new keys. The
+//! holder of the cluster key must check that the owner is gone. If that were checked here, a newly
+//! received log could revive an ended cache.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -29,18 +27,18 @@ use super::time::UnixTime;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::signed::{Signed, Statement};
 
-/// Takes `subject` out of `cluster`. Signed by the cluster key alone.
+/// Revokes `subject` in `cluster`. Only the cluster key can sign it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocation {
     /// [`VERSION`] of this record.
     pub version: u8,
-    /// Out of which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Who or what is out.
+    /// The revoked node, ticket or cache.
     pub subject: Subject,
-    /// Of a node: the last segment of its log that still counts. `None` cuts nothing off.
+    /// For a node, the last valid segment of its log. `None` keeps the whole log.
     pub upto_seq: Option<u64>,
-    /// When, for people. Decides nothing.
+    /// The time of revocation. Informational only.
     pub at: UnixTime,
 }
 
@@ -57,14 +55,14 @@ impl Revocation {
     }
 }
 
-/// What can be revoked.
+/// The target of a revocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Subject {
     /// A node, as member and as issuer.
     Node(NodeId),
     /// A ticket, by the public half of its key.
     Invite(NodeId),
-    /// A cache, for all.
+    /// A cache, on all members.
     Cache(CacheId),
 }
 
@@ -94,13 +92,13 @@ impl Signed<Revocation> {
     }
 }
 
-/// Every revocation that decides who is let in, as far as a node knows: verified, grow-only, one per
-/// subject. Those of caches are none of them; the logs alone carry these.
+/// The known revocations that affect admission: verified, grow-only, one per subject. Cache
+/// revocations are excluded and travel only in the logs.
 ///
-/// Of several for one subject the strictest stays: the one that leaves the least of the log, then
-/// the one of lowest encoding. At [`Revocations::COUNT_MAX`] the lowest subjects stay; only who
-/// holds the cluster key can get there. So the set is a function of what was inserted, whatever the
-/// order, and a union is inserting the one into the other.
+/// The strictest revocation of a subject wins: the earliest log cut, then the lowest encoding. At
+/// [`Revocations::COUNT_MAX`], which takes the cluster key to reach, the lowest subjects are kept.
+/// The set is thus independent of insertion order, and inserting one set into another gives their
+/// union.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocations {
     by_subject: BTreeMap<Subject, Signed<Revocation>>,
@@ -110,9 +108,9 @@ impl Revocations {
     /// Most subjects that are kept; about 300 bytes each.
     pub const COUNT_MAX: usize = 16_384;
 
-    /// Takes in `revocation`, and says whether that changed the set.
+    /// Inserts `revocation`. Returns whether the set changed.
     ///
-    /// **Errors** when it is not one of the cluster's; the set is as before.
+    /// **Errors** if it is not valid for this cluster. The set is unchanged.
     pub fn insert(
         &mut self,
         revocation: Signed<Revocation>,
@@ -140,12 +138,12 @@ impl Revocations {
         Ok(true)
     }
 
-    /// What is known of `subject`.
+    /// The revocation of `subject`, if any.
     pub fn of(&self, subject: Subject) -> Option<&Revocation> {
         self.signed(subject).map(Signed::value)
     }
 
-    /// The same, with the signature that proves it.
+    /// The revocation of `subject` with its signature.
     pub fn signed(&self, subject: Subject) -> Option<&Signed<Revocation>> {
         self.by_subject.get(&subject)
     }
@@ -165,12 +163,12 @@ impl Revocations {
         })
     }
 
-    /// All of them, ordered by subject.
+    /// All revocations, ordered by subject.
     pub fn iter(&self) -> impl Iterator<Item = &Signed<Revocation>> {
         self.by_subject.values()
     }
 
-    /// The latest `count`, by the date they bear: what a peer most likely lacks.
+    /// The `count` newest revocations, which a peer most likely lacks.
     pub fn latest(&self, count: usize) -> Vec<Signed<Revocation>> {
         let mut all: Vec<_> = self.by_subject.values().collect();
         all.sort_by_key(|revocation| std::cmp::Reverse(revocation.value().at));
@@ -192,7 +190,7 @@ impl Revocations {
         let mut hasher = blake3::Hasher::new();
         for revocation in self.by_subject.values() {
             let bytes = revocation.encode();
-            // Lengths keep two lists of equal concatenation apart.
+            // Length prefixes make the concatenation unambiguous.
             hasher.update(&(bytes.len() as u64).to_le_bytes());
             hasher.update(&bytes);
         }
@@ -206,16 +204,16 @@ fn strictness(revocation: &Signed<Revocation>) -> (u64, Vec<u8>) {
     (kept, revocation.encode())
 }
 
-/// Why a revocation counts for nothing.
+/// Why a revocation is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RevocationError {
-    /// Of a version this program does not know.
-    #[error("revocation has version {found}, known is {VERSION}")]
+    /// The version is unsupported.
+    #[error("revocation has version {found}, expected {VERSION}")]
     Version {
         /// The version it claims.
         found: u8,
     },
-    /// Of another cluster.
+    /// Issued for another cluster.
     #[error("revocation of another cluster, {found}")]
     Cluster {
         /// The cluster it names.

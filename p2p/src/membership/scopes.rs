@@ -1,11 +1,10 @@
 //! Which caches a node may read and write.
 //!
-//! A right is a cache name with wildcards, the form attic's tokens have. Two questions are asked of
-//! it: does it cover this cache, and does a right that a delegate hands on stay within the right it
-//! was given. The second is answered by the same match as the first: the inner pattern is read as
-//! text, in which a `*` can only be swallowed by a `*` of the outer one. Where that match succeeds,
-//! whatever the inner stars stand for is swallowed as well, so the answer is never wrongly yes; it
-//! may be no where a subset needs several outer patterns together.
+//! A right is a cache name with wildcards, as in attic's tokens. One glob match checks both whether
+//! a right covers a cache and whether a delegated right is within its parent. For the latter, the
+//! inner pattern is treated as text, so its `*` only matches a `*` of the outer pattern, which then
+//! also matches any expansion. There are no false positives, but a subset that needs several outer
+//! patterns together is rejected.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
@@ -16,7 +15,7 @@ use thiserror::Error;
 
 use super::bounded;
 
-/// What a node may do with which caches. Neither right implies the other.
+/// A node's cache permissions. Neither right implies the other.
 ///
 /// **Shape**: two sets of at most [`Scopes::PATTERNS_MAX`] patterns, ordered. Default is no right
 /// at all.
@@ -31,7 +30,7 @@ impl Scopes {
     /// Most patterns per right.
     pub const PATTERNS_MAX: usize = 16;
 
-    /// The scopes that allow this. Order and repetition mean nothing.
+    /// Creates scopes, ignoring order and duplicates.
     ///
     /// **Errors** when a list is longer than [`Scopes::PATTERNS_MAX`].
     pub fn new(mut read: Vec<Pattern>, mut write: Vec<Pattern>) -> Result<Scopes, ScopesError> {
@@ -63,12 +62,12 @@ impl Scopes {
         }
     }
 
-    /// What may be read, in order.
+    /// The read patterns, sorted.
     pub fn read(&self) -> &[Pattern] {
         &self.read
     }
 
-    /// What may be written, in order.
+    /// The write patterns, sorted.
     pub fn write(&self) -> &[Pattern] {
         &self.write
     }
@@ -85,7 +84,7 @@ impl Scopes {
 
     /// Whether `outer` allows everything that these scopes allow.
     ///
-    /// Yes is certain. No may be too strict: each pattern must lie within a single one of `outer`.
+    /// Conservative: each pattern must be within a single pattern of `outer`.
     pub fn within(&self, outer: &Scopes) -> bool {
         let covered = |inner: &[Pattern], outer: &[Pattern]| {
             inner
@@ -112,7 +111,7 @@ impl TryFrom<RawScopes> for Scopes {
     }
 }
 
-/// A cache name in which `*` stands for any characters, also none.
+/// A cache name in which `*` matches zero or more characters.
 ///
 /// **Shape**: 1 to [`CacheName::LEN_MAX`] of `[A-Za-z0-9-_+*]`. Serialised as this text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -130,12 +129,12 @@ impl Pattern {
         &self.0
     }
 
-    /// Whether it stands for `cache`, among others.
+    /// Whether the pattern matches `cache`.
     pub fn matches(&self, cache: &CacheName) -> bool {
         glob(self.0.as_bytes(), cache.as_str().as_bytes())
     }
 
-    /// Whether `outer` stands for every name that this one stands for.
+    /// Whether `outer` matches every name that this pattern matches.
     pub fn within(&self, outer: &Pattern) -> bool {
         glob(outer.0.as_bytes(), self.0.as_bytes())
     }
@@ -210,7 +209,7 @@ impl From<Pattern> for String {
     }
 }
 
-/// Why there are no such scopes.
+/// Why scopes are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ScopesError {
     /// Too many patterns for one right.
@@ -228,7 +227,7 @@ pub enum ScopesError {
     /// A character outside `[A-Za-z0-9-_+*]`.
     #[error("cache pattern contains {found:?}")]
     Character {
-        /// The first such character.
+        /// The first invalid character.
         found: char,
     },
 }

@@ -1,17 +1,16 @@
-//! Secrets for one node, and records for those who share a secret.
+//! Encryption of secrets for one node, and of records for the holders of a shared key.
 //!
-//! Two kinds of envelope, both with their context under the seal, so that one cut out of its place
-//! and put elsewhere does not open:
+//! Both kinds of envelope authenticate their context, so they cannot be reused elsewhere:
 //!
-//! - a **sealed secret** is for one node. The sender makes an X25519 key pair for this one message
-//!   and agrees on a key with the recipient's [`SealingKey`]; only the recipient can agree on the
-//!   same one. It says nothing about who sealed it: that is the signature's job, around it.
-//! - a **sealed record** is for everybody who holds the [`ScopeKey`] of a private cache. The author
-//!   is part of the context: who cannot read a record cannot republish it as its own either.
+//! - a **sealed secret** is for one node. The sender derives a key from an ephemeral X25519 key
+//!   pair and the recipient's [`SealingKey`]. The sender is authenticated only by the enclosing
+//!   signature.
+//! - a **sealed record** is for all holders of a private cache's [`ScopeKey`]. The author is part
+//!   of the context, so a node without the key cannot republish a record as its own.
 //!
-//! The cipher is XChaCha20-Poly1305. Its nonce of 24 bytes may be random, which needs no state that
-//! a restored disk would wind back. Random bytes are arguments; using one value twice for a key
-//! gives the contents away.
+//! The cipher is XChaCha20-Poly1305. Its 24-byte nonce may be random, so there is no counter for a
+//! restored disk to roll back. Callers supply the random bytes. Reusing them with a key exposes the
+//! plaintext.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -27,7 +26,7 @@ use crate::identity::Identity;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::genesis::ClusterKey;
 
-/// What secrets for a node are sealed to: public, part of its certificate.
+/// The public key that a node's secrets are sealed to. Part of its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SealingKey([u8; 32]);
@@ -38,12 +37,11 @@ impl SealingKey {
         SealingKey(bytes)
     }
 
-    /// What secrets for whoever has a cluster's key are sealed to: the key itself, as X25519 has it. So
-    /// nobody has to ask who has it, who may be away.
+    /// Converts the cluster's public key to X25519, so secrets can be sealed to it while its holder
+    /// is offline.
     ///
-    /// **Errors**: [`SealError::Key`] for what is no public key.
-    /// **Source**: RFC 7748, section 4.1. That one key may sign and open is shown in IACR ePrint
-    /// 2021/509, for sealing as it is done here.
+    /// **Errors**: [`SealError::Key`] for an invalid public key. **Source**: RFC 7748, section 4.1.
+    /// IACR ePrint 2021/509 shows that one key may both sign and decrypt with this construction.
     pub fn of_cluster(cluster_key: &NodeId) -> Result<SealingKey, SealError> {
         let key = VerifyingKey::from_bytes(cluster_key.as_bytes()).map_err(|_| SealError::Key)?;
         Ok(SealingKey(key.to_montgomery().to_bytes()))
@@ -56,9 +54,8 @@ impl SealingKey {
 
     /// Seals `secret` for the owner of this key. `random` must be fresh for every call.
     ///
-    /// **Shape**: 32 bytes of the message's own public key, the secret encrypted, 16 bytes of tag.
-    /// **Errors**: [`SealError::Length`] beyond [`SECRET_LEN_MAX`]; [`SealError::Key`] for a key
-    /// with which everybody would agree on the same secret.
+    /// **Shape**: the 32-byte ephemeral public key, the ciphertext, a 16-byte tag. **Errors**:
+    /// [`SealError::Length`] beyond [`SECRET_LEN_MAX`]; [`SealError::Key`] for a low-order key.
     pub fn seal(
         &self,
         context: &SecretContext,
@@ -77,7 +74,7 @@ impl SealingKey {
     }
 }
 
-/// What opens secrets sealed to a node. `Debug` shows nothing; wiped when dropped.
+/// The private key that opens a node's sealed secrets. `Debug` shows nothing. Wiped on drop.
 #[derive(Clone)]
 pub struct OpeningKey(StaticSecret);
 
@@ -89,7 +86,7 @@ impl OpeningKey {
         ))
     }
 
-    /// The key of whoever has the cluster's.
+    /// The opening key derived from the cluster key.
     pub fn of_cluster(key: &ClusterKey) -> OpeningKey {
         OpeningKey(StaticSecret::from(key.opening_secret()))
     }
@@ -99,7 +96,7 @@ impl OpeningKey {
         SealingKey(PublicKey::from(&self.0).to_bytes())
     }
 
-    /// Opens what was sealed to [`OpeningKey::sealing_key`] in the same context.
+    /// Opens a secret sealed to [`OpeningKey::sealing_key`] in the same context.
     ///
     /// **Errors**: [`SealError::Length`], [`SealError::Key`]; [`SealError::Opens`] for another
     /// recipient, another context and damage alike.
@@ -125,14 +122,14 @@ impl Debug for OpeningKey {
     }
 }
 
-/// Where a sealed secret belongs.
+/// The authenticated context of a sealed secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SecretContext {
-    /// In which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Of which cache.
+    /// The cache.
     pub cache: CacheId,
-    /// For whom.
+    /// The recipient.
     pub recipient: NodeId,
 }
 
@@ -158,7 +155,7 @@ impl ScopeKey {
         ScopeKey(Zeroizing::new(bytes))
     }
 
-    /// Its bytes, to be sealed to a reader and given to nobody else.
+    /// The key bytes. Share them only sealed to a reader.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -196,16 +193,16 @@ impl Debug for ScopeKey {
     }
 }
 
-/// Where a sealed record belongs.
+/// The authenticated context of a sealed record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordContext {
-    /// In which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// To which cache.
+    /// The cache.
     pub cache: CacheId,
-    /// Which of the cache's keys it is.
+    /// The key's epoch.
     pub epoch: u64,
-    /// In whose log it stands.
+    /// The record's author.
     pub author: NodeId,
 }
 
@@ -227,11 +224,11 @@ pub enum SealError {
     /// Shorter than an envelope, or longer than a secret may be.
     #[error("sealed secret has a length out of bounds")]
     Length,
-    /// A public key that gives no secret.
+    /// An invalid or low-order public key.
     #[error("sealing key gives no secret")]
     Key,
-    /// Not sealed to this key, not in this place, or damaged.
-    #[error("seal does not open")]
+    /// Wrong key, wrong context or damaged data.
+    #[error("sealed data cannot be decrypted")]
     Opens,
 }
 
@@ -315,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_to_a_cluster_opens_with_its_key_alone() {
+    fn only_the_cluster_key_opens_cluster_secrets() {
         let [key, other] = [1, 2].map(|seed| ClusterKey::from_seed([seed; 32]));
         let public = SealingKey::of_cluster(&key.public()).unwrap();
         assert_eq!(public, OpeningKey::of_cluster(&key).sealing_key());
@@ -330,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_opens_in_its_place_alone() {
+    fn secret_is_bound_to_its_context() {
         let mine = opening_key(1);
         let sealed = mine.sealing_key().seal(&HERE, b"secret", [7; 32]).unwrap();
         for elsewhere in [
@@ -367,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_without_a_secret_are_refused() {
+    fn low_order_keys_are_refused() {
         let zero = SealingKey::from_bytes([0; 32]);
         assert_eq!(zero.seal(&HERE, b"secret", [7; 32]), Err(SealError::Key));
         let sealed = [0; 32 + 6 + TAG_LEN];
@@ -388,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_opens_with_its_key_in_its_place_alone() {
+    fn record_is_bound_to_its_key_and_context() {
         let key = ScopeKey::from_bytes([5; 32]);
         let sealed = key.seal(&RECORD, &[6; 24], b"record");
         assert_eq!(key.open(&RECORD, &[6; 24], &sealed), Ok(b"record".to_vec()));

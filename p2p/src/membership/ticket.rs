@@ -1,17 +1,16 @@
-//! What a newcomer is handed: everything it takes to join, in one line of text.
+//! Tickets: everything needed to join a cluster, in one line of text.
 //!
-//! A ticket holds the founding record of the cluster, so its holder can check every certificate it
-//! is shown; some addresses, so that it finds somebody to show it to; and the seed of a key, which
-//! is the actual secret. There are two kinds, and what they allow follows from who can count:
+//! A ticket holds the cluster's genesis record, for verifying certificates; some member addresses;
+//! and the seed of a key, which is the secret. There are two kinds:
 //!
-//! - a **counted** ticket is good for so many nodes. Somebody has to count, so it is redeemed with
-//!   an issuer, and the key only proves that the newcomer holds the ticket.
-//! - an **open** ticket is good until it expires, for whoever holds it. Its key is delegated by the
-//!   cluster key, so the newcomer writes its own certificate and any member admits it.
+//! - a **counted** ticket admits a fixed number of nodes. It is redeemed with an issuer, which
+//!   counts the uses. The key only proves possession of the ticket.
+//! - an **open** ticket admits any holder until it expires. Its key is delegated by the cluster
+//!   key, so the new node issues its own certificate and any member admits it.
 //!
-//! **Shape** of the text: `attic1`, then the payload and four bytes of its hash in base 32 of lower
-//! case (`a-z2-7`, no padding). Double-clicking selects all of it. The hash is there for people: it
-//! tells a damaged ticket from a refused one. Nothing is trusted because of it.
+//! **Shape** of the text: `attic1`, then the payload and four bytes of its hash in lower-case base
+//! 32 (`a-z2-7`, no padding), so a double click selects all of it. The hash only detects copying
+//! errors and provides no security.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::str::FromStr;
@@ -31,7 +30,7 @@ use super::{VERSION, bounded};
 use crate::ids::NodeId;
 use crate::signed::Signed;
 
-/// An invitation in the hands of whom it is for. `Debug` leaves the key out; there is no `Display`.
+/// The joining node's side of an invitation. `Debug` omits the secret key; there is no `Display`.
 #[derive(Clone)]
 pub struct Ticket {
     genesis: Genesis,
@@ -40,12 +39,12 @@ pub struct Ticket {
     kind: TicketKind,
 }
 
-/// Who can let the holder of a ticket in.
+/// How a ticket is redeemed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TicketKind {
-    /// An issuer, who has the last word on the terms: these are for people to see.
+    /// With an issuer, which decides the terms. This copy is for display only.
     Counted(Terms),
-    /// Any member, on the terms of this delegation to the ticket's key.
+    /// With any member, on the terms of this delegation to the ticket's key.
     Open(Box<Signed<Delegation>>),
 }
 
@@ -81,12 +80,12 @@ impl Ticket {
         })
     }
 
-    /// The cluster it leads into.
+    /// The cluster to join.
     pub fn genesis(&self) -> &Genesis {
         &self.genesis
     }
 
-    /// Where members can be found.
+    /// Addresses of members.
     pub fn addresses(&self) -> &[Address] {
         &self.addresses
     }
@@ -96,12 +95,12 @@ impl Ticket {
         &self.key
     }
 
-    /// Who can let its holder in.
+    /// How the ticket is redeemed.
     pub fn kind(&self) -> &TicketKind {
         &self.kind
     }
 
-    /// What its holder becomes.
+    /// The terms of membership.
     pub fn terms(&self) -> Terms {
         match &self.kind {
             TicketKind::Counted(terms) => terms.clone(),
@@ -116,7 +115,7 @@ impl Ticket {
         }
     }
 
-    /// Whether it can still be used.
+    /// Checks that the ticket has not expired.
     ///
     /// **Errors**: [`TicketError::Expired`].
     pub fn check(&self, now: UnixTime) -> Result<(), TicketError> {
@@ -172,7 +171,7 @@ impl Ticket {
 impl FromStr for Ticket {
     type Err = TicketError;
 
-    /// Blanks around the text are skipped; within it, one character too many is an error.
+    /// Ignores surrounding whitespace. Any other extra character is an error.
     fn from_str(text: &str) -> Result<Ticket, TicketError> {
         let text = text.trim_ascii();
         let digits = strip_prefix(text)?;
@@ -188,7 +187,7 @@ impl FromStr for Ticket {
         if payload.first().is_some_and(|version| *version > VERSION) {
             return Err(TicketError::Newer);
         }
-        // Bytes after the payload are fields of a newer program that one can join without.
+        // Trailing bytes are optional fields from a newer version.
         let payload = postcard::take_from_bytes(payload);
         let (payload, _): (Payload, _) = payload.map_err(|_| TicketError::Forged)?;
         if payload.version != VERSION || payload.genesis.version != VERSION {
@@ -239,25 +238,25 @@ fn checksum(payload: &[u8]) -> [u8; 4] {
     sum
 }
 
-/// Why a text is no ticket one can join with.
+/// Why a ticket is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TicketError {
-    /// Something else entirely.
-    #[error("not a ticket: one begins with `{PREFIX}`")]
+    /// The text is not a ticket.
+    #[error("not a ticket: a ticket begins with `{PREFIX}`")]
     NotATicket,
-    /// A ticket once, but characters changed or are missing.
+    /// Characters were changed or are missing.
     #[error("ticket is damaged or incomplete: copy all of it")]
     Damaged,
     /// A ticket that this program is too old for.
     #[error("ticket was made by a newer version of attic-node")]
     Newer,
-    /// Undamaged, but what it says does not hold together.
-    #[error("ticket is forged: its cluster does not stand behind it")]
+    /// The checksum matches, but the content is invalid.
+    #[error("ticket is forged: it is not valid for its cluster")]
     Forged,
-    /// Its time is over.
+    /// The ticket has expired.
     #[error("ticket expired at {not_after}: ask for a new one")]
     Expired {
-        /// The last second it was good for.
+        /// The last second of validity.
         not_after: UnixTime,
     },
 }

@@ -1,8 +1,7 @@
 //! The one unit of time of certificates, tickets and revocations.
 //!
 //! Whole seconds are enough for lifetimes of days, and a plain count has no time zones, no leap
-//! seconds and one encoding. The type reads no clock: whoever asks "is this still valid" brings
-//! the time along.
+//! seconds and one encoding. The type reads no clock: callers pass the time in.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::time::Duration;
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct UnixTime(pub u64);
 
 impl UnixTime {
-    /// This much later, in whole seconds; the end of time if that is later still.
+    /// Adds the whole seconds of `span`, saturating.
     pub const fn plus(self, span: Duration) -> UnixTime {
         UnixTime(self.0.saturating_add(span.as_secs()))
     }

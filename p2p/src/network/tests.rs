@@ -60,7 +60,7 @@ async fn wait<T>(node: &mut Node, pick: impl Fn(NetworkEvent) -> Option<T>) -> T
     waited.await.expect("an event in time")
 }
 
-/// Somebody else can still use `victim`.
+/// Asserts that `victim` still serves another peer.
 async fn assert_serves(victim: &mut Node) {
     let other = start(99).await;
     let (id, address) = (victim.id, victim.address.clone());
@@ -107,9 +107,9 @@ async fn hold_streams(
 }
 
 #[tokio::test]
-async fn a_thousand_streams_are_bounded_and_harm_nobody() {
+async fn node_survives_a_thousand_streams() {
     let complete = negotiated("/attic-node/bulk/1", b"");
-    // Streams that ask for the protocol, and streams that never say what they want.
+    // Streams that finish protocol negotiation, and streams that stall in it.
     for (seed, begin, bulk_max) in [(2, complete, 8), (3, b"\x13/multi".to_vec(), 0)] {
         let mut victim = start(1).await;
         let muxer = connect(seed, victim.address.clone()).await;
@@ -157,7 +157,7 @@ async fn surplus_bulk_streams_are_reset_and_the_others_live() {
 }
 
 #[tokio::test]
-async fn garbage_on_streams_harms_nobody() {
+async fn node_survives_garbage_on_streams() {
     let mut victim = start(1).await;
     let oversized = [0xff; 64];
     for (seed, first) in [
@@ -193,7 +193,7 @@ async fn an_oversized_frame_is_refused_before_it_is_read() {
 }
 
 #[tokio::test]
-async fn strangers_on_the_socket_harm_nobody() {
+async fn node_survives_garbage_on_the_socket() {
     let mut victim = start(1).await;
     let port = victim.address.iter().find_map(|part| match part {
         libp2p::multiaddr::Protocol::Tcp(port) => Some(port),
@@ -216,7 +216,7 @@ async fn strangers_on_the_socket_harm_nobody() {
 }
 
 #[tokio::test]
-async fn after_a_panic_the_network_is_there_again() {
+async fn network_restarts_after_a_panic() {
     let mut a = start(1).await;
     let mut b = start(2).await;
     b.network.learn(vec![a.address.clone()]).await;

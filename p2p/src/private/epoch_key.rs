@@ -1,4 +1,4 @@
-//! The keys of a private cache, one after the other.
+//! The key chain of a private cache.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -6,10 +6,10 @@ use zeroize::Zeroizing;
 
 use crate::membership::sealing::ScopeKey;
 
-/// The key of one epoch, which gives those of all earlier epochs and none of a later one.
+/// The key of one epoch. It yields all earlier keys and no later key.
 ///
-/// Made from the end: the owner's seed gives the last key, and each key the one before it, by a
-/// function that cannot be turned around. `Debug` shows the number only; wiped when dropped.
+/// The last key is derived from the owner's seed, and each earlier key from its successor by a
+/// one-way function. `Debug` shows only the epoch. Wiped on drop.
 #[derive(Clone)]
 pub struct EpochKey {
     epoch: u32,
@@ -20,8 +20,8 @@ impl EpochKey {
     /// The last epoch there can be. The first is 1.
     pub const EPOCH_MAX: u32 = 4096;
 
-    /// The key of an epoch of the cache whose owner has this seed; `None` where there is no such
-    /// epoch. Takes a hash for every epoch that may follow.
+    /// Derives an epoch's key from the owner's seed, at one hash per later epoch. `None` if the
+    /// epoch is out of range.
     pub fn derive(owner_seed: &[u8; 32], epoch: u32) -> Option<EpochKey> {
         let last = EpochKey {
             epoch: EpochKey::EPOCH_MAX,
@@ -31,13 +31,13 @@ impl EpochKey {
         Some(EpochKey { epoch, key })
     }
 
-    /// The key of this epoch; `None` where there is no such epoch.
+    /// Wraps an epoch's key. `None` if the epoch is out of range.
     pub fn new(epoch: u32, key: ScopeKey) -> Option<EpochKey> {
         let is_one = (1..=EpochKey::EPOCH_MAX).contains(&epoch);
         is_one.then_some(EpochKey { epoch, key })
     }
 
-    /// Which epoch.
+    /// The epoch number.
     pub fn epoch(&self) -> u32 {
         self.epoch
     }
@@ -53,7 +53,7 @@ impl EpochKey {
         Some((0..steps).fold(self.key.clone(), |key, _| before(&key)))
     }
 
-    /// For a file that nobody else reads.
+    /// Encodes the key for a private file.
     ///
     /// **Shape**: the epoch in 4 bytes, big endian, then the 32 of the key.
     pub fn to_bytes(&self) -> Zeroizing<Vec<u8>> {

@@ -1,4 +1,4 @@
-//! Caches that outlive every node: what owns them, for whoever has the cluster's key.
+//! Escrow of cache owner keys with the cluster key, so that caches survive the loss of all nodes.
 
 use zeroize::Zeroizing;
 
@@ -11,13 +11,13 @@ use crate::private::read_grant::Secret;
 use crate::record::{CacheGenesis, Grant, Right};
 use crate::signed::Signed;
 
-/// What was put into escrow: it owns a cache.
+/// A cache's escrowed owner key.
 pub struct Escrowed {
-    /// Which.
+    /// The cache.
     pub cache: CacheId,
-    /// Of the key that owns it.
+    /// The seed of the owner key.
     pub owner_seed: Zeroizing<[u8; 32]>,
-    /// The newest of its epochs then; 0 for a public cache.
+    /// The newest epoch at the time of escrow; 0 for a public cache.
     pub epoch: u32,
 }
 
@@ -28,10 +28,10 @@ impl Escrowed {
     }
 }
 
-/// Gives a cache to whoever has the cluster's key. `epoch` is the newest of a private cache, 0 of a public
-/// one; `random` must be fresh for every call.
+/// Seals a cache's owner key to the cluster key. `epoch` is the newest epoch, or 0 for a public
+/// cache. `random` must be fresh for every call.
 ///
-/// **Errors**: [`SealError::Key`] when the cluster's key is none.
+/// **Errors**: [`SealError::Key`] if the cluster's public key is invalid.
 pub fn put_into_escrow(
     owner_seed: &[u8; 32],
     genesis: &CacheGenesis,
@@ -59,7 +59,7 @@ pub fn put_into_escrow(
     Ok(Signed::new(grant, &Identity::from_seed(*owner_seed)))
 }
 
-/// What a grant gives whoever has the cluster's key; `None` unless it is what owns the cache.
+/// Opens an escrow grant. `None` unless it contains the cache's owner key.
 pub fn open_escrow(
     grant: &Signed<Grant>,
     key: &ClusterKey,
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn c7_who_has_the_clusters_key_alone_owns_the_cache() {
+    fn c7_only_the_cluster_key_opens_an_escrow() {
         let (cluster, genesis) = (cluster(), genesis(SEED));
         let grant = put_into_escrow(&SEED, &genesis, 5, &cluster, [6; 32]).unwrap();
         let found = open_escrow(&grant, &key(), cluster.cluster_id()).unwrap();
@@ -124,9 +124,9 @@ mod tests {
         assert!(found.epoch_key().is_none());
     }
 
-    /// Nobody passes another key off as that of a cache, which would be lost then.
+    /// Accepting a wrong owner key would lose the cache.
     #[test]
-    fn c7_what_does_not_own_the_cache_is_not_taken() {
+    fn c7_escrow_with_a_wrong_owner_key_is_refused() {
         let (cluster, thief) = (cluster(), [5; 32]);
         let opens = |grant: &Signed<Grant>| {
             let found = open_escrow(grant, &key(), cluster.cluster_id());

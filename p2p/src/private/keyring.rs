@@ -10,8 +10,8 @@ use crate::membership::sealing::{NONCE_LEN, RecordContext};
 use crate::private::EpochKey;
 use crate::record::{Record, RecordError, SealedRecord};
 
-/// The newest key of every private cache that a node may read. A value: a node that learns a key
-/// makes the next keyring.
+/// The newest key of every private cache that a node may read. A node that receives a key builds a
+/// new keyring.
 #[derive(Clone, Debug)]
 pub struct Keyring {
     cluster: ClusterId,
@@ -19,10 +19,10 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Most caches with a key; more are not taken.
+    /// Maximum caches in a keyring.
     pub const CACHES_MAX: usize = 1024;
 
-    /// Without any key.
+    /// Creates an empty keyring.
     pub fn new(cluster: ClusterId) -> Keyring {
         Keyring {
             cluster,
@@ -30,8 +30,7 @@ impl Keyring {
         }
     }
 
-    /// Adds a key. False if it opens nothing that could not be opened before: another of this epoch
-    /// or a later one is there, or there are too many.
+    /// Adds a key. Returns false if the keyring is full or already has this or a later epoch.
     pub fn insert(&mut self, cache: CacheId, key: EpochKey) -> bool {
         let known = self.keys.get(&cache).map(EpochKey::epoch);
         let is_full = known.is_none() && self.keys.len() >= Keyring::CACHES_MAX;
@@ -47,7 +46,7 @@ impl Keyring {
         self.keys.get(&cache)
     }
 
-    /// Seals a record that `author` will say for the readers of `cache`, under the newest key.
+    /// Seals a record of `author` for the readers of `cache`, with the newest key.
     ///
     /// `nonce` must be random, and fresh for every call.
     ///
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_open_what_was_said_before_their_key_and_nothing_said_after() {
+    fn key_opens_earlier_epochs_but_not_later() {
         let (old, new) = (keyring(1), keyring(2));
         assert!(new.unseal(AUTHOR, &sealed(&old)).is_some());
         assert!(new.unseal(AUTHOR, &sealed(&new)).is_some());
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seal_shows_nothing_and_opens_in_its_place_alone() {
+    fn sealed_record_is_opaque_and_bound_to_its_context() {
         let keyring = keyring(1);
         let good = sealed(&keyring);
         let encoded = Record::Sealed(good.clone()).encode().unwrap();
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_key_nothing_is_sealed_in_the_open() {
+    fn sealing_fails_without_a_key() {
         let keyring = Keyring::new(CLUSTER);
         let hold = Record::Hold(Vec::new());
         let outcome = keyring.seal(AUTHOR, CACHE, &hold, [5; 24]);

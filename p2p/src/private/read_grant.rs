@@ -11,9 +11,9 @@ use crate::private::EpochKey;
 use crate::record::{CacheGenesis, Grant, Right};
 use crate::signed::Signed;
 
-/// What a grant of a secret about a cache has under its seal.
+/// The plaintext of a grant.
 ///
-/// The genesis record proves whose cache it is to a node that has never heard of it.
+/// The genesis record proves the cache's owner to a node that does not know the cache yet.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Secret {
     pub(super) genesis: CacheGenesis,
@@ -32,7 +32,7 @@ impl Secret {
         to.seal(context, &encoded, random)
     }
 
-    /// What is in a grant of this right; `None` unless the cache's owner made it for whoever has
+    /// Opens a grant of the `wanted` right. `None` unless the cache's owner made it for
     /// `opening_key`.
     pub(super) fn open(
         grant: &Signed<Grant>,
@@ -61,7 +61,7 @@ impl Secret {
 
 /// Gives the owner of `reader` the key of a private cache. `random` must be fresh for every call.
 ///
-/// **Errors**: [`SealError::Key`] when nothing can be sealed to the reader.
+/// **Errors**: [`SealError::Key`] if the reader's sealing key is invalid.
 pub fn grant_read(
     owner: &Identity,
     genesis: &CacheGenesis,
@@ -89,8 +89,8 @@ pub fn grant_read(
     Ok(Signed::new(grant, owner))
 }
 
-/// What a grant gives the node that has `opening_key`: the cache and its key. `None` unless the
-/// cache's owner made it for that node.
+/// Opens a read grant into the cache's genesis and key. `None` unless the cache's owner made it for
+/// `opening_key`.
 pub fn open_read_grant(
     grant: &Signed<Grant>,
     opening_key: &OpeningKey,
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reader_alone_learns_cache_and_key() {
+    fn only_the_reader_opens_its_grant() {
         let [owner, reader, other] = [1, 2, 3].map(|seed| Identity::from_seed([seed; 32]));
         let key = EpochKey::derive(&[4; 32], 5).unwrap();
         let genesis = genesis(&owner);
@@ -146,12 +146,12 @@ mod tests {
     }
 
     #[test]
-    fn nobody_but_the_owner_makes_readers() {
+    fn only_the_owner_grants_read_access() {
         let [owner, thief, reader] = [1, 2, 3].map(|seed| Identity::from_seed([seed; 32]));
         let key = EpochKey::derive(&[4; 32], 5).unwrap();
         let reader_key = OpeningKey::of(&reader);
         let reader = certificate(&reader);
-        // Another's cache, granted by somebody else.
+        // A grant not signed by the cache's owner.
         let stolen = grant_read(&thief, &genesis(&owner), &key, &reader, [6; 32]).unwrap();
         assert!(open_read_grant(&stolen, &reader_key, CLUSTER).is_none());
         // The thief's own cache under the id of another.

@@ -9,18 +9,18 @@ use bytes::Bytes;
 use super::{PART_LEN, UNSENT_MAX, WATCHES_MAX};
 use crate::wire::{CREDIT_WINDOW, ChunkRange, Layout, Object, Priority, RequestNumber};
 
-/// What a peer asked for and is owed.
+/// A peer's requests and flow control state.
 #[derive(Debug)]
 pub(super) struct Asker {
     /// Requests in the order they came.
     pub(super) jobs: Jobs,
     /// Requests whose object is being looked up.
     pub(super) looked_up: usize,
-    /// Bytes read, or being read, that have not left.
+    /// Bytes read or being read, and not yet sent.
     pub(super) unsent: u64,
-    /// Bytes sent since it has its slot.
+    /// Bytes sent since the peer got its slot.
     pub(super) sent_in_turn: u64,
-    /// Bytes it is ready to take.
+    /// Bytes that the peer is ready to receive.
     credit: u64,
     watches: BTreeMap<RequestNumber, Watch>,
 }
@@ -30,9 +30,9 @@ struct Watch {
     object: Object,
     /// Segments gained before the query is answered; `None` once it is.
     early: Option<Vec<u32>>,
-    /// Whether what is being looked up has changed since.
+    /// Whether the object changed during the lookup.
     stale: bool,
-    /// Whether it was ever answered: its peer may know of the object.
+    /// Whether the watch was ever answered, which implies that the peer is authorised.
     told: bool,
 }
 
@@ -122,8 +122,8 @@ impl Asker {
         Some((req, object, item))
     }
 
-    /// A chunk of a request was read; `None` if nobody waits for it any more, else whether it is
-    /// the last.
+    /// Records a finished read. Returns whether it was the request's last, or `None` if the request
+    /// is gone.
     pub(super) fn read_done(&mut self, req: RequestNumber) -> Option<bool> {
         let at = self
             .jobs
@@ -145,8 +145,8 @@ impl Asker {
         self.credit += len;
     }
 
-    /// Begins to watch an object, or asks again about one that is watched; `false` if too many are
-    /// watched, or another under this number.
+    /// Starts or refreshes a watch. Returns `false` if there are too many or `req` watches another
+    /// object.
     pub(super) fn watch(&mut self, req: RequestNumber, object: Object) -> bool {
         if self.watches.len() >= WATCHES_MAX && !self.watches.contains_key(&req) {
             return false;
@@ -164,7 +164,7 @@ impl Asker {
         fits
     }
 
-    /// Its object is being fetched from now on; whether it has to be looked up for that.
+    /// Notes that this node started fetching the watched object. Returns whether to start a lookup.
     pub(super) fn begun(&mut self, req: RequestNumber) -> bool {
         let Some(watch) = self.watches.get_mut(&req) else {
             return false;
@@ -177,7 +177,7 @@ impl Asker {
         answered
     }
 
-    /// Its object was looked up: which it is, and whether that has to be done again.
+    /// Finishes a lookup. Returns the object and whether the lookup must be repeated.
     pub(super) fn looked_up_watch(&mut self, req: RequestNumber) -> Option<(Object, bool)> {
         let watch = self.watches.get_mut(&req)?;
         Some((watch.object, std::mem::take(&mut watch.stale)))
@@ -188,17 +188,17 @@ impl Asker {
         self.watches.get(&req).is_some_and(|watch| watch.told)
     }
 
-    /// Ends a watch; returns what was watched.
+    /// Ends a watch and returns its object.
     pub(super) fn unwatch(&mut self, req: RequestNumber) -> Option<Object> {
         self.watches.remove(&req).map(|watch| watch.object)
     }
 
-    /// Where to note gains until the watch is answered; `None` once it is.
+    /// The buffer for gained segments. `None` once the watch is answered.
     pub(super) fn early(&mut self, req: RequestNumber) -> Option<&mut Vec<u32>> {
         self.watches.get_mut(&req)?.early.as_mut()
     }
 
-    /// The watch is answered now; returns what was gained in the meantime.
+    /// Marks the watch as answered and returns the buffered segments.
     pub(super) fn answered_watch(&mut self, req: RequestNumber) -> Vec<u32> {
         let Some(watch) = self.watches.get_mut(&req) else {
             return Vec::new();
@@ -207,7 +207,6 @@ impl Asker {
         watch.early.take().unwrap_or_default()
     }
 
-    /// All watches.
     pub(super) fn watches(self) -> impl Iterator<Item = (RequestNumber, Object)> {
         self.watches
             .into_iter()

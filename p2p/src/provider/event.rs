@@ -1,4 +1,4 @@
-//! What happens to a provider, and what it wants done.
+//! The events and actions of a provider.
 
 use std::sync::Arc;
 
@@ -11,71 +11,71 @@ use crate::wire::{Frame, Have, Layout, Object};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId(pub(super) u64);
 
-/// What this node holds of an object.
+/// This node's copy of an object.
 #[derive(Clone, Debug)]
 pub struct Holding {
-    /// How the object is cut.
+    /// The object's chunk layout.
     pub layout: Arc<Layout>,
-    /// Which segments are held now. [`Have::Nothing`] is said as [`Event::Absent`].
+    /// The held segments. Use [`Event::Absent`] instead of [`Have::Nothing`].
     pub have: Have,
     /// The encoded manifest.
     pub manifest: Bytes,
 }
 
-/// What happened.
+/// An input to a provider.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A peer sent a frame. Those of an answerer are ignored.
+    /// A peer sent a frame. Response frames are ignored.
     Frame {
-        /// Who.
+        /// The sender.
         peer: NodeId,
-        /// What.
+        /// The frame.
         frame: Frame,
     },
     /// The stream to a peer ended.
     Gone {
-        /// Who.
+        /// The peer.
         peer: NodeId,
     },
-    /// Answer to [`Action::LookUp`]: some of it is held, and the peer may have it.
+    /// Result of [`Action::LookUp`]: the object is at least partly held and the peer may read it.
     Found {
-        /// Which look-up.
+        /// The lookup.
         job: JobId,
-        /// What is held.
+        /// The local copy.
         holding: Holding,
     },
-    /// Answer to [`Action::LookUp`]: it is not held.
+    /// Result of [`Action::LookUp`]: the object is not held.
     Absent {
-        /// Which look-up.
+        /// The lookup.
         job: JobId,
     },
-    /// Answer to [`Action::LookUp`]: the peer must not know whether it is held.
+    /// Result of [`Action::LookUp`]: the peer must not know whether the object is held.
     Forbidden {
-        /// Which look-up.
+        /// The lookup.
         job: JobId,
     },
-    /// This node has begun to fetch an object, and knows how it is cut.
+    /// This node started fetching an object and has its layout.
     Begun {
-        /// Which.
+        /// The object.
         object: Object,
     },
     /// Answer to [`Action::Read`].
     Read {
-        /// Which read.
+        /// The read.
         job: JobId,
         /// The chunk's frame; `None` if it is not held, or damaged.
         bytes: Option<Bytes>,
     },
-    /// Bytes of chunks and manifests left for a peer.
+    /// Chunk or manifest bytes were sent to a peer.
     Sent {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// How many, headers not counted.
+        /// The byte count, without headers.
         bytes: u64,
     },
     /// This node holds more of an object.
     Gained {
-        /// Which.
+        /// The object.
         object: Object,
         /// Its new segments.
         segments: Vec<u32>,
@@ -84,32 +84,32 @@ pub enum Event {
     Tick,
 }
 
-/// What to do.
+/// An output of a provider.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Find out what is held of an object and whether the peer may read it. Always answered.
+    /// Look up an object and check that the peer may read it. Must be answered.
     LookUp {
         /// Number for the answer.
         job: JobId,
-        /// Who asks.
+        /// The requesting peer.
         peer: NodeId,
-        /// For what.
+        /// The object.
         object: Object,
     },
     /// Read one chunk's frame. Always answered.
     Read {
         /// Number for the answer.
         job: JobId,
-        /// Of what.
+        /// The object.
         object: Object,
-        /// Which chunk.
+        /// The chunk's index.
         chunk: u32,
     },
     /// Send a frame. Chunks and manifests are reported by [`Event::Sent`] once they have left.
     Send {
-        /// To whom.
+        /// The recipient.
         peer: NodeId,
-        /// What.
+        /// The frame.
         frame: Frame,
     },
 }

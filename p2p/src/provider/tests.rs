@@ -20,14 +20,14 @@ fn object() -> Object {
     }
 }
 
-/// A provider with a store that holds one object of so many chunks, and streams that are idle.
+/// A provider with idle streams and a store that holds one object.
 struct Served {
     provider: Provider,
     layout: Arc<Layout>,
     now: Duration,
-    /// What was sent to whom, data with its chunk.
+    /// Sent frames and their recipients.
     sent: Vec<(NodeId, Frame)>,
-    /// Whether what is sent leaves at once.
+    /// Whether sends complete immediately.
     leaves: bool,
     missing: Option<u32>,
 }
@@ -108,7 +108,7 @@ impl Served {
 }
 
 #[test]
-fn a_request_is_answered_in_order_and_the_last_chunk_says_so() {
+fn chunks_are_sent_in_order_and_the_last_is_flagged() {
     let mut served = Served::new(10);
     served.ask(1, 5, 2, 3, Priority::Client);
     assert_eq!(served.data(1), [(2, false), (3, false), (4, true)]);
@@ -116,7 +116,7 @@ fn a_request_is_answered_in_order_and_the_last_chunk_says_so() {
 }
 
 #[test]
-fn what_has_not_left_is_bounded() {
+fn unsent_bytes_are_bounded() {
     let mut served = Served::new(100);
     served.leaves = false;
     served.ask(1, 5, 0, 100, Priority::Client);
@@ -240,7 +240,7 @@ fn small_nars_come_whole_and_large_ones_do_not() {
 }
 
 #[test]
-fn watchers_hear_of_gains_until_they_cancel() {
+fn watchers_receive_gains_until_they_cancel() {
     let mut served = Served::new(100);
     let gained = || Event::Gained {
         object: object(),
@@ -328,7 +328,7 @@ fn asking_again_before_the_answer_costs_nothing() {
 }
 
 #[test]
-fn whoever_leaves_leaves_nothing_behind() {
+fn disconnect_clears_peer_state() {
     let mut served = Served::new(100);
     served.leaves = false;
     served.ask(1, 5, 0, 100, Priority::Client);
@@ -345,13 +345,13 @@ fn whoever_leaves_leaves_nothing_behind() {
     assert!(provider.turns.is_empty() && provider.lookups.is_empty() && provider.reads.is_empty());
 }
 
-/// A provider that is asked by peers what it holds, and looks nothing up by itself.
+/// A provider whose lookups the test answers by hand.
 struct Asked {
     provider: Provider,
 }
 
 impl Asked {
-    /// A peer asks; the look-up that follows.
+    /// Sends a query and returns the resulting lookup.
     fn ask(&mut self, peer: u8, req: u32) -> JobId {
         let object = object();
         let frame = Frame::HaveQuery { req, object };
@@ -366,7 +366,7 @@ impl Asked {
         self.provider.handle(Duration::ZERO, event)
     }
 
-    /// What is sent when a look-up finds something.
+    /// Completes a lookup and returns the sent frames.
     fn find(&mut self, job: JobId, have: Have) -> Vec<Frame> {
         let holding = Holding {
             layout: Arc::new(Layout::new(vec![CHUNK_LEN; 3]).unwrap()),
@@ -391,7 +391,7 @@ fn sent(actions: Vec<Action>) -> Vec<Frame> {
 }
 
 #[test]
-fn whoever_asks_hears_who_else_is_fetching() {
+fn query_response_lists_other_fetchers() {
     let mut asked = asked();
     let have = || Frame::Have {
         req: 1,
@@ -406,12 +406,12 @@ fn whoever_asks_hears_who_else_is_fetching() {
     assert_eq!(asked.find(second, Have::Complete), [have()]);
     let told = asked.find(first, Have::Complete);
     assert_eq!(told, [have(), others(&[2])]);
-    // Behind the asker first, around the circle, each once.
+    // Peers are listed once each, in ring order after the requester.
     let again = asked.ask(2, 7);
     asked.find(again, Have::Complete);
     let third = asked.ask(3, 1);
     assert_eq!(asked.find(third, Have::Complete), [have(), others(&[5, 2])]);
-    // Whoever has it, or left, is fetching no more.
+    // Peers that finished or left are no longer listed.
     let (peer, frame) = (node(5), Frame::Cancel { req: 1 });
     asked.feed(Event::Frame { peer, frame });
     asked.feed(Event::Gone { peer: node(3) });
@@ -420,7 +420,7 @@ fn whoever_asks_hears_who_else_is_fetching() {
 }
 
 #[test]
-fn no_more_others_are_told_than_a_frame_holds() {
+fn fetcher_list_fits_one_frame() {
     let mut asked = asked();
     for peer in 0..=OTHERS_MAX as u8 {
         let job = asked.ask(peer, 1);
@@ -435,7 +435,7 @@ fn no_more_others_are_told_than_a_frame_holds() {
 }
 
 #[test]
-fn whoever_may_not_know_hears_nothing_and_is_told_of_to_nobody() {
+fn forbidden_peer_gets_no_updates_and_is_not_listed() {
     let mut asked = asked();
     let job = asked.ask(1, 9);
     let told = sent(asked.feed(Event::Forbidden { job }));
@@ -451,7 +451,7 @@ fn whoever_may_not_know_hears_nothing_and_is_told_of_to_nobody() {
 }
 
 #[test]
-fn watchers_hear_that_it_is_being_fetched_now() {
+fn watchers_are_notified_when_a_fetch_starts() {
     let mut asked = asked();
     let job = asked.ask(1, 9);
     let nothing = Frame::Have {
@@ -471,7 +471,7 @@ fn watchers_hear_that_it_is_being_fetched_now() {
     };
     assert_eq!(told, std::slice::from_ref(&have));
 
-    // What was looked up before it began is looked up again.
+    // A lookup that started before the fetch is repeated.
     let job = asked.ask(1, 9);
     assert!(asked.feed(begun()).is_empty());
     let [Action::LookUp { job, .. }] = asked.feed(Event::Absent { job })[..] else {

@@ -1,4 +1,4 @@
-//! Peers that want to hear what this node comes to hold: those who fetch the same.
+//! Subscriptions of fetching peers to the segments that this node gains.
 
 use std::ops::Bound;
 
@@ -7,7 +7,7 @@ use crate::ids::NodeId;
 use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
 
 impl Provider {
-    /// Answers what is held of an object now, and from now on tells of gains.
+    /// Answers a query and subscribes the peer to the object's new segments.
     pub(super) fn watch(
         &mut self,
         peer: NodeId,
@@ -27,7 +27,6 @@ impl Provider {
         self.look_up(peer, req, object, Wanted::Have, actions);
     }
 
-    /// Tells a peer of no more gains.
     pub(super) fn unwatch(&mut self, peer: NodeId, req: RequestNumber, object: &Object) {
         if let Some(watchers) = self.watchers.get_mut(object) {
             watchers.remove(&(peer, req));
@@ -37,7 +36,8 @@ impl Provider {
         }
     }
 
-    /// Says what is held, behind it what was gained while that was looked up, and who else asked.
+    /// Sends the held segments, then the segments gained during the lookup, then the other
+    /// watchers.
     pub(super) fn answer_watch(
         &mut self,
         peer: NodeId,
@@ -62,7 +62,7 @@ impl Provider {
         }
     }
 
-    /// Answers everybody who watches an object anew: this node is fetching it now.
+    /// Refreshes all watches of an object that this node started fetching.
     pub(super) fn begun(&mut self, object: &Object, actions: &mut Vec<Action>) {
         let watchers: Vec<_> = self
             .watchers
@@ -78,8 +78,8 @@ impl Provider {
         }
     }
 
-    /// Who else watches an object, as far as they may. Each peer is told of those behind it in the
-    /// circle of all ids, so that in a large crowd not everybody turns to the same few.
+    /// The other authorised watchers of an object. The list starts after `peer` on the id ring,
+    /// which spreads the load in a large crowd.
     fn others(&self, peer: NodeId, object: &Object) -> Vec<NodeId> {
         let Some(watchers) = self.watchers.get(object) else {
             return Vec::new();
@@ -105,7 +105,7 @@ impl Provider {
         others
     }
 
-    /// Tells everybody who watches an object of its new segments.
+    /// Announces an object's new segments to its watchers.
     pub(super) fn gained(&mut self, object: Object, segments: &[u32], actions: &mut Vec<Action>) {
         for &(peer, req) in self.watchers.get(&object).into_iter().flatten() {
             let waiting = self

@@ -1,4 +1,4 @@
-//! What a cache's owner says about it.
+//! Statements signed by a cache's owner.
 
 use attic_store::{CacheName, PublicKey, StoreDir, TrustedKeys};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -32,25 +32,25 @@ impl CacheGenesis {
 /// How a cache is set up. The highest version counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheConfig {
-    /// What the cache is.
+    /// The cache's identity.
     pub genesis: CacheGenesis,
     /// Grows with every change.
     pub version: u64,
-    /// A path is in the cache if one of these signed it. First the one that is signed with, then those
-    /// before it, the newest last.
+    /// A path must be signed by one of these keys. The current signing key comes first, then
+    /// earlier keys from oldest to newest.
     pub public_keys: Vec<PublicKey>,
-    /// Clients ask the lowest first. Of a negative one its two's complement.
+    /// Clients query the lowest priority first. Negative values use two's complement.
     pub priority: u32,
-    /// Whether its records are in the open.
+    /// Whether the cache's records are unencrypted.
     pub public: bool,
-    /// Where its paths lie.
+    /// The store directory of the cache's paths.
     pub store_dir: StoreDir,
     /// Seconds that a path stays after it was last read; for ever if `None`.
     pub retention: Option<u64>,
     /// Whether the cache is gone for good.
     pub destroyed: bool,
-    /// Whether a path that was read stays with all that it refers to, or alone. Written only where it is
-    /// alone: older versions know nothing of it, and keep what it refers to.
+    /// Whether reading a path also retains its closure. Encoded only when false. Older versions
+    /// ignore the field and always retain the closure.
     #[serde(
         skip_serializing_if = "bool::clone",
         deserialize_with = "true_unless_said"
@@ -58,7 +58,7 @@ pub struct CacheConfig {
     pub keep_references: bool,
 }
 
-/// Reads the last field of a statement, which need not be there.
+/// Reads an optional trailing field that defaults to true.
 fn true_unless_said<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Ok(bool::deserialize(deserializer).unwrap_or(true))
 }
@@ -87,11 +87,11 @@ impl Statement for CacheConfig {
 /// A right to a cache, given to a node. The highest epoch counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// Which cache.
+    /// The cache.
     pub cache: CacheId,
-    /// To whom.
+    /// The recipient.
     pub node: NodeId,
-    /// To do what.
+    /// The granted right.
     pub right: Right,
     /// Grows when the key changes.
     pub epoch: u32,
@@ -99,7 +99,7 @@ pub struct Grant {
     pub sealed: Vec<u8>,
 }
 
-/// What a grant allows.
+/// The right given by a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Right {
     /// To read a private cache.
@@ -124,9 +124,9 @@ mod tests {
     use super::*;
     use crate::identity::Identity;
 
-    /// G4: what older versions wrote is read, and they read what is written now.
+    /// G4: the encoding is compatible with older versions in both directions.
     #[test]
-    fn g4_that_references_stay_is_said_as_it_was_before_they_could_go() {
+    fn g4_keep_references_encoding_is_backward_compatible() {
         let owner = Identity::from_seed([1; 32]);
         let config = |keep_references: bool| CacheConfig {
             genesis: CacheGenesis {

@@ -10,32 +10,32 @@ use crate::ids::{CacheId, Dot, ManifestId};
 use crate::membership::time::UnixTime;
 use crate::record::RECORD_LEN_MAX;
 
-/// A cache has this path.
+/// Publishes a path in a cache.
 ///
 /// **Shape** on the wire: postcard; hashes are raw bytes, a store path is its hash part and its
 /// name, a signature is its key's name and 64 bytes. About 400 bytes for a path of five references. The other
 /// lines of its narinfo are the last field, and are left out where they would make the record too long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathRecord {
-    /// Which cache.
+    /// The cache.
     pub cache: CacheId,
-    /// What Nix wants to know.
+    /// The path's narinfo fields.
     pub info: PathInfo,
-    /// Hash of the NAR as it travels.
+    /// Hash of the NAR as transferred.
     pub file_hash: FileHash,
-    /// Bytes of the NAR as it travels.
+    /// Size of the NAR as transferred, in bytes.
     pub file_size: u64,
     /// The chunks of the NAR.
     pub manifest: ManifestId,
-    /// When the path was pushed or read last, as far as the record's author knew; 0 if it did not say.
+    /// The last push or read known to the author; 0 if not recorded.
     pub used_at: UnixTime,
-    /// Records of the path to which this one only adds or takes signatures: the path was not pushed again. It is to
-    /// go when all of them were removed. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty if it was pushed.
+    /// The records that this record re-signs without a new push. It must be removed once all of
+    /// them are removed. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty for a push.
     pub renews: Vec<Dot>,
 }
 
 impl PathRecord {
-    /// Most records that one renews.
+    /// Maximum length of `renews`.
     pub const RENEWS_MAX: usize = 64;
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -73,7 +73,7 @@ impl PathRecord {
     pub(crate) fn decode(bytes: &[u8]) -> Result<PathRecord, PathRecordError> {
         let (wire, rest) = postcard::take_from_bytes::<WireRecord<'_>>(bytes)
             .map_err(|_| PathRecordError::Form)?;
-        // The first version ended here, the second with the time, the third with what it renews.
+        // Version 1 ended here, version 2 after `used_at`, version 3 after `renews`.
         let (used_at, rest) = read_or(UnixTime(0), rest)?;
         let (renews, rest) = read_or(Vec::<Dot>::new(), rest)?;
         let (other_lines, _) = read_or(Vec::<&str>::new(), rest)?;
@@ -109,10 +109,10 @@ impl PathRecord {
     }
 }
 
-/// Longest record that takes other lines along: sealed, it must still fit.
+/// Longest record that includes the other narinfo lines. It must still fit when sealed.
 const LEN_WITH_OTHER_LINES_MAX: usize = RECORD_LEN_MAX / 2;
 
-/// The next field, and what is after it; `missing` if older versions ended here.
+/// The next field and the remaining bytes. Uses `missing` if the input ends here.
 fn read_or<'a, T: Deserialize<'a>>(
     missing: T,
     bytes: &'a [u8],
@@ -174,16 +174,16 @@ impl WireSignature<'_> {
     }
 }
 
-/// What is wrong with a path in a record.
+/// Why a path record is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PathRecordError {
-    /// Not the form of a path.
+    /// The encoding is invalid.
     #[error("malformed")]
     Form,
-    /// A name is not one of a store path.
+    /// A store path name is invalid.
     #[error("not a store path")]
     StorePath,
-    /// A NAR has no size of 0.
+    /// The NAR size is 0.
     #[error("nar size is 0")]
     NarSize,
     /// Not a content address.
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn other_lines_go_along_where_they_fit() {
+    fn other_lines_are_included_if_they_fit() {
         for record in [renewing(0), renewing(2)] {
             let older = record.encode();
             let mut record = record;
@@ -296,7 +296,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damage_never_panics_and_never_leaves_the_form(at in 0usize..500, bits in 1u8.., cut in 0usize..500) {
+        fn damaged_record_fails_or_round_trips(at in 0usize..500, bits in 1u8.., cut in 0usize..500) {
             let mut encoded = renewing(2).encode();
             let at = at % encoded.len();
             encoded[at] ^= bits;

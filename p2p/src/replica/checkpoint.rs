@@ -1,4 +1,4 @@
-//! Restating the own log when most of it is obsolete.
+//! Compacts this node's log when most of it is obsolete.
 
 use super::{Action, Replica};
 use crate::directory::Live;
@@ -8,11 +8,10 @@ use crate::segment::{PARTS_MAX, Segment};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
-    /// Writes a checkpoint if it would be at most half as long as the log; where the log is near the
-    /// end of its room, if that would gain an eighth of it.
+    /// Writes a checkpoint if that halves the log or, near the size limit, saves an eighth.
     ///
-    /// The log is looked through again only after it grew by half, or came near that end and then by
-    /// an eighth, so that looking through costs no more than a few times what writing did.
+    /// The next scan happens after the log grows by half or nears the limit, and from there after
+    /// each eighth. This keeps scanning within a few times the cost of writing.
     pub(super) fn compact(&mut self, now: Millis, actions: &mut Vec<Action>) {
         if self.unexamined_bytes < self.examine_after {
             return;
@@ -38,7 +37,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Whether a log of this length may soon have no room for what is not urgent.
+    /// Whether a log of this length is close to refusing ordinary records.
     fn is_near_end(&self, log_bytes: usize) -> bool {
         log_bytes as u64 >= self.near_end()
     }
@@ -47,7 +46,7 @@ impl<L: Log> Replica<L> {
         self.log_len_max / 4 * 3
     }
 
-    /// By how much a log of this length grows before it is looked through.
+    /// The growth that triggers the next scan of a log of this length.
     fn growth_to_examine(&self, log_bytes: usize) -> usize {
         let growth = match self.near_end().saturating_sub(log_bytes as u64) {
             0 => log_bytes / 8,
@@ -56,8 +55,8 @@ impl<L: Log> Replica<L> {
         EXAMINE_BYTES_MIN.max(growth)
     }
 
-    /// Writes a checkpoint now. It is not gossiped: who has the log so far learns nothing from it,
-    /// and the others fetch it.
+    /// Writes a checkpoint. It is not gossiped: it adds nothing for peers that are up to date, and
+    /// the others fetch it.
     fn write_checkpoint(&mut self, now: Millis, live: &Live, actions: &mut Vec<Action>) {
         let bodies = self.bodies(live);
         let parts = match u32::try_from(bodies.len()) {
@@ -69,15 +68,15 @@ impl<L: Log> Replica<L> {
             let segment = Segment::checkpoint(&self.identity, place, (part, parts), body);
             let segment = segment.expect("the body is of records and fits");
             if !self.take_own(now, &segment, actions) {
-                // What was written of it means nothing; the next one is whole.
+                // A partial checkpoint is ignored, and the next checkpoint starts over.
                 return;
             }
         }
         self.unexamined_bytes = 0;
     }
 
-    /// The records of a checkpoint: the certificate, by which others let it in; what it is about;
-    /// then what is still valid.
+    /// The bodies of a checkpoint: the certificate, which peers need to accept it, then its
+    /// dependencies, then the live records.
     fn bodies(&self, live: &Live) -> Vec<Vec<u8>> {
         let own = [Record::Member(self.certificate.clone())];
         let own = own.into_iter().chain(live.context());
@@ -100,5 +99,5 @@ impl<L: Log> Replica<L> {
 
 /// Bytes of records in a segment of a checkpoint, unless one record is longer.
 const PART_LEN: usize = 15 * 1024;
-/// A log that grew by less is not looked through.
+/// Minimum growth between scans.
 pub(super) const EXAMINE_BYTES_MIN: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! How far apart this node and its peers are, as far as it knows.
+//! Estimated replication lag between this node and its peers.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,19 @@ use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{TipHint, tips_in};
 
-/// How far apart this node and a peer are, in segments of anybody's log.
+/// The lag between this node and a peer, in segments over all logs.
 ///
-/// A log that was compacted counts as if it were whole, so the numbers are no measure of bytes.
+/// Segments dropped by compaction still count, so the numbers do not indicate bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// What the peer has and this node lacks, by what the peer said last.
+    /// Segments that this node lacks, according to the peer's last report.
     pub behind: u64,
-    /// What this node had and the peer lacked when they last compared, less what the peer has
-    /// fetched here since.
+    /// Segments that the peer lacked at the last comparison and has not fetched from this node
+    /// since.
     pub lacks: u64,
 }
 
-/// What is known of each connected peer.
+/// Lag state per connected peer.
 #[derive(Debug, Default)]
 pub(super) struct Lags {
     peers: BTreeMap<NodeId, Known>,
@@ -38,7 +38,7 @@ impl Lags {
         self.peers.remove(&peer);
     }
 
-    /// A comparison with a peer begins to find differences, or found none.
+    /// Resets a peer's state at the start of a comparison.
     pub(super) fn compared(&mut self, peer: NodeId) {
         self.peers.insert(peer, Known::default());
     }
@@ -54,14 +54,12 @@ impl Lags {
         }
     }
 
-    /// A peer lacks so many segments more.
     fn lacks(&mut self, peer: NodeId, segments: u64) {
         if let Some(known) = self.peers.get_mut(&peer) {
             known.lacks = known.lacks.saturating_add(segments);
         }
     }
 
-    /// A peer fetched so many segments.
     pub(super) fn fetched(&mut self, peer: NodeId, segments: u64) {
         if let Some(known) = self.peers.get_mut(&peer) {
             known.lacks = known.lacks.saturating_sub(segments);
@@ -85,7 +83,7 @@ impl<L: Log> Replica<L> {
         self.lags.of(peer, &self.directory)
     }
 
-    /// Whether this node has all that one of the peers connected now had when they compared.
+    /// Whether this node has all segments that some connected peer had at their last comparison.
     pub fn has_all_of_a_peer(&self) -> bool {
         let mut peers = self.lags.peers.keys();
         peers.any(|peer| {
@@ -94,7 +92,7 @@ impl<L: Log> Replica<L> {
         })
     }
 
-    /// Notes the ends of a peer's logs, all of those in these buckets.
+    /// Records a peer's log tips, which must be complete for `buckets`.
     pub(super) fn note_tips(&mut self, peer: NodeId, theirs: &[TipHint], buckets: u64) {
         let theirs: BTreeMap<NodeId, u64> = theirs.iter().map(|tip| (tip.node, tip.seq)).collect();
         let (mine, _) = tips_in(&self.directory.tips(), buckets);

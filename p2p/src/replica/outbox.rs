@@ -16,7 +16,7 @@ pub(super) struct Outbox {
     bytes: usize,
     first_at: Millis,
     last_at: Millis,
-    /// Not before this, because the log failed.
+    /// Delays writes after a log failure.
     paused_until: Option<Millis>,
 }
 
@@ -29,7 +29,7 @@ impl Outbox {
         self.bytes
     }
 
-    /// Adds a record; gives it back if it cannot be written or too much waits.
+    /// Queues a record. Returns it if it cannot be encoded or the outbox is full.
     pub(super) fn push(&mut self, now: Millis, record: Record) -> Result<(), Box<Record>> {
         let encoded = match record.encode() {
             Ok(encoded) if self.bytes + encoded.len() <= WAITING_BYTES_MAX => encoded,
@@ -85,7 +85,7 @@ impl Outbox {
 }
 
 impl<L: Log> Replica<L> {
-    /// Writes what is due.
+    /// Writes the due records.
     pub(super) fn flush(&mut self, now: Millis, actions: &mut Vec<Action>) {
         while self.outbox.due_at().is_some_and(|at| at <= now) {
             self.introduce(now);
@@ -97,7 +97,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Puts the own certificate in front of the first segment.
+    /// Puts this node's certificate at the start of its first segment.
     fn introduce(&mut self, now: Millis) {
         if self.directory.seq(self.me) > 0 {
             return;
@@ -127,7 +127,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Where the next own segment goes.
+    /// The position of this node's next segment.
     pub(super) fn next_place(&self, now: Millis) -> Place {
         let tip = self.directory.tip(self.me);
         Place {
@@ -138,7 +138,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Puts an own segment into log and directory; false if that cannot be.
+    /// Stores and folds a segment of this node. Returns false on failure.
     pub(super) fn take_own(
         &mut self,
         now: Millis,
@@ -168,17 +168,17 @@ impl<L: Log> Replica<L> {
     }
 }
 
-/// Without news for so long, what waits is written.
+/// Flush after this long without a new record.
 const QUIET: Duration = Duration::from_millis(50);
 
 /// No record waits longer.
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// So many bytes are written at once.
+/// Flush immediately at this size.
 const FLUSH_BYTES: usize = 12 * 1024;
 
-/// Most bytes that wait, for instance before the own log is known: 20,000 paths.
+/// Maximum queued bytes, for example during startup: 20,000 paths.
 pub(super) const WAITING_BYTES_MAX: usize = 8 << 20;
 
-/// Until a log that failed is tried again.
+/// Retry delay after a log failure.
 const PAUSE: Duration = Duration::from_secs(1);

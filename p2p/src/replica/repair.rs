@@ -1,23 +1,21 @@
-//! Finding out that the log, or what is folded from it, is not what it should be, and mending it.
+//! Detects and repairs corruption of the log and of the folded state.
 //!
-//! State is a pure fold of signed logs, and the end of a log names all of it by a chain of hashes.
-//! So there is one cure for every damage, and it depends on nobody's honesty:
+//! State is a pure fold of signed logs, and a tip identifies its whole log through the hash chain.
+//! Repair therefore needs no trust in peers:
 //!
-//! - **The log** is verified once a day, and when something looks wrong: signatures, and the chain up
-//!   to the end that is folded. A segment that fails is fetched from any peer. It must have the id its
-//!   successor names, so there is one right answer, and who gives it does not matter.
-//! - **What is folded** is compared with a peer at equal log ends, [`SHARDS`] digests an hour and
-//!   after a start. Where they differ either side may be wrong, so neither is believed: the log is
-//!   verified, mended, and folded anew. If that changed the digest, this node was wrong and is not
-//!   any more. If not, the peer is, and will find out in the same way.
+//! - **The log** is verified daily and on suspicion: signatures, and the chain up to the folded
+//!   tip. A bad segment is fetched from any peer and must match the id that its successor names.
+//! - **The folded state** is compared with a peer at equal tips, as [`SHARDS`] digests, hourly and
+//!   after a start. On a mismatch either side may be wrong, so the log is verified, repaired and
+//!   refolded. If the digest changes, this node was wrong. Otherwise the peer is, and will detect
+//!   that the same way.
 //!
-//! Rows are never taken from a peer, which would be shorter: nobody's signature covers a row, so a
-//! peer could add a path to a cache, or bring a removed one back.
+//! Copying rows from a peer would be quicker, but rows are unsigned, so the peer could add a path
+//! or restore a removed path.
 //!
-//! **Bounds.** A difference leads to one verification and one fold at most once an hour, whoever
-//! finds it and how often. A peer that still differs two hours after it was found to be wrong has
-//! had the time to mend, and [misbehaves](Action::Misbehaved); one that agrees again where it differed
-//! is believed as before.
+//! **Bounds.** Mismatches trigger at most one verification and one refold per hour. A peer that
+//! still differs two hours after it was found wrong has had time to repair, and
+//! [misbehaves](Action::Misbehaved). It is cleared once the shard matches again.
 //!
 //! [`SHARDS`]: crate::directory::SHARDS
 
@@ -36,24 +34,24 @@ use crate::time::Millis;
 
 mod compare;
 
-/// What was found and mended since the replica was made.
+/// Repair statistics since the replica was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Repairs {
     /// Segments that are known to be damaged now.
     pub damaged: usize,
-    /// Segments that were damaged and are whole again.
+    /// Segments repaired.
     pub mended: u64,
     /// Times the whole log was verified.
     pub verified: u64,
-    /// Times everything was folded anew because of a difference.
+    /// Refolds triggered by a mismatch.
     pub refolded: u64,
-    /// Times that changed anything: what was folded had been wrong.
+    /// Refolds that corrected the local state.
     pub healed: u64,
-    /// Times it did not: the peer was wrong.
+    /// Refolds that showed the peer to be wrong.
     pub contradicted: u64,
 }
 
-/// What is being looked at, and what was found.
+/// Repair progress and findings.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     /// When shards are compared next; `None` before the first event.
@@ -63,31 +61,31 @@ pub(super) struct Repair {
     /// When the log is verified next.
     verify_at: Option<Millis>,
     verification: Option<Verification>,
-    /// Segments of the folded part of a log that are not what they were.
+    /// Damaged segments in the folded part of a log.
     damaged: BTreeSet<(NodeId, u64)>,
-    /// Whether there were too many to know them all.
+    /// Whether `damaged` overflowed.
     more_damaged: bool,
-    /// When a peer is asked for them next.
+    /// When damaged segments are next requested.
     mend_at: Millis,
-    /// A difference that is being looked into.
+    /// The mismatch under investigation.
     suspicion: Option<Suspicion>,
-    /// Until then none is.
+    /// No new investigation starts before this time.
     rest_until: Millis,
     /// Peers that were wrong.
     wrong: BTreeMap<NodeId, Wrong>,
-    /// Since when, and how many requests for digests were answered.
+    /// The start of the rate limit window and its number of digest requests.
     answered: (Millis, u32),
     done: Repairs,
 }
 
-/// A peer's digest that is not this node's.
+/// A digest mismatch with a peer.
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
     peer: NodeId,
     shard: u8,
 }
 
-/// Since when a peer differs from what follows from the logs, and where.
+/// When and in which shard a peer was found wrong.
 #[derive(Clone, Copy, Debug)]
 struct Wrong {
     since: Millis,
@@ -107,13 +105,13 @@ struct Verification {
 struct Position {
     node: NodeId,
     seq: u64,
-    /// The segment before it, if it is what it should be.
+    /// The previous segment, if it is intact.
     prev: Option<SegmentId>,
 }
 
 impl Repair {
-    /// Takes note that a segment is not what it was. The last ones of a log are kept in mind first:
-    /// each is mended by the one after it.
+    /// Marks a segment as damaged. On overflow, later segments are kept, since repairing a segment
+    /// needs its successor.
     pub(super) fn suspect(&mut self, node: NodeId, seq: u64) {
         self.damaged.insert((node, seq));
         if self.damaged.len() > DAMAGED_MAX {
@@ -143,7 +141,7 @@ impl Repair {
     fn contradict(&mut self, now: Millis, Suspicion { peer, shard }: Suspicion) {
         self.done.contradicted += 1;
         if self.wrong.len() >= WRONG_MAX {
-            // Whoever is forgotten costs one more fold, not before an hour from now.
+            // Evicting a peer costs one more refold, at least an hour from now.
             self.wrong.pop_first();
         }
         let since = now;
@@ -152,7 +150,7 @@ impl Repair {
 }
 
 impl<L: Log> Replica<L> {
-    /// What was found and mended since the replica was made.
+    /// Repair statistics since the replica was created.
     pub fn repairs(&self) -> Repairs {
         Repairs {
             damaged: self.repair.damaged.len(),
@@ -160,7 +158,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Does what is due.
+    /// Runs due repair work.
     pub(super) fn repair(&mut self, now: Millis, actions: &mut Vec<Action>) {
         let repair = &mut self.repair;
         repair.compare_at.get_or_insert(now.plus(COMPARE_FIRST));
@@ -231,10 +229,10 @@ impl<L: Log> Replica<L> {
         (fits && segment.verify().is_ok()).then(|| segment.id())
     }
 
-    /// Asks a peer for what is damaged, if it is time and there is room.
+    /// Requests damaged segments from a peer, if that is due and a session is free.
     pub(super) fn start_mending(&mut self, now: Millis, actions: &mut Vec<Action>) {
         let directory = &self.directory;
-        // What is beyond the fold is fetched like anything missing.
+        // Segments past the folded tip are fetched by the normal sync.
         self.repair.damaged.retain(|(node, seq)| {
             (directory.first_needed(*node)..=directory.seq(*node)).contains(seq)
         });
@@ -248,7 +246,7 @@ impl<L: Log> Replica<L> {
             return;
         };
         self.repair.mend_at = now.plus(MEND_PAUSE);
-        // From the end: each one is known by the one after it.
+        // Last first, since each segment's id comes from its successor.
         let ranges = self.repair.damaged.iter().rev();
         let ranges = ranges.map(|(node, seq)| Range {
             node: *node,
@@ -260,7 +258,7 @@ impl<L: Log> Replica<L> {
         self.ask(now, peer, session, Ask::Pull { ranges }, actions);
     }
 
-    /// Puts what a peer sent in the place of what is damaged.
+    /// Replaces damaged segments with a peer's copies.
     pub(super) fn learn_mended(
         &mut self,
         from: NodeId,
@@ -273,7 +271,7 @@ impl<L: Log> Replica<L> {
             let segment = match segment {
                 Ok(segment) => segment,
                 Err(error) => {
-                    let why = format!("segment to mend with: {error}");
+                    let why = format!("segment for repair: {error}");
                     actions.push(Action::Misbehaved { node: from, why });
                     return;
                 }
@@ -287,7 +285,7 @@ impl<L: Log> Replica<L> {
                 Ok(()) => {
                     self.repair.damaged.remove(&place);
                     self.repair.done.mended += 1;
-                    // There may be more of it.
+                    // Request any remaining segments immediately.
                     self.repair.mend_at = Millis(0);
                 }
                 Err(error) => actions.push(Action::LogFailed(error)),
@@ -309,7 +307,7 @@ impl<L: Log> Replica<L> {
 }
 
 impl Verification {
-    /// Takes out where to go on, if anything is left.
+    /// Takes the next position, if any.
     fn next(&mut self) -> Option<Position> {
         let first_of = |node| Position {
             node,
@@ -324,7 +322,7 @@ impl Verification {
 /// From the start to the first comparison: by then a node has caught up.
 const COMPARE_FIRST: Duration = Duration::from_secs(60);
 
-/// From one comparison of all shards to the next, and from one refold because of a difference.
+/// Interval between full comparisons, and minimum interval between refolds.
 const COMPARE_EVERY: Duration = Duration::from_secs(3600);
 
 /// How long a peer that is wrong may take to find out: its own comparisons are hourly too.
@@ -332,25 +330,25 @@ const PATIENCE: Duration = Duration::from_secs(2 * 3600);
 
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
 
-/// Segments verified at a time, some milliseconds, and the pause for everything else.
+/// Segments verified per step (a few milliseconds), and the pause between steps.
 const SEGMENTS_PER_STEP: usize = 64;
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 
-/// Until another peer is asked for what is damaged.
+/// Delay before requesting damaged segments from another peer.
 const MEND_PAUSE: Duration = Duration::from_secs(10);
 
-/// Until that is tried again when no peer is free to be asked.
+/// Retry delay when no peer is free.
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Most segments that are known to be damaged: as many as one request asks for. Once they are mended
-/// another walk finds the others.
+/// Maximum tracked damaged segments: one request's worth. Another verification finds the rest after
+/// these are repaired.
 const DAMAGED_MAX: usize = crate::reconcile::RANGES_MAX;
 
 /// Most peers that are remembered to be wrong.
 const WRONG_MAX: usize = 256;
 
-/// Requests for digests that are answered within this time: four nodes that compare everything. Each
-/// looks at a thirty-second of the state.
+/// Rate limit for digest requests, enough for four full comparisons. Each request scans 1/32 of the
+/// state.
 const ANSWERS_MAX: u32 = 128;
 const ANSWERS_PER: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,4 @@
-//! Comparing log ends with peers and fetching what is missing.
+//! Compares log tips with peers and fetches missing segments.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +12,15 @@ use crate::log::Log;
 use crate::reconcile::{ANSWER_LEN_MAX, Answer, Ask, RANGES_MAX, Range, Summary, TipHint, tips_in};
 use crate::time::Millis;
 
-/// Who is connected, who is being asked, and what for.
+/// Connected peers and their sync sessions.
 #[derive(Debug)]
 pub(super) struct Sync {
     peers: BTreeSet<NodeId>,
     /// Peers to be asked soon, and whether they may ask back.
     due: BTreeMap<NodeId, bool>,
-    /// When peers are asked again: their answer did not come, or this node has more to tell.
+    /// Scheduled syncs, after a failed request or when this node has new segments.
     retries: BTreeMap<NodeId, Millis>,
-    /// Peers that are asked because gossip did not reach them, and until when that is enough.
+    /// Peers that missed gossip, with the earliest time of the next sync for that reason.
     unsent: BTreeMap<NodeId, Millis>,
     pub(super) sessions: BTreeMap<NodeId, Session>,
     next_id: u64,
@@ -32,22 +32,21 @@ pub(super) struct Sync {
     has_caught_up: bool,
 }
 
-/// A conversation with one peer, from hello to the last segment.
+/// A sync with one peer, from hello to the last segment.
 #[derive(Debug)]
 pub(super) struct Session {
-    /// Of the request that is not answered yet.
+    /// The id of the in-flight request.
     id: u64,
     deadline: Millis,
     pub(super) step: Step,
-    /// What the peer has and this node has not: for each log the last segment.
+    /// The logs to fetch, each with the peer's last segment.
     wants: Vec<Want>,
     learned: bool,
-    /// Whether some of it was left to another session.
+    /// Whether some logs were left to another session.
     left_over: bool,
 }
 
 impl Session {
-    /// One that has not asked anything yet.
     pub(super) fn begin(step: Step) -> Session {
         Session {
             id: 0,
@@ -118,16 +117,16 @@ impl Sync {
         self.sessions.remove(&node);
     }
 
-    /// A request to `node` failed. It may have been lost with one of two connections to a peer that
-    /// is there: waiting for the next round would leave this node behind for a minute.
+    /// Schedules a retry. The request may have been lost when a duplicate connection closed, and
+    /// waiting for the next round could leave this node a minute behind.
     fn failed(&mut self, now: Millis, node: NodeId) {
         if self.peers.contains(&node) {
             self.retries.insert(node, now.plus(RETRY_AFTER));
         }
     }
 
-    /// Compares with all peers soon: this node has begun to say something, and those it said it to
-    /// may not have begun to listen to its gossip.
+    /// Syncs with all peers soon. Called on the first write, when peers may not have subscribed to
+    /// gossip yet.
     pub(super) fn ask_all(&mut self, now: Millis) {
         let soon = now.plus(RETRY_AFTER);
         let peers = self.peers.iter().map(|peer| (*peer, soon));
@@ -141,8 +140,8 @@ impl Sync {
         }
     }
 
-    /// Compares with a peer that lacks what was gossiped, so that it asks back: at once, and while that
-    /// goes on every [`RETRY_AFTER`].
+    /// Syncs with a peer that missed gossip, so that it syncs back: immediately, then every
+    /// [`RETRY_AFTER`] while drops continue.
     pub(super) fn unsent(&mut self, now: Millis, node: NodeId) {
         if !self.peers.contains(&node) {
             return;
@@ -154,7 +153,7 @@ impl Sync {
         }
     }
 
-    /// Asks back who asked.
+    /// Schedules a sync that the peer will not reciprocate.
     fn ask_back(&mut self, node: NodeId) {
         if self.peers.contains(&node) && !self.sessions.contains_key(&node) {
             self.due.entry(node).or_insert(false);
@@ -165,7 +164,7 @@ impl Sync {
         !self.peers.is_empty()
     }
 
-    /// Whether a peer has said how far it knows the own log.
+    /// Whether a peer has reported its tip of this node's log.
     pub(super) fn has_asked(&self) -> bool {
         self.has_asked
     }
@@ -175,12 +174,11 @@ impl Sync {
         self.has_caught_up
     }
 
-    /// How many conversations it leads.
     pub(super) fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Whether what a peer has is being asked for.
+    /// Whether a session with `peer` is active.
     pub(super) fn is_asking(&self, peer: &NodeId) -> bool {
         self.sessions.contains_key(peer)
     }
@@ -234,8 +232,8 @@ impl Sync {
         }
     }
 
-    /// A conversation failed. What it was about is soon asked of anybody: not of the same peer, which
-    /// may be silent, and not first of the one with the lowest name.
+    /// Brings the next random round forward after a failure. A random choice avoids favouring the
+    /// silent peer or the lowest id.
     fn ask_another(&mut self, now: Millis) {
         let soon = now.plus(AFTER_FAILURE);
         self.next_round = self.next_round.map(|at| at.min(soon));
@@ -258,7 +256,7 @@ impl Sync {
 }
 
 impl<L: Log> Replica<L> {
-    /// Starts conversations that are due, as many as there may be at a time.
+    /// Starts due sessions, up to the limit.
     pub(super) fn start_sessions(&mut self, now: Millis, actions: &mut Vec<Action>) {
         self.sync.tick(now);
         self.start_mending(now, actions);
@@ -381,7 +379,7 @@ impl<L: Log> Replica<L> {
         Answer::Segments(segments)
     }
 
-    /// Takes a peer's answer and asks on, if there is more to ask.
+    /// Handles a response and sends the next request, if any.
     pub(super) fn learn(
         &mut self,
         now: Millis,
@@ -407,7 +405,7 @@ impl<L: Log> Replica<L> {
                 self.learn_hello(now, from, session, (yours, buckets), actions);
             }
             (Step::Tips { buckets }, Ok(Answer::Tips { tips, left })) => {
-                // One that leaves over what was not asked for has said nothing about the rest.
+                // Only buckets that were requested and not deferred are complete.
                 self.note_tips(from, &tips, buckets & !left);
                 self.learn_tips(now, from, session, (tips, left), actions);
             }
@@ -477,7 +475,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// What to fetch of a log that ends so for a peer.
+    /// The segments to fetch, given a peer's tip.
     fn want(&self, now: Millis, theirs: &TipHint) -> Option<Want> {
         let node = theirs.node;
         let is_refused = self.too_long.get(&node).is_some_and(|until| now < *until);
@@ -499,7 +497,7 @@ impl<L: Log> Replica<L> {
         session
             .wants
             .retain(|want| want.contradicts || directory.next_wanted(want.node) <= want.to);
-        // What another session fetches is looked at again in the next one.
+        // Logs that another session is fetching are rechecked in the next sync.
         let sync = &self.sync;
         let wanted = session.wants.len();
         session
@@ -544,7 +542,7 @@ impl<L: Log> Replica<L> {
                 return;
             }
         }
-        // What contradicts is asked for once.
+        // A conflicting segment is requested only once.
         session.wants.retain(|want| !want.contradicts);
         let first = session.wants.first();
         let stuck = first.is_some_and(|want| self.directory.next_wanted(want.node) == first_next);
@@ -558,21 +556,20 @@ impl<L: Log> Replica<L> {
 /// How often a random peer is asked, give or take a half.
 const ROUND: Duration = Duration::from_secs(20);
 
-/// Until a peer that is connected is asked again.
+/// Delay before retrying a connected peer.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// When a random peer is asked instead of one that did not answer.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
 
-/// Most conversations this node leads at a time.
+/// Maximum concurrent sessions started by this node.
 pub(super) const SESSIONS_MAX: usize = 2;
 
-/// Until a peer is taken not to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Most logs that one conversation is about.
+/// Maximum logs per session.
 const WANTS_MAX: usize = 1 << 16;
 
-/// Bytes in an answer beside its segments, and beside each of them.
+/// Overhead in bytes, per response and per segment.
 const ANSWER_HEAD_MAX: usize = 16;
 const SEGMENT_HEAD_MAX: usize = 3;

@@ -6,9 +6,9 @@ use crate::directory::Directory;
 use crate::ids::NodeId;
 use crate::segment::Segment;
 
-/// Verified segments that cannot be folded yet, with who sent them.
+/// Verified segments that cannot be folded yet, with their senders.
 ///
-/// A bounded number of bytes: when they are reached all are dropped, and fetched again in time.
+/// At the byte limit, all segments are dropped and fetched again later.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     segments: BTreeMap<(NodeId, u64), (NodeId, Segment)>,
@@ -23,7 +23,7 @@ impl Waiting {
             return;
         }
         if self.bytes + len > BYTES_MAX {
-            // So nobody can block the room for good with what never fits.
+            // Otherwise segments that never fit could fill the buffer forever.
             *self = Waiting::default();
         }
         self.bytes += len;
@@ -34,8 +34,7 @@ impl Waiting {
         self.bytes
     }
 
-    /// Takes out those that may fit now, at most one for each log. Those that are of no use any
-    /// more are dropped.
+    /// Takes the segments that may fit now, at most one per log. Drops obsolete segments.
     pub(super) fn take_fitting(&mut self, directory: &Directory) -> Vec<(NodeId, Segment)> {
         let segments = std::mem::take(&mut self.segments);
         let mut fitting = Vec::new();
@@ -54,5 +53,4 @@ impl Waiting {
     }
 }
 
-/// Most bytes that wait.
 pub(super) const BYTES_MAX: usize = 4 << 20;

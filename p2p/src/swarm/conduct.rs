@@ -1,9 +1,8 @@
-//! How much a peer may make this node do, and beyond what it is no honest one.
+//! Per-peer rate limits and flood detection.
 //!
-//! Everything a peer does without being asked is paid for out of two buckets that fill with time.
-//! When the small one is empty, the act is not taken on; when the large one is empty as well, no
-//! honest peer acts like this, and the node is told. The accounts outlive connections, so that it
-//! does not help to connect anew.
+//! Each unsolicited action is charged to two token buckets. When the small bucket is empty, the
+//! action is dropped. When the large bucket is empty too, the peer is reported as misbehaving.
+//! Accounts outlive connections, so reconnecting does not reset them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,31 +10,28 @@ use std::time::{Duration, Instant};
 use crate::ids::NodeId;
 use crate::network::Misbehaviour;
 
-/// What a peer does by itself.
+/// An unsolicited action of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Act {
-    /// Gives us a gossip message.
     Gossip,
-    /// Asks something.
     Request,
     /// Opens a bulk stream beyond its share.
     Surplus,
-    /// Connects.
     Connection,
 }
 
-/// What becomes of an act.
+/// The result of a rate limit check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ruling {
-    /// It is taken on.
+    /// Allowed.
     Fine,
-    /// It is one too many, for now.
+    /// Over the rate limit.
     TooMany,
-    /// It is one of so many that the node must know.
+    /// A flood that must be reported to the node.
     Misbehaves(Misbehaviour),
 }
 
-/// So much at once, and so much a second.
+/// Token bucket parameters.
 #[derive(Clone, Copy, Debug)]
 struct Allowance {
     burst: f64,
@@ -43,7 +39,7 @@ struct Allowance {
 }
 
 impl Act {
-    /// Beyond it, acts are not taken on.
+    /// The limit above which actions are dropped.
     fn allowance(self) -> Allowance {
         let (burst, per_second) = match self {
             Act::Gossip => (1024.0, 256.0),
@@ -55,9 +51,9 @@ impl Act {
         Allowance { burst, per_second }
     }
 
-    /// Beyond it, the peer is no honest one. An honest one passes on no more gossip than it takes
-    /// from its eight neighbours, has no more to ask than a fast client of its own, and is back at
-    /// most once a second when it is cut off again and again.
+    /// The limit above which a peer misbehaves. An honest peer forwards only the gossip it accepts
+    /// from its eight neighbours, requests no more than a fast client does, and reconnects at most
+    /// once a second.
     fn patience(self) -> Allowance {
         let (burst, per_second) = match self {
             Act::Gossip => (8192.0, 2048.0),
@@ -78,8 +74,8 @@ impl Act {
     }
 }
 
-/// What peers may still do. Accounts that are full again are forgotten, so that there are about as
-/// many as there are busy peers; at most [`ACCOUNTS_MAX`].
+/// The peers' token buckets, at most [`ACCOUNTS_MAX`]. Refilled accounts are dropped, so roughly
+/// only busy peers are tracked.
 #[derive(Debug, Default)]
 pub(crate) struct Conduct {
     accounts: BTreeMap<(NodeId, Act), Account>,
@@ -110,14 +106,14 @@ impl Conduct {
         }
     }
 
-    /// The node knows that a peer misbehaves: it is told again only after as much again.
+    /// Refills the large bucket after a report, so that the next report takes another flood.
     pub(crate) fn told(&mut self, now: Instant, node: NodeId, act: Act) {
         if let Some(account) = self.accounts.get_mut(&(node, act)) {
             account.patience = Account::full(act, now).patience;
         }
     }
 
-    /// Forgets accounts that say nothing; all of them if there is no other way to make room.
+    /// Drops refilled accounts, or all accounts if that makes no room.
     fn forget_full(&mut self, now: Instant) {
         self.accounts.retain(|(_, act), account| {
             account.fill(*act, now);
@@ -181,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_fine_more_is_dropped_and_a_flood_is_told() {
+    fn burst_passes_excess_is_dropped_and_flood_is_reported() {
         let mut conduct = Conduct::default();
         let start = Instant::now();
         let counts = count(&mut conduct, start, Act::Gossip, 8193);
@@ -199,7 +195,7 @@ mod tests {
 
     /// Two thirds of what every limit allows, for an hour.
     #[test]
-    fn who_keeps_below_the_limits_is_never_told() {
+    fn peer_below_the_limits_is_never_reported() {
         for (act, per_second) in [
             (Act::Gossip, 170),
             (Act::Request, 680),

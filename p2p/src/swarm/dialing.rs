@@ -1,4 +1,4 @@
-//! Attempts at connections: from a wish to a connection or the reason why there is none.
+//! Outbound connection attempts.
 
 use std::time::Instant;
 
@@ -18,13 +18,13 @@ use crate::upgrade::UpgradeError;
 
 /// A connection that is being made.
 pub(super) struct Attempt {
-    /// What the dialer wants, if it was the dialer.
+    /// Set if the dialer started the attempt.
     pub(super) target: Option<Target>,
-    /// Who must answer.
+    /// The expected node.
     node: Option<NodeId>,
-    /// Where else to try if this fails.
+    /// Fallback addresses.
     rest: Vec<Multiaddr>,
-    /// Who wants to know.
+    /// Returns the result to the caller.
     pub(super) reply: Option<oneshot::Sender<Result<NodeId, DialError>>>,
 }
 
@@ -47,7 +47,7 @@ impl Task<'_> {
             };
             self.look_up(attempt, dial.addresses);
         }
-        // Who is due and found no room waits a while.
+        // Due targets that found no room wait one tick.
         let wake = self.durable.dialer.next_wake();
         self.wake = wake.map(|at| if at <= now { now + TICK } else { at });
     }
@@ -109,7 +109,7 @@ impl Task<'_> {
         }
         let peer = attempt.node.and_then(|node| node.peer_id());
         if peer.is_some() {
-            // A relay only where nothing else leads there.
+            // Relays are only a fallback.
             let circuits;
             (addresses, circuits) = addresses
                 .into_iter()
@@ -128,7 +128,7 @@ impl Task<'_> {
                 return;
             }
         }
-        // Whom a hole is to be punched for must see the port that we listen at.
+        // For hole punching, the relay must see our listen port.
         let keep_port = self.durable.options.hole_punching
             && (attempt.node).is_some_and(|node| self.durable.is_relay(node));
         let opts = match peer {
@@ -141,7 +141,7 @@ impl Task<'_> {
                 .addresses(addresses)
                 .allocate_new_port()
                 .build(),
-            // libp2p takes one address only for whoever it is that answers.
+            // libp2p accepts only one address for an unknown peer.
             None => {
                 let first = addresses.remove(0);
                 attempt.rest = addresses;
@@ -164,7 +164,7 @@ impl Task<'_> {
         let now = Instant::now();
         let error = dial_error(failure);
         tracing::debug!(target = ?attempt.target, %error, "dial");
-        // Private addresses repeat: behind another router somebody else may have it, or this node.
+        // Private addresses are not unique, so the dial may have reached another node or this node.
         if let DialError::Unreachable(_) | DialError::Other(_) | DialError::Myself = &error
             && !attempt.rest.is_empty()
         {
@@ -196,7 +196,6 @@ impl Task<'_> {
     }
 }
 
-/// Why nobody was reached, from what libp2p says.
 fn dial_error(failure: &Failure) -> DialError {
     match failure {
         Failure::LocalPeerId { .. } => DialError::Myself,
@@ -220,7 +219,7 @@ fn dial_error(failure: &Failure) -> DialError {
 
 type TransportError = libp2p::core::transport::TransportError<std::io::Error>;
 
-/// The gate's words, if it was the gate that ended the attempt.
+/// The gate's refusal, if that ended the attempt.
 fn refusal(error: &TransportError) -> Option<Refusal> {
     causes(error).find_map(|cause| match cause.downcast_ref::<UpgradeError>() {
         Some(UpgradeError::Refused(refusal)) => Some(refusal.clone()),
@@ -228,7 +227,7 @@ fn refusal(error: &TransportError) -> Option<Refusal> {
     })
 }
 
-/// What went wrong at each address.
+/// Lists the root cause for each address.
 fn unreachable_text(errors: &[(Multiaddr, TransportError)]) -> String {
     let each = errors.iter().map(|(address, error)| {
         let deepest = causes(error).last().map(ToString::to_string);

@@ -1,4 +1,4 @@
-//! Keeping what strangers say by mDNS within bounds.
+//! Bounds the state created by untrusted mDNS announcements.
 
 use libp2p::core::transport::ListenerId;
 use libp2p::mdns;
@@ -11,8 +11,8 @@ use crate::behaviour::discovery;
 use crate::dialer::is_circuit;
 
 impl Task<'_> {
-    /// Forgets all that mDNS found when it is more than there can be honest nodes: libp2p keeps and
-    /// looks through every record until it expires. Honest ones come again with the next query.
+    /// Resets mDNS when it has implausibly many records, since libp2p keeps and scans each record
+    /// until it expires. Real nodes reappear with the next query.
     pub(super) fn cap_discovery(&mut self) {
         let Some(me) = self.durable.me.peer_id() else {
             return;
@@ -37,7 +37,7 @@ impl Task<'_> {
     }
 }
 
-/// Tells a new behaviour where we have been listening.
+/// Replays a listen address to a new behaviour.
 fn tell(mdns: &mut Toggle<mdns::tokio::Behaviour>, addr: &libp2p::Multiaddr) {
     let listener_id = ListenerId::next();
     mdns.on_swarm_event(FromSwarm::NewListener(NewListener { listener_id }));
@@ -47,5 +47,5 @@ fn tell(mdns: &mut Toggle<mdns::tokio::Behaviour>, addr: &libp2p::Multiaddr) {
     }));
 }
 
-/// Addresses of others that are kept for each family.
+/// Maximum mDNS records per address family.
 const RECORDS_MAX: usize = 256;

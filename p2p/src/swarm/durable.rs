@@ -1,4 +1,4 @@
-//! What outlives a swarm.
+//! State that survives a swarm restart.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::ids::NodeId;
 use crate::network::{BanInfo, Command, Counters, NetworkEvent, NetworkOptions, PeerInfo, Status};
 use crate::swarm::conduct::{Act, Conduct, Ruling};
 
-/// Bans kept. Beyond, the one that ends first is lifted.
+/// Maximum bans. On overflow, the ban that ends first is lifted.
 const BANS_MAX: usize = 1024;
 
 /// State of the network that does not belong to a swarm.
@@ -34,7 +34,6 @@ pub(crate) struct Durable {
     status: watch::Sender<Arc<Status>>,
 }
 
-/// A node that is kept out.
 pub(crate) struct Ban {
     pub(crate) until: Instant,
     why: String,
@@ -74,13 +73,13 @@ impl Durable {
 
     /// The swarm is gone, with all connections.
     pub(crate) fn on_restart(&mut self) {
-        tracing::error!("the network's task panicked or lost its listener, and starts anew");
+        tracing::error!("network task panicked or lost its listener, restarting");
         self.counters.restarts += 1;
         let gone = Arc::clone(&self.status.borrow());
         for peer in &gone.peers {
             self.outbox.tell(NetworkEvent::PeerDown { node: peer.node });
         }
-        // What it knew of connections and attempts is void; the addresses are not.
+        // Reset the dialer's connection state but keep its addresses.
         let now = Instant::now();
         let mut dialer = Dialer::new(self.me, self.options.seed);
         for (address, origin) in self.dialer.known() {
@@ -90,13 +89,13 @@ impl Durable {
         self.show(Vec::new(), Vec::new());
     }
 
-    /// Whether `node` is one that this one is to be reached through.
+    /// Whether `node` is one of this node's configured relays.
     pub(crate) fn is_relay(&self, node: NodeId) -> bool {
         let mut relays = self.options.relays.iter();
         relays.any(|relay| split(relay).is_some_and(|(who, _)| who == Some(node)))
     }
 
-    /// What is asked while there is no swarm: kept in mind where that is possible, else refused.
+    /// Handles a command while there is no swarm: stores its effect if possible, or refuses it.
     pub(crate) fn keep(&mut self, command: Command) {
         match command {
             Command::Learn { addresses } => self.learn(&addresses),
@@ -127,7 +126,7 @@ impl Durable {
         }
     }
 
-    /// Notes a ban; whoever had to be let off to make room for it.
+    /// Records a ban. Returns the node whose ban was lifted to make room, if any.
     pub(crate) fn ban(&mut self, node: NodeId, time: Duration, why: String) -> Option<NodeId> {
         let until = Instant::now() + time;
         if self.bans.get(&node).is_some_and(|ban| ban.until >= until) {
@@ -143,7 +142,7 @@ impl Durable {
         Some(first)
     }
 
-    /// The bans that have ended; they are forgotten.
+    /// Removes and returns the expired bans.
     pub(crate) fn ended_bans(&mut self) -> Vec<NodeId> {
         let now = Instant::now();
         let ended = self.bans.iter().filter(|(_, ban)| ban.until <= now);
@@ -154,7 +153,7 @@ impl Durable {
         ended
     }
 
-    /// Whether a peer may do this by itself now. If it is no honest one, the node is told.
+    /// Rate-limits a peer's action and reports floods to the node.
     pub(crate) fn may(&mut self, node: NodeId, act: Act) -> Ruling {
         let now = Instant::now();
         let ruling = self.conduct.judge(now, node, act);
@@ -188,7 +187,7 @@ impl Durable {
         }
     }
 
-    /// Shows how the network stands.
+    /// Publishes the network status.
     pub(crate) fn show(&mut self, peers: Vec<PeerInfo>, listen_addresses: Vec<Multiaddr>) {
         let bans = self.bans.iter().map(|(node, ban)| BanInfo {
             node: *node,
@@ -209,13 +208,13 @@ impl Durable {
 /// Events on their way to the node.
 pub(crate) struct Outbox {
     events: mpsc::Sender<NetworkEvent>,
-    /// Those that must not be dropped and found the queue full: at most an up and a down for each
-    /// node, and each of our addresses.
+    /// Undroppable events that did not fit the queue: at most one up and one down per node, and one
+    /// event per listen address.
     backlog: VecDeque<NetworkEvent>,
 }
 
 impl Outbox {
-    /// Tells the node, now or as soon as it has room.
+    /// Delivers an event now or as soon as the queue has room.
     pub(crate) fn tell(&mut self, event: NetworkEvent) {
         match &event {
             NetworkEvent::PeerDown { node: gone } => {
@@ -242,13 +241,13 @@ impl Outbox {
         }
     }
 
-    /// Tells the node if it has room now; `false` if the event was dropped.
+    /// Delivers an event if the queue has room. Returns `false` if it was dropped.
     pub(crate) fn offer(&mut self, event: NetworkEvent) -> bool {
-        // Not before what waits: the node must know a peer before it hears from it.
+        // Never overtake the backlog: `PeerUp` must arrive before the peer's messages.
         self.backlog.is_empty() && self.events.try_send(event).is_ok()
     }
 
-    /// Waits until one event of the backlog is told; for ever if there is none. May be dropped.
+    /// Delivers one backlog event, or waits forever if the backlog is empty. Cancel safe.
     pub(crate) async fn flush(&mut self) {
         if self.backlog.is_empty() {
             return std::future::pending().await;
@@ -259,7 +258,7 @@ impl Outbox {
                     room.send(event);
                 }
             }
-            // Nobody listens any more.
+            // The receiver was dropped.
             Err(_) => self.backlog.clear(),
         }
     }

@@ -1,4 +1,4 @@
-//! Who is connected, and over which connections.
+//! Connected peers and their connections.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,16 +19,14 @@ const PINGS_MISSED_MAX: u32 = 2;
 /// Characters of an agent's name that are kept.
 const AGENT_LEN_MAX: usize = 128;
 
-/// Characters that are kept of what tells a start from another.
+/// Characters kept of a peer's start id.
 const START_LEN_MAX: usize = 64;
 
-/// One connection.
 pub(super) struct Connection {
     pub(super) id: ConnectionId,
     pub(super) direction: Direction,
     pub(super) address: Multiaddr,
     since: Instant,
-    /// Whether a relay carries it.
     relayed: bool,
     rtt: Option<Duration>,
     pings_missed: u32,
@@ -58,11 +56,11 @@ struct Peer {
     /// In the order in which they were made; never empty.
     connections: Vec<Connection>,
     since: Instant,
-    /// Which start of its program it is; none before it said so.
+    /// The peer's start id, once it has identified itself.
     start: Option<String>,
     agent: String,
     listening: Vec<Multiaddr>,
-    /// Our requests that wait for it.
+    /// Requests in flight to the peer.
     requests: usize,
 }
 
@@ -125,11 +123,10 @@ impl Peers {
         connection.pings_missed >= PINGS_MISSED_MAX
     }
 
-    /// Notes which start of its program a peer is; whether it was another one before.
+    /// Records a peer's start id. Returns whether it changed.
     ///
-    /// It is when a machine lost its power and came back before anybody missed it: the connection to the
-    /// program that was is there still. The new program was not told what that one was told when it
-    /// connected, as the topics that we want to hear of.
+    /// This happens when a machine loses power and returns before its old connection times out. The
+    /// new process has then missed the state sent on first connect, like our topic subscriptions.
     pub(super) fn runs_as(&mut self, node: NodeId, start: &str) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else {
             return false;
@@ -185,7 +182,7 @@ impl Peers {
         oldest.is_some_and(|oldest| now.duration_since(oldest.since) <= SURPLUS_AFTER)
     }
 
-    /// The peers that have had a second connection for so long that it is an oversight.
+    /// The peers that have had a duplicate connection for too long.
     pub(super) fn with_old_surplus(&self, now: Instant) -> Vec<NodeId> {
         let surplus = self.peers.iter().filter(|(_, peer)| {
             peer.connections.len() > 1
@@ -195,7 +192,7 @@ impl Peers {
         surplus.map(|(node, _)| *node).collect()
     }
 
-    /// What can be shown of each peer, ordered by node.
+    /// The status of each peer, ordered by node.
     pub(super) fn infos(&self) -> Vec<PeerInfo> {
         let infos = self.peers.iter().filter_map(|(node, peer)| {
             let best = best(&peer.connections)?;
@@ -223,7 +220,6 @@ fn best(connections: &[Connection]) -> Option<&Connection> {
     direct.or(connections.last())
 }
 
-/// Whether an address is one of this machine only.
 pub(super) fn is_loopback(address: &Multiaddr) -> bool {
     match address.iter().next() {
         Some(Protocol::Ip4(ip)) => ip.is_loopback(),

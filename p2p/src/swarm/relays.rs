@@ -1,4 +1,4 @@
-//! Being reached through relays, carrying others, and getting rid of relays where that is possible.
+//! Relay reservations, relaying for other nodes, and hole punching.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ use crate::dialer::{is_circuit, split};
 use crate::ids::NodeId;
 use crate::network::NetworkEvent;
 
-/// A relay that this node is to be reached through.
+/// A reservation with a configured relay.
 #[derive(Debug)]
 pub(super) struct Reservation {
     relay: NodeId,
-    /// Of the relay, with its name.
+    /// The relay's address, including its peer id.
     address: Multiaddr,
     state: State,
     failures: u32,
@@ -24,14 +24,14 @@ pub(super) struct Reservation {
 
 #[derive(Debug)]
 enum State {
-    /// To be asked for then, if the relay is connected.
+    /// Requested at this time, if the relay is connected.
     Resting(Option<Instant>),
-    /// Asked for, or there.
+    /// Requested or granted.
     Held(ListenerId),
 }
 
 impl Reservation {
-    /// One for each relay; an address without a name is nobody's, and left out.
+    /// One reservation per relay. Skips addresses without a peer id.
     pub(super) fn of_all(relays: &[Multiaddr]) -> Vec<Reservation> {
         let named = relays.iter().filter_map(|address| {
             let (relay, _) = split(address)?;
@@ -53,9 +53,9 @@ impl Reservation {
 }
 
 impl Task<'_> {
-    /// Asks connected relays for what is due.
+    /// Requests due reservations from connected relays.
     ///
-    /// Others are left to the dialer, which knows how to find them.
+    /// The dialer connects to the other relays.
     pub(super) fn reserve_due(&mut self, now: Instant) {
         for reservation in &mut self.reservations {
             let due = match reservation.state {
@@ -76,7 +76,8 @@ impl Task<'_> {
         }
     }
 
-    /// Tells those that reserve where this relay is: nobody reserves with one that does not know.
+    /// Announces a listen address of this relay. Clients cannot reserve with a relay that has no
+    /// address.
     pub(super) fn tell_as_relay(&mut self, address: &Multiaddr) {
         let options = &self.durable.options;
         let only_here = options.listen.iter().all(is_loopback);
@@ -89,7 +90,7 @@ impl Task<'_> {
         }
     }
 
-    /// Takes back what [`Task::tell_as_relay`] told.
+    /// Reverts [`Task::tell_as_relay`].
     pub(super) fn tell_not_as_relay(&mut self, address: &Multiaddr) {
         let options = &self.durable.options;
         if options.relay_server && !options.external.contains(address) {
@@ -97,8 +98,8 @@ impl Task<'_> {
         }
     }
 
-    /// A relay lets us be reached through it. It says where it listens; of that only the address at
-    /// which it was configured is known to lead there.
+    /// Handles a granted reservation. The relay reports its listen addresses, but only the
+    /// configured address is known to work.
     pub(super) fn on_reserved(&mut self, listener: ListenerId, address: Multiaddr) {
         let address = bare(address);
         let mut held = self.reservations.iter_mut();
@@ -118,7 +119,7 @@ impl Task<'_> {
         self.show();
     }
 
-    /// A listener is gone; whether it was a reservation, which is asked for again.
+    /// Handles a closed listener. Returns whether it was a reservation, which is then retried.
     pub(super) fn on_unreserved(&mut self, listener: ListenerId) -> bool {
         let now = Instant::now();
         let lost = (self.reservations.iter_mut())
@@ -141,7 +142,7 @@ impl Task<'_> {
     /// A peer found that this address of ours can be reached.
     pub(super) fn on_reachable(&mut self, address: Multiaddr) {
         let address = bare(address);
-        // Of circuits, the reservation tells.
+        // Circuit addresses come from reservations.
         if is_circuit(&address) {
             return;
         }
@@ -161,7 +162,7 @@ impl Task<'_> {
                 src_peer_id,
                 dst_peer_id,
             } => {
-                tracing::info!(from = %src_peer_id, to = %dst_peer_id, "carrying a connection");
+                tracing::info!(from = %src_peer_id, to = %dst_peer_id, "relaying a connection");
                 self.durable.counters.circuits_carried += 1;
             }
             event => tracing::debug!(?event, "relay"),
@@ -176,14 +177,14 @@ impl Task<'_> {
                 self.durable.counters.punched += 1;
             }
             Err(error) => {
-                tracing::info!(%node, %error, "no way but the relay");
+                tracing::info!(%node, %error, "hole punching failed, staying on the relay");
                 self.durable.counters.punches_failed += 1;
             }
         }
     }
 }
 
-/// Until a relay is asked again; doubled by every further failure.
+/// Retry delay for a reservation. Doubles with each failure.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 

@@ -22,8 +22,7 @@ pub(super) fn is_named(address: &Multiaddr) -> bool {
     )
 }
 
-/// The addresses with every name replaced by what it stands for now; without those that stand for
-/// nothing.
+/// Replaces host names with their IP addresses, dropping names that do not resolve.
 pub(super) async fn resolve(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     let mut resolved: Vec<_> = (addresses.iter())
         .filter(|address| !is_named(address))
@@ -68,8 +67,7 @@ impl Family {
     }
 }
 
-/// The name, port and family of an address that begins with a name, and what follows them: the way
-/// through a relay, or nothing.
+/// Splits a DNS address into host, port, family and any relay suffix.
 fn name(address: &Multiaddr) -> Option<(String, u16, Family, Multiaddr)> {
     let mut parts = address.iter();
     let (host, family) = match parts.next()? {

@@ -39,7 +39,7 @@ pub(crate) async fn connect(seed: u8, address: Multiaddr) -> StreamMuxerBox {
     transport.dial(address, opts).unwrap().await.unwrap().1
 }
 
-/// Somebody who connects and then says nothing.
+/// A peer that connects and sends nothing.
 struct Silent;
 
 impl AsyncRead for Silent {
@@ -71,7 +71,7 @@ impl AsyncWrite for Silent {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_says_nothing_is_dropped_in_time() {
+async fn silent_peer_times_out() {
     let secured = Secured {
         noise: noise::Config::new(Identity::from_seed([1; 32]).keypair()).unwrap(),
         gate: Arc::new(Everybody),
@@ -105,10 +105,10 @@ async fn messages_have_a_bound_both_ways() {
     assert!(matches!(received, Err(UpgradeError::Length(65_535))));
 }
 
-/// A connection to a machine that lost its power was there for up to 100 s.
+/// Without these options, a connection to a machine that lost power lingers for up to 100 s.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn the_system_gives_up_a_lost_machine_within_seconds() {
+async fn tcp_keepalive_and_user_timeout_are_set() {
     use rustix::net::sockopt::{socket_keepalive, tcp_keepidle, tcp_user_timeout};
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

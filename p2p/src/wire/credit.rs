@@ -4,7 +4,7 @@
 /// that any set of downloads keeps in flight at one peer.
 pub const CREDIT_WINDOW: u32 = 32 << 20;
 
-/// The receiver's side: says when to send [`Credit`](super::Frame::Credit).
+/// Decides when a receiver sends [`Credit`](super::Frame::Credit).
 ///
 /// Credit is given for bytes that left the receiver's memory, so a sender can never have more than
 /// one window under way, whatever was asked.

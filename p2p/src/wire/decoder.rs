@@ -15,7 +15,7 @@ pub struct Decoder {
     buffer: BytesMut,
     /// Bytes still to come of a frame of an unknown type.
     skip: usize,
-    /// What the next frame is about.
+    /// The cache that the next frame refers to.
     cache: Option<CacheId>,
     broken: Option<WireError>,
 }
@@ -54,8 +54,7 @@ impl Decoder {
         }
     }
 
-    /// Whether part of a frame has arrived: a peer that stays so for long is not sending but
-    /// holding the stream.
+    /// Whether a frame is partly received. If this lasts, the peer is stalling the stream.
     pub fn is_partial(&self) -> bool {
         self.skip > 0 || !self.buffer.is_empty()
     }
@@ -98,7 +97,6 @@ impl Decoder {
     }
 }
 
-/// What precedes every payload.
 #[derive(Clone, Copy)]
 pub(super) struct Header {
     pub(super) kind: u8,

@@ -10,7 +10,7 @@ use crate::ids::CacheId;
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded {
-    /// Header and all fields; in front of them, the cache that a question is about.
+    /// The header and all fields, preceded by a request's cache frame.
     pub head: Bytes,
     /// Bytes of a chunk or a manifest; empty for other frames.
     pub body: Bytes,
@@ -22,7 +22,7 @@ impl Encoded {
         self.head.len() + self.body.len()
     }
 
-    /// Never: a frame has a header.
+    /// Always false, since a frame has a header.
     pub fn is_empty(&self) -> bool {
         false
     }
@@ -34,8 +34,7 @@ impl Encoded {
 }
 
 impl Frame {
-    /// The frame's bytes. A frame beyond the bounds of its type encodes to what nobody reads:
-    /// whoever builds one keeps them.
+    /// Encodes the frame. The caller must respect its type's limits, or peers cannot decode it.
     pub fn encode(&self) -> Encoded {
         let mut out = BytesMut::new();
         if let Some(cache) = self.cache() {
@@ -54,7 +53,7 @@ impl Frame {
         }
     }
 
-    /// The cache for which it asks, if it is a question that says so.
+    /// The cache that a request names, if any.
     fn cache(&self) -> Option<CacheId> {
         match self {
             Frame::HaveQuery { object, .. }
@@ -141,7 +140,7 @@ impl Frame {
         }
     }
 
-    /// The frames of at most one number.
+    /// Encodes the frames with at most one payload field.
     fn put_short(&self, out: &mut BytesMut) -> (u8, u8, u32) {
         match self {
             Frame::Busy { req, retry } => {

@@ -1,4 +1,4 @@
-//! What each type of frame carries, and how much of it.
+//! Payload decoding and size limits for each frame type.
 
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ pub(super) fn read_cache(mut payload: Bytes) -> Option<CacheId> {
     payload.is_empty().then_some(cache)
 }
 
-/// The frame of a known type, behind one that named a `cache` or not; `None` if the payload does not fit
-/// it exactly.
+/// Decodes a frame of a known type, with the `cache` from the preceding frame. `None` unless the
+/// payload fits exactly.
 pub(super) fn read(header: Header, cache: Option<CacheId>, mut payload: Bytes) -> Option<Frame> {
     let req = header.req;
     let object = |payload: &mut Bytes| object(payload, cache);
@@ -173,7 +173,7 @@ fn millis(payload: &mut Bytes) -> Option<Duration> {
     Some(Duration::from_millis(millis.into()))
 }
 
-/// One or more of something, to the end. Its length is bounded by the payload's.
+/// Reads one or more items up to the end of the payload, which bounds their number.
 fn list<T>(payload: &mut Bytes, item: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
     let mut items = vec![item(payload)?];
     while !payload.is_empty() {
@@ -182,7 +182,7 @@ fn list<T>(payload: &mut Bytes, item: impl Fn(&mut Bytes) -> Option<T>) -> Optio
     Some(items)
 }
 
-/// All that is left, which is something.
+/// The remaining bytes. `None` if empty.
 fn rest(payload: &mut Bytes) -> Option<Bytes> {
     (!payload.is_empty()).then(|| payload.split_to(payload.len()))
 }

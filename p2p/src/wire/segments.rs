@@ -1,4 +1,4 @@
-//! Segments: runs of chunks, the unit of scheduling and of saying who holds what.
+//! Segments: runs of chunks, the unit of scheduling and of announcements.
 //!
 //! Never a unit of trust: chunks alone are verified.
 
@@ -7,14 +7,14 @@ use std::ops::Range;
 use attic_store::manifest::{CHUNKS_MAX, Manifest};
 use thiserror::Error;
 
-/// Where the chunks and segments of one NAR lie, in bytes of its concatenated frames.
+/// The byte offsets of a NAR's chunks and segments within its concatenated frames.
 ///
 /// Both ends derive it from the manifest, so segment numbers mean the same everywhere. A segment is
 /// a run of chunks of at least a 256th of the NAR, but at least [`SEGMENT_LEN_MIN`] and at most
 /// [`SEGMENT_LEN_MAX`] bytes up to the chunk that crosses the mark; the last may be shorter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// Where each chunk begins, and where the last one ends.
+    /// The start of each chunk, then the end of the last chunk.
     offsets: Vec<u64>,
     /// First chunk of each segment, and one past the last chunk.
     firsts: Vec<u32>,
@@ -28,7 +28,7 @@ pub const SEGMENT_LEN_MIN: u64 = 512 << 10;
 pub const SEGMENT_LEN_MAX: u64 = 4 << 20;
 const SEGMENTS_WANTED: u64 = 256;
 
-/// Frame lengths that are no NAR's.
+/// Invalid frame lengths for a NAR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LayoutError {
     /// No chunk at all, or one of no bytes.
@@ -105,7 +105,7 @@ impl Layout {
         self.offset(self.chunks())
     }
 
-    /// Where a chunk's frame begins; for the number of chunks, where the last one ends.
+    /// The offset of a chunk's frame, or the total length if `chunk` is the chunk count.
     ///
     /// # Panics
     /// Beyond that.
@@ -149,7 +149,7 @@ pub struct SegmentSet {
 }
 
 impl SegmentSet {
-    /// None of `len` segments.
+    /// An empty set over `len` segments.
     pub fn empty(len: u32) -> SegmentSet {
         SegmentSet {
             words: vec![0; len.div_ceil(WORD) as usize],
@@ -172,22 +172,22 @@ impl SegmentSet {
         self.len
     }
 
-    /// How many are members.
+    /// The number of members.
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// Whether none is a member.
+    /// Whether the set has no members.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether every one is a member.
+    /// Whether all segments are members.
     pub fn is_full(&self) -> bool {
         self.count == self.len
     }
 
-    /// Whether `segment` is a member; those that do not exist are not.
+    /// Whether `segment` is a member. False if it is out of range.
     pub fn contains(&self, segment: u32) -> bool {
         let word = self.words.get((segment / WORD) as usize);
         word.is_some_and(|word| word >> (segment % WORD) & 1 == 1)
@@ -203,7 +203,7 @@ impl SegmentSet {
         true
     }
 
-    /// Removes `segment`; `false` if it was no member.
+    /// Removes `segment`; `false` if it was not a member.
     pub fn remove(&mut self, segment: u32) -> bool {
         if !self.contains(segment) {
             return false;

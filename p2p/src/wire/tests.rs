@@ -145,10 +145,10 @@ fn unknown_types_are_skipped_by_length() {
     }
 }
 
-/// Who does not know caches in front of questions passes over them and reads the same question; a question
-/// without one is about none, also behind one with.
+/// Older decoders skip the cache frame and read the same request. The cache does not carry over to
+/// later requests.
 #[test]
-fn a_cache_is_named_in_front_of_a_question_and_for_that_alone() {
+fn cache_frame_applies_only_to_the_next_request() {
     let of_cache = Frame::ManifestQuery {
         req: 1,
         object: object(1),
@@ -186,7 +186,7 @@ fn a_length_is_refused_before_its_bytes_arrive() {
 }
 
 #[test]
-fn an_error_lasts() {
+fn decoder_errors_are_permanent() {
     let mut decoder = Decoder::new();
     decoder.feed(&header(kind::CANCEL, 1));
     assert!(decoder.next().is_err());

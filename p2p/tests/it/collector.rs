@@ -1,12 +1,11 @@
-//! All that can become of writers and collectors that share a bucket, state by state.
+//! Model checks writers and collectors that share a bucket.
 //!
-//! The machines are the real ones; what is modelled is the bucket, and who drives them: with plans and
-//! choices as wrong as they can be. Requests take effect as late as they like, or when nobody waits for
-//! them any more; deletions do it twice. Writers give up and collectors crash between any two steps.
-//! Records die at any moment.
+//! The state machines are real. The bucket and their drivers are modelled, with arbitrarily wrong
+//! plans and choices. Requests may take effect arbitrarily late, even after the caller gave up, and
+//! deletions may repeat. Writers abort and collectors crash between any two steps. Records die at
+//! any time.
 //!
-//! A checker that finds nothing proves nothing unless it finds what is there to be found: each
-//! [`Mutant`] breaks one rule, and must be caught.
+//! To validate the checker, each [`Mutant`] breaks one rule and must be caught.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,21 +16,21 @@ use attic_p2p::journal::{Condemnations, Reference, condemnations_key, newest_con
 use attic_store::PackId;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-/// How much there is of everything.
+/// The model's bounds.
 #[derive(Clone, Copy)]
 struct Size {
     writers: usize,
     collectors: usize,
     packs: u8,
-    /// Packs that are there at first.
+    /// Initial packs.
     first: u8,
-    /// How many of them hold the first record, each all of it.
+    /// Initial packs that each hold the whole first record.
     copies: u8,
     records: u8,
     references: u8,
-    /// How often each collector condemns something.
+    /// Collections per collector.
     collections: u8,
-    /// How often each crashes.
+    /// Crashes per collector.
     crashes: u8,
 }
 
@@ -40,25 +39,25 @@ struct Size {
 enum Mutant {
     /// A writer does not look for condemnations.
     NoList,
-    /// It looks for packs before it does.
+    /// A writer checks packs before condemnations.
     SeekBeforeList,
-    /// It does not look for packs.
+    /// A writer does not check packs.
     NoSeek,
-    /// It looks for neither, and calls a record durable once a journal refers to its packs.
+    /// A writer checks neither, and declares a record durable once its reference is written.
     NoLook,
-    /// It does not wait until the reference is written.
+    /// A writer does not wait until the reference is written.
     NoAnswer,
-    /// It takes a record for durable that a journal has a reference of, which may have been refused.
+    /// A writer treats any existing reference as durable, although it may have been refused.
     TrustReference,
     /// A collector looks for references before it condemns.
     LookBeforeCondemn,
-    /// It does not care what it finds.
+    /// A collector ignores references.
     IgnoreReferences,
-    /// It forgets what is doomed before that is gone.
+    /// A collector forgets doomed packs before they are gone.
     ForgetBeforeGone,
-    /// After a crash it looks once more whether what is doomed can be saved.
+    /// After a crash, a collector tries to save doomed packs.
     Undoom,
-    /// After a crash it does not say again what it condemns.
+    /// After a crash, a collector does not restate its condemnations.
     NoRestatement,
     /// A version is written under the name of one whose answer was lost.
     ReuseVersion,
@@ -68,15 +67,15 @@ enum Mutant {
     RetryUpload,
     /// A pack is condemned that no listing has shown: its upload may be on its way.
     CondemnUnseen,
-    /// A collector lets a pack go for another without looking whether that is condemned.
+    /// A collector does not check whether a replacement pack is condemned.
     NoCompare,
-    /// It looks before it condemns.
+    /// A collector reads the condemnations before writing its own.
     CompareBeforeCondemn,
-    /// It looks for references after that.
+    /// A collector reads the condemnations before the references.
     CompareBeforeLook,
-    /// It looks for the other pack before.
+    /// A collector checks the replacement pack before the condemnations.
     SeekBeforeCompare,
-    /// It does not look for the other pack.
+    /// A collector does not check that the replacement pack exists.
     NoSeekInstead,
 }
 
@@ -89,29 +88,29 @@ struct Bucket {
 
 /// Small numbers as a set.
 type Set = u8;
-/// A version: whose, its number, and what is random of its name.
+/// A version's keeper, number and random suffix.
 type Version = (u8, u64, u8);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     /// The packs that are there.
     packs: Set,
-    /// Those that ever were.
+    /// Packs that ever existed.
     shown: Set,
     /// Names of packs that were used.
     names: u8,
     /// References in journals: a record, and the packs it needs.
     entries: BTreeSet<(u8, Set)>,
-    /// How often somebody wrote one.
+    /// The number of references written.
     references: u8,
     /// Records that there ever were.
     records: u8,
-    /// Those that do not live any more.
+    /// Dead records.
     dead: Set,
-    /// Those that were called durable, and live.
+    /// Live records that were declared durable.
     durable: Set,
     versions: BTreeMap<Version, Condemnations>,
-    /// Requests on their way.
+    /// Requests in flight.
     late: BTreeSet<Request>,
     writers: Vec<Option<Writing>>,
     collectors: Vec<Collecting>,
@@ -127,7 +126,7 @@ enum Request {
     Delete(u8),
 }
 
-/// A writer at work, and what whoever drives it remembers.
+/// An active writer and its driver's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Writing {
     machine: Writer,
@@ -136,7 +135,7 @@ struct Writing {
     there: Set,
 }
 
-/// References and versions that somebody saw.
+/// A snapshot of references and versions.
 type Seen = (BTreeSet<(u8, Set)>, BTreeMap<Version, Condemnations>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -145,9 +144,9 @@ struct Collecting {
     machine: Option<Collector>,
     /// The version on its way.
     sent: Option<Request>,
-    /// For who looks too early: references in journals, versions, and packs that were there.
+    /// The snapshot of a mutant that reads too early.
     early: Option<Seen>,
-    /// The packs that were asked for and those that were there, since condemnations were to be read.
+    /// The packs checked in this round, and the subset that existed.
     asked: Set,
     there: Set,
     collections: u8,
@@ -162,7 +161,7 @@ enum Action {
         name: u8,
         answered: bool,
     },
-    /// It chooses packs for a record.
+    /// A writer chooses packs for a record.
     Refer {
         writer: usize,
         record: u8,
@@ -201,12 +200,12 @@ fn set<'a>(packs: impl IntoIterator<Item = &'a PackId>) -> Set {
         .fold(0, |set, pack| set | 1 << pack.as_bytes()[0])
 }
 
-/// As many as that.
+/// The set of the first `number` elements.
 fn all(number: u8) -> Set {
     Set::MAX >> (Set::BITS - u32::from(number))
 }
 
-/// All that can be chosen of so many, but not none.
+/// All non-empty subsets of the first `number` elements.
 fn subsets(number: u8) -> impl Iterator<Item = Set> {
     1..=all(number)
 }
@@ -260,7 +259,7 @@ impl State {
         })
     }
 
-    /// Takes note that a record is called durable. Of one that does not live that means nothing.
+    /// Marks a record as durable, unless it is dead.
     fn call_durable(&mut self, record: u8) {
         if !self.is_dead(record) {
             self.durable |= 1 << record;
@@ -321,17 +320,16 @@ impl Bucket {
         self.mutant == Some(mutant)
     }
 
-    /// The keys of versions, by what they are called here.
+    /// Maps bucket keys to model versions.
     fn keys(&self, versions: &BTreeMap<Version, Condemnations>) -> BTreeMap<&str, Version> {
         let keys = versions.keys();
         keys.map(|version| (self.keys[version].as_str(), *version))
             .collect()
     }
 
-    /// What a writer does next. `None` if its request was not answered yet.
+    /// Runs a writer's next step. `None` while its request is in flight.
     ///
-    /// What it reads changes nothing, and what was written does not change; so it reads all condemnations
-    /// in the moment in which it lists them.
+    /// Reads have no effect and objects are immutable, so listing and reading are one step.
     fn step_writer(&self, state: &mut State, number: usize) -> Option<()> {
         let mut writing = state.writers[number].take()?;
         let (record, packs) = writing.entry;
@@ -387,7 +385,7 @@ impl Bucket {
         Some(())
     }
 
-    /// What a collector does next. `None` if its request was not answered yet, or it has nothing to do.
+    /// Runs a collector's next step. `None` while it is idle or its request is in flight.
     fn step_collector(&self, state: &mut State, number: usize) -> Option<()> {
         let machine = match state.collectors[number].machine.take()? {
             Collector::Idle(_) => return None,
@@ -432,7 +430,7 @@ impl Bucket {
                     true => list.listed([]),
                     false => list.listed(keys.keys().copied()),
                 };
-                // As writers do, it reads them all in the moment in which it lists them.
+                // As for writers, listing and reading are one step.
                 while let Collector::Read(read) = machine {
                     let key = keys[read.next().1];
                     machine = read.read(&versions[&key]);
@@ -465,8 +463,7 @@ impl Bucket {
         Some(())
     }
 
-    /// Has a collector do what is to be done, as far as that is to write or to delete something: it takes
-    /// effect later.
+    /// Issues a collector's write or deletions, which take effect later.
     fn send(&self, state: &mut State, number: usize, machine: Collector) {
         let collecting = &mut state.collectors[number];
         collecting.sent = None;
@@ -499,12 +496,12 @@ impl Bucket {
         collecting.machine = Some(machine);
     }
 
-    /// Has a collector remember what there is to be read before it is time.
+    /// Takes a snapshot for a mutant that reads too early.
     fn note_early(&self, state: &mut State, number: usize) {
         state.collectors[number].early = Some((state.entries.clone(), state.versions.clone()));
     }
 
-    /// Deletes versions that nobody looks at any more.
+    /// Deletes obsolete versions.
     fn clear_away(&self, state: &mut State, number: usize) {
         let keys = self.keys(&state.versions);
         let all: Vec<&str> = keys.keys().copied().collect();
@@ -513,7 +510,7 @@ impl Bucket {
         }
     }
 
-    /// Begins again with what the bucket has.
+    /// Restarts a collector from the bucket's state.
     fn start(&self, state: &State, number: usize) -> Collector {
         let keys = self.keys(&state.versions);
         let newest = newest_condemnations(keys.keys().copied());
@@ -549,7 +546,7 @@ impl Model for Bucket {
     type State = State;
     type Action = Action;
 
-    /// A durable record whose packs are there, and nobody at work.
+    /// One durable record with its packs, and no active keeper.
     fn init_states(&self) -> Vec<State> {
         let collecting = Collecting {
             machine: Some(Collector::resume(0, [])),
@@ -603,13 +600,13 @@ impl Model for Bucket {
             match writing {
                 Some(writing) => {
                     actions.push(Action::Writer(number));
-                    // Later that comes to the same: it only reads from then on.
+                    // Aborting later is equivalent, since the remaining steps only read.
                     if matches!(writing.machine, Writer::Refer(_)) {
                         actions.push(Action::GiveUp(number));
                     }
                 }
                 None if state.references < self.size.references => {
-                    // However stale what it knows of packs.
+                    // Any packs: the writer's view may be arbitrarily stale.
                     for packs in subsets(state.names).filter(|set| set.count_ones() <= 2) {
                         for record in 0..(state.records + 1).min(self.size.records) {
                             if !state.is_dead(record) {
@@ -621,7 +618,7 @@ impl Model for Bucket {
                             }
                         }
                     }
-                    // Those that do nothing are all alike.
+                    // Idle writers are interchangeable.
                     break;
                 }
                 None => {}
@@ -631,7 +628,7 @@ impl Model for Bucket {
             match &collecting.machine {
                 None => actions.push(Action::Start(number)),
                 Some(Collector::Idle(_)) => {
-                    // It begins with a listing: what came late is seen by then.
+                    // A collection starts with a listing, which shows late versions.
                     if collecting.machine.as_ref() != Some(&self.start(state, number)) {
                         actions.push(Action::Start(number));
                     }
@@ -646,7 +643,7 @@ impl Model for Bucket {
                 }
                 Some(machine) => {
                     actions.push(Action::Collector(number));
-                    // As long as it reads it comes to the same as before the answer that led there.
+                    // A crash while reading is equivalent to a crash just before.
                     let only_reads = matches!(
                         machine,
                         Collector::Look(_) | Collector::List(_) | Collector::Seek(_)
@@ -792,7 +789,7 @@ impl Model for Bucket {
 }
 
 impl Bucket {
-    /// Whether nothing can happen any more, but that records die.
+    /// Whether record deaths are the only remaining actions.
     fn is_over(&self, state: &State) -> bool {
         let mut actions = Vec::new();
         if state.late.is_empty() && state.writers.iter().all(Option::is_none) {
@@ -814,7 +811,7 @@ impl Bucket {
     }
 }
 
-/// Tells writers apart.
+/// A sort key for writers.
 fn key(writing: &Writing) -> (u8, Set, u8, Set, Set) {
     let step = match &writing.machine {
         Writer::Refer(_) => 0,
@@ -874,7 +871,7 @@ const MANY_WRITERS: Size = Size {
     ..SMALL
 };
 
-/// Two collectors that share a record that is there twice, and nobody who writes.
+/// Two collectors, one record with two copies, and no writers.
 const REPLACING: Size = Size {
     collectors: 2,
     writers: 0,
@@ -884,7 +881,7 @@ const REPLACING: Size = Size {
     ..SMALL
 };
 
-/// As before, but one copy is yet to be referred to.
+/// Like `REPLACING`, but one copy is not referenced yet.
 const REFERRING: Size = Size {
     writers: 1,
     copies: 1,
@@ -952,7 +949,7 @@ larger! {
     };
 }
 
-/// Each broken rule is found out, and how.
+/// Asserts that the mutant is caught, and prints the counterexample.
 #[track_caller]
 fn is_caught(mutant: Mutant, size: Size) {
     let finish = HasDiscoveries::AnyOf([SAFE].into());
@@ -1003,7 +1000,7 @@ mutants! {
     a_collector_must_look_for_other_packs: NoSeekInstead, REPLACING;
 }
 
-/// Walks at random through what is too large to be explored.
+/// Random walks through models too large to explore.
 mod walks {
     use std::time::Duration;
 
@@ -1012,7 +1009,7 @@ mod walks {
 
     use super::*;
 
-    /// As much as sets have room for.
+    /// The largest model that fits a `Set`.
     const LARGE: Size = Size {
         writers: 3,
         collectors: 2,
@@ -1025,7 +1022,7 @@ mod walks {
         crashes: 4,
     };
 
-    /// What happened on the way.
+    /// Statistics of a walk.
     #[derive(Default)]
     struct Walked {
         steps: usize,
@@ -1053,7 +1050,7 @@ mod walks {
         }
     }
 
-    /// How often such a thing happens, compared with others.
+    /// An action's relative frequency.
     fn weight(action: &Action) -> u64 {
         match action {
             Action::Die(_) => 1,
@@ -1086,7 +1083,7 @@ mod walks {
     }
 
     impl Bucket {
-        /// Walks, and has everything come to rest. Returns what went wrong.
+        /// Walks randomly, then runs until quiescent. Returns any violation as an error.
         fn walk(&self, seed: u64, steps: usize) -> Result<Walked, String> {
             let mut dice = Dice::of(seed);
             let mut walked = Walked::default();
@@ -1129,8 +1126,8 @@ mod walks {
             }
         }
 
-        /// Lets everything come to rest: all requests arrive and are answered, nobody crashes any more, and
-        /// collectors condemn what their plans say until that is nothing.
+        /// Runs until quiescent: all requests complete, nothing crashes, and collectors follow
+        /// their plans until these are empty.
         fn rest(&self, mut state: State, walked: &mut Walked) -> Result<State, String> {
             for _ in 0..REST_STEPS_MAX {
                 let mut actions = Vec::new();
@@ -1163,7 +1160,7 @@ mod walks {
             Err(format!("it does not come to rest: {state:#?}"))
         }
 
-        /// What a collector would condemn by its plan.
+        /// The packs that a collector's plan would condemn.
         fn plan(&self, state: &State, number: usize) -> Set {
             let packs = members(state.packs).map(|name| Listed {
                 pack: pack(name),
@@ -1208,8 +1205,8 @@ mod walks {
             set(&plan.would_go().collect::<Vec<_>>())
         }
 
-        /// Whether nothing is named any more, and what is there is what records need if each needs one of
-        /// its references.
+        /// Checks that no condemnations remain and that one reference per record accounts for all
+        /// packs.
         fn check_rest(&self, state: &State) -> Result<(), String> {
             if !self.is_clean(state) {
                 return Err(format!("something is named for ever: {state:#?}"));
@@ -1233,7 +1230,7 @@ mod walks {
         }
     }
 
-    /// Whether a choice of one of each comes to all packs.
+    /// Whether one set from each choice can cover `left`.
     fn is_all_needed(left: Set, choices: &[Vec<Set>]) -> bool {
         match choices.split_first() {
             None => left == 0,

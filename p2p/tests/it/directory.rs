@@ -1,4 +1,4 @@
-//! The fold: the same logs make the same state, and only what may count does.
+//! The fold: equal logs give equal state, and only authorised records count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
@@ -112,7 +112,7 @@ fn a_path_without_a_good_signature_is_not_found() {
 }
 
 #[test]
-fn caches_of_one_name_are_told_apart_by_their_ids_whatever_else_is_called_so() {
+fn caches_with_one_name_get_unique_id_suffixes() {
     let cluster = Cluster::new();
     let named = |name: &str, nonce| cluster.other_cache(name, nonce);
     let mut same: Vec<_> = (1..4).map(|nonce| named("foo", nonce)).collect();
@@ -121,7 +121,7 @@ fn caches_of_one_name_are_told_apart_by_their_ids_whatever_else_is_called_so() {
         let (id, _) = &same[number];
         format!("foo-{}", &id.to_string()[..digits])
     };
-    // Made to take the name that another has, with an id that comes first.
+    // A cache with a lower id that takes another cache's fallback name.
     let squatter = (1..=255).map(|nonce| named(&by_id(1, 8), nonce));
     let squatter = { squatter }.find(|(id, _)| *id < same[1].0);
     let squatter = squatter.expect("one of many ids is low");
@@ -153,7 +153,7 @@ fn caches_of_one_name_are_told_apart_by_their_ids_whatever_else_is_called_so() {
 }
 
 #[test]
-fn a_removed_path_is_known_to_be_one_until_it_is_said_again() {
+fn path_counts_as_removed_until_republished() {
     let cluster = Cluster::new();
     let (mut writer, mut other) = (cluster.writer(1), cluster.writer(2));
     writer.append(&[cluster.config(1)]);
@@ -175,9 +175,9 @@ fn a_removed_path_is_known_to_be_one_until_it_is_said_again() {
     assert!(!is_removed(&[&writer, &other], 7), "said again");
 }
 
-/// P15: a key that was changed where nobody had heard of a removal brings nothing back.
+/// P15: a key change on a node that missed a removal does not restore the path.
 #[test]
-fn p15_records_that_only_renew_what_was_removed_are_found() {
+fn p15_renewals_of_removed_records_are_found() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
     let pushed = [one.next_dot(), two.next_dot()];
@@ -231,7 +231,7 @@ fn p15_records_that_only_renew_what_was_removed_are_found() {
 
 /// G3: access times are merged as a maximum.
 #[test]
-fn g3_a_path_was_used_when_somebody_said_so_last() {
+fn g3_last_use_is_the_latest_report() {
     let cluster = Cluster::new();
     let (mut writer, mut other) = (cluster.writer(1), cluster.writer(2));
     let pushed = PathRecord {
@@ -294,7 +294,7 @@ fn a_checkpoint_restates_the_last_touch_of_each_path() {
 }
 
 #[test]
-fn why_a_path_was_removed_is_the_gravest_reason() {
+fn most_severe_removal_reason_wins() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
     let dot = one.next_dot();
@@ -312,7 +312,7 @@ fn why_a_path_was_removed_is_the_gravest_reason() {
     assert_eq!(why(&[&one, &two]), Some(DelReason::Expired));
     two.append(&[del(DelReason::Removed)]);
     assert_eq!(why(&[&one, &two]), Some(DelReason::Removed));
-    // Whoever removed the one record may never have heard of the other.
+    // The node that removed one record may not have known the other.
     let mut three = cluster.writer(3);
     let pushed_again = three.next_dot();
     three.append(&[Record::Path(cluster.path(7))]);
@@ -386,7 +386,7 @@ fn g4_a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
 }
 
 #[test]
-fn who_may_not_write_adds_removes_and_founds_nothing() {
+fn reader_cannot_add_remove_or_create() {
     let cluster = Cluster::new();
     let mut reader = cluster.newcomer(2);
     let certificate = cluster.certificate(2, Scopes::read_all());
@@ -405,7 +405,7 @@ fn who_may_not_write_adds_removes_and_founds_nothing() {
 }
 
 #[test]
-fn a_removal_is_for_ever_but_spares_what_is_pushed_again() {
+fn removal_is_permanent_but_spares_a_new_push() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
     let dot = one.next_dot();
@@ -419,10 +419,10 @@ fn a_removal_is_for_ever_but_spares_what_is_pushed_again() {
     assert!(fold(&cluster, &[&one, &two]).has(&cluster, 7));
 }
 
-/// A path that is there is pushed again, by the node that said it or by another, while a node that has
-/// not heard of that removes all records it knows. The path stays, in whatever order others hear of it.
+/// A path is pushed again, by its author or another node, concurrently with a removal of all known
+/// records. The path survives in any arrival order.
 #[test]
-fn a_removal_that_crosses_what_is_said_again_spares_it() {
+fn removal_spares_a_concurrent_push() {
     let cluster = Cluster::new();
     for by_its_author in [true, false] {
         let [mut one, mut two, mut three] = [1, 2, 3].map(|number| cluster.writer(number));
@@ -453,7 +453,7 @@ fn a_removal_that_crosses_what_is_said_again_spares_it() {
             assert_eq!(fold.directory.dots(cache, path_hash(7)), [new]);
             let said_at = |fold: &Fold| fold.directory.said_at(new.node, cache, path_hash(7));
             assert_eq!(said_at(&fold), Some(new.seq));
-            // Who has heard of it removes it.
+            // A node that has the new record can remove it.
             let mut knowing = three.clone();
             fold.take(&knowing.append(&[del(vec![new])])).unwrap();
             assert!(!fold.has(&cluster, 7));
@@ -462,10 +462,10 @@ fn a_removal_that_crosses_what_is_said_again_spares_it() {
     }
 }
 
-/// That the bucket has a path is for a keeper to say, of one record of it, and is known of that one
-/// wherever and in whatever order it was heard.
+/// Only a keeper can declare a record durable. The claim covers that one record, in any arrival
+/// order.
 #[test]
-fn a_record_is_durable_when_a_keeper_says_so() {
+fn only_a_keeper_declares_a_record_durable() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
     let mut keeper = cluster.newcomer(3);
@@ -494,7 +494,7 @@ fn a_record_is_durable_when_a_keeper_says_so() {
         []
     );
 
-    // What is said of a path again is another record.
+    // Republishing a path creates a new record.
     let again = one.next_dot();
     fold.take(&one.append(&[Record::Path(cluster.path(7))]))
         .unwrap();
@@ -529,7 +529,7 @@ fn a_record_is_durable_when_a_keeper_says_so() {
     assert_eq!(durable(&fold), [false, false], "taken out");
 }
 
-/// Row G5: a record is dead when that is certain, and not when it was not heard, or cannot be read.
+/// G5: an unreceived or unreadable record does not count as dead.
 #[test]
 fn g5_a_record_is_dead_only_when_that_is_certain() {
     let cluster = Cluster::new();
@@ -556,19 +556,19 @@ fn g5_a_record_is_dead_only_when_that_is_certain() {
     fold.directory
         .each_living(|dot, is_durable| living.push((dot, is_durable)));
     assert_eq!(living, [(first, false)]);
-    // Its log has lost what it says: that is no sign of death.
+    // A lost segment does not make the record dead.
     let damaged = MemoryLog::default();
     assert_eq!(fold.directory.life(&damaged, first).unwrap(), Life::Unknown);
-    // What nobody heard of its log does not count after that.
+    // After the revocation, the unreceived rest of the log never counts.
     fold.take(&two.append(&[cluster.revocation(one.node(), first.seq)]))
         .unwrap();
     assert_eq!(life(&fold, first), Life::Live);
     assert_eq!(life(&fold, unheard), Life::Dead);
 }
 
-/// What a checkpoint does not say any more is dead for who heard of it before and for who did not.
+/// A record dropped by a checkpoint is dead, whether or not the node had received it.
 #[test]
-fn g5_what_a_checkpoint_has_dropped_is_dead() {
+fn g5_records_dropped_by_a_checkpoint_are_dead() {
     let cluster = Cluster::new();
     let writer = checkpointed(&cluster);
     let late = fold(&cluster, &[&writer]);
@@ -605,7 +605,7 @@ fn a_removal_waits_for_what_it_removes() {
     assert!(early.take(&removal).is_ok());
 }
 
-/// Nobody removes what was not written yet, be it by a checkpoint.
+/// Even a checkpoint cannot remove a record before it is written.
 #[test]
 fn a_checkpoint_waits_for_what_it_removes() {
     let cluster = Cluster::new();
@@ -681,7 +681,7 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     assert!(!one.has(&cluster, 7));
     assert_eq!(one.directory.digest(), two.directory.digest());
     assert_eq!(one.directory.uncarried().len(), 1, "somebody must say it");
-    // Told by another's log it is the same.
+    // A proof from another log has the same effect.
     let proof = one.directory.uncarried().remove(0);
     let mut told = Fold::new(&cluster);
     let mut teller = cluster.writer(3);
@@ -711,8 +711,8 @@ fn a_revocation_cuts_the_log_on_every_node_alike() {
     assert!(late.directory.holders(tag(8)).is_empty());
 }
 
-/// The cluster key ends a cache, whoever made it, on every node alike and for good: not who made it
-/// brings it back, nor who repeats the record and has another key.
+/// The cluster key ends a cache permanently on every node. The owner cannot revive it, and the same
+/// record signed by another key has no effect.
 #[test]
 fn the_cluster_key_ends_a_cache_for_good() {
     let cluster = Cluster::new();
@@ -740,11 +740,10 @@ fn the_cluster_key_ends_a_cache_for_good() {
     }
 }
 
-/// A log in which much is obsolete, and its checkpoint.
-/// Who left is no holder any more, and is a member again with the next certificate in its log, be it
-/// the one it had. Of another nobody can say it.
+/// A node that left is no longer a holder. Its next certificate, even the same one, makes it a
+/// member again. Leaving affects only the author.
 #[test]
-fn who_says_to_leave_has_left_until_it_shows_a_certificate_again() {
+fn node_has_left_until_its_next_certificate() {
     let cluster = Cluster::new();
     let (mut goes, mut stays) = (cluster.writer(1), cluster.writer(2));
     let left = Record::Left(Left { at: UnixTime(7) });
@@ -784,7 +783,7 @@ fn who_says_to_leave_has_left_until_it_shows_a_certificate_again() {
             .any(|live| live.encoded == left.encode().unwrap())
     );
 
-    // A restatement that has it still says the same.
+    // The record has the same effect in a checkpoint.
     let mut other = cluster.writer(3);
     let dot = other.next_dot();
     other.append(std::slice::from_ref(&left));
@@ -795,7 +794,7 @@ fn who_says_to_leave_has_left_until_it_shows_a_certificate_again() {
 }
 
 #[test]
-fn c12_a_revoked_token_is_known_with_who_said_so_also_from_a_checkpoint() {
+fn c12_token_revokers_are_tracked_across_checkpoints() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
     let revoked = |at| {
@@ -916,7 +915,7 @@ fn an_abandoned_checkpoint_means_nothing() {
 }
 
 #[test]
-fn a_damaged_log_is_folded_up_to_the_damage_and_on_when_that_came_again() {
+fn fold_stops_at_damage_and_resumes_after_repair() {
     let cluster = Cluster::new();
     let mut writer = cluster.writer(1);
     for number in 0..5 {
@@ -939,7 +938,7 @@ fn a_damaged_log_is_folded_up_to_the_damage_and_on_when_that_came_again() {
     assert_eq!(directory.digest(), whole.digest());
 }
 
-/// An author chooses the number of a checkpoint; looking for what lies below must not take for ever.
+/// An author chooses a checkpoint's number, so loading must not iterate over the gap.
 #[test]
 fn a_log_with_a_gap_of_billions_is_loaded_at_once() {
     let cluster = Cluster::new();
@@ -961,7 +960,7 @@ fn a_log_with_a_gap_of_billions_is_loaded_at_once() {
     assert!(start.elapsed() < Duration::from_secs(10));
 }
 
-/// What a generated node does next.
+/// A generated node's next action.
 #[derive(Clone, Debug)]
 enum Deed {
     Path(u32),
@@ -1046,8 +1045,8 @@ fn history(cluster: &Cluster, deeds: &[(usize, Deed)]) -> (Vec<Writer>, Fold) {
     (writers, fold)
 }
 
-/// Of each the other removed something, and dropped it when it restated what it says; what came before
-/// nobody has any more.
+/// Each node removes a record of the other and then compacts. The earlier segments are gone
+/// everywhere.
 #[test]
 fn checkpoints_that_name_each_other_come_into_force_together() {
     let cluster = Cluster::new();
@@ -1074,7 +1073,7 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
         segments.cloned().collect()
     };
     let logs: Vec<Vec<Segment>> = writers.iter().map(needed).collect();
-    // In one order, in the other, and by a node that knows how it began.
+    // In both orders, with and without the start of the logs.
     for order in [[0, 1, 2], [2, 1, 0]] {
         for begun in [0, 1, 2] {
             let mut late = Fold::new(&cluster);
@@ -1096,8 +1095,8 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
     }
 }
 
-/// What was removed does not come back for a while: a checkpoint that does not restate a removal waits
-/// for the log that dropped what was removed.
+/// A removed path must not reappear even briefly: a checkpoint that omits a removal waits for the
+/// log that dropped the removed record.
 #[test]
 fn a_checkpoint_waits_for_what_it_relies_on() {
     let cluster = Cluster::new();
@@ -1111,7 +1110,7 @@ fn a_checkpoint_waits_for_what_it_relies_on() {
     ];
     let (writers, whole) = history(&cluster, &deeds);
     let mut behind = Fold::new(&cluster);
-    // All that the first said before it restated it.
+    // The first writer's segments before its checkpoint.
     behind.take_all(writers[0].segments.iter().take(3));
     assert!(behind.has(&cluster, 0));
     behind.take_all(writers[1].segments.iter().take(2));

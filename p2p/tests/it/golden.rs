@@ -1,10 +1,9 @@
-//! What is on the wire and on disk stays as it is: every versioned encoding has its bytes in
-//! `tests/golden/wire`, and must be written and read as those.
+//! Wire and disk formats are stable: every versioned encoding must match its bytes in
+//! `tests/golden/wire`, in both directions.
 //!
-//! A test that fails here has found that nodes of this version and of an earlier one no longer
-//! understand each other. An encoding that is meant to be new gets a new version and another name in
-//! the file; `ATTIC_NODE_WRITE_GOLDEN=1 cargo test -p attic-p2p golden` adds what is missing, and
-//! changes nothing that is there.
+//! A failure here means that this version is incompatible with an earlier version. A deliberately
+//! new encoding needs a new version and a new name in the file. `ATTIC_NODE_WRITE_GOLDEN=1 cargo
+//! test -p attic-p2p golden` adds missing entries and never changes existing entries.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write};
@@ -67,7 +66,7 @@ impl Golden {
         Golden { stored, made }
     }
 
-    /// Sees that a value is written as stored, and that what is stored is read as the value.
+    /// Checks that a value encodes to the stored bytes and decodes from them.
     #[track_caller]
     fn check<T: PartialEq + Debug, E: Debug>(
         &mut self,
@@ -243,7 +242,7 @@ fn golden_membership() {
     ] {
         let ticket = Ticket::new(genesis(), vec![address()], invite_key(), kind).unwrap();
         let read = |bytes: &[u8]| String::from_utf8_lossy(bytes).parse::<Ticket>();
-        // What is compared is the text: a ticket holds a key that has no equality.
+        // Compare the text, since a ticket's key has no equality.
         golden.check(
             name,
             ticket.to_text(),
@@ -330,7 +329,7 @@ fn golden_handshake() {
     let bytes = Reply::encode_revoked(&proven);
     let read = |bytes: &[u8]| Reply::revocation_in(bytes).ok_or("no revocation");
     golden.check("reply-revoked-proven", proven, Reply::encode_revoked, read);
-    // For who does not know what is behind it, a refusal like any other.
+    // A decoder that ignores the trailing revocation sees a plain refusal.
     assert_eq!(Reply::decode(&bytes), Ok(Reply::Refused(Refusal::Revoked)));
     golden.finish("handshake");
 }
@@ -816,7 +815,7 @@ fn cache_genesis() -> CacheGenesis {
     }
 }
 
-/// The names of things: what they are derived from must not change either.
+/// Id derivations must not change either.
 #[test]
 fn golden_names() {
     let mut golden = Golden::read();
@@ -839,8 +838,8 @@ fn golden_names() {
     golden.finish("names");
 }
 
-/// What nodes at equal log ends compare. Other digests of the same logs need other terms, or nodes of
-/// two versions take each other for damaged.
+/// Changing the digests of the same logs requires new terms, or nodes of different versions
+/// consider each other corrupt.
 #[test]
 fn golden_digests() {
     let mut golden = Golden::read();

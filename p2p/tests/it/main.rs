@@ -1,4 +1,4 @@
-//! Tests of this crate through its public door, one module per area.
+//! Tests of this crate's public API, one module per area.
 
 mod cluster;
 mod collector;

@@ -1,4 +1,4 @@
-//! Two nodes meet at the gate: who comes in, who does not, and what each is told.
+//! Admission and refusal between two nodes.
 
 use std::sync::{Arc, Mutex};
 
@@ -31,7 +31,7 @@ const ISSUER: u8 = 1;
 const MEMBER: u8 = 2;
 const NEWCOMER: u8 = 3;
 
-/// A node in memory. Everything it does is done at once.
+/// An in-memory node whose operations complete immediately.
 struct Node {
     now: Mutex<UnixTime>,
     view: Mutex<GateView>,
@@ -243,7 +243,7 @@ fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> Answer {
         .expect("nodes in memory never wait")
 }
 
-/// Runs the upgrade of both sides. The error is what the dialer heard.
+/// Runs the upgrade on both sides. Returns the dialer's error.
 fn meet(dialer: &Handle, listener: &Handle) -> Result<(), Refusal> {
     let (from, to) = (dialer.view().node, listener.view().node);
     let gate = MemberGate::new(dialer.clone());
@@ -262,7 +262,7 @@ fn meet(dialer: &Handle, listener: &Handle) -> Result<(), Refusal> {
     }
 }
 
-/// What `listener` answers `remote` to this hello.
+/// The response of `listener` to this hello from `remote`.
 fn told(listener: &Handle, remote: u8, hello: &Hello) -> Result<(), Refusal> {
     let answer = answer(listener, node(remote), &hello.encode());
     match Reply::decode(&answer.reply).unwrap() {
@@ -318,7 +318,7 @@ fn a_counted_ticket_makes_a_member_who_then_is_let_in_everywhere() {
 }
 
 #[test]
-fn a_used_up_ticket_lets_nobody_else_in() {
+fn used_up_ticket_is_refused() {
     let issuer = Handle::issuer(1);
     assert_eq!(meet(&Handle::newcomer(NEWCOMER), &issuer), Ok(()));
     let second = meet(&Handle::newcomer(NEWCOMER + 1), &issuer);
@@ -375,13 +375,13 @@ fn an_open_ticket_is_good_at_every_member() {
 }
 
 #[test]
-fn who_has_not_joined_lets_nobody_in() {
+fn joining_node_admits_no_peers() {
     let outcome = meet(&Handle::member(MEMBER), &Handle::newcomer(NEWCOMER));
     assert_eq!(outcome, Err(Refusal::NotJoined));
 }
 
 #[test]
-fn certificates_of_others_and_of_nobody_are_refused() {
+fn borrowed_and_self_signed_certificates_are_refused() {
     let member = Handle::member(MEMBER);
     let own_word = by_cluster(holder(NEWCOMER), NOW).value().clone();
     let own_word = Signed::new(own_word, &Identity::from_seed([NEWCOMER; 32]));
@@ -401,7 +401,7 @@ fn members_of_another_cluster_are_named() {
     let member = Handle::member(MEMBER);
     let outcome = told(&member, NEWCOMER, &showing(certificate.clone()));
     assert_eq!(outcome, Err(Refusal::OtherCluster));
-    // The other way about: the one who was dialled is the stranger.
+    // The refusal applies in both directions.
     let stranger = Handle::new(NEWCOMER, Standing::Member(certificate));
     stranger.0.view.lock().unwrap().genesis = foreign;
     assert_eq!(meet(&stranger, &member), Err(Refusal::OtherCluster));
@@ -424,7 +424,7 @@ fn a_proof_is_good_for_its_two_ends_alone() {
     let issuer = Handle::issuer(5);
     let good = proving(&invite_key(), NEWCOMER, ISSUER);
     assert_eq!(told(&issuer, NEWCOMER, &good), Ok(()));
-    // Overheard and sent by another, or sent on by whom it was for.
+    // Replayed by an eavesdropper, or forwarded by its recipient.
     let overheard = told(&issuer, MEMBER, &good);
     assert_eq!(overheard, Err(Refusal::BadProof));
     let sent_on = told(&issuer, NEWCOMER, &proving(&invite_key(), NEWCOMER, MEMBER));
@@ -448,9 +448,9 @@ fn the_revoked_stay_out_on_both_sides() {
     assert_eq!(member.refused_by(), [RefusedBy::Us]);
 }
 
-/// Who is refused need not believe the listener, and does not if that shows no proof.
+/// A refused node accepts its revocation only with a valid proof.
 #[test]
-fn the_revoked_are_shown_why() {
+fn revoked_node_receives_the_proof() {
     let subject = Subject::Node(node(NEWCOMER));
     let member = Handle::member(MEMBER);
     member.learn(vec![revocation(subject)]);
@@ -486,7 +486,7 @@ fn a_revoked_node_does_not_come_back_with_a_ticket() {
 }
 
 #[test]
-fn a_revoked_ticket_lets_nobody_in_and_nobody_stay() {
+fn revoked_ticket_blocks_joiners_and_its_members() {
     let revoked = vec![revocation(Subject::Invite(invite_key().id()))];
     let issuer = Handle::issuer(5);
     issuer.learn(revoked.clone());
@@ -504,7 +504,7 @@ fn revocations_travel_with_the_answer() {
     let dialer = Handle::member(NEWCOMER);
     assert_eq!(meet(&dialer, &member), Ok(()));
     assert!(dialer.knows(subject));
-    // Who knows them all is told nothing.
+    // A dialer that has all revocations is sent no more.
     let hello = MemberGate::new(dialer).hello(node(MEMBER));
     let reply = answer(&member, node(NEWCOMER), &hello).reply;
     let Reply::Admitted(admission) = Reply::decode(&reply).unwrap() else {
@@ -539,7 +539,7 @@ fn an_expired_member_is_refused_by_members_and_renewed_by_issuers() {
 }
 
 #[test]
-fn nobody_is_renewed_after_the_grace() {
+fn renewal_is_refused_after_the_grace_period() {
     let not_after = UnixTime(NOW.0 + 30 * DAY);
     let late = UnixTime(not_after.plus(RENEWAL_GRACE).0 + 1);
     let issuer = Handle::issuer(1).at(late);
@@ -615,9 +615,9 @@ fn a_member_adopts_only_a_renewal_of_an_issuer_for_its_own_keys() {
     }
 }
 
-/// Whoever is connected shows when its certificate ends.
+/// Peers can see when each other's certificates expire.
 #[test]
-fn both_ends_hear_of_each_others_latest_certificate() {
+fn both_ends_receive_the_latest_certificates() {
     let due = UnixTime(NOW.0 + 20 * DAY);
     let member = Handle::member(MEMBER).at(due);
     let issuer = Handle::issuer(1).at(due);
@@ -627,7 +627,7 @@ fn both_ends_hear_of_each_others_latest_certificate() {
     assert_eq!(met(&member), [issuer.certificate().unwrap()]);
 }
 
-/// What a dialer makes of an admission by the member [`MEMBER`].
+/// Whether a dialer accepts an admission from [`MEMBER`].
 fn accepts(
     dialer: &Handle,
     granted: Option<Signed<Certificate>>,
@@ -644,7 +644,7 @@ fn accepts(
 }
 
 #[test]
-fn nobody_is_talked_into_another_certificate() {
+fn invalid_granted_certificates_are_refused() {
     let ticket = open_ticket();
     let by_ticket = ticket.certify(node(NEWCOMER), sealing_key(NEWCOMER), NOW, [0; 16]);
     let other_keys = Holder {
@@ -671,7 +671,7 @@ fn a_newcomer_wants_a_certificate_for_its_ticket() {
 }
 
 #[test]
-fn forged_revocations_end_the_connection_and_are_not_learnt() {
+fn forged_revocations_end_the_connection_and_are_not_stored() {
     let subject = Subject::Node(node(9));
     let forged = revocation(subject).value().clone();
     let forged = Signed::new(forged, &Identity::from_seed([MEMBER; 32]));

@@ -1,4 +1,4 @@
-//! C10: what is said of a private cache, by nodes with its keys, without, and with them later.
+//! C10: private caches on nodes that have the keys, lack them, or receive them later.
 
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ impl Node {
     }
 }
 
-/// A log that says all there is to say of a private cache, with one path of two removed.
+/// A log with a private cache's configuration, holds, a pin and two paths, one of them removed.
 fn private_log(cluster: &Cluster) -> Writer {
     let mut writer = cluster.writer(1);
     let (keyring, cache) = (cluster.keyring(1), cluster.cache());
@@ -128,14 +128,14 @@ fn c10_readers_see_a_private_cache_and_others_see_none() {
     assert_eq!((shut, open), (vec![cluster.cache()], Vec::new()));
     assert!(outsider.directory.holders(tag(7)).is_empty());
     assert!(outsider.directory.pins(cluster.cache()).is_empty());
-    // Which does not keep the two from agreeing on everything else.
+    // The digests still match.
     assert_eq!(outsider.directory.digest(), reader.directory.digest());
 }
 
-/// A path of a private cache is said again under the seal, and a removal of the record before does not
-/// reach it; who has no key folds the same.
+/// A republished private path survives the removal of its earlier record. Nodes without the key get
+/// the same digest.
 #[test]
-fn c10_a_removal_spares_what_is_said_again_under_the_seal() {
+fn c10_removal_spares_a_republished_sealed_path() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
     let (keyring, cache) = (cluster.keyring(1), cluster.cache());
@@ -158,10 +158,10 @@ fn c10_a_removal_spares_what_is_said_again_under_the_seal() {
     );
 }
 
-/// An author may name so many caches under a seal; that must not cost it, where these can be opened,
-/// what it says in the open, or nodes with and without keys would take each other for liars.
+/// Sealed caches must not use up an author's quota of public caches, or nodes with and without keys
+/// would disagree.
 #[test]
-fn c10_many_private_caches_leave_what_is_open_alike_for_all() {
+fn c10_many_private_caches_do_not_affect_public_state() {
     let cluster = Cluster::new();
     let mut keyring = Keyring::new(cluster.genesis.cluster_id());
     let mut writer = cluster.writer(1);
@@ -219,7 +219,7 @@ fn c10_an_outsiders_log_has_no_name_and_no_hash() {
 }
 
 #[test]
-fn c10_what_came_before_the_key_is_opened_when_the_key_comes() {
+fn c10_late_key_opens_earlier_records() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let mut late = Node::new(&cluster).take_all(&[&writer]);
@@ -238,7 +238,7 @@ fn c10_what_came_before_the_key_is_opened_when_the_key_comes() {
 }
 
 #[test]
-fn c10_a_later_epoch_opens_what_was_said_under_earlier_ones() {
+fn c10_later_epoch_opens_earlier_epochs() {
     let cluster = Cluster::new();
     let mut writer = private_log(&cluster);
     let (second, cache) = (cluster.keyring(2), cluster.cache());
@@ -256,7 +256,7 @@ fn c10_a_later_epoch_opens_what_was_said_under_earlier_ones() {
 }
 
 #[test]
-fn c10_a_seal_of_one_node_is_worth_nothing_in_the_log_of_another() {
+fn c10_sealed_record_is_invalid_in_another_log() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let entries: Vec<Record> = writer.segments[1]
@@ -273,7 +273,7 @@ fn c10_a_seal_of_one_node_is_worth_nothing_in_the_log_of_another() {
 }
 
 #[test]
-fn c10_under_a_seal_only_the_cache_it_is_of_is_spoken_of() {
+fn c10_sealed_record_must_concern_its_private_cache() {
     let cluster = Cluster::new();
     let mut writer = cluster.writer(1);
     let open = cluster.config(1);
@@ -291,7 +291,7 @@ fn c10_under_a_seal_only_the_cache_it_is_of_is_spoken_of() {
 }
 
 #[test]
-fn c10_a_reader_knows_its_grant_from_those_of_impostors() {
+fn c10_reader_ignores_forged_grants() {
     let cluster = Cluster::new();
     let mut owner = private_log(&cluster);
     owner.append(&[cluster.read_grant(2, 1, cluster.owner())]);
@@ -330,10 +330,10 @@ fn c10_a_reader_knows_its_grant_from_those_of_impostors() {
     assert_eq!(kept.count(), 1);
 }
 
-/// What owns a cache is in escrow when its owner says so, and outlives all nodes when a keeper says that
-/// the bucket has this very record.
+/// Only the owner's escrow record counts. It survives the loss of all nodes once a keeper declares
+/// it durable.
 #[test]
-fn c7_a_cache_is_in_escrow_by_its_owners_word_alone() {
+fn c7_only_the_owner_can_escrow_a_cache() {
     let cluster = Cluster::new();
     let mut owner = private_log(&cluster);
     let dot = owner.next_dot();
@@ -362,7 +362,7 @@ fn c7_a_cache_is_in_escrow_by_its_owners_word_alone() {
 }
 
 #[test]
-fn c10_who_cannot_read_may_restate_its_removals_of_what_others_sealed() {
+fn c10_node_without_key_restates_removals_of_sealed_records() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let mut remover = cluster.writer(2);
@@ -409,7 +409,7 @@ fn deed() -> impl Strategy<Value = Deed> {
     ]
 }
 
-/// Paths, holders of each NAR, and what the writer holds in the open and under the seal.
+/// Paths, holders of each NAR, and the writer's public and sealed holds.
 type Known = (
     Vec<StorePathHash>,
     Vec<Vec<NodeId>>,
@@ -417,7 +417,7 @@ type Known = (
     Vec<NarTag>,
 );
 
-/// What a node knows of the private cache.
+/// A node's view of the private cache.
 fn known(node: &Node, cluster: &Cluster, writer: &Writer) -> Known {
     let directory = &node.directory;
     let holders: Vec<_> = (0..6).map(|n| directory.holders(tag(n))).collect();

@@ -1,9 +1,8 @@
-//! All that can become of promises to keep a last copy, state by state.
+//! Model checks promises to keep a last copy.
 //!
-//! The bonds are the real ones; what is modelled is three nodes with one path that is not durable, and all
-//! that can happen to them: they ask, answer, crash, evict, fetch copies, are given the path again, and leave.
-//! Answers get lost, and come late. A checker that finds nothing proves nothing unless it finds what is there
-//! to be found: each [`Mutant`] must be caught.
+//! The bonds are real. The model has three nodes and one path that is not durable. Nodes request,
+//! respond, crash, evict, fetch copies, receive new pushes and leave. Responses can be lost or
+//! late. To validate the checker, each [`Mutant`] must be caught.
 
 use std::collections::BTreeSet;
 
@@ -16,36 +15,36 @@ const NODES: usize = 3;
 /// A rule that is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutant {
-    /// A node promises what it is about to let go.
+    /// A node promises a path that is leaving.
     PromisesWhatLeaves,
-    /// It lets go as soon as it asks.
+    /// A node releases the path as soon as it asks.
     LetsGoWhenItAsks,
-    /// It takes an answer although it was given the path again since it asked.
+    /// A node accepts a response although the path was pushed again since the request.
     TakesLateAnswers,
-    /// Its promises are lost in a crash.
+    /// Promises are lost in a crash.
     ForgetsPromises,
-    /// It counts on whoever holds the path, without asking.
+    /// A node relies on any holder without asking.
     CountsOnHolders,
-    /// It leaves without asking others to promise.
+    /// A node leaves without getting a promise.
     LeavesWithoutAWord,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Node {
     holds: bool,
-    /// It pushed the path.
+    /// The node pushed the path.
     is_own: bool,
     bond: Bond,
     has_left: bool,
-    /// Which question it waits with, until that is answered or too much time has passed.
+    /// The pending request, until it is answered or times out.
     asks: Option<u8>,
-    /// It was given the path again since it asked.
+    /// The path was pushed again since the request.
     is_late: bool,
 }
 
-/// A question on its way: which, from whom, to whom.
+/// A request in flight: id, sender, recipient.
 type Question = (u8, usize, usize);
-/// An answer on its way: to which question, from whom, to whom, and whether it is a promise.
+/// A response in flight: request id, sender, recipient, and whether it is a promise.
 type Answer = (u8, usize, usize, bool);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -53,7 +52,7 @@ struct State {
     nodes: [Node; NODES],
     questions: BTreeSet<Question>,
     answers: BTreeSet<Answer>,
-    /// What can still happen of each kind.
+    /// The remaining budget for each kind of action.
     asks: u8,
     crashes: u8,
     fetches: u8,
@@ -66,10 +65,10 @@ enum Action {
     Ask(usize, usize),
     Arrive(Question),
     Answer(Answer),
-    /// Who asked does not wait any longer.
+    /// A request times out.
     GiveUp(usize),
     Evict(usize),
-    /// What is gone needs no bond.
+    /// Drops the bond of an evicted path.
     Forget(usize),
     Fetch(usize),
     Push(usize),
@@ -79,7 +78,7 @@ enum Action {
 
 struct Office {
     mutant: Option<Mutant>,
-    /// How many questions are asked.
+    /// The request budget.
     asks: u8,
 }
 
@@ -102,7 +101,7 @@ impl Office {
             return false;
         }
         own.bond.binds(own.is_own, |keeper| {
-            // As everybody has heard: that a node left, or does not hold the path.
+            // All nodes see departures and evictions immediately.
             holders(state).any(|other| id(other) == keeper)
         })
     }
@@ -119,7 +118,7 @@ impl Model for Office {
 
     fn init_states(&self) -> Vec<State> {
         let mut nodes = [Node::default(); NODES];
-        // The first was given the path, and the second made a copy.
+        // The path was pushed to the first node and copied by the second.
         nodes[0].holds = true;
         nodes[0].is_own = true;
         nodes[1].holds = true;
@@ -210,7 +209,7 @@ impl Model for Office {
             Action::Answer((question, other, node, promises)) => {
                 state.answers.remove(&(question, other, node, promises));
                 let asker = &mut state.nodes[node];
-                // Nobody waits for it any more.
+                // The request is no longer pending.
                 if asker.asks != Some(question) {
                     return Some(state);
                 }
@@ -233,7 +232,7 @@ impl Model for Office {
             }
             Action::Forget(node) => {
                 let node = &mut state.nodes[node];
-                // What is asked for is looked at by who asks.
+                // A pending request still needs the bond.
                 if node.asks.is_some() || node.bond == Bond::default() {
                     return None;
                 }
@@ -302,9 +301,10 @@ fn check(mutant: Option<Mutant>, asks: u8) -> (Option<String>, usize) {
     (failed, checker.unique_state_count())
 }
 
-/// Row G7: whoever asks, answers, crashes or leaves, somebody who holds the path is bound to.
+/// G7: through any requests, responses, crashes and departures, some holder is bound to keep the
+/// path.
 #[test]
-fn g7_somebody_is_always_bound_to_keep_the_last_copy() {
+fn g7_a_holder_is_always_bound_to_keep_the_last_copy() {
     let (failed, states) = check(None, 3);
     println!("{states} states");
     assert_eq!(failed, None);

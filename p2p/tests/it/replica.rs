@@ -21,7 +21,7 @@ struct World {
     now: Millis,
     nodes: BTreeMap<u8, Replica<MemoryLog>>,
     names: BTreeMap<NodeId, u8>,
-    /// By time and order of sending: to whom, what.
+    /// Recipient and event, ordered by arrival time and send order.
     flying: BTreeMap<(Millis, u64), (u8, Event)>,
     wakes: BTreeMap<u8, Millis>,
     sent: u64,
@@ -29,10 +29,10 @@ struct World {
     cut: BTreeSet<(u8, u8)>,
     /// Percent of gossiped messages that are lost.
     gossip_loss: u64,
-    /// So many of the next requests fail.
+    /// The number of upcoming requests to fail.
     failing: u32,
     random: u64,
-    /// Of the nodes that are booted from now on.
+    /// Applies to nodes booted from now on.
     log_len_max: u64,
     bytes_on_wire: usize,
     hellos: u32,
@@ -170,7 +170,7 @@ impl World {
                     self.send(number, 0, Event::Response { from, id, bytes });
                     return;
                 }
-                // The caller chooses ids; here they carry who asked.
+                // The caller chooses ids. Here they encode the requester.
                 let id = id << 8 | u64::from(number);
                 self.send(
                     other,
@@ -282,8 +282,8 @@ fn it_converges_when_gossip_delivers_nothing() {
     assert!(world.knows(1, 6));
 }
 
-/// Two nodes dial each other at once, one of the connections is closed, and with it goes the request
-/// that was to tell a newcomer what there is. It heard of nothing for up to a minute and a half.
+/// After a simultaneous dial, closing one connection can lose a new node's first sync request. The
+/// retry must not wait for the next round.
 #[test]
 fn a_comparison_that_failed_is_repeated_soon() {
     let mut world = World::new(2, 100, 7);
@@ -297,10 +297,9 @@ fn a_comparison_that_failed_is_repeated_soon() {
     assert!(world.knows(2, 1));
 }
 
-/// A push was dropped for a node that took gossip too slowly, and missing there until a round of
-/// anti-entropy came to it: five to twenty seconds.
+/// A node that missed gossip must not wait five to twenty seconds for the next anti-entropy round.
 #[test]
-fn whoever_missed_gossip_is_compared_with_at_once() {
+fn missed_gossip_triggers_an_immediate_sync() {
     let mut world = World::new(8, 100, 8);
     world.run(60_000);
     let slow = Cluster::identity(2).node_id();
@@ -315,7 +314,7 @@ fn whoever_missed_gossip_is_compared_with_at_once() {
 }
 
 #[test]
-fn whoever_misses_all_gossip_is_compared_with_once_a_second() {
+fn missed_gossip_triggers_one_sync_per_second() {
     let mut world = World::new(2, 100, 9);
     world.run(60_000);
     let slow = Cluster::identity(2).node_id();
@@ -325,7 +324,7 @@ fn whoever_misses_all_gossip_is_compared_with_once_a_second() {
         world.run(10);
     }
     let asked = world.hellos - before;
-    // Eleven, and what the two ask each other by themselves.
+    // Eleven, plus the periodic syncs.
     assert!((10..=14).contains(&asked), "{asked}");
 }
 
@@ -416,7 +415,7 @@ fn log_bytes(world: &World, number: u8) -> usize {
 }
 
 #[test]
-fn a_disk_that_was_set_back_is_no_fork() {
+fn disk_rollback_does_not_fork_the_log() {
     let mut world = World::new(3, 0, 4);
     world.say(1, vec![world.cluster.config(1), world.path(1)]);
     world.run(5_000);
@@ -433,9 +432,9 @@ fn a_disk_that_was_set_back_is_no_fork() {
     assert!(!world.nodes[&1].is_retired());
 }
 
-/// Whoever said it told nobody but the bucket before it was gone.
+/// The author's segments reached only the bucket before it disappeared.
 #[test]
-fn what_was_found_of_a_log_is_folded_in_any_order_and_told_on() {
+fn bucket_segments_are_folded_in_any_order_and_replicated() {
     let mut world = World::new(3, 0, 11);
     world.say(1, vec![world.cluster.config(1)]);
     world.run(5_000);
@@ -466,7 +465,7 @@ fn a_cloned_node_is_quarantined_by_all_and_knows_it() {
     world.say(1, vec![world.cluster.config(1), world.path(1)]);
     world.run(5_000);
     let log = world.nodes[&1].log().clone();
-    // The clone lives alone for a while, then its words reach the others.
+    // The clone runs alone for a while, then its segment reaches the other nodes.
     let mut clone = World::new(0, 0, 6);
     clone.boot(1, log);
     clone.run(5_000);
@@ -517,10 +516,10 @@ fn an_own_log_that_is_mostly_obsolete_is_compacted_and_late_joiners_fetch_little
     assert!(world.bytes_on_wire < 2 * len + 64_000);
 }
 
-/// What is said again takes the place of what was said before. Of a log that is alive for more than a
-/// half there would be no place left in the end, were it not restated for less than half of its length.
+/// Republished paths replace their earlier records. A log that is more than half live would fill up
+/// if compaction always had to halve it.
 #[test]
-fn a_log_has_room_for_what_is_said_again() {
+fn log_has_room_for_republished_paths() {
     const MAX: u64 = 4_000_000;
     let mut world = World::new(0, 0, 11);
     world.log_len_max = MAX;
@@ -556,7 +555,7 @@ fn a_log_has_room_for_what_is_said_again() {
     );
 }
 
-/// One that says more than the others keep harms itself only, and is back once it says less.
+/// An oversized log harms only its author, and syncs again once compacted.
 #[test]
 fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
     const MAX: u64 = 2_000_000;
@@ -582,7 +581,7 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
         assert!(replica.is_too_long(flooder) && replica.too_long() == 1);
         assert!(world.knows(number, 1_000) && !world.knows(number, PATHS - 1));
     }
-    // What the others say is heard, and what is refused does not cost much to be refused.
+    // Other logs still sync, and refusing the oversized log is cheap.
     world.bytes_on_wire = 0;
     world.say(2, vec![world.path(PATHS)]);
     world.run(600_000);
@@ -598,7 +597,7 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
         world.say(1, vec![del(dots.to_vec())]);
         world.run(100);
     }
-    // Its log is looked through when it has grown enough.
+    // The log is scanned for compaction once it has grown enough.
     let mut said = 0;
     while world.nodes[&1].directory().first_needed(flooder) == 1 {
         assert!(said < 10_000, "no checkpoint");
@@ -634,7 +633,7 @@ fn an_honest_node_stops_before_its_log_is_too_long() {
     world.run(60_000);
     assert!(world.rejected > 100, "{} are rejected", world.rejected);
     world.rejected = 0;
-    // There is room for what is to go.
+    // There is still room for removals.
     let cache = world.cluster.cache();
     let dots = world.nodes[&1].directory().dots(cache, path_hash(3));
     world.say(1, vec![del(dots)]);
@@ -645,7 +644,7 @@ fn an_honest_node_stops_before_its_log_is_too_long() {
 }
 
 #[test]
-fn garbage_and_forgeries_are_blamed_on_who_sends_them() {
+fn garbage_and_forgeries_are_blamed_on_the_sender() {
     let mut world = World::new(2, 0, 8);
     world.run(5_000);
     let from = Cluster::identity(2).node_id();
@@ -672,7 +671,7 @@ fn garbage_and_forgeries_are_blamed_on_who_sends_them() {
     );
 }
 
-/// Who comes back from a partition is behind, sees by how much, and is not any more.
+/// After a partition, a node reports its lag and then catches up.
 #[test]
 fn a_lag_is_seen_and_goes_away() {
     let mut world = World::new(2, 0, 10);

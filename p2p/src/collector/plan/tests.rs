@@ -122,7 +122,7 @@ fn each_pack_stays_or_goes_for_a_reason() {
             Fate::Stays(Blocked::Unknown),
             Fate::Stays(Blocked::Lingering),
             Fate::Dead,
-            // Whoever condemned it may be gone for good.
+            // The keeper that condemned this pack may never return.
             Fate::Dead,
             Fate::Stays(Blocked::Young),
             Fate::Unnamed,
@@ -145,7 +145,7 @@ fn each_pack_stays_or_goes_for_a_reason() {
 }
 
 #[test]
-fn what_is_sparse_or_small_is_written_anew() {
+fn sparse_and_small_packs_are_rewritten() {
     let half = u32::try_from((16 * MIB - FRAME_LEN) / 2).unwrap();
     let said = references(&[(1, &[(1, half), (2, half - 1), (3, 3 << 20), (4, 4 << 20)])]);
     let packs = [
@@ -159,8 +159,7 @@ fn what_is_sparse_or_small_is_written_anew() {
     assert_eq!(anew, [(pack(2), Repack::Sparse), (pack(3), Repack::Small)]);
 }
 
-/// The fates of packs of 16 MiB that were written in the order of their numbers, and which are worth being
-/// written anew.
+/// The fates of 16 MiB packs written in numeric order, and the packs worth rewriting.
 fn replaced(
     said: &[(u64, &[(u8, u32)])],
     condemned_elsewhere: &[u8],
@@ -181,7 +180,7 @@ fn replaced(
 }
 
 #[test]
-fn a_pack_goes_whose_records_were_all_written_anew() {
+fn pack_is_deleted_once_all_its_records_are_rewritten() {
     let live = |len_max| {
         Fate::Stays(Blocked::Live {
             len_max: u64::from(len_max),
@@ -194,7 +193,7 @@ fn a_pack_goes_whose_records_were_all_written_anew() {
         let anew: Vec<PackId> = anew.iter().map(|n| pack(*n)).collect();
         assert_eq!(replaced(said, elsewhere, &numbers), (fates.to_vec(), anew));
     };
-    // The full pack stays, whichever is newer and was said first.
+    // The full pack stays, regardless of age and reference order.
     let (sparse, full): (&[_], &[_]) = (&[(1, little)], &[(2, little)]);
     let rest: &[_] = &[(2, much)];
     let fates = [Fate::Replaced, live(much + little)];
@@ -204,13 +203,13 @@ fn a_pack_goes_whose_records_were_all_written_anew() {
     let rest: &[_] = &[(1, much)];
     let fates = [live(much + little), Fate::Replaced];
     check(&[(1, sparse), (1, full), (2, rest)], &[], &fates, &[]);
-    // If both are alike, the newer one does.
+    // On a tie, the newer pack stays.
     let two: &[(u64, &[_])] = &[(1, &[(1, much)]), (1, &[(2, much)])];
     check(two, &[], &[Fate::Replaced, live(much)], &[]);
     let lingering: &[(u64, &[_])] = &[(21, &[(1, much)]), (21, &[(2, much)])];
     let fates = [Fate::Replaced, Fate::Stays(Blocked::Lingering)];
     check(lingering, &[], &fates, &[]);
-    // One that another keeper condemns is none to be relied on, nor one of which a pack is gone.
+    // A reference is unreliable if a pack is missing or condemned by another keeper.
     let fates = [live(much), Fate::Replaced];
     check(two, &[2], &fates, &[]);
     let gone: &[(u64, &[_])] = &[(1, &[(1, much)]), (1, &[(2, much), (3, 1)])];
@@ -218,10 +217,10 @@ fn a_pack_goes_whose_records_were_all_written_anew() {
     check(gone, &[], &fates, &[]);
     let empty: &[(u64, &[_])] = &[(1, &[(1, much)]), (1, &[])];
     check(empty, &[], &[live(much)], &[]);
-    // If none is whole, all count.
+    // If no reference is whole, all count.
     let broken: &[(u64, &[_])] = &[(1, &[(1, much), (9, 1)]), (1, &[(2, much), (9, 1)])];
     check(broken, &[], &[live(much), live(much)], &[]);
-    // One record was not written anew: that is worth it yet.
+    // One record was not rewritten, so its pack is still worth rewriting.
     let some: &[(u64, &[_])] = &[
         (1, &[(1, little)]),
         (2, &[(1, little)]),
@@ -232,7 +231,7 @@ fn a_pack_goes_whose_records_were_all_written_anew() {
 }
 
 #[test]
-fn records_without_a_whole_reference_are_told() {
+fn records_without_a_whole_reference_are_reported() {
     let said = references(&[
         (1, &[(1, 1), (9, 1)]),
         (1, &[(1, 1)]),
@@ -251,9 +250,9 @@ fn records_without_a_whole_reference_are_told() {
     assert_eq!(plan.stops, [Stop::Lost { records: 1 }], "one is durable");
 }
 
-/// A pack that decayed holds nothing, until what needs it was written anew; then it goes.
+/// A damaged pack counts as lost until its records are rewritten. Then it is deleted.
 #[test]
-fn what_needs_a_spoilt_pack_is_lost_until_it_is_written_anew() {
+fn record_in_damaged_pack_is_lost_until_rewritten() {
     let packs = [listed(1, 16 * MIB, 0), listed(2, 16 * MIB, 0)];
     let plan = |said: &[(u64, &[(u8, u32)])]| {
         let said = references(said);
@@ -273,9 +272,9 @@ fn what_needs_a_spoilt_pack_is_lost_until_it_is_written_anew() {
     assert_eq!(anew.packs[0].1, Fate::Replaced);
 }
 
-/// To write small packs anew makes nearly all of a young bucket needless; nothing is at risk then.
+/// Rewriting small packs replaces nearly all of a young bucket without risking data.
 #[test]
-fn what_is_replaced_or_was_allowed_to_go_is_not_too_much() {
+fn share_limit_exempts_replaced_and_allowed_packs() {
     let said: Vec<(u64, Vec<(u8, u32)>)> = (1..=9)
         .flat_map(|n| [(n, vec![(n as u8, 100)]), (n, vec![(10, 100)])])
         .collect();
@@ -304,7 +303,7 @@ fn what_is_replaced_or_was_allowed_to_go_is_not_too_much() {
 }
 
 #[test]
-fn doubt_stops_it() {
+fn safety_checks_stop_collection() {
     let said = References::default();
     let packs: Vec<Listed> = (0..10).map(|n| listed(n, MIB, 3 * DAY)).collect();
     let few = input(&packs, &said);
@@ -384,7 +383,7 @@ fn any_said() -> impl Strategy<Value = Said> {
 
 proptest! {
     #[test]
-    fn no_pack_goes_that_a_record_may_need(
+    fn needed_packs_are_never_deleted(
         said in any_said(),
         lives in prop::collection::vec(any_life(), 12),
         ages in prop::collection::vec((0..24_u8, 0..5 * DAY), 0..30),
@@ -431,7 +430,8 @@ proptest! {
                 (false, false) => prop_assert_eq!(*fate == Fate::Unnamed, is_old),
             }
         }
-        // The look before they are doomed comes to the same. If all are condemned, none will do instead.
+        // The collector's own check agrees with the plan. If all packs are condemned, there are no
+        // replacements.
         prop_assert_eq!(doomed(&going, &said_all, life, &others, &there), going);
         let all: BTreeSet<PackId> = (0..24).map(pack).collect();
         let kept: BTreeSet<PackId> = living.values().flatten().flat_map(|(needs, _)| needs).copied().collect();
@@ -440,7 +440,7 @@ proptest! {
     }
 }
 
-/// What a collector dooms of what it condemns.
+/// The subset of `condemned` that a collector dooms.
 fn doomed(
     condemned: &BTreeSet<PackId>,
     references: &References,
@@ -474,9 +474,9 @@ fn doomed(
     }
 }
 
-/// A pack of one manifest is mostly frame: written anew it would be the same again.
+/// A pack with one manifest is mostly framing, so rewriting it gains nothing.
 #[test]
-fn a_tiny_pack_is_not_written_anew_for_its_frame() {
+fn framing_does_not_make_a_tiny_pack_sparse() {
     let of = |len: u64, live_len: u64| {
         let listed = Listed {
             pack: PackId::from_bytes([1; 16]),

@@ -1,8 +1,8 @@
 //! Checkpoints that wait for the logs they name.
 //!
-//! Of two checkpoints each may name what the other put in force, and what came before them nobody
-//! has any more. So they come into force together: all of the largest set whose members name nothing
-//! but what is folded and each other.
+//! Two checkpoints may depend on each other after their predecessors were deleted everywhere. They
+//! must then take effect together, as the largest set of checkpoints that depend only on folded
+//! segments and on each other.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use crate::ids::NodeId;
 use crate::log::{Log, LogError};
 
 impl Directory {
-    /// Folds what was held up by something that is here now, until nothing moves any more; of which
-    /// nodes checkpoints came into force, and from where on their segments are still needed.
+    /// Folds unblocked segments until no progress is made. Returns each node whose checkpoint took
+    /// effect, with its first needed segment.
     pub(super) fn settle<L: Log>(
         &mut self,
         log: &mut L,
@@ -36,8 +36,8 @@ impl Directory {
         Ok(enacted.into_iter().filter_map(start).collect())
     }
 
-    /// Puts in force all checkpoints that can be, and folds what was received after them; whether
-    /// there were any.
+    /// Applies all ready checkpoints and folds the segments after them. Returns whether any was
+    /// ready.
     pub(super) fn enact_pending<L: Log>(
         &mut self,
         log: &L,
@@ -63,7 +63,7 @@ impl Directory {
         log: &L,
         changes: &mut Changes,
     ) -> Result<(), LogError> {
-        // All before any is folded: until then they name each other in vain.
+        // Enact all before folding any, because they depend on each other.
         for number in numbers {
             if let Some(author) = self.authors.get_mut(number) {
                 author.enact();
@@ -102,7 +102,8 @@ impl Directory {
         }
     }
 
-    /// Whether all that `run` names is here, if the pending checkpoints of `with` come into force.
+    /// Whether the dependencies of `run` are met once the pending checkpoints of `with` take
+    /// effect.
     fn can_enact(&self, run: &Run, with: &BTreeSet<u16>) -> bool {
         run.needs().iter().all(|(node, need)| {
             let (said, counts) = need.of(*node);

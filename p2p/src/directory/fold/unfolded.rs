@@ -1,4 +1,4 @@
-//! Logs that go on beyond what could be folded of them, and what outlives a fold.
+//! Partly folded logs, and state that survives a refold.
 
 use super::{Changes, hash};
 use crate::directory::Directory;
@@ -6,7 +6,7 @@ use crate::log::{Log, LogError};
 use crate::segment::Segment;
 
 impl Directory {
-    /// Folds on where a missing segment may have come; whether anything was.
+    /// Resumes folding logs whose missing segment may have arrived. Returns whether any advanced.
     pub(super) fn fold_unfolded<L: Log>(
         &mut self,
         log: &L,
@@ -25,7 +25,7 @@ impl Directory {
         Ok(moved)
     }
 
-    /// Takes over what is known and no log carries.
+    /// Copies the uncarried proofs and revocations from `other`.
     pub(in crate::directory) fn take_uncarried<L: Log>(
         &mut self,
         other: &Directory,
@@ -43,7 +43,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Puts `segment` into its log: at the end, or where it was missed.
+    /// Appends `segment` to its log, or repairs the gap where it belongs.
     pub(super) fn put<L: Log>(&self, segment: &Segment, log: &mut L) -> Result<(), LogError> {
         let (node, seq) = (segment.head().node, segment.head().seq);
         let last = log.range(node).map_or(0, |(_, last)| last);

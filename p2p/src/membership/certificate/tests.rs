@@ -55,7 +55,7 @@ fn only_the_named_issuer_counts() {
         // The ticket's key claims to be the cluster's, and the other way about.
         Signed::new(stolen, &invite_key()),
         by_cluster(delegated(10, open_delegation())),
-        // A delegation that nobody but the holder stands behind.
+        // A delegation that the cluster key did not sign.
         Signed::new(delegated(10, own_delegation), &invite_key()),
     ] {
         assert_eq!(check(&wrong), Err(CertificateError::Signature), "{wrong:?}");

@@ -94,7 +94,7 @@ fn the_longest_messages_fit() {
 }
 
 #[test]
-fn a_newer_version_is_told_before_anything_else_is_read() {
+fn version_is_checked_first() {
     let newer = [2, 0xff, 0xff];
     let expected = Refusal::VersionTooNew { known: VERSION };
     assert_eq!(Hello::decode(&newer), Err(expected.clone()));
@@ -144,7 +144,7 @@ fn no_flipped_bit_makes_another_proof() {
         };
         match &hello.credential {
             Credential::Join(join) if join.invite == invite_key().id() => {
-                // What is left of the message is the digest, which nothing rests on.
+                // The only other field is the digest, which does not affect admission.
                 let same = hello.credential == join_hello().credential;
                 assert!(
                     same || join.proof.verify(&join.invite).is_err(),

@@ -55,7 +55,7 @@ fn the_cluster_alone_revokes() {
 }
 
 #[test]
-fn saying_it_again_changes_nothing() {
+fn insert_is_idempotent() {
     let mut set = Revocations::default();
     let revocation = revocation(Subject::Node(node(10)));
     assert_eq!(set.insert(revocation.clone(), &genesis()), Ok(true));
@@ -77,7 +77,7 @@ fn the_strictest_cut_stays() {
 }
 
 #[test]
-fn a_delegate_takes_its_certificates_along() {
+fn revoking_a_delegate_revokes_its_certificates() {
     let delegated_by = |key, usage| {
         let delegation = delegation(key, usage);
         delegated(10, Signed::new(delegation, &cluster_key()))
@@ -140,9 +140,9 @@ fn the_longest_revocation_can_be_read() {
     assert_eq!(Signed::decode(&longest.encode()), Ok(longest));
 }
 
-/// Whoever is dialled may be of a version that cannot read them.
+/// The peer may run a version that cannot read cache revocations.
 #[test]
-fn the_end_of_a_cache_is_no_matter_of_the_handshake() {
+fn handshake_omits_cache_revocations() {
     let ended = cutting(Subject::Cache(CacheId::from_bytes([7; 16])), None, 1);
     assert_eq!(Signed::decode(&ended.encode()), Ok(ended.clone()));
     assert!(all(&[ended]).is_empty());

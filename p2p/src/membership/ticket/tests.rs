@@ -55,7 +55,7 @@ fn a_ticket_survives_its_text() {
 }
 
 #[test]
-fn blanks_around_it_do_not_matter() {
+fn surrounding_whitespace_is_ignored() {
     assert_eq!(parse(&format!(" \t{}\r\n", counted().to_text())), Ok(()));
 }
 
@@ -132,7 +132,7 @@ fn fields_of_a_newer_program_are_skipped() {
 }
 
 #[test]
-fn an_open_ticket_needs_the_clusters_word_for_its_key() {
+fn open_ticket_needs_a_valid_delegation() {
     let other = InviteKey::from_seed([78; 32]);
     let TicketKind::Open(delegation) = open_kind(|_| ()) else {
         unreachable!("open_kind makes open tickets");
@@ -163,7 +163,7 @@ fn an_open_ticket_makes_its_holder_a_member() {
 }
 
 #[test]
-fn an_expired_ticket_says_so_and_gives_nothing_that_counts() {
+fn expired_ticket_fails_and_yields_an_expired_certificate() {
     for ticket in [counted(), open()] {
         let not_after = ticket.terms().not_after;
         assert_eq!(ticket.check(not_after), Ok(()));
@@ -228,7 +228,7 @@ proptest! {
         let mut bytes = payload(&open());
         let at = at.index(bytes.len());
         bytes[at] ^= bits;
-        // Some of it is another, well-formed ticket; none of it may panic.
+        // Some mutations yield another valid ticket. No mutation may panic.
         let _ = parse(&text_of(&bytes));
     }
 }

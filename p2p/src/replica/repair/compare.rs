@@ -1,4 +1,4 @@
-//! Comparing what is folded with a peer, and finding out who is wrong.
+//! Compares the folded state with a peer and determines which side is wrong.
 
 use super::super::sync::{Session, Step};
 use super::super::{Action, Replica};
@@ -33,7 +33,7 @@ impl<L: Log> Replica<L> {
         self.ask(now, peer, session, ask, actions);
     }
 
-    /// Answers with digests, if they mean anything to the asker and were not asked for too often.
+    /// Responds with digests if the states are comparable and the rate limit allows.
     pub(in crate::replica) fn answer_shards(
         &mut self,
         now: Millis,
@@ -51,12 +51,12 @@ impl<L: Log> Replica<L> {
         shards.map(|shard| self.digest(shard)).collect()
     }
 
-    /// As it goes over the wire.
+    /// The digest, truncated for the wire.
     fn digest(&self, shard: u8) -> u64 {
         self.directory.shard_digest(shard) as u64
     }
 
-    /// Compares a peer's digests, and asks on or looks into a difference.
+    /// Compares a peer's digests, then requests the next shards or investigates a mismatch.
     pub(in crate::replica) fn learn_shards(
         &mut self,
         now: Millis,
@@ -83,7 +83,7 @@ impl<L: Log> Replica<L> {
         if let Some((shard, _)) = differing {
             self.disagree(now, from, shard, actions);
         }
-        // Also after a difference: it is being looked into, once.
+        // Advance after a mismatch too, so that it is investigated only once.
         self.repair.shard = first.wrapping_add(SHARDS_PER_ASK);
         match self.repair.shard {
             0 => self.repair.compare_at = Some(now.plus(COMPARE_EVERY)),
@@ -109,7 +109,7 @@ impl<L: Log> Replica<L> {
         self.begin_verification(now);
     }
 
-    /// Folds anew once the log is known to be whole.
+    /// Refolds once the log is known to be intact.
     pub(super) fn look_into_suspicion(&mut self, now: Millis, actions: &mut Vec<Action>) {
         let repair = &self.repair;
         if repair.verification.is_some() || repair.more_damaged || !repair.damaged.is_empty() {
@@ -121,7 +121,7 @@ impl<L: Log> Replica<L> {
         let before = self.digest(shard);
         match self.directory.refold(&mut self.log) {
             Ok(true) => {}
-            // Something decayed since it was verified: the next difference begins anew.
+            // The log was damaged after verification. The next mismatch starts over.
             Ok(false) => return,
             Err(error) => {
                 actions.push(Action::LogFailed(error));

@@ -55,7 +55,7 @@ fn replica(number: u8, log: MemoryLog) -> Replica<MemoryLog> {
     Replica::new(setup).unwrap()
 }
 
-/// Replicas that hear each other at once, in virtual time.
+/// Replicas with instant delivery, in virtual time.
 struct World {
     now: Millis,
     nodes: Vec<Replica<MemoryLog>>,
@@ -189,7 +189,7 @@ impl World {
         assert_eq!(self.misbehaved, []);
     }
 
-    /// What is in the logs, of every author.
+    /// The stored segments of each replica.
     fn logs(&self) -> Vec<Vec<Option<Bytes>>> {
         let all = |replica: &Replica<MemoryLog>| {
             let nodes = replica.log.nodes().into_iter();
@@ -204,7 +204,7 @@ impl World {
     }
 }
 
-/// Whatever number of shards memory damages, one fold puts all of them right.
+/// One refold repairs any number of corrupted shards.
 #[test]
 fn a_table_that_is_damaged_in_many_shards_converges_again() {
     for damaged in [1, 7, SHARDS as u32] {
@@ -215,7 +215,7 @@ fn a_table_that_is_damaged_in_many_shards_converges_again() {
         world.run(3 * HOUR);
         world.assert_equal();
         assert_eq!(world.nodes[1].repairs().healed, 1, "{damaged} shards");
-        // The others may have found the difference first, and were not shaken by it.
+        // The other nodes may have seen the mismatch first, but kept their state.
         for index in [0, 2] {
             let repairs = world.nodes[index].repairs();
             assert_eq!(repairs.healed, 0, "{repairs:?}");
@@ -225,7 +225,7 @@ fn a_table_that_is_damaged_in_many_shards_converges_again() {
 }
 
 #[test]
-fn equal_nodes_compare_for_few_bytes_and_fold_nothing_anew() {
+fn equal_nodes_compare_cheaply_and_never_refold() {
     let mut world = World::filled(2);
     world.asked_digests = 0;
     world.run(10 * HOUR);
@@ -244,7 +244,7 @@ fn equal_nodes_compare_for_few_bytes_and_fold_nothing_anew() {
     assert!(bytes <= 4096, "{bytes} bytes an hour");
 }
 
-/// Segments that decay while a node runs are found within a day, and fetched from whoever has them.
+/// Segments damaged at runtime are detected within a day and fetched from a peer.
 #[test]
 fn a_log_that_decays_under_a_running_node_is_mended() {
     let mut world = World::filled(3);
@@ -255,7 +255,7 @@ fn a_log_that_decays_under_a_running_node_is_mended() {
         bytes[at] ^= 1;
         Bytes::from(bytes)
     };
-    // The own log among them; neighbours, the last segment, all of one log.
+    // Covers the node's own log, adjacent segments, a last segment and a whole log.
     let places = [(2, vec![1, 2, 3, 7, 8]), (1, (1..=8).collect())];
     for (author, seqs) in places {
         for seq in seqs {
@@ -272,9 +272,9 @@ fn a_log_that_decays_under_a_running_node_is_mended() {
     assert!(world.nodes.iter().all(|node| node.repairs().refolded == 0));
 }
 
-/// Bytes that no key signed are never put into a log, even where any bytes would be better.
+/// Unsigned bytes never enter a log, even to replace garbage.
 #[test]
-fn a_segment_is_mended_with_nothing_but_itself() {
+fn repair_accepts_only_the_original_segment() {
     let mut world = World::filled(2);
     let place = (node(1), 4);
     let other = world.nodes[0].log.read(node(1), 5).unwrap().unwrap();
@@ -290,7 +290,7 @@ fn a_segment_is_mended_with_nothing_but_itself() {
     assert!(matches!(actions[..], [Action::Misbehaved { .. }]));
 }
 
-/// What a stopped node's disk loses comes back, its own words among it, before it says anything new.
+/// A node recovers lost segments, including its own, before it publishes again.
 #[test]
 fn a_log_that_decayed_while_a_node_was_stopped_is_whole_again() {
     for (author, lost) in [
@@ -315,9 +315,9 @@ fn a_log_that_decayed_while_a_node_was_stopped_is_whole_again() {
     }
 }
 
-/// Alone, a node whose own log is damaged keeps silent: what it would write has been written.
+/// Without peers, a node with a damaged log must not write: it would reuse a segment number.
 #[test]
-fn a_node_with_a_damaged_log_of_its_own_says_nothing_until_it_was_mended() {
+fn node_does_not_publish_until_its_log_is_repaired() {
     let mut world = World::filled(2);
     let log = std::mem::replace(&mut world.nodes[1], replica(2, MemoryLog::default())).into_log();
     for lost in [1, 5, 8] {
@@ -353,7 +353,7 @@ fn a_peer_that_lies_about_its_state_costs_one_fold_and_is_scored() {
     assert!(world.misbehaved.iter().all(|who| *who == node(3)));
 }
 
-/// To have been wrong once is no reason to be wrong for ever, nor for others to be right.
+/// A peer's earlier error must not hide later local corruption.
 #[test]
 fn a_peer_that_agrees_again_is_believed_again() {
     let mut world = World::filled(2);
@@ -368,7 +368,7 @@ fn a_peer_that_agrees_again_is_believed_again() {
     assert_eq!(world.nodes[0].repairs().healed, 1);
 }
 
-/// More may be damaged than one request can ask for, and be the neighbour of what is damaged too.
+/// More segments are damaged than fit in one request, and their successors are damaged too.
 #[test]
 fn a_long_log_that_decayed_from_end_to_end_is_mended() {
     let mut world = World::new(2);
@@ -388,7 +388,7 @@ fn a_long_log_that_decayed_from_end_to_end_is_mended() {
     assert_eq!(world.nodes[1].repairs().damaged, 0);
 }
 
-/// Whoever waits for an answer that does not come waits, and does not spin.
+/// Waiting for a response must not busy-loop.
 #[test]
 fn mending_waits_for_a_peer_that_is_silent() {
     let mut world = World::filled(2);
@@ -408,10 +408,9 @@ fn mending_waits_for_a_peer_that_is_silent() {
     }
 }
 
-/// What was folded stays as it is while the log it came from is not whole; and no number of the own
-/// log is used twice, whatever became of it.
+/// The folded state is kept while the log is damaged, and no segment number is ever reused.
 #[test]
-fn a_log_that_decays_before_it_is_folded_anew_takes_nothing_back() {
+fn refolding_a_damaged_log_loses_no_state() {
     let mut world = World::filled(2);
     let rotten = Bytes::from_static(b"rotten");
     let replica = &mut world.nodes[1];
@@ -436,7 +435,7 @@ fn a_log_that_decays_before_it_is_folded_anew_takes_nothing_back() {
 }
 
 #[test]
-fn a_peer_that_asks_for_digests_without_end_gets_a_few() {
+fn digest_requests_are_rate_limited() {
     let mut world = World::filled(2);
     let directory = world.nodes[0].directory();
     let summary = Summary::of(&directory.tips()).all;
