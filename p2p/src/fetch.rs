@@ -1,4 +1,4 @@
-//! Which chunk of a NAR to ask of whom, and when to stop waiting.
+//! Chooses the source for each chunk of a NAR, and when to stop waiting for it.
 //!
 //! A [`Fetch`] schedules the download of one NAR from any number of sources. It is a value: events
 //! go in, actions come out, time is an argument, randomness is a seed. The caller moves the bytes
@@ -66,7 +66,7 @@ pub const NO_SOURCE_AFTER: Duration = Duration::from_secs(5);
 /// Without a single chunk for so long while sources claim to have them, the download fails.
 pub const NO_PROGRESS_AFTER: Duration = Duration::from_secs(30);
 
-/// What to fetch, and for whom.
+/// The parameters of a download.
 #[derive(Clone, Debug)]
 pub struct FetchOptions {
     /// This node.
@@ -182,7 +182,7 @@ impl Fetch {
         self.chunks.held()
     }
 
-    /// What it cost so far.
+    /// The cost of the download so far.
     pub fn stats(&self) -> FetchStats {
         self.stats
     }
@@ -210,7 +210,7 @@ impl Fetch {
             }
             Event::Present { chunk } => self.obtained(now, chunk, peers, actions),
             Event::Bad { node } => {
-                // What it sent before it knew is the same lie.
+                // Chunks that were in flight at the ban do not count as a second offence.
                 if peers.banned_until(now, &node).is_none() {
                     let (time, why) = (peers.ban(now, node), BanReason::WrongBytes);
                     actions.push(Action::Ban { node, time, why });
@@ -315,7 +315,7 @@ impl Fetch {
         schedule::has_room(&standing)
     }
 
-    /// A chunk is held now: whoever else was asked for it need not send it.
+    /// A chunk is held now: other requests for it are cancelled.
     fn obtained(
         &mut self,
         now: Duration,
@@ -464,7 +464,7 @@ impl Fetch {
 const WATCH_EVERY: Duration = Duration::from_millis(20);
 /// How often, when none is.
 const IDLE_WATCH_EVERY: Duration = Duration::from_millis(100);
-/// What may be asked for twice of any NAR: a small one is worth a second request.
+/// The least hedging budget of a NAR: a small one is worth a second request.
 const HEDGE_LEFT_MIN: u64 = 512 << 10;
 /// Bounds of what a busy peer may tell us to wait.
 const RETRY_MIN: Duration = Duration::from_millis(10);

@@ -95,10 +95,14 @@ fn found(scenario: &Scenario, options: &Options) -> World {
             true => MemoryLog::default(),
             false => log.clone(),
         };
+        let bucket_up = scenario
+            .cluster
+            .bucket_up
+            .filter(|_| *manner == Manner::Bucket);
         let setup = HostSetup {
             manner: *manner,
             log,
-            up,
+            up: bucket_up.map_or(up, |rate| rate.0),
             down,
         };
         Host::new(&charter, at, setup)

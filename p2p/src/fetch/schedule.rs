@@ -33,7 +33,7 @@ impl Fetch {
         peers: &mut PeerTable,
         actions: &mut Vec<Action>,
     ) {
-        self.judge_crowd(now);
+        self.update_crowd(now, peers);
         loop {
             let open = self.open_sources(now, peers);
             if open.is_empty() {

@@ -196,7 +196,10 @@ impl Sources {
     /// them.
     pub(super) fn census(&self) -> (usize, usize) {
         let usable = || self.map.values().filter(|source| !source.demoted);
-        let complete = usable().filter(|source| source.complete);
+        // A demoted source that is the only complete one is still asked, so the crowd still shares it.
+        let has_usable = usable().any(|source| source.complete);
+        let is_asked = |source: &&Source| source.complete && !(source.demoted && has_usable);
+        let complete = self.map.values().filter(is_asked);
         let nearest = complete.clone().map(|source| source.tier).min();
         let near = |source: &&Source| !source.complete && Some(source.tier) <= nearest;
         (complete.count(), usable().filter(near).count())

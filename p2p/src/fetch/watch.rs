@@ -1,4 +1,4 @@
-//! What to do about requests that do not come back.
+//! Handles late and unanswered requests.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ impl Fetch {
         stalled
     }
 
-    /// Sources that are silent while there are better ones. What they owe is fetched elsewhere, without
+    /// Sources that are silent while there are better ones. Their chunks are fetched elsewhere, without
     /// waiting until they count as stalled: several that fall silent at once owe more than may be
     /// asked for twice.
     fn suspects(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
@@ -82,7 +82,10 @@ impl Fetch {
         let silent = |(node, source): &(&NodeId, &Source)| {
             let usual = self.requests.usual(source.tier) * LATE_THOUGH_BUSY;
             let chunk = chunk_time(peers.standing(now, node).goodput);
-            source.owed > 0 && now >= source.heard + SUSPECTED_AFTER.max(usual).max(chunk)
+            // The origin is asked only for segments that no peer can send instead.
+            source.tier != Tier::Origin
+                && source.owed > 0
+                && now >= source.heard + SUSPECTED_AFTER.max(usual).max(chunk)
         };
         let silent = self.sources.iter().filter(silent);
         silent.map(|(node, _)| *node).collect()

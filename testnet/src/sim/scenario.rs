@@ -119,6 +119,8 @@ pub(crate) struct Cluster {
     #[serde(default = "gigabit")]
     pub(crate) up: Rate,
     pub(crate) down: Option<Rate>,
+    /// The rate at which the bucket sends, if it differs from `up`.
+    pub(crate) bucket_up: Option<Rate>,
     /// Concurrent downloads per host; defaults to Nix's substitution jobs.
     #[serde(default = "sixteen")]
     pub(crate) jobs: usize,

@@ -76,6 +76,15 @@ fn g5_fifty_milliseconds_away_one_source_fills_the_line() {
 }
 
 #[test]
+fn s10_a_bucket_behind_a_slow_line_is_read_about_once() {
+    for rate in ["100Mbit/s", "20Mbit/s"] {
+        let line = format!("[cluster]\nbucket_up = \"{rate}\"");
+        let outcomes = all_good(&altered("cold-bucket", "[cluster]", &line), 3);
+        assert!(most(&outcomes, "first_holder_sent") <= 1.3, "{rate}");
+    }
+}
+
+#[test]
 fn a_lone_slow_source_is_kept() {
     let outcomes = all_good(&one_to_one("2Mbit/s", "200us", "4MB"), 3);
     assert!(most(&outcomes, "completion_max") <= 1.5);
