@@ -407,6 +407,12 @@ impl<L: Log> Replica<L> {
             (Step::Tips { buckets }, Ok(Answer::Tips { tips, left })) => {
                 // Only buckets that were requested and not deferred are complete.
                 self.note_tips(from, &tips, buckets & !left);
+                // A peer that defers every bucket would hold the session for ever.
+                let left = if buckets & !left == 0 {
+                    0
+                } else {
+                    buckets & left
+                };
                 self.learn_tips(now, from, session, (tips, left), actions);
             }
             (Step::Pull { first_next }, Ok(Answer::Segments(segments))) => {
