@@ -95,19 +95,29 @@ impl Client {
     ///
     /// **Errors**: any [`ClientError`] but `Setup`, of the last attempt.
     pub async fn call(&self, call: &Call) -> Result<Bytes, ClientError> {
-        let mut failed = 0;
+        Ok(self.call_noting_loss(call).await?.0)
+    }
+
+    /// Like [`call`](Client::call); also returns whether an earlier attempt may have been executed.
+    async fn call_noting_loss(&self, call: &Call) -> Result<(Bytes, bool), ClientError> {
+        let (mut failed, mut answer_lost) = (0, false);
         loop {
             // Only retries are preceded by the probe.
             let question = call.asks_first.as_deref().filter(|_| failed > 0);
             let error = match self.attempt_after(question, call).await {
-                Ok(body) => return Ok(body),
+                Ok(body) => return Ok((body, answer_lost)),
                 // An earlier delete succeeded, but its response was lost.
-                Err(error) if failed > 0 && call.deletes() && error.is_unknown() => {
-                    return Ok(Bytes::new());
+                Err(error) if answer_lost && call.deletes() && error.is_unknown() => {
+                    return Ok((Bytes::new(), true));
                 }
                 Err(error) => error,
             };
             failed += 1;
+            answer_lost |= match &error {
+                ClientError::Broken { .. } | ClientError::Silent { .. } => true,
+                ClientError::Refused { status, .. } => matches!(status.as_u16(), 500 | 502 | 504),
+                _ => false,
+            };
             if failed >= self.attempts(call, &error) {
                 return Err(error);
             }

@@ -140,8 +140,15 @@ impl Client {
         name: &CacheName,
         request: &RemoveRequest,
     ) -> Result<RemoveReply, ClientError> {
-        self.json(Call::new(Method::POST, of_cache(name, "/remove")).payload(json(request)?))
-            .await
+        let call = Call::new(Method::POST, of_cache(name, "/remove")).payload(json(request)?);
+        let (body, answer_lost) = self.call_noting_loss(&call).await?;
+        let mut reply: RemoveReply =
+            serde_json::from_slice(&body).map_err(|error| unintelligible(&call, error))?;
+        if answer_lost && !request.dry_run {
+            // The attempt whose answer was lost may have removed them.
+            reply.absent.clear();
+        }
+        Ok(reply)
     }
 
     /// `POST caches/{name}/pushed-by`

@@ -276,3 +276,21 @@ fn p11_a_pushed_path_can_be_read_at_once() {
         nix.run("nix-store", &["--realise", &path]).succeeds();
     }
 }
+
+#[test]
+fn a_removal_whose_answer_is_lost_succeeds() {
+    if !is_root("lost removal") {
+        return;
+    }
+    let node = TestNode::start();
+    let path = NixClient::host().add_file("lost-removal", b"removed once");
+    node.push(&[&path]).succeeds();
+    let proxy = FaultProxy::new(node.address(), |head| match head.number {
+        0 => Fault::LoseAnswer,
+        _ => Fault::None,
+    });
+    let cli = node.cli_through(&proxy);
+    cli.run(&["rm", "main", &path]).succeeds();
+    assert!(proxy.log()[0].head.target.ends_with("/remove"));
+    cli.run(&["rm", "main", &path]).fails();
+}
