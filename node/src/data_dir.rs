@@ -324,7 +324,13 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
 /// Reads a small text file.
 pub(crate) fn read_file(path: &Path) -> Result<String, FileError> {
     let file = File::open(path).map_err(|source| FileError::new("open", path, source))?;
-    read_small(path, file)
+    read_text(path, file, SMALL_FILE_MAX)
+}
+
+/// Reads a list that the node wrote itself, and that grows with its tokens, peers or packs.
+pub(crate) fn read_list(path: &Path) -> Result<String, FileError> {
+    let file = File::open(path).map_err(|source| FileError::new("open", path, source))?;
+    read_text(path, file, LIST_FILE_MAX)
 }
 
 /// Reads a small text file that only its owner may access.
@@ -345,7 +351,7 @@ pub fn read_secret(path: &Path) -> Result<String, FileError> {
             mode,
         });
     }
-    read_small(path, file)
+    read_text(path, file, SMALL_FILE_MAX)
 }
 
 fn is_mounted_read_only(file: &File) -> bool {
@@ -353,8 +359,8 @@ fn is_mounted_read_only(file: &File) -> bool {
     mounted.is_ok_and(|mounted| mounted.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-fn read_small(path: &Path, file: File) -> Result<String, FileError> {
-    text::read(file, SMALL_FILE_MAX).map_err(|source| match source.kind() {
+fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError> {
+    text::read(file, len_max).map_err(|source| match source.kind() {
         io::ErrorKind::FileTooLarge => FileError::Long(path.to_owned()),
         _ => FileError::new("read", path, source),
     })
@@ -375,6 +381,8 @@ const LOOKS_MAX: u32 = 10;
 const LOOK_TIME_MAX: Duration = Duration::from_millis(10);
 /// Settings hold lists of keys; a thousand of them fit.
 const SMALL_FILE_MAX: u64 = 128 << 10;
+/// Room for twenty million dead packs.
+const LIST_FILE_MAX: u64 = 1 << 30;
 
 #[cfg(test)]
 mod tests {

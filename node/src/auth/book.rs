@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use crate::api::token::{TokenRevoke, TokenView};
 use crate::auth::token::{Token, TokenId};
-use crate::data_dir::{FileError, Secrecy, read_file, replace_file};
+use crate::data_dir::{FileError, Secrecy, read_list, replace_file};
 
 /// Writes block on the disk; reads do not.
 pub(crate) struct TokenBook {
@@ -42,7 +42,7 @@ impl TokenBook {
     ///
     /// **Errors**: I/O errors.
     pub(crate) fn open(file: PathBuf) -> Result<TokenBook, BookError> {
-        let read = match read_file(&file) {
+        let read = match read_list(&file) {
             Ok(text) => serde_json::from_str(&text).map_err(|error| error.to_string()),
             Err(error) if error.is_not_found() => Ok(Pages::default()),
             Err(error) if error.is_damage() => Err(error.to_string()),
@@ -291,5 +291,20 @@ mod tests {
             );
             assert_eq!(std::fs::read(&file).unwrap(), damaged);
         }
+    }
+
+    #[test]
+    fn c12_a_long_book_is_read_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || TokenBook::open(dir.path().join("tokens.json")).unwrap();
+        let revoked = (0..10_000).map(|number| (TokenId::of(&number.to_string()), 10));
+        let written = open().change(|pages| {
+            pages.revoked.extend(revoked);
+            Ok(())
+        });
+        written.unwrap();
+        let book = open();
+        assert!(book.has_revoked(&token("9999", "ci", 5)));
+        assert!(!book.has_revoked(&token("other", "ci", 5)));
     }
 }

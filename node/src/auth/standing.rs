@@ -65,6 +65,16 @@ impl App {
         self.tokens.has_revoked(token) || mesh.is_some_and(elsewhere)
     }
 
+    /// The revocation that voids the token for every cache, if there is one.
+    pub(crate) fn why_revoked(&self, token: &Token) -> Option<&'static str> {
+        if self.tokens.has_revoked(token) {
+            return Some("it was revoked here");
+        }
+        let mesh = self.mesh.get()?;
+        let by_issuer = revokers(token, &mesh).any(|node| token.issuer == Issuer::Node(node));
+        by_issuer.then_some("it was revoked by the node that issued it")
+    }
+
     /// The issue time in seconds for a new token: `now`, or just after the last known revocation of
     /// `subject`, so that revocation does not cover it.
     pub(crate) fn issue_time(&self, subject: &str, now: u64) -> u64 {

@@ -121,8 +121,7 @@ async fn inspect(
     match app.vouched(app.doorkeeper.know(text.as_bytes())) {
         Caller::Admin => report.subject = Some("admin of this node".to_owned()),
         Caller::Holder(token) => {
-            report.refused_because =
-                { app.tokens.has_revoked(&token) }.then(|| "it was revoked here".to_owned());
+            report.refused_because = app.why_revoked(&token).map(str::to_owned);
             report.subject = token.subject;
             report.expires_at = token.expires_at;
             report.caches = token.caches;

@@ -39,7 +39,8 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 use crate::data_dir::{
-    DataDir, FileError, Secrecy, make_dir, read_file, read_secret, remove_file, replace_file,
+    DataDir, FileError, Secrecy, make_dir, read_file, read_list, read_secret, remove_file,
+    replace_file,
 };
 
 /// The cluster's directory.
@@ -268,7 +269,7 @@ impl ClusterFiles {
 
     /// Saved peer addresses. They are only hints, so invalid lines are skipped.
     pub(crate) fn peers(&self) -> Vec<Multiaddr> {
-        let text = read_file(&self.peers_file()).unwrap_or_default();
+        let text = read_list(&self.peers_file()).unwrap_or_default();
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
@@ -280,7 +281,7 @@ impl ClusterFiles {
 
     /// The saved peer names, unparsed. Empty if unreadable.
     pub(crate) fn names(&self) -> String {
-        read_file(&self.names_file()).unwrap_or_default()
+        read_list(&self.names_file()).unwrap_or_default()
     }
 
     /// Replaces the saved peer names.

@@ -418,9 +418,10 @@ impl Clock {
     }
 
     fn instant(&self, at: Millis) -> Instant {
-        let after = at.0.saturating_sub(self.start_millis);
+        let at = at.0.min(self.now().0 + WAKE_MAX);
+        let after = at.saturating_sub(self.start_millis);
         // One millisecond late rather than early: an early tick finds nothing due.
-        self.start + Duration::from_millis(after.saturating_add(1).min(WAKE_MAX))
+        self.start + Duration::from_millis(after + 1)
     }
 }
 
@@ -432,7 +433,7 @@ const UNTOLD_MAX: usize = 1024;
 const ANSWERS_MAX: usize = 64;
 /// Tick interval when the replica has requested no wake-up.
 const IDLE: Duration = Duration::from_secs(60);
-/// Wake-up times are capped at one year after startup, in milliseconds.
+/// Wake-up times are capped at one year from now, in milliseconds.
 const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;
 
 #[cfg(test)]
@@ -462,5 +463,12 @@ mod tests {
         };
         assert_eq!(first[..], [change(1), change(2)]);
         assert_eq!(last[..], [Change::Everything]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timers_still_wait_after_two_years() {
+        let clock = Clock::new();
+        tokio::time::advance(Duration::from_millis(2 * WAKE_MAX)).await;
+        assert!(clock.instant(Millis(clock.now().0 + 1000)) > Instant::now());
     }
 }

@@ -38,7 +38,7 @@ use super::{SharedBucket, keys, read_entry};
 use crate::app::App;
 use crate::auth::random;
 use crate::clock::unix_now;
-use crate::data_dir::{Secrecy, read_file, replace_file};
+use crate::data_dir::{Secrecy, read_list, replace_file};
 use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 
@@ -695,7 +695,7 @@ struct Dead {
 
 /// Reads the list of dead packs. If the file is lost, their grace periods restart.
 fn read_dead(file: &Path) -> BTreeMap<PackId, Dead> {
-    let text = read_file(file).unwrap_or_default();
+    let text = read_list(file).unwrap_or_default();
     let lines = text.lines().filter_map(|line| {
         let mut words = line.split(' ');
         let pack = words.next()?.parse().ok()?;
@@ -738,3 +738,26 @@ const DELETES_MAX: usize = 16;
 /// Maximum checks that doomed packs are gone.
 const LOOKS_MAX: u32 = 10;
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A list that cannot be read starts the grace period of every pack again.
+    #[test]
+    fn a_long_list_of_dead_packs_is_read_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("dead");
+        let dead = |number: u128| {
+            (
+                PackId::from_bytes(number.to_be_bytes()),
+                Dead {
+                    since: 1_800_000_000,
+                    is_allowed: false,
+                },
+            )
+        };
+        note_dead(&file, &(0..10_000).map(dead).collect()).unwrap();
+        assert_eq!(read_dead(&file).len(), 10_000);
+    }
+}

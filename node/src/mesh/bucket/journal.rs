@@ -17,7 +17,7 @@ use super::SharedBucket;
 use super::write_behind::{DOTS_MAX, RETRY_MAX, RETRY_MIN, WriteError};
 use crate::app::App;
 use crate::auth::random;
-use crate::data_dir::{Secrecy, read_file, replace_file};
+use crate::data_dir::{Secrecy, read_list, replace_file};
 use crate::http::error::chain;
 use crate::http::ingest::joined;
 use crate::mesh::Mesh;
@@ -101,7 +101,7 @@ impl Journal {
 
     /// Loads the saved log positions, which are valid only if saved for entry `last`.
     fn read_carried(&mut self, last: &str) {
-        let text = read_file(&self.path).unwrap_or_default();
+        let text = read_list(&self.path).unwrap_or_default();
         let mut lines = text.lines();
         if lines.next() != Some(last) {
             return;

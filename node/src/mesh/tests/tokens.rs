@@ -103,6 +103,13 @@ async fn c12_a_token_counts_on_all_nodes_for_what_its_issuer_may_until_it_is_rev
         !rights(&owner.app, &of_writer, "main").is_any()
     })
     .await;
+    let report = owner
+        .post("/tokens/inspect", json!({ "token": of_writer }))
+        .await;
+    assert_eq!(
+        report["refused_because"],
+        "it was revoked by the node that issued it"
+    );
 }
 
 /// What a node issued counts elsewhere as long as it is a member.
