@@ -1,8 +1,10 @@
 //! The cluster's admin API: init, invite, join, leave, list peers, revoke.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role as MemberRole;
@@ -37,7 +39,7 @@ use crate::mesh::files::ClusterFiles;
 use crate::mesh::join::{Admitted, JoinError, ask_in};
 use crate::mesh::members::{IssueError, founder, now};
 use crate::mesh::names::host_name;
-use crate::mesh::{Mesh, MeshError};
+use crate::mesh::{Mesh, MeshError, Reach};
 
 mod peers;
 
@@ -131,7 +133,7 @@ pub(crate) async fn start(
     identity: &Identity,
     files: ClusterFiles,
     charter: crate::mesh::files::Charter,
-    newcomer: Option<Vec<attic_p2p::Multiaddr>>,
+    newcomer: Option<Vec<Multiaddr>>,
 ) -> Result<Arc<Mesh>, Failure> {
     let started = Mesh::start(app, identity, files.clone(), charter, newcomer).await;
     match started {
@@ -186,7 +188,7 @@ async fn invite(
             request.expires_seconds.min(TICKET_AGE_MAX),
         )),
     };
-    wait_for_addresses(&mesh).await;
+    wait_for_addresses(&mesh, app.config.mesh.listen).await;
     let own = mesh.addresses(&app.config.mesh).into_iter();
     let addresses = match request.uses {
         Some(_) => own.map(|address| (mesh.me, address)).collect(),
@@ -208,12 +210,19 @@ async fn invite(
     Ok((StatusCode::CREATED, Json(InviteReply { ticket })))
 }
 
-/// A newly started network has no listen addresses yet.
-async fn wait_for_addresses(mesh: &Mesh) {
+/// A newly started network reports its addresses one by one, loopback first. A ticket that is made
+/// too early names no address that another machine can reach.
+async fn wait_for_addresses(mesh: &Mesh, listen: Option<SocketAddr>) {
+    let listens_everywhere = listen.is_some_and(|address| address.ip().is_unspecified());
+    let is_enough =
+        |address: &Multiaddr| !listens_everywhere || Reach::of(address) == Reach::Routed;
+    let mut before = Vec::new();
     for _ in 0..ADDRESS_TRIES {
-        if !mesh.network.listen_addresses().is_empty() {
+        let addresses = mesh.network.listen_addresses();
+        if addresses == before && addresses.iter().any(is_enough) {
             return;
         }
+        before = addresses;
         sleep(ADDRESS_PAUSE).await;
     }
 }
