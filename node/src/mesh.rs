@@ -29,7 +29,7 @@ use attic_p2p::record::{PathRecord, Record};
 use attic_p2p::replica::{Replica, Setup as ReplicaSetup};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::{Object, Priority};
-use attic_store::NarHash;
+use attic_store::{NarHash, PathInfo};
 use bytes::Bytes;
 use thiserror::Error;
 use tokio::sync::broadcast::error::RecvError;
@@ -39,6 +39,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::app::App;
 use crate::auth::random;
+use crate::caches::Cache;
 use crate::clock::unix_now;
 use crate::config::MeshConfig;
 use crate::http::error::chain;
@@ -72,6 +73,7 @@ use crate::mesh::signing::Signings;
 use crate::mesh::substitute::{Finder, Parts as FinderParts};
 use crate::mesh::view::DirectoryView;
 use crate::metrics::MESH_NUMBERS;
+use crate::publish::PublishError;
 
 pub(crate) mod announce;
 pub(crate) mod audience;
@@ -577,14 +579,14 @@ fn reachable(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
 
 /// The scope of an address, widest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Reach {
+pub(crate) enum Reach {
     Routed,
     Link,
     Host,
 }
 
 impl Reach {
-    fn of(address: &Multiaddr) -> Reach {
+    pub(crate) fn of(address: &Multiaddr) -> Reach {
         let text = address.to_string();
         match text.as_str() {
             local if local.starts_with("/ip4/127.") || local.starts_with("/ip6/::1/") => {
@@ -1019,46 +1021,62 @@ async fn land(app: Arc<App>, mesh: Arc<Mesh>) {
             }
             Err(RecvError::Closed) => return,
         };
-        let (app, mesh) = (Arc::clone(&app), Arc::clone(&mesh));
-        let kept = spawn_blocking(move || {
-            for object in objects {
-                mesh.keep_landed(&app, &object);
-            }
-        });
-        joined(kept.await);
-    }
-}
-
-impl Mesh {
-    fn keep_landed(&self, app: &App, object: &Object) {
-        let nar = &object.nar;
-        // Having the NAR is not enough: it may have been fetched for another cache.
-        let has_come = self.provenance.has_come(object);
-        if !has_come || !matches!(app.store.nar(nar), Ok(Some(_))) {
-            return;
-        }
-        let records = {
-            let mut landing = self.landing.lock().expect("no panic under this lock");
-            landing.remove(object).unwrap_or_default()
-        };
-        for record in records {
-            let Some(cache) = app.caches.find_shared(&record.cache) else {
-                continue;
-            };
-            // The path may have been removed during the fetch.
-            if !self.view.is_said(record.cache, record.info.path.hash())
-                && !self.finder.has_heard(&record)
+        for object in objects {
+            let (looking, taking) = (Arc::clone(&app), Arc::clone(&mesh));
+            for record in
+                joined(spawn_blocking(move || taking.take_landed(&looking, &object)).await)
             {
-                continue;
-            }
-            match app.publisher.keep(&cache, record.info.clone()) {
-                Ok(true) => self.announcer.hold(&cache, record.cache, nar),
-                Ok(false) => {}
-                Err(error) => {
+                let Some(cache) = app.caches.find_shared(&record.cache) else {
+                    continue;
+                };
+                // After a key change, the stored path must not lose the signature it was served with.
+                let info = mesh.vouched(&cache, &record).await;
+                let (app, mesh) = (Arc::clone(&app), Arc::clone(&mesh));
+                let kept = spawn_blocking(move || mesh.keep_landed(&app, &cache, &record, info));
+                if let Err(error) = joined(kept.await) {
                     tracing::warn!(cause = chain(&error), "cannot store a fetched path");
                 }
             }
         }
+    }
+}
+
+impl Mesh {
+    /// Takes the paths that waited for this NAR, if it has arrived. Blocks on the disk.
+    fn take_landed(&self, app: &App, object: &Object) -> Vec<Arc<PathRecord>> {
+        // Having the NAR is not enough: it may have been fetched for another cache.
+        let has_come = self.provenance.has_come(object);
+        if !has_come || !matches!(app.store.nar(&object.nar), Ok(Some(_))) {
+            return Vec::new();
+        }
+        let mut landing = self.landing.lock().expect("no panic under this lock");
+        landing.remove(object).unwrap_or_default()
+    }
+
+    /// Publishes a fetched path locally, unless it was removed meanwhile. Blocks on the disk.
+    fn keep_landed(
+        &self,
+        app: &App,
+        cache: &Cache,
+        record: &PathRecord,
+        info: PathInfo,
+    ) -> Result<(), PublishError> {
+        let hash = record.info.path.hash();
+        if !self.view.is_said(record.cache, hash) && !self.finder.has_heard(record) {
+            return Ok(());
+        }
+        if app.publisher.keep(cache, info)? {
+            self.announcer
+                .hold(cache, record.cache, &record.info.nar_hash);
+        }
+        // New signatures that arrived during the download found no row to update.
+        let newest = self.view.path(record.cache, hash);
+        if let Some(newest) =
+            newest.filter(|newest| newest.info.signatures != record.info.signatures)
+        {
+            app.publisher.follow(cache, &newest.info)?;
+        }
+        Ok(())
     }
 }
 
