@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::config::{Config, Sources};
-use attic_node_core::data_dir::{DataDir, read_secret};
+use attic_node_core::sys::data_dir::{DataDir, read_secret};
 
 use crate::args::GlobalArgs;
 use crate::client::{Client, Endpoint, Owner, Token, reachable};

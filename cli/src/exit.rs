@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use attic_node_core::S3Error;
 use attic_node_core::config::ConfigError;
-use attic_node_core::data_dir::FileError;
 use attic_node_core::node::{StartError, StopError};
+use attic_node_core::sys::data_dir::FileError;
 use attic_store::cache_name::CacheName;
 use thiserror::Error;
 

@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use attic_node_core::objects::ObjectsError;
-use attic_node_core::web::WebError;
+use attic_node_core::sys::web::WebError;
 use attic_store::narinfo::NarInfoError;
 use thiserror::Error;
 

@@ -9,8 +9,8 @@ use std::io;
 use std::path::Path;
 
 use attic_node_core::api::ticket_cluster;
-use attic_node_core::data_dir::{FileError, read_secret};
-use attic_node_core::text;
+use attic_node_core::sys::data_dir::{FileError, read_secret};
+use attic_node_core::sys::text;
 use attic_store::signature::{KeyError, PublicKey, SecretKey};
 use data_encoding::BASE64URL_NOPAD;
 use thiserror::Error;

@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use attic_p2p::identity::{Identity, IdentityError};
 use attic_store::bucket::Bucket;
 use attic_store::{BLOCK_LEN, Store, StoreError, StorePathHash};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::api::StoreUsage;
@@ -17,9 +18,7 @@ use crate::auth::oidc::Providers;
 use crate::caches::Caches;
 use crate::collect::Collections;
 use crate::config::Config;
-use crate::data_dir::DataDir;
 use crate::http::bring::Wishes;
-use crate::http::error::chain;
 use crate::http::host::AllowedHosts;
 use crate::http::refused::RefusedLately;
 use crate::mesh::MeshSlot;
@@ -29,7 +28,9 @@ use crate::narinfo_memory::{Key, NarinfoMemory, Rendered};
 use crate::publish::Publisher;
 use crate::push::Sessions;
 use crate::pushers::Pushers;
-use crate::recent::{Bounds, Recent};
+use crate::sys::data_dir::DataDir;
+use crate::sys::log::chain;
+use crate::sys::recent::{Bounds, Recent};
 use crate::upstream::Upstreams;
 
 /// The parts of a running node. Shared behind an `Arc`.
@@ -180,7 +181,7 @@ impl App {
 
     /// This node's key pair.
     pub(crate) fn identity(&self) -> Identity {
-        let identity = self.identity.read().expect("no panic under this lock");
+        let identity = self.identity.read();
         identity.clone()
     }
 
@@ -189,7 +190,7 @@ impl App {
     /// **Errors**: the key cannot be written; the identity is unchanged.
     pub(crate) fn replace_identity(&self, identity: Identity) -> Result<(), IdentityError> {
         identity.replace(&self.data.identity())?;
-        *self.identity.write().expect("no panic under this lock") = identity;
+        *self.identity.write() = identity;
         Ok(())
     }
 

@@ -10,7 +10,8 @@ use std::path::Path;
 use data_encoding::{BASE64, HEXLOWER};
 
 use crate::auth::token::{Token, TokenError, TokenKeys};
-use crate::data_dir::{FileError, Secrecy, read_secret, replace_file};
+use crate::sys::data_dir::{FileError, Secrecy, read_secret, replace_file};
+use crate::sys::random::random;
 
 pub(crate) mod book;
 pub(crate) mod oidc;
@@ -120,15 +121,6 @@ impl Debug for AdminToken {
 /// Whether `text` can be sent in a header.
 fn is_token(text: &str) -> bool {
     !text.is_empty() && !text.contains(char::is_control)
-}
-
-/// Random bytes from the operating system.
-///
-/// **Panics** if the system has no randomness, as no secret can be generated safely.
-pub(crate) fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).expect("the operating system provides randomness");
-    bytes
 }
 
 fn bearer(value: &[u8]) -> Option<Vec<u8>> {

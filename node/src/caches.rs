@@ -6,10 +6,9 @@
 //! All changes block on disk; call them on a blocking thread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::{fs, io};
 
 use attic_p2p::directory::told_apart;
 use attic_p2p::ids::{CacheId, ClusterId};
@@ -18,14 +17,15 @@ use attic_store::store_path::StorePathError;
 use attic_store::{CacheInfo, CacheName, PublicKey, SecretKey, Store, StoreError, TrustedKeys};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 
 use crate::api::{CachePatch, CacheView, RetentionPeriod, RetiringKey};
-use crate::auth::random;
 use crate::caches::settings::{KEYS_MAX, Left, PeriodSeen, Retiring, Settings};
-use crate::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::publish::PathLocks;
 use crate::quota::Arrivals;
+use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
+use crate::sys::random::random;
 
 mod old_secrets;
 pub(crate) mod settings;
@@ -87,12 +87,12 @@ impl Life {
 
     /// Runs `publish` unless the cache has ended; it does not end before `publish` returns.
     pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
-        let alive = self.alive.read().expect("no panic under this lock");
+        let alive = self.alive.read();
         alive.then(publish)
     }
 
     fn end(&self) {
-        *self.alive.write().expect("no panic under this lock") = false;
+        *self.alive.write() = false;
     }
 }
 
@@ -205,15 +205,11 @@ impl Caches {
 
     /// The current snapshot. Never waits for a writer.
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
-        Arc::clone(&self.snapshot.read().expect("no panic under this lock"))
+        Arc::clone(&self.snapshot.read())
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<Cache>> {
-        self.snapshot
-            .read()
-            .expect("no panic under this lock")
-            .get(name)
-            .cloned()
+        self.snapshot.read().get(name).cloned()
     }
 
     /// Makes a cache, signing with `secret` or a fresh key.
@@ -226,7 +222,7 @@ impl Caches {
         patch: &CachePatch,
         secret: Option<SecretKey>,
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         if RESERVED.contains(&name.as_str()) {
             return Err(CacheError::Reserved(name.clone()));
         }
@@ -261,7 +257,7 @@ impl Caches {
         patch: &CachePatch,
         store: &Store,
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let settings = old.settings.clone().patched(patch)?;
         if settings.store_dir != old.settings.store_dir && !store.paths(name, None, 1)?.is_empty() {
@@ -283,7 +279,7 @@ impl Caches {
         secret: Option<SecretKey>,
         old_until: Option<u64>,
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let secret = secret.map_or_else(|| fresh_key(name), Ok)?;
         let public = secret.public();
@@ -320,7 +316,7 @@ impl Caches {
         name: &CacheName,
         now: u64,
     ) -> Result<(Arc<Cache>, Vec<PublicKey>), CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let mut settings = old.settings.clone();
         let due = settings.retiring.extract_if(.., |old| old.until <= now);
@@ -348,7 +344,7 @@ impl Caches {
         store: &Store,
     ) -> Result<CacheName, CacheError> {
         let to = {
-            let _writer = self.writer.lock().expect("no panic under this lock");
+            let _writer = self.writer.lock();
             let old = self.existing(name)?;
             let elsewhere = old.settings.left.filter(|left| left.cluster != joined);
             let to = self.free_name(name, elsewhere.map(|left| left.cache))?;
@@ -390,7 +386,7 @@ impl Caches {
         name: &CacheName,
         store: &Store,
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let cache = self.existing(name)?;
         cache.life.end();
         store.purge_cache(name)?;
@@ -434,7 +430,7 @@ impl Caches {
         (name, others): (&CacheName, impl IntoIterator<Item = CacheName>),
         change: impl FnOnce(&CacheName, &mut Settings),
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.find_shared(&id);
         let name = match &old {
             Some(cache) => cache.name.clone(),
@@ -481,7 +477,7 @@ impl Caches {
         name: &CacheName,
         change: impl FnOnce(&CacheName, &mut Settings),
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let mut settings = old.settings.clone();
         settings.shared_as = settings.left.map(|left| left.cache);
@@ -494,7 +490,7 @@ impl Caches {
     ///
     /// **Errors**: file errors; the marker then stays.
     pub(crate) fn finish_coming_back(&self, name: &CacheName) -> Result<(), CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         if old.settings.shared_as.is_none() {
             return Ok(());
@@ -516,7 +512,7 @@ impl Caches {
         seconds: u64,
         at: u64,
     ) -> Result<u64, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let seen = old.settings.period_seen;
         // A timestamp in the future came from a wrong clock.
@@ -534,7 +530,7 @@ impl Caches {
     ///
     /// **Errors**: as [`Caches::patch`].
     pub(crate) fn share_as(&self, name: &CacheName, id: CacheId) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let mut settings = old.settings.clone();
         settings.shared_as = Some(id);
@@ -552,7 +548,7 @@ impl Caches {
         name: &CacheName,
         cluster: ClusterId,
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let mut settings = old.settings.clone();
         settings.leave(cluster);
@@ -569,7 +565,7 @@ impl Caches {
         name: &CacheName,
         cluster: ClusterId,
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let mut settings = old.settings.clone();
         // Without a secret key the settings must name the public one, or the cache cannot be read.
@@ -594,7 +590,7 @@ impl Caches {
         name: &CacheName,
         secret: SecretKey,
     ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         let mut settings = old.settings.clone();
         let held = &mut settings.signing.get_or_insert_default().held_keys;
@@ -616,7 +612,7 @@ impl Caches {
     ///
     /// **Errors**: file errors; the paths are then scanned again.
     pub(crate) fn signed_with(&self, name: &CacheName, key: &PublicKey) -> Result<(), CacheError> {
-        let _writer = self.writer.lock().expect("no panic under this lock");
+        let _writer = self.writer.lock();
         let old = self.existing(name)?;
         if old.secret.as_ref().map(SecretKey::public).as_ref() != Some(key) {
             return Ok(());
@@ -698,7 +694,7 @@ impl Caches {
     }
 
     fn replace_snapshot(&self, snapshot: Snapshot) {
-        *self.snapshot.write().expect("no panic under this lock") = Arc::new(snapshot);
+        *self.snapshot.write() = Arc::new(snapshot);
     }
 
     fn new_id(&self) -> u32 {

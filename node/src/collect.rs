@@ -3,23 +3,24 @@
 
 use std::collections::HashSet;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_store::{CacheName, CollectOptions, CollectReport, Store, StoreError, StorePathHash};
-use tokio::task::spawn_blocking;
+use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
 use crate::api::bucket::{CollectReply, CollectRequest};
 use crate::api::{BucketGcStatus, GcFailure, GcReply, GcRun, GcStatus};
 use crate::app::App;
-use crate::clock::unix_now;
 use crate::http::bucket::{collect_bucket, does_collect_bucket};
-use crate::http::error::{Failure, chain};
-use crate::http::ingest::joined;
+use crate::http::error::Failure;
 use crate::report::gc_reply;
 use crate::retention::{ExpireError, Expired, Order, Telling, expire, needs_witness};
-use crate::worker::Worker;
+use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
 /// Expires paths, then collects garbage. Also returns the paths that expired, or would.
 ///
@@ -72,18 +73,18 @@ async fn run_steps(
         None => None,
     };
     let expiring = Arc::clone(app);
-    let expired = spawn_blocking(move || {
+    let expired = blocking(move || {
         if !order.dry_run {
             tell(&expiring)?;
         }
         expire(&expiring, order, witness)
     });
-    let expired = joined(expired.await);
+    let expired = expired.await;
     if let (Ok(expired), false) = (&expired, order.dry_run) {
         until_gone(app, expired.gone.clone()).await;
     }
     let app = Arc::clone(app);
-    let done = spawn_blocking(move || {
+    let done = blocking(move || {
         // Collect garbage even if expiry failed.
         let report = match &expired {
             Ok(expired) if order.dry_run => app.store.foresee(&options, &expired.gone),
@@ -93,7 +94,7 @@ async fn run_steps(
         app.narinfos.clear();
         Ok((expired?, report?))
     });
-    joined(done.await)
+    done.await
 }
 
 /// Waits until paths announced as expired are removed locally, so this run frees their space. The
@@ -106,12 +107,12 @@ async fn until_gone(app: &Arc<App>, mut paths: Paths) {
     loop {
         let changed = mesh.caches_changed.notified();
         let looking = Arc::clone(app);
-        let looked = spawn_blocking(move || {
+        let looked = blocking(move || {
             let store = &looking.store;
             paths.retain(|(cache, path)| matches!(store.path(cache, path), Ok(Some(_))));
             paths
         });
-        paths = joined(looked.await);
+        paths = looked.await;
         if paths.is_empty() || Instant::now() >= deadline {
             return;
         }
@@ -135,7 +136,7 @@ pub(crate) struct Collections(Mutex<GcStatus>);
 impl Collections {
     fn note(&self, outcome: Result<&GcReply, &ExpireError>) {
         let at = unix_now();
-        let mut status = self.0.lock().expect("no panic under this lock");
+        let mut status = self.0.lock();
         match outcome {
             Ok(reply) => {
                 let reply = reply.clone();
@@ -149,7 +150,7 @@ impl Collections {
     /// Records the result of a bucket collection.
     pub(crate) fn note_bucket(&self, outcome: Result<&CollectReply, &Failure>) {
         let at = unix_now();
-        let mut status = self.0.lock().expect("no panic under this lock");
+        let mut status = self.0.lock();
         let bucket = status.bucket.get_or_insert_default();
         match outcome {
             Ok(reply) => {
@@ -163,11 +164,11 @@ impl Collections {
 
     fn set_next(&self, due: Duration) {
         let next = unix_now() + due.as_secs();
-        self.0.lock().expect("no panic under this lock").next_at = next;
+        self.0.lock().next_at = next;
     }
 
     fn set_next_of_bucket(&self, due: Option<Duration>) {
-        let mut status = self.0.lock().expect("no panic under this lock");
+        let mut status = self.0.lock();
         match due {
             Some(due) => {
                 let bucket = status.bucket.get_or_insert_default();
@@ -187,7 +188,7 @@ impl Collections {
 
     /// The last results and next scheduled runs.
     pub(crate) fn status(&self) -> GcStatus {
-        self.0.lock().expect("no panic under this lock").clone()
+        self.0.lock().clone()
     }
 }
 
@@ -272,11 +273,11 @@ impl Worker for Toucher {
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
         let (app, telling) = (Arc::clone(&self.app), Arc::clone(&self.telling));
-        let told = spawn_blocking(move || {
-            let mut telling = telling.lock().expect("only this worker takes it");
+        let told = blocking(move || {
+            let mut telling = telling.lock();
             telling.tell(&app)
         });
-        joined(told.await)
+        told.await
     }
 
     async fn woken(&self) {
@@ -345,7 +346,7 @@ impl Worker for Maintainer {
 
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let store = self.app.store.clone();
-        let more = joined(spawn_blocking(move || store.maintain()).await)?;
+        let more = blocking(move || store.maintain()).await?;
         Ok(if more { Duration::ZERO } else { LOOK_INTERVAL })
     }
 }

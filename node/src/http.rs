@@ -37,7 +37,7 @@ use crate::http::connection::{Activity, Busy};
 use crate::http::error::{Failure, Kind};
 use crate::http::target::{Object, Target};
 use crate::metrics::Route;
-use crate::node::TRACED;
+use crate::sys::log::TRACED;
 
 pub(crate) mod admin;
 pub(crate) mod attic;

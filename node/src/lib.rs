@@ -2,7 +2,7 @@
 //!
 //! Words to know:
 //!
-//! - a **node** is one process with one data directory ([`data_dir`]), started by [`node::Node`] from
+//! - a **node** is one process with one data directory ([`sys::data_dir`]), started by [`node::Node`] from
 //!   a checked [`config::Config`];
 //! - a **cache** is a named set of store paths with its own signing key, priority and visibility,
 //!   served to Nix under `/<name>/`;
@@ -33,13 +33,9 @@ pub mod api;
 mod app;
 mod auth;
 mod caches;
-mod clock;
 mod collect;
 pub mod config;
 mod content_path;
-pub mod data_dir;
-pub mod decode;
-mod encode;
 #[doc(hidden)]
 pub mod fuzz;
 mod http;
@@ -54,16 +50,13 @@ mod publish;
 mod push;
 mod pushers;
 mod quota;
-mod recent;
 mod report;
 mod resign;
 mod retention;
 mod retire;
 mod s3;
-pub mod text;
+pub mod sys;
 mod upstream;
-pub mod web;
-mod worker;
 
 pub use caches::CacheError;
 pub use mesh::MeshError;

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::Multiaddr;
@@ -31,19 +31,16 @@ use attic_p2p::signed::Signed;
 use attic_p2p::wire::{Object, Priority};
 use attic_store::{NarHash, PathInfo};
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::app::App;
-use crate::auth::random;
 use crate::caches::Cache;
-use crate::clock::unix_now;
 use crate::config::MeshConfig;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::announce::{Announcer, Parts as AnnouncerParts, ShareError};
 use crate::mesh::audience::Audience;
 use crate::mesh::bucket::SharedBucket;
@@ -74,6 +71,10 @@ use crate::mesh::substitute::{Finder, Parts as FinderParts};
 use crate::mesh::view::DirectoryView;
 use crate::metrics::MESH_NUMBERS;
 use crate::publish::PublishError;
+use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
+use crate::sys::random::random;
+use crate::sys::task::blocking;
 
 pub(crate) mod announce;
 pub(crate) mod audience;
@@ -177,7 +178,7 @@ pub(crate) struct MeshSlot {
 impl MeshSlot {
     /// The mesh, while the node is in a cluster.
     pub(crate) fn get(&self) -> Option<Arc<Mesh>> {
-        self.mesh.read().expect("no panic under this lock").clone()
+        self.mesh.read().clone()
     }
 
     /// Like `get`, but during startup waits until membership is known.
@@ -201,7 +202,7 @@ impl MeshSlot {
 
     /// Replaces the mesh and returns the previous one.
     pub(crate) fn set(&self, mesh: Option<Arc<Mesh>>) -> Option<Arc<Mesh>> {
-        let mut slot = self.mesh.write().expect("no panic under this lock");
+        let mut slot = self.mesh.write();
         let before = std::mem::replace(&mut *slot, mesh);
         drop(slot);
         self.is_awaited.send_replace(false);
@@ -253,13 +254,13 @@ impl Mesh {
                 Ok((replica, keyring, kept, bucket))
             }
         };
-        let (replica, keyring, kept, bucket) = joined(spawn_blocking(setup).await)?;
+        let (replica, keyring, kept, bucket) = blocking(setup).await?;
         let (outbox, last_copies, remembered, names) = kept;
         let members = Arc::new(Members::of_member(identity, files.clone(), charter)?);
         members.take_revocations(replica.directory());
         // Peers would refuse an issuer whose certificate expired while it was offline.
         let renewing = Arc::clone(&members);
-        joined(spawn_blocking(move || renewing.renew_own()).await)?;
+        blocking(move || renewing.renew_own()).await?;
         let topic = Topic::new(format!("attic-node/{cluster}/log"));
         let options = network_options(&app.config.mesh, &topic, known, remembered)?;
         let gate = Arc::new(MemberGate::new(Door(Arc::clone(&members))));
@@ -377,7 +378,7 @@ impl Mesh {
             news,
             counters: counted,
         });
-        let mut tasks = mesh.tasks.lock().expect("no panic under this lock");
+        let mut tasks = mesh.tasks.lock();
         tasks.spawn(runtime.run());
         tasks.spawn(react(Arc::clone(app), Arc::clone(&mesh), told));
         tasks.spawn(meet(Arc::clone(&mesh), met));
@@ -416,7 +417,7 @@ impl Mesh {
         self.exchange.shutdown().await;
         self.network.shutdown().await;
         let mut tasks = {
-            let mut tasks = self.tasks.lock().expect("no panic under this lock");
+            let mut tasks = self.tasks.lock();
             std::mem::take(&mut *tasks)
         };
         tasks.shutdown().await;
@@ -424,14 +425,14 @@ impl Mesh {
 
     /// Spawns a task that is cancelled when the mesh stops.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks.lock().expect("no panic under this lock");
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(work);
     }
 
     /// Aborts all tasks without waiting.
     pub(crate) fn abort(&self) {
-        let mut tasks = self.tasks.lock().expect("no panic under this lock");
+        let mut tasks = self.tasks.lock();
         tasks.abort_all();
     }
 
@@ -532,7 +533,7 @@ impl Mesh {
     }
 
     fn remember(&self, node: NodeId, address: Multiaddr) {
-        let mut addresses = self.addresses.lock().expect("no panic under this lock");
+        let mut addresses = self.addresses.lock();
         let has_room = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
         if has_room && addresses.insert(node, address.clone()) != Some(address) {
             self.address_learnt.notify_one();
@@ -541,7 +542,7 @@ impl Mesh {
 
     /// The address at which `node` was last reached since startup.
     pub(crate) fn address_of(&self, node: &NodeId) -> Option<String> {
-        let addresses = self.addresses.lock().expect("no panic under this lock");
+        let addresses = self.addresses.lock();
         addresses.get(node).map(ToString::to_string)
     }
 
@@ -551,7 +552,7 @@ impl Mesh {
     }
 
     fn remembered(&self) -> Vec<Multiaddr> {
-        let addresses = self.addresses.lock().expect("no panic under this lock");
+        let addresses = self.addresses.lock();
         let named = addresses.iter().filter_map(|(node, address)| {
             let peer = node.peer_id()?;
             format!("{address}/p2p/{peer}").parse().ok()
@@ -667,7 +668,7 @@ async fn react(app: Arc<App>, mesh: Arc<Mesh>, mut news: mpsc::Receiver<News>) {
                 mesh.peer_came.notify_one();
                 mesh.name_due.notify_one();
                 mesh.peers_changed.notify_one();
-                blocking(&app, &mesh, |app, mesh| mesh.announcer.grant_to_all(app)).await;
+                apply(&app, &mesh, |app, mesh| mesh.announcer.grant_to_all(app)).await;
             }
             News::PeerDown(node) => {
                 tracing::info!(%node, "disconnected");
@@ -685,7 +686,7 @@ async fn react(app: Arc<App>, mesh: Arc<Mesh>, mut news: mpsc::Receiver<News>) {
                 }
             }
             News::Writable => {
-                blocking(&app, &mesh, |app, mesh| {
+                apply(&app, &mesh, |app, mesh| {
                     mesh.announcer.introduce();
                     mesh.announcer.say_revoked_tokens(&app.tokens);
                     mesh.announcer.take_reader_keys()?;
@@ -708,7 +709,7 @@ async fn react(app: Arc<App>, mesh: Arc<Mesh>, mut news: mpsc::Receiver<News>) {
 /// Applies directory changes locally. Caches and pins come first because they determine which paths
 /// are needed. A failed step is logged and the rest still run.
 async fn changed(app: &Arc<App>, mesh: &Arc<Mesh>, changes: Vec<Change>) {
-    blocking(app, mesh, move |app, mesh| {
+    apply(app, mesh, move |app, mesh| {
         let announcer = &mesh.announcer;
         let is_any = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
         let mut everything = is_any(|change| matches!(change, Change::Everything));
@@ -814,7 +815,7 @@ impl Mesh {
             }
         }
         for (member, _) in self.view.members_left() {
-            let mut addresses = self.addresses.lock().expect("no panic under this lock");
+            let mut addresses = self.addresses.lock();
             addresses.remove(&member.node);
         }
         self.view
@@ -823,17 +824,17 @@ impl Mesh {
 }
 
 /// Runs `work` on the blocking pool and logs a failure.
-async fn blocking<F>(app: &Arc<App>, mesh: &Arc<Mesh>, work: F)
+async fn apply<F>(app: &Arc<App>, mesh: &Arc<Mesh>, work: F)
 where
     F: FnOnce(&App, &Mesh) -> Result<(), ShareError> + Send + 'static,
 {
     let (app, mesh) = (Arc::clone(app), Arc::clone(mesh));
     let runtime = tokio::runtime::Handle::current();
-    let done = spawn_blocking(move || {
+    let done = blocking(move || {
         let _entered = runtime.enter();
         work(&app, &mesh)
     });
-    log_failure(joined(done.await));
+    log_failure(done.await);
 }
 
 fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {
@@ -877,7 +878,7 @@ async fn answer(
         return;
     }
     let (app, mesh) = (Arc::clone(app), Arc::clone(mesh));
-    let answered = spawn_blocking(move || match query {
+    let answered = blocking(move || match query {
         Query::Paths { cache, hashes } => {
             let may = mesh.view.may_read(from, cache);
             let found = hashes.iter().map(|hash| {
@@ -918,7 +919,7 @@ async fn answer(
         | Query::Sign(_)
         | Query::Sync(_) => None,
     });
-    if let Some(answer) = joined(answered.await) {
+    if let Some(answer) = answered.await {
         // The requester may be gone.
         let _ = reply.send(answer.encode());
     }
@@ -956,8 +957,8 @@ impl Mesh {
     pub(crate) async fn has_room_for(&self, record: &PathRecord) -> bool {
         let flights = self.flights.clone();
         let (nar, len) = (record.info.nar_hash, record.file_size);
-        let has_room = spawn_blocking(move || flights.has_room_for(&nar, len));
-        joined(has_room.await).unwrap_or_else(|error| {
+        let has_room = blocking(move || flights.has_room_for(&nar, len));
+        has_room.await.unwrap_or_else(|error| {
             tracing::error!(
                 cause = chain(&error),
                 "cannot check whether there is room for a NAR"
@@ -990,7 +991,7 @@ impl Mesh {
     ) -> Result<Follower, FlightError> {
         let wanted = Wanted::of(&record);
         {
-            let mut landing = self.landing.lock().expect("no panic under this lock");
+            let mut landing = self.landing.lock();
             if landing.len() >= LANDING_MAX {
                 // These NARs end up stored without a path; the next request fetches them again.
                 landing.clear();
@@ -1016,24 +1017,22 @@ async fn land(app: Arc<App>, mesh: Arc<Mesh>) {
             Ok(object) => vec![object],
             // Events were missed, so check every pending NAR.
             Err(RecvError::Lagged(_)) => {
-                let landing = mesh.landing.lock().expect("no panic under this lock");
+                let landing = mesh.landing.lock();
                 landing.keys().copied().collect()
             }
             Err(RecvError::Closed) => return,
         };
         for object in objects {
             let (looking, taking) = (Arc::clone(&app), Arc::clone(&mesh));
-            for record in
-                joined(spawn_blocking(move || taking.take_landed(&looking, &object)).await)
-            {
+            for record in blocking(move || taking.take_landed(&looking, &object)).await {
                 let Some(cache) = app.caches.find_shared(&record.cache) else {
                     continue;
                 };
                 // After a key change, the stored path must not lose the signature it was served with.
                 let info = mesh.vouched(&cache, &record).await;
                 let (app, mesh) = (Arc::clone(&app), Arc::clone(&mesh));
-                let kept = spawn_blocking(move || mesh.keep_landed(&app, &cache, &record, info));
-                if let Err(error) = joined(kept.await) {
+                let kept = blocking(move || mesh.keep_landed(&app, &cache, &record, info));
+                if let Err(error) = kept.await {
                     tracing::warn!(cause = chain(&error), "cannot store a fetched path");
                 }
             }
@@ -1049,7 +1048,7 @@ impl Mesh {
         if !has_come || !matches!(app.store.nar(&object.nar), Ok(Some(_))) {
             return Vec::new();
         }
-        let mut landing = self.landing.lock().expect("no panic under this lock");
+        let mut landing = self.landing.lock();
         landing.remove(object).unwrap_or_default()
     }
 
@@ -1148,7 +1147,7 @@ async fn keep(app: Arc<App>, mesh: Arc<Mesh>) {
         let now = mesh.remembered();
         let changed = now != remembered;
         remembered.clone_from(&now);
-        blocking(&app, &mesh, move |app, mesh| {
+        apply(&app, &mesh, move |app, mesh| {
             if changed {
                 mesh.announcer.files.write_peers(&now)?;
             }
@@ -1175,7 +1174,7 @@ async fn keep_names(app: Arc<App>, mesh: Arc<Mesh>) {
             sleep(NAME_PAUSE).await;
             mesh.names.note(&mesh.network.peers());
             if let Some(names) = mesh.names.take_unwritten() {
-                blocking(&app, &mesh, move |_, mesh| {
+                apply(&app, &mesh, move |_, mesh| {
                     Ok(mesh.announcer.files.write_names(&names)?)
                 })
                 .await;

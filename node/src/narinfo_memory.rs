@@ -5,12 +5,13 @@
 //! the store was read.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
 
 use attic_store::StorePathHash;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
+use parking_lot::RwLock;
 
 /// The answer to a narinfo request.
 pub(crate) struct Rendered {
@@ -105,7 +106,7 @@ impl NarinfoMemory {
     }
 
     pub(crate) fn find(&self, key: &Key) -> Option<Arc<Rendered>> {
-        let shard = self.shard(key).read().expect("no panic under this lock");
+        let shard = self.shard(key).read();
         let entry = shard.entries.get(key)?;
         if !entry.used.load(Ordering::Relaxed) {
             entry.used.store(true, Ordering::Relaxed);
@@ -115,17 +116,12 @@ impl NarinfoMemory {
 
     /// To be taken before the store is read for `key`.
     pub(crate) fn epoch(&self, key: &Key) -> Epoch {
-        Epoch(
-            self.shard(key)
-                .read()
-                .expect("no panic under this lock")
-                .epoch,
-        )
+        Epoch(self.shard(key).read().epoch)
     }
 
     /// Caches a response, unless its shard was invalidated since `epoch`.
     pub(crate) fn keep(&self, key: Key, rendered: Arc<Rendered>, epoch: Epoch) {
-        let mut shard = self.shard(&key).write().expect("no panic under this lock");
+        let mut shard = self.shard(&key).write();
         if shard.epoch == epoch.0 && rendered.weight() <= shard.weight_max {
             shard.insert(key, rendered);
         }
@@ -133,7 +129,7 @@ impl NarinfoMemory {
 
     /// Invalidates `key` after its path changed.
     pub(crate) fn forget(&self, key: &Key) {
-        let mut shard = self.shard(key).write().expect("no panic under this lock");
+        let mut shard = self.shard(key).write();
         shard.epoch += 1;
         if let Some(old) = shard.entries.remove(key) {
             shard.weight -= old.weight();
@@ -143,7 +139,7 @@ impl NarinfoMemory {
     /// Invalidates all entries.
     pub(crate) fn clear(&self) {
         for shard in &self.shards {
-            let mut shard = shard.write().expect("no panic under this lock");
+            let mut shard = shard.write();
             let (epoch, weight_max) = (shard.epoch + 1, shard.weight_max);
             *shard = Shard {
                 epoch,
@@ -226,7 +222,7 @@ mod tests {
         for index in 0..200 {
             memory.keep(key(index), rendered(1000), memory.epoch(&key(index)));
             memory.find(&key(0));
-            let shard = memory.shard(&key(0)).read().unwrap();
+            let shard = memory.shard(&key(0)).read();
             let sum: u64 = shard.entries.values().map(|entry| entry.weight()).sum();
             assert_eq!(shard.weight, sum);
             assert!(shard.weight <= shard.weight_max);
@@ -243,7 +239,7 @@ mod tests {
             memory.keep(key(1), rendered(10), memory.epoch(&key(1)));
             memory.forget(&key(1));
         }
-        assert!(memory.shard(&key(1)).read().unwrap().queue.len() <= 3);
+        assert!(memory.shard(&key(1)).read().queue.len() <= 3);
     }
 
     #[test]

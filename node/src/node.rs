@@ -1,13 +1,12 @@
 //! Node startup and shutdown.
 
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use attic_p2p::identity::{Identity, IdentityError, keeps_modes};
 use attic_store::{CacheName, Options, Store, StoreError};
@@ -17,7 +16,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
 use crate::api::CachePatch;
@@ -26,15 +25,9 @@ use crate::auth::book::{BookError, TokenBook};
 use crate::auth::token::{KeyError, TokenKeys};
 use crate::auth::{AdminToken, Doorkeeper};
 use crate::caches::{CacheError, Caches};
-use crate::clock::unix_now;
 use crate::collect::{BucketCollector, Collector, Maintainer, SessionReaper, Toucher};
 use crate::config::{AuthConfig, Config, HttpConfig, StoreConfig, UnixSocket};
-use crate::data_dir::{
-    DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
-};
 use crate::http::connection::Timeouts;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::http::serve::{ServeOptions, serve};
 use crate::http::{Door, Wall, cluster};
 use crate::mesh::MeshError;
@@ -43,10 +36,13 @@ use crate::resign::Resigner;
 use crate::retention::note_use;
 use crate::retire::KeyRetirer;
 use crate::s3::S3Error;
-use crate::worker::Workers;
-
-/// Tracing target of the debug-level request spans. They contain no private data.
-pub const TRACED: &str = "attic_node::requests";
+use crate::sys::clock::unix_now;
+use crate::sys::data_dir::{
+    DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
+};
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+use crate::sys::worker::Workers;
 
 /// A running node. Dropping it closes all connections at once; [`Node::shutdown`] is graceful.
 pub struct Node {
@@ -102,7 +98,7 @@ impl Node {
             data,
             lock,
             first_start,
-        } = joined(spawn_blocking(move || prepare(config)).await)?;
+        } = blocking(move || prepare(config)).await?;
         let http = parts.config.http.clone();
         let app = Arc::new(App::new(parts));
         let guarding = Arc::downgrade(&app);
@@ -117,7 +113,7 @@ impl Node {
             must_keep
         });
         if let Some(s3) = app.config.s3.clone() {
-            let opened = joined(spawn_blocking(move || crate::s3::open(&s3)).await)?;
+            let opened = blocking(move || crate::s3::open(&s3)).await?;
             let _ = app.bucket.set(opened);
         }
         let tcp = bind_tcp(http.listen).await?;
@@ -216,7 +212,7 @@ impl Node {
             remove_file(path)?;
         }
         let store = self.app.store.clone();
-        joined(spawn_blocking(move || store.close()).await)?;
+        blocking(move || store.close()).await?;
         Ok(())
     }
 

@@ -7,7 +7,7 @@
 //! Everything here blocks; call it on a blocking thread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
 use attic_store::record::PathRow;
@@ -15,16 +15,17 @@ use attic_store::{
     CacheName, Fingerprint, NarHash, NarInfo, PathInfo, PublicKey, SecretKey, Signature, Store,
     StoreError, StorePathHash, TrustedKeys,
 };
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
 use crate::caches::Cache;
-use crate::clock::unix_now;
 use crate::content_path;
 use crate::mesh::MeshSlot;
 use crate::mesh::announce::GROUP;
 use crate::nar_file::{NarFile, NarSuffix};
 use crate::narinfo_memory::NarinfoMemory;
 use crate::quota::Room;
+use crate::sys::clock::unix_now;
 
 /// Publishes into caches.
 #[derive(Clone)]
@@ -789,11 +790,7 @@ impl PathLocks {
     pub(crate) fn lock(&self, paths: &[StorePathHash]) -> Vec<MutexGuard<'_, ()>> {
         let stripe = |path: &StorePathHash| usize::from(path.as_bytes()[0]) % STRIPES;
         let stripes: BTreeSet<usize> = paths.iter().map(stripe).collect();
-        let lock = |stripe: usize| {
-            self.stripes[stripe]
-                .lock()
-                .expect("no panic under this lock")
-        };
+        let lock = |stripe: usize| self.stripes[stripe].lock();
         stripes.into_iter().map(lock).collect()
     }
 }

@@ -6,17 +6,19 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use attic_store::{CacheName, ChunkId, Lease, StorePathHash};
 use data_encoding::HEXLOWER;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
 use crate::api::LISTED_MAX;
+use crate::auth::Caller;
 use crate::auth::token::Issuer;
-use crate::auth::{Caller, random};
 use crate::push::commits::{Commits, Committed};
+use crate::sys::random::random;
 
 pub(crate) mod commits;
 
@@ -180,7 +182,7 @@ impl Sessions {
     }
 
     fn lock(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().expect("no panic under this lock")
+        self.open.lock()
     }
 }
 
@@ -333,7 +335,7 @@ impl Session {
     }
 
     fn lists(&self) -> MutexGuard<'_, Lists> {
-        self.lists.lock().expect("no panic under this lock")
+        self.lists.lock()
     }
 
     /// Marks the session as having run out of space.
@@ -343,24 +345,23 @@ impl Session {
 
     /// Notes that the session is in use.
     pub(crate) fn used(&self, now: Instant) {
-        *self.used_at.lock().expect("no panic under this lock") = now;
+        *self.used_at.lock() = now;
     }
 
     fn used_at(&self) -> Instant {
-        *self.used_at.lock().expect("no panic under this lock")
+        *self.used_at.lock()
     }
 
     fn uploads(&self) -> MutexGuard<'_, Uploads> {
-        self.uploads.lock().expect("no panic under this lock")
+        self.uploads.lock()
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let lock = "no panic under this lock";
-        let uploads = self.uploads.get_mut().expect(lock);
+        let uploads = self.uploads.get_mut();
         let shown = uploads.frames.len() + uploads.proven.len();
-        let listed = self.lists.get_mut().expect(lock).len;
+        let listed = self.lists.get_mut().len;
         let committed = IDS_PER_COMMITTED * self.commits.len();
         self.share.give_back(shown + listed + committed);
     }

@@ -9,16 +9,17 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use attic_store::{CacheName, PathInfo, StoreError, StorePath, StorePathHash};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::app::App;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::clock::unix_now;
 use crate::publish::PublishError;
+use crate::sys::clock::unix_now;
 
 /// Blocks on the disk.
 pub(crate) struct Pushers {
@@ -76,7 +77,7 @@ impl Pushers {
             )?;
             lines.push(b'\n');
         }
-        let _writing = self.writing.lock().expect("no panic under this lock");
+        let _writing = self.writing.lock();
         let path = self.file_of(by);
         let open = || File::options().create(true).append(true).open(&path);
         let mut file = open()?;

@@ -3,9 +3,8 @@
 //! A quota limits the total NAR size of a cache's paths before deduplication, as `du` reports it.
 //! It never causes eviction: a path that does not fit is refused.
 
-use std::sync::{Condvar, Mutex, MutexGuard};
-
 use attic_store::StoreError;
+use parking_lot::{Condvar, Mutex};
 
 /// Bytes being published into one cache. They count before reaching the store, so concurrent pushes
 /// cannot exceed the quota together.
@@ -34,7 +33,7 @@ impl Arrivals {
         quota: u64,
         held: impl Fn() -> Result<u64, StoreError>,
     ) -> Result<Option<Room<'_>>, StoreError> {
-        let mut arriving = self.bytes();
+        let mut arriving = self.bytes.lock();
         loop {
             let wanted = held()?.saturating_add(bytes);
             if wanted > quota {
@@ -46,21 +45,14 @@ impl Arrivals {
                 let arrivals = self;
                 return Ok(Some(Room { arrivals, bytes }));
             }
-            arriving = self
-                .landed
-                .wait(arriving)
-                .expect("no panic under this lock");
+            self.landed.wait(&mut arriving);
         }
-    }
-
-    fn bytes(&self) -> MutexGuard<'_, u64> {
-        self.bytes.lock().expect("no panic under this lock")
     }
 }
 
 impl Drop for Room<'_> {
     fn drop(&mut self) {
-        *self.arrivals.bytes() -= self.bytes;
+        *self.arrivals.bytes.lock() -= self.bytes;
         self.arrivals.landed.notify_all();
     }
 }

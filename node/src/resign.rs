@@ -13,13 +13,12 @@ use std::time::Duration;
 
 use attic_store::{CacheName, PublicKey, StorePathHash, TrustedKeys};
 use thiserror::Error;
-use tokio::task::spawn_blocking;
 
 use crate::app::App;
 use crate::caches::{Cache, CacheError};
-use crate::http::ingest::joined;
 use crate::publish::PublishError;
-use crate::worker::Worker;
+use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
 /// The re-signing worker.
 pub(crate) struct Resigner {
@@ -63,7 +62,7 @@ impl Worker for Resigner {
                 again: false,
             });
             let app = Arc::clone(&self.app);
-            let next = joined(spawn_blocking(move || proceed(&app, &cache, walk)).await)?;
+            let next = blocking(move || proceed(&app, &cache, walk)).await?;
             if let Some(walk) = next {
                 rest = PAGE_PAUSE;
                 self.walks.insert(name, walk);

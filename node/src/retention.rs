@@ -33,9 +33,9 @@ use thiserror::Error;
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
 use crate::app::App;
 use crate::caches::Cache;
-use crate::clock::unix_now;
 use crate::mesh::Mesh;
 use crate::mesh::announce::{Announcer, ShareError, each_row};
+use crate::sys::clock::unix_now;
 
 /// The result of an expiry run or its dry run.
 #[derive(Clone, Debug, Default)]
@@ -344,7 +344,7 @@ impl Announcer {
 
     /// Takes the uses that [`note_use`] recorded for a cache.
     fn take_evicted(&self, id: CacheId) -> Vec<(StorePathHash, u64)> {
-        let mut evicted = self.evicted.lock().expect("no panic under this lock");
+        let mut evicted = self.evicted.lock();
         let (own, others) = std::mem::take(&mut *evicted)
             .into_iter()
             .partition::<BTreeMap<_, _>, _>(|((cache, _), _)| *cache == id);
@@ -385,7 +385,7 @@ impl Announcer {
         if !self.is_heeded(id) {
             return Ok(false);
         }
-        let mut looked = self.unused.lock().expect("no panic under this lock");
+        let mut looked = self.unused.lock();
         looked.retain(|_, looked| looked.at.elapsed() < UNUSED_FRESH);
         if let Some(looked) = looked.get(&(id, needed)) {
             return Ok(looked.is_needed(hash));
@@ -420,10 +420,7 @@ impl Announcer {
 
     /// Invalidates the cached sets of needed paths after pins or periods change.
     pub(crate) fn forget_unused(&self) {
-        self.unused
-            .lock()
-            .expect("no panic under this lock")
-            .clear();
+        self.unused.lock().clear();
     }
 }
 
@@ -446,7 +443,7 @@ pub(crate) fn note_use(app: &App, cache: &CacheName, hash: &StorePathHash) {
         return;
     }
     let evicted = &mesh.announcer.evicted;
-    let mut evicted = evicted.lock().expect("no panic under this lock");
+    let mut evicted = evicted.lock();
     if evicted.len() < EVICTED_MAX {
         evicted.insert((id, *hash), used_at);
     }

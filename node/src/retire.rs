@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use attic_store::PublicKey;
 use thiserror::Error;
-use tokio::task::spawn_blocking;
 
 use crate::app::App;
 use crate::caches::{Cache, CacheError};
-use crate::clock::unix_now;
-use crate::http::ingest::joined;
 use crate::mesh::announce::ShareError;
-use crate::worker::Worker;
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
 /// Drops expired cache keys and their signatures.
 pub(crate) struct KeyRetirer {
@@ -31,7 +30,7 @@ impl Worker for KeyRetirer {
 
     async fn step(&mut self) -> Result<Duration, RetireError> {
         let app = Arc::clone(&self.app);
-        joined(spawn_blocking(move || retire_due(&app)).await)?;
+        blocking(move || retire_due(&app)).await?;
         Ok(LOOK_INTERVAL)
     }
 }

@@ -9,7 +9,7 @@ use attic_store::bucket::s3::{
 use thiserror::Error;
 
 use crate::config::S3Config;
-use crate::data_dir::{FileError, read_secret};
+use crate::sys::data_dir::{FileError, read_secret};
 
 /// A local error that prevents using the bucket.
 #[derive(Debug, Error)]

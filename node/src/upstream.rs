@@ -14,8 +14,8 @@
 //!   to clients; [`passing`]: relaying NARs that do not fit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
@@ -24,29 +24,27 @@ use attic_store::{
     CacheInfo, CacheName, FileHash, NarHash, NarInfo, PathInfo, StoreDir, StoreError,
     StorePathHash, TrustedKeys,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout, timeout_at};
 use tracing::instrument;
 use url::Url;
 
 use crate::api::UpstreamStatus;
 use crate::caches::{Cache, Caches};
-use crate::clock::unix_now;
 use crate::config::{Config, PullThroughConfig, UpstreamConfig};
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::metrics::UpstreamMetrics;
-use crate::node::TRACED;
 use crate::publish::{Publisher, may_show};
-use crate::recent::{Bounds, Recent};
-
-use self::client::{Client, FetchError};
-use self::flight::{Flights, publish};
-use self::health::{Health, Trouble};
+use crate::sys::clock::unix_now;
+use crate::sys::http_client::{Client, FetchError, Trouble};
+use crate::sys::log::{TRACED, chain};
+use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::blocking;
+use crate::upstream::flight::{Flights, publish};
+use crate::upstream::health::Health;
 
 pub(crate) mod body;
-pub(crate) mod client;
 pub(crate) mod flight;
 mod health;
 pub(crate) mod passing;
@@ -312,7 +310,7 @@ impl Upstreams {
                 }
             })
         };
-        let has_room = joined(spawn_blocking(has_room).await);
+        let has_room = blocking(has_room).await;
         has_room.unwrap_or_else(|error| {
             let cause = chain(&error);
             tracing::error!(cause, "check whether there is room for an upstream NAR");
@@ -334,7 +332,7 @@ impl Upstreams {
             publish(&inner, &cache, found.info.clone());
             Ok(true)
         };
-        joined(spawn_blocking(adopt).await).unwrap_or_else(|error| {
+        blocking(adopt).await.unwrap_or_else(|error| {
             tracing::error!(cause = chain(&error), "read NAR");
             false
         })
@@ -679,7 +677,7 @@ impl Inner {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
+        self.state.lock()
     }
 }
 
@@ -738,7 +736,7 @@ impl Upstream {
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().expect("no panic under this lock")
+        self.health.lock()
     }
 
     /// Whether the breaker allows a query now.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use attic_node_core::api::ErrorBody;
-use attic_node_core::data_dir::FileError;
+use attic_node_core::sys::data_dir::FileError;
 use reqwest::StatusCode;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER};
 

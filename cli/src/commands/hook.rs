@@ -12,7 +12,7 @@ use std::process;
 use std::thread;
 use std::time::Duration;
 
-use attic_node_core::data_dir::DataDir;
+use attic_node_core::sys::data_dir::DataDir;
 use attic_store::store_path::StorePath;
 use clap::Parser;
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};

@@ -1,7 +1,7 @@
 //! Logging to stderr and span export to a collector.
 
 use attic_node_core::config::{Config, LogConfig};
-use attic_node_core::node::TRACED;
+use attic_node_core::sys::log::TRACED;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;

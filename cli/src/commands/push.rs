@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
-use attic_node_core::text::decode;
+use attic_node_core::sys::text::decode;
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::{StorePath, StorePathHash};
 use serde_json::json;

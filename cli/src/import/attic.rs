@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use attic_node_core::api::{AtticNars, CachePatch, RetentionPeriod};
-use attic_node_core::decode::Decoder;
+use attic_node_core::sys::decode::Decoder;
 use attic_store::cache_name::CacheName;
 use attic_store::hash::NarHash;
 use attic_store::narinfo::PathInfo;

@@ -6,8 +6,8 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::ops::ControlFlow;
 use std::path::{Component, Path, PathBuf};
 
-use attic_node_core::decode::{Decoder, Encoding};
-use attic_node_core::web::Web;
+use attic_node_core::sys::decode::{Decoder, Encoding};
+use attic_node_core::sys::web::Web;
 use attic_store::cache_info::CacheInfo;
 use attic_store::narinfo::NarInfo;
 use attic_store::signature::TrustedKeys;

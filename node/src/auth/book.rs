@@ -8,14 +8,15 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::api::token::{TokenRevoke, TokenView};
 use crate::auth::token::{Token, TokenId};
-use crate::data_dir::{FileError, Secrecy, read_list, replace_file};
+use crate::sys::data_dir::{FileError, Secrecy, read_list, replace_file};
 
 /// Writes block on the disk; reads do not.
 pub(crate) struct TokenBook {
@@ -134,18 +135,18 @@ impl TokenBook {
         if let Some(damage) = &self.damage {
             return Err(damaged(&self.file, damage));
         }
-        let _writing = self.writer.lock().expect("no panic under this lock");
+        let _writing = self.writer.lock();
         let mut changed = Pages::clone(&self.pages());
         change(&mut changed)?;
         let text = serde_json::to_string_pretty(&changed).expect("plain data") + "\n";
         replace_file(&self.file, &text, Secrecy::Secret)?;
-        *self.pages.write().expect("no panic under this lock") = Arc::new(changed);
+        *self.pages.write() = Arc::new(changed);
         Ok(())
     }
 
     /// The current snapshot. Never waits for a writer.
     fn pages(&self) -> Arc<Pages> {
-        Arc::clone(&self.pages.read().expect("no panic under this lock"))
+        Arc::clone(&self.pages.read())
     }
 }
 

@@ -21,8 +21,8 @@ use url::Url;
 use crate::auth::rights::CacheRights;
 use crate::auth::token::{TokenError, issuer_of, reason_of, times_validated};
 use crate::config::OidcConfig;
-use crate::http::ingest::joined;
-use crate::upstream::client::{Client, FetchError};
+use crate::sys::http_client::{Client, FetchError};
+use crate::sys::task::joined;
 
 /// The identity providers that are configured.
 pub(crate) struct Providers {

@@ -11,8 +11,8 @@ use crate::auth::book::{counts_for, mark_of_subject, marks_of};
 use crate::auth::rights::Rights;
 use crate::auth::token::{Issuer, Token, TokenError};
 use crate::caches::Cache;
-use crate::clock::unix_now;
 use crate::mesh::Mesh;
+use crate::sys::clock::unix_now;
 
 impl App {
     /// The rights of `caller` on the cache `name`, whether or not it exists. Does not include

@@ -8,10 +8,10 @@
 
 use attic_store::{CacheName, SecretKey};
 
-use super::settings::Settings;
-use super::{Cache, Caches};
-use crate::data_dir::{FileError, Secrecy, read_secret, remove_file, replace_file};
-use crate::http::error::chain;
+use crate::caches::settings::Settings;
+use crate::caches::{Cache, Caches};
+use crate::sys::data_dir::{FileError, Secrecy, read_secret, remove_file, replace_file};
+use crate::sys::log::chain;
 
 impl Cache {
     /// The keys that its new paths are signed with here.
@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
     use crate::api::CachePatch;
-    use crate::data_dir::DataDir;
+    use crate::sys::data_dir::DataDir;
 
     #[test]
     fn old_keys_sign_until_retired_across_restarts() {

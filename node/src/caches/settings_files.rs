@@ -6,10 +6,10 @@ use std::path::Path;
 use attic_store::CacheName;
 use serde::de::Error;
 
-use super::settings::Settings;
-use super::{CacheError, Caches};
-use crate::data_dir::{FileError, Secrecy, read_file, remove_file, replace_file};
-use crate::http::error::chain;
+use crate::caches::settings::Settings;
+use crate::caches::{CacheError, Caches};
+use crate::sys::data_dir::{FileError, Secrecy, read_file, remove_file, replace_file};
+use crate::sys::log::chain;
 
 impl Caches {
     /// **Errors**: the file cannot be read, or it is damaged and so is the copy.
@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
     use crate::api::CachePatch;
-    use crate::data_dir::DataDir;
+    use crate::sys::data_dir::DataDir;
 
     #[test]
     fn damaged_settings_are_read_from_their_copy() {

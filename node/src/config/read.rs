@@ -9,9 +9,9 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::keys::{Default, ENV_PREFIX, KEYS, Key, List, listed_keys};
-use super::{ConfigError, Origin};
-use crate::text::decode;
+use crate::config::keys::{Default, ENV_PREFIX, KEYS, Key, List, listed_keys};
+use crate::config::{ConfigError, Origin};
+use crate::sys::text::decode;
 
 /// A raw value.
 #[derive(Clone, Debug, PartialEq, Eq)]

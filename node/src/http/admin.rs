@@ -23,7 +23,6 @@ use axum::{Extension, Json, Router};
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::task::spawn_blocking;
 
 use crate::api::bucket::CollectRequest;
 use crate::api::{
@@ -36,18 +35,19 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::auth::rights::Rights;
 use crate::caches::{Cache, CacheError};
-use crate::clock::unix_now;
 use crate::collect;
-use crate::http::bucket::{collect_bucket, does_collect_bucket, foresee_bucket};
+use crate::http::bucket::{self, collect_bucket, does_collect_bucket, foresee_bucket};
 use crate::http::error::{Failure, Kind};
-use crate::http::ingest::{Limits, check_announced, has_body, joined, read_small};
+use crate::http::ingest::{Limits, check_announced, has_body, read_small};
 use crate::http::mend::fetch_all;
-use crate::http::{bucket, caller, cluster, promised, push, tokens};
+use crate::http::{caller, cluster, promised, push, tokens};
 use crate::mesh::Mesh;
 use crate::mesh::announce::each_row;
 use crate::mesh::pins::Unkept;
 use crate::metrics::rss_bytes;
 use crate::report::{gc_progress, verify_reply};
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
 pub(crate) fn routes(app: &Arc<App>) -> Router<Arc<App>> {
@@ -151,7 +151,7 @@ async fn no_such_method() -> Failure {
 async fn status(State(app): State<Arc<App>>) -> Json<Status> {
     let metrics = &app.metrics;
     let asked = Arc::clone(&app);
-    let cluster = joined(spawn_blocking(move || cluster::brief(&asked)).await);
+    let cluster = blocking(move || cluster::brief(&asked)).await;
     Json(Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         peer_id: app.identity().peer_id().to_string(),
@@ -198,7 +198,7 @@ async fn create(
     // The right to create covers the initial settings.
     check_settings(&Rights::ALL, &caller, &settings)?;
     let secret = key.map(|key| parse_secret(&key)).transpose()?;
-    let view = blocking(move || create_cache(&app, &name, &settings, secret));
+    let view = try_blocking(move || create_cache(&app, &name, &settings, secret));
     Ok((StatusCode::CREATED, Json(view.await?)))
 }
 
@@ -250,7 +250,7 @@ async fn patch(
     let patch: CachePatch = json_body(&app, request, JSON_LEN_MAX).await?;
     check_settings(&app.rights(&caller, &name), &caller, &patch)?;
     let name = parse_name(&name)?;
-    let cache = blocking(move || patch_cache(&app, &name, &patch));
+    let cache = try_blocking(move || patch_cache(&app, &name, &patch));
     Ok(Json(cache.await?.view()))
 }
 
@@ -329,7 +329,7 @@ async fn destroy(
     Path(name): Path<String>,
 ) -> Result<Json<CacheView>, Failure> {
     let name = parse_name(&name)?;
-    let cache = blocking(move || destroy_cache(&app, &name));
+    let cache = try_blocking(move || destroy_cache(&app, &name));
     Ok(Json(cache.await?.view()))
 }
 
@@ -359,7 +359,7 @@ async fn import_key(
 ) -> Result<Json<CacheView>, Failure> {
     let key: KeyImport = json_body(&app, request, JSON_LEN_MAX).await?;
     let (name, secret) = (parse_name(&name)?, parse_secret(&key)?);
-    let cache = blocking(move || replace_key(&app, &name, Some(secret), key.keep_old_seconds));
+    let cache = try_blocking(move || replace_key(&app, &name, Some(secret), key.keep_old_seconds));
     Ok(Json(cache.await?.view()))
 }
 
@@ -374,7 +374,7 @@ async fn rotate_key(
         false => KeyRotate::default(),
     };
     let name = parse_name(&name)?;
-    let cache = blocking(move || replace_key(&app, &name, None, rotate.keep_old_seconds));
+    let cache = try_blocking(move || replace_key(&app, &name, None, rotate.keep_old_seconds));
     Ok(Json(cache.await?.view()))
 }
 
@@ -427,7 +427,7 @@ async fn paths(
         .limit
         .unwrap_or(PATHS_PAGE_MAX)
         .clamp(1, PATHS_PAGE_MAX);
-    let page = blocking(move || {
+    let page = try_blocking(move || {
         let rows = app.store.paths(&cache.name, page.after, limit)?;
         let next = (rows.len() == limit).then(|| rows.last().map(|row| *row.info.path.hash()));
         let view = |row| path_view(&app.store, row);
@@ -465,7 +465,7 @@ async fn remove(
     let cache = find_cache(&app, &parse_name(&name)?)?;
     shared_to_write(&app, &cache)?;
     Ok(Json(
-        blocking(move || Ok(remove_paths(&app, &cache, &request)?)).await?,
+        try_blocking(move || Ok(remove_paths(&app, &cache, &request)?)).await?,
     ))
 }
 
@@ -478,7 +478,7 @@ async fn pushed_by(
     let cache = find_cache(&app, &parse_name(&name)?)?;
     let shared = shared_to_write(&app, &cache)?;
     let (asked, by) = (Arc::clone(&app), subject.clone());
-    let here = blocking(move || Ok(asked.pushed_by(&by, &cache.name)?)).await?;
+    let here = try_blocking(move || Ok(asked.pushed_by(&by, &cache.name)?)).await?;
     let mut told = vec![(app.identity().node_id(), Some(here))];
     if let Some((id, mesh)) = shared {
         told.extend(mesh.pushed_by(id, &subject).await);
@@ -642,7 +642,7 @@ async fn pins(
     Path(name): Path<String>,
 ) -> Result<Json<Vec<PinView>>, Failure> {
     let cache = find_cache(&app, &parse_name(&name)?)?;
-    let pins = blocking(move || Ok(app.store.pins(&cache.name)?)).await?;
+    let pins = try_blocking(move || Ok(app.store.pins(&cache.name)?)).await?;
     Ok(Json(pins.into_iter().map(pin_view).collect()))
 }
 
@@ -671,7 +671,7 @@ async fn pin(
         created_at: unix_now(),
     };
     let setting = Arc::clone(&app);
-    let set = blocking(move || {
+    let set = try_blocking(move || {
         let app = setting;
         let row = app.store.path(&cache.name, pin.path.hash())?;
         let path = row.map(|row| row.info.path);
@@ -726,7 +726,7 @@ async fn unpin(
     Path((name, pin)): Path<(String, String)>,
 ) -> Result<StatusCode, Failure> {
     let cache = find_cache(&app, &parse_name(&name)?)?;
-    let removed = blocking(move || match shared_to_write(&app, &cache)? {
+    let removed = try_blocking(move || match shared_to_write(&app, &cache)? {
         Some((id, mesh)) => {
             let removed = mesh.announcer.unpin(&app, id, &pin)?;
             removed.ok_or_else(log_does_not_take_it)
@@ -740,7 +740,7 @@ async fn unpin(
 }
 
 async fn usage(State(app): State<Arc<App>>) -> Result<Json<UsageReply>, Failure> {
-    let reply = blocking(move || {
+    let reply = try_blocking(move || {
         let snapshot = app.caches.snapshot();
         let caches = snapshot
             .values()
@@ -830,7 +830,7 @@ async fn verify(
 
 async fn verify_store(app: &Arc<App>, repair: bool) -> Result<VerifyReport, Failure> {
     let app = Arc::clone(app);
-    blocking(move || {
+    try_blocking(move || {
         let report = app.store.verify(&VerifyOptions { repair }, &mut |_| {})?;
         app.narinfos.clear();
         Ok(report)
@@ -857,10 +857,10 @@ fn parse_secret(key: &KeyImport) -> Result<SecretKey, Failure> {
 
 /// Runs `work`, which may wait for the disk, on a blocking thread. Dropping the future does not
 /// stop it.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn try_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    joined(spawn_blocking(work).await)
+    blocking(work).await
 }
 
 /// The body of a request as JSON of at most `len_max` bytes. An empty body is an empty object.

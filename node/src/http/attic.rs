@@ -25,14 +25,14 @@ use crate::auth::Caller;
 use crate::auth::rights::Rights;
 use crate::caches::Cache;
 use crate::caches::settings::Settings as CacheSettings;
-use crate::clock::unix_now;
-use crate::http::admin::{self, blocking, find_cache, json_body, parse_name};
+use crate::http::admin::{self, find_cache, json_body, parse_name, try_blocking};
 use crate::http::body::Body;
 use crate::http::caller;
 use crate::http::error::{Failure, Kind};
 use crate::http::ingest::{Limits, announced_len, check_announced, ingest, read_front};
 use crate::mesh::signing::Publication;
 use crate::publish::{Arrival, PublishError, drop_namesakes, is_signed};
+use crate::sys::clock::unix_now;
 
 /// The routes, below the prefix of the API.
 pub(crate) fn routes() -> Router<Arc<App>> {
@@ -161,7 +161,7 @@ async fn missing_paths(
         }
         Ok(missing)
     };
-    let missing_paths = blocking(look_up).await?;
+    let missing_paths = try_blocking(look_up).await?;
     Ok(Json(MissingPathsReply { missing_paths }))
 }
 
@@ -556,7 +556,7 @@ async fn create(
     let name = name.parse().map_err(Failure::bad_request)?;
     let secret = settings.secret()?;
     let patch = settings.patch(&CacheSettings::default().skip_signed_by);
-    let created = blocking(move || admin::create_cache(&app, &name, &patch, secret)).await;
+    let created = try_blocking(move || admin::create_cache(&app, &name, &patch, secret)).await;
     match created {
         Ok(_) => Ok(()),
         Err(failure) if failure.kind() == Kind::Conflict => {
@@ -587,7 +587,7 @@ async fn configure(
         Some(RetentionPeriod::Global) | None => {}
     }
     let secret = settings.secret()?;
-    blocking(move || {
+    try_blocking(move || {
         let cache = find_cache(&app, &parse_name(&name)?)?;
         let known = &cache.settings.skip_signed_by;
         let known = [known.clone(), CacheSettings::default().skip_signed_by].concat();
@@ -609,7 +609,7 @@ async fn destroy(
     let caller = caller(&app, request.headers());
     check(&app, &caller, &name, |rights| rights.destroy)?;
     let name = parse_name(&name)?;
-    blocking(move || admin::destroy_cache(&app, &name)).await?;
+    try_blocking(move || admin::destroy_cache(&app, &name)).await?;
     Ok(())
 }
 

@@ -12,16 +12,15 @@ use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::task::spawn_blocking;
 
 use crate::app::App;
 use crate::http::connection::Busy;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::http::mend::Mender;
 use crate::mesh::flight::FlightError;
 use crate::mesh::flight::body::FlightReader;
 use crate::metrics::Source;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
 use crate::upstream::PullError;
 use crate::upstream::body::PullReader;
 use crate::upstream::passing::Passing;
@@ -230,11 +229,11 @@ impl NarBody {
     fn read_next(&mut self) {
         if let Some(mut reader) = self.reader.take() {
             let len_max = self.app.block_len();
-            let read = spawn_blocking(move || {
+            let read = blocking(move || {
                 let block = reader.next_block_within(len_max);
                 (reader, block)
             });
-            self.ahead = Some(Box::pin(async { joined(read.await) }));
+            self.ahead = Some(Box::pin(read));
         }
     }
 }

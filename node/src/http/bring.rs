@@ -4,10 +4,11 @@
 //! narinfo, with one more signature; `nix copy --to` sends nothing.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use attic_p2p::wire::Priority;
 use attic_store::{Lease, NarHash, StorePathHash};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -89,18 +90,12 @@ impl Default for Wishes {
     }
 }
 
-impl Wishes {
-    fn open(&self) -> MutexGuard<'_, BTreeSet<(u32, StorePathHash)>> {
-        self.open.lock().expect("no panic under this lock")
-    }
-}
-
 /// Fetches an upstream path in the background after a caller with push rights requested its
 /// narinfo: `nix copy --to` then assumes the path is stored. Skipped if the queue is full.
 pub(super) fn keep(app: &Arc<App>, cache: &Arc<Cache>, found: Arc<Found>) {
     let key = (cache.id, *found.info.path.hash());
     {
-        let mut open = app.wishes.open();
+        let mut open = app.wishes.open.lock();
         if open.len() >= WISHES_MAX || !open.insert(key) {
             return;
         }
@@ -115,7 +110,7 @@ pub(super) fn keep(app: &Arc<App>, cache: &Arc<Cache>, found: Arc<Found>) {
             let path = &found.info.path;
             tracing::info!(%path, cache = %cache.name, "a path that a pusher asked for is not kept");
         }
-        app.wishes.open().remove(&key);
+        app.wishes.open.lock().remove(&key);
     });
 }
 

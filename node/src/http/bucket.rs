@@ -16,7 +16,6 @@ use axum::extract::{Request, State};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::api::bucket::{
@@ -26,10 +25,9 @@ use crate::api::bucket::{
 };
 use crate::app::App;
 use crate::collect::Paths;
-use crate::http::admin::{JSON_LEN_MAX, blocking, json_body};
+use crate::http::admin::{JSON_LEN_MAX, json_body, try_blocking};
 use crate::http::cluster::{local_caches, mesh_of, settle, start};
-use crate::http::error::{Failure, Kind, chain};
-use crate::http::ingest::joined;
+use crate::http::error::{Failure, Kind};
 use crate::mesh::Mesh;
 use crate::mesh::bucket::collect::{CollectError, Order, collect};
 use crate::mesh::bucket::journal::{GENESES, genesis_key};
@@ -39,6 +37,8 @@ use crate::mesh::files::ClusterFiles;
 use crate::mesh::flight::Wanted;
 use crate::mesh::log::LogFiles;
 use crate::mesh::members::founder;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 pub(crate) fn routes() -> Router<Arc<App>> {
     Router::new()
@@ -58,7 +58,7 @@ pub(crate) async fn current(app: &Arc<App>) -> Option<BucketView> {
         None => false,
     };
     let looking = Arc::clone(app);
-    let mut view = joined(spawn_blocking(move || known(&looking)).await)?;
+    let mut view = blocking(move || known(&looking)).await?;
     if is_silent {
         view.reachable = false;
         view.last_error = Some(format!("no answer in {} s", LOOK_MAX.as_secs()));
@@ -137,11 +137,11 @@ async fn checked(app: &App) -> Result<BucketCheck, Failure> {
     let mut clients = vec![remote];
     if let Some(s3) = app.config.s3.clone() {
         // Separate connections, with pages short enough to exercise pagination.
-        let opened = spawn_blocking(move || {
+        let opened = blocking(move || {
             let open = |_| crate::s3::open_for_check(&s3);
             (0..CHECK_CLIENTS).map(open).collect::<Result<Vec<_>, _>>()
         });
-        clients = joined(opened.await).map_err(Failure::internal)?;
+        clients = opened.await.map_err(Failure::internal)?;
     }
     let report = check(&clients, CHECK_ROUNDS).await;
     let steps = report.steps.iter().map(|step| BucketCheckStep {
@@ -215,7 +215,7 @@ pub(crate) async fn foresee_bucket(
 ) -> Result<CollectReply, Failure> {
     let mesh = mesh_of(app)?;
     let looking = Arc::clone(app);
-    let gone = spawn_blocking(move || {
+    let gone = blocking(move || {
         let dots = without.iter().filter_map(|(cache, path)| {
             let id = looking.caches.find(cache.as_str())?.settings.shared_as?;
             Some(mesh.view.dots(id, path))
@@ -224,7 +224,7 @@ pub(crate) async fn foresee_bucket(
     });
     let dry_run = true;
     let request = CollectRequest { dry_run, force };
-    collect_once(app, request, joined(gone.await)).await
+    collect_once(app, request, gone.await).await
 }
 
 async fn collect_once(
@@ -341,7 +341,7 @@ async fn durable(
         )
     })?;
     let asked = Arc::clone(&mesh);
-    if !joined(spawn_blocking(move || asked.may_write_behind()).await) {
+    if !blocking(move || asked.may_write_behind()).await {
         let message = "nothing becomes durable: no node of this cluster has an [s3] table in its configuration";
         return Err(Failure::new(Kind::Conflict, message));
     }
@@ -358,12 +358,12 @@ async fn durable(
     loop {
         let told = mesh.durable_changed.notified();
         let looking = Arc::clone(&mesh);
-        let looked = spawn_blocking(move || {
+        let looked = blocking(move || {
             let opens = !is_private || looking.announcer.is_escrow_durable(id);
             left.retain(|hash| !opens || !looking.is_path_durable(id, *hash));
             (left, opens)
         });
-        let (waiting, opens) = joined(looked.await);
+        let (waiting, opens) = looked.await;
         left = waiting;
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
@@ -384,7 +384,7 @@ async fn is_in_escrow(mesh: &Arc<Mesh>, cache: CacheId) -> bool {
     loop {
         let told = mesh.caches_changed.notified();
         let looking = Arc::clone(mesh);
-        if joined(spawn_blocking(move || looking.announcer.is_in_escrow(cache)).await) {
+        if blocking(move || looking.announcer.is_in_escrow(cache)).await {
             return true;
         }
         let rest = deadline.saturating_duration_since(Instant::now());
@@ -455,7 +455,7 @@ async fn rebuild(
     let restored = {
         let (files, charter, me) = (files.clone(), charter.clone(), identity.node_id());
         // The certificate comes last: until then the node is in no cluster, and this can be run again.
-        let written = spawn_blocking(move || -> Result<Restored, Failure> {
+        let written = blocking(move || -> Result<Restored, Failure> {
             files.forget_logs().map_err(Failure::internal)?;
             let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
             let escrowed = restore.escrowed(&key);
@@ -468,7 +468,7 @@ async fn rebuild(
                 .map_err(Failure::internal)?;
             Ok(restored)
         });
-        joined(written.await)?
+        written.await?
     };
     let before = local_caches(&app);
     let mesh = start(&app, &identity, files, charter, Some(Vec::new())).await?;
@@ -481,7 +481,7 @@ async fn rebuild(
             .map_err(|error| unanswered(&error))?;
     }
     let looking = Arc::clone(&mesh);
-    joined(spawn_blocking(move || looking.trust_written(&written)).await);
+    blocking(move || looking.trust_written(&written)).await;
     let caches = rebuilt_caches(&app, &mesh).await?;
     Ok(Json(RebuildReply {
         cluster: id,
@@ -573,7 +573,7 @@ async fn rebuilt_caches(app: &Arc<App>, mesh: &Arc<Mesh>) -> Result<Vec<RebuiltC
     let address = app.addresses.get().and_then(|addresses| addresses.first());
     let address = address.map_or("127.0.0.1:7745", String::as_str).to_owned();
     let (app, mesh) = (Arc::clone(app), Arc::clone(mesh));
-    blocking(move || {
+    try_blocking(move || {
         let mut rebuilt = Vec::new();
         for cache in app.caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {

@@ -22,7 +22,6 @@ use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::api::cluster::{
@@ -31,15 +30,16 @@ use crate::api::cluster::{
     RevokeReply, Revoked, Role, Teller,
 };
 use crate::app::App;
-use crate::auth::random;
-use crate::http::admin::{JSON_LEN_MAX, blocking, json_body};
-use crate::http::error::{Failure, Kind, chain};
-use crate::http::ingest::joined;
+use crate::http::admin::{JSON_LEN_MAX, json_body, try_blocking};
+use crate::http::error::{Failure, Kind};
 use crate::mesh::files::ClusterFiles;
 use crate::mesh::join::{Admitted, JoinError, ask_in};
 use crate::mesh::members::{IssueError, founder, now};
 use crate::mesh::names::host_name;
 use crate::mesh::{Mesh, MeshError, Reach};
+use crate::sys::log::chain;
+use crate::sys::random::random;
+use crate::sys::task::{blocking, joined};
 
 mod peers;
 
@@ -61,7 +61,7 @@ pub(crate) async fn resume(app: &Arc<App>) -> Result<(), MeshError> {
     let files = ClusterFiles::new(&app.data);
     let charter = {
         let files = files.clone();
-        joined(spawn_blocking(move || files.load()).await)?
+        blocking(move || files.load()).await?
     };
     let mesh = match charter {
         Some(charter) => Some(Mesh::start(app, &app.identity(), files, charter, None).await?),
@@ -109,11 +109,13 @@ async fn found(app: &Arc<App>, name: Option<String>) -> Result<Arc<Mesh>, Failur
     let files = ClusterFiles::new(&app.data);
     {
         let (files, charter) = (files.clone(), charter.clone());
-        joined(spawn_blocking(move || files.found(&charter)).await).map_err(Failure::internal)?;
+        blocking(move || files.found(&charter))
+            .await
+            .map_err(Failure::internal)?;
     }
     let mesh = start(app, &app.identity(), files, charter, None).await?;
     let (sharing, shared) = (Arc::clone(app), Arc::clone(&mesh));
-    let done = spawn_blocking(move || {
+    let done = blocking(move || {
         for cache in sharing.caches.snapshot().values() {
             if cache.settings.public && cache.settings.shared_as.is_none() {
                 shared.announcer.share(&sharing, cache)?;
@@ -121,10 +123,11 @@ async fn found(app: &Arc<App>, name: Option<String>) -> Result<Arc<Mesh>, Failur
         }
         Ok(())
     });
-    joined(done.await).map_err(|error: crate::mesh::announce::ShareError| {
-        tracing::error!(cause = chain(&error), "a cache could not be shared");
-        Failure::internal(error)
-    })?;
+    done.await
+        .map_err(|error: crate::mesh::announce::ShareError| {
+            tracing::error!(cause = chain(&error), "a cache could not be shared");
+            Failure::internal(error)
+        })?;
     Ok(mesh)
 }
 
@@ -143,7 +146,7 @@ pub(crate) async fn start(
         }
         Err(error) => {
             tracing::error!(cause = chain(&error), "the mesh does not start");
-            let left = joined(spawn_blocking(move || files.leave()).await);
+            let left = blocking(move || files.leave()).await;
             if let Err(error) = left {
                 tracing::error!(cause = chain(&error), "the cluster's files remain");
             }
@@ -201,7 +204,7 @@ async fn invite(
         .iter()
         .filter_map(|(node, address)| Address::new(&address.to_string(), *node).ok())
         .collect();
-    let ticket = blocking(move || {
+    let ticket = try_blocking(move || {
         mesh.members
             .invite(terms, request.uses, addresses)
             .map_err(issue_failure)
@@ -287,16 +290,16 @@ async fn join(State(app): State<Arc<App>>, request: Request) -> Result<Json<Join
     } = admitted.map_err(join_failure)?;
     if is_revoked {
         let (app, identity) = (Arc::clone(&app), identity.clone());
-        let replaced = spawn_blocking(move || app.replace_identity(identity)).await;
-        joined(replaced).map_err(Failure::internal)?;
+        let replaced = blocking(move || app.replace_identity(identity)).await;
+        replaced.map_err(Failure::internal)?;
     }
     {
         let (files, charter) = (files.clone(), charter.clone());
-        let made = spawn_blocking(move || {
+        let made = blocking(move || {
             files.found(&charter)?;
             files.take_back_owned(charter.genesis.cluster_id())
         });
-        joined(made.await).map_err(Failure::internal)?;
+        made.await.map_err(Failure::internal)?;
     }
     let before: Vec<CacheName> = local_caches(&app);
     let mesh = start(&app, &identity, files, charter, Some(addresses)).await?;
@@ -365,7 +368,7 @@ pub(crate) async fn settle(
     local: &[CacheName],
 ) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
     let (app, mesh, local) = (Arc::clone(app), Arc::clone(mesh), local.to_vec());
-    let settled = blocking(move || {
+    let settled = try_blocking(move || {
         let made = make_room(&app, &mesh, &local);
         // From now on caches of this node keep their names.
         mesh.announcer.settle();
@@ -499,7 +502,7 @@ async fn leave(
     mesh.stop().await;
     let files = ClusterFiles::new(&app.data);
     let leaving = Arc::clone(&app);
-    let done = blocking(move || {
+    let done = try_blocking(move || {
         let app = leaving;
         files.keep_owned(mesh.cluster).map_err(Failure::internal)?;
         for cache in app.caches.snapshot().values() {
@@ -542,7 +545,7 @@ async fn show(State(app): State<Arc<App>>) -> Result<Json<ClusterView>, Failure>
     });
     let view = mesh.view.clone();
     let ids: Vec<CacheId> = shared.clone().map(|(id, _, _)| id).collect();
-    let paths = blocking(move || Ok(ids.into_iter().map(|id| view.count_paths(id)).sum()));
+    let paths = try_blocking(move || Ok(ids.into_iter().map(|id| view.count_paths(id)).sum()));
     let paths = paths.await?;
     let caches = shared.map(|(id, cache, config)| ClusterCache {
         name: cache.name.clone(),
@@ -653,14 +656,14 @@ async fn revoke(
         .map_err(issue_failure)?;
     mesh.members.revoke_known(&revocation);
     let members = Arc::clone(&mesh.members);
-    let withdrawn = blocking(move || {
+    let withdrawn = try_blocking(move || {
         let withdrawn = members.withdraw_tickets_of(node);
         withdrawn.map_err(Failure::internal)
     });
     // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = withdrawn.await;
     let (announcer, granting) = (Arc::clone(&mesh.announcer), Arc::clone(&app));
-    blocking(move || {
+    try_blocking(move || {
         announcer.say_all(vec![Record::Revoke(revocation)]);
         // Seal future pushes under keys the revoked node does not receive.
         announcer.grant_to_all(&granting).map_err(Failure::from)

@@ -3,7 +3,7 @@
 //! A stranger gets the status, a stable name and one line; causes and paths go to the log.
 
 use std::error::Error;
-use std::fmt::{Display, Formatter, Result as FmtResult, Write};
+use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::io;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use crate::mesh::announce::ShareError;
 use crate::publish::PublishError;
 use crate::push::SessionError;
 use crate::retention::ExpireError;
+use crate::sys::log::chain;
 
 /// A request that did not succeed.
 #[derive(Debug)]
@@ -298,17 +299,6 @@ fn comes_from_a_full_disk(error: &(dyn Error + 'static)) -> bool {
     false
 }
 
-/// An error with its causes, on one line.
-pub(crate) fn chain(error: &(dyn Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        let _ = write!(text, ": {error}");
-        source = error.source();
-    }
-    text
-}
-
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Failure {
         match error {
@@ -439,7 +429,7 @@ impl From<WireError> for Failure {
 
 #[cfg(test)]
 mod tests {
-    use crate::data_dir::FileError;
+    use crate::sys::data_dir::FileError;
 
     use super::*;
 

@@ -4,21 +4,20 @@
 //! between them applies backpressure and bounds memory. A client disconnect is always an error,
 //! never mistaken for the end of the body.
 
-use std::io::{self, BufRead, Read};
-use std::panic::resume_unwind;
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use http_body::Body;
 use http_body_util::BodyExt;
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, HeaderMap, TRANSFER_ENCODING};
 use thiserror::Error;
-use tokio::sync::mpsc::{Receiver, Sender, channel};
-use tokio::task::spawn_blocking;
+use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
-use crate::decode::{Encoding, SmallError, decode_small};
+use crate::sys::decode::{Encoding, SmallError, decode_small};
+use crate::sys::pipe::{BodyReader, Piece};
+use crate::sys::task::blocking;
 
 /// Limits on a request body.
 #[derive(Clone, Copy, Debug)]
@@ -150,10 +149,10 @@ where
     T: Send + 'static,
 {
     let mut body = pin!(body);
-    let (pieces, receiver) = channel(QUEUE);
-    let worker = spawn_blocking(move || work(&mut BodyReader::new(receiver)));
+    let (pieces, mut reader) = BodyReader::channel();
+    let worker = blocking(move || work(&mut reader));
     let pumped = pump(&mut body, limits, pieces).await;
-    let outcome = joined(worker.await);
+    let outcome = worker.await;
     pumped.map(|()| outcome)
 }
 
@@ -193,72 +192,3 @@ where
         }
     }
 }
-
-/// Unwraps a task's result. Propagates its panic, and unwinds silently if the runtime cancelled it.
-pub(crate) fn joined<T>(outcome: Result<T, tokio::task::JoinError>) -> T {
-    match outcome {
-        Ok(outcome) => outcome,
-        Err(error) => {
-            resume_unwind({ error.try_into_panic() }.unwrap_or_else(|ended| Box::new(ended)))
-        }
-    }
-}
-
-/// A message to a [`BodyReader`].
-pub(crate) enum Piece {
-    Data(Bytes),
-    /// The body is complete. A channel closed without this means truncation.
-    End,
-}
-
-/// A body as a blocking reader. Yields an error, not an end, when the body breaks off.
-pub(crate) struct BodyReader {
-    pieces: Receiver<Piece>,
-    current: Bytes,
-    ended: bool,
-}
-
-impl BodyReader {
-    /// A reader and the sender that feeds it.
-    pub(crate) fn channel() -> (Sender<Piece>, BodyReader) {
-        let (pieces, receiver) = channel(QUEUE);
-        (pieces, BodyReader::new(receiver))
-    }
-
-    fn new(pieces: Receiver<Piece>) -> BodyReader {
-        BodyReader {
-            pieces,
-            current: Bytes::new(),
-            ended: false,
-        }
-    }
-}
-
-impl BufRead for BodyReader {
-    fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.current.is_empty() && !self.ended {
-            match self.pieces.blocking_recv() {
-                Some(Piece::Data(data)) => self.current = data,
-                Some(Piece::End) => self.ended = true,
-                None => return Err(io::ErrorKind::UnexpectedEof.into()),
-            }
-        }
-        Ok(&self.current)
-    }
-
-    fn consume(&mut self, amount: usize) {
-        self.current.advance(amount);
-    }
-}
-
-impl Read for BodyReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut available = self.fill_buf()?;
-        let len = available.read(buffer)?;
-        self.consume(len);
-        Ok(len)
-    }
-}
-
-/// Pieces between the connection and the blocking thread; each is at most one socket read.
-const QUEUE: usize = 8;

@@ -6,13 +6,12 @@ use attic_p2p::ids::CacheId;
 use attic_p2p::wire::Priority;
 use attic_store::{BlockReader, FileHash, NarHash, NarReader, StoreError};
 use futures::{StreamExt, stream};
-use tokio::task::spawn_blocking;
 
 use crate::app::App;
 use crate::http::body::Block;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::http::nar::ServedForm;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 /// Resumes a response at a corrupt block after refetching its NAR.
 ///
@@ -37,12 +36,12 @@ impl Mender {
         };
         tracing::info!(nar = %self.nar_hash, "repaired damaged NAR");
         let range = self.end - left..self.end;
-        let read = spawn_blocking(move || {
+        let read = blocking(move || {
             let mut reader = self.form.read(&nar, range);
             let block = reader.next_block();
             (reader, block)
         });
-        joined(read.await)
+        read.await
     }
 
     /// The repaired NAR; `None` if it is unavailable or framed differently.
@@ -102,7 +101,7 @@ async fn fetch(
         return None;
     }
     let store = app.store.clone();
-    let opened = joined(spawn_blocking(move || store.open_nar(&nar_hash)).await);
+    let opened = blocking(move || store.open_nar(&nar_hash)).await;
     opened.ok().flatten()
 }
 

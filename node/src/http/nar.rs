@@ -22,18 +22,14 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 use tracing::instrument;
 
 use crate::app::App;
 use crate::caches::Cache;
-use crate::clock::unix_now;
 use crate::http::body::{Body, FlightBody, NarBody, Reader};
 use crate::http::bring::pull_whole;
 use crate::http::condition::{Selection, select};
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::http::mend::Mender;
 use crate::http::not_found;
 use crate::http::object::{immutable, is_known, show_visibility};
@@ -41,7 +37,9 @@ use crate::http::promised::recompressed;
 use crate::mesh::flight::body::FlightReader;
 use crate::mesh::flight::{FlightError, Follower};
 use crate::nar_file::{NarFile, NarSuffix};
-use crate::node::TRACED;
+use crate::sys::clock::unix_now;
+use crate::sys::log::{TRACED, chain};
+use crate::sys::task::blocking;
 use crate::upstream::body::PullReader;
 use crate::upstream::{Follower as Pull, Found, PullError};
 
@@ -63,7 +61,7 @@ pub(crate) async fn get(
     let file = wanted.file;
     let (store, in_cache) = (app.store.clone(), Arc::clone(&cache));
     let reads = head.method != Method::HEAD;
-    let entry = spawn_blocking(move || {
+    let entry = blocking(move || {
         let entry = find(&store, &in_cache, &file, reads)?;
         if let Some(entry) = &entry {
             // Nix asks for a narinfo once in 30 days, and for the NAR each time.
@@ -71,7 +69,7 @@ pub(crate) async fn get(
         }
         Ok(entry)
     });
-    let entry = match joined(entry.await) {
+    let entry = match entry.await {
         Ok(Some(entry)) => entry,
         Ok(None) => return fetch(app, &cache, wanted, head).await,
         Err(error) => {
@@ -221,7 +219,7 @@ async fn pull_frames(
     let lease = app.store.lease();
     pull_whole(app, cache, &found, &lease).await?;
     let (store, in_cache) = (app.store.clone(), Arc::clone(cache));
-    let entry = joined(spawn_blocking(move || find(&store, &in_cache, &file, true)).await);
+    let entry = blocking(move || find(&store, &in_cache, &file, true)).await;
     let entry = entry.ok()??;
     serve(app, cache, entry, ServedForm::Frames, head).await
 }
@@ -447,7 +445,7 @@ async fn serve(
     let body = match head.method {
         Method::HEAD => {
             let (store, hash) = (app.store.clone(), entry.nar_hash);
-            let here = joined(spawn_blocking(move || store.open_nar(&hash)).await);
+            let here = blocking(move || store.open_nar(&hash)).await;
             here.map(|reader| reader.map(|_| Body::empty()))
         }
         _ => open(app, cache, &entry, form, selection.range(&entry)).await,
@@ -527,7 +525,7 @@ async fn open(
             .map(|block| (block, blocks));
         Ok(first.map(|first| (first, nar.row().file_hash)))
     };
-    let first = joined(spawn_blocking(first_block).await)?;
+    let first = blocking(first_block).await?;
     Ok(first.map(|(first, file_hash)| {
         let mender = cache.settings.shared_as.map(|cache| Mender {
             app: Arc::clone(app),

@@ -17,15 +17,12 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::app::App;
 use crate::caches::Cache;
-use crate::clock::unix_now;
 use crate::http::body::Body;
 use crate::http::bring::keep;
-use crate::http::ingest::joined;
 use crate::http::nar::is_held_elsewhere;
 use crate::http::object::{is_known, revalidated, show_visibility};
 use crate::http::target::{Object, Target};
@@ -33,6 +30,8 @@ use crate::http::{Wall, caller, check_request, not_found};
 use crate::metrics::{Route, Source};
 use crate::nar_file::{NarFile, NarSuffix};
 use crate::narinfo_memory::Rendered;
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
 pub(crate) fn remembered<B>(app: &App, request: &Request<B>, wall: Wall) -> Option<Response<Body>> {
@@ -72,12 +71,12 @@ pub(crate) async fn get(
     let rendered = match app.remembered(&key) {
         _ if !reads_zstd(&head.headers) => {
             let (app, cache) = (Arc::clone(app), Arc::clone(&cache));
-            joined(spawn_blocking(move || render_plain(&app, &cache, &hash)).await)
+            blocking(move || render_plain(&app, &cache, &hash)).await
         }
         Some(rendered) => Ok(Some(rendered)),
         None => {
             let (app, cache) = (Arc::clone(app), Arc::clone(&cache));
-            joined(spawn_blocking(move || render_and_keep(&app, &cache, &hash)).await)
+            blocking(move || render_and_keep(&app, &cache, &hash)).await
         }
     };
     match rendered {

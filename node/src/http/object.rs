@@ -9,19 +9,18 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use tokio::task::spawn_blocking;
 
 use crate::app::App;
 use crate::caches::Cache;
 use crate::http::blob::{archive, with_archive};
 use crate::http::body::Body;
 use crate::http::condition::none_match;
-use crate::http::ingest::joined;
 use crate::http::nar::named;
 use crate::http::not_found;
 use crate::http::target::{BlobKey, BlobKind};
 use crate::metrics::Source;
 use crate::nar_file::{NarFile, NarSuffix};
+use crate::sys::task::blocking;
 
 /// `nix-cache-info`.
 pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
@@ -45,7 +44,7 @@ pub(crate) async fn listing(
         Some(row) => store.listing(&row.info.nar_hash),
         None => Ok(None),
     };
-    let found = joined(spawn_blocking(read).await);
+    let found = blocking(read).await;
     found_or_not(app, &cache, found, "application/json", head)
 }
 
@@ -64,7 +63,7 @@ pub(crate) async fn blob(
             (text, _) => Ok(text),
         }
     };
-    let found = joined(spawn_blocking(read).await);
+    let found = blocking(read).await;
     found_or_not(app, &cache, found, content_type(kind), head)
 }
 

@@ -95,7 +95,7 @@ mod tests {
     use crate::auth::{AdminToken, Doorkeeper};
     use crate::caches::Caches;
     use crate::config::{Config, Sources};
-    use crate::data_dir::DataDir;
+    use crate::sys::data_dir::DataDir;
 
     /// G11: a node is ready while listening and not stopping.
     #[tokio::test]

@@ -17,21 +17,21 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::task::spawn_blocking;
 
 use crate::api::AtticNars;
 use crate::app::App;
 use crate::caches::Cache;
-use crate::encode::encoded;
-use crate::http::admin::{blocking, find_cache, json_body, parse_name};
+use crate::http::admin::{find_cache, json_body, parse_name, try_blocking};
 use crate::http::body::Body;
-use crate::http::error::{Failure, Kind, chain};
-use crate::http::ingest::joined;
+use crate::http::error::{Failure, Kind};
 use crate::http::nar::{self, Wanted};
 use crate::http::not_found;
 use crate::http::object::show_visibility;
 use crate::metrics::Source;
 use crate::nar_file::{NarFile, NarSuffix};
+use crate::sys::encode::encoded;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 /// Serves a path's NAR under attic's URL for it.
 pub(super) async fn get_of_attic(
@@ -73,7 +73,7 @@ async fn find_of_attic(
         let row = store.path(&of.name, &path)?;
         Ok(row.map(|row| (row.info.nar_hash, Compression::Zstd)))
     };
-    match joined(spawn_blocking(look).await) {
+    match blocking(look).await {
         Ok(Some(found)) => Some(found),
         Ok(None) => {
             let (id, mesh) = cache.settings.shared_as.zip(app.mesh.started().await)?;
@@ -107,7 +107,7 @@ pub(super) async fn recompressed(
         };
         Ok(Some(encoded(plain, compression).map(read_piece)))
     };
-    let opened = match joined(spawn_blocking(open).await) {
+    let opened = match blocking(open).await {
         Ok(Some(opened)) => opened.and_then(|(encoder, first)| Ok((encoder, first?))),
         Ok(None) => return not_found(),
         Err(error) => {
@@ -156,7 +156,7 @@ impl Pieces {
         let encoder = self.encoder.take()?;
         let (encoder, piece) = match self.ready.take() {
             Some(first) => (encoder, Ok(first)),
-            None => joined(spawn_blocking(move || read_piece(encoder)).await),
+            None => blocking(move || read_piece(encoder)).await,
         };
         match &piece {
             Ok(piece) if piece.is_empty() => return None,
@@ -255,7 +255,7 @@ pub(super) async fn note_attic_nars(
         let noted = cache.life.while_alive(|| app.store.set_upload_names(names));
         Ok(noted.ok_or_else(|| Failure::new(Kind::NoSuchCache, "no such cache"))??)
     };
-    blocking(note).await?;
+    try_blocking(note).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

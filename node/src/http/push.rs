@@ -32,12 +32,13 @@ use crate::api::{ChunksReply, PLAN_PATHS_MAX, PlanPath, PushPlan, PushSession, S
 use crate::app::App;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::clock::unix_now;
-use crate::http::admin::{blocking, find_cache, json_body};
+use crate::http::admin::{find_cache, json_body, try_blocking};
 use crate::http::caller;
 use crate::http::error::{Failure, Kind};
-use crate::http::ingest::{BodyReader, Limits, check_announced, ingest, read_small};
+use crate::http::ingest::{Limits, check_announced, ingest, read_small};
 use crate::push::Session;
+use crate::sys::clock::unix_now;
+use crate::sys::pipe::BodyReader;
 
 mod commit;
 
@@ -147,7 +148,7 @@ async fn plan(
         }
         Ok((absent, space, Some(grant)))
     };
-    let (missing, (room, quota_left), session) = blocking(look_up).await?;
+    let (missing, (room, quota_left), session) = try_blocking(look_up).await?;
     let absent: BTreeSet<_> = missing.iter().collect();
     let present = planned.into_iter().filter(|hash| !absent.contains(hash));
     let untold = present
@@ -316,11 +317,11 @@ async fn missing(
         let proofs = parse_proofs(&small_body(request, limits(&app, len_max)).await?)?;
         let _permit = app.proofs.acquire().await.expect("it stays open");
         let store = app.store.clone();
-        blocking(move || Ok(missing_or_unproven(&store, &session, &proofs)?)).await?
+        try_blocking(move || Ok(missing_or_unproven(&store, &session, &proofs)?)).await?
     } else {
         let ids = parse_ids(&small_body(request, limits(&app, (IDS_MAX * 32) as u64)).await?)?;
         let store = app.store.clone();
-        blocking(move || Ok(store.missing(&session.lease, &ids)?)).await?
+        try_blocking(move || Ok(store.missing(&session.lease, &ids)?)).await?
     };
     app.metrics.push.chunks_asked.inc_by(missing.len() as u64);
     let known = missing.iter().filter(|missing| !**missing).count();

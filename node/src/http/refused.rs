@@ -5,11 +5,12 @@
 //! is not a NAR. Both errors would hide the real cause. A retry therefore gets only [`PATIENCE`] to
 //! send data, and receives the original error unless it sends a valid NAR.
 
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use super::error::{Failure, Kind};
-use crate::recent::{Bounds, Recent};
+use parking_lot::Mutex;
+
+use crate::http::error::{Failure, Kind};
+use crate::sys::recent::{Bounds, Recent};
 
 /// Recent refusals and their messages, by target.
 pub(crate) struct RefusedLately {
@@ -33,19 +34,16 @@ impl RefusedLately {
     /// Notes why an upload to `target` was refused.
     pub(crate) fn note(&self, target: &str, kind: Kind, message: &str) {
         let said = (kind, message.to_owned());
-        self.refusals()
+        self.refusals
+            .lock()
             .keep(target.to_owned(), said, 1, Instant::now());
     }
 
     /// The earlier refusal of `target`, to repeat if the retry stalls or is malformed.
     pub(crate) fn find(&self, target: &str) -> Option<Failure> {
-        let refusals = self.refusals();
+        let refusals = self.refusals.lock();
         let (kind, message) = refusals.find(&target.to_owned(), Instant::now())?;
         Some(Failure::new(*kind, message))
-    }
-
-    fn refusals(&self) -> MutexGuard<'_, Recent<String, (Kind, String)>> {
-        self.refusals.lock().expect("no panic under this lock")
     }
 }
 

@@ -16,8 +16,8 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::http::connection::{Activity, Timeouts, Verdict, Watched};
-use crate::http::error::chain;
 use crate::http::{ConnectionService, Door};
+use crate::sys::log::chain;
 
 /// How a listener treats its connections.
 #[derive(Clone, Copy, Debug)]

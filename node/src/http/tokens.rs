@@ -16,9 +16,10 @@ use crate::auth::Caller;
 use crate::auth::book::BookError;
 use crate::auth::oidc::Standing;
 use crate::auth::token::{TokenId, issue};
-use crate::clock::unix_now;
-use crate::http::admin::{JSON_LEN_MAX, blocking, json_body};
-use crate::http::error::{Failure, Kind, chain};
+use crate::http::admin::{JSON_LEN_MAX, json_body, try_blocking};
+use crate::http::error::{Failure, Kind};
+use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
 
 /// The routes, below the prefix of the API.
 pub(crate) fn routes() -> Router<Arc<App>> {
@@ -46,7 +47,7 @@ async fn create(
         let message = format!("a subject has 1 to {SUBJECT_LEN_MAX} bytes");
         return Err(Failure::bad_request(message));
     }
-    let created = blocking(move || {
+    let created = try_blocking(move || {
         let now = unix_now();
         let until = now.saturating_add(wanted.validity_seconds.min(VALIDITY_MAX));
         let from = app.issue_time(&wanted.subject, now);
@@ -134,7 +135,7 @@ async fn inspect(
 
 async fn revoke(State(app): State<Arc<App>>, request: Request) -> Result<StatusCode, Failure> {
     let what: TokenRevoke = json_body(&app, request, JSON_LEN_MAX).await?;
-    blocking(move || {
+    try_blocking(move || {
         app.tokens.revoke(&what, unix_now())?;
         if let Some(mesh) = app.mesh.get() {
             mesh.announcer.say_revoked_tokens(&app.tokens);

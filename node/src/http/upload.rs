@@ -24,20 +24,21 @@ use tokio::task::spawn_blocking;
 use crate::app::App;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::decode::{Decoder, Encoding, MAGIC_LEN};
 use crate::http::body::Body;
 use crate::http::bring::bring;
 use crate::http::caller;
 use crate::http::error::{Failure, Kind};
 use crate::http::ingest::{
-    BodyReader, Limits, announced_len, check_announced, content_encoding, ingest, joined,
-    read_decoded,
+    Limits, announced_len, check_announced, content_encoding, ingest, read_decoded,
 };
 use crate::http::refused::PATIENCE;
 use crate::http::target::{BlobKey, BlobKind, Object, Target};
 use crate::mesh::signing::Publication;
 use crate::nar_file::{NarFile, NarSuffix, unknown_ending};
 use crate::publish::{Arrival, PublishError, Publisher};
+use crate::sys::decode::{Decoder, Encoding, MAGIC_LEN};
+use crate::sys::pipe::BodyReader;
+use crate::sys::task::{blocking, joined};
 
 /// Handles an authorized `PUT`. Dropping the future abandons it; an unanswered upload is not
 /// visible.
@@ -174,8 +175,8 @@ async fn put_narinfo(
     permit: SemaphorePermit<'_>,
 ) -> Result<(), Failure> {
     let store_dir = cache.settings.store_dir.clone();
-    let parse = spawn_blocking(move || NarInfo::parse(&text, &store_dir));
-    let narinfo = joined(parse.await).map_err(Failure::bad_request)?;
+    let parse = blocking(move || NarInfo::parse(&text, &store_dir));
+    let narinfo = parse.await.map_err(Failure::bad_request)?;
     if *narinfo.info.path.hash() != hash {
         return Err(Failure::bad_request(
             "StorePath is not that of the file name",
@@ -201,7 +202,7 @@ async fn put_narinfo(
         .collect::<Result<(), _>>()
         .inspect_err(|_| app.refused())?;
     let saying = Arc::clone(app);
-    joined(spawn_blocking(move || saying.say_references(&cache, hash, references)).await)?;
+    blocking(move || saying.say_references(&cache, hash, references)).await?;
     app.metrics.push.paths.inc();
     app.metrics.push.nar_bytes.inc_by(nar_size);
     Ok(())
@@ -238,7 +239,7 @@ impl App {
             return Ok(());
         }
         let now = Instant::now();
-        let told = || self.told_lately.lock().expect("no panic under this lock");
+        let told = || self.told_lately.lock();
         let mut seen = BTreeSet::from([path]);
         let (mut left, mut untold) = (references, Vec::new());
         while let Some(hash) = left.pop() {
@@ -278,7 +279,7 @@ async fn put_nar(
     }
     if let Some(len) = announced_len(&head.headers) {
         let store = app.store.clone();
-        joined(spawn_blocking(move || store.check_fits(len)).await)?;
+        blocking(move || store.check_fits(len)).await?;
     }
     let publisher = app.publisher.clone();
     let stored = ingest(body, limits, move |body| {
@@ -402,8 +403,8 @@ impl Read for Hashing<'_> {
 /// The node generates listings from the NAR. An uploaded listing is validated and dropped, so
 /// clients that send one succeed.
 async fn put_listing(text: Bytes) -> Result<(), Failure> {
-    let checked = spawn_blocking(move || check_json(&text)).await;
-    joined(checked)
+    let checked = blocking(move || check_json(&text)).await;
+    checked
 }
 
 async fn put_blob(
@@ -420,7 +421,7 @@ async fn put_blob(
             .while_alive(|| store.put_blob(&cache.name, &key.text, &bytes));
         Ok(put.ok_or_else(|| Failure::new(Kind::NoSuchCache, "no such cache"))??)
     };
-    joined(spawn_blocking(put).await)
+    blocking(put).await
 }
 
 async fn small(app: &App, head: &Parts, body: Incoming, limits: Limits) -> Result<Bytes, Failure> {

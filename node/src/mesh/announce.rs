@@ -20,8 +20,8 @@
 //! its logs must not treat its paths as removed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use attic_p2p::directory::told_apart;
@@ -37,16 +37,15 @@ use attic_p2p::record::{
 use attic_p2p::signed::Signed;
 use attic_store::record::PathRow;
 use attic_store::{CacheName, NarHash, PublicKey, SecretKey, Store, StoreError, StorePathHash};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::mpsc;
 
 use crate::app::App;
 use crate::auth::book::TokenBook;
-use crate::auth::random;
 use crate::auth::token::TokenId;
 use crate::caches::settings::Settings;
 use crate::caches::{Cache, CacheError};
-use crate::http::error::chain;
 use crate::mesh::files::{ClusterFileError, ClusterFiles};
 use crate::mesh::last_copies::LastCopies;
 use crate::mesh::members::{Members, now};
@@ -56,6 +55,8 @@ use crate::mesh::replicate::Replicas;
 use crate::mesh::view::DirectoryView;
 use crate::publish::Publisher;
 use crate::retention::{Needed, Unused};
+use crate::sys::log::chain;
+use crate::sys::random::random;
 
 /// Announces local changes and applies remote ones. All methods block.
 pub(crate) struct Announcer {
@@ -153,11 +154,7 @@ impl Announcer {
     }
 
     pub(crate) fn lifetimes(&self) -> MutexGuard<'_, ()> {
-        self.lifetimes.lock().expect("no panic under this lock")
-    }
-
-    fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        self.outbox.lock().expect("no panic under this lock")
+        self.lifetimes.lock()
     }
 
     /// Adds paths to the outbox. Call this before committing them or looking them up. Returns the
@@ -171,7 +168,7 @@ impl Announcer {
     ) -> std::io::Result<Vec<StorePathHash>> {
         let end = self.view.log_end();
         self.last_copies.stay(cache, hashes);
-        self.outbox().note(cache, hashes, end)
+        self.outbox.lock().note(cache, hashes, end)
     }
 
     /// Whether peers accept this node's records for the cache, which takes write access. True if
@@ -183,32 +180,28 @@ impl Announcer {
 
     /// Number of paths waiting to be announced.
     pub(crate) fn noted(&self) -> usize {
-        let noted = self.outbox().len();
-        noted.saturating_sub(self.untold().len())
+        let noted = self.outbox.lock().len();
+        noted.saturating_sub(self.untold.lock().len())
     }
 
     /// Number of paths found too long to announce so far.
     pub(crate) fn untold_paths(&self) -> u64 {
-        self.untold().len() as u64
+        self.untold.lock().len() as u64
     }
 
     /// Whether the path's record is too long to announce.
     pub(crate) fn is_untold(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.untold().contains(&(cache, *hash))
-    }
-
-    fn untold(&self) -> MutexGuard<'_, BTreeSet<(CacheId, StorePathHash)>> {
-        self.untold.lock().expect("no panic under this lock")
+        self.untold.lock().contains(&(cache, *hash))
     }
 
     /// Whether the path is in the outbox, and so possibly unannounced.
     pub(crate) fn is_noted(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.outbox().contains(cache, hash)
+        self.outbox.lock().contains(cache, hash)
     }
 
     /// Whether all paths and pins of the cache are waiting to be announced.
     pub(crate) fn is_all_noted(&self, cache: CacheId) -> bool {
-        self.outbox().caches().contains(&cache)
+        self.outbox.lock().caches().contains(&cache)
     }
 
     /// Queues and announces paths whose signatures changed. A path with an unannounced push is
@@ -222,7 +215,7 @@ impl Announcer {
         hashes: &[StorePathHash],
     ) -> Result<(), ShareError> {
         let (pushed, renewed): (Vec<_>, Vec<_>) = {
-            let (outbox, renewing) = (self.outbox(), self.renewing());
+            let (outbox, renewing) = (self.outbox.lock(), self.renewing.lock());
             let is_pushed = |hash: &StorePathHash| {
                 outbox.noted_at(id, hash).is_some() && !renewing.contains(&(id, *hash))
             };
@@ -230,7 +223,8 @@ impl Announcer {
         };
         self.note(id, hashes).map_err(ShareError::Outbox)?;
         self.announce_as(&app.store, (cache, id), &pushed, Word::Pushed);
-        self.renewing()
+        self.renewing
+            .lock()
             .extend(renewed.iter().map(|hash| (id, *hash)));
         self.announce_as(&app.store, (cache, id), &renewed, Word::Renewed);
         Ok(())
@@ -238,14 +232,10 @@ impl Announcer {
 
     /// Clears the renewal mark of paths that have been announced or pushed.
     fn forget_renewing(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let mut renewing = self.renewing();
+        let mut renewing = self.renewing.lock();
         for hash in hashes {
             renewing.remove(&(cache, *hash));
         }
-    }
-
-    fn renewing(&self) -> MutexGuard<'_, BTreeSet<(CacheId, StorePathHash)>> {
-        self.renewing.lock().expect("no panic under this lock")
     }
 
     /// Announces outbox paths after their commit.
@@ -282,13 +272,13 @@ impl Announcer {
                         let tag = NarTag::of(&record.info.nar_hash);
                         let path = Record::Path(record);
                         if !self.can_be_told(local, cache, &path) {
-                            if self.untold().insert((cache, *hash)) {
+                            if self.untold.lock().insert((cache, *hash)) {
                                 let cache = &local.name;
                                 tracing::warn!(%hash, %cache, "a path has too many references to be announced");
                             }
                             continue;
                         }
-                        self.untold().remove(&(cache, *hash));
+                        self.untold.lock().remove(&(cache, *hash));
                         told.push(*hash);
                         records.extend([Record::Hold(vec![tag]), path]);
                     }
@@ -357,11 +347,8 @@ impl Announcer {
             let mut told = hashes.iter().filter(|hash| !self.is_untold(cache, hash));
             told.any(|hash| outbox.noted_at(cache, hash).is_some())
         };
-        let outbox = self.outbox();
-        let waited = self
-            .crossed_out
-            .wait_timeout_while(outbox, WRITE_PATIENCE, is_noted);
-        drop(waited.expect("no panic under this lock"));
+        self.crossed_out
+            .wait_while_for(&mut self.outbox.lock(), is_noted, WRITE_PATIENCE);
         // Announcements that are still pending must not be sent later.
         self.cross_out(cache, hashes);
         let dots: Vec<_> = hashes
@@ -435,7 +422,10 @@ impl Announcer {
         if !cache.settings.public {
             self.keys.found(id, &seed)?;
         }
-        self.outbox().note_all(id).map_err(ShareError::Outbox)?;
+        self.outbox
+            .lock()
+            .note_all(id)
+            .map_err(ShareError::Outbox)?;
         let shared = app.caches.share_as(&cache.name, id)?;
         self.say_founded(&shared, id, genesis, &seed)?;
         self.announce_all(app, id, &shared)?;
@@ -475,7 +465,10 @@ impl Announcer {
                 continue;
             }
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
-            self.outbox().note_all(id).map_err(ShareError::Outbox)?;
+            self.outbox
+                .lock()
+                .note_all(id)
+                .map_err(ShareError::Outbox)?;
             self.say_founded(cache, id, genesis, &seed)?;
         }
         Ok(())
@@ -494,13 +487,16 @@ impl Announcer {
             self.renew(app, (cache, id), &hashes)
         })?;
         self.say_pins(app, id, cache)?;
-        self.outbox().cross_out_all(id).map_err(ShareError::Outbox)
+        self.outbox
+            .lock()
+            .cross_out_all(id)
+            .map_err(ShareError::Outbox)
     }
 
     /// Announces pending outbox entries. Runs at startup and periodically, because the log is not
     /// always writable.
     pub(crate) fn announce_noted(&self, app: &App) -> Result<(), ShareError> {
-        let caches = self.outbox().caches();
+        let caches = self.outbox.lock().caches();
         for id in caches {
             if let Some(cache) = app.caches.find_shared(&id) {
                 match self.owns(&id)? {
@@ -509,7 +505,7 @@ impl Announcer {
                 }
             }
         }
-        let noted = self.outbox().paths();
+        let noted = self.outbox.lock().paths();
         for (id, hash) in noted {
             if self.is_untold(id, &hash) {
                 self.forget_untold(app, id, &hash)?;
@@ -544,13 +540,13 @@ impl Announcer {
 
     /// Whether the path is in the outbox and has not been logged since it was added.
     fn is_unsaid(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let noted_at = self.outbox().noted_at(cache, hash);
+        let noted_at = self.outbox.lock().noted_at(cache, hash);
         noted_at.is_some_and(|end| self.view.said_at(cache, hash) <= Some(end))
     }
 
     /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
     pub(crate) fn is_noted_by_itself(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.outbox().noted_at(cache, hash).is_some() && !self.is_untold(cache, hash)
+        self.outbox.lock().noted_at(cache, hash).is_some() && !self.is_untold(cache, hash)
     }
 
     /// Whether this node has a live record for the path.
@@ -560,13 +556,13 @@ impl Announcer {
     }
 
     fn cross_out(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let mut untold = self.untold();
+        let mut untold = self.untold.lock();
         for hash in hashes {
             untold.remove(&(cache, *hash));
         }
         drop(untold);
         self.forget_renewing(cache, hashes);
-        if let Err(error) = self.outbox().cross_out(cache, hashes) {
+        if let Err(error) = self.outbox.lock().cross_out(cache, hashes) {
             tracing::error!(%error, "the outbox cannot be written");
         }
         self.crossed_out.notify_all();
@@ -597,10 +593,9 @@ impl Announcer {
             let shown = self.view.cache(id);
             shown.is_some_and(|config| config.version < version)
         };
-        let versions = self.versions();
-        let waited =
-            { &self.version_shown }.wait_timeout_while(versions, WRITE_PATIENCE, is_awaited);
-        drop(waited.expect("no panic under this lock"));
+
+        self.version_shown
+            .wait_while_for(&mut self.versions.lock(), is_awaited, WRITE_PATIENCE);
         Ok(())
     }
 
@@ -616,11 +611,10 @@ impl Announcer {
         let revocation = self.members.sign_revocation(Subject::Cache(id));
         let revocation = revocation.map_err(|_| ShareError::Orphaned)?;
         self.say(vec![Record::Revoke(revocation)]);
-        let versions = self.versions();
+
         let is_awaited = |_: &mut _| !self.view.is_gone(id);
-        let waited =
-            { &self.version_shown }.wait_timeout_while(versions, WRITE_PATIENCE, is_awaited);
-        drop(waited.expect("no panic under this lock"));
+        self.version_shown
+            .wait_while_for(&mut self.versions.lock(), is_awaited, WRITE_PATIENCE);
         Ok(())
     }
 
@@ -654,7 +648,7 @@ impl Announcer {
         let seed = self.files.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
         let current = self.shown(id).ok_or(ShareError::Unshown)?;
         let (version, newest) = {
-            let mut versions = self.versions();
+            let mut versions = self.versions.lock();
             let said = versions.get(&id).copied().unwrap_or(0);
             let version = said.max(current.version).saturating_add(1);
             versions.insert(id, version);
@@ -676,14 +670,9 @@ impl Announcer {
     /// The cache's configuration in the directory. Waits briefly in case it was just announced.
     fn shown(&self, id: CacheId) -> Option<CacheConfig> {
         let is_awaited = |_: &mut _| self.view.cache(id).is_none();
-        let waited =
-            { &self.version_shown }.wait_timeout_while(self.versions(), WRITE_PATIENCE, is_awaited);
-        drop(waited.expect("no panic under this lock"));
+        self.version_shown
+            .wait_while_for(&mut self.versions.lock(), is_awaited, WRITE_PATIENCE);
         self.view.cache(id)
-    }
-
-    fn versions(&self) -> MutexGuard<'_, BTreeMap<CacheId, u64>> {
-        self.versions.lock().expect("no panic under this lock")
     }
 
     /// A cache's settings in their announced form.
@@ -711,7 +700,10 @@ impl Announcer {
         let Some(id) = cache.settings.shared_as else {
             return Ok(());
         };
-        self.outbox().note_all(id).map_err(ShareError::Outbox)?;
+        self.outbox
+            .lock()
+            .note_all(id)
+            .map_err(ShareError::Outbox)?;
         self.announce_all(app, id, cache)
     }
 
@@ -724,9 +716,16 @@ impl Announcer {
         (id, cache): (CacheId, &Cache),
         change: impl FnOnce(&Publisher) -> Result<u64, StoreError>,
     ) -> Result<(), ShareError> {
-        self.outbox().note_all(id).map_err(ShareError::Outbox)?;
+        self.outbox
+            .lock()
+            .note_all(id)
+            .map_err(ShareError::Outbox)?;
         match change(&app.publisher)? {
-            0 => self.outbox().cross_out_all(id).map_err(ShareError::Outbox),
+            0 => self
+                .outbox
+                .lock()
+                .cross_out_all(id)
+                .map_err(ShareError::Outbox),
             _ => self.announce_own(app, id, cache),
         }
     }
@@ -743,7 +742,10 @@ impl Announcer {
         for page in own.chunks(PAGE) {
             self.renew(app, (cache, id), page)?;
         }
-        self.outbox().cross_out_all(id).map_err(ShareError::Outbox)
+        self.outbox
+            .lock()
+            .cross_out_all(id)
+            .map_err(ShareError::Outbox)
     }
 
     /// Publishes this node's certificate if its log lacks it. Peers then count the node as a
@@ -910,7 +912,7 @@ impl Announcer {
     /// **Errors**: [`ShareError`]; earlier changes remain.
     pub(crate) fn adopt_caches(&self, app: &App) -> Result<(), ShareError> {
         // Take the lock so that no waiter misses the notification between its check and its wait.
-        drop(self.versions());
+        drop(self.versions.lock());
         self.version_shown.notify_all();
         self.destroy_gone(app)?;
         let mut changed = Vec::new();
@@ -924,7 +926,7 @@ impl Announcer {
 
     /// Destroys the local side of deleted caches, freeing their names.
     fn destroy_gone(&self, app: &App) -> Result<(), CacheError> {
-        let _adopting = self.adopting.lock().expect("no panic under this lock");
+        let _adopting = self.adopting.lock();
         for cache in app.caches.snapshot().values() {
             if cache
                 .settings
@@ -945,7 +947,7 @@ impl Announcer {
     /// Applies the directory's settings to the local caches. Appends the old and new state of each
     /// existing cache to `changed`.
     fn adopt_all(&self, app: &App, changed: &mut Vec<Adopted>) -> Result<(), ShareError> {
-        let _adopting = self.adopting.lock().expect("no panic under this lock");
+        let _adopting = self.adopting.lock();
         for (id, name, config) in self.readable_caches() {
             let known = app.caches.find_shared(&id);
             let is_left_alone = match &known {
@@ -1162,7 +1164,7 @@ impl Announcer {
     /// Applies a directory change to one local row: deletes it or updates its signatures.
     pub(crate) fn path_changed(&self, app: &App, id: CacheId, hash: &StorePathHash) {
         self.follow_removal(id, hash);
-        let is_noted = self.outbox().noted_at(id, hash).is_some();
+        let is_noted = self.outbox.lock().noted_at(id, hash).is_some();
         if is_noted && !self.is_unsaid(id, hash) {
             self.cross_out(id, &[*hash]);
         }
@@ -1201,7 +1203,7 @@ impl Announcer {
             Some(_) if self.view.is_quarantined(self.me) => Ok(()),
             // No writers are known yet, so every path would look removed.
             Some(_) if self.view.cache(id).is_none() => {
-                self.unjudged().insert(id);
+                self.unjudged.lock().insert(id);
                 Ok(())
             }
             Some(cache) => self.prune_row(app, id, &cache, hash).map(drop),
@@ -1214,17 +1216,13 @@ impl Announcer {
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn judge(&self, app: &App, id: CacheId) -> Result<(), StoreError> {
         let is_known = self.view.cache(id).is_some();
-        if !is_known || !self.unjudged().remove(&id) {
+        if !is_known || !self.unjudged.lock().remove(&id) {
             return Ok(());
         }
         match app.caches.find_shared(&id) {
             Some(cache) => each_row(app, &cache, |row| self.prune(app, id, row.info.path.hash())),
             None => Ok(()),
         }
-    }
-
-    fn unjudged(&self) -> MutexGuard<'_, BTreeSet<CacheId>> {
-        self.unjudged.lock().expect("no panic under this lock")
     }
 
     /// Returns whether the row was deleted.
@@ -1241,7 +1239,7 @@ impl Announcer {
         // Checked before locking the outbox, because that lock blocks pushes.
         let is_needed = self.is_needed_yet(app, (id, cache), hash)?;
         // Held until the row is deleted: a push writes the outbox first and then looks up the row.
-        let outbox = self.outbox();
+        let outbox = self.outbox.lock();
         if outbox.contains(id, hash) {
             return Ok(false);
         }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
@@ -17,16 +17,16 @@ use attic_store::bucket::{Bucket, BucketError, BucketIndex, each_object};
 use attic_store::manifest::Manifest;
 use attic_store::{ChunkId, LocatorError, PackId};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
-use tokio::task::spawn_blocking;
 
 use crate::app::App;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::bucket::outage::Outage;
 use crate::mesh::bucket::scrub::Damage;
-use crate::recent::{Bounds, Recent};
+use crate::sys::log::chain;
+use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::blocking;
 
 pub(crate) mod collect;
 pub(crate) mod journal;
@@ -165,7 +165,7 @@ impl SharedBucket {
         loop {
             let is_over = looked.borrow_and_update().is_some_and(|at| at >= since);
             let looking = Arc::clone(self);
-            if joined(spawn_blocking(move || looking.has(&manifest)).await) {
+            if blocking(move || looking.has(&manifest)).await {
                 return true;
             }
             if is_over {
@@ -181,7 +181,7 @@ impl SharedBucket {
     /// The time of the manifest's first miss. Any refresh started later is conclusive.
     fn sought_since(&self, manifest: ManifestId) -> Instant {
         let now = Instant::now();
-        let mut sought = self.sought.lock().expect("no panic under this lock");
+        let mut sought = self.sought.lock();
         if let Some(since) = sought.find(&manifest, now) {
             return *since;
         }
@@ -201,7 +201,7 @@ impl SharedBucket {
         id: ManifestId,
     ) -> Result<Option<Bytes>, ReadError> {
         let looking = Arc::clone(self);
-        let found = joined(spawn_blocking(move || looking.find(id.as_bytes())).await)?;
+        let found = blocking(move || looking.find(id.as_bytes())).await?;
         let Some(place) = found else {
             return Ok(None);
         };
@@ -256,7 +256,7 @@ impl SharedBucket {
 
     /// Records a pack's length. Packs are immutable, so a changed length means damage.
     pub(crate) fn note_len(&self, pack: PackId, len: u64) {
-        let mut lens = self.lens.lock().expect("no panic under this lock");
+        let mut lens = self.lens.lock();
         let before = *lens.entry(pack).or_insert(len);
         drop(lens);
         if before != len {
@@ -282,21 +282,21 @@ impl SharedBucket {
     /// Indexes a pack that is in the bucket.
     pub(crate) async fn add(self: &Arc<Self>, pack: PackId, contents: PackContents) {
         let shared = Arc::clone(self);
-        let added = spawn_blocking(move || {
+        let added = blocking(move || {
             shared.index.add(pack, &contents);
             shared.upkeep();
         });
-        joined(added.await);
+        added.await;
     }
 
     async fn flush(self: &Arc<Self>) {
         let shared = Arc::clone(self);
-        let flushed = spawn_blocking(move || {
+        let flushed = blocking(move || {
             if let Err(error) = shared.index.flush() {
                 tracing::warn!(cause = chain(&error), "cannot write the bucket index");
             }
         });
-        joined(flushed.await);
+        flushed.await;
     }
 
     fn upkeep(&self) {
@@ -313,15 +313,15 @@ impl SharedBucket {
     }
 
     fn read_up_to(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.read.lock().expect("no panic under this lock")
+        self.read.lock()
     }
 
     fn damage(&self) -> MutexGuard<'_, Damage> {
-        self.damage.lock().expect("no panic under this lock")
+        self.damage.lock()
     }
 
     fn incomplete(&self) -> MutexGuard<'_, Recent<ManifestId, ChunkId>> {
-        self.incomplete.lock().expect("no panic under this lock")
+        self.incomplete.lock()
     }
 }
 

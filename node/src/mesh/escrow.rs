@@ -14,9 +14,9 @@ use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::private::put_into_escrow;
 use attic_p2p::record::{CacheGenesis, Record, Right};
 
-use crate::auth::random;
 use crate::mesh::announce::Announcer;
 use crate::mesh::view::DirectoryView;
+use crate::sys::random::random;
 
 impl Announcer {
     /// Puts an owned cache into escrow, unless its escrow is current.

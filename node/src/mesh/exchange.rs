@@ -6,22 +6,23 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::peer_stats::PeerTable;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::http::error::chain;
 use crate::mesh::bucket::SharedBucket;
 use crate::mesh::bucket::source::{BUCKET, BucketSource};
 use crate::mesh::link::{
     Asked, Link, LinkError, LinkParts, Listener, MEMORY_UNIT, Question, Traffic,
 };
+use crate::sys::log::chain;
 
 /// Bytes of chunks that all downloads together hold in memory.
 pub(crate) const MEMORY_LEN_MAX: usize = 256 << 20;
@@ -146,7 +147,7 @@ impl Exchange {
 
     /// Calls `f` with the table's current time and the locked peer table. `f` must be quick.
     pub(crate) fn with_peers<R>(&self, f: impl FnOnce(Duration, &mut PeerTable) -> R) -> R {
-        let mut peers = self.inner.peers.lock().expect("no panic under this lock");
+        let mut peers = self.inner.peers.lock();
         f(self.inner.epoch.elapsed(), &mut peers)
     }
 
@@ -178,9 +179,9 @@ impl Exchange {
     /// Closes all streams and waits for them. Later requests fail.
     pub(crate) async fn shutdown(&self) {
         self.inner.memory.close();
-        let mut tasks = std::mem::take(&mut *self.inner.tasks());
+        let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
-        self.inner.links().clear();
+        self.inner.links.lock().clear();
     }
 }
 
@@ -190,7 +191,7 @@ impl Inner {
         if self.memory.is_closed() {
             return Err(Unreachable::Shutdown);
         }
-        let mut links = self.links();
+        let mut links = self.links.lock();
         let now = Instant::now();
         // Keep only peers with a link or a running backoff.
         if links.len() >= WAYS_MAX {
@@ -225,7 +226,7 @@ impl Inner {
     /// Notes how a link ended.
     fn ended(self: &Arc<Inner>, node: NodeId, link: &Arc<Link>, outcome: Result<(), LinkError>) {
         {
-            let mut links = self.links();
+            let mut links = self.links.lock();
             let Some(way) = links.get_mut(&node) else {
                 return;
             };
@@ -249,7 +250,7 @@ impl Inner {
 
     fn ban(self: &Arc<Inner>, node: NodeId, cause: BanCause, why: &str) {
         let time = {
-            let mut peers = self.peers.lock().expect("no panic under this lock");
+            let mut peers = self.peers.lock();
             let now = self.epoch.elapsed();
             // Data in flight at the time of the ban is part of the same offence.
             if peers.banned_until(now, &node).is_some() {
@@ -263,7 +264,7 @@ impl Inner {
     fn shun(self: &Arc<Inner>, node: NodeId, time: Duration, cause: BanCause, why: &str) {
         tracing::warn!(peer = %node, ?time, why, "peer kept out");
         self.bans[cause as usize].fetch_add(1, Ordering::Relaxed);
-        if let Some(way) = self.links().get(&node)
+        if let Some(way) = self.links.lock().get(&node)
             && let Some(link) = &way.link
         {
             link.close();
@@ -274,17 +275,9 @@ impl Inner {
 
     /// Spawns a task that is cancelled on shutdown. Bounded by the number of peers.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks();
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
-    }
-
-    fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Way>> {
-        self.links.lock().expect("no panic under this lock")
-    }
-
-    fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.tasks.lock().expect("no panic under this lock")
     }
 }
 

@@ -9,19 +9,18 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use attic_p2p::reconcile::{Answer, Ask, bucket_of};
 use futures::future::join_all;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 use crate::mesh::query::{Query, Reply};
+use crate::sys::task::blocking;
 
 impl Mesh {
     /// Announces the departure and waits briefly until some peers, if any, have it. The node
     /// publishes no membership records afterwards.
     pub(crate) async fn say_farewell(&self) {
         let announcer = Arc::clone(&self.announcer);
-        joined(spawn_blocking(move || announcer.say_leaving()).await);
+        blocking(move || announcer.say_leaving()).await;
         if timeout(FAREWELL_MAX, self.farewell_heard()).await.is_err() {
             tracing::warn!("some peers did not confirm this node's departure");
         }

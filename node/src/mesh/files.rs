@@ -23,9 +23,8 @@
 //! crash in between leaves a node that is in no cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::{CacheId, ClusterId};
@@ -38,7 +37,7 @@ use data_encoding::BASE64;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use crate::data_dir::{
+use crate::sys::data_dir::{
     DataDir, FileError, Secrecy, make_dir, read_file, read_list, read_secret, remove_file,
     replace_file,
 };

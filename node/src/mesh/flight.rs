@@ -14,17 +14,9 @@
 //! them, and they query it back. This needs no broadcast or expiry, and only a NAR's readers can
 //! see which nodes fetch it.
 
-pub(crate) mod body;
-mod course;
-mod intake;
-mod manifest;
-mod run;
-mod state;
-mod window;
-
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use attic_p2p::fetch::{FetchError, FetchStats, Tier};
@@ -33,16 +25,25 @@ use attic_p2p::record::PathRecord;
 use attic_p2p::wire::{Object, Priority};
 use attic_store::manifest::Manifest;
 use attic_store::{ChunkId, FileHash, ImportError, Imported, NarHash, Store, StoreError};
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::mesh::exchange::Exchange;
+use crate::mesh::flight::state::{Shared, Stage};
+use crate::mesh::flight::window::Window;
+
+pub(crate) mod body;
+mod course;
+mod intake;
+mod manifest;
+mod run;
+mod state;
+mod window;
 
 pub(crate) use state::FlightView;
-use state::{Shared, Stage};
-use window::Window;
 
 /// Maximum concurrent flights. Further ones are refused.
 pub(crate) const FLIGHTS_MAX: usize = 256;
@@ -383,7 +384,7 @@ impl Flights {
 
 impl Inner {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().expect("no panic under this lock")
+        self.table.lock()
     }
 
     /// Removes a finished flight from the table.

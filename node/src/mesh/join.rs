@@ -18,9 +18,9 @@ use attic_p2p::network::{DialError, Network, NetworkOptions, StartError};
 use thiserror::Error;
 use tokio::time::timeout;
 
-use crate::auth::random;
 use crate::mesh::files::{Charter, ClusterFiles};
 use crate::mesh::members::{Door, JOIN_PATIENCE, Members, now};
+use crate::sys::random::random;
 
 /// A successful admission.
 pub(crate) struct Admitted {

@@ -15,24 +15,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::promise::Bond;
 use attic_store::{CacheName, NarHash, StoreError, StorePathHash};
-use tokio::task::spawn_blocking;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::Mesh;
-use super::announce::each_shared;
-use super::outbox::Outbox;
-use super::query::{HASHES_MAX, Query, Reply};
 use crate::app::App;
 use crate::caches::Cache;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
+use crate::mesh::Mesh;
+use crate::mesh::announce::each_shared;
+use crate::mesh::outbox::Outbox;
+use crate::mesh::query::{HASHES_MAX, Query, Reply};
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 /// A path of a cache.
 type Key = (CacheId, StorePathHash);
@@ -81,17 +81,13 @@ impl LastCopies {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
-    }
-
     fn bond(&self, key: &Key) -> Bond {
-        self.state().bond(key)
+        self.state.lock().bond(key)
     }
 
     /// How many promises bind this node.
     pub(crate) fn promised(&self) -> usize {
-        self.state().promised.len()
+        self.state.lock().promised.len()
     }
 
     /// Cancels the handover of paths that are being pushed here.
@@ -103,7 +99,7 @@ impl LastCopies {
     ///
     /// **Errors**: the file cannot be written; no promise is given.
     fn promise(&self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let staying = |hash: &&StorePathHash| state.bond(&(cache, **hash)).promise();
         let staying: Vec<StorePathHash> = hashes.iter().filter(staying).copied().collect();
         if state.promised.len() + staying.len() > PROMISED_MAX {
@@ -125,7 +121,7 @@ impl LastCopies {
     }
 
     fn change(&self, keys: impl IntoIterator<Item = Key>, change: impl Fn(&mut Bond)) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for key in keys {
             let mut bond = state.bond(&key);
             change(&mut bond);
@@ -136,14 +132,14 @@ impl LastCopies {
     /// Drops obsolete promises and handovers.
     fn forget(&self, is_over: impl Fn(&Key) -> bool, is_gone: impl Fn(&Key) -> bool) {
         let (promised, leaving) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.renewed.clear();
             let leaving: Vec<Key> = state.leaving.keys().copied().collect();
             (state.promised.paths(), leaving)
         };
         let over: Vec<Key> = promised.into_iter().filter(|key| is_over(key)).collect();
         let gone: Vec<Key> = leaving.into_iter().filter(|key| is_gone(key)).collect();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for key in over {
             if state.renewed.contains(&key) {
                 continue;
@@ -282,13 +278,13 @@ pub(crate) async fn find_keepers(app: Arc<App>, mesh: Arc<Mesh>) {
             continue;
         }
         let (looking, asking) = (Arc::clone(&app), Arc::clone(&mesh));
-        let found = spawn_blocking(move || {
+        let found = blocking(move || {
             if is_due {
                 asking.forget_bonds(&looking);
             }
             asking.to_hand_on(&looking)
         });
-        let questions = joined(found.await).unwrap_or_else(|error| {
+        let questions = found.await.unwrap_or_else(|error| {
             tracing::error!(
                 cause = chain(&error),
                 "cannot determine which paths may be evicted"
@@ -361,8 +357,8 @@ impl Mesh {
         let mut unpromised = 0;
         for _ in 0..ROUNDS_OF_LEAVER {
             let (looking, asking) = (Arc::clone(self), Arc::clone(app));
-            let bound = spawn_blocking(move || looking.all_bound(&asking));
-            let (questions, count) = joined(bound.await).unwrap_or_else(|error| {
+            let bound = blocking(move || looking.all_bound(&asking));
+            let (questions, count) = bound.await.unwrap_or_else(|error| {
                 tracing::error!(cause = chain(&error), "cannot list the promised paths");
                 (Questions::new(), 0)
             });

@@ -10,8 +10,8 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, OpenError};
@@ -22,6 +22,7 @@ use attic_p2p::wire::{
     Object, PROTOCOL, Priority, RequestNumber, WireError,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
@@ -242,13 +243,13 @@ impl Traffic {
     }
 
     pub(crate) fn of(&self, node: &NodeId) -> Moved {
-        let by_peer = self.by_peer.lock().expect("no panic under this lock");
+        let by_peer = self.by_peer.lock();
         by_peer.get(node).copied().unwrap_or_default()
     }
 
     /// Totals over all peers.
     pub(crate) fn all(&self) -> Moved {
-        let by_peer = self.by_peer.lock().expect("no panic under this lock");
+        let by_peer = self.by_peer.lock();
         let add = |sum: Moved, moved: &Moved| Moved {
             sent: sum.sent + moved.sent,
             received: sum.received + moved.received,
@@ -257,7 +258,7 @@ impl Traffic {
     }
 
     fn count(&self, node: NodeId, count: impl FnOnce(&mut Moved)) {
-        let mut by_peer = self.by_peer.lock().expect("no panic under this lock");
+        let mut by_peer = self.by_peer.lock();
         if by_peer.len() < TRAFFIC_PEERS_MAX || by_peer.contains_key(&node) {
             count(by_peer.entry(node).or_default());
         }
@@ -336,7 +337,7 @@ impl Link {
     ) -> Result<Asked, Closed> {
         let (expects, left) = expectation(&question);
         let id = AskId::next();
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         if routes.closed {
             return Err(Closed);
         }
@@ -362,7 +363,7 @@ impl Link {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.routes().closed
+        self.routes.lock().closed
     }
 
     /// Ends the link soon.
@@ -384,7 +385,7 @@ impl Link {
             () = self.closing.notified() => Err(LinkError::Stuck),
         };
         let waiting = {
-            let mut routes = self.routes();
+            let mut routes = self.routes.lock();
             routes.closed = true;
             std::mem::take(&mut routes.open)
         };
@@ -485,7 +486,7 @@ impl Link {
             }
             parts.traffic.received(self.node, bytes.len() as u64);
         }
-        let Some((listener, ask)) = self.routes().route(number, &said, over)? else {
+        let Some((listener, ask)) = self.routes.lock().route(number, &said, over)? else {
             if let Said::Chunk { bytes, .. } = &said {
                 self.consumed.add(bytes.len() as u64);
             }
@@ -516,7 +517,7 @@ impl Link {
     async fn rest(&self) {
         loop {
             sleep(REST_AFTER / 4).await;
-            let mut routes = self.routes();
+            let mut routes = self.routes.lock();
             if routes.open.is_empty() && routes.used.elapsed() >= REST_AFTER {
                 routes.closed = true;
                 return;
@@ -525,7 +526,7 @@ impl Link {
     }
 
     fn withdraw(&self, number: RequestNumber) {
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         let Some(route) = routes.open.remove(&number) else {
             return;
         };
@@ -544,10 +545,6 @@ impl Link {
     fn heard(&self, ask: AskId, answer: Answer) -> Heard {
         let node = self.node;
         Heard { node, ask, answer }
-    }
-
-    fn routes(&self) -> MutexGuard<'_, Routes> {
-        self.routes.lock().expect("no panic under this lock")
     }
 }
 

@@ -1,7 +1,7 @@
 //! Local membership state: backs the transport's gate and issues credentials.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::directory::Directory;
@@ -22,14 +22,15 @@ use attic_p2p::membership::ticket::{Ticket, TicketError, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::{Signed, Signer};
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use crate::auth::random;
-use crate::clock::unix_now;
-use crate::http::error::chain;
 use crate::mesh::files::{Charter, ClusterFileError, ClusterFiles};
+use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
+use crate::sys::random::random;
 
 /// This node's view of the membership, and its authority to change it.
 pub(crate) struct Members {
@@ -119,7 +120,7 @@ impl Members {
 
     /// The current snapshot.
     pub(crate) fn view(&self) -> Arc<GateView> {
-        Arc::clone(&self.view.read().expect("no panic under this lock"))
+        Arc::clone(&self.view.read())
     }
 
     /// This node's certificate; `None` while it is joining.
@@ -143,12 +144,12 @@ impl Members {
 
     /// Drains the revocations received in handshakes.
     pub(crate) fn take_learnt(&self) -> Vec<Signed<Revocation>> {
-        std::mem::take(&mut self.learnt.lock().expect("no panic under this lock"))
+        std::mem::take(&mut self.learnt.lock())
     }
 
     /// Refusals of outgoing dials, newest last.
     pub(crate) fn refusals(&self) -> Vec<(NodeId, Refusal)> {
-        let refusals = self.refusals.lock().expect("no panic under this lock");
+        let refusals = self.refusals.lock();
         let why = |refused: &Refused| (refused.node, refused.refusal.clone());
         refusals.iter().map(why).collect()
     }
@@ -156,7 +157,7 @@ impl Members {
     /// Nodes whose latest refusal claimed that this node is revoked. Their membership is not
     /// checked.
     pub(crate) fn shut_out_by(&self) -> Vec<NodeId> {
-        let refusals = self.refusals.lock().expect("no panic under this lock");
+        let refusals = self.refusals.lock();
         let says_so = |refused: &&Refused| {
             refused.by == RefusedBy::Listener && refused.refusal == Refusal::Revoked
         };
@@ -176,7 +177,7 @@ impl Members {
 
     /// Details of the last certificate that `node` presented since startup.
     pub(crate) fn met(&self, node: &NodeId) -> Option<Met> {
-        let met = self.met.lock().expect("no panic under this lock");
+        let met = self.met.lock();
         met.get(node).copied()
     }
 
@@ -212,7 +213,7 @@ impl Members {
 
     /// Adds a revocation from the directory. Returns whether it is new.
     pub(crate) fn revoke_known(&self, revocation: &Signed<Revocation>) -> bool {
-        let mut view = self.view.write().expect("no panic under this lock");
+        let mut view = self.view.write();
         let mut revocations = view.revocations.clone();
         let genesis = view.genesis.clone();
         match revocations.insert(revocation.clone(), &genesis) {
@@ -251,7 +252,7 @@ impl Members {
     ///
     /// **Errors**: the file cannot be written; nothing changes.
     pub(crate) fn withdraw_tickets_of(&self, node: NodeId) -> Result<u64, ClusterFileError> {
-        let mut invites = self.invites.lock().expect("no panic under this lock");
+        let mut invites = self.invites.lock();
         let of_node = invites.list().filter(|invite| {
             let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
             is_open && invite.redeemed().contains(&node)
@@ -295,7 +296,7 @@ impl Members {
                 TicketKind::Open(Box::new(Signed::new(delegation, cluster_key)))
             }
             Some(uses) => {
-                let mut invites = self.invites.lock().expect("no panic under this lock");
+                let mut invites = self.invites.lock();
                 let mut next = invites.clone();
                 next.add(Invite::new(key.id(), terms.clone(), uses)?, now())?;
                 self.files.write_invites(&next)?;
@@ -313,7 +314,7 @@ impl Members {
         sealing_key: SealingKey,
     ) -> Result<Signed<Certificate>, Refusal> {
         let terms = {
-            let mut invites = self.invites.lock().expect("no panic under this lock");
+            let mut invites = self.invites.lock();
             let mut next = invites.clone();
             let terms = next.redeem(invite, joiner, now())?.clone();
             if next != *invites {
@@ -359,7 +360,7 @@ impl Members {
     }
 
     fn set_certificate(&self, certificate: Signed<Certificate>) {
-        let mut view = self.view.write().expect("no panic under this lock");
+        let mut view = self.view.write();
         let was_member = matches!(view.standing, Standing::Member(_));
         *view = Arc::new(GateView {
             standing: Standing::Member(certificate),
@@ -404,7 +405,7 @@ impl GateState for Door {
     fn learn(&self, revocations: Vec<Signed<Revocation>>) {
         for revocation in revocations {
             if self.0.revoke_known(&revocation) {
-                let mut learnt = self.0.learnt.lock().expect("no panic under this lock");
+                let mut learnt = self.0.learnt.lock();
                 if learnt.len() < LEARNT_MAX {
                     learnt.push(revocation);
                 }
@@ -428,7 +429,7 @@ impl GateState for Door {
     }
 
     fn met(&self, certificate: &Certificate) {
-        let mut met = self.0.met.lock().expect("no panic under this lock");
+        let mut met = self.0.met.lock();
         if met.len() >= MET_MAX && !met.contains_key(&certificate.node) {
             met.pop_first();
         }
@@ -438,12 +439,12 @@ impl GateState for Door {
         };
         met.insert(certificate.node, latest);
         drop(met);
-        let mut refusals = self.0.refusals.lock().expect("no panic under this lock");
+        let mut refusals = self.0.refusals.lock();
         refusals.retain(|refused| refused.node != certificate.node);
     }
 
     fn refused(&self, remote: NodeId, refusal: &Refusal, by: RefusedBy) {
-        let mut refusals = self.0.refusals.lock().expect("no panic under this lock");
+        let mut refusals = self.0.refusals.lock();
         refusals.retain(|refused| refused.node != remote);
         if refusals.len() == REFUSALS_MAX {
             refusals.pop_front();
@@ -524,7 +525,7 @@ pub(crate) const JOIN_PATIENCE: Duration = Duration::from_secs(20);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::DataDir;
+    use crate::sys::data_dir::DataDir;
 
     fn node(seed: u8) -> NodeId {
         Identity::from_seed([seed; 32]).node_id()

@@ -4,10 +4,10 @@
 //! decisions use ids. Stored values are truncated and safe to print on a terminal.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::PeerInfo;
+use parking_lot::Mutex;
 
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
 
@@ -46,7 +46,7 @@ impl Names {
     /// Returns the new file contents if they changed, and marks them as written.
     pub(crate) fn take_unwritten(&self) -> Option<String> {
         let text = self.text();
-        let mut written = self.written.lock().expect("no panic under this lock");
+        let mut written = self.written.lock();
         let is_news = *written != text;
         written.clone_from(&text);
         is_news.then_some(text)
@@ -54,7 +54,7 @@ impl Names {
 
     /// For [`Names::read`]: a line for each name.
     fn text(&self) -> String {
-        let cards = self.cards.lock().expect("no panic under this lock");
+        let cards = self.cards.lock();
         let lines = cards.iter().filter_map(|(node, card)| {
             let name = card.name.as_ref()?;
             Some(format!("{node} {name}\n"))
@@ -64,7 +64,7 @@ impl Names {
 
     /// Records the names of connected peers.
     pub(crate) fn note(&self, peers: &[PeerInfo]) {
-        let mut cards = self.cards.lock().expect("no panic under this lock");
+        let mut cards = self.cards.lock();
         for peer in peers.iter().filter(|peer| !peer.agent.is_empty()) {
             if cards.len() < NAMES_MAX || cards.contains_key(&peer.node) {
                 cards.insert(peer.node, Card::of(&peer.agent));
@@ -77,7 +77,7 @@ impl Names {
         match peer.filter(|peer| !peer.agent.is_empty()) {
             Some(peer) => Card::of(&peer.agent),
             None => {
-                let cards = self.cards.lock().expect("no panic under this lock");
+                let cards = self.cards.lock();
                 cards.get(node).cloned().unwrap_or_default()
             }
         }

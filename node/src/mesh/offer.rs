@@ -8,9 +8,6 @@
 //! data. A peer that does not read its answers loses its stream. No frames are accepted while
 //! [`JOBS_MAX`] lookups and reads are in flight.
 
-mod serving;
-mod stream;
-
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,17 +18,20 @@ use attic_p2p::provider::{Action, Event, JobId, Provider, ProviderStats};
 use attic_p2p::wire::{Frame, Object};
 use attic_store::Store;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::collect::is_near_cap;
-use crate::http::ingest::joined;
 use crate::mesh::exchange::Exchange;
 use crate::mesh::flight::{Flights, Gained};
+use crate::mesh::offer::serving::{Ahead, Done, Found, Run, Served, in_flight, look_up, read_run};
+use crate::mesh::offer::stream::{StreamParts, serve_stream};
+use crate::sys::task::{blocking, joined};
 
-use serving::{Ahead, Done, Found, Run, Served, in_flight, look_up, read_run};
+mod serving;
+mod stream;
+
 pub(crate) use stream::Pace;
-use stream::{StreamParts, serve_stream};
 
 /// Access control for peers.
 pub(crate) trait Permission: Send + Sync + 'static {
@@ -316,7 +316,7 @@ impl Desk {
         self.jobs.spawn(async move {
             // The semaphore is never closed.
             let _thread = threads.acquire_owned().await;
-            joined(spawn_blocking(work).await)
+            blocking(work).await
         });
     }
 

@@ -16,13 +16,12 @@ use std::time::{Duration, Instant};
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::PeerInfo;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::auth::random;
-use crate::http::ingest::joined;
 use crate::mesh::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
 use crate::mesh::{Mesh, Reach, addresses_of, is_circuit};
+use crate::sys::random::random;
+use crate::sys::task::blocking;
 
 /// Requests addresses from peers until the mesh stops.
 pub(crate) async fn exchange_peers(mesh: Arc<Mesh>) {
@@ -41,7 +40,7 @@ async fn ask(mesh: &Arc<Mesh>, asked: &mut BTreeMap<NodeId, Instant>, told: &mut
     let tellers = tellers(asked, &mesh.network.peers(), lot());
     for teller in tellers {
         let here = Arc::clone(mesh);
-        let missing = joined(spawn_blocking(move || here.missing()).await);
+        let missing = blocking(move || here.missing()).await;
         if missing.is_empty() {
             return;
         }

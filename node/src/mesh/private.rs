@@ -7,7 +7,7 @@
 //! Each key is written to disk before use, so that records can be unsealed after a restart.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use attic_p2p::directory::Change;
 use attic_p2p::identity::Identity;
@@ -20,12 +20,13 @@ use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::private::{EpochKey, Keyring, SealRecordError, grant_read, open_read_grant};
 use attic_p2p::record::{CacheGenesis, Record, Right};
 use attic_store::CacheName;
+use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::auth::random;
 use crate::mesh::files::{ClusterFileError, ClusterFiles};
 use crate::mesh::members::Members;
 use crate::mesh::view::DirectoryView;
+use crate::sys::random::random;
 
 /// The keys of the private caches that this node may read. All methods block.
 pub(crate) struct PrivateKeys {
@@ -79,12 +80,12 @@ impl PrivateKeys {
 
     /// Whether this node has a key for the private cache.
     pub(crate) fn has(&self, cache: CacheId) -> bool {
-        self.keyring().newest(cache).is_some()
+        self.keyring.lock().newest(cache).is_some()
     }
 
     /// The epoch of this node's newest key, or 0 without a key, as for a public cache.
     pub(crate) fn epoch(&self, cache: CacheId) -> u32 {
-        self.keyring().newest(cache).map_or(0, EpochKey::epoch)
+        self.keyring.lock().newest(cache).map_or(0, EpochKey::epoch)
     }
 
     /// Seals records for the readers of a private cache.
@@ -95,7 +96,7 @@ impl PrivateKeys {
         cache: CacheId,
         records: &[Record],
     ) -> Result<Vec<Record>, SealRecordError> {
-        let keyring = Arc::clone(&self.keyring());
+        let keyring = Arc::clone(&self.keyring.lock());
         let seal = |record| keyring.seal(self.me, cache, record, random());
         records.iter().map(seal).collect()
     }
@@ -114,7 +115,7 @@ impl PrivateKeys {
 
     /// Installs the keys granted to this node. Returns the changes from newly unsealed records.
     pub(crate) fn take_granted(&self) -> Result<Vec<Change>, PrivateKeyError> {
-        let keyring = Arc::clone(&self.keyring());
+        let keyring = Arc::clone(&self.keyring.lock());
         let grants = self.view.read_grants(self.me);
         let news = grants.iter().filter(|grant| {
             let known = keyring.newest(grant.value().cache).map(EpochKey::epoch);
@@ -157,7 +158,7 @@ impl PrivateKeys {
             match grant_read(&owner, genesis, &key, &reader, random()) {
                 Ok(grant) => {
                     tracing::info!(node = %reader.node, cache = %genesis.name, "made a node a reader");
-                    self.given().insert((cache, reader.node, key.epoch()));
+                    self.given.lock().insert((cache, reader.node, key.epoch()));
                     records.push(Record::Grant(grant));
                 }
                 Err(error) => {
@@ -177,12 +178,18 @@ impl PrivateKeys {
         let cache = genesis.cache_id();
         let granted = self.view.granted(cache, Right::Read);
         let said = granted.iter().map(|grant| grant.value().epoch);
-        let on_disk = self.keyring().newest(cache).map(EpochKey::epoch);
+        let on_disk = self.keyring.lock().newest(cache).map(EpochKey::epoch);
         let epoch = said.chain(on_disk).max().unwrap_or(1);
         let in_log = granted.iter().filter(|grant| grant.value().epoch == epoch);
         let mut given: BTreeSet<NodeId> = in_log.map(|grant| grant.value().node).collect();
         let newest = |(of, _, at): &&(CacheId, NodeId, u32)| (*of, *at) == (cache, epoch);
-        given.extend(self.given().iter().filter(newest).map(|(_, node, _)| *node));
+        given.extend(
+            self.given
+                .lock()
+                .iter()
+                .filter(newest)
+                .map(|(_, node, _)| *node),
+        );
         let lost = given
             .iter()
             .any(|node| self.is_shut_out(*node, &genesis.name));
@@ -197,7 +204,7 @@ impl PrivateKeys {
 
     /// Stores a key if it is new, and unseals records with it.
     fn take(&self, cache: CacheId, key: EpochKey) -> Result<Vec<Change>, PrivateKeyError> {
-        let mut current = self.keyring();
+        let mut current = self.keyring.lock();
         let mut next = Keyring::clone(&current);
         if !next.insert(cache, key.clone()) {
             return Ok(Vec::new());
@@ -209,7 +216,7 @@ impl PrivateKeys {
     }
 
     fn was_given(&self, cache: CacheId, node: NodeId, epoch: u32) -> bool {
-        self.given().contains(&(cache, node, epoch))
+        self.given.lock().contains(&(cache, node, epoch))
             || self.view.has_grant(cache, node, Right::Read, epoch)
     }
 
@@ -227,14 +234,6 @@ impl PrivateKeys {
                 .view
                 .member(node)
                 .is_some_and(|member| !may_know(&member.scopes, name))
-    }
-
-    fn keyring(&self) -> MutexGuard<'_, Arc<Keyring>> {
-        self.keyring.lock().expect("no panic under this lock")
-    }
-
-    fn given(&self) -> MutexGuard<'_, BTreeSet<(CacheId, NodeId, u32)>> {
-        self.given.lock().expect("no panic under this lock")
     }
 }
 

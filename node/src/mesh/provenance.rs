@@ -19,18 +19,19 @@
 //! collection only if the node has another private cache. Older versions name no cache in requests
 //! and serve from any cache that the requester may read, so they remain open to this attack.
 
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::wire::Object;
+use parking_lot::Mutex;
 
 use crate::app::App;
 use crate::caches::Cache;
 use crate::mesh::flight::Wanted;
 use crate::mesh::offer::{Access, Permission};
 use crate::mesh::view::DirectoryView;
-use crate::recent::{Bounds, Recent};
+use crate::sys::recent::{Bounds, Recent};
 
 /// Decides which NARs may be read through which cache.
 pub(crate) struct Provenance {
@@ -58,13 +59,13 @@ impl Provenance {
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
     pub(crate) fn note(&self, object: Object) {
-        self.came().keep(object, (), 1, Instant::now());
+        self.came.lock().keep(object, (), 1, Instant::now());
     }
 
     /// Whether `note` was recently called for the object.
     pub(crate) fn has_come(&self, object: &Object) -> bool {
         let now = Instant::now();
-        self.came().find(object, now).is_some()
+        self.came.lock().find(object, now).is_some()
     }
 
     /// Whether local and bucket chunks may be used to assemble the wanted NAR. Blocks.
@@ -132,10 +133,6 @@ impl Provenance {
     fn can_read(&self, node: NodeId, local: &Cache) -> bool {
         let shared = local.settings.shared_as;
         local.settings.public || shared.is_some_and(|id| self.view.may_read(node, id))
-    }
-
-    fn came(&self) -> MutexGuard<'_, Recent<Object, ()>> {
-        self.came.lock().expect("no panic under this lock")
     }
 }
 

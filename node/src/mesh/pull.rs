@@ -31,14 +31,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::Sender;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::app::App;
-use crate::http::error::chain;
-use crate::http::ingest::{Piece, joined};
 use crate::mesh::Mesh;
 use crate::mesh::query::{Query, Reply};
+use crate::sys::log::chain;
+use crate::sys::pipe::Piece;
+use crate::sys::task::blocking;
 use crate::upstream::{Follower, PullError};
 
 /// Asks for chunks of a NAR that an upstream has.
@@ -190,7 +190,7 @@ impl Mesh {
 
     /// The per-peer limit on pulls, which leaves room for other requests.
     fn pull_turns(&self, node: NodeId) -> Arc<Semaphore> {
-        let mut turns = self.pulls.lock().expect("no panic under this lock");
+        let mut turns = self.pulls.lock();
         turns.retain(|_, turns| Arc::strong_count(turns) > 1);
         let new = || Arc::new(Semaphore::new(PULLS_PER_PEER));
         Arc::clone(turns.entry(node).or_insert_with(new))
@@ -220,7 +220,7 @@ impl Mesh {
         if self.signings.is_lent(from, &pull.nar) {
             let store = app.store.clone();
             let whole = move || whole(&store, &pull.nar, pull.from, room);
-            return logged(joined(spawn_blocking(whole).await))??.map(Pulled::Chunks);
+            return logged(blocking(whole).await)??.map(Pulled::Chunks);
         }
         let may_read = self.view.may_read(from, pull.cache);
         let cache = app.caches.find_shared(&pull.cache).filter(|_| may_read)?;
@@ -242,7 +242,7 @@ impl Mesh {
             None => {
                 let (store, nar) = (app.store.clone(), pull.nar);
                 let whole = move || whole(&store, &nar, pull.from, room);
-                match logged(joined(spawn_blocking(whole).await))? {
+                match logged(blocking(whole).await)? {
                     Some(chunks) => return chunks.map(Pulled::Chunks),
                     None if app.upstreams.has_room_for(&found).await => {
                         app.upstreams.fetch(&cache, found).ok()?
@@ -271,7 +271,7 @@ async fn landed(
     };
     let (count, store) = (landed.len(), store.clone());
     let read = move || frames(&store, landed.into_iter(), room);
-    let chunks = logged(joined(spawn_blocking(read).await))??;
+    let chunks = logged(blocking(read).await)??;
     let is_coming = count > 0 || flight.received() > received;
     Some(
         match is_coming && chunks.len() == count && flight.has_clients() {

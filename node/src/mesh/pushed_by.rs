@@ -8,14 +8,13 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::app::App;
-use crate::http::ingest::joined;
 use crate::mesh::query::{Query, Reply};
 use crate::mesh::{Mesh, log_failure};
 use crate::pushers::Pushed;
+use crate::sys::task::blocking;
 
 /// A request for the paths that a token subject pushed to a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,8 +101,8 @@ impl Mesh {
             Some((_, _, pushed)) => pushed,
             None => {
                 let (app, by, name) = (Arc::clone(app), subject.clone(), cache.name.clone());
-                let read = spawn_blocking(move || app.pushed_by(&by, &name));
-                log_failure(joined(read.await))?
+                let read = blocking(move || app.pushed_by(&by, &name));
+                log_failure(read.await)?
             }
         };
         let later = (after.map_or(Unbounded, Excluded), Unbounded);

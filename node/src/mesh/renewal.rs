@@ -10,13 +10,12 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::signed::Signed;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 use crate::mesh::members::now;
 use crate::mesh::query::{Query, Reply};
+use crate::sys::task::blocking;
 
 /// Keeps this node's certificate current until the mesh stops.
 pub(crate) async fn renew(mesh: Arc<Mesh>) {
@@ -31,7 +30,7 @@ pub(crate) async fn renew(mesh: Arc<Mesh>) {
 /// Publishes the new certificate and redials the nodes that refused the old one.
 async fn show(mesh: &Mesh) {
     let announcer = Arc::clone(&mesh.announcer);
-    joined(spawn_blocking(move || announcer.introduce()).await);
+    blocking(move || announcer.introduce()).await;
     mesh.network.retry().await;
 }
 
@@ -77,11 +76,11 @@ async fn ask_all(mesh: &Mesh, certificate: &Signed<Certificate>) -> bool {
 
 async fn take(mesh: &Mesh, from: NodeId, renewed: Signed<Certificate>) -> bool {
     let members = Arc::clone(&mesh.members);
-    let taken = spawn_blocking(move || {
+    let taken = blocking(move || {
         let not_after = renewed.value().not_after;
         members.take_renewed(renewed).map(|()| not_after)
     });
-    match joined(taken.await) {
+    match taken.await {
         Ok(not_after) => {
             tracing::info!(%from, %not_after, "certificate renewed");
             true

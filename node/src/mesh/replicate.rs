@@ -5,22 +5,22 @@
 //! rebuilt from the announced paths at startup.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::choose;
 use attic_p2p::wire::Priority;
 use attic_store::StorePathHash;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::app::App;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 use crate::mesh::query::{HASHES_MAX, Query, Reply};
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 /// A path that may need copies.
 type Key = (CacheId, StorePathHash);
@@ -41,7 +41,7 @@ struct Waiting {
 impl Replicas {
     /// Puts paths into the queue. The oldest go when it is full: a restart finds them again.
     pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         let due = Instant::now() + SETTLE;
         for hash in hashes {
             if queue.len() >= QUEUE_MAX {
@@ -56,13 +56,13 @@ impl Replicas {
 
     /// How many paths are in the queue.
     pub(crate) fn waiting(&self) -> usize {
-        self.queue().len()
+        self.queue.lock().len()
     }
 
     /// Takes a batch of due paths.
     fn take_due(&self) -> Vec<Key> {
         let now = Instant::now();
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         let mut due = Vec::new();
         for _ in 0..queue.len() {
             let Some(waiting) = queue.pop_front() else {
@@ -80,16 +80,12 @@ impl Replicas {
     /// Puts paths back that still lack copies.
     fn put_back(&self, keys: Vec<Key>) {
         let due = Instant::now() + RETRY;
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         for key in keys {
             if queue.len() < QUEUE_MAX {
                 queue.push_back(Waiting { key, due });
             }
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Waiting>> {
-        self.queue.lock().expect("no panic under this lock")
     }
 }
 
@@ -103,7 +99,7 @@ pub(crate) async fn replicate(app: Arc<App>, mesh: Arc<Mesh>) {
             continue;
         }
         let looking = Arc::clone(&mesh);
-        let plan = joined(spawn_blocking(move || looking.lacking(due, wanted)).await);
+        let plan = blocking(move || looking.lacking(due, wanted)).await;
         let mut lacking = Vec::new();
         for ((node, cache), hashes) in plan {
             lacking.extend(hashes.iter().map(|hash| (cache, *hash)));
@@ -185,8 +181,8 @@ impl Mesh {
     /// another holder and how many did not.
     pub(crate) async fn hand_over(self: &Arc<Self>, app: &Arc<App>) -> HandOver {
         let (looking, asking) = (Arc::clone(self), Arc::clone(app));
-        let sole = spawn_blocking(move || looking.announcer.sole_holdings(&asking));
-        let sole = joined(sole.await).unwrap_or_else(|error| {
+        let sole = blocking(move || looking.announcer.sole_holdings(&asking));
+        let sole = sole.await.unwrap_or_else(|error| {
             tracing::error!(
                 cause = chain(&error),
                 "cannot list the paths that only this node holds"
@@ -197,7 +193,7 @@ impl Mesh {
         let started = Instant::now();
         while !left.is_empty() && started.elapsed() < HAND_OVER_MAX {
             let (looking, due) = (Arc::clone(self), left);
-            let plan = joined(spawn_blocking(move || looking.plan_hand_over(due)).await);
+            let plan = blocking(move || looking.plan_hand_over(due)).await;
             left = plan.left();
             for ((node, cache), hashes) in plan.lacking {
                 let Some(node) = node else {

@@ -4,7 +4,7 @@
 //! the disk, so it runs on a blocking thread; one event at a time, in the order they came.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::directory::Change;
@@ -16,21 +16,22 @@ use attic_p2p::record::Record;
 use attic_p2p::replica::{Action, Event, Repairs, Replica, Verdict};
 use attic_p2p::time::Millis;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use crate::clock::unix_now_millis;
-use crate::http::ingest::joined;
 use crate::mesh::exchange::{BanCause, Exchange};
 use crate::mesh::log::LogFiles;
 use crate::mesh::query::{Query, Reply};
+use crate::sys::clock::unix_now_millis;
+use crate::sys::task::blocking;
 
 /// The replica, shared with directory readers.
 pub(crate) type SharedReplica = Arc<Mutex<Replica<LogFiles>>>;
 
 pub(crate) fn lock(replica: &SharedReplica) -> MutexGuard<'_, Replica<LogFiles>> {
-    replica.lock().expect("no panic under this lock")
+    replica.lock()
 }
 
 /// An event for the reactor.
@@ -270,12 +271,12 @@ impl Runtime {
     async fn handle(&mut self, event: Event, token: Option<GossipToken>) {
         let now = self.clock.now();
         let replica = Arc::clone(&self.replica);
-        let handled = spawn_blocking(move || {
+        let handled = blocking(move || {
             let mut replica = lock(&replica);
             let actions = replica.handle(now, event);
             (actions, replica.is_starting(), replica.repairs())
         });
-        let (actions, is_starting, repairs) = joined(handled.await);
+        let (actions, is_starting, repairs) = handled.await;
         self.tell_repairs(repairs);
         let mut token = token;
         for action in actions {
@@ -339,7 +340,7 @@ impl Runtime {
             }
             Action::LogFailed(error) => {
                 tracing::error!(
-                    cause = crate::http::error::chain(&error),
+                    cause = crate::sys::log::chain(&error),
                     "the log cannot be used"
                 );
             }

@@ -15,8 +15,8 @@
 //! signer.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use attic_p2p::control::{REQUEST_DEADLINE, REQUEST_LEN_MAX};
@@ -28,6 +28,7 @@ use attic_p2p::record::{PathRecord, Record};
 use attic_store::{CacheName, ImportError, Lease, NarHash, PathInfo, Store, StorePath};
 use bytes::Bytes;
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -38,13 +39,14 @@ use crate::auth::Caller;
 use crate::auth::rights::{CacheRights, Rights};
 use crate::auth::token::{Issuer, Token, TokenError, TokenText};
 use crate::caches::Cache;
-use crate::decode::{Decoder, Encoding};
 use crate::http::error::{Failure, Kind};
-use crate::http::ingest::{BodyReader, joined};
 use crate::mesh::Mesh;
 use crate::mesh::pull::{Pull, Transfer};
 use crate::mesh::query::{Query, Reply};
 use crate::publish::{Arrival, PublishError, is_signed};
+use crate::sys::decode::{Decoder, Encoding};
+use crate::sys::pipe::BodyReader;
+use crate::sys::task::blocking;
 
 /// Asks for a path to be signed and published.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,11 +129,11 @@ impl Signings {
     }
 
     fn lent(&self) -> MutexGuard<'_, BTreeMap<(NodeId, NarHash), usize>> {
-        self.lent.lock().expect("no panic under this lock")
+        self.lent.lock()
     }
 
     fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobKey, watch::Receiver<SignReply>>> {
-        self.jobs.lock().expect("no panic under this lock")
+        self.jobs.lock()
     }
 }
 
@@ -348,7 +350,7 @@ impl Asking {
     /// Encodes the signing request for a path.
     async fn question(&self, info: &PathInfo) -> Result<Bytes, PublishError> {
         let (store, id, wanted) = (self.app.store.clone(), self.id, info.clone());
-        let record = joined(spawn_blocking(move || record_of(&store, id, wanted)).await)?;
+        let record = blocking(move || record_of(&store, id, wanted)).await?;
         let too_long = || PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Record::Path(record).encode().map_err(|_| too_long())?;
         let request = SignRequest {
@@ -375,7 +377,7 @@ impl Asking {
             let writers = members.filter(|node| *node != me && view.may_write(*node, cache));
             rank(cache.as_bytes(), writers)
         };
-        let writers = joined(spawn_blocking(find).await);
+        let writers = blocking(find).await;
         let shown = shown_to(&self.token, &self.cache.name, writers);
         if shown.is_empty() {
             return Err(self.no_key());
@@ -419,7 +421,7 @@ impl Asking {
             }
             Ok(())
         };
-        joined(spawn_blocking(keep).await)
+        blocking(keep).await
     }
 
     /// The temporary error for when no signer replied.

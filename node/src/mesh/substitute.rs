@@ -7,25 +7,26 @@
 //! A query reveals its path, so it goes only to authorized peers: see [`Audience`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::record::{PathRecord, Record};
 use attic_store::{NarHash, StorePathHash};
+use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 use tracing::instrument;
 
-use crate::http::ingest::joined;
 use crate::mesh::audience::Audience;
 use crate::mesh::bucket::SharedBucket;
 use crate::mesh::meeting::Meeting;
 use crate::mesh::query::{Query, Reply};
 use crate::mesh::view::DirectoryView;
-use crate::node::TRACED;
+use crate::sys::log::TRACED;
+use crate::sys::task::blocking;
 
 /// A path of a cluster's cache.
 type Key = (CacheId, StorePathHash);
@@ -116,20 +117,18 @@ impl Finder {
 
     async fn look_up(&self, cache: CacheId, hash: StorePathHash) -> Option<Arc<PathRecord>> {
         let deadline = tokio::time::Instant::now() + self.parts.deadline;
-        if self.state().is_removed(&(cache, hash)) {
+        if self.state.lock().is_removed(&(cache, hash)) {
             return None;
         }
         let bucket = self.parts.bucket.as_ref();
         let bucket = bucket.filter(|bucket| bucket.is_reachable());
         let (view, in_bucket) = (self.parts.view.clone(), bucket.cloned());
-        let known = joined(
-            spawn_blocking(move || {
-                let record = Arc::new(view.path(cache, &hash)?);
-                let in_bucket = in_bucket.is_some_and(|bucket| bucket.has(&record.manifest));
-                Some((record, in_bucket))
-            })
-            .await,
-        );
+        let known = blocking(move || {
+            let record = Arc::new(view.path(cache, &hash)?);
+            let in_bucket = in_bucket.is_some_and(|bucket| bucket.has(&record.manifest));
+            Some((record, in_bucket))
+        })
+        .await;
         if let Some((record, in_bucket)) = &known
             && (*in_bucket || self.is_offered(&record.info.nar_hash))
         {
@@ -180,11 +179,11 @@ impl Finder {
 
     async fn known_nar(&self, cache: CacheId, nar: NarHash) -> Option<Arc<PathRecord>> {
         let view = self.parts.view.clone();
-        let known = joined(spawn_blocking(move || view.nar(cache, &nar)).await);
+        let known = blocking(move || view.nar(cache, &nar)).await;
         let heard = |record: &PathRecord| record.cache == cache && record.info.nar_hash == nar;
         let record = known.map(Arc::new).or_else(|| self.heard(heard))?;
         let key = (cache, *record.info.path.hash());
-        (!self.state().is_removed(&key)).then_some(record)
+        (!self.state.lock().is_removed(&key)).then_some(record)
     }
 
     pub(crate) fn audience(&self) -> &Audience {
@@ -196,7 +195,7 @@ impl Finder {
         let status = self.parts.network.status();
         let is_connected = |node: &NodeId| status.peers.iter().any(|peer| peer.node == *node);
         let mut sources = self.parts.view.holders(nar);
-        let state = self.state();
+        let state = self.state.lock();
         let heard = state.heard.iter();
         sources.extend(
             heard
@@ -212,7 +211,7 @@ impl Finder {
     /// Whether the NAR has a connected holder that has not recently failed a client.
     pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
         let sources = self.sources(nar);
-        let state = self.state();
+        let state = self.state.lock();
         sources.iter().any(|node| !state.is_silent(node))
     }
 
@@ -222,7 +221,7 @@ impl Finder {
     pub(crate) fn nothing_came_of(&self, nar: &NarHash) {
         let sources = self.sources(nar);
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.silent.retain(|_, at| at.elapsed() < SILENT_FOR);
         state
             .silent
@@ -248,14 +247,14 @@ impl Finder {
     pub(crate) fn forget(&self, cache: CacheId, hash: &StorePathHash) {
         let other =
             |heard: &Heard| heard.record.cache != cache || heard.record.info.path.hash() != hash;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.heard.retain(other);
         state.removed.remove(&(cache, *hash));
     }
 
     /// Hides locally removed paths until the directory reflects the removal.
     pub(crate) fn hide(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let now = Instant::now();
         state.removed.retain(|_, at| at.elapsed() < HEARD_FOR);
         for hash in hashes.iter().take(HEARD_MAX) {
@@ -266,7 +265,7 @@ impl Finder {
             let other = |heard: &Heard| {
                 heard.record.cache != cache || heard.record.info.path.hash() != hash
             };
-            self.state().heard.retain(other);
+            self.state.lock().heard.retain(other);
         }
     }
 
@@ -276,7 +275,7 @@ impl Finder {
     }
 
     fn heard(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
-        let state = self.state();
+        let state = self.state.lock();
         let fresh = |heard: &&Heard| heard.at.elapsed() < HEARD_FOR;
         let mut latest = state.heard.iter().rev().filter(fresh);
         latest
@@ -286,7 +285,7 @@ impl Finder {
 
     /// The look-up of a path: the one under way, or a new one.
     fn probe(&self, key: Key) -> watch::Receiver<Probe> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(probe) = state.probes.get(&key) {
             return probe.clone();
         }
@@ -301,9 +300,9 @@ impl Finder {
         let (view, network) = (self.parts.view.clone(), self.parts.network.clone());
         let (state, audience) = (Arc::clone(&self.state), self.parts.audience.clone());
         tokio::spawn(async move {
-            let peers = joined(spawn_blocking(move || audience.of(key, peers)).await);
+            let peers = blocking(move || audience.of(key, peers)).await;
             let found = ask_all(&network, &view, peers, key).await;
-            let mut state = state.lock().expect("no panic under this lock");
+            let mut state = state.lock();
             state.probes.remove(&key);
             let record = found.map(|heard| {
                 state.silent.remove(&heard.from);
@@ -325,10 +324,6 @@ impl Finder {
         let mut peers = self.parts.network.peers();
         peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
         peers.into_iter().map(|peer| peer.node).collect()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
     }
 }
 
@@ -360,7 +355,7 @@ async fn ask_all(
             continue;
         };
         let view = view.clone();
-        let record = joined(spawn_blocking(move || believed(&view, key, &record)).await);
+        let record = blocking(move || believed(&view, key, &record)).await;
         if let Some(record) = record {
             let record = Arc::new(record);
             let at = Instant::now();

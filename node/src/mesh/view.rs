@@ -20,10 +20,10 @@ use attic_p2p::wire::Object;
 use attic_store::{CacheName, NarHash, StorePathHash};
 
 use crate::auth::token::TokenId;
-use crate::http::error::chain;
 use crate::mesh::bucket::journal::Beyond;
 use crate::mesh::private::may_know;
 use crate::mesh::runtime::{SharedReplica, lock};
+use crate::sys::log::chain;
 
 /// A handle for querying the directory.
 #[derive(Clone)]

@@ -14,15 +14,14 @@ use attic_p2p::record::{PathRecord, Record};
 use attic_store::{PathInfo, Signature, StorePathHash, TrustedKeys};
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::app::App;
 use crate::caches::Cache;
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 use crate::mesh::query::{Query, Reply};
 use crate::publish::vouched;
+use crate::sys::task::blocking;
 
 impl Mesh {
     /// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
@@ -94,7 +93,7 @@ impl Mesh {
             signers.truncate(SIGNERS_MAX);
             signers
         };
-        joined(spawn_blocking(find).await)
+        blocking(find).await
     }
 
     /// Answers a peer with the directory's records for these paths, signed with the local keys.

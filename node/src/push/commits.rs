@@ -4,9 +4,10 @@
 //! commit and reuses its result, so chunks are not listed, nor NARs read, twice.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 
 use attic_store::{NarHash, StorePathHash};
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// The commits of one session.
@@ -31,7 +32,7 @@ impl Commits {
     /// Serializes commits with the same first path, until the guard is dropped.
     pub(crate) async fn begin(&self, first: StorePathHash) -> OwnedMutexGuard<()> {
         let turn = {
-            let mut running = self.running.lock().expect("no panic under this lock");
+            let mut running = self.running.lock();
             running.retain(|_, turn| turn.strong_count() > 0);
             let known = running.get(&first).and_then(Weak::upgrade);
             known.unwrap_or_else(|| {
@@ -45,7 +46,7 @@ impl Commits {
 
     /// The outcome for a path, if it was committed with this NAR.
     pub(crate) fn find(&self, path: &StorePathHash, nar: &NarHash) -> Option<Committed> {
-        let done = self.done().get(path).copied();
+        let done = self.done.lock().get(path).copied();
         done.filter(|done| done.nar_hash == *nar)
     }
 
@@ -56,7 +57,7 @@ impl Commits {
         committed: Committed,
         has_room: impl FnOnce() -> bool,
     ) {
-        let mut done = self.done();
+        let mut done = self.done.lock();
         if done.contains_key(&path) || has_room() {
             done.insert(path, committed);
         }
@@ -64,10 +65,6 @@ impl Commits {
 
     /// Number of recorded paths.
     pub(super) fn len(&self) -> usize {
-        self.done().len()
-    }
-
-    fn done(&self) -> MutexGuard<'_, BTreeMap<StorePathHash, Committed>> {
-        self.done.lock().expect("no panic under this lock")
+        self.done.lock().len()
     }
 }

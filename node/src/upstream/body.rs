@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::flight::{Follower, Landed, PullError, Stage};
-use crate::http::ingest::joined;
+use crate::sys::task::joined;
+use crate::upstream::flight::{Follower, Landed, PullError, Stage};
 
 /// A range of a NAR in flight.
 ///

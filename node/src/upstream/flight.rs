@@ -10,24 +10,25 @@
 //! disconnected client can resume, and is then cancelled to save bandwidth.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use attic_store::{ChunkId, ImportError, Lease, NarHash, PathInfo, StoreError};
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::peer::Delegates;
-use super::source::{NarSource, SourceParts};
-use super::{Found, Inner};
 use crate::caches::Cache;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::publish::{Arrival, PublishError};
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+use crate::upstream::peer::Delegates;
+use crate::upstream::source::{NarSource, SourceParts};
+use crate::upstream::{Found, Inner};
 
 /// Most concurrent flights, including queued ones. Further requests are refused.
 const FLIGHTS_MAX: usize = 256;
@@ -136,7 +137,7 @@ impl Flights {
         cache: &Arc<Cache>,
         found: Arc<Found>,
     ) -> Result<Follower, PullError> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.closed {
             return Err(PullError::Ended);
         }
@@ -170,13 +171,13 @@ impl Flights {
 
     /// Joins the flight of a NAR, if there is one.
     pub(super) fn join(&self, nar: &NarHash) -> Option<Follower> {
-        let table = self.table();
+        let table = self.table.lock();
         table.flights.get(nar).cloned().map(Follower::new)
     }
 
     /// Total size of the NARs in flight; `None` if `nar` is one of them.
     pub(super) fn others_len(&self, nar: &NarHash) -> Option<u64> {
-        let table = self.table();
+        let table = self.table.lock();
         let lens = table.flights.values().map(|flight| flight.size);
         let sum = lens.fold(0, u64::saturating_add);
         (!table.flights.contains_key(nar)).then_some(sum)
@@ -184,7 +185,7 @@ impl Flights {
 
     /// Starts another task that [`Flights::finish`] waits for; false after that.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if !table.closed {
             while table.tasks.try_join_next().is_some() {}
             table.tasks.spawn(task);
@@ -195,7 +196,7 @@ impl Flights {
     /// Refuses new flights and waits for the running ones, which must already be stopping.
     pub(super) async fn finish(&self) {
         let mut tasks = {
-            let mut table = self.table();
+            let mut table = self.table.lock();
             table.closed = true;
             std::mem::take(&mut table.tasks)
         };
@@ -204,7 +205,7 @@ impl Flights {
 
     /// Removes a flight if it has no followers. Returns whether it did.
     fn remove_unfollowed(&self, flight: &Shared) -> bool {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let unfollowed = *flight.followers.borrow() == 0;
         if unfollowed {
             table.flights.remove(&flight.nar);
@@ -214,15 +215,11 @@ impl Flights {
 
     /// Removes a finished flight, unless another replaced it.
     fn remove(&self, flight: &Arc<Shared>) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let here = table.flights.get(&flight.nar);
         if here.is_some_and(|here| Arc::ptr_eq(here, flight)) {
             table.flights.remove(&flight.nar);
         }
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().expect("no panic under this lock")
     }
 }
 
@@ -284,7 +281,7 @@ async fn work(
 ) -> Result<(), PullError> {
     let (looking, wanted) = (Arc::clone(inner), Arc::clone(&found));
     let find = move || Delegates::find(&looking, &cache, &wanted);
-    let delegates = joined(spawn_blocking(find).await);
+    let delegates = blocking(find).await;
     let is_first_here = delegates.as_ref().is_none_or(Delegates::is_empty);
     let turns = match is_first_here {
         true => &inner.downloads,
@@ -310,7 +307,7 @@ async fn work(
         turn,
     );
     let (inner, flight) = (Arc::clone(inner), Arc::clone(flight));
-    let imported = joined(spawn_blocking(move || flight.import(&inner, source)).await);
+    let imported = blocking(move || flight.import(&inner, source)).await;
     drop(share);
     imported
 }
@@ -333,7 +330,7 @@ impl Shared {
             tracing::info!(nar = %self.nar, fault, "NAR taken from elsewhere");
         }
         let is_shared = source.came_from_peer();
-        for (cache, info) in std::mem::take(&mut *self.wishes()) {
+        for (cache, info) in std::mem::take(&mut *self.wishes.lock()) {
             if !(is_shared && keep_said(inner, &cache, &info)) {
                 publish(inner, &cache, info);
             }
@@ -404,7 +401,7 @@ impl Shared {
 
     /// Registers a path to publish when the NAR has landed.
     fn wish(&self, cache: &Arc<Cache>, info: &PathInfo) {
-        let mut wishes = self.wishes();
+        let mut wishes = self.wishes.lock();
         let is_there = |(there, said): &(Arc<Cache>, PathInfo)| {
             there.id == cache.id && said.path.hash() == info.path.hash()
         };
@@ -415,7 +412,7 @@ impl Shared {
 
     /// Drops the cached lookups that led to this NAR.
     fn forget(&self, inner: &Inner) {
-        for (cache, info) in &*self.wishes() {
+        for (cache, info) in &*self.wishes.lock() {
             inner.forget(cache, info);
         }
     }
@@ -436,11 +433,7 @@ impl Shared {
     }
 
     fn landed(&self) -> MutexGuard<'_, Vec<Landed>> {
-        self.landed.lock().expect("no panic under this lock")
-    }
-
-    fn wishes(&self) -> MutexGuard<'_, Vec<(Arc<Cache>, PathInfo)>> {
-        self.wishes.lock().expect("no panic under this lock")
+        self.landed.lock()
     }
 }
 

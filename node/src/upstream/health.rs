@@ -9,14 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-/// How a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
-    /// The request timed out.
-    Silent,
-    /// The request failed immediately.
-    Broken,
-}
+use crate::sys::http_client::Trouble;
 
 /// Breaker state and statistics of an upstream.
 #[derive(Clone, Debug, Default)]

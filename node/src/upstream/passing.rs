@@ -9,12 +9,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
-use super::source::{NarSource, SourceParts};
-use super::{Found, PullError, Upstreams};
-use crate::http::ingest::joined;
+use crate::sys::task::blocking;
+use crate::upstream::source::{NarSource, SourceParts};
+use crate::upstream::{Found, PullError, Upstreams};
 
 /// A range of a plain NAR being relayed.
 pub(crate) struct Passing {
@@ -52,10 +51,7 @@ impl Upstreams {
                 let _ = send.blocking_send(Err(error));
             }
         };
-        let is_begun = self
-            .inner
-            .flights
-            .spawn(async { joined(spawn_blocking(pass).await) });
+        let is_begun = self.inner.flights.spawn(async { blocking(pass).await });
         let passing = Passing {
             pieces,
             ready: None,

@@ -1,18 +1,19 @@
 //! Reads an upstream NAR through a peer that has it or fetches it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
-use super::{Found, Inner};
 use crate::caches::Cache;
-use crate::http::ingest::Piece;
 use crate::mesh::pull::{Pull, Transfer};
+use crate::sys::pipe::Piece;
+use crate::upstream::{Found, Inner};
 
 /// The peers to try for a NAR before the upstreams.
 pub(super) struct Delegates {
@@ -80,7 +81,7 @@ impl PeerPump {
             self.inner.avoid(self.node, self.cache);
             tracing::debug!(peer = %self.node, nar = %self.found.info.nar_hash, why, "fetch upstream NAR from a peer");
             // Set before the channel closes, which is when the reader checks.
-            *self.broken.lock().expect("no panic under this lock") = Some(why.to_owned());
+            *self.broken.lock() = Some(why.to_owned());
         }
     }
 

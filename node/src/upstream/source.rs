@@ -8,24 +8,25 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::{FileHash, PathInfo};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::sleep;
 
-use super::client::{FetchError, Resume};
-use super::peer::{Delegates, PeerPump};
-use super::{Found, Inner};
-use crate::decode::{Decoder, Encoding};
-use crate::http::error::chain;
-use crate::http::ingest::{BodyReader, Piece};
+use crate::sys::decode::{Decoder, Encoding};
+use crate::sys::http_client::{FetchError, Resume};
+use crate::sys::log::chain;
+use crate::sys::pipe::{BodyReader, Piece};
+use crate::upstream::peer::{Delegates, PeerPump};
+use crate::upstream::{Found, Inner};
 
 /// Reads a NAR, each byte once. Must be used on a blocking thread.
 pub(super) struct NarSource {
@@ -160,7 +161,7 @@ impl NarSource {
         let Origin::Upstream(found) = &download.origin else {
             return;
         };
-        let hash = download.hash.lock().expect("no panic under this lock");
+        let hash = download.hash.lock();
         let hash = FileHash::from_bytes(hash.clone().finalize().into());
         if found.file_hash.is_some_and(|said| said != hash) {
             let fault = "a file has another hash than its narinfo says, and the right NAR";
@@ -178,9 +179,9 @@ impl NarSource {
             self.earlier.push(download.origin.clone());
         }
         let why = match &download.broken {
-            Broken::Peer(broken) => broken.lock().expect("no panic under this lock").take(),
+            Broken::Peer(broken) => broken.lock().take(),
             Broken::Upstream(broken) => {
-                let broken = broken.lock().expect("no panic under this lock");
+                let broken = broken.lock();
                 broken.as_ref().map(|broken| {
                     if let Origin::Upstream(found) = &download.origin
                         && broken.is_absence()
@@ -395,7 +396,7 @@ impl Pump {
             Err(error) => {
                 upstream.failed(&error);
                 // Set before the channel closes, which is when the reader checks.
-                *self.broken.lock().expect("no panic under this lock") = Some(error);
+                *self.broken.lock() = Some(error);
             }
         }
     }
@@ -469,7 +470,7 @@ impl<R: BufRead> BufRead for Hashed<R> {
     fn consume(&mut self, amount: usize) {
         if let Ok(buffer) = self.input.fill_buf() {
             let taken = &buffer[..amount];
-            let mut hash = self.hash.lock().expect("no panic under this lock");
+            let mut hash = self.hash.lock();
             hash.update(taken);
         }
         self.input.consume(amount);

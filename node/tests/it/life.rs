@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use attic_node_core::data_dir::FileError;
 use attic_node_core::node::{Node, StartError};
 use attic_node_core::offline::Offline;
+use attic_node_core::sys::data_dir::FileError;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;

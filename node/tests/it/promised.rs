@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use attic_node_core::api::AtticNars;
-use attic_node_core::decode::{Decoder, Encoding};
+use attic_node_core::sys::decode::{Decoder, Encoding};
 use attic_store::narinfo::Compression;
 use attic_store::{NarInfo, StoreDir};
 use hyper::Method;

@@ -9,8 +9,8 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Component, Path, PathBuf};
 
-use attic_node_core::decode::Encoding;
 use attic_node_core::objects::Objects;
+use attic_node_core::sys::decode::Encoding;
 use attic_store::narinfo::Compression;
 use serde::Deserialize;
 

@@ -172,7 +172,7 @@ fn a_node_token_needs_its_issuers_signature() {
 #[test]
 fn leeway_applies_to_nbf_but_not_exp() {
     let (text, key) = secret(&[1; 32]);
-    let now = crate::clock::unix_now();
+    let now = crate::sys::clock::unix_now();
     let verify = |times: Value| {
         let token = signed(Algorithm::HS256, &key, &claims(times));
         keys(&[&text]).verify(&token).map(drop)

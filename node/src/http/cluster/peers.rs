@@ -12,23 +12,22 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
 use axum::Json;
 use axum::extract::State;
-use tokio::task::spawn_blocking;
 
 use crate::api::cluster::{Direction, PeerState, PeerView};
 use crate::app::App;
-use crate::clock::unix_now;
 use crate::http::cluster::role;
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
 use crate::mesh::members::{Met, now};
 use crate::mesh::names::Card;
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
 
 /// Lists the other nodes; empty in no cluster.
 pub(super) async fn list(State(app): State<Arc<App>>) -> Json<Vec<PeerView>> {
     let Some(mesh) = app.mesh.get() else {
         return Json(Vec::new());
     };
-    Json(joined(spawn_blocking(move || views(&app, &mesh)).await))
+    Json(blocking(move || views(&app, &mesh)).await)
 }
 
 fn views(app: &App, mesh: &Mesh) -> Vec<PeerView> {

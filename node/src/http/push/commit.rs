@@ -9,18 +9,19 @@ use attic_store::{Assembled, ChunkId, ImportError, NarHash};
 use axum::Json;
 use axum::extract::{Request, State};
 
-use super::{Pushing, is_untold, limits, must_prove, small_body, starve_if_full};
 use crate::api::wire::{Possession, parse_commit};
 use crate::api::{COMMIT_PATHS_MAX, CommitOutcome, CommitPath, CommitReply, CommitResult};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::http::admin::{blocking, find_cache};
-use crate::http::error::{Failure, Kind, chain};
+use crate::http::admin::{find_cache, try_blocking};
+use crate::http::error::{Failure, Kind};
+use crate::http::push::{Pushing, is_untold, limits, must_prove, small_body, starve_if_full};
 use crate::mesh::signing::Publication;
 use crate::publish::{Arrival, PublishError};
 use crate::push::Session;
 use crate::push::commits::Committed;
+use crate::sys::log::chain;
 
 pub(super) async fn commit(
     State(app): State<Arc<App>>,
@@ -48,7 +49,7 @@ pub(super) async fn commit(
         .await
         .expect("the semaphore stays open");
     let (for_commit, filled, of) = (Arc::clone(&app), Arc::clone(&session), Arc::clone(&cache));
-    let assembled = blocking(move || {
+    let assembled = try_blocking(move || {
         let _turn = turn;
         let paths = commit.paths;
         let assembled = assemble_all(&for_commit, &filled, (&caller, &of), paths, &chunk_lists);

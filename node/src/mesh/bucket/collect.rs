@@ -30,17 +30,17 @@ use attic_store::{PackId, StorePath};
 use bytes::Bytes;
 use thiserror::Error;
 use tokio::sync::Mutex;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::write_behind::{Key, WriteError, condemnations, rewrite};
-use super::{SharedBucket, keys, read_entry};
 use crate::app::App;
-use crate::auth::random;
-use crate::clock::unix_now;
-use crate::data_dir::{Secrecy, read_list, replace_file};
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
+use crate::mesh::bucket::write_behind::{Key, WriteError, condemnations, rewrite};
+use crate::mesh::bucket::{SharedBucket, keys, read_entry};
+use crate::sys::clock::unix_now;
+use crate::sys::data_dir::{Secrecy, read_list, replace_file};
+use crate::sys::random::random;
+use crate::sys::task::{blocking, joined};
 
 /// Journal state cached between runs. Locked for the duration of a run.
 #[derive(Default)]
@@ -114,7 +114,7 @@ pub(crate) enum CollectError {
     #[error(transparent)]
     Full(#[from] ReferencesFull),
     #[error("write the list of dead packs")]
-    Noted(#[source] crate::data_dir::FileError),
+    Noted(#[source] crate::sys::data_dir::FileError),
     #[error("{0} packs are still there after they were deleted")]
     Left(usize),
 }
@@ -357,7 +357,7 @@ impl Run<'_> {
             return Err(CollectError::Behind(node));
         }
         let looking = view.clone();
-        let living = joined(spawn_blocking(move || looking.living()).await);
+        let living = blocking(move || looking.living()).await;
         let gone = &self.gone;
         let are_durable = living.values().all(|is_durable| *is_durable);
         Ok(Lives {
@@ -524,7 +524,7 @@ impl Run<'_> {
     /// and the paths still lost.
     async fn heal(&self, plan: &Plan) -> Result<(u64, Vec<StorePath>), CollectError> {
         let (view, broken) = (self.mesh.view.clone(), plan.broken.clone());
-        let found = spawn_blocking(move || {
+        let found = blocking(move || {
             let durable = { broken.into_iter() }.filter(|dot| view.life(*dot) == Life::Durable);
             let paths = durable.filter_map(|dot| {
                 let path = view.path_of(dot)?;
@@ -532,7 +532,7 @@ impl Run<'_> {
             });
             paths.take(HEALED_MAX).collect()
         });
-        let mut left: BTreeMap<Key, StorePath> = joined(found.await);
+        let mut left: BTreeMap<Key, StorePath> = found.await;
         let mut written = 0;
         // Each round avoids the packs found missing in the previous one.
         for _ in 0..HEAL_ROUNDS {
@@ -556,7 +556,7 @@ impl Run<'_> {
     async fn living_paths(&self, dots: impl IntoIterator<Item = Dot>) -> BTreeSet<Key> {
         let view = self.mesh.view.clone();
         let dots: Vec<Dot> = dots.into_iter().collect();
-        let keys = spawn_blocking(move || {
+        let keys = blocking(move || {
             let paths = dots.into_iter().filter_map(|dot| match view.life(dot) {
                 Life::Live | Life::Durable => {
                     let path = view.path_of(dot)?;
@@ -566,7 +566,7 @@ impl Run<'_> {
             });
             paths.collect()
         });
-        joined(keys.await)
+        keys.await
     }
 
     async fn delete(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
@@ -708,7 +708,10 @@ fn read_dead(file: &Path) -> BTreeMap<PackId, Dead> {
     lines.collect()
 }
 
-fn note_dead(file: &Path, dead: &BTreeMap<PackId, Dead>) -> Result<(), crate::data_dir::FileError> {
+fn note_dead(
+    file: &Path,
+    dead: &BTreeMap<PackId, Dead>,
+) -> Result<(), crate::sys::data_dir::FileError> {
     let line = |(pack, dead): (&PackId, &Dead)| match dead.is_allowed {
         true => format!("{pack} {} {ALLOWED}\n", dead.since),
         false => format!("{pack} {}\n", dead.since),

@@ -10,17 +10,16 @@ use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry
 use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 use attic_store::bucket::{BucketError, Object, each_object};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::SharedBucket;
-use super::write_behind::{DOTS_MAX, RETRY_MAX, RETRY_MIN, WriteError};
 use crate::app::App;
-use crate::auth::random;
-use crate::data_dir::{Secrecy, read_list, replace_file};
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
+use crate::mesh::bucket::SharedBucket;
+use crate::mesh::bucket::write_behind::{DOTS_MAX, RETRY_MAX, RETRY_MIN, WriteError};
+use crate::sys::data_dir::{Secrecy, read_list, replace_file};
+use crate::sys::log::chain;
+use crate::sys::random::random;
+use crate::sys::task::blocking;
 
 pub(super) struct Journal {
     identity: Identity,
@@ -133,9 +132,8 @@ impl Journal {
         let before = self.next;
         loop {
             let (looking, carried) = (Arc::clone(mesh), self.carried.clone());
-            let looked =
-                spawn_blocking(move || looking.view.segments_beyond(&carried, SEGMENTS_LEN_MAX));
-            let beyond = joined(looked.await);
+            let looked = blocking(move || looking.view.segments_beyond(&carried, SEGMENTS_LEN_MAX));
+            let beyond = looked.await;
             // References come last, so that their records are already in the journal.
             let said = match beyond.is_all {
                 true => take_some(&mut references),
@@ -168,13 +166,13 @@ impl Journal {
     /// Announces escrow records as durable, now that the journal is up to date.
     async fn tell_escrows(&self, mesh: &Arc<Mesh>) {
         let (mesh, carried) = (Arc::clone(mesh), self.carried.clone());
-        let told = spawn_blocking(move || {
+        let told = blocking(move || {
             let dots = mesh.view.escrows_carried(&carried);
             let words = dots.chunks(DOTS_MAX);
             let words = words.map(|dots| Record::Durable(dots.to_vec()));
             words.for_each(|word| mesh.announcer.say_all(vec![word]));
         });
-        joined(told.await);
+        told.await;
     }
 
     /// Saves the log positions. If they are lost, the logs are journaled again.

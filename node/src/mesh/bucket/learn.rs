@@ -9,14 +9,14 @@ use attic_p2p::journal::journal_prefix;
 use attic_store::PackId;
 use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, PackEnd, read_pack_end};
 use attic_store::bucket::{BucketError, Object, Operation, each_object};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::outage::Asked;
-use super::{ReadError, SharedBucket, read_entry};
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
+use crate::mesh::bucket::outage::Asked;
+use crate::mesh::bucket::{ReadError, SharedBucket, read_entry};
+use crate::sys::log::chain;
+use crate::sys::task::{blocking, joined};
 
 impl SharedBucket {
     /// Records the completion of a refresh started at `begun`.
@@ -31,7 +31,7 @@ impl SharedBucket {
     pub(crate) async fn learn_all(self: &Arc<Self>) -> Result<(), ReadError> {
         let begun = Instant::now();
         let looking = Arc::clone(self);
-        let before = joined(spawn_blocking(move || looking.index.packs()).await);
+        let before = blocking(move || looking.index.packs()).await;
         let damaged = self.damaged_packs();
         let mut listed = BTreeSet::new();
         let mut unknown = Vec::new();
@@ -73,7 +73,7 @@ impl SharedBucket {
     ) -> Result<(), ReadError> {
         let begun = Instant::now();
         let looking = Arc::clone(self);
-        let known = joined(spawn_blocking(move || looking.index.packs()).await);
+        let known = blocking(move || looking.index.packs()).await;
         let mut keepers = keepers.into_iter().peekable();
         if keepers.peek().is_none() {
             // No other request follows, so probe to detect the start or end of an outage.

@@ -1,10 +1,11 @@
 //! Logs a bucket outage: one line at the start, one at the end, and periodic summaries.
 
 use std::error::Error;
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use crate::http::error::chain;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::sys::log::chain;
 
 /// The current outage, if any.
 #[derive(Default)]
@@ -51,7 +52,7 @@ impl Outage {
     }
 
     fn state(&self) -> MutexGuard<'_, Option<Began>> {
-        self.0.lock().expect("no panic under this lock")
+        self.0.lock()
     }
 }
 

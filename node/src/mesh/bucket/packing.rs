@@ -6,14 +6,14 @@ use std::sync::Arc;
 use attic_store::bucket::BucketError;
 use attic_store::bucket::pack::{BuiltPack, PackBuilder, Place, holds_chunk};
 use attic_store::{PackId, StoreError};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
-use super::SharedBucket;
-use super::pace::Pace;
-use super::write_behind::{Item, WriteError};
 use crate::app::App;
-use crate::auth::random;
-use crate::http::ingest::joined;
+use crate::mesh::bucket::SharedBucket;
+use crate::mesh::bucket::pace::Pace;
+use crate::mesh::bucket::write_behind::{Item, WriteError};
+use crate::sys::random::random;
+use crate::sys::task::{blocking, joined};
 
 /// The packs of one batch.
 pub(super) struct Packing {
@@ -62,7 +62,7 @@ impl Packing {
                 .map(|entry| self.placed.get(entry.id.as_bytes()).copied())
                 .collect();
             let looked: Vec<_> = group.iter().copied().zip(placed).collect();
-            let read = spawn_blocking(move || {
+            let read = blocking(move || {
                 let read =
                     |(entry, placed): (attic_store::manifest::ManifestEntry, Option<PackId>)| {
                         if let Some(pack) = placed {
@@ -90,7 +90,7 @@ impl Packing {
                     .map(read)
                     .collect::<Result<Vec<_>, WriteError>>()
             });
-            for (entry, chunk) in joined(read.await)? {
+            for (entry, chunk) in read.await? {
                 match chunk {
                     Chunk::In(pack) => need(pack, entry.frame_len),
                     Chunk::Lost => {
@@ -113,7 +113,7 @@ impl Packing {
         }
         let key = *blake3::hash(&item.encoded).as_bytes();
         let (shared, len) = (Arc::clone(&self.shared), item.encoded.len() as u32);
-        let known = joined(spawn_blocking(move || shared.find(&key)).await)?;
+        let known = blocking(move || shared.find(&key)).await?;
         match known
             .map(|place| place.pack)
             .filter(|pack| !self.without.contains(pack))

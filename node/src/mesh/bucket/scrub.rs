@@ -20,20 +20,19 @@ use attic_store::PackId;
 use attic_store::bucket::BucketError;
 use attic_store::bucket::pack::{Place, damaged_copies};
 use bytes::Bytes;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::{SharedBucket, keys};
 use crate::api::bucket::CollectRequest;
 use crate::app::App;
-use crate::auth::random;
-use crate::data_dir::{Secrecy, read_file, replace_file};
 use crate::http::bucket::collect_bucket;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
+use crate::mesh::bucket::{SharedBucket, keys};
 use crate::mesh::query::{PACKS_MAX, Query, Reply};
-use crate::recent::{Bounds, Recent};
+use crate::sys::data_dir::{Secrecy, read_file, replace_file};
+use crate::sys::log::chain;
+use crate::sys::random::random;
+use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::blocking;
 
 /// Known and suspected damage in a bucket.
 pub(super) struct Damage {
@@ -322,7 +321,7 @@ impl SharedBucket {
             Err(error) if error.is_of_object() => return Ok(Finding::Damaged(Vec::new())),
             read => read?,
         };
-        let damaged = joined(spawn_blocking(move || damaged_copies(pack, &bytes)).await);
+        let damaged = blocking(move || damaged_copies(pack, &bytes)).await;
         Ok(match damaged {
             Some(copies) if copies.is_empty() => Finding::Whole,
             Some(copies) => Finding::Damaged(copies),
@@ -490,7 +489,7 @@ impl Sweep {
         let now = since_1970();
         let since = std::mem::replace(&mut self.done, now);
         let (looking, shared, period) = (Arc::clone(mesh), Arc::clone(shared), self.period);
-        let turns = spawn_blocking(move || {
+        let turns = blocking(move || {
             let keepers = keepers(&looking);
             let is_own = |pack: &PackId| {
                 let all = keepers.iter().copied().chain([looking.me]);
@@ -500,7 +499,7 @@ impl Sweep {
             let packs = packs.filter(|pack| has_turn(pack, period, since, now));
             packs.filter(is_own).collect()
         });
-        joined(turns.await)
+        turns.await
     }
 }
 

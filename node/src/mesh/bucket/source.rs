@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
@@ -15,13 +15,14 @@ use attic_store::bucket::pack::Place;
 use attic_store::frame::check;
 use attic_store::manifest::Manifest;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
-use super::{ReadError, SharedBucket};
-use crate::http::error::chain;
-use crate::http::ingest::joined;
+use crate::mesh::bucket::{ReadError, SharedBucket};
 use crate::mesh::link::{Answer, AskId, Asked, Heard, Listener, MEMORY_UNIT, Question, Received};
+use crate::sys::log::chain;
+use crate::sys::task::{blocking, joined};
 
 /// The bucket's pseudo node id. No node has this key.
 pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
@@ -205,7 +206,7 @@ impl BucketSource {
     /// Locates a NAR's chunks. `None` if the bucket lacks its manifest.
     async fn locate(&self, object: Object) -> Result<Option<Arc<Located>>, ReadError> {
         let known = {
-            let located = self.located.lock().expect("no panic under this lock");
+            let located = self.located.lock();
             let mut known = located.iter().filter(|(known, _)| *known == object);
             let known = known.next().filter(|(_, located)| located.counts());
             known.map(|(_, located)| Arc::clone(located))
@@ -220,11 +221,11 @@ impl BucketSource {
             return Ok(None);
         };
         let shared = Arc::clone(&self.shared);
-        let looked = spawn_blocking(move || {
+        let looked = blocking(move || {
             let places = shared.places(&manifest)?;
             Ok::<_, ReadError>((manifest, places))
         });
-        let (manifest, mut places) = joined(looked.await)?;
+        let (manifest, mut places) = looked.await?;
         places.truncate(manifest.chunks().len());
         let Some(have) = have(&manifest, &places) else {
             return Ok(None);
@@ -240,7 +241,7 @@ impl BucketSource {
             places,
             at: Instant::now(),
         });
-        let mut kept = self.located.lock().expect("no panic under this lock");
+        let mut kept = self.located.lock();
         kept.retain(|(known, _)| *known != object);
         while kept.len() >= LOCATED_MAX {
             kept.pop_front();
@@ -251,7 +252,7 @@ impl BucketSource {
 
     /// Drops a NAR's cached locations.
     fn forget(&self, object: &Object) {
-        let mut located = self.located.lock().expect("no panic under this lock");
+        let mut located = self.located.lock();
         located.retain(|(known, _)| known != object);
     }
 }

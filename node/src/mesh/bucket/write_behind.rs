@@ -20,8 +20,8 @@
 //! under a new name. If the upload did succeed, a listing finds it and indexes its chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use attic_p2p::collector::{Done, Unreadable, Writer};
@@ -34,20 +34,21 @@ use attic_p2p::wire::Priority;
 use attic_store::bucket::BucketError;
 use attic_store::manifest::Manifest;
 use attic_store::{LocatorError, PackId, StoreError, StorePathHash};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OnceCell};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::journal::Journal;
-use super::outage::Asked;
-use super::packing::Packing;
-use super::{ReadError, SharedBucket, keys};
 use crate::app::App;
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::Mesh;
+use crate::mesh::bucket::journal::Journal;
+use crate::mesh::bucket::outage::Asked;
+use crate::mesh::bucket::packing::Packing;
+use crate::mesh::bucket::{ReadError, SharedBucket, keys};
 use crate::mesh::flight::Wanted;
+use crate::sys::log::chain;
+use crate::sys::task::{blocking, joined};
 
 /// A path of a cache of the cluster.
 pub(super) type Key = (CacheId, StorePathHash);
@@ -99,7 +100,7 @@ impl Backlog {
     }
 
     fn add_at(&self, key: Key, due: Instant) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.waiting.len() >= WAITING_MAX && !state.waiting.contains_key(&key) {
             state.overflowed = true;
             return;
@@ -113,7 +114,7 @@ impl Backlog {
 
     /// Schedules a scan of the whole directory.
     pub(crate) fn rescan(&self) {
-        self.state().overflowed = true;
+        self.state.lock().overflowed = true;
         self.news.notify_one();
     }
 
@@ -127,7 +128,7 @@ impl Backlog {
     }
 
     pub(crate) fn progress(&self) -> Progress {
-        let state = self.state();
+        let state = self.state.lock();
         Progress {
             written: state.written,
             trouble: state.trouble.clone(),
@@ -137,7 +138,7 @@ impl Backlog {
     /// Takes paths that are due.
     fn take_due(&self, most: usize) -> Vec<(Key, u32)> {
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let due = state
             .waiting
             .iter()
@@ -155,7 +156,7 @@ impl Backlog {
     /// Puts a path back whose attempt failed.
     fn put_back(&self, key: Key, failures: u32) {
         let pause = (RETRY_MIN * (1 << failures.min(8))).min(RETRY_MAX);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let (due, failures) = (Instant::now() + pause, failures.saturating_add(1));
         state
             .waiting
@@ -164,7 +165,8 @@ impl Backlog {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        self.state()
+        self.state
+            .lock()
             .waiting
             .values()
             .map(|waiting| waiting.due)
@@ -174,7 +176,7 @@ impl Backlog {
     /// Makes all failed paths due now, so that they are retried together in few requests.
     pub(super) fn retry(&self) {
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let failed = state.waiting.values_mut();
         failed
             .filter(|waiting| waiting.failures > 0)
@@ -184,8 +186,8 @@ impl Backlog {
 
     /// Records a successful write.
     fn went_well(&self, shared: &SharedBucket, written: usize) {
-        self.state().written += written as u64;
-        let was_in_trouble = self.state().trouble.take().is_some();
+        self.state.lock().written += written as u64;
+        let was_in_trouble = self.state.lock().trouble.take().is_some();
         if was_in_trouble {
             shared.outage.is_over(&shared.name, Asked::ToWrite);
             self.retry();
@@ -195,7 +197,7 @@ impl Backlog {
     /// Records a write failure and logs it once.
     pub(super) fn went_wrong(&self, shared: &SharedBucket, error: &WriteError) {
         let why = chain(error).to_string();
-        let before = self.state().trouble.replace(why.clone());
+        let before = self.state.lock().trouble.replace(why.clone());
         match error {
             WriteError::Bucket(error) if error.is_passing() => {
                 shared.outage.goes_on(&shared.name, Asked::ToWrite, error);
@@ -209,10 +211,6 @@ impl Backlog {
                 "paths are not durable yet"
             ),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
     }
 }
 
@@ -273,7 +271,7 @@ pub(crate) async fn write_behind(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<Sha
             sleep(LOOK_EVERY).await;
             continue;
         }
-        let missed = std::mem::take(&mut mesh.backlog.state().overflowed);
+        let missed = std::mem::take(&mut mesh.backlog.state.lock().overflowed);
         if missed || scan_at <= Instant::now() {
             fill(&mesh).await;
             scan_at = Instant::now() + SCAN_EVERY;
@@ -334,7 +332,7 @@ pub(crate) async fn write_behind(app: Arc<App>, mesh: Arc<Mesh>, shared: Arc<Sha
 /// Queues all paths in the directory that are not durable.
 async fn fill(mesh: &Arc<Mesh>) {
     let looking = Arc::clone(mesh);
-    let filled = spawn_blocking(move || {
+    let filled = blocking(move || {
         for (cache, ..) in looking.view.caches() {
             let mut after = None;
             loop {
@@ -349,7 +347,7 @@ async fn fill(mesh: &Arc<Mesh>) {
             }
         }
     });
-    joined(filled.await);
+    filled.await;
 }
 
 impl Mesh {
@@ -400,7 +398,7 @@ async fn gather(
     let mut fetching = JoinSet::new();
     for key in keys {
         let (asking, looking) = (Arc::clone(app), Arc::clone(mesh));
-        match joined(spawn_blocking(move || looking.item(&asking, key)).await) {
+        match blocking(move || looking.item(&asking, key)).await {
             Ok(Found::Here(item)) => items.push(*item),
             Ok(Found::Nothing) => {}
             Ok(Found::Elsewhere(record)) => {
@@ -515,11 +513,11 @@ pub(super) async fn rewrite(
         // The second pass follows a fetch.
         for _ in 0..2 {
             let (asking, looking, key) = (Arc::clone(app), Arc::clone(mesh), *key);
-            let found = spawn_blocking(move || {
+            let found = blocking(move || {
                 let dots = looking.view.dots(key.0, &key.1);
                 looking.item_of(&asking, key, dots)
             });
-            match joined(found.await)? {
+            match found.await? {
                 Found::Here(item) => {
                     items.push(*item);
                     break;
@@ -600,13 +598,13 @@ async fn write(
         conflicts.extend(conflicting.map(|(item, _)| item.key));
         let count = durable.len();
         let announcer = Arc::clone(&mesh.announcer);
-        let said = spawn_blocking(move || {
+        let said = blocking(move || {
             let words = durable
                 .chunks(DOTS_MAX)
                 .map(|dots| Record::Durable(dots.to_vec()));
             words.for_each(|word| announcer.say_all(vec![word]));
         });
-        joined(said.await);
+        said.await;
         mesh.backlog.went_well(shared, count);
     }
     Ok(conflicts)

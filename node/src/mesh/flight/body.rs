@@ -9,10 +9,10 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::state::{Plan, Shared, Stage};
-use super::{FlightError, Follower};
-use crate::http::ingest::joined;
+use crate::mesh::flight::state::{Plan, Shared, Stage};
+use crate::mesh::flight::{FlightError, Follower};
 use crate::metrics::Source;
+use crate::sys::task::joined;
 
 /// A range of a NAR in flight: of its `.nar.zst`, or of the plain bytes.
 ///

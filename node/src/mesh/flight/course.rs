@@ -10,14 +10,14 @@ use attic_p2p::fetch::{
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{Have, SegmentSet};
 
-use super::intake::{Arrival, Checked};
-use super::state::{Plan, Shared};
-use super::window::AHEAD_MAX;
-use crate::auth::random;
 use crate::mesh::bucket::source::BUCKET;
 use crate::mesh::exchange::{BanCause, Exchange};
+use crate::mesh::flight::intake::{Arrival, Checked};
+use crate::mesh::flight::state::{Plan, Shared};
+use crate::mesh::flight::window::AHEAD_MAX;
 use crate::mesh::link::{Answer, AskId, Asked, Listener, Question};
 use crate::metrics::Source;
+use crate::sys::random::random;
 
 /// A download under way.
 pub(super) struct Course {

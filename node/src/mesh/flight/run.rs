@@ -13,16 +13,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::course::Course;
-use super::intake::{BATCH_MAX, Checked, take_in};
-use super::manifest::{Joined, Parts as ManifestParts, plan};
-use super::state::{Plan, Shared, Stage};
-use super::window::passed_on;
-use super::{FlightError, Gained, Inner, LINGER, Parts};
-use crate::http::error::chain;
-use crate::http::ingest::joined;
 use crate::mesh::exchange::BanCause;
+use crate::mesh::flight::course::Course;
+use crate::mesh::flight::intake::{BATCH_MAX, Checked, take_in};
+use crate::mesh::flight::manifest::{Joined, Parts as ManifestParts, plan};
+use crate::mesh::flight::state::{Plan, Shared, Stage};
+use crate::mesh::flight::window::passed_on;
+use crate::mesh::flight::{FlightError, Gained, Inner, LINGER, Parts};
 use crate::mesh::link::{Answer, AskId, Asked, Heard, Listener, Question};
+use crate::sys::log::chain;
+use crate::sys::task::{blocking, joined};
 
 /// Runs a flight until it finishes or is abandoned, then removes it from the table.
 ///
@@ -138,8 +138,8 @@ impl Run {
 
     async fn fly(&mut self, flights: &Inner) -> Result<Imported, FlightError> {
         let (sources, flight) = (Arc::clone(&self.parts.sources), Arc::clone(&self.flight));
-        let may_reuse = spawn_blocking(move || sources.may_reuse(&flight.wanted));
-        self.reuses = joined(may_reuse.await);
+        let may_reuse = blocking(move || sources.may_reuse(&flight.wanted));
+        self.reuses = may_reuse.await;
         let mut plan = self.find_manifest().await?;
         if self.flight.window.is_some() {
             // A duplicate chunk may occur much later, and its frame would stay in memory until
@@ -288,7 +288,7 @@ impl Run {
             }
             Ok(here)
         };
-        Ok(joined(spawn_blocking(find).await)?)
+        Ok(blocking(find).await?)
     }
 
     /// Fetches the missing chunks.
@@ -492,7 +492,7 @@ impl Run {
                 .store
                 .assemble(&flight.lease, &of.ids(), &mut |_, _| {})
         };
-        match joined(spawn_blocking(assemble).await)? {
+        match blocking(assemble).await? {
             Assembled::Done(imported) => {
                 let file = (imported.file_hash, imported.file_size);
                 let is_it = imported.nar_hash == self.flight.wanted.nar

@@ -1,7 +1,7 @@
 //! State shared by a flight's task, its followers and the offer.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{Have, Layout, Priority, SegmentSet};
@@ -9,10 +9,11 @@ use attic_store::frame::check;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use attic_store::{ChunkId, Imported, Lease, Store, StoreError};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::window::Window;
-use super::{FlightError, Wanted};
+use crate::mesh::flight::window::Window;
+use crate::mesh::flight::{FlightError, Wanted};
 use crate::metrics::Source;
 
 /// One flight.
@@ -143,7 +144,7 @@ impl Shared {
 
     /// Sets the plan. Called once.
     pub(super) fn planned(&self, plan: Arc<Plan>) {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         held.chunks = vec![None; plan.layout.chunks() as usize];
         held.segments = Some(SegmentSet::empty(plan.layout.segments()));
         drop(held);
@@ -152,7 +153,7 @@ impl Shared {
 
     /// Records newly stored chunks and their sources.
     pub(super) fn land(&self, chunks: impl IntoIterator<Item = (u32, Source)>) {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         for (chunk, source) in chunks {
             held.chunks[chunk as usize].get_or_insert(source);
         }
@@ -162,7 +163,7 @@ impl Shared {
 
     /// Records fully stored segments.
     pub(super) fn complete(&self, complete: impl IntoIterator<Item = u32>) {
-        if let Some(segments) = &mut self.held().segments {
+        if let Some(segments) = &mut self.held.lock().segments {
             for segment in complete {
                 segments.insert(segment);
             }
@@ -170,17 +171,17 @@ impl Shared {
     }
 
     pub(super) fn is_held(&self, chunk: u32) -> bool {
-        self.held().chunks[chunk as usize].is_some()
+        self.held.lock().chunks[chunk as usize].is_some()
     }
 
     /// The source of a held chunk.
     pub(super) fn source(&self, chunk: u32) -> Source {
-        self.held().chunks[chunk as usize].unwrap_or(Source::Local)
+        self.held.lock().chunks[chunk as usize].unwrap_or(Source::Local)
     }
 
     /// How many chunks in a row are held from `chunk` on, at most `most`.
     pub(super) fn held_run(&self, chunk: u32, most: u32) -> u32 {
-        let held = self.held();
+        let held = self.held.lock();
         let rest = held.chunks[chunk as usize..].iter().take(most as usize);
         rest.take_while(|held| held.is_some()).count() as u32
     }
@@ -244,7 +245,7 @@ impl Shared {
 
     /// Registers a reader at `chunk` and returns its number.
     pub(super) fn reads(&self, chunk: u32) -> u64 {
-        let mut readers = self.readers();
+        let mut readers = self.readers.lock();
         let number = readers.next;
         readers.next += 1;
         readers.at.insert(number, chunk);
@@ -255,7 +256,7 @@ impl Shared {
 
     /// Moves a reader to `chunk`. `None` unregisters it.
     pub(super) fn reads_on(&self, reader: u64, chunk: Option<u32>) {
-        let mut readers = self.readers();
+        let mut readers = self.readers.lock();
         match chunk {
             Some(chunk) => readers.at.insert(reader, chunk),
             None => readers.at.remove(&reader),
@@ -267,11 +268,11 @@ impl Shared {
     /// The first missing chunk that a reader needs, or else the chunk count. A NAR that is not
     /// stored is fetched at its reader's pace, so there it is the reader's next chunk.
     pub(super) fn needed(&self) -> u32 {
-        let readers = self.readers();
+        let readers = self.readers.lock();
         if self.window.is_some() {
             return readers.at.values().min().copied().unwrap_or(0);
         }
-        let held = self.held();
+        let held = self.held.lock();
         let missing = |from: &u32| {
             let mut rest = held.chunks.get(*from as usize..)?.iter();
             let ahead = rest.position(Option::is_none)?;
@@ -299,14 +300,6 @@ impl Shared {
     pub(super) fn frame(&self, entry: &ManifestEntry) -> Result<Option<Bytes>, StoreError> {
         let frame = self.store.frame(&entry.id)?;
         Ok(frame.filter(|frame| is_pinned(frame, entry)))
-    }
-
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().expect("no panic under this lock")
-    }
-
-    fn readers(&self) -> MutexGuard<'_, Readers> {
-        self.readers.lock().expect("no panic under this lock")
     }
 }
 
@@ -353,7 +346,7 @@ impl FlightView {
 
     /// Which segments are here.
     pub(crate) fn have(&self) -> Have {
-        match &self.flight.held().segments {
+        match &self.flight.held.lock().segments {
             Some(segments) if segments.is_full() => Have::Complete,
             Some(segments) => Have::Partial(segments.clone()),
             None => Have::Nothing,

@@ -4,17 +4,17 @@
 //! [`AHEAD_MAX`] ahead of the client. Chunks already in the store are read from it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 
 use attic_store::frame::FrameDecoder;
 use attic_store::{ChunkId, Imported, NarHash};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::FlightError;
-use super::intake::{Arrival, Checked};
-use super::state::{Plan, is_pinned};
+use crate::mesh::flight::FlightError;
+use crate::mesh::flight::intake::{Arrival, Checked};
+use crate::mesh::flight::state::{Plan, is_pinned};
 
 /// Frames buffered for the client.
 pub(super) struct Window {
@@ -53,7 +53,7 @@ impl Window {
             if good {
                 // A copy: the frame may share the buffer of others.
                 let frame = Bytes::copy_from_slice(frame);
-                self.state().frames.insert(arrival.chunk, frame);
+                self.state.lock().frames.insert(arrival.chunk, frame);
             }
             arrival.checked(good)
         };
@@ -62,7 +62,7 @@ impl Window {
 
     /// Removes and returns a buffered frame.
     pub(super) fn take(&self, chunk: u32) -> Option<Bytes> {
-        self.state().frames.remove(&chunk)
+        self.state.lock().frames.remove(&chunk)
     }
 
     /// Hashes the next chunk that the client gets.
@@ -74,7 +74,7 @@ impl Window {
         plan: &Plan,
         (chunk, plain): (u32, &[u8]),
     ) -> Result<(), FlightError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let digest = state.digest.take().filter(|(next, _)| *next == chunk);
         let Some((_, mut digest)) = digest else {
             return Ok(());
@@ -86,10 +86,6 @@ impl Window {
         }
         let is_it = digest.finalize().as_slice() == nar.as_bytes();
         is_it.then_some(()).ok_or(FlightError::WrongNar)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
     }
 }
 

@@ -11,8 +11,8 @@ use attic_p2p::wire::{Have, Layout, Object};
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
 
-use crate::http::error::chain;
 use crate::mesh::flight::{FlightView, Flights};
+use crate::sys::log::chain;
 
 /// A NAR opened for peers.
 #[derive(Clone)]

@@ -1,21 +1,22 @@
 //! Serves one peer's request stream.
 
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::ClusterId;
 use attic_p2p::wire::{Decoder, Frame};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Incoming, StreamId};
-use crate::http::error::chain;
 use crate::mesh::exchange::{BanCause, Exchange};
 use crate::mesh::link::{
     HELLO_DEADLINE, LinkError, Misdeed, SEND_DEADLINE, check_greeting, greeting,
 };
+use crate::mesh::offer::{Incoming, StreamId};
+use crate::sys::log::chain;
 
 /// The dependencies of a stream.
 pub(super) struct StreamParts {
@@ -145,7 +146,7 @@ impl Pace {
 
     fn slice(&self, now: Instant, bytes: u64, rate: NonZeroU64) -> Instant {
         let micros = bytes.saturating_mul(1_000_000) / rate;
-        let mut free_at = self.free_at.lock().expect("no panic under this lock");
+        let mut free_at = self.free_at.lock();
         let earliest = now.checked_sub(BURST).unwrap_or(now);
         let begin = (*free_at).max(earliest);
         *free_at = begin + Duration::from_micros(micros);

@@ -1,11 +1,10 @@
 use attic_store::{FileHash, SecretKey, StorePathHash};
 
+use super::*;
 use crate::api::CachePatch;
 use crate::auth::token::TokenId;
 use crate::caches::Caches;
-use crate::data_dir::DataDir;
-
-use super::*;
+use crate::sys::data_dir::DataDir;
 
 fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])

@@ -13,10 +13,9 @@ use tokio::task::spawn_blocking;
 use crate::api::{CachePatch, RetentionPeriod};
 use crate::app::App;
 use crate::http::admin::patch_cache;
+use crate::mesh::tests::private::Member;
+use crate::mesh::tests::world::{noise, until};
 use crate::retention::{Needed, Order, expire, note_use};
-
-use super::private::Member;
-use super::world::{noise, until};
 
 const HOUR: u64 = 60 * 60;
 
@@ -181,7 +180,7 @@ async fn g3_a_read_of_a_copy_that_was_evicted_is_told() {
             && cache.settings.retention_period == Some(100 * HOUR)
     })
     .await;
-    let read_at = crate::clock::unix_now();
+    let read_at = crate::sys::clock::unix_now();
     let looked = two.work(move |app| {
         let mesh = app.mesh.get().unwrap();
         let cache = app.caches.find("main").unwrap();
@@ -205,7 +204,7 @@ async fn g3_a_read_of_a_copy_that_was_evicted_is_told() {
         one.mesh().view.touched_at(id, &hash).0 > read_at
     })
     .await;
-    let evicted = two.mesh().announcer.evicted.lock().unwrap().len();
+    let evicted = two.mesh().announcer.evicted.lock().len();
     assert_eq!(evicted, 0);
 }
 

@@ -8,10 +8,9 @@ use serde_json::{Value, json};
 
 use crate::api::{CachePatch, JoinReply};
 use crate::caches::Caches;
-use crate::data_dir::DataDir;
-
-use super::private::Member;
-use super::world::{noise, until};
+use crate::mesh::tests::private::Member;
+use crate::mesh::tests::world::{noise, until};
+use crate::sys::data_dir::DataDir;
 
 impl Member {
     /// Lets another node in that may read and write everything; what that is told.

@@ -11,11 +11,10 @@ use crate::api::token::TokenRevoke;
 use crate::app::App;
 use crate::auth::Caller;
 use crate::auth::rights::Rights;
-use crate::clock::unix_now;
 use crate::http::caller;
-
-use super::private::{Member, parted};
-use super::world::until;
+use crate::mesh::tests::private::{Member, parted};
+use crate::mesh::tests::world::until;
+use crate::sys::clock::unix_now;
 
 impl Member {
     /// A token for all caches, to do anything.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use attic_p2p::wire::{Object, Priority};
 use attic_store::nar::NarWriter;
 use attic_store::{NarHash, Options, Store};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -112,8 +112,8 @@ impl Peer {
             sleep(Duration::from_millis(5)).await;
         }
         self.network.dial(addresses.remove(0)).await.unwrap();
-        self.sources.near.lock().unwrap().insert(other.node);
-        other.sources.near.lock().unwrap().insert(self.node);
+        self.sources.near.lock().insert(other.node);
+        other.sources.near.lock().insert(self.node);
     }
 
     /// Stores the NAR of a file; returns what others want to fetch it.
@@ -267,7 +267,7 @@ pub(super) struct Listed {
 
 impl Listed {
     pub(super) fn add(&self, wanted: &Wanted, peer: &Peer) {
-        let mut nodes = self.nodes.lock().unwrap();
+        let mut nodes = self.nodes.lock();
         let of = nodes.entry(wanted.nar).or_default();
         of.push((peer.node, Tier::Lan));
         drop(nodes);
@@ -277,12 +277,12 @@ impl Listed {
 
 impl Sources for Listed {
     fn tier(&self, node: &NodeId) -> Option<Tier> {
-        let near = self.near.lock().unwrap();
+        let near = self.near.lock();
         near.contains(node).then_some(Tier::Lan)
     }
 
     fn of(&self, nar: &NarHash) -> Vec<(NodeId, Tier)> {
-        let nodes = self.nodes.lock().unwrap();
+        let nodes = self.nodes.lock();
         nodes.get(nar).cloned().unwrap_or_default()
     }
 

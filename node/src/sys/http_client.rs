@@ -20,8 +20,7 @@ use thiserror::Error;
 use tokio::time::timeout;
 use url::Url;
 
-use super::health::Trouble;
-use crate::decode::{Encoding, SmallError, decode_small};
+use crate::sys::decode::{Encoding, SmallError, decode_small};
 
 /// Requests to one upstream. Cheap to clone.
 #[derive(Clone)]
@@ -320,6 +319,15 @@ fn content_range(value: &HeaderValue) -> Option<(u64, Option<u64>)> {
     let (range, len) = range.split_once('/')?;
     let (begin, _) = range.split_once('-')?;
     Some((begin.parse().ok()?, len.parse().ok()))
+}
+
+/// How a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trouble {
+    /// The request timed out.
+    Silent,
+    /// The request failed immediately.
+    Broken,
 }
 
 const AGENT: &str = concat!("attic-node/", env!("CARGO_PKG_VERSION"));

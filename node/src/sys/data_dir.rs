@@ -27,7 +27,7 @@ use attic_store::CacheName;
 use rustix::fs::StatVfsMountFlags;
 use thiserror::Error;
 
-use crate::text;
+use crate::sys::text;
 
 /// Paths within the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

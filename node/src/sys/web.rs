@@ -28,7 +28,7 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 use url::Url;
 
-use crate::upstream::client::{Client, FetchError, Resume};
+use crate::sys::http_client::{Client, FetchError, Resume};
 
 /// An HTTP client. Cheap to clone; clones share connections.
 #[derive(Clone)]

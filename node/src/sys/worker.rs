@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::http::error::chain;
+use crate::sys::log::chain;
 
 /// A recurring background task.
 pub(crate) trait Worker: Send + 'static {

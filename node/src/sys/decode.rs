@@ -13,9 +13,8 @@ use flate2::bufread::MultiGzDecoder;
 use liblzma::bufread::XzDecoder;
 use liblzma::stream::{CONCATENATED, Stream};
 use thiserror::Error;
-use tokio::task::spawn_blocking;
 
-use crate::http::ingest::joined;
+use crate::sys::task::blocking;
 
 /// A compression format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +97,7 @@ pub(crate) async fn decode_small(
             false => Ok(plain.into()),
         }
     };
-    joined(spawn_blocking(decode).await)
+    blocking(decode).await
 }
 
 /// Why a small text cannot be decoded.

@@ -1,0 +1,15 @@
+//! Small tools that know nothing about the node.
+
+pub(crate) mod clock;
+pub mod data_dir;
+pub mod decode;
+pub(crate) mod encode;
+pub(crate) mod http_client;
+pub mod log;
+pub(crate) mod pipe;
+pub(crate) mod random;
+pub(crate) mod recent;
+pub(crate) mod task;
+pub mod text;
+pub mod web;
+pub(crate) mod worker;

@@ -1,0 +1,65 @@
+//! A bounded pipe from async code to a blocking reader.
+
+use std::io::{self, BufRead, Read};
+
+use bytes::{Buf, Bytes};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+
+/// A message to a [`BodyReader`].
+pub(crate) enum Piece {
+    Data(Bytes),
+    /// The body is complete. A channel closed without this means truncation.
+    End,
+}
+
+/// A body as a blocking reader. Yields an error, not an end, when the body breaks off.
+pub(crate) struct BodyReader {
+    pieces: Receiver<Piece>,
+    current: Bytes,
+    ended: bool,
+}
+
+impl BodyReader {
+    /// A reader and the sender that feeds it.
+    pub(crate) fn channel() -> (Sender<Piece>, BodyReader) {
+        let (pieces, receiver) = channel(QUEUE);
+        (pieces, BodyReader::new(receiver))
+    }
+
+    fn new(pieces: Receiver<Piece>) -> BodyReader {
+        BodyReader {
+            pieces,
+            current: Bytes::new(),
+            ended: false,
+        }
+    }
+}
+
+impl BufRead for BodyReader {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.current.is_empty() && !self.ended {
+            match self.pieces.blocking_recv() {
+                Some(Piece::Data(data)) => self.current = data,
+                Some(Piece::End) => self.ended = true,
+                None => return Err(io::ErrorKind::UnexpectedEof.into()),
+            }
+        }
+        Ok(&self.current)
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.current.advance(amount);
+    }
+}
+
+impl Read for BodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut available = self.fill_buf()?;
+        let len = available.read(buffer)?;
+        self.consume(len);
+        Ok(len)
+    }
+}
+
+/// Pieces between the connection and the blocking thread; each is at most one socket read.
+const QUEUE: usize = 8;

@@ -1,0 +1,10 @@
+//! Random bytes from the operating system.
+
+/// Random bytes from the operating system.
+///
+/// **Panics** if the system has no randomness, as no secret can be generated safely.
+pub(crate) fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).expect("the operating system provides randomness");
+    bytes
+}
