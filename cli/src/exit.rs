@@ -17,7 +17,7 @@ use crate::nix::NixError;
 use crate::push::PushError;
 use crate::queue::QueueError;
 use crate::shell::quote;
-use crate::ui::count;
+use crate::words::count;
 
 /// The process exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -50,6 +50,7 @@ pub mod shell;
 mod sqlite;
 pub mod ui;
 pub mod watch;
+pub mod words;
 
 /// Parses the command line, runs the subcommand and prints any error.
 pub fn main() -> ExitCode {

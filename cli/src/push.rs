@@ -36,21 +36,22 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use self::board::Board;
-use self::encode::Encoders;
-use self::measure::reconsider;
-use self::objects::Objects;
-use self::plan::{Filter, Planned, Tally, Verdict, decide};
-use self::session::{Session, Sessions, bad_challenge};
-use self::upload::{Unanswered, Upload};
-pub use self::window::ReadError;
-use self::window::WindowPool;
 use crate::client::{Client, ClientError, Patience};
 use crate::import::ImportError;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::realisations::Realisations;
 use crate::nix::{Closure, LocalPath};
-use crate::ui::bytes;
+use crate::push::board::Board;
+use crate::push::encode::Encoders;
+use crate::push::measure::reconsider;
+use crate::push::objects::Objects;
+use crate::push::plan::{Filter, Planned, Tally, Verdict, decide};
+use crate::push::session::{Session, Sessions, bad_challenge};
+use crate::push::upload::{Unanswered, Upload};
+use crate::push::window::WindowPool;
+use crate::words::bytes;
+
+pub use self::window::ReadError;
 
 pub mod batch;
 mod board;

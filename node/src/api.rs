@@ -53,6 +53,10 @@ pub use self::cluster::{
 
 pub mod bucket;
 pub mod cluster;
+pub(crate) mod failure;
+pub(crate) mod report;
+pub(crate) mod rights;
+pub(crate) mod text;
 pub mod token;
 pub mod wire;
 

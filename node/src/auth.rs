@@ -2,7 +2,7 @@
 //!
 //! Authentication needs only the `Authorization` header and cluster membership. It runs before any
 //! lookup, so a response to an unauthenticated caller cannot depend on stored data.
-//! [`App::rights`](crate::app::App::rights) resolves a token's rights on a cache.
+//! `Services::rights` resolves a token's rights on a cache.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::path::Path;
@@ -15,8 +15,7 @@ use crate::sys::random::random;
 
 pub(crate) mod book;
 pub(crate) mod oidc;
-pub(crate) mod rights;
-mod standing;
+pub(crate) mod pushers;
 pub(crate) mod token;
 
 /// Authenticates callers.

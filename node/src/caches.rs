@@ -21,15 +21,27 @@ use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 
 use crate::api::{CachePatch, CacheView, RetentionPeriod, RetiringKey};
+use crate::caches::path_locks::PathLocks;
+use crate::caches::quota::Arrivals;
 use crate::caches::settings::{KEYS_MAX, Left, PeriodSeen, Retiring, Settings};
-use crate::publish::PathLocks;
-use crate::quota::Arrivals;
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
+pub(crate) mod announce;
+pub(crate) mod content_path;
+pub(crate) mod local;
+pub(crate) mod nar_file;
+pub(crate) mod narinfo_memory;
 mod old_secrets;
+pub(crate) mod path_locks;
+pub(crate) mod publish;
+pub(crate) mod publish_error;
+pub(crate) mod quota;
+pub(crate) mod rows;
 pub(crate) mod settings;
 mod settings_files;
+pub(crate) mod signatures;
+pub(crate) mod uploaded;
 
 /// All caches. Cheap to share behind an `Arc`.
 pub(crate) struct Caches {

@@ -19,16 +19,18 @@ use attic_store::{CacheName, PublicKey};
 use thiserror::Error;
 use url::Url;
 
-use self::keys::{Default, Key};
-use self::read::{ListedTable, Setting, Settings, read_env, read_file, setting_from_text, unknown};
-use self::show::{render, toml_list};
-
-use crate::auth::rights::{CacheRights, Rights};
+use crate::api::rights::{CacheRights, Rights};
+use crate::config::keys::{Default, Key};
+use crate::config::read::{
+    ListedTable, Setting, Settings, read_env, read_file, setting_from_text, unknown,
+};
+use crate::config::show::{render, toml_list};
 
 pub use self::value::{duration, size};
 
 pub mod keys;
 mod read;
+pub(crate) mod s3;
 mod show;
 pub(crate) mod value;
 
@@ -347,6 +349,16 @@ pub struct UpstreamConfig {
     pub connect_timeout: Duration,
     /// Not zero.
     pub timeout: Duration,
+}
+
+impl UpstreamConfig {
+    /// Whether a cache looks up missing paths at this upstream.
+    pub(crate) fn serves(&self, cache: &CacheName, is_public: bool) -> bool {
+        match &*self.caches {
+            [] => is_public,
+            named => named.contains(cache),
+        }
+    }
 }
 
 /// Section `[log]`.
@@ -795,7 +807,7 @@ impl Layers {
             grace: self.parse("s3.grace", value::duration)?,
             scrub_period: self.parse("s3.scrub-period", value::duration)?,
         };
-        match crate::s3::check(&config) {
+        match s3::check(&config) {
             Ok(()) => Ok(Some(config)),
             Err(error) => Err(self.bad_value("s3.bucket", config.bucket, error)),
         }

@@ -3,17 +3,18 @@
 //! Each function panics if an invariant is violated.
 
 use attic_p2p::identity::Identity;
-use attic_store::{CacheName, NarInfo, StoreDir, narinfo::Compression};
+use attic_store::narinfo::Compression;
+use attic_store::{CacheName, NarInfo, StoreDir};
 use data_encoding::BASE64;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
-use crate::api::token::{TokenCreate, TokenRevoke};
+use crate::api::rights::{CacheRights, Rights};
+use crate::api::token::{TokenCreate, TokenId, TokenRevoke};
 use crate::api::wire::{commit_body, ids_body, parse_commit, parse_ids};
 use crate::api::{CachePatch, KeyImport, PinPut, PushPlan, RemoveRequest};
-use crate::auth::rights::{CacheRights, Rights};
-use crate::auth::token::{TokenId, TokenKeys, issue};
+use crate::auth::token::{TokenKeys, issue};
 use crate::http::attic;
 
 /// Verifies the input as a token. If it parses as rights, also round-trips a token with them.

@@ -20,21 +20,21 @@ use std::task::{Context, Poll};
 
 use axum::Router;
 use hyper::body::Incoming;
-use hyper::header::{
-    AUTHORIZATION, CACHE_CONTROL, CONNECTION, HOST, HeaderMap, HeaderValue, TRANSFER_ENCODING,
-};
+use hyper::header::{CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::service::Service;
 use hyper::{Method, Request, Response, Version};
 use tower::ServiceExt;
 use tracing::field::Empty;
 use tracing::{Instrument, Span, debug_span};
 
-use crate::app::App;
+use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::caches::RESERVED;
 use crate::http::body::Body;
 use crate::http::connection::{Activity, Busy};
-use crate::http::error::{Failure, Kind};
+use crate::http::error::not_found;
+use crate::http::request::caller;
+use crate::http::state::Server;
 use crate::http::target::{Object, Target};
 use crate::metrics::Route;
 use crate::sys::log::TRACED;
@@ -43,70 +43,72 @@ pub(crate) mod admin;
 pub(crate) mod attic;
 pub(crate) mod blob;
 pub(crate) mod body;
-pub(crate) mod bring;
 pub(crate) mod bucket;
 pub(crate) mod cluster;
 pub(crate) mod condition;
 pub(crate) mod connection;
 pub(crate) mod error;
+pub(crate) mod headers;
 pub(crate) mod host;
 pub(crate) mod ingest;
 pub(crate) mod linger;
-pub(crate) mod mend;
 pub(crate) mod nar;
 pub(crate) mod narinfo;
 pub(crate) mod object;
 pub(crate) mod probe;
 pub(crate) mod promised;
 pub(crate) mod push;
+pub(crate) mod recompress;
 pub(crate) mod refused;
+pub(crate) mod request;
 pub(crate) mod serve;
+pub(crate) mod state;
 pub(crate) mod target;
 pub(crate) mod tokens;
 pub(crate) mod upload;
 
 /// The request handler behind a listener. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Door {
-    pub(crate) app: Arc<App>,
+pub(crate) struct Endpoint {
+    pub(crate) server: Arc<Server>,
     /// Everything that is not an object of a cache.
     routes: Router,
-    wall: Wall,
+    socket: Socket,
 }
 
 /// The transport of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wall {
+pub(crate) enum Socket {
     /// TCP, which a web page can reach through a browser.
     Tcp,
     /// A unix socket, which browsers cannot reach, so `Host` is ignored.
     Unix,
 }
 
-impl Door {
-    pub(crate) fn new(app: &Arc<App>, wall: Wall) -> Door {
+impl Endpoint {
+    pub(crate) fn new(server: &Arc<Server>, socket: Socket) -> Endpoint {
         let routes = probe::routes()
-            .nest("/_node/v1", admin::routes(app))
+            .nest("/_node/v1", admin::routes(server))
             .nest("/_api/v1", attic::routes());
-        let routes = routes.with_state(Arc::clone(app));
-        Door {
-            app: Arc::clone(app),
+        let routes = routes.with_state(Arc::clone(server));
+        Endpoint {
+            server: Arc::clone(server),
             routes,
-            wall,
+            socket,
         }
     }
 }
 
 /// Answers the requests of one connection.
 pub(crate) struct ConnectionService {
-    door: Door,
+    endpoint: Endpoint,
     activity: Arc<Activity>,
 }
 
 impl ConnectionService {
-    pub(crate) fn new(door: Door, activity: &Arc<Activity>) -> ConnectionService {
+    pub(crate) fn new(endpoint: Endpoint, activity: &Arc<Activity>) -> ConnectionService {
         ConnectionService {
-            door,
+            endpoint,
             activity: Arc::clone(activity),
         }
     }
@@ -119,13 +121,13 @@ impl Service<Request<Incoming>> for ConnectionService {
 
     fn call(&self, request: Request<Incoming>) -> Answer {
         let busy = self.activity.begin();
-        match narinfo::remembered(&self.door.app, &request, self.door.wall) {
+        match narinfo::remembered(&self.endpoint.server, &request, self.endpoint.socket) {
             Some(response) => Answer::Now(ready(Ok(held(response, busy)))),
             None => {
-                let (door, activity) = (self.door.clone(), Arc::clone(&self.activity));
+                let (endpoint, activity) = (self.endpoint.clone(), Arc::clone(&self.activity));
                 let answer = async move {
                     let has_body = ingest::has_body(request.headers());
-                    let response = answer(door, request).await;
+                    let response = answer(endpoint, request).await;
                     if has_body && !response.status().is_success() {
                         activity.refuse();
                     }
@@ -159,7 +161,7 @@ fn held(response: Response<Body>, busy: Busy) -> Response<Body> {
 }
 
 /// Answers a request and counts the answer.
-async fn answer(door: Door, request: Request<Incoming>) -> Response<Body> {
+async fn answer(endpoint: Endpoint, request: Request<Incoming>) -> Response<Body> {
     let span = debug_span!(
         target: TRACED,
         "request",
@@ -168,16 +170,16 @@ async fn answer(door: Door, request: Request<Incoming>) -> Response<Body> {
         http.request.method = request.method().as_str(),
         http.response.status_code = Empty,
     );
-    answer_in(&span, door, request)
+    answer_in(&span, endpoint, request)
         .instrument(span.clone())
         .await
 }
 
-async fn answer_in(span: &Span, door: Door, request: Request<Incoming>) -> Response<Body> {
-    let app = Arc::clone(&door.app);
+async fn answer_in(span: &Span, endpoint: Endpoint, request: Request<Incoming>) -> Response<Body> {
+    let server = Arc::clone(&endpoint.server);
     let chunked = request.headers().contains_key(TRANSFER_ENCODING);
-    let (route, mut response) = match check_request(&app, door.wall, &request) {
-        Ok(()) => dispatch(door, request).await,
+    let (route, mut response) = match check_request(&server, endpoint.socket, &request) {
+        Ok(()) => dispatch(endpoint, request).await,
         Err(failure) => (Route::Other, failure.into_text()),
     };
     if chunked {
@@ -188,15 +190,19 @@ async fn answer_in(span: &Span, door: Door, request: Request<Incoming>) -> Respo
             .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     let status = response.status().as_u16();
-    app.metrics.answered(route, status);
+    server.local.metrics.answered(route, status);
     span.record("http.route", route.name());
     span.record("http.response.status_code", status);
     response
 }
 
 /// Refuses requests with an ambiguous or disallowed host.
-pub(crate) fn check_request<B>(app: &App, wall: Wall, request: &Request<B>) -> Result<(), Failure> {
-    if wall == Wall::Unix {
+pub(crate) fn check_request<B>(
+    server: &Server,
+    socket: Socket,
+    request: &Request<B>,
+) -> Result<(), Failure> {
+    if socket == Socket::Unix {
         return Ok(());
     }
     let mut hosts = request.headers().get_all(HOST).iter();
@@ -207,18 +213,18 @@ pub(crate) fn check_request<B>(app: &App, wall: Wall, request: &Request<B>) -> R
         (None, None, None) if request.version() < Version::HTTP_11 => return Ok(()),
         (None, None, None) => return Err(Failure::bad_request("no Host")),
     };
-    if !app.hosts.allow(host) {
+    if !server.hosts.allow(host) {
         let message = "this node does not answer to that host name (see http.allowed-hosts)";
         return Err(Failure::new(Kind::Misdirected, message));
     }
     Ok(())
 }
 
-async fn dispatch(door: Door, request: Request<Incoming>) -> (Route, Response<Body>) {
+async fn dispatch(endpoint: Endpoint, request: Request<Incoming>) -> (Route, Response<Body>) {
     let path = request.uri().path();
     let below = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     if let Some((cache, "attic-cache-info")) = below {
-        let info = attic::cache_info(&door.app, cache, request.headers());
+        let info = attic::cache_info(&endpoint.server, cache, request.headers());
         return (Route::Attic, info);
     }
     let routed = if path.starts_with("/_api/") {
@@ -236,21 +242,24 @@ async fn dispatch(door: Door, request: Request<Incoming>) -> (Route, Response<Bo
     };
     match routed {
         Some(route) => {
-            let Ok(response) = door
+            let Ok(response) = endpoint
                 .routes
                 .oneshot(request.map(axum::body::Body::new))
                 .await;
             (route, response.map(Body::routed))
         }
-        None => cache_request(&door.app, request).await,
+        None => cache_request(&endpoint.server, request).await,
     }
 }
 
 /// A request for an object of a cache.
-async fn cache_request(app: &Arc<App>, request: Request<Incoming>) -> (Route, Response<Body>) {
+async fn cache_request(
+    server: &Arc<Server>,
+    request: Request<Incoming>,
+) -> (Route, Response<Body>) {
     match *request.method() {
-        Method::GET | Method::HEAD => read(app, request).await,
-        Method::PUT => (Route::Upload, write(app, request).await),
+        Method::GET | Method::HEAD => read(server, request).await,
+        Method::PUT => (Route::Upload, write(server, request).await),
         _ => {
             let failure = Failure::new(Kind::MethodNotAllowed, "only GET, HEAD and PUT");
             (Route::Other, failure.into_text())
@@ -258,13 +267,7 @@ async fn cache_request(app: &Arc<App>, request: Request<Incoming>) -> (Route, Re
     }
 }
 
-/// Authenticates a request.
-pub(crate) fn caller(app: &App, headers: &HeaderMap) -> Caller {
-    let presented = headers.get(AUTHORIZATION);
-    app.vouched(app.doorkeeper.judge(presented.map(HeaderValue::as_bytes)))
-}
-
-async fn read(app: &Arc<App>, request: Request<Incoming>) -> (Route, Response<Body>) {
+async fn read(server: &Arc<Server>, request: Request<Incoming>) -> (Route, Response<Body>) {
     let head = request.into_parts().0;
     let target = head
         .uri
@@ -273,77 +276,49 @@ async fn read(app: &Arc<App>, request: Request<Incoming>) -> (Route, Response<Bo
     let Some(Target { cache, object }) = Target::parse(target) else {
         return (Route::Other, not_found());
     };
-    let found = app.caches.find(cache);
+    let found = server.local.caches.find(cache);
     // Public caches need no authentication. A missing cache is treated like a private one.
     let may_read = { found.as_ref() }.is_some_and(|cache| cache.settings.public)
-        || app.rights(&caller(app, &head.headers), cache).pull;
+        || server
+            .services
+            .rights(&caller(server, &head.headers), cache)
+            .pull;
     let cache = found.filter(|_| may_read);
     let (Some(cache), Some(object)) = (cache, object) else {
         return (Route::Other, not_found());
     };
     match object {
         Object::CacheInfo => (Route::CacheInfo, object::cache_info(&cache, &head)),
-        Object::NarInfo(hash) => (Route::Narinfo, narinfo::get(app, cache, hash, &head).await),
+        Object::NarInfo(hash) => (
+            Route::Narinfo,
+            narinfo::get(server, cache, hash, &head).await,
+        ),
         Object::Nar { file, path } => {
             let wanted = nar::Wanted { file, path };
-            (Route::Nar, nar::get(app, cache, wanted, &head).await)
+            (Route::Nar, nar::get(server, cache, wanted, &head).await)
         }
         Object::NarOf(hash) => (
             Route::Nar,
-            promised::get_of_attic(app, cache, hash, &head).await,
+            promised::get_of_attic(server, cache, hash, &head).await,
         ),
         Object::Listing(hash) => (
             Route::Listing,
-            object::listing(app, cache, hash, &head).await,
+            object::listing(server, cache, hash, &head).await,
         ),
-        Object::Blob(key) => (Route::Blob, object::blob(app, cache, key, &head).await),
+        Object::Blob(key) => (Route::Blob, object::blob(server, cache, key, &head).await),
     }
 }
 
-async fn write(app: &Arc<App>, request: Request<Incoming>) -> Response<Body> {
-    let caller = caller(app, request.headers());
+async fn write(server: &Arc<Server>, request: Request<Incoming>) -> Response<Body> {
+    let caller = caller(server, request.headers());
     let cache = Target::parse(request.uri().path()).map_or("", |target| target.cache);
     let admission = match &caller {
-        Caller::Holder(_) if app.rights(&caller, cache).push => Ok(()),
-        caller => app.admitted(caller),
+        Caller::Holder(_) if server.services.rights(&caller, cache).push => Ok(()),
+        caller => server.services.admitted(caller),
     };
     let outcome = match admission {
-        Ok(()) => upload::put(app, request).await,
+        Ok(()) => upload::put(server, request).await,
         Err(failure) => Err(failure),
     };
     outcome.unwrap_or_else(Failure::into_text)
-}
-
-impl App {
-    /// Refuses everybody but the admin.
-    ///
-    /// **Errors**: 401 and 403, with the reason.
-    pub(crate) fn admitted(&self, caller: &Caller) -> Result<(), Failure> {
-        let (kind, message) = match caller {
-            Caller::Admin => return Ok(()),
-            Caller::Anonymous => (
-                Kind::Unauthorized,
-                "this needs a token that allows it".to_owned(),
-            ),
-            Caller::Holder(token) if self.seems_revoked(token) => {
-                (Kind::Forbidden, "the token was revoked".to_owned())
-            }
-            Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this".to_owned()),
-            Caller::Stranger(error) => {
-                let message =
-                    format!("this is not the admin token or any other valid token: {error}");
-                (Kind::WrongToken, message)
-            }
-        };
-        Err(Failure::new(kind, message))
-    }
-}
-
-/// The single response for missing and forbidden objects. Not cacheable: the object may be pushed
-/// at any moment.
-pub(crate) fn not_found() -> Response<Body> {
-    let mut response = Failure::new(Kind::NotFound, "not found").into_text();
-    let unkept = HeaderValue::from_static("no-store");
-    response.headers_mut().insert(CACHE_CONTROL, unkept);
-    response
 }

@@ -13,6 +13,10 @@
 //! - an **upstream** is an external binary cache queried for missing paths;
 //! - the **admin token**, created at the first start, authorizes every operation.
 //!
+//! The modules stand on floors, and import only from their own floor and those below it. From the
+//! ground up: `sys`; `api`, `config`, `metrics`; `auth`, `bucket`, `caches`; `transfer`; `cluster`;
+//! `keeper`; `upstream`; `service`; `http`; `node`.
+//!
 //! ```
 //! use attic_node_core::config::{Config, Sources};
 //! use attic_node_core::node::Node;
@@ -30,35 +34,27 @@
 //! ```
 
 pub mod api;
-mod app;
 mod auth;
+mod bucket;
 mod caches;
-mod collect;
+mod cluster;
 pub mod config;
-mod content_path;
 #[doc(hidden)]
 pub mod fuzz;
 mod http;
-mod mesh;
+mod keeper;
 mod metrics;
-mod nar_file;
-mod narinfo_memory;
 pub mod node;
-pub mod objects;
 pub mod offline;
-mod publish;
-mod push;
-mod pushers;
-mod quota;
-mod report;
-mod resign;
-mod retention;
-mod retire;
-mod s3;
+mod service;
 pub mod sys;
+#[cfg(test)]
+mod tests;
+mod transfer;
 mod upstream;
 
+pub use bucket::objects;
+pub use bucket::s3::S3Error;
 pub use caches::CacheError;
-pub use mesh::MeshError;
-pub use mesh::files::ClusterFileError;
-pub use s3::S3Error;
+pub use cluster::MeshError;
+pub use cluster::files::ClusterFileError;

@@ -20,23 +20,20 @@ use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
 use crate::api::CachePatch;
-use crate::app::{App, Parts};
 use crate::auth::book::{BookError, TokenBook};
 use crate::auth::token::{KeyError, TokenKeys};
 use crate::auth::{AdminToken, Doorkeeper};
+use crate::bucket::s3::S3Error;
 use crate::caches::{CacheError, Caches};
-use crate::collect::{BucketCollector, Collector, Maintainer, SessionReaper, Toucher};
+use crate::cluster::MeshError;
 use crate::config::{AuthConfig, Config, HttpConfig, StoreConfig, UnixSocket};
 use crate::http::connection::Timeouts;
 use crate::http::serve::{ServeOptions, serve};
-use crate::http::{Door, Wall, cluster};
-use crate::mesh::MeshError;
-use crate::mesh::last_copies::is_bound;
-use crate::resign::Resigner;
-use crate::retention::note_use;
-use crate::retire::KeyRetirer;
-use crate::s3::S3Error;
-use crate::sys::clock::unix_now;
+use crate::http::state::Server;
+use crate::http::{Endpoint, Socket};
+use crate::service::membership::resume;
+use crate::service::session_reaper::SessionReaper;
+use crate::service::{Parts, Services};
 use crate::sys::data_dir::{
     DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
 };
@@ -46,7 +43,7 @@ use crate::sys::worker::Workers;
 
 /// A running node. Dropping it closes all connections at once; [`Node::shutdown`] is graceful.
 pub struct Node {
-    app: Arc<App>,
+    services: Arc<Services>,
     data: DataDir,
     tcp: SocketAddr,
     unix: Option<PathBuf>,
@@ -59,7 +56,7 @@ pub struct Node {
 }
 
 /// Aborts the mesh on drop. Its tasks own their state and would outlive the node.
-struct MeshGuard(Arc<App>);
+struct MeshGuard(Arc<Services>);
 
 impl Drop for MeshGuard {
     fn drop(&mut self) {
@@ -100,21 +97,11 @@ impl Node {
             first_start,
         } = blocking(move || prepare(config)).await?;
         let http = parts.config.http.clone();
-        let app = Arc::new(App::new(parts));
-        let guarding = Arc::downgrade(&app);
-        app.store.guard_eviction(move |cache, hash| {
-            let Some(app) = guarding.upgrade() else {
-                return true;
-            };
-            let must_keep = is_bound(&app, cache, hash);
-            if !must_keep {
-                note_use(&app, cache, hash);
-            }
-            must_keep
-        });
-        if let Some(s3) = app.config.s3.clone() {
-            let opened = blocking(move || crate::s3::open(&s3)).await?;
-            let _ = app.bucket.set(opened);
+        let services = Arc::new(Services::new(parts));
+        services.upkeep.guard_eviction();
+        if let Some(s3) = services.local.config.s3.clone() {
+            let opened = blocking(move || crate::bucket::s3::open(&s3)).await?;
+            let _ = services.local.bucket.set(opened);
         }
         let tcp = bind_tcp(http.listen).await?;
         let tcp_address = tcp
@@ -130,9 +117,9 @@ impl Node {
             stop,
             servers: JoinSet::new(),
             workers: Workers::new(stopped),
-            _mesh: MeshGuard(Arc::clone(&app)),
+            _mesh: MeshGuard(Arc::clone(&services)),
             _lock: lock,
-            app,
+            services,
         };
         if let Err(error) = node.write_address() {
             tracing::warn!(
@@ -145,19 +132,21 @@ impl Node {
             connections_max,
             ..http
         };
-        node.app.mesh.await_start();
+        node.services.mesh.await_start();
         node.serve(tcp, unix.map(|(_, listener)| listener), &http);
         node.work();
-        node.app.upstreams.start();
-        cluster::resume(&node.app).await?;
-        node.app.upstreams.warn_of_unknown_caches(&node.app.caches);
+        node.services.upstreams.start();
+        resume(&node.services).await?;
+        node.services
+            .upstreams
+            .warn_of_unknown_caches(&node.services.local.caches);
         node.note_served();
         Ok(node)
     }
 
     #[cfg(test)]
-    pub(crate) fn app(&self) -> &Arc<App> {
-        &self.app
+    pub(crate) fn services(&self) -> &Arc<Services> {
+        &self.services
     }
 
     /// The listen addresses: `127.0.0.1:7745`, `unix:/path`.
@@ -190,8 +179,8 @@ impl Node {
     async fn stop_all(mut self) -> Result<(), StopError> {
         // Remove this first: once the port is closed, another process may take it.
         let address_removed = remove_file(&self.data.address());
-        self.app.stop();
-        self.app.upstreams.close();
+        self.services.stop();
+        self.services.upstreams.close();
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
         while let Some(done) = self.servers.join_next().await {
@@ -199,19 +188,19 @@ impl Node {
                 tracing::error!(cause = chain(&error), "server ended");
             }
         }
-        if let Some(mesh) = self.app.mesh.set(None) {
+        if let Some(mesh) = self.services.mesh.set(None) {
             if mesh.is_writing_behind() {
                 mesh.backlog.finish().await;
             }
             mesh.stop().await;
         }
-        self.app.upstreams.shutdown().await;
+        self.services.upstreams.shutdown().await;
         self.workers.finish(WORK_PATIENCE).await;
         address_removed?;
         if let Some(path) = &self.unix {
             remove_file(path)?;
         }
-        let store = self.app.store.clone();
+        let store = self.services.local.store.clone();
         blocking(move || store.close()).await?;
         Ok(())
     }
@@ -230,35 +219,30 @@ impl Node {
         let tcp = tcp.tap_io(|stream| {
             let _ = stream.set_nodelay(true);
         });
+        let server = Server::new(&self.services);
         let stopped = || self.stop.subscribe();
         self.servers.spawn(serve(
             tcp,
-            Door::new(&self.app, Wall::Tcp),
+            Endpoint::new(&server, Socket::Tcp),
             options,
             stopped(),
         ));
         if let Some(unix) = unix {
             self.servers.spawn(serve(
                 unix,
-                Door::new(&self.app, Wall::Unix),
+                Endpoint::new(&server, Socket::Unix),
                 options,
                 stopped(),
             ));
         }
         // Cannot fail: this runs once.
-        let _ = self.app.addresses.set(self.addresses());
+        let _ = self.services.addresses.set(self.addresses());
     }
 
     fn work(&mut self) {
-        self.workers.spawn(Collector::new(Arc::clone(&self.app)));
-        self.workers.spawn(Toucher::new(Arc::clone(&self.app)));
+        self.services.upkeep.start_jobs(&mut self.workers);
         self.workers
-            .spawn(BucketCollector::new(Arc::clone(&self.app)));
-        self.workers.spawn(Maintainer::new(Arc::clone(&self.app)));
-        self.workers.spawn(KeyRetirer::new(Arc::clone(&self.app)));
-        self.workers.spawn(Resigner::new(Arc::clone(&self.app)));
-        self.workers
-            .spawn(SessionReaper::new(Arc::clone(&self.app)));
+            .spawn(SessionReaper::new(Arc::clone(&self.services)));
     }
 
     /// Marks the data directory as having served.
@@ -319,7 +303,7 @@ fn prepare(config: Config) -> Result<Prepared, StartError> {
     };
     // Created last, so its presence means that first-start setup is complete.
     let identity = Identity::load_or_create(&data.identity())?;
-    let started_at = unix_now();
+
     let parts = Parts {
         config,
         store,
@@ -327,8 +311,6 @@ fn prepare(config: Config) -> Result<Prepared, StartError> {
         doorkeeper,
         tokens,
         identity,
-        data: data.clone(),
-        started_at,
     };
     Ok(Prepared {
         parts,

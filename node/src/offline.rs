@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use attic_store::{CollectOptions, Store, VerifyOptions, VerifyProgress};
 
+use crate::api::report::{gc_reply, verify_reply};
 use crate::api::{GcReply, VerifyReply};
 use crate::config::Config;
 use crate::node::{StartError, store_options};
-use crate::report::{gc_reply, verify_reply};
 use crate::sys::data_dir::{DataDir, Lock};
 
 /// The store of a node that is not running. Everything here blocks.

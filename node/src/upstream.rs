@@ -7,7 +7,7 @@
 //! A narinfo is trusted only if signed by a key configured for that upstream, and is served with
 //! its original signatures. Every failure is treated as a miss.
 //!
-//! Nodes of a cluster share downloads: [`pull`](crate::mesh::pull).
+//! Nodes of a cluster share downloads: [`pull`](crate::cluster::pull).
 //!
 //! - [`health`]: circuit breaker; [`client`]: HTTP client;
 //! - [`flight`]: one download per NAR; [`source`]: failover between upstreams; [`body`]: streaming
@@ -32,10 +32,12 @@ use tracing::instrument;
 use url::Url;
 
 use crate::api::UpstreamStatus;
+use crate::caches::publish::Publisher;
+use crate::caches::signatures::may_show;
 use crate::caches::{Cache, Caches};
+use crate::cluster::slot::MeshSlot;
 use crate::config::{Config, PullThroughConfig, UpstreamConfig};
 use crate::metrics::UpstreamMetrics;
-use crate::publish::{Publisher, may_show};
 use crate::sys::clock::unix_now;
 use crate::sys::http_client::{Client, FetchError, Trouble};
 use crate::sys::log::{TRACED, chain};
@@ -63,6 +65,7 @@ struct Inner {
     settings: PullThroughConfig,
     nar_size_max: u64,
     publisher: Publisher,
+    mesh: Arc<MeshSlot>,
     state: Mutex<State>,
     flights: Flights,
     /// One permit per NAR that is read from an upstream.
@@ -161,6 +164,7 @@ impl Upstreams {
     pub(crate) fn new(
         config: &Config,
         publisher: Publisher,
+        mesh: Arc<MeshSlot>,
         metrics: Vec<UpstreamMetrics>,
     ) -> Upstreams {
         let configs = config.upstreams.iter().cloned();
@@ -179,6 +183,7 @@ impl Upstreams {
                 upstreams: upstreams.collect(),
                 nar_size_max: config.store.nar_size_max,
                 publisher,
+                mesh,
                 state: Mutex::new(State::new(settings.negative_ttl)),
                 flights: Flights::default(),
                 downloads: Arc::new(Semaphore::new(settings.downloads_max)),
@@ -193,21 +198,9 @@ impl Upstreams {
 
     /// Starts fetching the priorities that are not configured. Needs a tokio runtime.
     pub(crate) fn start(&self) {
-        if self.inner.upstreams.iter().any(Upstream::learns_priority) {
-            tokio::spawn(learn_priorities(Arc::clone(&self.inner)));
+        if self.inner.upstreams.iter().any(Upstream::needs_priority) {
+            tokio::spawn(fetch_priorities(Arc::clone(&self.inner)));
         }
-    }
-
-    /// Whether a key of one of the cache's upstreams signed the path, implying that upstream has
-    /// it.
-    pub(crate) fn has_signed(&self, cache: &Cache, info: &PathInfo) -> bool {
-        let fingerprint = info.fingerprint(&cache.settings.store_dir);
-        let asked = self.inner.of(cache);
-        let mut asked = asked.iter().map(|index| &self.inner.upstreams[*index]);
-        asked.any(|upstream| {
-            let signed = upstream.keys.verify(&fingerprint, &info.signatures);
-            signed.is_some()
-        })
     }
 
     /// The path, if an upstream of the cache has it.
@@ -405,10 +398,8 @@ impl Drop for Upstreams {
 impl Inner {
     /// Indices of the cache's upstreams.
     fn of(&self, cache: &Cache) -> Arc<[usize]> {
-        let is_for = |upstream: &Upstream| match &*upstream.config.caches {
-            [] => cache.settings.public,
-            named => named.contains(&cache.name),
-        };
+        let is_for =
+            |upstream: &Upstream| upstream.config.serves(&cache.name, cache.settings.public);
         let numbered = self.upstreams.iter().enumerate();
         let asked = numbered.filter(|(_, upstream)| is_for(upstream));
         asked.map(|(index, _)| index).collect()
@@ -731,7 +722,7 @@ impl Found {
 }
 
 impl Upstream {
-    fn learns_priority(&self) -> bool {
+    fn needs_priority(&self) -> bool {
         self.config.priority.is_none()
     }
 
@@ -843,13 +834,13 @@ impl Upstream {
 }
 
 /// Fetches unconfigured priorities, retrying until successful and then refreshing daily.
-async fn learn_priorities(inner: Arc<Inner>) {
+async fn fetch_priorities(inner: Arc<Inner>) {
     let mut stop = inner.stop.subscribe();
     let learn = async {
         loop {
             let mut rest = PRIORITIES_EVERY;
-            for upstream in inner.upstreams.iter().filter(|up| up.learns_priority()) {
-                match learn_priority(upstream).await {
+            for upstream in inner.upstreams.iter().filter(|up| up.needs_priority()) {
+                match fetch_priority(upstream).await {
                     Some(priority) => upstream.priority.store(priority, Ordering::Relaxed),
                     None => rest = PRIORITIES_AGAIN,
                 }
@@ -863,7 +854,7 @@ async fn learn_priorities(inner: Arc<Inner>) {
     }
 }
 
-async fn learn_priority(upstream: &Upstream) -> Option<i32> {
+async fn fetch_priority(upstream: &Upstream) -> Option<i32> {
     let url = upstream.config.url.join("nix-cache-info").ok()?;
     let text = upstream.client.small(&url, CacheInfo::LEN_MAX).await;
     let text = text.ok()??;

@@ -17,7 +17,8 @@ use libp2p::{
 };
 
 use crate::identity::Identity;
-use crate::network::{GOSSIP_LEN_MAX, NetworkOptions, StartError, TOPICS_MAX};
+use crate::network::error::StartError;
+use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
 use crate::probe::Probe;
 use crate::{bulk, control};
 
@@ -77,10 +78,6 @@ const CIRCUIT_BYTES_MAX: u64 = 1 << 30;
 /// [`Dialer`](crate::dialer::Dialer) stays below this even if all other members are offline.
 const RELAY_ASKED_AT_ONCE: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
 const RELAY_ASKED_EVERY: Duration = Duration::from_millis(100);
-
-/// A connection counts as young for this long. Of two young connections to a peer, one is closed.
-/// Later, whichever side notices a duplicate closes it.
-pub(crate) const SURPLUS_AFTER: Duration = Duration::from_secs(5);
 
 /// How often a connection is probed, and how long the answer may take.
 const PING_INTERVAL: Duration = Duration::from_secs(20);

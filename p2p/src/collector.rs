@@ -47,16 +47,18 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
+use crate::collector::replaced::Found;
+use crate::ids::{Dot, NodeId};
+use crate::journal::{Condemnations, condemnations_key, newest_condemnations};
+
+pub use crate::collector::reading::Unreadable;
+
 pub use crate::collector::plan::{
     Blocked, Clocks, Fate, Limits, Listed, Plan, PlanInput, Repack, Stop, Totals,
 };
 pub use crate::collector::references::{Life, References, ReferencesFull};
 pub use crate::collector::replaced::{ListCondemnations, ReadCondemnations, SeekPacks};
-pub use crate::collector::writer::{Done, List, Read, Refer, Seek, Unreadable, Writer};
-
-use crate::collector::replaced::Found;
-use crate::ids::{Dot, NodeId};
-use crate::journal::{Condemnations, condemnations_key, newest_condemnations};
+pub use crate::collector::writer::{Done, List, Read, Refer, Seek, Writer};
 
 mod claims;
 mod plan;

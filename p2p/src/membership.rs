@@ -39,6 +39,7 @@ pub mod gate;
 pub mod genesis;
 pub mod hello;
 pub mod invite;
+pub(crate) mod refusal;
 pub mod revocation;
 pub mod scopes;
 pub mod sealing;

@@ -21,10 +21,8 @@ use libp2p::swarm::{
     THandler, THandlerInEvent, THandlerOutEvent, ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId};
-
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::behaviour::SURPLUS_AFTER;
 use crate::dialer::{is_circuit, is_dialable};
 
 /// Asks peers which of our addresses they can reach.
@@ -142,6 +140,9 @@ const SLACK: Duration = Duration::from_secs(1);
 
 /// Maximum addresses probed per network start. A node normally gains a few each time it moves.
 const CANDIDATES_MAX: usize = 256;
+/// A connection counts as young for this long. Of two young connections to a peer, one is closed.
+/// Later, whichever side notices a duplicate closes it.
+pub(crate) const SURPLUS_AFTER: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {

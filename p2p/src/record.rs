@@ -10,23 +10,22 @@
 
 use attic_store::{NarHash, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
-
-pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
-pub use crate::record::path::{PathRecord, PathRecordError};
 
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::membership::certificate::Certificate;
 use crate::membership::revocation::Revocation;
 use crate::membership::time::UnixTime;
 use crate::segment::ForkProof;
-use crate::signed::{Signed, SignedError, Statement};
+use crate::signed::{Signed, Statement};
+
+pub use crate::record::raw::{PathRecordError, RECORD_LEN_MAX, RawRecord, RecordError};
+
+pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
+pub use crate::record::path::PathRecord;
 
 mod cache;
 mod path;
-
-/// Longest record body, in bytes. Leaves room in a segment for the head and signature.
-pub const RECORD_LEN_MAX: usize = 60 * 1024;
+pub(crate) mod raw;
 
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -198,41 +197,6 @@ pub struct Frontier {
     pub seq: u64,
 }
 
-/// An undecoded record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RawRecord<'a> {
-    /// The record's kind.
-    pub kind: u8,
-    /// At most [`RECORD_LEN_MAX`] bytes.
-    pub body: &'a [u8],
-}
-
-impl<'a> RawRecord<'a> {
-    /// Reads a record from the front of `bytes` and returns it with the remaining bytes.
-    ///
-    /// **Errors**: [`RecordError::Length`] and [`RecordError::Malformed`].
-    pub fn take(bytes: &'a [u8]) -> Result<(RawRecord<'a>, &'a [u8]), RecordError> {
-        let ((kind, body), rest) = postcard::take_from_bytes::<(u8, &[u8])>(bytes)?;
-        if body.len() > RECORD_LEN_MAX {
-            return Err(RecordError::Length);
-        }
-        Ok((RawRecord { kind, body }, rest))
-    }
-
-    /// Decodes the body. Returns [`Record::Unknown`] if this version cannot read it.
-    pub fn read(&self) -> Record {
-        read_known(self.kind, self.body).unwrap_or_else(|_| Record::Unknown {
-            kind: self.kind,
-            body: self.body.into(),
-        })
-    }
-
-    /// Its wire form.
-    pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(&(self.kind, Bytes(self.body))).expect("plain data")
-    }
-}
-
 impl Record {
     /// The wire form.
     ///
@@ -374,38 +338,6 @@ fn ungroup(groups: Groups) -> Vec<Dot> {
     groups.into_iter().flat_map(dots).collect()
 }
 
-/// Serialises as bytes, not as a sequence of numbers.
-struct Bytes<'a>(&'a [u8]);
-
-impl Serialize for Bytes<'_> {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(self.0)
-    }
-}
-
-/// Why a record cannot be encoded or decoded.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum RecordError {
-    /// Longer than a record may be.
-    #[error("record is longer than {RECORD_LEN_MAX} bytes")]
-    Length,
-    /// The encoding is invalid.
-    #[error("record is malformed")]
-    Malformed,
-    /// A signed statement inside cannot be read.
-    #[error("statement in record: {0}")]
-    Signed(SignedError),
-    /// A path inside cannot be read.
-    #[error("path in record: {0}")]
-    Path(#[from] PathRecordError),
-}
-
-impl From<postcard::Error> for RecordError {
-    fn from(_: postcard::Error) -> RecordError {
-        RecordError::Malformed
-    }
-}
-
 /// Numbers of the kinds; never reused.
 pub(crate) mod kind {
     pub(crate) const MEMBER: u8 = 1;
@@ -425,6 +357,16 @@ pub(crate) mod kind {
     pub(crate) const LEFT: u8 = 15;
     pub(crate) const DURABLE: u8 = 16;
     pub(crate) const REVOKED_TOKENS: u8 = 17;
+}
+
+impl RawRecord<'_> {
+    /// Decodes the body. Returns [`Record::Unknown`] if this version cannot read it.
+    pub fn read(&self) -> Record {
+        read_known(self.kind, self.body).unwrap_or_else(|_| Record::Unknown {
+            kind: self.kind,
+            body: self.body.into(),
+        })
+    }
 }
 
 const PIN_NAME_LEN_MAX: usize = 256;

@@ -3,14 +3,6 @@
 //!
 //! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue.
 
-pub(crate) mod conduct;
-mod dialing;
-mod discovery;
-pub(crate) mod durable;
-mod peers;
-mod relays;
-mod resolve;
-
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,14 +10,14 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use libp2p::Multiaddr;
 use libp2p::core::ConnectedPoint;
 use libp2p::gossipsub::{self, FailedMessages, IdentTopic, MessageAcceptance, MessageId};
+use libp2p::multiaddr::Protocol;
 use libp2p::request_response::{
     InboundFailure, Message, OutboundFailure, OutboundRequestId, ResponseChannel,
 };
 use libp2p::swarm::{ConnectionId, Swarm, SwarmEvent};
-use libp2p::{identify, mdns, multiaddr::Protocol, ping};
+use libp2p::{Multiaddr, identify, mdns, ping};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
@@ -34,14 +26,23 @@ use crate::bulk;
 use crate::control::{self, REQUEST_DEADLINE, REQUESTS_PER_PEER_MAX};
 use crate::dialer::{Origin, is_circuit, is_dialable, split};
 use crate::ids::NodeId;
-use crate::network::{
-    Command, Direction, GossipToken, NetworkEvent, PublishError, RequestError, Topic, Verdict,
-};
+use crate::network::command::Command;
+use crate::network::error::{PublishError, RequestError};
+use crate::network::event::{Direction, GossipToken, NetworkEvent, Verdict};
+use crate::network::options::Topic;
 use crate::swarm::conduct::{Act, Ruling};
 use crate::swarm::dialing::Attempt;
 use crate::swarm::durable::Durable;
 use crate::swarm::peers::{Connection, Peers};
 use crate::swarm::relays::Reservation;
+
+pub(crate) mod conduct;
+mod dialing;
+mod discovery;
+pub(crate) mod durable;
+mod peers;
+mod relays;
+mod resolve;
 
 /// Housekeeping.
 const TICK: Duration = Duration::from_secs(1);

@@ -31,15 +31,6 @@
 //! An object is a NarHash and a manifest id, 64 bytes. Its cache is sent in a separate frame before
 //! the request, which older versions skip.
 
-mod credit;
-mod decoder;
-mod encode;
-mod payload;
-mod segments;
-
-#[cfg(test)]
-mod tests;
-
 use std::time::Duration;
 
 use attic_store::NarHash;
@@ -47,6 +38,16 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
+
+mod credit;
+mod decoder;
+mod encode;
+mod header;
+mod payload;
+mod segments;
+
+#[cfg(test)]
+mod tests;
 
 pub use credit::{CREDIT_WINDOW, CreditMeter};
 pub use decoder::Decoder;

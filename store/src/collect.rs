@@ -12,10 +12,6 @@
 //! A crash never loses data; it may leave duplicates, which the next collection removes. Any read
 //! error aborts the run before it deletes anything.
 
-mod live;
-mod pace;
-mod packs;
-
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
 
@@ -25,8 +21,13 @@ use crate::hash::NarHash;
 use crate::index::NarRow;
 use crate::liveness::{Candidate, Candidates, LastUse, eviction_order};
 use crate::record::Change;
+use crate::store::progress::CollectProgress;
 use crate::store::{Inner, Store, now};
 use crate::store_path::StorePathHash;
+
+mod live;
+mod pace;
+mod packs;
 
 pub(crate) use live::LiveSet;
 
@@ -60,17 +61,6 @@ pub struct CollectReport {
     pub bytes_before: u64,
     /// Bytes of packs after.
     pub bytes_after: u64,
-}
-
-/// A collection's progress in deleting and rewriting packs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CollectProgress {
-    /// Packs removed so far.
-    pub packs_done: u64,
-    /// Packs selected for removal, including finished ones. May still grow.
-    pub packs: u64,
-    /// Bytes of disk freed, copies subtracted.
-    pub freed_bytes: u64,
 }
 
 /// Size thresholds for collection.

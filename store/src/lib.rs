@@ -112,7 +112,7 @@ pub use signature::{Fingerprint, PublicKey, SecretKey, Signature, TrustedKeys};
 pub use store_path::{StoreDir, StorePath, StorePathHash};
 
 #[cfg(feature = "backends")]
-pub use collect::{CollectOptions, CollectProgress, CollectReport};
+pub use collect::{CollectOptions, CollectReport};
 #[cfg(feature = "backends")]
 pub use error::{ImportError, StoreError};
 #[cfg(feature = "backends")]
@@ -129,6 +129,6 @@ pub use locator::LocatorProbe;
 #[cfg(feature = "backends")]
 pub use reader::{BLOCK_LEN, BlockReader, NarReader};
 #[cfg(feature = "backends")]
-pub use store::{Options, Store, Usage};
+pub use store::{Options, Store, Usage, progress::CollectProgress};
 #[cfg(feature = "backends")]
 pub use verify::{DamagedNar, VerifyOptions, VerifyProgress, VerifyReport};

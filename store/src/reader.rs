@@ -9,9 +9,8 @@
 //! when its block is read: the downloads in flight (or else the next one) are cut short, and later
 //! requests find the NAR missing.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
@@ -24,8 +23,8 @@ use crate::lease::Lease;
 use crate::locator::Location;
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::pack::{FooterEntry, PackFile, is_decay};
-use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, ImportedManifest, PackSalt, RecordHeader, RecordKind};
+use crate::store::located::{Located, record_end};
 use crate::store::{Inner, Store};
 
 /// Target block size in bytes.
@@ -40,34 +39,6 @@ pub struct NarReader {
     row: NarRow,
     nar: Arc<Located>,
     _lease: Lease,
-}
-
-/// A manifest and its chunks' locations.
-pub(crate) struct Located {
-    manifest: Manifest,
-    at: Vec<Location>,
-    /// The minimum required length of each pack.
-    packs: BTreeMap<PackId, u64>,
-}
-
-impl Located {
-    fn new(manifest: Manifest, at: Vec<Location>) -> Located {
-        let mut packs = BTreeMap::new();
-        for at in &at {
-            let end: &mut u64 = packs.entry(at.pack).or_default();
-            *end = record_end(at).max(*end);
-        }
-        Located {
-            manifest,
-            at,
-            packs,
-        }
-    }
-}
-
-/// The end offset of a chunk's record in its pack.
-fn record_end(at: &Location) -> u64 {
-    u64::from(at.offset) + HEADER_LEN as u64 + u64::from(at.frame_len)
 }
 
 /// The output format of a [`BlockReader`].
@@ -508,50 +479,6 @@ impl Inner {
     }
 }
 
-/// An LRU cache of located NARs, bounded by total chunk count.
-#[derive(Default)]
-pub(crate) struct NarCache {
-    /// The most recently used last.
-    nars: Mutex<VecDeque<(u64, Arc<Located>)>>,
-}
-
-impl NarCache {
-    fn find(&self, hash: &NarHash, seq: u64) -> Option<Arc<Located>> {
-        let mut nars = self.nars.lock().expect("no panic under this lock");
-        let of =
-            |(known, nar): &(u64, Arc<Located>)| *known == seq && nar.manifest.nar_hash() == hash;
-        let position = nars.iter().rposition(of)?;
-        let entry = nars.remove(position)?;
-        let nar = Arc::clone(&entry.1);
-        nars.push_back(entry);
-        Some(nar)
-    }
-
-    fn keep(&self, seq: u64, nar: Arc<Located>) {
-        let mut nars = self.nars.lock().expect("no panic under this lock");
-        nars.push_back((seq, nar));
-        let mut chunks: usize = nars.iter().map(|(_, nar)| nar.at.len()).sum();
-        while (chunks > CACHED_CHUNKS_MAX || nars.len() > CACHED_NARS_MAX) && nars.len() > 1 {
-            if let Some((_, nar)) = nars.pop_front() {
-                chunks -= nar.at.len();
-            }
-        }
-    }
-
-    pub(crate) fn forget(&self, hash: &NarHash) {
-        let mut nars = self.nars.lock().expect("no panic under this lock");
-        nars.retain(|(_, nar)| nar.manifest.nar_hash() != hash);
-    }
-
-    /// Drops everything, because packs were rewritten.
-    pub(crate) fn clear(&self) {
-        self.nars.lock().expect("no panic under this lock").clear();
-    }
-}
-
-/// 76 bytes each: 20 MB.
-const CACHED_CHUNKS_MAX: usize = 1 << 18;
-const CACHED_NARS_MAX: usize = 1024;
 const COPIES_MAX: usize = 4;
 /// Salt for temporary in-memory records, which are never verified.
 const NO_PACK: PackSalt = PackSalt::from_bytes([0; 8]);

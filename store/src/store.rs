@@ -6,16 +6,6 @@
 //! Write order: chunk durable → manifest → path row → return to the caller. A crash at any point
 //! leaves garbage for [`Store::collect`], never a path without its chunks.
 
-mod append;
-mod ballast;
-mod commit;
-mod open_index;
-mod recover;
-mod rows;
-mod sequence;
-mod size;
-mod timeline;
-
 use std::collections::HashSet;
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
@@ -24,7 +14,6 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::cache_name::CacheName;
-use crate::collect::CollectProgress;
 use crate::error::StoreError;
 use crate::evicted::Evicted;
 use crate::hash::{ChunkId, NarHash};
@@ -33,14 +22,26 @@ use crate::locator::{Location, Locator, LocatorError, LocatorOptions};
 use crate::pack::FooterEntry;
 use crate::pack_set::PackSet;
 use crate::pool::Pool;
-use crate::reader::NarCache;
 use crate::record::RecordKind;
+use crate::store::ballast::Ballast;
+use crate::store::located::NarCache;
+use crate::store::open_index::{OpenIndex, remove_dir};
+use crate::store::progress::CollectProgress;
+use crate::store::sequence::Sequence;
+use crate::store::timeline::Timeline;
 use crate::store_path::StorePathHash;
 
-use ballast::Ballast;
-use open_index::{OpenIndex, remove_dir};
-use sequence::Sequence;
-use timeline::Timeline;
+mod append;
+mod ballast;
+mod commit;
+pub(crate) mod located;
+mod open_index;
+pub(crate) mod progress;
+mod recover;
+mod rows;
+mod sequence;
+mod size;
+mod timeline;
 
 pub(crate) use append::{Appender, Stored};
 pub(crate) use recover::location;

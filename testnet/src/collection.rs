@@ -15,15 +15,11 @@
 //!   data some member holds is durable.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use attic_p2p::journal::JOURNALS;
 use attic_p2p::record::Record;
-
-pub use crate::collection::oracle::Violation;
-pub use crate::collection::setting::{Mutant, SETTINGS, Setting};
 
 use crate::collection::bucket::{Bucket, Request};
 use crate::collection::member::{Member, State};
@@ -32,11 +28,15 @@ use crate::seed::Seed;
 use crate::sim::agenda::Agenda;
 use crate::sim::charter::{Charter, EPOCH};
 
+pub use crate::collection::oracle::Violation;
+pub use crate::collection::setting::{Mutant, SETTINGS, Setting};
+
 mod bucket;
 mod collecting;
 mod member;
 mod oracle;
 mod setting;
+mod steps;
 mod writing;
 
 /// The result of a run.

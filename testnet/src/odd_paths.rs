@@ -1,6 +1,5 @@
 //! Store paths that hold what file systems and Nix allow and few programs expect.
 
-use std::env;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -10,9 +9,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use crate::nix::NixClient;
-
-/// The environment variable that adds what takes long: a NAR of more than 4 GiB.
-pub const LARGE: &str = "ATTIC_NODE_TEST_LARGE";
+use crate::program::large;
 
 /// Adds odd paths to the store of `nix` and gives their names.
 ///
@@ -28,11 +25,6 @@ pub fn add(nix: &NixClient) -> Vec<String> {
          run \"odd-forty\" ''echo ${toString (builtins.genList leaf 40)} > $out''",
     ));
     paths
-}
-
-/// Whether the environment asks for what takes long.
-pub fn large() -> bool {
-    env::var_os(LARGE).is_some()
 }
 
 fn sources(dir: &Path) -> Vec<PathBuf> {

@@ -1,26 +1,21 @@
 //! Running programs: everything they say is kept, nothing runs for ever, failures explain
 //! themselves.
 
-use std::env;
 use std::fmt::{Display, Formatter, Result as FmtResult};
-use std::fs;
 use std::io::Read;
-use std::mem;
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, fs, mem, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::odd_paths;
 
 /// Longest a program may run before the test that started it fails. With NARs of 4 GiB, some
 /// programs compress one for a quarter of an hour.
 pub fn time_max() -> Duration {
-    Duration::from_secs(if odd_paths::large() { 3600 } else { 300 })
+    Duration::from_secs(if large() { 3600 } else { 300 })
 }
 
 /// What a program did.
@@ -302,3 +297,11 @@ pub fn describe(command: &Command) -> String {
         .collect::<Vec<_>>()
         .join(" ")
 }
+
+/// Whether the environment asks for what takes long.
+pub fn large() -> bool {
+    env::var_os(LARGE).is_some()
+}
+
+/// The environment variable that adds what takes long: a NAR of more than 4 GiB.
+pub const LARGE: &str = "ATTIC_NODE_TEST_LARGE";

@@ -23,45 +23,41 @@ use attic_p2p::log::{Log, MemoryLog};
 use attic_p2p::record::Record;
 use attic_p2p::segment::{Place, Segment, SegmentId};
 
-pub use crate::sim::batch::{run_seeds, threads};
-pub use crate::sim::mutant::Mutant;
-pub use crate::sim::oracle::Violation;
-pub use crate::sim::outcome::{Options, Outcome, Samples};
-pub use crate::sim::scenario::{Scale, Scenario};
-
 use crate::seed::Seed;
 use crate::sim::agenda::{Agenda, Trace};
 use crate::sim::charter::{Charter, EPOCH};
 use crate::sim::content::{Content, Ledger};
-use crate::sim::host::{Host, HostSetup, Index};
+use crate::sim::host::{Host, HostSetup};
+use crate::sim::index::Index;
 use crate::sim::link::Links;
-use crate::sim::oracle::Oracle;
 use crate::sim::scenario::Manner;
-use crate::sim::script::{Script, weather};
 use crate::sim::tally::{Sums, Tally};
 use crate::sim::world::World;
+use crate::sim::world::oracle::Oracle;
+use crate::sim::world::script::{Script, weather};
+
+pub use crate::sim::batch::{run_seeds, threads};
+pub use crate::sim::mutant::Mutant;
+pub use crate::sim::outcome::{Options, Outcome, Samples};
+pub use crate::sim::scenario::{Scale, Scenario};
+pub use crate::sim::world::oracle::Violation;
 
 pub(crate) mod agenda;
 mod batch;
-mod byzantine;
 pub(crate) mod charter;
-mod connect;
 mod content;
 mod disk;
 mod door;
-mod exchange;
+mod flight;
 mod gossip;
 mod host;
+mod index;
 mod link;
-mod logs;
+mod message;
 mod mutant;
-mod oracle;
 mod outcome;
 pub mod report;
 pub mod scenario;
-mod script;
-mod serving;
-mod sources;
 mod tally;
 mod world;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use attic_node_core::api::bucket::{
-    BucketCheck, CollectReply, CollectRequest, DurableReply, DurableRequest, RebuildReply,
-    RebuildRequest,
+    BucketCheck, CollectReply, CollectRequest, DurableReply, DurableRequest,
 };
+use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke, TokenView,
 };

@@ -12,7 +12,8 @@ use crate::args::{
 use crate::commands::key::read_secret_key;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, bytes, span};
+use crate::ui::Ui;
+use crate::words::{bytes, span};
 
 pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<(), CliError> {
     match verb {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::bucket::{BucketView, RebuildRequest};
+use attic_node_core::api::bucket::BucketView;
+use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};
 
 use crate::args::{ClusterVerb, JsonArgs, RebuildArgs};
@@ -10,7 +11,8 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::pasted;
-use crate::ui::{Ui, bytes, count, standing};
+use crate::ui::{Ui, standing};
+use crate::words::{bytes, count};
 
 pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<(), CliError> {
     match verb {

@@ -5,7 +5,8 @@ use attic_node_core::api::{CacheUsage, StoreUsage};
 use crate::args::DuArgs;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, bytes, count};
+use crate::ui::Ui;
+use crate::words::{bytes, count};
 
 /// Shows the size of one or all caches, and total disk usage.
 pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<(), CliError> {

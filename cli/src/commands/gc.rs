@@ -11,7 +11,8 @@ use crate::client::{Client, ClientError};
 use crate::commands::s3::print_collected;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, Waiting, bytes, count, date, span};
+use crate::ui::{Ui, Waiting};
+use crate::words::{bytes, count, date, span};
 
 pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<(), CliError> {
     match &args.verb {

@@ -3,14 +3,10 @@
 //! Nix waits for its hook and stops building if the hook fails, so this command does minimal work
 //! and always exits with 0.
 
-use std::env;
-use std::fs;
 use std::io::{self, Write};
-use std::panic;
 use std::path::PathBuf;
-use std::process;
-use std::thread;
 use std::time::Duration;
+use std::{env, fs, panic, process, thread};
 
 use attic_node_core::sys::data_dir::DataDir;
 use attic_store::store_path::StorePath;
@@ -23,7 +19,8 @@ use crate::backlog::{Batch, Entry};
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::queue::{Queue, QueueError};
-use crate::ui::{Ui, chain, unix_now};
+use crate::ui::{Ui, unix_now};
+use crate::words::chain;
 
 /// Whether the first argument is `hook`, even if the others are invalid.
 pub(crate) fn is_called() -> bool {

@@ -21,7 +21,8 @@ use crate::import::{Found, ImportError, Unusable};
 use crate::nix::{Closure, LocalPath};
 use crate::push::plan::{Planned, Verdict};
 use crate::push::{Event, Held, Nars, Observer, Options, Plan, Purpose, Upstream};
-use crate::ui::{Ui, bytes, chain, count};
+use crate::ui::Ui;
+use crate::words::{bytes, chain, count};
 
 mod attic;
 

@@ -8,7 +8,8 @@ use crate::args::InviteArgs;
 use crate::commands::cluster::show_port;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, count, date};
+use crate::ui::Ui;
+use crate::words::{count, date};
 
 /// Prints a ticket as the only output on stdout.
 pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<(), CliError> {

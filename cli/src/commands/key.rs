@@ -9,7 +9,7 @@ use crate::args::{Expiry, KeyVerb};
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::pasted;
-use crate::ui::date;
+use crate::words::date;
 
 pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError> {
     let client = context.client()?;

@@ -5,7 +5,7 @@ use attic_node_core::api::LeaveRequest;
 use crate::args::LeaveArgs;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::count;
+use crate::words::count;
 
 /// Leaves the cluster after confirmation.
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<(), CliError> {

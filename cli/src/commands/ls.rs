@@ -11,7 +11,8 @@ use crate::args::{LsArgs, PathName};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, bytes, date};
+use crate::ui::Ui;
+use crate::words::{bytes, date};
 
 /// Lists the named paths, or all paths of the cache.
 pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<(), CliError> {

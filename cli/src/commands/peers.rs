@@ -5,7 +5,7 @@ use attic_node_core::api::{PeerState, PeerView};
 use crate::args::JsonArgs;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{bytes, date};
+use crate::words::{bytes, date};
 
 /// Lists the other nodes of the cluster.
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<(), CliError> {

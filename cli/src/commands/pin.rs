@@ -5,7 +5,7 @@ use attic_node_core::api::{PinPut, PinView};
 use crate::args::PinVerb;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::date;
+use crate::words::date;
 
 pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<(), CliError> {
     let client = context.client()?;

@@ -26,7 +26,8 @@ use crate::nix::{Closure, LocalStore};
 use crate::pasted;
 use crate::push::plan::{Planned, Tally, Verdict};
 use crate::push::{Event, Held, Observer, Plan, Purpose};
-use crate::ui::{Ui, bytes, chain, count};
+use crate::ui::Ui;
+use crate::words::{bytes, chain, count};
 
 /// Runs the push until it finishes or a signal arrives.
 pub(super) async fn run(context: &Context, args: PushArgs) -> Result<(), CliError> {

@@ -17,8 +17,9 @@ use crate::commands::signals::Signals;
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::queue::{INCOMING, Queue, Turn};
-use crate::ui::{Ui, count, date, span, unix_now};
+use crate::ui::{Ui, unix_now};
 use crate::watch::{Change, DirWatch};
+use crate::words::{count, date, span};
 
 mod script;
 

@@ -7,7 +7,7 @@ use crate::args::RevokeArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, ID_PREFIX_LEN_MIN};
-use crate::ui::count;
+use crate::words::count;
 
 /// Revokes a node after confirmation.
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {

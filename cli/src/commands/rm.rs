@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::commands::ls::all_found;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::count;
+use crate::words::count;
 
 /// Removes paths from a cache.
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<(), CliError> {

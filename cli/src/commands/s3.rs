@@ -7,7 +7,8 @@ use attic_node_core::api::bucket::{
 use crate::args::{JsonArgs, S3GcArgs, S3Verb};
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, bytes, count};
+use crate::ui::Ui;
+use crate::words::{bytes, count};
 
 pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<(), CliError> {
     match verb {

@@ -17,7 +17,8 @@ use crate::nix::{Closure, Extent, LocalStore};
 use crate::push::plan::{Planned, Verdict};
 use crate::push::{Event, Held, Observer, Options, Plan, Purpose, PushError, Upstream};
 use crate::ui::progress::{Bars, JsonLines};
-use crate::ui::{Ui, bytes, chain, count, unix_now};
+use crate::ui::{Ui, unix_now};
+use crate::words::{bytes, chain, count};
 
 /// The store to push from.
 pub(super) fn local_store(args: &SendArgs) -> Result<LocalStore, CliError> {

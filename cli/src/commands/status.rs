@@ -7,7 +7,8 @@ use crate::commands::cluster::bucket_line;
 use crate::commands::du;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, bytes, count, standing, unix_now};
+use crate::ui::{Ui, standing, unix_now};
+use crate::words::{bytes, count};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<(), CliError> {
     let status = context.client()?.status().await?;

@@ -10,7 +10,7 @@ use crate::args::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::pasted;
-use crate::ui::date;
+use crate::words::date;
 
 pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<(), CliError> {
     match verb {

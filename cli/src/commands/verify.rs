@@ -10,7 +10,8 @@ use crate::args::VerifyArgs;
 use crate::client::ClientError;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, bytes, count};
+use crate::ui::Ui;
+use crate::words::{bytes, count};
 
 /// Verifies through the node, or on its data directory when none runs.
 pub(super) async fn run(context: &Context, args: &VerifyArgs) -> Result<(), CliError> {

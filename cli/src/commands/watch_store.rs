@@ -15,8 +15,9 @@ use crate::commands::signals::Signals;
 use crate::commands::watch_store::pulse::{Pulse, Standing};
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{count, unix_now};
+use crate::ui::unix_now;
 use crate::watch::{Change, DirWatch, News, Sweep, unlocked_path};
+use crate::words::count;
 
 mod pulse;
 

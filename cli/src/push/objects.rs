@@ -12,13 +12,13 @@ use attic_store::store_path::StorePath;
 use reqwest::StatusCode;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::debug_info::debug_files;
-use super::{Event, Observer};
 use crate::client::{Client, ClientError};
 use crate::nix::LocalPath;
 use crate::nix::build_log::{BuildLogError, BuildLogs};
 use crate::nix::realisations::Realisation;
-use crate::ui::chain;
+use crate::push::debug_info::debug_files;
+use crate::push::{Event, Observer};
+use crate::words::chain;
 
 /// The objects that belong to some paths.
 pub(super) struct Objects {

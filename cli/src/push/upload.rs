@@ -23,15 +23,15 @@ use reqwest::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
-use super::batch::Batch;
-use super::board::Board;
-use super::encode::Encoders;
-use super::session::{Claims, Fate, Session, Sessions};
-use super::window::{Piece, Unreadable, Window, WindowPool, read};
-use super::{Event, Nars, Observer};
 use crate::client::{Client, ClientError};
 use crate::nix::LocalPath;
-use crate::ui::chain;
+use crate::push::batch::Batch;
+use crate::push::board::Board;
+use crate::push::encode::Encoders;
+use crate::push::session::{Claims, Fate, Session, Sessions};
+use crate::push::window::{Piece, Unreadable, Window, WindowPool, read};
+use crate::push::{Event, Nars, Observer};
+use crate::words::chain;
 
 /// A push in progress.
 pub(super) struct Upload {

@@ -9,8 +9,9 @@ use attic_store::store_path::StorePath;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use serde_json::json;
 
-use super::{Ui, bytes};
 use crate::push::{Event, Observer};
+use crate::ui::Ui;
+use crate::words::bytes;
 
 /// Lines on stderr, and bars above them on a terminal.
 #[derive(Debug)]

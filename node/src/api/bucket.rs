@@ -1,10 +1,7 @@
 //! The bucket that nodes of a cluster share.
 
-use attic_p2p::ids::ClusterId;
 use attic_store::{CacheName, StorePathHash};
 use serde::{Deserialize, Serialize};
-
-use super::cluster::text;
 
 /// The bucket, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,60 +138,6 @@ pub struct CollectReply {
     pub keeps_versions: bool,
     /// How long it took.
     pub millis: u64,
-}
-
-/// Restores a cluster onto this node from the bucket.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RebuildRequest {
-    /// The cluster's key, in its text form.
-    pub cluster_key: String,
-    /// The cluster to restore, if the key has founded several.
-    #[serde(default)]
-    pub cluster: Option<String>,
-}
-
-/// Result of a rebuild.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RebuildReply {
-    /// The cluster.
-    #[serde(with = "text")]
-    pub cluster: ClusterId,
-    /// The cluster's display name.
-    pub name: String,
-    /// Logs of members that were found.
-    pub logs: u64,
-    /// Segments and entries that were damaged.
-    pub refused: u64,
-    /// Log segments that follow a gap; their records are lost.
-    #[serde(default)]
-    pub left_out: u64,
-    /// Private caches whose key is not in the bucket.
-    #[serde(default)]
-    pub unopened: u64,
-    /// Local caches that were renamed.
-    #[serde(default)]
-    pub renamed: Vec<super::RenamedCache>,
-    /// Empty local caches that were replaced.
-    #[serde(default)]
-    pub dropped: Vec<CacheName>,
-    /// The cluster's caches, ordered by name.
-    pub caches: Vec<RebuiltCache>,
-}
-
-/// A cache of a cluster that was rebuilt.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RebuiltCache {
-    /// Its name on this node.
-    pub name: CacheName,
-    /// The key that its paths are signed with.
-    pub public_key: String,
-    /// The substituter URL for Nix.
-    pub substituter: String,
-    /// Paths whose NARs are in the bucket.
-    pub paths: u64,
-    /// Paths whose NARs are not in the bucket: they were never durable, or the bucket has lost packs.
-    pub lost: u64,
 }
 
 /// Result of testing a bucket server's guarantees.

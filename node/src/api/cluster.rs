@@ -34,6 +34,8 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
+use crate::api::text;
+
 /// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
 pub use attic_p2p::ids::{ClusterId, NodeId};
 
@@ -444,37 +446,66 @@ impl Display for Role {
 /// Most patterns in one list of an [`InviteRequest`].
 pub const PATTERNS_MAX: usize = 16;
 
-/// Ids as text in JSON.
-pub(crate) mod text {
-    use std::fmt::Display;
-    use std::str::FromStr;
-
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<T: Display, S: Serializer>(
-        value: &T,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(value)
-    }
-
-    pub(crate) fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
-    where
-        T: FromStr<Err: Display>,
-        D: Deserializer<'de>,
-    {
-        let text = String::deserialize(deserializer)?;
-        text.parse().map_err(D::Error::custom)
-    }
-}
-
 fn is_false(value: &bool) -> bool {
     !value
 }
 
 fn is_zero(number: &u64) -> bool {
     *number == 0
+}
+
+/// Restores a cluster onto this node from the bucket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RebuildRequest {
+    /// The cluster's key, in its text form.
+    pub cluster_key: String,
+    /// The cluster to restore, if the key has founded several.
+    #[serde(default)]
+    pub cluster: Option<String>,
+}
+
+/// Result of a rebuild.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebuildReply {
+    /// The cluster.
+    #[serde(with = "text")]
+    pub cluster: ClusterId,
+    /// The cluster's display name.
+    pub name: String,
+    /// Logs of members that were found.
+    pub logs: u64,
+    /// Segments and entries that were damaged.
+    pub refused: u64,
+    /// Log segments that follow a gap; their records are lost.
+    #[serde(default)]
+    pub left_out: u64,
+    /// Private caches whose key is not in the bucket.
+    #[serde(default)]
+    pub unopened: u64,
+    /// Local caches that were renamed.
+    #[serde(default)]
+    pub renamed: Vec<super::RenamedCache>,
+    /// Empty local caches that were replaced.
+    #[serde(default)]
+    pub dropped: Vec<CacheName>,
+    /// The cluster's caches, ordered by name.
+    pub caches: Vec<RebuiltCache>,
+}
+
+/// A cache of a cluster that was rebuilt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebuiltCache {
+    /// Its name on this node.
+    pub name: CacheName,
+    /// The key that its paths are signed with.
+    pub public_key: String,
+    /// The substituter URL for Nix.
+    pub substituter: String,
+    /// Paths whose NARs are in the bucket.
+    pub paths: u64,
+    /// Paths whose NARs are not in the bucket: they were never durable, or the bucket has lost packs.
+    pub lost: u64,
 }
 
 #[cfg(test)]

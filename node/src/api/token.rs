@@ -1,12 +1,14 @@
 //! Request and response types for client tokens.
 
+use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
+
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 /// A cache's name in which `*` stands for anything.
 pub use attic_p2p::membership::scopes::Pattern as CachePattern;
 
-pub use crate::auth::rights::{CacheRights, Rights};
-pub use crate::auth::token::TokenId;
+pub use crate::api::rights::{CacheRights, Rights};
 
 /// Issues a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,4 +94,59 @@ pub struct TokenReport {
     /// The rights the token claims.
     #[serde(default)]
     pub caches: CacheRights,
+}
+
+/// A non-secret token identifier: a prefix of the BLAKE3 hash of the token's text.
+///
+/// **Shape** as text: 32 hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct TokenId([u8; 16]);
+
+impl TokenId {
+    /// The id of the token with this text.
+    pub fn of(token: &str) -> TokenId {
+        let hash = blake3::hash(token.trim().as_bytes());
+        TokenId(*hash.as_bytes().first_chunk().expect("16 of 32 bytes"))
+    }
+
+    /// The id with these bytes.
+    pub const fn from_bytes(bytes: [u8; 16]) -> TokenId {
+        TokenId(bytes)
+    }
+
+    /// Its bytes.
+    pub const fn as_bytes(&self) -> &[u8; 16] {
+        &self.0
+    }
+}
+
+impl Display for TokenId {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.write_str(&HEXLOWER.encode(&self.0))
+    }
+}
+
+impl Debug for TokenId {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        Display::fmt(self, f)
+    }
+}
+
+impl TryFrom<String> for TokenId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<TokenId, &'static str> {
+        let bytes = HEXLOWER.decode(text.as_bytes()).ok();
+        let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
+        bytes
+            .map(TokenId)
+            .ok_or("not the id of a token: 32 hexadecimal digits")
+    }
+}
+
+impl From<TokenId> for String {
+    fn from(id: TokenId) -> String {
+        id.to_string()
+    }
 }

@@ -2,7 +2,7 @@
 //! recorded: any build job at the provider could fill the book.
 //!
 //! In a cluster, a revocation is also written to the node's log; see
-//! [`App::rights`](crate::app::App::rights) for where it applies.
+//! `Services::rights` for where it applies.
 //!
 //! **Shape** of the file: one JSON object. It holds token metadata, never a token's text.
 
@@ -14,8 +14,8 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::api::token::{TokenRevoke, TokenView};
-use crate::auth::token::{Token, TokenId};
+use crate::api::token::{TokenId, TokenRevoke, TokenView};
+use crate::auth::token::Token;
 use crate::sys::data_dir::{FileError, Secrecy, read_list, replace_file};
 
 /// Writes block on the disk; reads do not.
@@ -218,7 +218,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::auth::rights::CacheRights;
+    use crate::api::rights::CacheRights;
     use crate::auth::token::Issuer;
 
     fn token(text: &str, subject: &str, issued_at: u64) -> Token {

@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
 use url::Url;
 
-use crate::auth::rights::CacheRights;
+use crate::api::rights::CacheRights;
 use crate::auth::token::{TokenError, issuer_of, reason_of, times_validated};
 use crate::config::OidcConfig;
 use crate::sys::http_client::{Client, FetchError};

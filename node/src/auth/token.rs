@@ -4,11 +4,11 @@
 //! keys), tokens signed with this node's key, and tokens from other cluster members. A member can
 //! delegate only the rights it has itself.
 
-use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
+use std::fmt::{Debug, Formatter, Result as FmtResult};
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use data_encoding::{BASE64, BASE64URL_NOPAD, HEXLOWER};
+use data_encoding::{BASE64, BASE64URL_NOPAD};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{
@@ -18,62 +18,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use crate::auth::rights::CacheRights;
-
-/// A non-secret token identifier: a prefix of the BLAKE3 hash of the token's text.
-///
-/// **Shape** as text: 32 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct TokenId([u8; 16]);
-
-impl TokenId {
-    /// The id of the token with this text.
-    pub fn of(token: &str) -> TokenId {
-        let hash = blake3::hash(token.trim().as_bytes());
-        TokenId(*hash.as_bytes().first_chunk().expect("16 of 32 bytes"))
-    }
-
-    /// The id with these bytes.
-    pub const fn from_bytes(bytes: [u8; 16]) -> TokenId {
-        TokenId(bytes)
-    }
-
-    /// Its bytes.
-    pub const fn as_bytes(&self) -> &[u8; 16] {
-        &self.0
-    }
-}
-
-impl Display for TokenId {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.write_str(&HEXLOWER.encode(&self.0))
-    }
-}
-
-impl Debug for TokenId {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        Display::fmt(self, f)
-    }
-}
-
-impl TryFrom<String> for TokenId {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<TokenId, &'static str> {
-        let bytes = HEXLOWER.decode(text.as_bytes()).ok();
-        let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
-        bytes
-            .map(TokenId)
-            .ok_or("not the id of a token: 32 hexadecimal digits")
-    }
-}
-
-impl From<TokenId> for String {
-    fn from(id: TokenId) -> String {
-        id.to_string()
-    }
-}
+use crate::api::rights::CacheRights;
+use crate::api::token::TokenId;
 
 /// The text of a token: a bearer secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,23 +19,26 @@ use bytes::{Buf, Bytes};
 use hyper::header::{HOST, HeaderMap};
 use serde::{Deserialize, Serialize};
 
+use crate::api::failure::{Failure, Kind};
+use crate::api::rights::Rights;
 use crate::api::{CachePatch, CacheView, RetentionPeriod};
-use crate::app::App;
 use crate::auth::Caller;
-use crate::auth::rights::Rights;
 use crate::caches::Cache;
+use crate::caches::publish::Arrival;
+use crate::caches::publish_error::PublishError;
 use crate::caches::settings::Settings as CacheSettings;
-use crate::http::admin::{self, find_cache, json_body, parse_name, try_blocking};
+use crate::caches::signatures::{drop_namesakes, is_signed};
 use crate::http::body::Body;
-use crate::http::caller;
-use crate::http::error::{Failure, Kind};
 use crate::http::ingest::{Limits, announced_len, check_announced, ingest, read_front};
-use crate::mesh::signing::Publication;
-use crate::publish::{Arrival, PublishError, drop_namesakes, is_signed};
+use crate::http::request::{caller, json_body, parse_name};
+use crate::http::state::Server;
+use crate::service::caches::{create_cache, destroy_cache, find_cache, patch_cache, replace_key};
+use crate::service::errors::try_blocking;
+use crate::service::signing::Publication;
 use crate::sys::clock::unix_now;
 
 /// The routes, below the prefix of the API.
-pub(crate) fn routes() -> Router<Arc<App>> {
+pub(crate) fn routes() -> Router<Arc<Server>> {
     Router::new()
         .route("/get-missing-paths", post(missing_paths))
         .route("/upload-path", put(upload_path))
@@ -76,14 +79,14 @@ impl IntoResponse for Refusal {
 /// **Errors**: 401 without any right on the cache. With only other rights, 404 if the cache is
 /// missing, else 403.
 fn check(
-    app: &App,
+    server: &Server,
     caller: &Caller,
     name: &str,
     right: impl Fn(&Rights) -> bool,
 ) -> Result<(), Failure> {
-    let rights = app.rights(caller, name);
+    let rights = server.services.rights(caller, name);
     if !right(&rights) && rights.is_any() {
-        find_cache(app, &parse_name(name)?)?;
+        find_cache(&server.services, &parse_name(name)?)?;
     }
     check_right(&rights, right)
 }
@@ -101,8 +104,8 @@ fn check_right(rights: &Rights, right: impl Fn(&Rights) -> bool) -> Result<(), F
 }
 
 /// The authenticated caller. Others are refused before their body is read.
-fn known(app: &App, headers: &HeaderMap) -> Result<Caller, Failure> {
-    match caller(app, headers) {
+fn known(server: &Server, headers: &HeaderMap) -> Result<Caller, Failure> {
+    match caller(server, headers) {
         caller @ (Caller::Admin | Caller::Holder(_)) => Ok(caller),
         Caller::Anonymous | Caller::Stranger(_) => Err(unauthorized()),
     }
@@ -125,14 +128,14 @@ struct MissingPathsReply {
 }
 
 async fn missing_paths(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     request: Request,
 ) -> Result<Json<MissingPathsReply>, Refusal> {
-    let caller = known(&app, request.headers())?;
-    let wanted: MissingPathsRequest = json_body(&app, request, MISSING_LEN_MAX).await?;
-    check(&app, &caller, &wanted.cache, |rights| rights.push)?;
+    let caller = known(&server, request.headers())?;
+    let wanted: MissingPathsRequest = json_body(&server, request, MISSING_LEN_MAX).await?;
+    check(&server, &caller, &wanted.cache, |rights| rights.push)?;
     let look_up = move || {
-        let cache = find_cache(&app, &parse_name(&wanted.cache)?)?;
+        let cache = find_cache(&server.services, &parse_name(&wanted.cache)?)?;
         // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.
         // The client must upload its own copy.
         let may_vouch = cache.settings.shared_as.is_some() && cache.secret.is_some();
@@ -143,19 +146,19 @@ async fn missing_paths(
             .into_iter()
             .collect::<BTreeSet<_>>()
         {
-            let row = app.store.path(&cache.name, &hash)?;
+            let row = server.local.store.path(&cache.name, &hash)?;
             match row.is_some_and(|row| !may_vouch || is_signed(&cache, &row.info)) {
                 true => {
-                    app.store.touch(&cache.name, &hash, now);
+                    server.local.store.touch(&cache.name, &hash, now);
                     present.push(hash);
                 }
                 false => missing.push(hash),
             }
         }
         // The client treats these as pushed.
-        app.publisher.say_again(&cache, &present)?;
+        server.local.publisher.reannounce(&cache, &present)?;
         for hash in present {
-            if app.store.path(&cache.name, &hash)?.is_none() {
+            if server.local.store.path(&cache.name, &hash)?.is_none() {
                 missing.push(hash);
             }
         }
@@ -195,31 +198,36 @@ enum UploadKind {
 }
 
 async fn upload_path(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     request: Request,
 ) -> Result<Json<UploadReply>, Refusal> {
-    let caller = known(&app, request.headers())?;
+    let caller = known(&server, request.headers())?;
     let (head, mut body) = request.into_parts();
     let announced = Announced::of(&head.headers)?;
     let preamble_len = match &announced {
         Announced::Here(_) => 0,
         Announced::InBody(len) => *len,
     };
-    let len_max = app.config.store.nar_size_max.saturating_add(preamble_len);
+    let len_max = server
+        .local
+        .config
+        .store
+        .nar_size_max
+        .saturating_add(preamble_len);
     check_announced(&head.headers, len_max)?;
     let nar_len = announced_len(&head.headers).map(|len| len.saturating_sub(preamble_len));
     let limits = Limits {
         len_max,
-        idle: app.config.http.body_idle_timeout,
+        idle: server.local.config.http.body_idle_timeout,
     };
     // Before taking a permit, so slow or unauthorized clients do not block others.
-    let (path, cache, begun) = admit(&app, &caller, announced, &mut body).await?;
-    let permit = app
+    let (path, cache, begun) = admit(&server, &caller, announced, &mut body).await?;
+    let permit = server
         .uploads
         .acquire()
         .await
         .expect("the semaphore stays open");
-    let taking = Arc::clone(&app);
+    let taking = Arc::clone(&server);
     let taken = ingest(body, limits, move |body| {
         let mut nar = begun.reader().chain(body);
         store_path(&taking, (&caller, &cache), path, nar_len, &mut nar)
@@ -228,12 +236,12 @@ async fn upload_path(
     // Signing on a peer can take a long time.
     drop(permit);
     let published = publication.results().await;
-    Ok(Json(conclude(&app, &imported, published)?))
+    Ok(Json(conclude(&server, &imported, published)?))
 }
 
 /// Authorizes an upload. Returns its metadata, its cache, and any NAR bytes already read.
 async fn admit(
-    app: &App,
+    server: &Server,
     caller: &Caller,
     announced: Announced,
     body: &mut axum::body::Body,
@@ -241,13 +249,13 @@ async fn admit(
     let (path, begun) = match announced {
         Announced::Here(path) => (*path, Bytes::new()),
         Announced::InBody(len) => {
-            let idle = app.config.http.body_idle_timeout;
+            let idle = server.local.config.http.body_idle_timeout;
             let (text, begun) = read_front(body, len as usize, idle).await?;
             (parse_path(&text)?, begun)
         }
     };
-    check(app, caller, &path.cache, |rights| rights.push)?;
-    let cache = find_cache(app, &parse_name(&path.cache)?)?;
+    check(server, caller, &path.cache, |rights| rights.push)?;
+    let cache = find_cache(&server.services, &parse_name(&path.cache)?)?;
     Ok((path, cache, begun))
 }
 
@@ -300,7 +308,7 @@ pub(crate) fn parse_bodies(body: &[u8]) {
 
 /// Stores the NAR in `body`, checks it against the metadata, and publishes it.
 fn store_path(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     (caller, cache): (&Caller, &Arc<Cache>),
     path: UploadedPath,
     nar_len: Option<u64>,
@@ -313,22 +321,26 @@ fn store_path(
             "the NAR is not as long as nar_size says",
         ));
     }
-    app.store.check_fits(info.nar_size)?;
-    app.publisher
+    server.local.store.check_fits(info.nar_size)?;
+    server
+        .local
+        .publisher
         .check_quota(cache, std::slice::from_ref(&info))?;
-    let lease = app.store.lease();
-    let imported = app.store.import(&lease, &mut *body)?;
+    let lease = server.local.store.lease();
+    let imported = server.local.store.import(&lease, &mut *body)?;
     if imported.nar_size != info.nar_size || imported.nar_hash != info.nar_hash {
         let message = "the NAR has another hash or size than nar_hash and nar_size say";
         return Err(Failure::bad_request(message));
     }
-    let publication = app.publish(caller, cache, vec![info], Arrival::Pushed);
+    let publication = server
+        .services
+        .publish(caller, cache, vec![info], Arrival::Pushed);
     Ok((imported, publication))
 }
 
 /// Builds the response from the result of publishing.
 fn conclude(
-    app: &App,
+    server: &Server,
     imported: &Imported,
     published: Vec<Result<(), PublishError>>,
 ) -> Result<UploadReply, Failure> {
@@ -337,12 +349,17 @@ fn conclude(
         .into_iter()
         .collect::<Result<(), _>>()
         .inspect_err(|_| {
-            app.metrics.push.paths_refused.inc();
+            server.local.metrics.push.paths_refused.inc();
         })?;
-    app.metrics.push.paths.inc();
-    app.metrics.push.nar_bytes.inc_by(nar_size);
-    app.metrics.push.received_bytes.inc_by(nar_size);
-    app.metrics.push.new_bytes.inc_by(imported.new_bytes);
+    server.local.metrics.push.paths.inc();
+    server.local.metrics.push.nar_bytes.inc_by(nar_size);
+    server.local.metrics.push.received_bytes.inc_by(nar_size);
+    server
+        .local
+        .metrics
+        .push
+        .new_bytes
+        .inc_by(imported.new_bytes);
     let known = nar_size.saturating_sub(imported.new_raw_bytes);
     Ok(UploadReply {
         kind: match imported.new_raw_bytes {
@@ -446,32 +463,36 @@ impl CacheConfig {
 }
 
 async fn show(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Json<impl Serialize>, Refusal> {
-    config(&app, &name, request.headers()).map(Json)
+    config(&server, &name, request.headers()).map(Json)
 }
 
 /// Serves `/<cache>/attic-cache-info`, the older URL of the cache configuration.
-pub(crate) fn cache_info(app: &App, name: &str, headers: &HeaderMap) -> hyper::Response<Body> {
-    let config = config(app, name, headers).map(Json);
+pub(crate) fn cache_info(
+    server: &Server,
+    name: &str,
+    headers: &HeaderMap,
+) -> hyper::Response<Body> {
+    let config = config(server, name, headers).map(Json);
     config.into_response().map(Body::routed)
 }
 
-fn config(app: &App, name: &str, headers: &HeaderMap) -> Result<CacheConfig, Refusal> {
-    let found = app.caches.find(name);
+fn config(server: &Server, name: &str, headers: &HeaderMap) -> Result<CacheConfig, Refusal> {
+    let found = server.local.caches.find(name);
     let is_public = { found.as_ref() }.is_some_and(|cache| cache.settings.public);
     if !is_public {
-        check(app, &caller(app, headers), name, |rights| rights.pull)?;
+        check(server, &caller(server, headers), name, |rights| rights.pull)?;
     }
-    let cache = find_cache(app, &parse_name(name)?)?;
-    Ok(CacheConfig::new(cache.view(), &base_url(app, headers)))
+    let cache = find_cache(&server.services, &parse_name(name)?)?;
+    Ok(CacheConfig::new(cache.view(), &base_url(server, headers)))
 }
 
 /// The node's URL: as configured, or derived from the request.
-fn base_url(app: &App, headers: &HeaderMap) -> String {
-    if let Some(url) = &app.config.http.public_url {
+fn base_url(server: &Server, headers: &HeaderMap) -> String {
+    if let Some(url) = &server.local.config.http.public_url {
         return url.to_string();
     }
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
@@ -546,17 +567,19 @@ impl Settings {
 }
 
 async fn create(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<(), Refusal> {
-    let caller = caller(&app, request.headers());
-    check_right(&app.rights(&caller, &name), |rights| rights.create)?;
-    let settings: Settings = json_body(&app, request, SETTINGS_LEN_MAX).await?;
+    let caller = caller(&server, request.headers());
+    check_right(&server.services.rights(&caller, &name), |rights| {
+        rights.create
+    })?;
+    let settings: Settings = json_body(&server, request, SETTINGS_LEN_MAX).await?;
     let name = name.parse().map_err(Failure::bad_request)?;
     let secret = settings.secret()?;
     let patch = settings.patch(&CacheSettings::default().skip_signed_by);
-    let created = try_blocking(move || admin::create_cache(&app, &name, &patch, secret)).await;
+    let created = try_blocking(move || create_cache(&server.services, &name, &patch, secret)).await;
     match created {
         Ok(_) => Ok(()),
         Err(failure) if failure.kind() == Kind::Conflict => {
@@ -567,20 +590,21 @@ async fn create(
 }
 
 async fn configure(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<(), Refusal> {
-    let caller = caller(&app, request.headers());
-    check(&app, &caller, &name, |rights| rights.configure)?;
-    let mut settings: Settings = json_body(&app, request, SETTINGS_LEN_MAX).await?;
+    let caller = caller(&server, request.headers());
+    check(&server, &caller, &name, |rights| rights.configure)?;
+    let mut settings: Settings = json_body(&server, request, SETTINGS_LEN_MAX).await?;
     match settings.retention_period {
         Some(RetentionPeriod::Period(_)) => {
-            check(&app, &caller, &name, |rights| rights.configure_retention)?;
+            check(&server, &caller, &name, |rights| rights.configure_retention)?;
         }
         // The client sends this on every update, so it only applies if nothing else changes.
         Some(RetentionPeriod::Global)
-            if settings.has_others() || !app.rights(&caller, &name).configure_retention =>
+            if settings.has_others()
+                || !server.services.rights(&caller, &name).configure_retention =>
         {
             settings.retention_period = None;
         }
@@ -588,12 +612,12 @@ async fn configure(
     }
     let secret = settings.secret()?;
     try_blocking(move || {
-        let cache = find_cache(&app, &parse_name(&name)?)?;
+        let cache = find_cache(&server.services, &parse_name(&name)?)?;
         let known = &cache.settings.skip_signed_by;
         let known = [known.clone(), CacheSettings::default().skip_signed_by].concat();
-        admin::patch_cache(&app, &cache.name, &settings.patch(&known))?;
+        patch_cache(&server.services, &cache.name, &settings.patch(&known))?;
         if settings.keypair.is_some() {
-            admin::replace_key(&app, &cache.name, secret, None)?;
+            replace_key(&server.services, &cache.name, secret, None)?;
         }
         Ok(())
     })
@@ -602,14 +626,14 @@ async fn configure(
 }
 
 async fn destroy(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<(), Refusal> {
-    let caller = caller(&app, request.headers());
-    check(&app, &caller, &name, |rights| rights.destroy)?;
+    let caller = caller(&server, request.headers());
+    check(&server, &caller, &name, |rights| rights.destroy)?;
     let name = parse_name(&name)?;
-    try_blocking(move || admin::destroy_cache(&app, &name)).await?;
+    try_blocking(move || destroy_cache(&server.services, &name)).await?;
     Ok(())
 }
 

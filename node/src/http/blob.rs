@@ -10,8 +10,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 use thiserror::Error;
 
+use crate::caches::nar_file::NarFile;
 use crate::http::target::{BlobKey, BlobKind};
-use crate::nar_file::NarFile;
 
 /// An object's contents do not match its name.
 #[derive(Debug, Error)]

@@ -13,14 +13,14 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::app::App;
 use crate::http::connection::Busy;
-use crate::http::mend::Mender;
-use crate::mesh::flight::FlightError;
-use crate::mesh::flight::body::FlightReader;
+use crate::http::state::Server;
 use crate::metrics::Source;
+use crate::service::repair::{Block, Mender};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
+use crate::transfer::flight::FlightError;
+use crate::transfer::flight::body::FlightReader;
 use crate::upstream::PullError;
 use crate::upstream::body::PullReader;
 use crate::upstream::passing::Passing;
@@ -136,7 +136,7 @@ impl HttpBody for Body {
 ///
 /// Yields exactly the announced length, or an error that makes the server break the connection.
 pub(crate) struct NarBody {
-    app: Arc<App>,
+    server: Arc<Server>,
     /// The next block, once read.
     ready: Option<Bytes>,
     /// The read in flight.
@@ -150,20 +150,17 @@ pub(crate) struct NarBody {
     left: u64,
 }
 
-/// The result of a read, with the reader handed back.
-pub(crate) type Block = (BlockReader, Result<Option<Bytes>, StoreError>);
-
 impl NarBody {
     /// A body of `len` bytes: `first`, then the rest of `reader`.
     pub(crate) fn new(
-        app: Arc<App>,
+        server: Arc<Server>,
         (first, reader): (Bytes, BlockReader),
         len: u64,
         mender: Option<Mender>,
     ) -> NarBody {
-        app.nar_bodies.fetch_add(1, Ordering::Relaxed);
+        server.nar_bodies.fetch_add(1, Ordering::Relaxed);
         NarBody {
-            app,
+            server,
             ready: Some(first),
             ahead: None,
             reader: Some(reader),
@@ -189,11 +186,11 @@ impl NarBody {
                     self.reader = Some(reader);
                 }
                 (Err(error @ StoreError::Chunk(_)), Some(mender)) => {
-                    self.app.read_failed("nar", &error);
+                    self.server.local.read_failed("nar", &error);
                     self.ahead = Some(Box::pin(mender.read_on(self.left, reader, error)));
                 }
                 (Err(error), _) => {
-                    self.app.read_failed("nar", &error);
+                    self.server.local.read_failed("nar", &error);
                     return Poll::Ready(Some(Err(NarBodyError::Read(error))));
                 }
             }
@@ -206,11 +203,16 @@ impl NarBody {
             return Poll::Ready(Some(Err(NarBodyError::Length)));
         };
         self.left -= block.len() as u64;
-        self.app
+        self.server
+            .local
             .metrics
             .sent(Source::Local)
             .inc_by(block.len() as u64);
-        self.app.metrics.nar_sent.inc_by(block.len() as u64);
+        self.server
+            .local
+            .metrics
+            .nar_sent
+            .inc_by(block.len() as u64);
         self.read_ahead();
         Poll::Ready(Some(Ok(block)))
     }
@@ -219,7 +221,7 @@ impl NarBody {
     /// blocks each.
     fn read_ahead(&mut self) {
         if self.leave.is_none() {
-            self.leave = Arc::clone(&self.app.read_ahead).try_acquire_owned().ok();
+            self.leave = Arc::clone(&self.server.read_ahead).try_acquire_owned().ok();
         }
         if self.left > 0 && self.leave.is_some() {
             self.read_next();
@@ -228,7 +230,7 @@ impl NarBody {
 
     fn read_next(&mut self) {
         if let Some(mut reader) = self.reader.take() {
-            let len_max = self.app.block_len();
+            let len_max = self.server.block_len();
             let read = blocking(move || {
                 let block = reader.next_block_within(len_max);
                 (reader, block)
@@ -240,7 +242,7 @@ impl NarBody {
 
 impl Drop for NarBody {
     fn drop(&mut self) {
-        self.app.nar_bodies.fetch_sub(1, Ordering::Relaxed);
+        self.server.nar_bodies.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -248,7 +250,7 @@ impl Drop for NarBody {
 ///
 /// Yields exactly the announced length, or an error that makes the server break the connection.
 pub(crate) struct FlightBody {
-    app: Arc<App>,
+    server: Arc<Server>,
     next: BoxFuture<'static, Landed>,
     left: u64,
 }
@@ -265,9 +267,9 @@ type Landed = (Reader, Result<Option<(Source, Bytes)>, NarBodyError>);
 
 impl FlightBody {
     /// A body of `len` bytes from `reader`.
-    pub(crate) fn new(app: Arc<App>, reader: Reader, len: u64) -> FlightBody {
+    pub(crate) fn new(server: Arc<Server>, reader: Reader, len: u64) -> FlightBody {
         FlightBody {
-            app,
+            server,
             next: Box::pin(landed(reader)),
             left: len,
         }
@@ -291,8 +293,8 @@ impl FlightBody {
         };
         let len = block.len() as u64;
         self.left -= len;
-        self.app.metrics.sent(source).inc_by(len);
-        self.app.metrics.nar_sent.inc_by(len);
+        self.server.local.metrics.sent(source).inc_by(len);
+        self.server.local.metrics.nar_sent.inc_by(len);
         Poll::Ready(Some(Ok(block)))
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use attic_store::narinfo::Compression;
 use attic_store::record::UploadName;
-use attic_store::{BlockReader, NarHash, NarReader, NarRow, Store, StoreError, StorePathHash};
+use attic_store::{NarHash, NarRow, Store, StoreError, StorePathHash};
 use hyper::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue,
     IF_RANGE, RANGE,
@@ -25,23 +25,25 @@ use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, timeout_at};
 use tracing::instrument;
 
-use crate::app::App;
 use crate::caches::Cache;
+use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::http::body::{Body, FlightBody, NarBody, Reader};
-use crate::http::bring::pull_whole;
 use crate::http::condition::{Selection, select};
-use crate::http::mend::Mender;
-use crate::http::not_found;
-use crate::http::object::{immutable, is_known, show_visibility};
-use crate::http::promised::recompressed;
-use crate::mesh::flight::body::FlightReader;
-use crate::mesh::flight::{FlightError, Follower};
-use crate::nar_file::{NarFile, NarSuffix};
+use crate::http::error::not_found;
+use crate::http::headers::{immutable, is_known, show_visibility};
+use crate::http::recompress::recompressed;
+use crate::http::state::Server;
+use crate::service::fetch::{
+    PULL_READY_MAX, begin_pull, is_held_elsewhere, pull_whole, unavailable,
+};
+use crate::service::repair::{Mender, ServedForm};
 use crate::sys::clock::unix_now;
 use crate::sys::log::{TRACED, chain};
 use crate::sys::task::blocking;
+use crate::transfer::flight::Follower;
+use crate::transfer::flight::body::FlightReader;
+use crate::upstream::Found;
 use crate::upstream::body::PullReader;
-use crate::upstream::{Follower as Pull, Found, PullError};
 
 /// The requested NAR.
 #[derive(Clone, Copy)]
@@ -53,13 +55,13 @@ pub(crate) struct Wanted {
 
 /// Answers `GET` and `HEAD` of a NAR. Dropping the future abandons the request.
 pub(crate) async fn get(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: Arc<Cache>,
     wanted: Wanted,
     head: &Parts,
 ) -> Response<Body> {
     let file = wanted.file;
-    let (store, in_cache) = (app.store.clone(), Arc::clone(&cache));
+    let (store, in_cache) = (server.local.store.clone(), Arc::clone(&cache));
     let reads = head.method != Method::HEAD;
     let entry = blocking(move || {
         let entry = find(&store, &in_cache, &file, reads)?;
@@ -71,54 +73,62 @@ pub(crate) async fn get(
     });
     let entry = match entry.await {
         Ok(Some(entry)) => entry,
-        Ok(None) => return fetch(app, &cache, wanted, head).await,
+        Ok(None) => return fetch(server, &cache, wanted, head).await,
         Err(error) => {
-            app.read_failed("nar", &error);
+            server.local.read_failed("nar", &error);
             return not_found();
         }
     };
     match entry.form {
         Form::Served(form) => {
             let nar = entry.nar_hash;
-            match serve(app, &cache, entry, form, head).await {
+            match serve(server, &cache, entry, form, head).await {
                 Some(response) => response,
-                None if is_held_elsewhere(app, &cache, &nar) => {
-                    fetch(app, &cache, wanted, head).await
+                None if is_held_elsewhere(&server.services, &cache, &nar) => {
+                    fetch(server, &cache, wanted, head).await
                 }
                 None => not_found(),
             }
         }
         Form::Recompressed(_) if head.method == Method::HEAD => {
-            dressed(Response::new(Body::empty()), &cache, &entry, 0..entry.len)
+            with_headers(Response::new(Body::empty()), &cache, &entry, 0..entry.len)
         }
         Form::Recompressed(compression) => {
-            recompressed(app, &cache, entry.nar_hash, compression).await
+            recompressed(server, &cache, entry.nar_hash, compression).await
         }
     }
 }
 
 /// Serves a missing NAR from the cluster or an upstream.
-async fn fetch(app: &Arc<App>, cache: &Arc<Cache>, wanted: Wanted, head: &Parts) -> Response<Body> {
-    let from_peers = fetch_from_peers(app, cache, wanted.file, head).await;
+async fn fetch(
+    server: &Arc<Server>,
+    cache: &Arc<Cache>,
+    wanted: Wanted,
+    head: &Parts,
+) -> Response<Body> {
+    let from_peers = fetch_from_peers(server, cache, wanted.file, head).await;
     if let Some(response) = from_peers.filter(|found| found.status() != StatusCode::NOT_FOUND) {
         return response;
     }
-    let pulled = pull(app, cache, wanted, head).await;
+    let pulled = pull(server, cache, wanted, head).await;
     pulled.unwrap_or_else(not_found)
 }
 
 /// Serves a missing NAR from the cluster; `None` or 404 if unavailable.
 async fn fetch_from_peers(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: &Cache,
     file: NarFile,
     head: &Parts,
 ) -> Option<Response<Body>> {
-    let (id, mesh) = cache.settings.shared_as.zip(app.mesh.started().await)?;
+    let (id, mesh) = cache
+        .settings
+        .shared_as
+        .zip(server.services.mesh.started().await)?;
     let nar = NarHash::from_bytes(file.hash);
     let record = mesh.finder.nar(id, nar).await?;
     match mesh.fetch_for_client(record).await {
-        Ok(flight) => Some(serve_flight(app, cache, flight, file.suffix, head).await),
+        Ok(flight) => Some(serve_flight(server, cache, flight, file.suffix, head).await),
         Err(error) => {
             tracing::warn!(cause = chain(&error), "NAR not fetched from peers");
             None
@@ -130,20 +140,26 @@ async fn fetch_from_peers(
 ///
 /// If the NAR is no longer remembered, the path in the URL is looked up upstream again.
 async fn pull(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: &Arc<Cache>,
     wanted: Wanted,
     head: &Parts,
 ) -> Option<Response<Body>> {
     let Wanted { file, path } = wanted;
     let nar = NarHash::from_bytes(file.hash);
-    let found = match app.upstreams.nar(cache, &nar) {
+    let found = match server.services.upstreams.nar(cache, &nar) {
         Some(found) => found,
-        None => app.upstreams.path_with_nar(cache, path?, &nar).await?,
+        None => {
+            server
+                .services
+                .upstreams
+                .path_with_nar(cache, path?, &nar)
+                .await?
+        }
     };
     match file.suffix {
         NarSuffix::Plain => {}
-        NarSuffix::Zstd => return pull_frames(app, cache, found, file, head).await,
+        NarSuffix::Zstd => return pull_frames(server, cache, found, file, head).await,
         NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
     }
     let (nar_hash, len) = (found.info.nar_hash, found.info.nar_size);
@@ -161,71 +177,46 @@ async fn pull(
         let response = Response::new(Body::empty());
         return Some(selected(response, cache, &entry, &selection));
     }
-    if app.upstreams.adopt(cache, &found).await {
-        return serve(app, cache, entry, ServedForm::Plain, head).await;
+    if server.services.upstreams.adopt(cache, &found).await {
+        return serve(server, cache, entry, ServedForm::Plain, head).await;
     }
     let range = selection.range(&entry);
     let len = range.end - range.start;
-    let reader = match app.upstreams.has_room_for(&found).await {
+    let reader = match server.services.upstreams.has_room_for(&found).await {
         true => {
-            let pull = begin_pull(app, cache, &found, range.start).await?;
-            Reader::Upstream(PullReader::new(app.store.clone(), pull, range))
+            let pull = begin_pull(&server.services, cache, &found, range.start).await?;
+            Reader::Upstream(PullReader::new(server.local.store.clone(), pull, range))
         }
         false => {
-            let mut passing = app.upstreams.pass(found, range).await.ok()?;
+            let mut passing = server.services.upstreams.pass(found, range).await.ok()?;
             let deadline = Instant::now() + PULL_READY_MAX;
             passing.begun(deadline).await.ok()?;
             Reader::Passing(passing)
         }
     };
-    let body = flying(app, reader, len);
+    let body = flying(server, reader, len);
     Some(selected(Response::new(body), cache, &entry, &selection))
-}
-
-/// Starts an upstream fetch and waits for the byte at `position`. After a wrong NAR, retries with
-/// another upstream.
-#[instrument(target = TRACED, level = "debug", name = "upstream fetch", skip_all)]
-pub(super) async fn begin_pull(
-    app: &Arc<App>,
-    cache: &Arc<Cache>,
-    found: &Arc<Found>,
-    position: u64,
-) -> Option<Pull> {
-    if !app.upstreams.has_room_for(found).await {
-        return None;
-    }
-    let deadline = Instant::now() + PULL_READY_MAX;
-    for _ in 0..PULLS_MAX {
-        let pull = app.upstreams.fetch(cache, Arc::clone(found)).ok()?;
-        let pull = pull.for_client();
-        match pull.ready(position, deadline).await {
-            Ok(()) => return Some(pull),
-            Err(PullError::WrongNar) => {}
-            Err(_) => return None,
-        }
-    }
-    None
 }
 
 /// Fetches a whole NAR from an upstream, then serves its frames. For clients whose narinfo predates
 /// the NAR's collection.
 async fn pull_frames(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: &Arc<Cache>,
     found: Arc<Found>,
     file: NarFile,
     head: &Parts,
 ) -> Option<Response<Body>> {
-    let lease = app.store.lease();
-    pull_whole(app, cache, &found, &lease).await?;
-    let (store, in_cache) = (app.store.clone(), Arc::clone(cache));
+    let lease = server.local.store.lease();
+    pull_whole(&server.services, cache, &found, &lease).await?;
+    let (store, in_cache) = (server.local.store.clone(), Arc::clone(cache));
     let entry = blocking(move || find(&store, &in_cache, &file, true)).await;
     let entry = entry.ok()??;
-    serve(app, cache, entry, ServedForm::Frames, head).await
+    serve(server, cache, entry, ServedForm::Frames, head).await
 }
 
-fn flying(app: &Arc<App>, reader: Reader, len: u64) -> Body {
-    Body::flight(FlightBody::new(Arc::clone(app), reader, len))
+fn flying(server: &Arc<Server>, reader: Reader, len: u64) -> Body {
+    Body::flight(FlightBody::new(Arc::clone(server), reader, len))
 }
 
 /// Serves `GET` and `HEAD` of a NAR while fetching it from peers.
@@ -235,7 +226,7 @@ fn flying(app: &Arc<App>, reader: Reader, len: u64) -> Body {
 /// flight.
 #[instrument(target = TRACED, level = "debug", name = "cluster fetch", skip_all)]
 async fn serve_flight(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: &Cache,
     flight: Follower,
     suffix: NarSuffix,
@@ -250,7 +241,7 @@ async fn serve_flight(
     let manifest = match flight.ready(deadline).await {
         Ok(manifest) => manifest,
         Err(error) => {
-            unavailable(app, &flight.wanted().nar, &error);
+            unavailable(&server.services, &flight.wanted().nar, &error);
             return not_found();
         }
     };
@@ -281,24 +272,11 @@ async fn serve_flight(
         return not_found();
     };
     if let Ok(Err(error)) = timeout_at(deadline, reader.begun()).await {
-        unavailable(app, &entry.nar_hash, &error);
+        unavailable(&server.services, &entry.nar_hash, &error);
         return not_found();
     }
-    let body = flying(app, Reader::Peers(reader), len);
+    let body = flying(server, Reader::Peers(reader), len);
     selected(Response::new(body), cache, &entry, &selection)
-}
-
-fn unavailable(app: &App, nar: &NarHash, error: &FlightError) {
-    if let (FlightError::Late | FlightError::Fetch(_), Some(mesh)) = (error, app.mesh.get()) {
-        mesh.finder.nothing_came_of(nar);
-    }
-    tracing::info!(%nar, cause = chain(error), "NAR unavailable from peers");
-}
-
-/// Whether a connected peer reportedly holds the NAR.
-pub(super) fn is_held_elsewhere(app: &App, cache: &Cache, nar: &NarHash) -> bool {
-    let mesh = cache.settings.shared_as.and_then(|_| app.mesh.get());
-    mesh.is_some_and(|mesh| mesh.finder.is_offered(nar))
 }
 
 /// A resolved NAR file name.
@@ -318,22 +296,6 @@ enum Form {
     Served(ServedForm),
     /// Uploaded in a compression the store does not hold, so recompressed per request.
     Recompressed(Compression),
-}
-
-/// How the bytes of a NAR are sent.
-#[derive(Clone, Copy)]
-pub(super) enum ServedForm {
-    Frames,
-    Plain,
-}
-
-impl ServedForm {
-    pub(super) fn read(self, nar: &NarReader, range: Range<u64>) -> BlockReader {
-        match self {
-            ServedForm::Frames => nar.frames(range),
-            ServedForm::Plain => nar.plain(range),
-        }
-    }
 }
 
 /// The NAR that can be read under a file name of a cache.
@@ -432,7 +394,7 @@ fn etag(digits: &str) -> HeaderValue {
 
 /// `None` if the NAR turns out to be damaged.
 async fn serve(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: &Cache,
     entry: Entry,
     form: ServedForm,
@@ -444,21 +406,21 @@ async fn serve(
     };
     let body = match head.method {
         Method::HEAD => {
-            let (store, hash) = (app.store.clone(), entry.nar_hash);
+            let (store, hash) = (server.local.store.clone(), entry.nar_hash);
             let here = blocking(move || store.open_nar(&hash)).await;
             here.map(|reader| reader.map(|_| Body::empty()))
         }
-        _ => open(app, cache, &entry, form, selection.range(&entry)).await,
+        _ => open(server, cache, &entry, form, selection.range(&entry)).await,
     };
     match body {
         Ok(Some(body)) => Some(selected(Response::new(body), cache, &entry, &selection)),
         Ok(None) => {
             // The store hid the NAR after the lookup, so its cached narinfos are stale.
-            app.narinfos.clear();
+            server.local.narinfos.clear();
             None
         }
         Err(error) => {
-            app.read_failed("nar", &error);
+            server.local.read_failed("nar", &error);
             let decayed = matches!(error, StoreError::Chunk(_));
             (!decayed).then(not_found)
         }
@@ -468,7 +430,7 @@ async fn serve(
 /// The requested part of a file, or the final response if it has no body.
 fn chosen(cache: &Cache, entry: &Entry, head: &Parts) -> Result<Selection, Box<Response<Body>>> {
     if is_known(&head.headers, entry.etag.as_bytes()) {
-        let response = dressed(Response::new(Body::empty()), cache, entry, 0..0);
+        let response = with_headers(Response::new(Body::empty()), cache, entry, 0..0);
         return Err(Box::new(with_status(response, StatusCode::NOT_MODIFIED)));
     }
     let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
@@ -497,7 +459,7 @@ fn selected(
     entry: &Entry,
     selection: &Selection,
 ) -> Response<Body> {
-    let response = dressed(response, cache, entry, selection.range(entry));
+    let response = with_headers(response, cache, entry, selection.range(entry));
     match selection {
         Selection::Part(range) => with_range(response, range, entry),
         Selection::Whole | Selection::Beyond => response,
@@ -506,15 +468,15 @@ fn selected(
 
 /// A body whose first block is here. `None` when the NAR cannot be read whole.
 async fn open(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: &Cache,
     entry: &Entry,
     form: ServedForm,
     range: Range<u64>,
 ) -> Result<Option<Body>, StoreError> {
-    let (store, hash) = (app.store.clone(), entry.nar_hash);
+    let (store, hash) = (server.local.store.clone(), entry.nar_hash);
     let (len, end) = (range.end - range.start, range.end);
-    let len_max = app.block_len();
+    let len_max = server.block_len();
     let first_block = move || -> Result<_, StoreError> {
         let Some(nar) = store.open_nar(&hash)? else {
             return Ok(None);
@@ -528,29 +490,23 @@ async fn open(
     let first = blocking(first_block).await?;
     Ok(first.map(|(first, file_hash)| {
         let mender = cache.settings.shared_as.map(|cache| Mender {
-            app: Arc::clone(app),
+            services: Arc::clone(&server.services),
             cache,
             nar_hash: hash,
             file_hash,
             form,
             end,
         });
-        Body::nar(NarBody::new(Arc::clone(app), first, len, mender))
+        Body::nar(NarBody::new(Arc::clone(server), first, len, mender))
     }))
 }
 
 /// How long a client waits for the status line of a NAR that peers have.
 const READY_MAX: Duration = Duration::from_secs(20);
 
-/// Status line timeout for an upstream NAR. Long, because the requested range may be at its end; a
-/// stalled upstream times out much earlier. Nix gives up after 300 s.
-pub(super) const PULL_READY_MAX: Duration = Duration::from_secs(240);
-/// Most attempts at a NAR whose data is wrong from the first chunk.
-const PULLS_MAX: usize = 3;
-
 /// A response with the headers of a NAR. `Accept-Ranges` is on every one of them, partial ones too:
 /// Nix resumes only if the last answer had it.
-fn dressed(
+fn with_headers(
     mut response: Response<Body>,
     cache: &Cache,
     entry: &Entry,
@@ -584,7 +540,7 @@ fn with_status(mut response: Response<Body>, status: StatusCode) -> Response<Bod
 }
 
 fn beyond(cache: &Cache, entry: &Entry) -> Response<Body> {
-    let mut response = dressed(Response::new(Body::empty()), cache, entry, 0..0);
+    let mut response = with_headers(Response::new(Body::empty()), cache, entry, 0..0);
     let value = HeaderValue::try_from(format!("bytes */{}", entry.len));
     response
         .headers_mut()

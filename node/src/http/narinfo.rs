@@ -19,22 +19,27 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::time::timeout;
 
-use crate::app::App;
 use crate::caches::Cache;
+use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::narinfo_memory::Rendered;
 use crate::http::body::Body;
-use crate::http::bring::keep;
-use crate::http::nar::is_held_elsewhere;
-use crate::http::object::{is_known, revalidated, show_visibility};
+use crate::http::error::not_found;
+use crate::http::headers::{is_known, revalidated, show_visibility};
+use crate::http::request::caller;
+use crate::http::state::Server;
 use crate::http::target::{Object, Target};
-use crate::http::{Wall, caller, check_request, not_found};
+use crate::http::{Socket, check_request};
 use crate::metrics::{Route, Source};
-use crate::nar_file::{NarFile, NarSuffix};
-use crate::narinfo_memory::Rendered;
+use crate::service::fetch::{is_held_elsewhere, keep};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
-pub(crate) fn remembered<B>(app: &App, request: &Request<B>, wall: Wall) -> Option<Response<Body>> {
+pub(crate) fn remembered<B>(
+    server: &Server,
+    request: &Request<B>,
+    socket: Socket,
+) -> Option<Response<Body>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
     }
@@ -45,46 +50,49 @@ pub(crate) fn remembered<B>(app: &App, request: &Request<B>, wall: Wall) -> Opti
     let headers = request.headers();
     if headers.contains_key(AUTHORIZATION)
         || !reads_zstd(headers)
-        || check_request(app, wall, request).is_err()
+        || check_request(server, socket, request).is_err()
     {
         return None;
     }
-    let cache = app
+    let cache = server
+        .local
         .caches
         .find(target.cache)
         .filter(|cache| cache.settings.public)?;
-    let rendered = app.remembered(&(cache.id, hash))?;
-    let response = found(app, &cache, &hash, &rendered, headers);
-    app.metrics
+    let rendered = server.local.remembered(&(cache.id, hash))?;
+    let response = found(server, &cache, &hash, &rendered, headers);
+    server
+        .local
+        .metrics
         .answered(Route::Narinfo, response.status().as_u16());
     Some(response)
 }
 
 /// Serves from the store and caches the response. Dropping the future abandons the request.
 pub(crate) async fn get(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
     let key = (cache.id, hash);
-    let rendered = match app.remembered(&key) {
+    let rendered = match server.local.remembered(&key) {
         _ if !reads_zstd(&head.headers) => {
-            let (app, cache) = (Arc::clone(app), Arc::clone(&cache));
-            blocking(move || render_plain(&app, &cache, &hash)).await
+            let (server, cache) = (Arc::clone(server), Arc::clone(&cache));
+            blocking(move || render_plain(&server, &cache, &hash)).await
         }
         Some(rendered) => Ok(Some(rendered)),
         None => {
-            let (app, cache) = (Arc::clone(app), Arc::clone(&cache));
-            blocking(move || render_and_keep(&app, &cache, &hash)).await
+            let (server, cache) = (Arc::clone(server), Arc::clone(&cache));
+            blocking(move || render_and_keep(&server, &cache, &hash)).await
         }
     };
     match rendered {
-        Ok(Some(rendered)) => found(app, &cache, &hash, &rendered, &head.headers),
-        Ok(None) => elsewhere(app, &cache, &hash, head).await,
+        Ok(Some(rendered)) => found(server, &cache, &hash, &rendered, &head.headers),
+        Ok(None) => elsewhere(server, &cache, &hash, head).await,
         Err(error) => {
-            app.read_failed("narinfo", &error);
-            elsewhere(app, &cache, &hash, head).await
+            server.local.read_failed("narinfo", &error);
+            elsewhere(server, &cache, &hash, head).await
         }
     }
 }
@@ -94,18 +102,18 @@ pub(crate) async fn get(
 /// The cluster is queried first, to avoid downloading over the internet a path that a peer has. If
 /// it is slow, upstreams are queried in parallel.
 async fn elsewhere(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: &Arc<Cache>,
     hash: &StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let mut peers = pin!(peers(app, cache, hash));
+    let mut peers = pin!(peers(server, cache, hash));
     let first = timeout(HEAD_START, &mut peers).await;
     let (record, found) = match first {
         Ok(Some(record)) => (Some(record), None),
-        Ok(None) => (None, app.upstreams.path(cache, *hash).await),
+        Ok(None) => (None, server.services.upstreams.path(cache, *hash).await),
         Err(_) => {
-            let mut found = pin!(app.upstreams.path(cache, *hash));
+            let mut found = pin!(server.services.upstreams.path(cache, *hash));
             let answered = tokio::select! {
                 record = &mut peers => Ok(record),
                 found = &mut found => Err(found),
@@ -120,76 +128,89 @@ async fn elsewhere(
     let (narinfo, source) = match (record, found) {
         (Some(record), _) => {
             let transport = offered(&record.file_hash, record.file_size);
-            let source = match is_held_elsewhere(app, cache, &record.info.nar_hash) {
+            let source = match is_held_elsewhere(&server.services, cache, &record.info.nar_hash) {
                 true => Source::Peer,
                 false => Source::S3,
             };
-            let info = match app.mesh.get() {
+            let info = match server.services.mesh.get() {
                 Some(mesh) => mesh.vouched(cache, &record).await,
                 None => record.info.clone(),
             };
             let narinfo = match reads_zstd(&head.headers) {
-                true => narinfo_of(app, cache, info, transport),
+                true => narinfo_of(server, cache, info, transport),
                 false => plain_narinfo(info),
             };
             (narinfo, source)
         }
         (None, Some(found)) => {
             let narinfo = plain_narinfo(found.info.clone());
-            if may_push(app, cache, &head.headers) {
-                keep(app, cache, found);
+            if may_push(server, cache, &head.headers) {
+                keep(&server.services, cache, found);
             }
             (narinfo, Source::Upstream)
         }
         (None, None) => {
-            app.metrics.narinfo_misses.inc();
+            server.local.metrics.narinfo_misses.inc();
             return not_found();
         }
     };
     let rendered = Rendered::new(narinfo.print(&cache.settings.store_dir));
-    app.metrics.narinfo_hits(source).inc();
-    answered(app, cache, &rendered, &head.headers, source)
+    server.local.metrics.narinfo_hits(source).inc();
+    answered(server, cache, &rendered, &head.headers, source)
 }
 
-fn may_push(app: &App, cache: &Cache, headers: &HeaderMap) -> bool {
+fn may_push(server: &Server, cache: &Cache, headers: &HeaderMap) -> bool {
     headers.contains_key(AUTHORIZATION)
-        && app.rights(&caller(app, headers), cache.name.as_str()).push
+        && server
+            .services
+            .rights(&caller(server, headers), cache.name.as_str())
+            .push
 }
 
 /// Looks up the path in the cluster.
-async fn peers(app: &App, cache: &Cache, hash: &StorePathHash) -> Option<Arc<PathRecord>> {
+async fn peers(server: &Server, cache: &Cache, hash: &StorePathHash) -> Option<Arc<PathRecord>> {
     let id = cache.settings.shared_as?;
-    app.mesh.started().await?.finder.path(id, *hash).await
+    server
+        .services
+        .mesh
+        .started()
+        .await?
+        .finder
+        .path(id, *hash)
+        .await
 }
 
 fn render_and_keep(
-    app: &App,
+    server: &Server,
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Result<Option<Arc<Rendered>>, StoreError> {
     let key = (cache.id, *hash);
-    let epoch = app.narinfos.epoch(&key);
-    let Some(row) = app.store.path(&cache.name, hash)? else {
+    let epoch = server.local.narinfos.epoch(&key);
+    let Some(row) = server.local.store.path(&cache.name, hash)? else {
         return Ok(None);
     };
-    let Some(rendered) = render(app, cache, row)? else {
+    let Some(rendered) = render(server, cache, row)? else {
         return Ok(None);
     };
     let rendered = Arc::new(rendered);
-    app.narinfos.keep(key, Arc::clone(&rendered), epoch);
+    server
+        .local
+        .narinfos
+        .keep(key, Arc::clone(&rendered), epoch);
     Ok(Some(rendered))
 }
 
 /// The narinfo for a client without zstd support. Not cached, as these clients are rare.
 fn render_plain(
-    app: &App,
+    server: &Server,
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Result<Option<Arc<Rendered>>, StoreError> {
-    let Some(row) = app.store.path(&cache.name, hash)? else {
+    let Some(row) = server.local.store.path(&cache.name, hash)? else {
         return Ok(None);
     };
-    if app.store.nar(&row.info.nar_hash)?.is_none() {
+    if server.local.store.nar(&row.info.nar_hash)?.is_none() {
         return Ok(None);
     }
     let text = plain_narinfo(row.info).print(&cache.settings.store_dir);
@@ -212,21 +233,21 @@ fn reads_zstd(headers: &HeaderMap) -> bool {
 }
 
 /// The narinfo of a row; `None` when its NAR is not here.
-fn render(app: &App, cache: &Cache, row: PathRow) -> Result<Option<Rendered>, StoreError> {
-    let Some(nar) = app.store.nar(&row.info.nar_hash)? else {
+fn render(server: &Server, cache: &Cache, row: PathRow) -> Result<Option<Rendered>, StoreError> {
+    let Some(nar) = server.local.store.nar(&row.info.nar_hash)? else {
         return Ok(None);
     };
     let transport = offered(&nar.file_hash, nar.file_size);
-    let narinfo = narinfo_of(app, cache, row.info, transport);
+    let narinfo = narinfo_of(server, cache, row.info, transport);
     Ok(Some(Rendered::new(
         narinfo.print(&cache.settings.store_dir),
     )))
 }
 
-fn narinfo_of(app: &App, cache: &Cache, info: PathInfo, transport: Transport) -> NarInfo {
+fn narinfo_of(server: &Server, cache: &Cache, info: PathInfo, transport: Transport) -> NarInfo {
     let file = NarFile::canonical(&info.nar_hash);
     NarInfo {
-        url: match app.upstreams.are_asked_for(cache) {
+        url: match server.services.upstreams.are_asked_for(cache) {
             true => file.url_for(info.path.hash()),
             false => file.url(),
         },
@@ -272,7 +293,7 @@ fn offered(file_hash: &FileHash, file_size: u64) -> Transport {
 }
 
 fn found(
-    app: &App,
+    server: &Server,
     cache: &Cache,
     hash: &StorePathHash,
     rendered: &Rendered,
@@ -280,14 +301,14 @@ fn found(
 ) -> Response<Body> {
     let now = unix_now();
     if rendered.due_for_touch(now) {
-        app.store.touch(&cache.name, hash, now);
+        server.local.store.touch(&cache.name, hash, now);
     }
-    app.metrics.narinfo_hits(Source::Local).inc();
-    answered(app, cache, rendered, request, Source::Local)
+    server.local.metrics.narinfo_hits(Source::Local).inc();
+    answered(server, cache, rendered, request, Source::Local)
 }
 
 fn answered(
-    app: &App,
+    server: &Server,
     cache: &Cache,
     rendered: &Rendered,
     request: &HeaderMap,
@@ -298,7 +319,11 @@ fn answered(
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else {
-        app.metrics.sent(source).inc_by(rendered.body.len() as u64);
+        server
+            .local
+            .metrics
+            .sent(source)
+            .inc_by(rendered.body.len() as u64);
         Response::new(Body::full(rendered.body.clone()))
     };
     let headers = response.headers_mut();

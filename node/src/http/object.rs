@@ -4,22 +4,20 @@ use std::sync::Arc;
 
 use attic_store::{Store, StoreError, StorePathHash};
 use bytes::Bytes;
-use hyper::header::{
-    CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH,
-};
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
-use crate::app::App;
 use crate::caches::Cache;
+use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::http::blob::{archive, with_archive};
 use crate::http::body::Body;
-use crate::http::condition::none_match;
+use crate::http::error::not_found;
+use crate::http::headers::{is_known, revalidated, show_visibility};
 use crate::http::nar::named;
-use crate::http::not_found;
+use crate::http::state::Server;
 use crate::http::target::{BlobKey, BlobKind};
 use crate::metrics::Source;
-use crate::nar_file::{NarFile, NarSuffix};
 use crate::sys::task::blocking;
 
 /// `nix-cache-info`.
@@ -34,28 +32,28 @@ pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
 
 /// `<hash>.ls`: the listing of a path's NAR. Dropping the future abandons the request.
 pub(crate) async fn listing(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let (store, name) = (app.store.clone(), cache.name.clone());
+    let (store, name) = (server.local.store.clone(), cache.name.clone());
     let read = move || match store.path(&name, &hash)? {
         Some(row) => store.listing(&row.info.nar_hash),
         None => Ok(None),
     };
     let found = blocking(read).await;
-    found_or_not(app, &cache, found, "application/json", head)
+    found_or_not(server, &cache, found, "application/json", head)
 }
 
 /// A blob. Dropping the future abandons it.
 pub(crate) async fn blob(
-    app: &Arc<App>,
+    server: &Arc<Server>,
     cache: Arc<Cache>,
     key: BlobKey,
     head: &Parts,
 ) -> Response<Body> {
-    let (store, of, kind) = (app.store.clone(), Arc::clone(&cache), key.kind);
+    let (store, of, kind) = (server.local.store.clone(), Arc::clone(&cache), key.kind);
     let read = move || -> Result<_, StoreError> {
         let text = store.blob(&of.name, &key.text)?;
         match (text, kind) {
@@ -64,7 +62,7 @@ pub(crate) async fn blob(
         }
     };
     let found = blocking(read).await;
-    found_or_not(app, &cache, found, content_type(kind), head)
+    found_or_not(server, &cache, found, content_type(kind), head)
 }
 
 /// Points debug information at the plain NAR: dwarffs cannot read zstd, and nixseparatedebuginfod
@@ -97,7 +95,7 @@ fn content_type(kind: BlobKind) -> &'static str {
 }
 
 fn found_or_not(
-    app: &App,
+    server: &Server,
     cache: &Cache,
     found: Result<Option<Bytes>, StoreError>,
     content_type: &'static str,
@@ -105,12 +103,16 @@ fn found_or_not(
 ) -> Response<Body> {
     match found {
         Ok(Some(bytes)) => {
-            app.metrics.sent(Source::Local).inc_by(bytes.len() as u64);
+            server
+                .local
+                .metrics
+                .sent(Source::Local)
+                .inc_by(bytes.len() as u64);
             small(cache, bytes, content_type, head)
         }
         Ok(None) => not_found(),
         Err(error) => {
-            app.read_failed("object", &error);
+            server.local.read_failed("object", &error);
             not_found()
         }
     }
@@ -134,37 +136,4 @@ fn small(cache: &Cache, bytes: Bytes, content_type: &'static str, head: &Parts) 
     headers.insert(ETAG, etag);
     show_visibility(headers, cache);
     response
-}
-
-/// Marks a response from a public cache for proxies, as attic does.
-pub(crate) fn show_visibility(headers: &mut HeaderMap, cache: &Cache) {
-    if cache.settings.public {
-        headers.insert(&VISIBILITY, HeaderValue::from_static("public"));
-    }
-}
-
-static VISIBILITY: HeaderName = HeaderName::from_static("x-attic-cache-visibility");
-
-/// Whether `If-None-Match` matches `etag`.
-pub(crate) fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
-    headers
-        .get(IF_NONE_MATCH)
-        .is_some_and(|known| none_match(known.as_bytes(), etag))
-}
-
-/// `Cache-Control` for mutable objects. Always revalidating costs a round trip without a body, but
-/// makes removals and pushes visible at once.
-pub(crate) fn revalidated(cache: &Cache) -> HeaderValue {
-    HeaderValue::from_static(match cache.settings.public {
-        true => "public, no-cache",
-        false => "private, no-cache",
-    })
-}
-
-/// `Cache-Control` for immutable objects.
-pub(crate) fn immutable(cache: &Cache) -> HeaderValue {
-    HeaderValue::from_static(match cache.settings.public {
-        true => "public, max-age=31536000, immutable",
-        false => "private, max-age=31536000, immutable",
-    })
 }

@@ -10,12 +10,12 @@ use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::app::App;
-use crate::http::bucket;
+use crate::http::state::Server;
 use crate::metrics::MESH_NUMBERS;
+use crate::service::overview::current;
 
 /// The routes, without a prefix.
-pub(crate) fn routes() -> Router<Arc<App>> {
+pub(crate) fn routes() -> Router<Arc<Server>> {
     Router::new()
         .route("/", get(ABOUT))
         .route("/healthz", get("ok\n"))
@@ -24,30 +24,30 @@ pub(crate) fn routes() -> Router<Arc<App>> {
 }
 
 /// A node with a full disk is still ready: it can serve local and remote paths.
-async fn ready(State(app): State<Arc<App>>) -> (StatusCode, &'static str) {
-    match app.is_ready() {
-        true if app.is_full() => (StatusCode::OK, READY_BUT_FULL),
+async fn ready(State(server): State<Arc<Server>>) -> (StatusCode, &'static str) {
+    match server.services.is_ready() {
+        true if server.local.is_full() => (StatusCode::OK, READY_BUT_FULL),
         true => (StatusCode::OK, "ready\n"),
         false => (StatusCode::SERVICE_UNAVAILABLE, "not ready\n"),
     }
 }
 
 async fn metrics(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
 ) -> ([(hyper::header::HeaderName, &'static str); 1], String) {
-    let usage = app.usage();
-    let gauges = &app.metrics.store;
+    let usage = server.local.usage();
+    let gauges = &server.local.metrics.store;
     gauges.bytes.set(usage.disk_bytes);
     gauges.packs.set(usage.packs);
     gauges.chunks.set(usage.chunks);
     gauges.damaged_nars.set(usage.damaged_nars);
     gauges.full.set(u64::from(usage.full));
     // Writes near the size cap evict too, in the store.
-    let gc = &app.metrics.gc;
-    raise(&gc.evicted_paths, app.store.evicted_paths());
-    raise(&gc.freed_bytes, app.store.freed_bytes());
-    if let Some(bucket) = bucket::current(&app).await {
-        let (metrics, requests) = (&app.metrics.bucket, bucket.requests);
+    let gc = &server.local.metrics.gc;
+    raise(&gc.evicted_paths, server.local.store.evicted_paths());
+    raise(&gc.freed_bytes, server.local.store.freed_bytes());
+    if let Some(bucket) = current(&server.services).await {
+        let (metrics, requests) = (&server.local.metrics.bucket, bucket.requests);
         let all = requests.put + requests.get + requests.head + requests.list + requests.delete;
         raise(&metrics.requests, all);
         raise(&metrics.throttled, requests.throttled);
@@ -57,13 +57,16 @@ async fn metrics(
         metrics.unreachable.set(u64::from(!bucket.reachable));
         metrics.damaged_packs.set(bucket.damaged);
     }
-    let sessions = i64::try_from(app.sessions.len()).unwrap_or(i64::MAX);
-    app.metrics.push.sessions.set(sessions);
-    let mesh = app.mesh.get();
+    let sessions = i64::try_from(server.services.sessions.len()).unwrap_or(i64::MAX);
+    server.local.metrics.push.sessions.set(sessions);
+    let mesh = server.services.mesh.get();
     let numbers = mesh.map_or([0; MESH_NUMBERS.len()], |mesh| mesh.numbers());
-    app.metrics.mesh.set(numbers);
-    app.upstreams.measure();
-    ([(CONTENT_TYPE, CONTENT_TYPE_TEXT)], app.metrics.text())
+    server.local.metrics.mesh.set(numbers);
+    server.services.upstreams.measure();
+    (
+        [(CONTENT_TYPE, CONTENT_TYPE_TEXT)],
+        server.local.metrics.text(),
+    )
 }
 
 const READY_BUT_FULL: &str = "\
@@ -89,12 +92,12 @@ mod tests {
     use attic_store::{Options, Store};
 
     use super::*;
-    use crate::app::Parts;
     use crate::auth::book::TokenBook;
     use crate::auth::token::TokenKeys;
     use crate::auth::{AdminToken, Doorkeeper};
     use crate::caches::Caches;
     use crate::config::{Config, Sources};
+    use crate::service::{Parts, Services};
     use crate::sys::data_dir::DataDir;
 
     /// G11: a node is ready while listening and not stopping.
@@ -104,7 +107,7 @@ mod tests {
         let data = DataDir::new(tmp.path());
         data.create().unwrap();
         let flag = ("data-dir", tmp.path().display().to_string());
-        let app = Arc::new(App::new(Parts {
+        let server = Server::new(&Arc::new(Services::new(Parts {
             config: Config::load(&Sources::only(vec![flag])).unwrap(),
             store: Store::open(&data.store(), Options::default()).unwrap(),
             caches: Caches::load(data.clone()).unwrap(),
@@ -114,14 +117,16 @@ mod tests {
             },
             tokens: TokenBook::open(data.tokens()).unwrap(),
             identity: attic_p2p::identity::Identity::from_seed([1; 32]),
-            data: data.clone(),
-            started_at: 0,
-        }));
-        let status = async || ready(State(Arc::clone(&app))).await.0;
+        })));
+        let status = async || ready(State(Arc::clone(&server))).await.0;
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
-        app.addresses.set(vec!["somewhere".to_owned()]).unwrap();
+        server
+            .services
+            .addresses
+            .set(vec!["somewhere".to_owned()])
+            .unwrap();
         assert_eq!(status().await, StatusCode::OK);
-        app.stop();
+        server.services.stop();
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
     }
 }

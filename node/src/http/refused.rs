@@ -9,28 +9,28 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::http::error::{Failure, Kind};
+use crate::api::failure::{Failure, Kind};
 use crate::sys::recent::{Bounds, Recent};
 
 /// Recent refusals and their messages, by target.
-pub(crate) struct RefusedLately {
+pub(crate) struct RecentRefusals {
     refusals: Mutex<Recent<String, (Kind, String)>>,
 }
 
-impl Default for RefusedLately {
-    fn default() -> RefusedLately {
+impl Default for RecentRefusals {
+    fn default() -> RecentRefusals {
         let refusals = Recent::new(Bounds {
             ttl: LATELY,
             len_max: REFUSALS_MAX,
             weight_max: REFUSALS_MAX,
         });
-        RefusedLately {
+        RecentRefusals {
             refusals: Mutex::new(refusals),
         }
     }
 }
 
-impl RefusedLately {
+impl RecentRefusals {
     /// Notes why an upload to `target` was refused.
     pub(crate) fn note(&self, target: &str, kind: Kind, message: &str) {
         let said = (kind, message.to_owned());

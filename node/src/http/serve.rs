@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::http::connection::{Activity, Timeouts, Verdict, Watched};
-use crate::http::{ConnectionService, Door};
+use crate::http::{ConnectionService, Endpoint};
 use crate::sys::log::chain;
 
 /// How a listener treats its connections.
@@ -33,11 +33,11 @@ pub(crate) struct ServeOptions {
 /// Dropping the future closes all connections at once.
 pub(crate) async fn serve<L: Listener>(
     mut listener: L,
-    door: Door,
+    endpoint: Endpoint,
     options: ServeOptions,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut connections = Connections::new(door, options);
+    let mut connections = Connections::new(endpoint, options);
     let mut sweep = interval(sweep_period(&options.timeouts));
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -60,7 +60,7 @@ fn sweep_period(timeouts: &Timeouts) -> Duration {
 
 /// The connections of one listener.
 struct Connections {
-    door: Door,
+    endpoint: Endpoint,
     options: ServeOptions,
     http: http1::Builder,
     start: Instant,
@@ -72,7 +72,7 @@ struct Connections {
 type Done = Result<(Id, ()), JoinError>;
 
 impl Connections {
-    fn new(door: Door, options: ServeOptions) -> Connections {
+    fn new(endpoint: Endpoint, options: ServeOptions) -> Connections {
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
             // Heads are timed by the sweep, which costs nothing per request.
@@ -82,7 +82,7 @@ impl Connections {
             // A client may close its write side after sending a request.
             .half_close(true);
         Connections {
-            door,
+            endpoint,
             options,
             http,
             start: Instant::now(),
@@ -98,11 +98,11 @@ impl Connections {
         S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
     {
         if self.table.len() >= self.options.connections_max && !self.close_longest_waiting() {
-            self.door.app.metrics.connections_refused.inc();
+            self.endpoint.server.local.metrics.connections_refused.inc();
             return;
         }
         let activity = Arc::new(Activity::new(self.start));
-        let service = ConnectionService::new(self.door.clone(), &activity);
+        let service = ConnectionService::new(self.endpoint.clone(), &activity);
         let io = TokioIo::new(Watched::new(stream, Arc::clone(&activity)));
         let connection = self.graceful.watch(self.http.serve_connection(io, service));
         let handle = self.tasks.spawn(async move {
@@ -111,7 +111,7 @@ impl Connections {
             }
         });
         self.table.insert(handle.id(), (activity, handle));
-        self.door.app.metrics.connections.inc();
+        self.endpoint.server.local.metrics.connections.inc();
     }
 
     /// Waits for a connection to end; pending forever without connections.
@@ -133,7 +133,7 @@ impl Connections {
             tracing::error!(cause = chain(&error), "a connection's task panicked");
         }
         if self.table.remove(&id).is_some() {
-            self.door.app.metrics.connections.dec();
+            self.endpoint.server.local.metrics.connections.dec();
         }
     }
 
@@ -166,7 +166,7 @@ impl Connections {
         };
         if let Some((_, handle)) = self.table.remove(&id) {
             handle.abort();
-            self.door.app.metrics.connections.dec();
+            self.endpoint.server.local.metrics.connections.dec();
         }
         true
     }
@@ -186,7 +186,7 @@ impl Connections {
         }
         self.tasks.shutdown().await;
         let left = i64::try_from(self.table.len()).unwrap_or(i64::MAX);
-        self.door.app.metrics.connections.dec_by(left);
+        self.endpoint.server.local.metrics.connections.dec_by(left);
     }
 }
 

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use attic_store::{StorePath, StorePathHash};
 
-use crate::nar_file::{NarFile, PATH_PARAMETER};
+use crate::caches::nar_file::{NarFile, PATH_PARAMETER};
 
 /// A target below a cache.
 #[derive(Debug, PartialEq, Eq)]

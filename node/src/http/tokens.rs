@@ -7,22 +7,22 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use hyper::StatusCode;
 
+use crate::api::failure::{Failure, Kind};
 use crate::api::token::{
-    CacheRights, TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke,
-    TokenView,
+    CacheRights, TokenCreate, TokenCreated, TokenExchange, TokenId, TokenInspect, TokenReport,
+    TokenRevoke, TokenView,
 };
-use crate::app::App;
 use crate::auth::Caller;
-use crate::auth::book::BookError;
 use crate::auth::oidc::Standing;
-use crate::auth::token::{TokenId, issue};
-use crate::http::admin::{JSON_LEN_MAX, json_body, try_blocking};
-use crate::http::error::{Failure, Kind};
+use crate::auth::token::issue;
+use crate::http::request::{JSON_LEN_MAX, json_body};
+use crate::http::state::Server;
+use crate::service::errors::try_blocking;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
 /// The routes, below the prefix of the API.
-pub(crate) fn routes() -> Router<Arc<App>> {
+pub(crate) fn routes() -> Router<Arc<Server>> {
     Router::new()
         .route("/tokens", get(list).post(create))
         .route("/tokens/inspect", post(inspect))
@@ -30,19 +30,19 @@ pub(crate) fn routes() -> Router<Arc<App>> {
 }
 
 /// Routes that need no node token.
-pub(crate) fn open_routes() -> Router<Arc<App>> {
+pub(crate) fn open_routes() -> Router<Arc<Server>> {
     Router::new().route("/tokens/exchange", post(exchange))
 }
 
-async fn list(State(app): State<Arc<App>>) -> Json<Vec<TokenView>> {
-    Json(app.tokens.list(unix_now()))
+async fn list(State(server): State<Arc<Server>>) -> Json<Vec<TokenView>> {
+    Json(server.services.tokens.list(unix_now()))
 }
 
 async fn create(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     request: Request,
 ) -> Result<(StatusCode, Json<TokenCreated>), Failure> {
-    let wanted: TokenCreate = json_body(&app, request, JSON_LEN_MAX).await?;
+    let wanted: TokenCreate = json_body(&server, request, JSON_LEN_MAX).await?;
     if wanted.subject.is_empty() || wanted.subject.len() > SUBJECT_LEN_MAX {
         let message = format!("a subject has 1 to {SUBJECT_LEN_MAX} bytes");
         return Err(Failure::bad_request(message));
@@ -50,9 +50,9 @@ async fn create(
     let created = try_blocking(move || {
         let now = unix_now();
         let until = now.saturating_add(wanted.validity_seconds.min(VALIDITY_MAX));
-        let from = app.issue_time(&wanted.subject, now);
-        let created = made(&app, wanted.subject, wanted.caches, (from, until))?;
-        app.tokens.issue(created.view.clone(), now)?;
+        let from = server.services.issue_time(&wanted.subject, now);
+        let created = made(&server, wanted.subject, wanted.caches, (from, until))?;
+        server.services.tokens.issue(created.view.clone(), now)?;
         Ok(created)
     });
     Ok((StatusCode::CREATED, Json(created.await?)))
@@ -60,12 +60,17 @@ async fn create(
 
 /// A new token, issued and expiring at these times.
 fn made(
-    app: &App,
+    server: &Server,
     subject: String,
     caches: CacheRights,
     (issued_at, expires_at): (u64, u64),
 ) -> Result<TokenCreated, Failure> {
-    let token = issue(&app.identity(), &subject, &caches, (issued_at, expires_at));
+    let token = issue(
+        &server.local.identity(),
+        &subject,
+        &caches,
+        (issued_at, expires_at),
+    );
     let token = token.map_err(Failure::internal)?;
     let view = TokenView {
         id: TokenId::of(&token),
@@ -80,15 +85,15 @@ fn made(
 
 /// Exchanges an identity provider's token. A refusal does not disclose its reason.
 async fn exchange(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     request: Request,
 ) -> Result<Json<TokenCreated>, Failure> {
-    let TokenExchange { token } = json_body(&app, request, EXCHANGE_LEN_MAX).await?;
+    let TokenExchange { token } = json_body(&server, request, EXCHANGE_LEN_MAX).await?;
     let good_for_nothing = |cause: &str| {
         tracing::info!(cause, "a token of an identity provider was refused");
         Failure::new(Kind::Unauthorized, "this token is good for nothing here")
     };
-    let standing = app.providers.judge(token.trim()).await;
+    let standing = server.services.providers.judge(token.trim()).await;
     let Standing {
         subject,
         issued_at,
@@ -100,17 +105,17 @@ async fn exchange(
     let now = unix_now();
     // Inherit the issue time, so any later revocation of the subject covers this token.
     let times = (issued_at.min(now), now.saturating_add(EXCHANGED_VALIDITY));
-    let created = made(&app, subject, caches, times)?;
+    let created = made(&server, subject, caches, times)?;
     let TokenView { id, subject, .. } = &created.view;
     tracing::info!(%id, subject, "a token of an identity provider was exchanged");
     Ok(Json(created))
 }
 
 async fn inspect(
-    State(app): State<Arc<App>>,
+    State(server): State<Arc<Server>>,
     request: Request,
 ) -> Result<Json<TokenReport>, Failure> {
-    let TokenInspect { token } = json_body(&app, request, JSON_LEN_MAX).await?;
+    let TokenInspect { token } = json_body(&server, request, JSON_LEN_MAX).await?;
     let text = token.trim();
     let mut report = TokenReport {
         id: TokenId::of(text),
@@ -119,10 +124,13 @@ async fn inspect(
         expires_at: None,
         caches: Default::default(),
     };
-    match app.vouched(app.doorkeeper.know(text.as_bytes())) {
+    match server
+        .services
+        .vouched(server.services.doorkeeper.know(text.as_bytes()))
+    {
         Caller::Admin => report.subject = Some("admin of this node".to_owned()),
         Caller::Holder(token) => {
-            report.refused_because = app.why_revoked(&token).map(str::to_owned);
+            report.refused_because = server.services.why_revoked(&token).map(str::to_owned);
             report.subject = token.subject;
             report.expires_at = token.expires_at;
             report.caches = token.caches;
@@ -133,25 +141,20 @@ async fn inspect(
     Ok(Json(report))
 }
 
-async fn revoke(State(app): State<Arc<App>>, request: Request) -> Result<StatusCode, Failure> {
-    let what: TokenRevoke = json_body(&app, request, JSON_LEN_MAX).await?;
+async fn revoke(
+    State(server): State<Arc<Server>>,
+    request: Request,
+) -> Result<StatusCode, Failure> {
+    let what: TokenRevoke = json_body(&server, request, JSON_LEN_MAX).await?;
     try_blocking(move || {
-        app.tokens.revoke(&what, unix_now())?;
-        if let Some(mesh) = app.mesh.get() {
-            mesh.announcer.say_revoked_tokens(&app.tokens);
+        server.services.tokens.revoke(&what, unix_now())?;
+        if let Some(mesh) = server.services.mesh.get() {
+            mesh.announcer
+                .announce_revoked_tokens(&server.services.tokens);
         }
         Ok(StatusCode::NO_CONTENT)
     })
     .await
-}
-
-impl From<BookError> for Failure {
-    fn from(error: BookError) -> Failure {
-        match error {
-            BookError::Full(_) => Failure::new(Kind::Conflict, error),
-            BookError::File(_) | BookError::Damaged { .. } => Failure::internal(error),
-        }
-    }
 }
 
 /// Providers put organisation, repository and branch names in subjects.

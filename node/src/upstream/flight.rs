@@ -23,7 +23,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::caches::Cache;
-use crate::publish::{Arrival, PublishError};
+use crate::caches::publish::Arrival;
+use crate::caches::publish_error::PublishError;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::upstream::peer::Delegates;
@@ -331,7 +332,7 @@ impl Shared {
         }
         let is_shared = source.came_from_peer();
         for (cache, info) in std::mem::take(&mut *self.wishes.lock()) {
-            if !(is_shared && keep_said(inner, &cache, &info)) {
+            if !(is_shared && keep_announced(inner, &cache, &info)) {
                 publish(inner, &cache, info);
             }
         }
@@ -457,9 +458,9 @@ pub(super) fn publish(inner: &Inner, cache: &Cache, info: PathInfo) {
 
 /// Stores a path from a peer as a replica of the cluster's record, so not every node announces it.
 /// Returns whether that worked. The NAR's lease must live until this returns. Blocks.
-fn keep_said(inner: &Inner, cache: &Cache, info: &PathInfo) -> bool {
+fn keep_announced(inner: &Inner, cache: &Cache, info: &PathInfo) -> bool {
     let publisher = &inner.publisher;
-    let Some((id, mesh)) = cache.settings.shared_as.zip(publisher.mesh.get()) else {
+    let Some((id, mesh)) = cache.settings.shared_as.zip(inner.mesh.get()) else {
         return false;
     };
     let said = Handle::current().block_on(mesh.finder.path(id, *info.path.hash()));

@@ -11,7 +11,8 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
 use crate::caches::Cache;
-use crate::mesh::pull::{Pull, Transfer};
+use crate::cluster::pull::Transfer;
+use crate::cluster::query::Pull;
 use crate::sys::pipe::Piece;
 use crate::upstream::{Found, Inner};
 
@@ -24,7 +25,7 @@ pub(super) struct Delegates {
 impl Delegates {
     /// The peers to ask for this path; `None` if the cache is not shared. Blocks.
     pub(super) fn find(inner: &Inner, cache: &Cache, found: &Found) -> Option<Delegates> {
-        let (cache, mesh) = cache.settings.shared_as.zip(inner.publisher.mesh.get())?;
+        let (cache, mesh) = cache.settings.shared_as.zip(inner.mesh.get())?;
         let info = &found.info;
         let nodes = mesh.delegates(cache, *info.path.hash(), &info.nar_hash);
         let now = Instant::now();
@@ -87,7 +88,7 @@ impl PeerPump {
 
     async fn all(&self) -> Result<(), &'static str> {
         let info = &self.found.info;
-        let mesh = self.inner.publisher.mesh.get();
+        let mesh = self.inner.mesh.get();
         let mesh = mesh.ok_or("the node left the cluster")?;
         let pull = Pull {
             cache: self.cache,

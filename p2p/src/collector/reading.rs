@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use attic_store::PackId;
+use thiserror::Error;
 
-use crate::collector::writer::Unreadable;
 use crate::ids::NodeId;
 use crate::journal::{CONDEMNATIONS, Condemnations, newest_condemnations, read_condemnations_key};
 
@@ -74,3 +74,9 @@ impl Unread {
         Reading::of(self.then, self.condemned)
     }
 }
+
+/// An unrecognised object among the condemnations, possibly from a newer version. No record can be
+/// declared durable while it exists.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("object {0} is not a valid condemnation list")]
+pub struct Unreadable(pub String);

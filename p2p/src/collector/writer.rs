@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use attic_store::PackId;
-use thiserror::Error;
 
-use crate::collector::reading::{Reading, Unread};
+use crate::collector::reading::{Reading, Unread, Unreadable};
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
 
@@ -63,12 +62,6 @@ pub struct Done {
     /// Condemned or missing packs. Records that refer to them need other packs.
     pub unreliable: BTreeSet<PackId>,
 }
-
-/// An unrecognised object among the condemnations, possibly from a newer version. No record can be
-/// declared durable while it exists.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("object {0} is not a valid condemnation list")]
-pub struct Unreadable(pub String);
 
 impl Writer {
     /// Starts with the records' references. The bucket must have acknowledged all new packs.

@@ -17,9 +17,8 @@ use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::time::UnixTime;
-use crate::record::{
-    CacheConfig, DelReason, Grant, Left, NarTag, PathRecord, Pin, RawRecord, Record,
-};
+use crate::record::raw::RawRecord;
+use crate::record::{CacheConfig, DelReason, Grant, Left, NarTag, PathRecord, Pin, Record};
 use crate::segment::{ForkProof, Segment, SegmentKind};
 use crate::signed::Signed;
 

@@ -8,7 +8,8 @@ use crate::directory::author::Spot;
 use crate::directory::fold::{Inside, Opened};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
-use crate::record::{Del, Frontier, Grant, NarTag, RawRecord, Record, Touch};
+use crate::record::raw::RawRecord;
+use crate::record::{Del, Frontier, Grant, NarTag, Record, Touch};
 use crate::segment::Segment;
 
 /// A record to be restated.

@@ -19,17 +19,17 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::address::Address;
-use super::certificate::{Certificate, DelegationUse, Holder, Issuer};
-use super::genesis::Genesis;
-use super::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
-use super::invite::InviteKey;
-use super::revocation::{Revocation, Revocations, Subject};
-use super::sealing::SealingKey;
-use super::time::UnixTime;
-use crate::gate;
-use crate::gate::{Answer, Gate};
+use crate::gate::{self, Answer, Gate};
 use crate::ids::NodeId;
+use crate::membership::address::Address;
+use crate::membership::certificate::{Certificate, DelegationUse, Holder, Issuer};
+use crate::membership::genesis::Genesis;
+use crate::membership::hello::{Admission, Credential, Hello, Join, Reply};
+use crate::membership::invite::InviteKey;
+use crate::membership::refusal::Refusal;
+use crate::membership::revocation::{Revocation, Revocations, Subject};
+use crate::membership::sealing::SealingKey;
+use crate::membership::time::UnixTime;
 use crate::signed::Signed;
 
 /// How long after expiry an issuer still renews a certificate.

@@ -12,11 +12,11 @@ use ed25519_dalek::{Signer as _, SigningKey};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::hello::Refusal;
-use super::scopes::Scopes;
-use super::time::UnixTime;
-use super::{Role, bounded};
 use crate::ids::NodeId;
+use crate::membership::refusal::Refusal;
+use crate::membership::scopes::Scopes;
+use crate::membership::time::UnixTime;
+use crate::membership::{Role, bounded};
 use crate::signed::Signer;
 
 /// The key of a ticket, known to its holders. `Debug` shows only the public key. Wiped on drop.

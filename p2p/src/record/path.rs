@@ -4,11 +4,10 @@ use attic_store::narinfo::ContentAddress;
 use attic_store::{FileHash, NarHash, PathInfo, Signature, StorePath, StorePathHash};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
 use crate::ids::{CacheId, Dot, ManifestId};
 use crate::membership::time::UnixTime;
-use crate::record::RECORD_LEN_MAX;
+use crate::record::raw::{PathRecordError, RECORD_LEN_MAX};
 
 /// Publishes a path in a cache.
 ///
@@ -172,26 +171,6 @@ impl WireSignature<'_> {
         let text = format!("{}:{digits}", self.0);
         text.parse().map_err(|_| PathRecordError::Signature)
     }
-}
-
-/// Why a path record is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum PathRecordError {
-    /// The encoding is invalid.
-    #[error("malformed")]
-    Form,
-    /// A store path name is invalid.
-    #[error("not a store path")]
-    StorePath,
-    /// The NAR size is 0.
-    #[error("nar size is 0")]
-    NarSize,
-    /// Not a content address.
-    #[error("not a content address")]
-    ContentAddress,
-    /// Not a signature.
-    #[error("not a signature")]
-    Signature,
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::ids::NodeId;
-use crate::network::Misbehaviour;
+use crate::network::event::Misbehaviour;
 
 /// An unsolicited action of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

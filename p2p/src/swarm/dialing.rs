@@ -7,13 +7,13 @@ use libp2p::swarm::DialError as Failure;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use tokio::sync::oneshot;
 
-use super::{TICK, Task};
 use crate::behaviour::{OUTBOUND_MAX, PENDING_MAX};
 use crate::dialer::{Target, is_circuit, is_dialable, split};
 use crate::gate::Refusal;
 use crate::ids::NodeId;
-use crate::network::DialError;
+use crate::network::error::DialError;
 use crate::swarm::resolve::{is_named, resolve};
+use crate::swarm::{TICK, Task};
 use crate::upgrade::UpgradeError;
 
 /// A connection that is being made.

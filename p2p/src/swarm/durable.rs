@@ -11,7 +11,10 @@ use tokio::sync::{mpsc, watch};
 
 use crate::dialer::{Dialer, Origin, is_circuit, split};
 use crate::ids::NodeId;
-use crate::network::{BanInfo, Command, Counters, NetworkEvent, NetworkOptions, PeerInfo, Status};
+use crate::network::command::Command;
+use crate::network::event::NetworkEvent;
+use crate::network::options::NetworkOptions;
+use crate::network::status::{BanInfo, Counters, PeerInfo, Status};
 use crate::swarm::conduct::{Act, Conduct, Ruling};
 
 /// Maximum bans. On overflow, the ban that ends first is lifted.
@@ -267,7 +270,7 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::Direction;
+    use crate::network::event::Direction;
 
     fn outbox(room: usize) -> (Outbox, mpsc::Receiver<NetworkEvent>) {
         let (events, queue) = mpsc::channel(room);

@@ -8,10 +8,11 @@ use libp2p::multiaddr::Protocol;
 use libp2p::ping::Failure;
 use libp2p::swarm::ConnectionId;
 
-use crate::behaviour::SURPLUS_AFTER;
 use crate::dialer::is_circuit;
 use crate::ids::NodeId;
-use crate::network::{Direction, PeerInfo};
+use crate::network::event::Direction;
+use crate::network::status::PeerInfo;
+use crate::probe::SURPLUS_AFTER;
 
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;

@@ -6,11 +6,11 @@ use libp2p::core::transport::ListenerId;
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, dcutr, relay};
 
-use super::peers::is_loopback;
-use super::{Task, bare};
 use crate::dialer::{is_circuit, split};
 use crate::ids::NodeId;
-use crate::network::NetworkEvent;
+use crate::network::event::NetworkEvent;
+use crate::swarm::peers::is_loopback;
+use crate::swarm::{Task, bare};
 
 /// A reservation with a configured relay.
 #[derive(Debug)]

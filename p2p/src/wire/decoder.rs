@@ -2,9 +2,10 @@
 
 use bytes::{Buf, BytesMut};
 
-use super::payload::{len_max, read, read_cache};
-use super::{Frame, HEADER_LEN, WireError, kind};
 use crate::ids::CacheId;
+use crate::wire::header::Header;
+use crate::wire::payload::{len_max, read, read_cache};
+use crate::wire::{Frame, HEADER_LEN, WireError, kind};
 
 /// Reads frames from a stream that arrives in pieces.
 ///
@@ -93,26 +94,6 @@ impl Decoder {
             }
             let frame = read(header, self.cache.take(), payload);
             return frame.ok_or(malformed).map(Some);
-        }
-    }
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct Header {
-    pub(super) kind: u8,
-    pub(super) flags: u8,
-    pub(super) req: u32,
-    pub(super) len: u32,
-}
-
-impl Header {
-    fn read(bytes: &[u8; HEADER_LEN]) -> Header {
-        let [kind, flags, r0, r1, r2, r3, l0, l1, l2, l3] = *bytes;
-        Header {
-            kind,
-            flags,
-            req: u32::from_be_bytes([r0, r1, r2, r3]),
-            len: u32::from_be_bytes([l0, l1, l2, l3]),
         }
     }
 }

@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use attic_store::NarHash;
+use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::frame::frame_len_max;
-use attic_store::{chunker::CHUNK_LEN_MAX, manifest::CHUNKS_MAX};
+use attic_store::manifest::CHUNKS_MAX;
 use bytes::{Buf, Bytes};
 
-use super::decoder::Header;
-use super::segments::bitmap_len;
-use super::{
+use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
+use crate::wire::header::Header;
+use crate::wire::segments::bitmap_len;
+use crate::wire::{
     CACHE_LEN, ChunkRange, DELTA_MAX, ErrorCode, FLAG_LAST, Frame, GET_HEAD_LEN, HAVE_HEAD_LEN,
     HELLO_LEN, Have, Hello, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN,
     OBJECTS_MAX, OTHERS_MAX, Object, Priority, RANGE_LEN, RANGES_MAX, SegmentSet, kind,
 };
-use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 
 /// The longest payload of a type; `None` if the type is unknown.
 pub(super) fn len_max(kind: u8) -> Option<usize> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::collect::live::LiveSet;
 use crate::collect::pace::Pace;
-use crate::collect::{CollectOptions, CollectProgress, CollectReport, Pressure};
+use crate::collect::{CollectOptions, CollectReport, Pressure};
 use crate::error::StoreError;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{ManifestAt, SeqRange};
@@ -15,6 +15,7 @@ use crate::pack::{FooterEntry, PackFile, read_contents};
 use crate::pack_id::PackId;
 use crate::pack_set::sync_folders;
 use crate::record::{ImportedManifest, RecordKind, Row};
+use crate::store::progress::CollectProgress;
 use crate::store::{Appender, Inner, location};
 
 /// A sealed pack with its live and dead byte counts.

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::collector::{
-    Clocks, Collector, Life, Limits, Look, Plan, PlanInput, Repack, outdated,
-};
+use attic_p2p::collector::{Clocks, Collector, Life, Limits, Plan, PlanInput, Repack, outdated};
 use attic_p2p::ids::Dot;
 use attic_p2p::journal::{
     CONDEMNATIONS, Condemnations, JOURNALS, newest_condemnations, read_entry_key,
@@ -15,43 +13,11 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::segment::Segment;
 use attic_store::PackId;
 
-use super::bucket::{Answer, Object, Request};
-use super::member::{Keeper, Member};
-use super::setting::Mutant;
-use super::writing::Writing;
-use super::{COLLECT_EVERY, Happening, Index, World};
-
-/// State of a collection between two requests.
-pub(super) enum Collecting {
-    /// Read the journals.
-    Journals(Others, Collector),
-    /// Compute the plan.
-    Plan(Others, Collector),
-    /// Journal the log segments that the plan is based on.
-    Carry(Planned, Collector),
-    Drive(Drive, Collector),
-    /// Journal the log segments that the recheck of condemned packs is based on.
-    LookCarry(Drive, Look, HashMap<Dot, bool>),
-    /// Rewrite sparse packs.
-    Rewrite(Writing),
-}
-
-/// Packs condemned by other keepers.
-type Others = Vec<PackId>;
-
-/// The packs that a plan deletes or rewrites.
-pub(super) struct Planned {
-    going: BTreeSet<PackId>,
-    sparse: BTreeSet<PackId>,
-}
-
-/// The packs still to condemn, and then to rewrite.
-pub(super) struct Drive {
-    going: BTreeSet<PackId>,
-    sparse: BTreeSet<PackId>,
-    /// Packs being rechecked, until the result is written.
-    asked: BTreeSet<PackId>,
-}
+use crate::collection::bucket::{Answer, Object, Request};
+use crate::collection::member::{Keeper, Member};
+use crate::collection::setting::Mutant;
+use crate::collection::steps::{Collecting, Drive, Others, Planned};
+use crate::collection::{COLLECT_EVERY, Happening, Index, World};
 
 impl World {
     pub(super) fn go_on_collecting(&mut self, who: Index) {

@@ -17,10 +17,9 @@ use attic_p2p::segment::{Place, Segment, SegmentId};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 
-use super::collecting::Collecting;
-use super::setting::Setting;
-use super::writing::Writing;
-use super::{Chunk, ThingIndex};
+use crate::collection::setting::Setting;
+use crate::collection::steps::{Collecting, Writing};
+use crate::collection::{Chunk, ThingIndex};
 use crate::sim::charter::Charter;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

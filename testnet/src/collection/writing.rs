@@ -10,26 +10,11 @@ use attic_p2p::journal::{CONDEMNATIONS, Entry, Reference, entry_key};
 use attic_p2p::record::Record;
 use attic_store::PackId;
 
-use super::bucket::{Answer, CHUNK_LEN, Object, Request};
-use super::member::Keeper;
-use super::setting::Mutant;
-use super::{Chunk, Happening, Index, ThingIndex, World};
-
-/// State of a batch between two requests.
-pub(super) enum Writing {
-    /// Upload the packs.
-    Upload(Batch, Vec<(PackId, BTreeSet<Chunk>)>),
-    /// Write the journal entry.
-    Enter(Batch),
-    /// Run the remaining steps of the writer state machine.
-    Machine(Writer),
-}
-
-/// Records, and the pack of each chunk that they need.
-pub(super) struct Batch {
-    items: Vec<(Dot, ThingIndex)>,
-    packs: BTreeMap<Chunk, PackId>,
-}
+use crate::collection::bucket::{Answer, CHUNK_LEN, Object, Request};
+use crate::collection::member::Keeper;
+use crate::collection::setting::Mutant;
+use crate::collection::steps::{Batch, Writing};
+use crate::collection::{Chunk, Happening, Index, ThingIndex, World};
 
 impl World {
     pub(super) fn go_on_writing(&mut self, who: Index) {

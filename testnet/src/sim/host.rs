@@ -20,14 +20,12 @@ use crate::sim::charter::{Charter, EPOCH};
 use crate::sim::content::ThingIndex;
 use crate::sim::disk::Disk;
 use crate::sim::door::Door;
-use crate::sim::exchange::Flight;
+use crate::sim::flight::Flight;
 use crate::sim::gossip::Gossip;
+use crate::sim::index::Index;
 use crate::sim::link::Pipe;
+use crate::sim::message::Message;
 use crate::sim::scenario::Manner;
-use crate::sim::world::Message;
-
-/// Index into `World::hosts`.
-pub(crate) type Index = usize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::seed::Seed;
-use crate::sim::host::Index;
+use crate::sim::index::Index;
 
 /// Network conditions. Fractions range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -6,8 +6,8 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::sim::mutant::Mutant;
-use crate::sim::oracle::Violation;
 use crate::sim::scenario::{Scale, Scenario};
+use crate::sim::world::oracle::Violation;
 
 /// How to run a scenario.
 #[derive(Clone, Copy, Debug)]

@@ -12,11 +12,11 @@ use attic_p2p::membership::scopes::Scopes;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
+use crate::sim::scenario::units::Hosts;
+
 pub use crate::sim::scenario::units::{Rate, Size, Span};
 
 pub(crate) use crate::sim::scenario::step::{Churn, Crash, Skew, Step, Who};
-
-use crate::sim::scenario::units::Hosts;
 
 mod step;
 pub(crate) mod units;
@@ -271,7 +271,7 @@ impl Scenario {
             .keys()
             .chain(scenario.expect.at_least.keys())
         {
-            if !crate::sim::tally::FIGURES.contains(&figure.as_str()) {
+            if !crate::sim::scenario::FIGURES.contains(&figure.as_str()) {
                 return Err(format!("there is no figure {figure}"));
             }
         }
@@ -299,6 +299,46 @@ fn sixteen() -> usize {
 fn one() -> usize {
     1
 }
+
+/// Names of all figures. Times are virtual.
+pub(crate) const FIGURES: [&str; 20] = [
+    // Each host's fetch time, divided by the time at its full link rate.
+    "completion_p50",
+    "completion_p99",
+    "completion_max",
+    // Chunk bytes sent by host 0, divided by total bytes pushed.
+    "first_holder_sent",
+    // From the push of a path until a host shows it, milliseconds, over all pairs.
+    "visible_p50_ms",
+    "visible_p99_ms",
+    "visible_max_ms",
+    // From the removal of a path until a host stops serving it, milliseconds.
+    "hidden_p99_ms",
+    // Gossip bytes sent per host and pushed path.
+    "gossip_bytes_per_path",
+    // Gossip and log comparison that a host sends, with the pings of its connections.
+    "control_bytes_per_second",
+    // From the last step until settled.
+    "settled_seconds",
+    // From the end of a partition until settled.
+    "heal_seconds",
+    // Bytes sent since the end of a partition, divided by the bytes hosts lacked.
+    "heal_bytes",
+    // Bytes sent since the end of a partition beyond twice the bytes lacked, KiB per host.
+    "heal_excess_kib",
+    // Bytes requested twice, divided by bytes received.
+    "hedged_share",
+    // The longest wait of a client that reads in order, milliseconds.
+    "reader_wait_p99_ms",
+    // Downloads that were given up.
+    "failed_fetches",
+    // Bans issued.
+    "bans",
+    // Duplicate gossip messages per new message received.
+    "gossip_duplicates",
+    // Chunk bytes sent, divided by useful bytes received.
+    "sent_by_needed",
+];
 
 #[cfg(test)]
 mod tests;

@@ -26,7 +26,7 @@ use testnet::moto::Moto;
 use testnet::netns::Place;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::odd_paths::LARGE;
+use testnet::program::LARGE;
 use testnet::program::{eventually, is_root};
 use testnet::proxy::{Fault, FaultProxy};
 use testnet::s3::S3Access;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use attic_node_core::api::{CacheCreate, CachePatch, CacheView, KeyImport};
 use attic_store::signature::PublicKey;
 
-use super::{Destination, Import, blocking};
 use crate::args::ImportAtticArgs;
 use crate::client::ClientError;
+use crate::commands::import::{Destination, Import, blocking};
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::import::attic::{Attic, AtticCache, Storage};
 use crate::push::Event;
-use crate::ui::chain;
+use crate::words::chain;
 
 /// Imports each cache in turn. Failing to create one cache does not affect the others.
 pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<(), CliError> {

@@ -8,6 +8,8 @@ use super::super::fixture::{
 use super::super::revocation::Subject;
 use super::super::scopes::Scopes;
 use super::*;
+use crate::membership::address::Address;
+use crate::membership::time::UnixTime;
 
 fn member_hello() -> Hello {
     let certificate = Signed::new(certificate(10), &cluster_key());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 use crate::seed::Seed;
-use crate::sim::host::Index;
+use crate::sim::index::Index;
 
 /// A time: `200us`, `50ms`, `1.5s`, `10min`, `3h`, `2d`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::odd_paths::LARGE;
+use testnet::program::LARGE;
 use testnet::program::is_root;
 use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
 use testnet::seed::Seed;

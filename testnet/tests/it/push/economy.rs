@@ -6,7 +6,6 @@ use attic_node_cli::push::{BATCH_UNANSWERED_LEN_MAX, UNANSWERED_LEN_MAX};
 use testnet::corpus::Closure;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::odd_paths;
 use testnet::program::{self, eventually, is_root};
 use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
 use testnet::seed::Seed;
@@ -50,7 +49,7 @@ fn p2_one_changed_file_sends_two_percent_at_most() {
         return;
     }
     // A file of 1 MiB in 128 MiB is 0.8 %; in 1 GiB, a tenth of that.
-    let files = if odd_paths::large() { 1024 } else { 128 };
+    let files = if program::large() { 1024 } else { 128 };
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
     let cli = node.cli_through(&proxy);

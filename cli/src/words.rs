@@ -1,0 +1,111 @@
+//! Formats sizes, counts, times and errors for people.
+
+use indicatif::BinaryBytes;
+
+/// An error and its causes in one line, without repetitions.
+pub fn chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let message = error.to_string();
+        if !text.contains(&message) {
+            text.push_str(": ");
+            text.push_str(&message);
+        }
+        cause = error.source();
+    }
+    text
+}
+
+/// Formats a byte count: `29.69 MiB`.
+pub fn bytes(bytes: u64) -> String {
+    BinaryBytes(bytes).to_string()
+}
+
+/// `1 path`, `2 paths`.
+pub fn count(number: u64, noun: &str) -> String {
+    let plural = if number == 1 { "" } else { "s" };
+    format!("{number} {noun}{plural}")
+}
+
+/// Formats a duration in the largest unit that divides it: `30 days`.
+pub fn span(seconds: u64) -> String {
+    let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
+    let mut fitting = units
+        .iter()
+        .filter(|(unit, _)| seconds > 0 && seconds.is_multiple_of(*unit));
+    match fitting.next() {
+        Some((unit, noun)) => count(seconds / unit, noun),
+        None => count(seconds, "second"),
+    }
+}
+
+/// Formats a timestamp: `2026-11-22 18:36 UTC`.
+pub fn date(unix_seconds: u64) -> String {
+    let (days, seconds) = (unix_seconds / 86_400, unix_seconds % 86_400);
+    let (year, month, day) = civil(days);
+    let (hour, minute) = (seconds / 3600, seconds / 60 % 60);
+    format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02} UTC")
+}
+
+/// Gregorian date of a day counted from 1970-01-01.
+///
+/// **Source**: years are counted from March, so that the leap day is the last of its year.
+fn civil(days: u64) -> (u64, u64, u64) {
+    const DAYS_PER_ERA: u64 = 146_097;
+    let since_march_year_0 = days + 719_468;
+    let (era, day_of_era) = (
+        since_march_year_0 / DAYS_PER_ERA,
+        since_march_year_0 % DAYS_PER_ERA,
+    );
+    let year_of_era =
+        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let month_from_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
+    let month = if month_from_march < 10 {
+        month_from_march + 3
+    } else {
+        month_from_march - 9
+    };
+    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spans_use_the_largest_exact_unit() {
+        let spans = [0, 1, 90, 120, 5_400, 7_200, 86_400, 2_592_000].map(span);
+        let told = [
+            "0 seconds",
+            "1 second",
+            "90 seconds",
+            "2 minutes",
+            "90 minutes",
+            "2 hours",
+            "1 day",
+            "30 days",
+        ];
+        assert_eq!(spans, told);
+    }
+
+    #[test]
+    fn dates_are_gregorian() {
+        let check = |seconds, text| assert_eq!(date(seconds), text);
+        check(0, "1970-01-01 00:00 UTC");
+        check(951_782_399, "2000-02-28 23:59 UTC");
+        check(951_825_600, "2000-02-29 12:00 UTC");
+        check(951_868_800, "2000-03-01 00:00 UTC");
+        check(4_107_542_400, "2100-03-01 00:00 UTC");
+    }
+
+    #[test]
+    fn counts_agree_with_their_noun() {
+        assert_eq!(
+            [0, 1, 2].map(|n| count(n, "path")),
+            ["0 paths", "1 path", "2 paths"]
+        );
+    }
+}

@@ -1,0 +1,241 @@
+//! A refused or failed operation.
+//!
+//! The caller gets a stable name and one line; causes and file paths go to the log.
+
+use std::error::Error;
+use std::fmt::{Display, Formatter, Result as FmtResult};
+use std::io;
+use std::sync::Arc;
+
+use attic_store::{ImportError, StoreError};
+
+use crate::api::wire::WireError;
+use crate::sys::log::chain;
+
+/// A request that did not succeed.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    kind: Kind,
+    pub(crate) message: String,
+    /// For the log only.
+    cause: Option<Box<dyn Error + Send + Sync>>,
+}
+
+impl Failure {
+    pub(crate) fn new(kind: Kind, message: impl Display) -> Failure {
+        Failure {
+            kind,
+            message: message.to_string(),
+            cause: None,
+        }
+    }
+
+    pub(crate) fn bad_request(message: impl Display) -> Failure {
+        Failure::new(Kind::BadRequest, message)
+    }
+
+    /// A server-side error whose cause is only logged. A full disk gets its own status, whichever
+    /// write failed.
+    pub(crate) fn internal(cause: impl Error + Send + Sync + 'static) -> Failure {
+        if comes_from_a_full_disk(&cause) {
+            return Failure::no_space(None, cause);
+        }
+        let message = "the node failed; its log says why".to_owned();
+        Failure {
+            kind: Kind::Internal,
+            message,
+            cause: Some(Box::new(cause)),
+        }
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// The client-visible message.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// Whether there was no space.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(
+            self.kind,
+            Kind::DiskFull | Kind::CapReached | Kind::QuotaReached
+        )
+    }
+
+    /// Out of space: under the size cap if `cap` is given, else on the disk.
+    pub(crate) fn no_space(cap: Option<u64>, cause: impl Error + Send + Sync + 'static) -> Failure {
+        let (kind, message) = match cap {
+            Some(cap) => (
+                Kind::CapReached,
+                format!("no space below the node's size cap of {cap} bytes (store.size-cap)"),
+            ),
+            None => (Kind::DiskFull, "the node has no space left".to_owned()),
+        };
+        Failure {
+            kind,
+            message,
+            cause: Some(Box::new(cause)),
+        }
+    }
+
+    /// A path's references were evicted: either the closure exceeds the size cap, or the client's
+    /// narinfo cache predates the eviction.
+    pub(crate) fn torn(refused: &StoreError) -> Failure {
+        Failure::new(
+            Kind::CapReached,
+            format_args!(
+                "no space: {refused} (store.size-cap); to send it again, copy with --option \
+                 narinfo-cache-positive-ttl 0, as Nix remembers what it sent before"
+            ),
+        )
+    }
+
+    /// Logs the cause and returns the client-visible message.
+    pub(crate) fn into_message(self) -> String {
+        self.log();
+        self.message
+    }
+
+    pub(crate) fn log(&self) {
+        let Some(cause) = &self.cause else { return };
+        let cause = chain(cause.as_ref());
+        match self.kind {
+            Kind::Internal => tracing::error!(cause, "request failed"),
+            _ => tracing::warn!(cause, "request refused: {}", self.message),
+        }
+    }
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Failure {
+        match error {
+            StoreError::NoSpace { cap, .. } => Failure::no_space(cap, error),
+            StoreError::ReferenceEvicted { .. } => Failure::torn(&error),
+            error => Failure::internal(error),
+        }
+    }
+}
+
+impl From<ImportError> for Failure {
+    fn from(error: ImportError) -> Failure {
+        match error {
+            ImportError::Store(error) => error.into(),
+            ImportError::TooLarge(_) => Failure::new(Kind::TooLarge, error),
+            ImportError::Nar(_)
+            | ImportError::Source(_)
+            | ImportError::Frame { .. }
+            | ImportError::WrongChunk(_)
+            | ImportError::Manifest(_) => Failure::bad_request(chain(&error)),
+        }
+    }
+}
+
+impl Display for Failure {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.write_str(&self.message)
+    }
+}
+
+impl From<WireError> for Failure {
+    fn from(error: WireError) -> Failure {
+        Failure::bad_request(chain(&error))
+    }
+}
+
+/// Client-visible error categories, each with one status and one name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    BadRequest,
+    Unauthorized,
+    /// The token is invalid. Other denials are [`Kind::Forbidden`].
+    WrongToken,
+    Forbidden,
+    NoSuchCache,
+    NotFound,
+    MethodNotAllowed,
+    Timeout,
+    Conflict,
+    /// Attic's name and status; the node's own API uses [`Kind::Conflict`].
+    CacheAlreadyExists,
+    LengthRequired,
+    TooLarge,
+    Unsupported,
+    Misdirected,
+    Internal,
+    Busy,
+    DiskFull,
+    CapReached,
+    QuotaReached,
+    NoCluster,
+    NoBucket,
+    NoSuchPeer,
+    InCluster,
+    HoldsClusterKey,
+    NotIssuer,
+    NotAdmitted,
+    Revoked,
+    BadTicket,
+    TicketExpired,
+    TicketUsedUp,
+    NobodyReached,
+}
+
+impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Kind::BadRequest => "BadRequest",
+            Kind::Unauthorized => "Unauthorized",
+            Kind::WrongToken => "WrongToken",
+            Kind::Forbidden => "Forbidden",
+            Kind::NoSuchCache => "NoSuchCache",
+            Kind::NotFound => "NotFound",
+            Kind::MethodNotAllowed => "MethodNotAllowed",
+            Kind::Timeout => "Timeout",
+            Kind::Conflict => "Conflict",
+            Kind::CacheAlreadyExists => "CacheAlreadyExists",
+            Kind::LengthRequired => "LengthRequired",
+            Kind::TooLarge => "TooLarge",
+            Kind::Unsupported => "Unsupported",
+            Kind::Misdirected => "Misdirected",
+            Kind::Internal => "Internal",
+            Kind::Busy => "Busy",
+            Kind::DiskFull => "DiskFull",
+            Kind::CapReached => "CapReached",
+            Kind::QuotaReached => "QuotaReached",
+            Kind::NoCluster => "NoCluster",
+            Kind::NoBucket => "NoBucket",
+            Kind::NoSuchPeer => "NoSuchPeer",
+            Kind::InCluster => "InCluster",
+            Kind::HoldsClusterKey => "HoldsClusterKey",
+            Kind::NotIssuer => "NotIssuer",
+            Kind::NotAdmitted => "NotAdmitted",
+            Kind::Revoked => "Revoked",
+            Kind::BadTicket => "BadTicket",
+            Kind::TicketExpired => "TicketExpired",
+            Kind::TicketUsedUp => "TicketUsedUp",
+            Kind::NobodyReached => "NobodyReached",
+        }
+    }
+}
+
+fn comes_from_a_full_disk(error: &(dyn Error + 'static)) -> bool {
+    let is_full = |error: &(dyn Error + 'static)| {
+        let shared = || error.downcast_ref::<Arc<io::Error>>().map(AsRef::as_ref);
+        let io = error.downcast_ref().or_else(shared);
+        matches!(
+            io.map(io::Error::kind),
+            Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        )
+    };
+    let mut next = Some(error);
+    while let Some(error) = next {
+        if is_full(error) {
+            return true;
+        }
+        next = error.source();
+    }
+    false
+}

@@ -1,0 +1,281 @@
+//! Per-cache rights of a token, in attic's claim format. Pure.
+
+use std::fmt::{Formatter, Result as FmtResult};
+
+use attic_p2p::membership::scopes::Pattern;
+use attic_store::CacheName;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Rights on one cache. No right implies another.
+///
+/// **Shape** in a token: `{"r":1,"w":1}`; an absent or 0 flag denies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rights {
+    /// Read the cache.
+    #[serde(rename = "r", with = "flag", skip_serializing_if = "is_off")]
+    pub pull: bool,
+    /// Add paths.
+    #[serde(rename = "w", with = "flag", skip_serializing_if = "is_off")]
+    pub push: bool,
+    /// Remove paths.
+    #[serde(rename = "d", with = "flag", skip_serializing_if = "is_off")]
+    pub delete: bool,
+    /// Create the cache.
+    #[serde(rename = "cc", with = "flag", skip_serializing_if = "is_off")]
+    pub create: bool,
+    /// Change settings other than retention.
+    #[serde(rename = "cr", with = "flag", skip_serializing_if = "is_off")]
+    pub configure: bool,
+    /// Change retention.
+    #[serde(rename = "cq", with = "flag", skip_serializing_if = "is_off")]
+    pub configure_retention: bool,
+    /// Destroy the cache.
+    #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_off")]
+    pub destroy: bool,
+}
+
+impl Rights {
+    /// All rights.
+    pub const ALL: Rights = Rights {
+        pull: true,
+        push: true,
+        delete: true,
+        create: true,
+        configure: true,
+        configure_retention: true,
+        destroy: true,
+    };
+
+    /// No rights.
+    pub const NONE: Rights = Rights {
+        pull: false,
+        push: false,
+        delete: false,
+        create: false,
+        configure: false,
+        configure_retention: false,
+        destroy: false,
+    };
+
+    /// Whether any right is granted.
+    pub fn is_any(self) -> bool {
+        self != Rights::default()
+    }
+
+    /// The union of both sets of rights.
+    pub fn or(self, other: Rights) -> Rights {
+        self.combined(other, |one, other| one || other)
+    }
+
+    /// The intersection of both sets of rights.
+    pub fn and(self, other: Rights) -> Rights {
+        self.combined(other, |one, other| one && other)
+    }
+
+    fn combined(self, other: Rights, with: impl Fn(bool, bool) -> bool) -> Rights {
+        Rights {
+            pull: with(self.pull, other.pull),
+            push: with(self.push, other.push),
+            delete: with(self.delete, other.delete),
+            create: with(self.create, other.create),
+            configure: with(self.configure, other.configure),
+            configure_retention: with(self.configure_retention, other.configure_retention),
+            destroy: with(self.destroy, other.destroy),
+        }
+    }
+}
+
+/// Rights for caches by name or pattern.
+///
+/// An exact name match applies, else the first matching pattern. Entries are never combined.
+///
+/// **Shape** in a token: an ordered map from pattern to [`Rights`]; at most
+/// [`CacheRights::LEN_MAX`] entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CacheRights(Vec<(Pattern, Rights)>);
+
+impl CacheRights {
+    /// Most entries.
+    pub const LEN_MAX: usize = 256;
+
+    /// Builds cumulative rights: each pattern also gets the rights of the patterns that contain it.
+    /// `None` for too many entries.
+    pub fn adding_up(entries: impl IntoIterator<Item = (Pattern, Rights)>) -> Option<CacheRights> {
+        let entries: Vec<_> = entries.into_iter().collect();
+        let total = |pattern: &Pattern| {
+            let wider = entries.iter().filter(|(wide, _)| pattern.within(wide));
+            wider.fold(Rights::default(), |sum, (_, rights)| sum.or(*rights))
+        };
+        let mut sorted: Vec<(Pattern, Rights)> = Vec::new();
+        for (pattern, _) in &entries {
+            if sorted.iter().any(|(known, _)| known == pattern) {
+                continue;
+            }
+            // Narrower patterns go first, because the first match wins.
+            let place = sorted.iter().position(|(known, _)| pattern.within(known));
+            let place = place.unwrap_or(sorted.len());
+            sorted.insert(place, (pattern.clone(), total(pattern)));
+        }
+        (sorted.len() <= CacheRights::LEN_MAX).then_some(CacheRights(sorted))
+    }
+
+    /// The rights on `cache`.
+    pub fn of(&self, cache: &CacheName) -> Rights {
+        let mut entries = self.0.iter();
+        let exact = { &mut entries }.find(|(pattern, _)| pattern.as_str() == cache.as_str());
+        let fitting = || self.0.iter().find(|(pattern, _)| pattern.matches(cache));
+        let entry = exact.or_else(fitting);
+        entry.map_or(Rights::default(), |(_, rights)| *rights)
+    }
+
+    /// The entries, in match order.
+    pub fn entries(&self) -> &[(Pattern, Rights)] {
+        &self.0
+    }
+}
+
+impl Serialize for CacheRights {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(pattern, rights)| (pattern, rights)))
+    }
+}
+
+impl<'de> Deserialize<'de> for CacheRights {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CacheRights, D::Error> {
+        deserializer.deserialize_map(Entries)
+    }
+}
+
+struct Entries;
+
+impl<'de> Visitor<'de> for Entries {
+    type Value = CacheRights;
+
+    fn expecting(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.write_str("a map from patterns of cache names to rights")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<CacheRights, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(entry) = map.next_entry()? {
+            if entries.len() == CacheRights::LEN_MAX {
+                return Err(A::Error::custom("rights for too many caches"));
+            }
+            entries.push(entry);
+        }
+        Ok(CacheRights(entries))
+    }
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "required by serde")]
+fn is_off(flag: &bool) -> bool {
+    !flag
+}
+
+/// A boolean as attic writes it: 1 or 0.
+mod flag {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Written {
+        Number(u8),
+        Truth(bool),
+    }
+
+    pub(crate) fn serialize<S: Serializer>(flag: &bool, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u8(u8::from(*flag))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<bool, D::Error> {
+        Ok(match Written::deserialize(deserializer)? {
+            // Only 1 grants the right.
+            Written::Number(number) => number == 1,
+            Written::Truth(flag) => flag,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rights(json: &str) -> CacheRights {
+        serde_json::from_str(json).unwrap()
+    }
+
+    fn of(rights: &CacheRights, cache: &str) -> String {
+        let json = serde_json::to_string(&rights.of(&cache.parse().unwrap()));
+        json.unwrap()
+    }
+
+    /// Row G13: attic's order.
+    #[test]
+    fn g13_the_exact_name_counts_then_the_first_pattern_and_nothing_adds_up() {
+        let claim = r#"{"team-*":{"r":1},"*":{"w":1},"team-secret":{"d":1},"t*":{"cc":1}}"#;
+        let claim = rights(claim);
+        let rows = [
+            ("team-a", r#"{"r":1}"#),
+            ("team-secret", r#"{"d":1}"#),
+            ("tea", r#"{"w":1}"#),
+            ("other", r#"{"w":1}"#),
+        ];
+        for (cache, wanted) in rows {
+            assert_eq!(of(&claim, cache), wanted, "{cache}");
+        }
+        assert_eq!(of(&rights("{}"), "any"), "{}");
+        assert_eq!(of(&rights(r#"{"a":{"r":0,"w":true}}"#), "a"), r#"{"w":1}"#);
+    }
+
+    #[test]
+    fn a_claim_keeps_its_order_and_has_a_bound() {
+        let text = r#"{"z*":{"r":1},"a*":{"r":1,"w":1},"*":{"cd":1}}"#;
+        assert_eq!(serde_json::to_string(&rights(text)).unwrap(), text);
+        let many = |len: usize| {
+            let entries = (0..len).map(|number| format!("\"c{number}\":{{}}"));
+            format!("{{{}}}", entries.collect::<Vec<_>>().join(","))
+        };
+        assert!(serde_json::from_str::<CacheRights>(&many(CacheRights::LEN_MAX)).is_ok());
+        assert!(serde_json::from_str::<CacheRights>(&many(CacheRights::LEN_MAX + 1)).is_err());
+        for wrong in [
+            r#"{"a/b":{"r":1}}"#,
+            r#"{"":{}}"#,
+            r#"{"a":{"r":2000}}"#,
+            "[]",
+        ] {
+            assert!(
+                serde_json::from_str::<CacheRights>(wrong).is_err(),
+                "{wrong}"
+            );
+        }
+    }
+
+    /// `--pull '*' --push 'team-*'` grants both on `team-a`, in either order.
+    #[test]
+    fn rights_that_are_asked_for_add_up() {
+        let (pull, push) = (r#"{"r":1}"#, r#"{"w":1}"#);
+        let entry = |pattern: &str, rights: &str| {
+            (
+                pattern.parse().unwrap(),
+                serde_json::from_str(rights).unwrap(),
+            )
+        };
+        let asked = [
+            entry("*", pull),
+            entry("team-*", push),
+            entry("team-a", r#"{"d":1}"#),
+        ];
+        let mut reversed = asked.clone();
+        reversed.reverse();
+        for entries in [asked, reversed] {
+            let claim = CacheRights::adding_up(entries).unwrap();
+            assert_eq!(of(&claim, "team-a"), r#"{"r":1,"w":1,"d":1}"#);
+            assert_eq!(of(&claim, "team-b"), r#"{"r":1,"w":1}"#);
+            assert_eq!(of(&claim, "other"), pull);
+        }
+    }
+}

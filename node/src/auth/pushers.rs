@@ -1,0 +1,220 @@
+//! Records the paths pushed by each token subject, so they can be removed later.
+//!
+//! **Shape**: [`FILES`] files, sharded by subject, so a heavy pusher displaces only its own history
+//! and that of few others. Each holds one JSON object per line in push order, with empty lines
+//! between. A full file is rotated, replacing the previous generation; a [`CUT`] line marks that
+//! loss.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use attic_store::{CacheName, StorePath, StorePathHash};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::sys::clock::unix_now;
+
+/// Blocks on the disk.
+pub(crate) struct Pushers {
+    /// The single file used by earlier versions. Shard names derive from it.
+    pub(crate) file: PathBuf,
+    /// One writer at a time.
+    writing: Mutex<()>,
+    /// The last result sent to a peer, with its subject and cache, as peers fetch it in pages.
+    /// Locked while serving a peer, because scanning the files is CPU-heavy.
+    pub(crate) told: tokio::sync::Mutex<Option<(String, CacheName, Pushed)>>,
+}
+
+/// The paths a subject pushed to a cache.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pushed {
+    pub(crate) paths: BTreeSet<StorePathHash>,
+    /// Older entries may have been lost to rotation.
+    pub(crate) is_cut: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Push {
+    /// In seconds since 1970.
+    at: u64,
+    /// Subject of the token.
+    by: String,
+    cache: CacheName,
+    path: StorePath,
+}
+
+impl Pushers {
+    pub(crate) fn new(file: PathBuf) -> Pushers {
+        Pushers {
+            file,
+            writing: Mutex::default(),
+            told: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Records that `by` pushed these paths. A system crash may lose the last lines.
+    pub(crate) fn note(
+        &self,
+        by: &str,
+        cache: &CacheName,
+        paths: Vec<StorePath>,
+    ) -> io::Result<()> {
+        let at = unix_now();
+        // A crash or a full disk may have left a part of a line.
+        let mut lines = vec![b'\n'];
+        for path in paths {
+            let (by, cache) = (by.to_owned(), cache.clone());
+            serde_json::to_writer(
+                &mut lines,
+                &Push {
+                    at,
+                    by,
+                    cache,
+                    path,
+                },
+            )?;
+            lines.push(b'\n');
+        }
+        let _writing = self.writing.lock();
+        let path = self.file_of(by);
+        let open = || File::options().create(true).append(true).open(&path);
+        let mut file = open()?;
+        if file.metadata()?.len() > LEN_MAX {
+            let earlier = earlier(&path);
+            if earlier.try_exists()? {
+                writeln!(file, "\n{CUT}")?;
+            }
+            fs::rename(&path, earlier)?;
+            file = open()?;
+        }
+        file.write_all(&lines)
+    }
+
+    pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> io::Result<Pushed> {
+        let mut pushed = Pushed::default();
+        let (own, old) = (self.file_of(by), self.file.clone());
+        // Newer file first: if it is rotated meanwhile, it is read again, with the cut marker.
+        for file in [own.clone(), earlier(&own), old.clone(), earlier(&old)] {
+            let file = match File::open(file) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                file => file?,
+            };
+            for line in BufReader::new(file).split(b'\n') {
+                let line = line?;
+                pushed.is_cut |= line == CUT.as_bytes();
+                if let Ok(push) = serde_json::from_slice::<Push>(&line)
+                    && push.by == by
+                    && push.cache == *cache
+                {
+                    pushed.paths.insert(*push.path.hash());
+                }
+            }
+        }
+        Ok(pushed)
+    }
+
+    /// The shard file for a subject.
+    fn file_of(&self, by: &str) -> PathBuf {
+        let number = blake3::hash(by.as_bytes()).as_bytes()[0] % FILES;
+        self.file.with_extension(format!("{number}.jsonl"))
+    }
+}
+
+/// The previous generation of `file`.
+fn earlier(file: &Path) -> PathBuf {
+    file.with_extension("earlier.jsonl")
+}
+
+/// Files that subjects are spread over.
+const FILES: u8 = 16;
+/// Bytes of a file: about two hundred thousand pushes.
+const LEN_MAX: u64 = 32 << 20;
+/// Marks that an older generation was dropped.
+const CUT: &str = "\"cut\"";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn path(number: u8) -> StorePath {
+        StorePath::new(StorePathHash::from_bytes([number; 20]), "x").unwrap()
+    }
+
+    #[track_caller]
+    fn check(pushers: &Pushers, (by, cache): (&str, &CacheName), numbers: &[u8], is_cut: bool) {
+        let paths = numbers.iter().map(|number| *path(*number).hash()).collect();
+        let wanted = Pushed { paths, is_cut };
+        assert_eq!(pushers.pushed_by(by, cache).unwrap(), wanted, "{by:?}");
+    }
+
+    #[test]
+    fn c12_pushes_are_recorded_for_any_subject_name() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
+        let [main, other]: [CacheName; 2] = ["main", "other"].map(|name| name.parse().unwrap());
+        let odd = "a\n\"by\":\"ci\"\u{0}\n\"cut\"\n";
+        check(&pushers, ("ci", &main), &[], false);
+        pushers.note("ci", &main, vec![path(1), path(2)]).unwrap();
+        pushers.note(odd, &main, vec![path(3)]).unwrap();
+        pushers.note("ci", &other, vec![path(4)]).unwrap();
+        check(&pushers, ("ci", &main), &[1, 2], false);
+        check(&pushers, ("ci", &other), &[4], false);
+        check(&pushers, (odd, &main), &[3], false);
+        check(&pushers, ("", &main), &[], false);
+    }
+
+    /// Earlier versions wrote all in one file.
+    #[test]
+    fn c12_old_files_are_read() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
+        for (name, number) in [("pushers.jsonl", 1), ("pushers.earlier.jsonl", 2)] {
+            let path = path(number);
+            let line = format!(r#"{{"at":1700000000,"by":"ci","cache":"main","path":"{path}"}}"#);
+            fs::write(dir.path().join(name), line + "\n").unwrap();
+        }
+        let main = "main".parse().unwrap();
+        pushers.note("ci", &main, vec![path(3)]).unwrap();
+        check(&pushers, ("ci", &main), &[1, 2, 3], false);
+    }
+
+    /// A heavy pusher must not silently erase its own history, or that of all others.
+    #[test]
+    fn c12_rotation_is_reported_and_spares_other_shards() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
+        let main = "main".parse().unwrap();
+        let file = pushers.file_of("ci");
+        let mut names = (0..).map(|number: u32| number.to_string());
+        let other = names.find(|by| pushers.file_of(by) != file).unwrap();
+        pushers.note(&other, &main, vec![path(9)]).unwrap();
+        for (number, known, is_cut) in [
+            (1, &[1][..], false),
+            (2, &[1, 2], false),
+            (3, &[2, 3], true),
+            (4, &[3, 4], true),
+        ] {
+            pushers.note("ci", &main, vec![path(number)]).unwrap();
+            check(&pushers, ("ci", &main), known, is_cut);
+            let file = File::options().append(true).open(&file).unwrap();
+            file.set_len(LEN_MAX + 1).unwrap();
+        }
+        check(&pushers, (&other, &main), &[9], false);
+    }
+
+    /// An entry appended after a crash or full disk must not be lost with the torn line.
+    #[test]
+    fn c12_a_torn_line_does_not_affect_others() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
+        let main = "main".parse().unwrap();
+        pushers.note("ci", &main, vec![path(1), path(2)]).unwrap();
+        let file = File::options().append(true).open(pushers.file_of("ci"));
+        let file = file.unwrap();
+        file.set_len(file.metadata().unwrap().len() - 10).unwrap();
+        pushers.note("ci", &main, vec![path(3)]).unwrap();
+        check(&pushers, ("ci", &main), &[1, 3], false);
+    }
+}

@@ -1,0 +1,358 @@
+//! The local view of the cluster's bucket: its packs, their contents, and reads.
+//!
+//! The bucket index is on local disk, so lookups cost no request. It is built from pack trailers.
+//! Packs are discovered by listing at startup and periodically, and in between from keepers'
+//! durability announcements. The index may be stale: data may be gone, and is verified before use.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
+use attic_p2p::journal::{ENTRY_LEN_MAX, Entry};
+use attic_p2p::signed::Signed;
+use attic_store::bucket::pack::{PackContents, Place, is_manifest};
+use attic_store::bucket::{Bucket, BucketError, BucketIndex, each_object};
+use attic_store::manifest::Manifest;
+use attic_store::{ChunkId, LocatorError, PackId};
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use thiserror::Error;
+use tokio::sync::{Notify, watch};
+
+use crate::bucket::damage::Damage;
+use crate::bucket::outage::Outage;
+use crate::sys::log::chain;
+use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::blocking;
+
+pub(crate) mod backlog;
+pub(crate) mod clock;
+pub(crate) mod damage;
+pub(crate) mod learn;
+pub mod objects;
+pub(crate) mod outage;
+pub(crate) mod prefixed;
+pub(crate) mod s3;
+pub(crate) mod survey;
+
+/// A bucket and its local index.
+pub(crate) struct SharedBucket {
+    pub(crate) remote: Arc<dyn Bucket>,
+    /// Display name: `s3://bucket/prefix`.
+    pub(crate) name: String,
+    pub(crate) cluster: ClusterId,
+    pub(crate) index: BucketIndex,
+    pub(crate) outage: Outage,
+    /// The last entry read from each keeper's journal.
+    read: Mutex<BTreeMap<NodeId, String>>,
+    damage: Mutex<Damage>,
+    /// Notified when damage is found or suspected.
+    pub(crate) damage_news: Notify,
+    /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
+    lens: Mutex<HashMap<PackId, u64>>,
+    /// Notified on a durability announcement or an index miss.
+    pub(crate) news: Notify,
+    /// Notified on an index miss.
+    pub(crate) missed: Notify,
+    /// Recent index misses and when each first occurred.
+    sought: Mutex<Recent<ManifestId, Instant>>,
+    /// NARs with missing or damaged chunks, and one affected chunk of each.
+    incomplete: Mutex<Recent<ManifestId, ChunkId>>,
+    /// Start time of the last completed index refresh. `None` until the first listing.
+    looked: watch::Sender<Option<Instant>>,
+}
+
+#[derive(Debug, Error)]
+pub(crate) enum ReadError {
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("read the bucket index")]
+    Index(#[from] LocatorError),
+}
+
+impl SharedBucket {
+    /// Opens a cluster's bucket with its index in `dir`. Blocks on the disk.
+    ///
+    /// **Errors**: `dir` cannot be used.
+    pub(crate) fn open(
+        remote: Arc<dyn Bucket>,
+        name: String,
+        cluster: ClusterId,
+        dir: &Path,
+    ) -> Result<SharedBucket, LocatorError> {
+        let index = BucketIndex::open(dir).or_else(|error| {
+            tracing::warn!(cause = chain(&error), "rebuilding the bucket index");
+            // Nothing is lost: the index is rebuilt from the bucket.
+            let _ = std::fs::remove_dir_all(dir);
+            BucketIndex::open(dir)
+        })?;
+        Ok(SharedBucket {
+            remote,
+            name,
+            cluster,
+            index,
+            outage: Outage::default(),
+            read: Mutex::default(),
+            damage: Mutex::new(Damage::new()),
+            damage_news: Notify::new(),
+            lens: Mutex::default(),
+            news: Notify::new(),
+            missed: Notify::new(),
+            sought: Mutex::new(Recent::new(Bounds {
+                ttl: SOUGHT_FOR,
+                len_max: SOUGHT_MAX,
+                weight_max: SOUGHT_MAX,
+            })),
+            incomplete: Mutex::new(Recent::new(Bounds {
+                ttl: INCOMPLETE_FOR,
+                len_max: SOUGHT_MAX,
+                weight_max: SOUGHT_MAX,
+            })),
+            looked: watch::Sender::new(None),
+        })
+    }
+
+    /// The local index. Its methods block on the disk.
+    pub(crate) fn index(&self) -> &BucketIndex {
+        &self.index
+    }
+
+    /// Probes the bucket with a cheap request.
+    ///
+    /// **Errors**: the bucket is unreachable or refuses the request.
+    pub(crate) async fn ask(&self) -> Result<(), BucketError> {
+        self.remote.head(NO_OBJECT).await.map(drop)
+    }
+
+    /// Whether recent requests reached the bucket.
+    pub(crate) fn is_reachable(&self) -> bool {
+        let health = self.remote.health();
+        let open_until = health.breaker_open_until;
+        health.failing_since.is_none() && open_until.is_none_or(|until| until <= SystemTime::now())
+    }
+
+    /// Locates a copy of `key` that is not known to be damaged. Blocks on the disk.
+    pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<Place>, LocatorError> {
+        self.index.find(key)
+    }
+
+    /// Whether the bucket has the manifest's NAR, according to the index. Blocks on the disk.
+    pub(crate) fn has(&self, manifest: &ManifestId) -> bool {
+        let is_known = |key: &[u8; 32]| matches!(self.find(key), Ok(Some(_)));
+        let missing = { self.incomplete() }
+            .find(manifest, Instant::now())
+            .copied();
+        is_known(manifest.as_bytes()) && missing.is_none_or(|chunk| is_known(chunk.as_bytes()))
+    }
+
+    /// Records that a chunk of this NAR cannot be read from the bucket.
+    pub(crate) fn note_incomplete(&self, manifest: ManifestId, missing: ChunkId) {
+        let now = Instant::now();
+        self.incomplete().keep(manifest, missing, 1, now);
+    }
+
+    /// Like `has`, but refreshes the index on a miss.
+    ///
+    /// Has no timeout. Dropping the future does not cancel the refresh, so a later call sees its
+    /// result.
+    pub(crate) async fn has_by_now(self: &Arc<Self>, manifest: ManifestId) -> bool {
+        let since = self.sought_since(manifest);
+        let mut looked = self.looked.subscribe();
+        loop {
+            let is_over = looked.borrow_and_update().is_some_and(|at| at >= since);
+            let looking = Arc::clone(self);
+            if blocking(move || looking.has(&manifest)).await {
+                return true;
+            }
+            if is_over {
+                return false;
+            }
+            self.news.notify_one();
+            self.missed.notify_one();
+            // The sender lives as long as `self`.
+            let _ = looked.changed().await;
+        }
+    }
+
+    /// The time of the manifest's first miss. Any refresh started later is conclusive.
+    fn sought_since(&self, manifest: ManifestId) -> Instant {
+        let now = Instant::now();
+        let mut sought = self.sought.lock();
+        if let Some(since) = sought.find(&manifest, now) {
+            return *since;
+        }
+        sought.keep(manifest, now, 1, now);
+        now
+    }
+
+    /// Locates all chunks of a manifest, listing chunks last. Blocks on the disk.
+    pub(crate) fn places(&self, manifest: &Manifest) -> Result<Vec<Option<Place>>, LocatorError> {
+        let find = |id: &ChunkId| self.find(id.as_bytes());
+        manifest.all_chunks().map(|entry| find(&entry.id)).collect()
+    }
+
+    /// Reads and verifies an encoded manifest. `None` if the bucket no longer has it.
+    pub(crate) async fn manifest(
+        self: &Arc<Self>,
+        id: ManifestId,
+    ) -> Result<Option<Bytes>, ReadError> {
+        let looking = Arc::clone(self);
+        let found = blocking(move || looking.find(id.as_bytes())).await?;
+        let Some(place) = found else {
+            return Ok(None);
+        };
+        let Some(bytes) = self.read(&place.pack, place.range()).await? else {
+            self.doubt(id.as_bytes(), &place);
+            return Ok(None);
+        };
+        match is_manifest(id.as_bytes(), &bytes) {
+            true => Ok(Some(bytes)),
+            false => {
+                self.doubt(id.as_bytes(), &place);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Reads a range of a pack. `None` if the pack is too short, in cold storage, or gone (it is
+    /// then dropped from the index).
+    pub(crate) async fn read(
+        &self,
+        pack: &PackId,
+        range: std::ops::Range<u64>,
+    ) -> Result<Option<Bytes>, BucketError> {
+        let key = pack.object_key();
+        match self.remote.get_range(&key, range).await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(BucketError::NotFound { .. }) => {
+                // A keeper may have collected the pack. If it was lost, the next collection reports
+                // it.
+                tracing::debug!(%pack, "a pack is not in the bucket any more");
+                self.index.forget(*pack);
+                Ok(None)
+            }
+            Err(BucketError::Truncated { .. } | BucketError::Archived { .. }) => Ok(None),
+            Err(error) => {
+                // A server aborts the response when it reaches data that it cannot read.
+                if matches!(error, BucketError::Lied { .. }) {
+                    self.suspect(*pack);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Marks a pack as damaged so that keepers do not rely on it.
+    pub(crate) fn note_damaged(&self, pack: PackId) {
+        if self.damage().note(pack) {
+            tracing::error!(%pack, "a pack in the bucket is damaged");
+            self.damage_news.notify_one();
+        }
+    }
+
+    /// Records a pack's length. Packs are immutable, so a changed length means damage.
+    pub(crate) fn note_len(&self, pack: PackId, len: u64) {
+        let mut lens = self.lens.lock();
+        let before = *lens.entry(pack).or_insert(len);
+        drop(lens);
+        if before != len {
+            self.note_damaged(pack);
+        }
+    }
+
+    pub(crate) fn damaged_packs(&self) -> BTreeSet<PackId> {
+        self.damage().packs.clone()
+    }
+
+    pub(crate) fn damaged_count(&self) -> usize {
+        self.damage().packs.len()
+    }
+
+    /// Waits for the first listing since startup, so that existing data is not uploaded again.
+    pub(crate) async fn known(&self) {
+        let mut looked = self.looked.subscribe();
+        // The sender lives as long as `self`.
+        let _ = looked.wait_for(Option::is_some).await;
+    }
+
+    /// Indexes a pack that is in the bucket.
+    pub(crate) async fn add(self: &Arc<Self>, pack: PackId, contents: PackContents) {
+        let shared = Arc::clone(self);
+        let added = blocking(move || {
+            shared.index.add(pack, &contents);
+            shared.upkeep();
+        });
+        added.await;
+    }
+
+    async fn flush(self: &Arc<Self>) {
+        let shared = Arc::clone(self);
+        let flushed = blocking(move || {
+            if let Err(error) = shared.index.flush() {
+                tracing::warn!(cause = chain(&error), "cannot write the bucket index");
+            }
+        });
+        flushed.await;
+    }
+
+    fn upkeep(&self) {
+        loop {
+            match self.index.maintain() {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => {
+                    tracing::warn!(cause = chain(&error), "cannot write the bucket index");
+                    return;
+                }
+            }
+        }
+    }
+
+    fn read_up_to(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.read.lock()
+    }
+
+    pub(crate) fn damage(&self) -> MutexGuard<'_, Damage> {
+        self.damage.lock()
+    }
+
+    fn incomplete(&self) -> MutexGuard<'_, Recent<ManifestId, ChunkId>> {
+        self.incomplete.lock()
+    }
+}
+
+/// The keys of all objects that begin with `prefix`, in order.
+pub(crate) async fn keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, BucketError> {
+    let mut keys = Vec::new();
+    each_object(remote, prefix, None, |object| keys.push(object.key)).await?;
+    Ok(keys)
+}
+
+/// Reads an entry of a keeper's journal. Logs and returns `None` if it is invalid.
+///
+/// **Errors**: bucket errors, including a missing object.
+pub(crate) async fn read_entry(
+    remote: &dyn Bucket,
+    cluster: &ClusterId,
+    keeper: &NodeId,
+    key: &str,
+) -> Result<Option<Entry>, BucketError> {
+    let bytes = remote.get(key, ENTRY_OBJECT_LEN_MAX).await?;
+    let read = Signed::<Entry>::decode(&bytes).ok();
+    let entry = read.and_then(|signed| signed.check(cluster, keeper).cloned().ok());
+    if entry.is_none() {
+        tracing::error!(key, "an entry of a journal in the bucket cannot be read");
+    }
+    Ok(entry)
+}
+
+/// A key that is never written.
+const NO_OBJECT: &str = "check/none";
+/// An entry with its signature.
+const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;
+/// Lifetime and maximum number of cached index misses.
+const SOUGHT_FOR: Duration = Duration::from_secs(30);
+const SOUGHT_MAX: usize = 4096;
+const INCOMPLETE_FOR: Duration = Duration::from_secs(24 * 60 * 60);

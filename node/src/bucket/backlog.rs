@@ -1,0 +1,216 @@
+//! The paths that a keeper has not made durable yet, and the state of its writes.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use attic_p2p::collector::Unreadable;
+use attic_p2p::ids::CacheId;
+use attic_store::bucket::BucketError;
+use attic_store::{LocatorError, StoreError, StorePathHash};
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::bucket::outage::Asked;
+use crate::bucket::{ReadError, SharedBucket};
+use crate::sys::log::chain;
+
+/// A path of a cache of the cluster.
+pub(crate) type Key = (CacheId, StorePathHash);
+
+/// The queue of paths that may need to be made durable, and its progress.
+#[derive(Default)]
+pub(crate) struct Backlog {
+    state: Mutex<State>,
+    pub(crate) news: Notify,
+    /// Set when the node is shutting down.
+    pub(crate) ends: AtomicBool,
+    /// Notified after the final journal write.
+    pub(crate) ended: Notify,
+}
+
+impl Backlog {
+    /// Whether paths were missed since the last call, so that the directory must be scanned.
+    pub(crate) fn take_overflow(&self) -> bool {
+        std::mem::take(&mut self.state.lock().overflowed)
+    }
+
+    /// Queues a path as due now.
+    pub(crate) fn add(&self, key: Key) {
+        self.add_at(key, Instant::now());
+        self.news.notify_one();
+    }
+
+    pub(crate) fn add_at(&self, key: Key, due: Instant) {
+        let mut state = self.state.lock();
+        if state.waiting.len() >= WAITING_MAX && !state.waiting.contains_key(&key) {
+            state.overflowed = true;
+            return;
+        }
+        let waiting = state
+            .waiting
+            .entry(key)
+            .or_insert(Waiting { due, failures: 0 });
+        waiting.due = waiting.due.min(due);
+    }
+
+    /// Schedules a scan of the whole directory.
+    pub(crate) fn rescan(&self) {
+        self.state.lock().overflowed = true;
+        self.news.notify_one();
+    }
+
+    /// Journals the remaining log segments, waiting at most [`LAST_MAX`].
+    pub(crate) async fn finish(&self) {
+        self.ends.store(true, Ordering::Relaxed);
+        self.news.notify_one();
+        if timeout(LAST_MAX, self.ended.notified()).await.is_err() {
+            tracing::warn!("the latest records are not in the bucket's journal");
+        }
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        let state = self.state.lock();
+        Progress {
+            written: state.written,
+            trouble: state.trouble.clone(),
+        }
+    }
+
+    /// Takes paths that are due.
+    pub(crate) fn take_due(&self, most: usize) -> Vec<(Key, u32)> {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let due = state
+            .waiting
+            .iter()
+            .filter(|(_, waiting)| waiting.due <= now);
+        let due: Vec<_> = due
+            .map(|(key, waiting)| (*key, waiting.failures))
+            .take(most)
+            .collect();
+        for (key, _) in &due {
+            state.waiting.remove(key);
+        }
+        due
+    }
+
+    /// Puts a path back whose attempt failed.
+    pub(crate) fn put_back(&self, key: Key, failures: u32) {
+        let pause = (RETRY_MIN * (1 << failures.min(8))).min(RETRY_MAX);
+        let mut state = self.state.lock();
+        let (due, failures) = (Instant::now() + pause, failures.saturating_add(1));
+        state
+            .waiting
+            .entry(key)
+            .or_insert(Waiting { due, failures });
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.state
+            .lock()
+            .waiting
+            .values()
+            .map(|waiting| waiting.due)
+            .min()
+    }
+
+    /// Makes all failed paths due now, so that they are retried together in few requests.
+    pub(crate) fn retry(&self) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let failed = state.waiting.values_mut();
+        failed
+            .filter(|waiting| waiting.failures > 0)
+            .for_each(|waiting| waiting.due = now);
+        self.news.notify_one();
+    }
+
+    /// Records a successful write.
+    pub(crate) fn went_well(&self, shared: &SharedBucket, written: usize) {
+        self.state.lock().written += written as u64;
+        let was_in_trouble = self.state.lock().trouble.take().is_some();
+        if was_in_trouble {
+            shared.outage.is_over(&shared.name, Asked::ToWrite);
+            self.retry();
+        }
+    }
+
+    /// Records a write failure and logs it once.
+    pub(crate) fn went_wrong(&self, shared: &SharedBucket, error: &WriteError) {
+        let why = chain(error).to_string();
+        let before = self.state.lock().trouble.replace(why.clone());
+        match error {
+            WriteError::Bucket(error) if error.is_passing() => {
+                shared.outage.goes_on(&shared.name, Asked::ToWrite, error);
+                // The index task polls the bucket until it recovers.
+                shared.news.notify_one();
+            }
+            _ if before.as_ref() == Some(&why) => {}
+            _ => tracing::warn!(
+                bucket = shared.name,
+                cause = why,
+                "paths are not durable yet"
+            ),
+        }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    /// Queued paths and when each is due.
+    waiting: BTreeMap<Key, Waiting>,
+    /// Whether paths may be missing from `waiting`.
+    overflowed: bool,
+    /// Records made durable since startup.
+    written: u64,
+    /// Why the last attempt failed.
+    trouble: Option<String>,
+}
+
+#[derive(Clone, Copy)]
+struct Waiting {
+    due: Instant,
+    failures: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    /// Records made durable since startup.
+    pub(crate) written: u64,
+    /// Why the last attempt failed.
+    pub(crate) trouble: Option<String>,
+}
+
+/// Why a batch was not written.
+#[derive(Debug, Error)]
+pub(crate) enum WriteError {
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("read the bucket index")]
+    Index(#[from] LocatorError),
+    #[error("store")]
+    Store(#[from] StoreError),
+    #[error("condemnations {0} cannot be read")]
+    Condemnations(String),
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
+}
+
+impl From<ReadError> for WriteError {
+    fn from(error: ReadError) -> WriteError {
+        match error {
+            ReadError::Bucket(error) => error.into(),
+            ReadError::Index(error) => error.into(),
+        }
+    }
+}
+
+pub(crate) const RETRY_MIN: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Maximum queued paths.
+const WAITING_MAX: usize = 200_000;
+/// How long shutdown waits for the journal.
+const LAST_MAX: Duration = Duration::from_secs(3);

@@ -1,0 +1,27 @@
+//! Reads the clock of the bucket's server.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use attic_p2p::membership::time::UnixTime;
+use attic_store::bucket::{BucketError, Object, each_object};
+
+use crate::bucket::SharedBucket;
+use crate::sys::random::random;
+
+/// Reads the server's clock from the timestamp of a probe object.
+pub(crate) async fn server_time(shared: &SharedBucket) -> Result<UnixTime, BucketError> {
+    let number = u64::from_le_bytes(random());
+    let key = format!("check/clock-{number:016x}");
+    shared.remote.put(&key, Vec::new().into()).await?;
+    let mut modified = None;
+    let look = |object: Object| modified = Some(object.modified);
+    each_object(&*shared.remote, &key, None, look).await?;
+    // A leftover probe is harmless.
+    let _ = shared.remote.delete(&key).await;
+    let gone = BucketError::NotFound { key };
+    Ok(unix_time(modified.ok_or(gone)?))
+}
+
+pub(crate) fn unix_time(at: SystemTime) -> UnixTime {
+    UnixTime(at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+}

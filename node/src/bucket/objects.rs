@@ -1,0 +1,190 @@
+//! Read-only access to another program's bucket, for imports.
+//!
+//! ```no_run
+//! use std::io::Read;
+//!
+//! use attic_node_core::objects::Objects;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let objects = Objects::open("s3://nix-cache?endpoint=https://s3.example.org&region=eu-1")?;
+//! let mut object = objects.read("some.chunk");
+//! let mut whole = Vec::new();
+//! tokio::task::spawn_blocking(move || object.read_to_end(&mut whole)).await??;
+//! # Ok(())
+//! # }
+//! ```
+
+use std::fmt::{Debug, Formatter, Result as FmtResult};
+use std::io::{self, Read};
+use std::ops::Range;
+use std::sync::Arc;
+
+use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
+use attic_store::bucket::{Bucket, BucketError};
+use bytes::Bytes;
+use thiserror::Error;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use url::Url;
+
+use crate::bucket::s3::S3Error;
+
+/// A bucket that is only read. Cheap to clone.
+#[derive(Clone)]
+pub struct Objects {
+    bucket: Arc<S3Bucket>,
+}
+
+/// Why a bucket URL cannot be used.
+#[derive(Debug, Error)]
+pub enum ObjectsError {
+    /// It is not `s3://` and a bucket, or has a parameter that is not known.
+    #[error("{0:?} is not of the form s3://BUCKET?endpoint=URL&region=REGION")]
+    Url(String),
+    /// The options are invalid, or there are no credentials.
+    #[error(transparent)]
+    Bucket(#[from] S3Error),
+}
+
+impl Objects {
+    /// Opens `s3://BUCKET/PREFIX?endpoint=URL&region=REGION`; only the bucket is required. Finds
+    /// credentials as AWS's tools do. Sends no request, but blocks on the disk.
+    ///
+    /// **Errors**: any [`ObjectsError`].
+    pub fn open(text: &str) -> Result<Objects, ObjectsError> {
+        let malformed = || ObjectsError::Url(text.to_owned());
+        let url = Url::parse(text).map_err(|_| malformed())?;
+        let host = url.host_str().filter(|_| url.scheme() == "s3");
+        let prefix = match url.path().trim_matches('/') {
+            "" => String::new(),
+            path => format!("{path}/"),
+        };
+        let credentials = Credentials::look_up(|name| std::env::var(name).ok());
+        let mut options = S3Options {
+            endpoint: None,
+            region: None,
+            bucket: host.ok_or_else(malformed)?.to_owned(),
+            prefix,
+            path_style: None,
+            credentials: credentials.map_err(S3Error::Credentials)?,
+            page_len: None,
+            policy: Policy::default(),
+        };
+        for (name, value) in url.query_pairs() {
+            match &*name {
+                "endpoint" => options.endpoint = Some(value.into_owned()),
+                "region" => options.region = Some(value.into_owned()),
+                _ => return Err(malformed()),
+            }
+        }
+        let bucket = S3Bucket::new(options).map_err(S3Error::Options)?;
+        let bucket = Arc::new(bucket);
+        Ok(Objects { bucket })
+    }
+
+    /// Opens an object of any length. Its first part is requested at once, so several objects load
+    /// concurrently.
+    ///
+    /// Read it on a blocking thread, while the calling runtime is still running.
+    pub fn read(&self, key: &str) -> ObjectReader {
+        let runtime = Handle::current();
+        let (bucket, key) = (Arc::clone(&self.bucket), key.to_owned());
+        let begun = runtime.spawn({
+            let key = key.clone();
+            let bucket = Arc::clone(&bucket);
+            async move { begin(&bucket, &key).await }
+        });
+        ObjectReader {
+            bucket,
+            key,
+            runtime,
+            begun: Some(begun),
+            left: 0..0,
+            piece: Bytes::new(),
+        }
+    }
+}
+
+impl Debug for Objects {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.write_str("Objects")
+    }
+}
+
+/// An object being read. Dropping it cancels the pending request.
+pub struct ObjectReader {
+    bucket: Arc<S3Bucket>,
+    key: String,
+    runtime: Handle,
+    begun: Option<JoinHandle<Result<(Bytes, u64), BucketError>>>,
+    /// The range not yet requested.
+    left: Range<u64>,
+    /// Bytes received but not yet read.
+    piece: Bytes,
+}
+
+impl Read for ObjectReader {
+    /// **Errors**: a [`BucketError`] inside; [`io::ErrorKind::NotFound`] when there is no such object.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.piece.is_empty() {
+            let runtime = self.runtime.clone();
+            self.piece = runtime.block_on(self.next()).map_err(|error| {
+                let kind = match &error {
+                    BucketError::NotFound { .. } => io::ErrorKind::NotFound,
+                    _ => io::ErrorKind::Other,
+                };
+                io::Error::new(kind, error)
+            })?;
+        }
+        let len = self.piece.len().min(buffer.len());
+        buffer[..len].copy_from_slice(&self.piece.split_to(len));
+        Ok(len)
+    }
+}
+
+impl ObjectReader {
+    /// The next bytes; empty at the end of the object.
+    async fn next(&mut self) -> Result<Bytes, BucketError> {
+        if let Some(begun) = self.begun.take() {
+            let begun = begun.await.unwrap_or_else(|_| {
+                Err(BucketError::Unreachable {
+                    bucket: self.key.clone(),
+                    reason: "the program is stopping".to_owned(),
+                })
+            });
+            let (piece, len) = begun?;
+            self.left = piece.len() as u64..len;
+            return Ok(piece);
+        }
+        let end = self.left.end.min(self.left.start + PART_LEN);
+        let part = self.left.start..end;
+        let piece = self.bucket.get_range(&self.key, part).await?;
+        self.left.start = end;
+        Ok(piece)
+    }
+}
+
+impl Drop for ObjectReader {
+    fn drop(&mut self) {
+        if let Some(begun) = &self.begun {
+            begun.abort();
+        }
+    }
+}
+
+/// An object's first part, usually all of it, and its total length.
+async fn begin(bucket: &S3Bucket, key: &str) -> Result<(Bytes, u64), BucketError> {
+    match bucket.get(key, PART_LEN).await {
+        Err(BucketError::TooLong { len, .. }) => {
+            let piece = bucket.get_range(key, 0..PART_LEN).await?;
+            Ok((piece, len))
+        }
+        whole => whole.map(|whole| {
+            let len = whole.len() as u64;
+            (whole, len)
+        }),
+    }
+}
+
+/// Bytes in memory for each object that is open.
+const PART_LEN: u64 = 4 << 20;

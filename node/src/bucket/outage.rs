@@ -1,0 +1,111 @@
+//! Logs a bucket outage: one line at the start, one at the end, and periodic summaries.
+
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::sys::log::chain;
+
+/// The current outage, if any.
+#[derive(Default)]
+pub(crate) struct Outage(Mutex<Option<Began>>);
+
+/// The kind of request that was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Asked {
+    ToRead,
+    ToWrite,
+}
+
+#[derive(Debug)]
+struct Began {
+    at: Instant,
+    /// When the last line was logged.
+    logged: Instant,
+    failures: u64,
+    /// If writes failed, a successful read does not end the outage.
+    writes_fail: bool,
+}
+
+impl Outage {
+    /// Records a failed request.
+    pub(crate) fn goes_on(&self, bucket: &str, asked: Asked, cause: &(dyn Error + 'static)) {
+        let cause = chain(cause);
+        match note(&mut self.state(), asked, Instant::now()) {
+            Some(1) => tracing::warn!(bucket, cause, "the bucket does not answer"),
+            Some(failures) => {
+                tracing::warn!(bucket, failures, cause, "the bucket still does not answer");
+            }
+            None => tracing::debug!(bucket, cause, "the bucket does not answer"),
+        }
+    }
+
+    /// Records a successful request.
+    pub(crate) fn is_over(&self, bucket: &str, asked: Asked) {
+        let ends = |began: &mut Began| asked == Asked::ToWrite || !began.writes_fail;
+        let Some(began) = self.state().take_if(ends) else {
+            return;
+        };
+        let (seconds, failures) = (began.at.elapsed().as_secs(), began.failures);
+        tracing::warn!(bucket, seconds, failures, "the bucket answers again");
+    }
+
+    fn state(&self) -> MutexGuard<'_, Option<Began>> {
+        self.0.lock()
+    }
+}
+
+/// Counts a failure. Returns the total if a log line is due.
+fn note(state: &mut Option<Began>, asked: Asked, now: Instant) -> Option<u64> {
+    let began = state.get_or_insert(Began {
+        at: now,
+        logged: now,
+        failures: 0,
+        writes_fail: false,
+    });
+    began.failures += 1;
+    began.writes_fail |= asked == Asked::ToWrite;
+    let is_due = began.failures == 1 || now - began.logged >= SUMMARY_EVERY;
+    is_due.then(|| {
+        began.logged = now;
+        began.failures
+    })
+}
+
+const SUMMARY_EVERY: Duration = Duration::from_secs(10 * 60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: an outage logged 115 warnings in three minutes.
+    #[test]
+    fn an_outage_is_logged_at_its_start_and_then_periodically() {
+        let (mut state, start) = (None, Instant::now());
+        let logged = (0..1500).filter_map(|second| {
+            let failures = note(
+                &mut state,
+                Asked::ToWrite,
+                start + Duration::from_secs(second),
+            );
+            Some((second, failures?))
+        });
+        let logged: Vec<(u64, u64)> = logged.collect();
+        assert_eq!(logged, [(0, 1), (600, 601), (1200, 1201)]);
+    }
+
+    #[test]
+    fn an_outage_of_writes_ends_with_a_write() {
+        let outage = Outage::default();
+        for (asked, answered, is_over) in [
+            (Asked::ToWrite, Asked::ToRead, false),
+            (Asked::ToRead, Asked::ToWrite, true),
+            (Asked::ToRead, Asked::ToRead, true),
+        ] {
+            note(&mut outage.state(), asked, Instant::now());
+            outage.is_over("memory", answered);
+            assert_eq!(outage.state().is_none(), is_over, "{asked:?} {answered:?}");
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! The contents of the bucket's journals, kept from one collection to the next.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use attic_p2p::collector::References;
+use attic_p2p::ids::NodeId;
+use bytes::Bytes;
+use tokio::sync::Mutex;
+
+/// Journal state cached between runs. Locked for the duration of a run.
+#[derive(Default)]
+pub(crate) struct Collection(pub(crate) Mutex<Known>);
+
+#[derive(Default)]
+pub(crate) struct Known {
+    pub(crate) references: References,
+    /// Entries that were read.
+    pub(crate) read: HashSet<String>,
+    /// Journal objects that are not valid entries.
+    pub(crate) damaged: BTreeSet<String>,
+    /// The highest sequence number of each log in the journals.
+    pub(crate) carried: BTreeMap<NodeId, u64>,
+    /// Journal segments missing from the local replica, by author and sequence number. If the
+    /// author is offline or gone, the bucket may be their only source.
+    ///
+    /// **Memory**: as much as these segments will take on disk.
+    pub(crate) unheard: BTreeMap<(NodeId, u64), Bytes>,
+}

@@ -1,0 +1,47 @@
+//! The link from publishing to the cluster, which lies on a higher floor.
+
+use std::io;
+use std::sync::Arc;
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+use parking_lot::RwLock;
+
+use crate::caches::Cache;
+
+/// Announces published paths to a cluster. All methods may block on the disk.
+pub(crate) trait Announce: Send + Sync {
+    /// Whether other members accept this node's records for the cache.
+    fn is_accepted(&self, id: CacheId) -> bool;
+
+    /// The reason why the cluster ignores this node, if it does.
+    fn why_out(&self) -> Option<&'static str>;
+
+    /// Whether another member holds the path.
+    fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool;
+
+    /// Durably notes paths before they are committed, so that a crash cannot leave them unannounced.
+    /// Returns the paths that need a new record.
+    fn note(&self, id: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>>;
+
+    /// Announces paths that were noted and committed.
+    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash]);
+}
+
+/// Holds the cluster while the node is in one. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct AnnounceSlot(Arc<RwLock<Option<Arc<dyn Announce>>>>);
+
+impl AnnounceSlot {
+    pub(crate) fn set(&self, cluster: Option<Arc<dyn Announce>>) {
+        *self.0.write() = cluster;
+    }
+
+    /// The cache's id and its cluster, if the cache is shared.
+    pub(crate) fn of(&self, cache: &Cache) -> Option<(CacheId, Arc<dyn Announce>)> {
+        Some((cache.settings.shared_as?, self.0.read().clone()?))
+    }
+}
+
+/// Paths announced at a time: about a segment.
+pub(crate) const GROUP: usize = 16;

@@ -1,0 +1,134 @@
+//! The local node: its configuration, identity, store and caches. It works without a network.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use attic_p2p::identity::{Identity, IdentityError};
+use attic_store::bucket::Bucket;
+use attic_store::{Store, StoreError};
+use parking_lot::RwLock;
+use tokio::sync::Notify;
+
+use crate::api::StoreUsage;
+use crate::bucket::prefixed::Prefixed;
+use crate::caches::announce::AnnounceSlot;
+use crate::caches::narinfo_memory::{Key, NarinfoMemory, Rendered};
+use crate::caches::publish::Publisher;
+use crate::caches::{Cache, Caches};
+use crate::config::Config;
+use crate::metrics::Metrics;
+use crate::sys::data_dir::DataDir;
+use crate::sys::log::chain;
+
+/// The state that a node has whether or not it is in a cluster.
+pub(crate) struct Local {
+    pub(crate) config: Config,
+    pub(crate) data: DataDir,
+    identity: RwLock<Identity>,
+    pub(crate) store: Store,
+    pub(crate) caches: Caches,
+    pub(crate) narinfos: Arc<NarinfoMemory>,
+    pub(crate) publisher: Publisher,
+    pub(crate) metrics: Metrics,
+    /// The shared bucket and its name; set before the node enters a cluster.
+    pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
+    /// Notified when a cache's retention period may have changed.
+    pub(crate) period_changed: Notify,
+}
+
+impl Local {
+    pub(crate) fn new(
+        config: Config,
+        identity: Identity,
+        store: Store,
+        caches: Caches,
+        metrics: Metrics,
+    ) -> Local {
+        let narinfos = Arc::new(NarinfoMemory::new(config.http.narinfo_memory));
+        let publisher = Publisher {
+            store: store.clone(),
+            narinfos: Arc::clone(&narinfos),
+            cluster: AnnounceSlot::default(),
+        };
+        Local {
+            data: DataDir::new(&config.data_dir),
+            config,
+            identity: RwLock::new(identity),
+            store,
+            caches,
+            narinfos,
+            publisher,
+            metrics,
+            bucket: OnceLock::new(),
+            period_changed: Notify::new(),
+        }
+    }
+
+    /// The part of the bucket below `prefix`, and its name; `None` without a bucket.
+    pub(crate) fn open_bucket(&self, prefix: &str) -> Option<(Arc<dyn Bucket>, String)> {
+        let (whole, name) = self.bucket.get()?;
+        let part = Prefixed::new(Arc::clone(whole), prefix.to_owned());
+        Some((Arc::new(part), format!("{name}{prefix}")))
+    }
+
+    /// This node's key pair.
+    pub(crate) fn identity(&self) -> Identity {
+        let identity = self.identity.read();
+        identity.clone()
+    }
+
+    /// Durably replaces this node's identity. Blocks on the disk.
+    ///
+    /// **Errors**: the key cannot be written; the identity is unchanged.
+    pub(crate) fn replace_identity(&self, identity: Identity) -> Result<(), IdentityError> {
+        identity.replace(&self.data.identity())?;
+        *self.identity.write() = identity;
+        Ok(())
+    }
+
+    /// The cached narinfo response, if any.
+    pub(crate) fn remembered(&self, key: &Key) -> Option<Arc<Rendered>> {
+        self.narinfos.follow(self.store.evicted_paths());
+        self.narinfos.find(key)
+    }
+
+    /// Records a read error. The store hides the affected paths, so cached narinfos are dropped.
+    pub(crate) fn read_failed(&self, what: &'static str, error: &StoreError) {
+        tracing::error!(cause = chain(error), "read {what}");
+        self.metrics.store.read_errors.inc();
+        self.narinfos.clear();
+    }
+
+    /// Store usage. Queries the file system for free space; otherwise cheap.
+    pub(crate) fn usage(&self) -> StoreUsage {
+        let usage = self.store.usage();
+        StoreUsage {
+            disk_bytes: usage.pack_bytes + usage.derived_bytes,
+            size_cap: usage.size_cap,
+            free_bytes: free_bytes(&self.config.data_dir),
+            packs: usage.packs,
+            chunks: usage.chunks,
+            damaged_nars: usage.damaged_nars,
+            full: self.is_full(),
+        }
+    }
+
+    /// Whether nothing new can be stored. Asks the file system for its free space; otherwise cheap.
+    pub(crate) fn is_full(&self) -> bool {
+        // An error is reported where the store is used.
+        matches!(self.store.admits(1), Ok(false))
+    }
+}
+
+fn free_bytes(dir: &PathBuf) -> Option<u64> {
+    let stat = rustix::fs::statvfs(dir).ok()?;
+    Some(stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// A cache's retention period; `None` for forever.
+pub(crate) fn period(local: &Local, cache: &Cache) -> Option<Duration> {
+    cache
+        .settings
+        .retention(local.config.gc.default_retention_period)
+}

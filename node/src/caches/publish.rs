@@ -1,0 +1,493 @@
+//! Making paths visible: check, sign, commit.
+//!
+//! The last step of every push, however the NAR arrived. A path is published only if its NAR is
+//! stored with exactly the claimed hash and size. Existing signatures are preserved. A signature
+//! under a known key's name must verify, because signing next to a forgery would endorse it.
+//!
+//! Everything here blocks; call it on a blocking thread.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_store::record::PathRow;
+use attic_store::{PathInfo, PublicKey, Store, StoreError, StorePathHash};
+
+use crate::caches::announce::{AnnounceSlot, GROUP};
+use crate::caches::narinfo_memory::NarinfoMemory;
+use crate::caches::publish_error::PublishError;
+use crate::caches::quota::Room;
+use crate::caches::signatures::{check_signatures, is_signed, sign, sorted, without_signatures};
+use crate::caches::{Cache, content_path};
+use crate::sys::clock::unix_now;
+
+/// Publishes into caches.
+#[derive(Clone)]
+pub(crate) struct Publisher {
+    pub(crate) store: Store,
+    pub(crate) narinfos: Arc<NarinfoMemory>,
+    pub(crate) cluster: AnnounceSlot,
+}
+
+/// How a path arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
+    /// identical contents. Its references must not have been recently evicted.
+    Put,
+    /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when
+    /// requested.
+    Pulled,
+    /// As part of a batch, in a push session or from the cluster. Replaces different contents.
+    Pushed,
+}
+
+impl Publisher {
+    /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable
+    /// and visible, failed paths changed nothing. If the batch exceeds the quota, no path is
+    /// published.
+    ///
+    /// The lease that holds the NARs must live until this returns.
+    pub(crate) fn publish(
+        &self,
+        cache: &Cache,
+        infos: Vec<PathInfo>,
+        arrival: Arrival,
+    ) -> Vec<Result<(), PublishError>> {
+        let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
+        let outcome = cache.life.while_alive(|| {
+            let _locks = cache.life.paths.lock(&hashes);
+            let rows = self.checked_rows(cache, infos, arrival);
+            // Refused paths replace nothing, so they free no quota.
+            let new = rows.iter().filter_map(|row| row.as_ref().ok()?.new_info());
+            let _room = match self.room(cache, new) {
+                Ok(room) => room,
+                Err(error) => {
+                    let refused = rows
+                        .into_iter()
+                        .map(|row| Err(row.err().unwrap_or_else(|| error.clone())));
+                    return refused.collect::<Vec<_>>();
+                }
+            };
+            self.commit_and_announce(cache, rows, arrival)
+        });
+        outcome.unwrap_or_else(|| {
+            hashes
+                .iter()
+                .map(|_| Err(PublishError::CacheGone))
+                .collect()
+        })
+    }
+
+    /// Refuses paths that do not all fit below the quota of a cache.
+    ///
+    /// **Errors**: [`PublishError::Quota`], or store errors.
+    pub(crate) fn check_quota(
+        &self,
+        cache: &Cache,
+        infos: &[PathInfo],
+    ) -> Result<(), PublishError> {
+        self.room(cache, infos).map(drop)
+    }
+
+    /// Reserves quota for paths, net of the paths they replace; `None` if no reservation is needed.
+    ///
+    /// **Errors**: as [`Publisher::check_quota`].
+    fn room<'a, 'b>(
+        &self,
+        cache: &'a Cache,
+        infos: impl IntoIterator<Item = &'b PathInfo>,
+    ) -> Result<Option<Room<'a>>, PublishError> {
+        let Some(quota) = cache.settings.quota else {
+            return Ok(None);
+        };
+        let (mut old, mut new) = (0_u64, 0_u64);
+        for info in infos {
+            let before = self.store.nar_bytes_of(&cache.name, info.path.hash())?;
+            old = old.saturating_add(before);
+            new = new.saturating_add(info.nar_size);
+        }
+        let bytes = new.saturating_sub(old);
+        if bytes == 0 {
+            return Ok(None);
+        }
+        let held = || self.store.nar_bytes(&cache.name);
+        let room = cache.life.arrivals.admit(bytes, quota, held)?;
+        room.map(Some)
+            .ok_or_else(|| PublishError::Quota(cache.name.clone(), quota))
+    }
+
+    /// NAR bytes left under the cache's quota, if any.
+    ///
+    /// **Errors**: store errors.
+    pub(crate) fn quota_left(&self, cache: &Cache) -> Result<Option<u64>, StoreError> {
+        let Some(quota) = cache.settings.quota else {
+            return Ok(None);
+        };
+        let held = self.store.nar_bytes(&cache.name)?;
+        Ok(Some(quota.saturating_sub(held)))
+    }
+
+    /// Re-announces pushed paths that the cache already has, so a concurrent removal spares them.
+    /// Recorded durably on return. Call this before checking that the paths exist: removed paths
+    /// are skipped.
+    ///
+    /// Paths without a valid cache signature are signed again, since the pusher now vouches for
+    /// them.
+    ///
+    /// **Errors**: the cache is gone, or the announcement could not be recorded.
+    pub(crate) fn reannounce(
+        &self,
+        cache: &Cache,
+        hashes: &[StorePathHash],
+    ) -> Result<(), PublishError> {
+        let cluster = self.cluster.of(cache);
+        let Some((id, cluster)) = cluster.filter(|(id, cluster)| cluster.is_accepted(*id)) else {
+            return Ok(());
+        };
+        self.check_standing(cache)?;
+        let outcome = cache.life.while_alive(|| {
+            let noted = cluster.note(id, hashes);
+            let noted = noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
+            for group in noted.chunks(GROUP) {
+                if cache.secret.is_some() {
+                    let vouch = |info: &mut PathInfo| {
+                        if !is_signed(cache, info) {
+                            sign(cache, info);
+                        }
+                    };
+                    let signed = self.change_page(cache, group, vouch);
+                    signed.map_err(|error| PublishError::Store(Arc::new(error)))?;
+                }
+                // Ensures a path's records are announced in the order of its rows.
+                let _locks = cache.life.paths.lock(group);
+                cluster.announce(cache, id, group);
+            }
+            Ok(())
+        });
+        outcome.unwrap_or(Err(PublishError::CacheGone))
+    }
+
+    /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies
+    /// on the node pushed to. True if the path is new here.
+    ///
+    /// **Errors**: as [`Publisher::publish`].
+    pub(crate) fn keep(&self, cache: &Cache, info: PathInfo) -> Result<bool, PublishError> {
+        let hash = *info.path.hash();
+        let outcome = cache.life.while_alive(|| {
+            let _locks = cache.life.paths.lock(&[hash]);
+            let row = self.checked_row(cache, info, Arrival::Pushed)?.new_row();
+            let is_new = row.is_some();
+            let mut results = self.commit(cache, vec![Ok(row)], Arrival::Pushed);
+            results.pop().unwrap_or(Ok(())).map(|()| is_new)
+        });
+        outcome.unwrap_or(Err(PublishError::CacheGone))
+    }
+
+    /// Replaces a replica's signatures with those in the cluster's record. Any others were dropped,
+    /// or came from an older record.
+    ///
+    /// Does nothing if the contents differ, or if no valid cache signature would remain.
+    ///
+    /// **Errors**: store errors.
+    pub(crate) fn follow(&self, cache: &Cache, said: &PathInfo) -> Result<(), StoreError> {
+        let store_dir = &cache.settings.store_dir;
+        let fingerprint = said.fingerprint(store_dir);
+        let follow = |info: &mut PathInfo| {
+            let mut followed = info.clone();
+            followed.signatures = said.signatures.clone();
+            sign(cache, &mut followed);
+            let followed = sorted(followed);
+            let is_same = info.fingerprint(store_dir).as_ref() == fingerprint.as_ref();
+            if is_same && is_signed(cache, &followed) && check_signatures(cache, &followed).is_ok()
+            {
+                *info = followed;
+            }
+        };
+        let change = || self.change_page(cache, &[*said.path.hash()], follow);
+        cache.life.while_alive(change).unwrap_or(Ok(0)).map(|_| ())
+    }
+
+    /// Adds the cache's signature to all its paths, a page at a time. Returns how many it signed.
+    ///
+    /// **Errors**: store errors; earlier pages stay signed, and retrying is safe.
+    pub(crate) fn sign_all(&self, cache: &Cache) -> Result<u64, StoreError> {
+        if cache.secret.is_none() {
+            return Ok(0);
+        }
+        self.for_each_page(cache, |hashes| {
+            self.change_page(cache, hashes, |info| sign(cache, info))
+        })
+    }
+
+    /// Runs `work` on each page of a cache's paths and sums the results.
+    fn for_each_page(
+        &self,
+        cache: &Cache,
+        work: impl Fn(&[StorePathHash]) -> Result<u64, StoreError>,
+    ) -> Result<u64, StoreError> {
+        let (mut changed, mut after) = (0, None);
+        loop {
+            let page = self.store.paths(&cache.name, after, SIGN_PAGE)?;
+            let Some(last) = page.last() else {
+                return Ok(changed);
+            };
+            after = Some(*last.info.path.hash());
+            let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
+            let outcome = cache.life.while_alive(|| work(&hashes));
+            changed += outcome.unwrap_or(Ok(0))?;
+        }
+    }
+
+    /// Removes signatures by the `old` keys from every path that has another valid cache signature.
+    /// Returns the number of paths changed.
+    ///
+    /// **Errors**: store errors; retrying is safe.
+    pub(crate) fn drop_signatures(
+        &self,
+        cache: &Cache,
+        old: &[PublicKey],
+    ) -> Result<u64, StoreError> {
+        self.for_each_page(cache, |hashes| {
+            self.change_page(cache, hashes, |info| {
+                let rest = without_signatures(cache, info, old);
+                if is_signed(cache, &rest) {
+                    *info = rest;
+                }
+            })
+        })
+    }
+
+    /// Applies `change` to paths of a cache with one commit; returns how many it changed.
+    pub(crate) fn change_page(
+        &self,
+        cache: &Cache,
+        hashes: &[StorePathHash],
+        change: impl Fn(&mut PathInfo),
+    ) -> Result<u64, StoreError> {
+        let _locks = cache.life.paths.lock(hashes);
+        let mut rows = Vec::new();
+        for hash in hashes {
+            // Read again under the lock: it may have changed or gone since the page was read.
+            let Some(mut row) = self.store.path(&cache.name, hash)? else {
+                continue;
+            };
+            let before = row.info.clone();
+            change(&mut row.info);
+            if row.info != before {
+                rows.push(row);
+            }
+        }
+        let count = rows.len() as u64;
+        self.store.publish(rows)?;
+        hashes
+            .iter()
+            .for_each(|hash| self.narinfos.forget(&(cache.id, *hash)));
+        Ok(count)
+    }
+
+    fn checked_rows(
+        &self,
+        cache: &Cache,
+        infos: Vec<PathInfo>,
+        arrival: Arrival,
+    ) -> Vec<Result<Checked, PublishError>> {
+        let mut seen = BTreeSet::new();
+        let check = |info: PathInfo| {
+            if !seen.insert(*info.path.hash()) {
+                return Err(PublishError::Duplicate);
+            }
+            self.checked_row(cache, info, arrival)
+        };
+        infos.into_iter().map(check).collect()
+    }
+
+    fn checked_row(
+        &self,
+        cache: &Cache,
+        info: PathInfo,
+        arrival: Arrival,
+    ) -> Result<Checked, PublishError> {
+        let nar = self
+            .store
+            .nar(&info.nar_hash)?
+            .ok_or(PublishError::NarAbsent)?;
+        if nar.nar_size != info.nar_size {
+            return Err(PublishError::Mismatch("NarSize"));
+        }
+        let mut info = sorted(info);
+        let known = cache.known_keys.keys();
+        info.other_lines
+            .drop_signatures_by(|name| known.iter().any(|key| key.name() == name));
+        if !content_path::is_consistent(&info, &cache.settings.store_dir) {
+            return Err(PublishError::Mismatch("CA"));
+        }
+        check_signatures(cache, &info)?;
+        let old = self.store.path(&cache.name, info.path.hash())?;
+        let mut merged = match &old {
+            Some(row) => merge(cache, &row.info, info, arrival)?,
+            None => info,
+        };
+        self.check_standing(cache)?;
+        match &cache.secret {
+            Some(_) => sign(cache, &mut merged),
+            // Without the key, the path must already be signed by a node that has it.
+            None if is_signed(cache, &merged) => {}
+            None => return Err(PublishError::NoKey(cache.name.clone())),
+        }
+        if merged.signatures.len() > SIGNATURES_MAX {
+            return Err(PublishError::TooManySignatures(merged.signatures.len()));
+        }
+        if let Some(row) = old.filter(|row| row.info == merged) {
+            return Ok(Checked::Same(row));
+        }
+        let (cache, published_at) = (cache.name.clone(), unix_now());
+        Ok(Checked::New(PathRow {
+            cache,
+            info: merged,
+            published_at,
+        }))
+    }
+
+    /// Refuses writes to a shared cache if the cluster would ignore this node's records.
+    ///
+    /// **Errors**: [`PublishError::Out`].
+    fn check_standing(&self, cache: &Cache) -> Result<(), PublishError> {
+        match self
+            .cluster
+            .of(cache)
+            .and_then(|(_, cluster)| cluster.why_out())
+        {
+            Some(why) => Err(PublishError::Out(why)),
+            None => Ok(()),
+        }
+    }
+
+    /// Commits and announces the rows that passed.
+    fn commit_and_announce(
+        &self,
+        cache: &Cache,
+        checked: Vec<Result<Checked, PublishError>>,
+        arrival: Arrival,
+    ) -> Vec<Result<(), PublishError>> {
+        let checked = checked.into_iter();
+        let cluster = self.cluster.of(cache);
+        let Some((id, cluster)) = cluster else {
+            let rows = checked.map(|row| row.map(Checked::new_row)).collect();
+            return self.commit(cache, rows, arrival);
+        };
+        // Unchanged rows are re-announced and also rewritten: until they are in the outbox, a
+        // peer's removal may delete them.
+        let checked: Vec<_> = match cluster.is_accepted(id) {
+            true => checked.map(|row| row.map(Checked::row)).collect(),
+            false => checked.map(|row| row.map(Checked::new_row)).collect(),
+        };
+        let rows = checked.iter().flatten().flatten();
+        let hashes: Vec<_> = rows.map(|row| *row.info.path.hash()).collect();
+        if let Err(error) = cluster.note(id, &hashes) {
+            let error = Arc::new(error);
+            let refuse = |row: Result<Option<PathRow>, PublishError>| match row? {
+                None => Ok(()),
+                Some(_) => Err(PublishError::Outbox(Arc::clone(&error))),
+            };
+            return checked.into_iter().map(refuse).collect();
+        }
+        let results = self.commit(cache, checked, arrival);
+        cluster.announce(cache, id, &hashes);
+        results
+    }
+
+    /// Commits the rows that passed; a failing store fails all of them.
+    fn commit(
+        &self,
+        cache: &Cache,
+        checked: Vec<Result<Option<PathRow>, PublishError>>,
+        arrival: Arrival,
+    ) -> Vec<Result<(), PublishError>> {
+        let rows: Vec<_> = checked.iter().flatten().flatten().cloned().collect();
+        let keys: Vec<_> = rows
+            .iter()
+            .map(|row| (cache.id, *row.info.path.hash()))
+            .collect();
+        let committed = match arrival {
+            _ if rows.is_empty() => Ok(()),
+            Arrival::Put => {
+                let is_elsewhere = |hash: &StorePathHash| self.is_elsewhere(cache, hash);
+                self.store.publish_with_references(rows, is_elsewhere)
+            }
+            Arrival::Pulled | Arrival::Pushed => self.store.publish(rows),
+        };
+        keys.iter().for_each(|key| self.narinfos.forget(key));
+        let failed = committed.map_err(Arc::new);
+        let outcome = |row: Result<Option<PathRow>, PublishError>| match row? {
+            None => Ok(()),
+            Some(_) => failed.clone().map_err(PublishError::Commit),
+        };
+        checked.into_iter().map(outcome).collect()
+    }
+
+    /// Whether another node of the cluster holds a path that is not here.
+    fn is_elsewhere(&self, cache: &Cache, hash: &StorePathHash) -> bool {
+        let shared = self.cluster.of(cache);
+        shared.is_some_and(|(id, cluster)| cluster.is_elsewhere(id, hash))
+    }
+}
+
+/// The row of a path that passed.
+enum Checked {
+    /// To be written.
+    New(PathRow),
+    /// Unchanged.
+    Same(PathRow),
+}
+
+impl Checked {
+    fn new_row(self) -> Option<PathRow> {
+        match self {
+            Checked::New(row) => Some(row),
+            Checked::Same(_) => None,
+        }
+    }
+
+    fn row(self) -> Option<PathRow> {
+        match self {
+            Checked::New(row) | Checked::Same(row) => Some(row),
+        }
+    }
+
+    fn new_info(&self) -> Option<&PathInfo> {
+        match self {
+            Checked::New(row) => Some(&row.info),
+            Checked::Same(_) => None,
+        }
+    }
+}
+
+/// Combines an incoming path with the stored version.
+fn merge(
+    cache: &Cache,
+    old: &PathInfo,
+    new: PathInfo,
+    arrival: Arrival,
+) -> Result<PathInfo, PublishError> {
+    let store_dir = &cache.settings.store_dir;
+    if old.fingerprint(store_dir) == new.fingerprint(store_dir) {
+        let mut merged = old.clone();
+        merged.deriver = merged.deriver.or(new.deriver);
+        merged.ca = merged.ca.or(new.ca);
+        merged.other_lines.merge(&new.other_lines);
+        new.signatures
+            .into_iter()
+            .for_each(|signature| merged.add_signature(signature));
+        return Ok(merged);
+    }
+    match arrival {
+        Arrival::Put | Arrival::Pulled => Err(PublishError::Differs),
+        // The old signatures do not cover the new contents.
+        Arrival::Pushed => Ok(new),
+    }
+}
+
+/// Paths signed again per commit.
+pub(crate) const SIGN_PAGE: usize = 512;
+/// Most signatures a path may gather.
+const SIGNATURES_MAX: usize = 64;

@@ -1,0 +1,80 @@
+//! The reasons why a path is not published.
+
+use std::sync::Arc;
+
+use attic_store::{CacheName, StoreError};
+use thiserror::Error;
+
+/// Why a path is not published.
+#[derive(Clone, Debug, Error)]
+pub(crate) enum PublishError {
+    /// The NAR was not uploaded, or is damaged.
+    #[error("its NAR was not uploaded")]
+    NarAbsent,
+    /// A field contradicts the path or the bytes that were uploaded.
+    #[error("{0} does not match the path and its NAR")]
+    Mismatch(&'static str),
+    /// A signature under a known key's name does not verify.
+    #[error("signature of {0} is not valid")]
+    BadSignature(String),
+    /// The cache demands a signature that is not there.
+    #[error("it has no signature that this cache requires")]
+    Unsigned,
+    /// This node lacks the cache's key, and the path has no cache signature.
+    #[error(
+        "this node does not have the key of cache {0}: its ticket does not let it write there, or the key \
+         has not come yet"
+    )]
+    NoKey(CacheName),
+    /// This node is out of the cluster that has the cache.
+    #[error("{0}")]
+    Out(&'static str),
+    /// This node lacks the cache's key, and a key holder refused to sign.
+    #[error("{0}")]
+    NotSigned(String),
+    /// This node lacks the cache's key, and no key holder can sign right now.
+    #[error("{0}")]
+    NotNow(String),
+    #[error("{0} signatures are too many")]
+    TooManySignatures(usize),
+    /// The path is in the cache with other contents.
+    #[error("the cache holds this path with other contents")]
+    Differs,
+    /// The same path twice in one batch.
+    #[error("it is listed twice")]
+    Duplicate,
+    /// The cache's quota would be exceeded.
+    #[error("no space below the quota of cache {0} on this node, {1} bytes")]
+    Quota(CacheName, u64),
+    /// The cache was destroyed meanwhile.
+    #[error("the cache does not exist any more")]
+    CacheGone,
+    /// The pending announcement could not be recorded.
+    #[error("write the outbox")]
+    Outbox(#[source] Arc<std::io::Error>),
+    /// The pusher could not be recorded.
+    #[error("record who pushed it")]
+    Pushers(#[source] Arc<std::io::Error>),
+    /// The store failed while checking.
+    #[error(transparent)]
+    Store(Arc<StoreError>),
+    /// The store failed to commit the batch.
+    #[error(transparent)]
+    Commit(Arc<StoreError>),
+}
+
+impl PublishError {
+    /// Whether the error is transient, so a retry may succeed.
+    pub(crate) fn is_passing(&self) -> bool {
+        matches!(
+            self,
+            PublishError::Store(_) | PublishError::Commit(_) | PublishError::NotNow(_)
+        )
+    }
+}
+
+impl From<StoreError> for PublishError {
+    fn from(error: StoreError) -> PublishError {
+        PublishError::Store(Arc::new(error))
+    }
+}

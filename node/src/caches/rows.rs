@@ -1,0 +1,50 @@
+//! Walks the paths of caches, a page at a time.
+
+use attic_p2p::ids::CacheId;
+use attic_store::StoreError;
+use attic_store::record::PathRow;
+
+use crate::caches::Cache;
+use crate::caches::local::Local;
+
+/// Runs `work` for every row of every shared cache.
+pub(crate) fn each_shared(
+    local: &Local,
+    mut work: impl FnMut(CacheId, &Cache, &PathRow) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    for cache in local.caches.snapshot().values() {
+        if let Some(id) = cache.settings.shared_as {
+            each_row(local, cache, |row| work(id, cache, row))?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs `work` for every row of a cache.
+pub(crate) fn each_row(
+    local: &Local,
+    cache: &Cache,
+    mut work: impl FnMut(&PathRow) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    each_page(local, cache, |page| page.iter().try_for_each(&mut work))
+}
+
+/// Runs `work` for each page of a cache's rows.
+pub(crate) fn each_page<E: From<StoreError>>(
+    local: &Local,
+    cache: &Cache,
+    mut work: impl FnMut(&[PathRow]) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut after = None;
+    loop {
+        let page = local.store.paths(&cache.name, after, PAGE)?;
+        let Some(last) = page.last() else {
+            return Ok(());
+        };
+        after = Some(*last.info.path.hash());
+        work(&page)?;
+    }
+}
+
+/// Rows read at a time.
+pub(crate) const PAGE: usize = 512;

@@ -1,0 +1,95 @@
+//! Signs paths, and checks the signatures that they arrive with.
+
+use attic_store::{Fingerprint, PathInfo, PublicKey, SecretKey, Signature};
+
+use crate::caches::publish_error::PublishError;
+use crate::caches::{Cache, content_path};
+
+/// Whether a remote path may be served: a narinfo that would not be published must not be shown
+/// either.
+pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
+    content_path::is_consistent(info, &cache.settings.store_dir)
+        && check_signatures(cache, info).is_ok()
+}
+
+/// Removes signatures that have a known key's name but do not verify with it.
+///
+/// Attic names keys after caches, so another server's `ci` cache has a different key of the same
+/// name.
+pub(crate) fn drop_namesakes(cache: &Cache, info: &mut PathInfo) {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    let is_namesake = |signature: &Signature| is_namesake(cache, &fingerprint, signature);
+    info.signatures.retain(|signature| !is_namesake(signature));
+}
+
+/// Whether a signature has the name of a known key, but no key of that name verifies it.
+fn is_namesake(cache: &Cache, fingerprint: &Fingerprint, signature: &Signature) -> bool {
+    let keys = cache.known_keys.keys().iter();
+    let mut named = keys
+        .filter(|key| key.name() == signature.key_name())
+        .peekable();
+    named.peek().is_some() && !named.any(|key| key.verify(fingerprint.as_ref(), signature))
+}
+
+/// Sorts and deduplicates the signatures.
+pub(super) fn sorted(mut info: PathInfo) -> PathInfo {
+    let signatures = std::mem::take(&mut info.signatures);
+    signatures
+        .into_iter()
+        .for_each(|signature| info.add_signature(signature));
+    info
+}
+
+/// A copy of `info` without the signatures of `keys`.
+pub(crate) fn without_signatures(cache: &Cache, info: &PathInfo, keys: &[PublicKey]) -> PathInfo {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    let is_theirs = |signature: &Signature| {
+        let mut named = keys.iter().filter(|key| key.name() == signature.key_name());
+        named.any(|key| key.verify(fingerprint.as_ref(), signature))
+    };
+    let mut rest = info.clone();
+    rest.signatures.retain(|signature| !is_theirs(signature));
+    rest
+}
+
+/// Signs a path with every valid cache secret this node holds, if any.
+pub(crate) fn sign(cache: &Cache, info: &mut PathInfo) {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    for secret in cache.secrets() {
+        info.add_signature(secret.sign(fingerprint.as_ref()));
+    }
+}
+
+/// Adds this node's signatures to a cluster path, whose original signer may have been offline since
+/// a key rotation. Paths without a valid cache signature are unchanged.
+pub(crate) fn vouched(cache: &Cache, mut info: PathInfo) -> PathInfo {
+    let own = cache.secret.as_ref().map(SecretKey::public);
+    // If the cache has a newer key that has not arrived yet, the local key may be retired.
+    let is_in_force = own.is_some() && own == cache.public_key();
+    if is_in_force && is_signed(cache, &info) {
+        sign(cache, &mut info);
+    }
+    info
+}
+
+/// Whether a key of the cache itself, old or new, vouches for a path.
+pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    cache
+        .own_keys
+        .verify(&fingerprint, &info.signatures)
+        .is_some()
+}
+
+/// Refuses forged signatures, and a path without one that the cache demands.
+pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    if let Some(wrong) = (info.signatures.iter()).find(|it| is_namesake(cache, &fingerprint, it)) {
+        return Err(PublishError::BadSignature(wrong.key_name().to_owned()));
+    }
+    let required = &cache.required_keys;
+    if !required.keys().is_empty() && required.verify(&fingerprint, &info.signatures).is_none() {
+        return Err(PublishError::Unsigned);
+    }
+    Ok(())
+}

@@ -1,0 +1,257 @@
+//! This node's part in its cluster.
+//!
+//! A [`Mesh`] exists while a running node is in a cluster, and can start and stop at run time. It
+//! owns the network and the local replica of the cluster's logs:
+//!
+//! - the [`runtime`] drives the replica, and the [`view`] reads it;
+//! - [`announce`] writes this node's records, and applies those of other members;
+//! - [`substitute`] finds paths, and [`downloads`] fetches them;
+//! - [`members`] admits peers, and [`peer_exchange`] finds those that are not connected.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::network::{Network, StartError};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::{Notify, OnceCell, Semaphore, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+
+use crate::bucket::SharedBucket;
+use crate::bucket::backlog::Backlog;
+use crate::bucket::survey::Collection;
+use crate::caches::local::Local;
+use crate::cluster::announce::{Announcer, ShareError};
+use crate::cluster::downloads::Landing;
+use crate::cluster::files::ClusterFileError;
+use crate::cluster::journal::Journal;
+use crate::cluster::last_copies::LastCopies;
+use crate::cluster::meeting::Meeting;
+use crate::cluster::members::Members;
+use crate::cluster::names::Names;
+use crate::cluster::provenance::Provenance;
+use crate::cluster::replicas::Replicas;
+use crate::cluster::runtime::{Counters, Found};
+use crate::cluster::signings::Signings;
+use crate::cluster::substitute::Finder;
+use crate::cluster::view::DirectoryView;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+use crate::transfer::exchange::Exchange;
+use crate::transfer::flight::Flights;
+use crate::transfer::offer::{Offer, Pace};
+
+pub(crate) mod addresses;
+pub(crate) mod announce;
+pub(crate) mod audience;
+pub(crate) mod downloads;
+pub(crate) mod escrow;
+pub(crate) mod farewell;
+pub(crate) mod files;
+pub(crate) mod join;
+pub(crate) mod journal;
+pub(crate) mod last_copies;
+pub(crate) mod log;
+pub(crate) mod meeting;
+pub(crate) mod members;
+pub(crate) mod names;
+mod numbers;
+pub(crate) mod outbox;
+pub(crate) mod peer_exchange;
+pub(crate) mod pins;
+pub(crate) mod private;
+pub(crate) mod provenance;
+pub(crate) mod pull;
+pub(crate) mod query;
+pub(crate) mod replicas;
+pub(crate) mod runtime;
+pub(crate) mod signings;
+pub(crate) mod slot;
+mod start;
+pub(crate) mod substitute;
+pub(crate) mod view;
+pub(crate) mod vouching;
+
+/// The node's part of its cluster.
+pub(crate) struct Mesh {
+    pub(crate) local: Arc<Local>,
+    pub(crate) me: NodeId,
+    pub(crate) cluster: ClusterId,
+    pub(crate) name: String,
+    pub(crate) members: Arc<Members>,
+    pub(crate) names: Names,
+    pub(crate) network: Network,
+    meeting: Meeting,
+    pub(crate) view: DirectoryView,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) finder: Arc<Finder>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) last_copies: Arc<LastCopies>,
+    pub(crate) flights: Flights,
+    pub(crate) provenance: Arc<Provenance>,
+    pub(crate) exchange: Exchange,
+    pub(crate) offer: tokio::sync::Mutex<Option<Offer>>,
+    /// Rate limit for outgoing chunks.
+    pub(crate) pace: Arc<Pace>,
+    /// Per-peer limit on concurrent requests for upstream paths.
+    pulls: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    /// Paths that nodes sign for each other.
+    pub(crate) signings: Signings,
+    pub(crate) counters: watch::Receiver<Counters>,
+    /// The cluster's bucket, if configured.
+    pub(crate) bucket: Option<Arc<SharedBucket>>,
+    /// On a keeper, the paths waiting to be made durable.
+    pub(crate) backlog: Backlog,
+    /// This keeper's journal, once its end has been found.
+    pub(crate) journal: OnceCell<tokio::sync::Mutex<Journal>>,
+    /// On a keeper, the state of bucket garbage collection.
+    pub(crate) collection: Collection,
+    /// Passes log segments found in the bucket to the runtime.
+    found: mpsc::Sender<Found>,
+    /// Notified when a keeper announces records as durable.
+    pub(crate) durable_changed: Notify,
+    /// Marked when a NAR may have new sources.
+    pub(crate) sources_changed: watch::Sender<()>,
+    /// Paths to publish locally once their NAR is fetched.
+    landing: Mutex<Landing>,
+    /// Notified when caches appear or change.
+    pub(crate) caches_changed: Notify,
+    /// Notified when a peer connects.
+    pub(crate) peer_came: Notify,
+    /// Notified when a peer connects, so that its name is saved.
+    pub(crate) name_due: Notify,
+    /// Notified when a peer connects or membership changes.
+    pub(crate) peers_changed: Notify,
+    addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
+    /// Notified when a node is reached at a new address.
+    pub(crate) address_learnt: Notify,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl Mesh {
+    /// Folds log segments from the bucket into the replica, as far as they fit.
+    pub(crate) async fn take_found(&self, segments: Vec<Bytes>) {
+        let (folded, done) = oneshot::channel();
+        // The channels close only when the mesh stops.
+        if self.found.send(Found { segments, folded }).await.is_ok() {
+            let _ = done.await;
+        }
+    }
+
+    /// Stops all tasks and waits for them.
+    pub(crate) async fn stop(&self) {
+        self.flights.shutdown().await;
+        if let Some(offer) = self.offer.lock().await.take() {
+            offer.shutdown().await;
+        }
+        self.exchange.shutdown().await;
+        self.network.shutdown().await;
+        let mut tasks = {
+            let mut tasks = self.tasks.lock();
+            std::mem::take(&mut *tasks)
+        };
+        tasks.shutdown().await;
+    }
+
+    /// Spawns a task that is cancelled when the mesh stops.
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = self.tasks.lock();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(work);
+    }
+
+    /// Aborts all tasks without waiting.
+    pub(crate) fn abort(&self) {
+        let mut tasks = self.tasks.lock();
+        tasks.abort_all();
+    }
+
+    pub(crate) fn certificate_expires(&self) -> u64 {
+        let certificate = self.members.certificate();
+        certificate.map_or(0, |signed| signed.value().not_after.0)
+    }
+}
+
+impl Mesh {
+    /// Whether this node is responsible for making paths durable.
+    pub(crate) fn is_writing_behind(&self) -> bool {
+        self.bucket.is_some() && self.view.is_keeper(self.me)
+    }
+
+    /// Bans revoked peers and drops the addresses of members that left.
+    pub(crate) fn members_changed(&self) {
+        for peer in self.network.peers() {
+            if self.view.is_revoked(peer.node) {
+                let network = self.network.clone();
+                let node = peer.node;
+                tokio::spawn(async move {
+                    network.ban(node, REVOKED_BAN, "revoked").await;
+                });
+            }
+        }
+        for (member, _) in self.view.members_left() {
+            let mut addresses = self.addresses.lock();
+            addresses.remove(&member.node);
+        }
+        self.view
+            .with_directory(|directory| self.members.take_revocations(directory));
+    }
+}
+
+/// Runs `work` on the blocking pool and logs a failure.
+pub(crate) async fn apply<F>(mesh: &Arc<Mesh>, work: F)
+where
+    F: FnOnce(&Mesh) -> Result<(), ShareError> + Send + 'static,
+{
+    let mesh = Arc::clone(mesh);
+    let runtime = tokio::runtime::Handle::current();
+    let done = blocking(move || {
+        let _entered = runtime.enter();
+        work(&mesh)
+    });
+    log_failure(done.await);
+}
+
+pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {
+    outcome
+        .inspect_err(|error| {
+            let cause = chain(error);
+            tracing::error!(cause, "cannot apply a change from the cluster");
+        })
+        .ok()
+}
+
+/// An error starting the mesh.
+#[derive(Debug, Error)]
+pub enum MeshError {
+    /// A log cannot be read.
+    #[error("read the cluster's logs")]
+    Log(#[source] std::io::Error),
+    /// A file of the cluster cannot be used.
+    #[error(transparent)]
+    File(#[from] ClusterFileError),
+    /// The network does not start.
+    #[error(transparent)]
+    Network(#[from] StartError),
+    /// An address is invalid.
+    #[error("{0} is not an address")]
+    Address(String),
+    /// The local index of the cluster's bucket cannot be opened.
+    #[error("open the bucket index")]
+    Bucket(#[from] attic_store::LocatorError),
+}
+
+impl MeshError {
+    /// Whether another program listens at the port of `mesh.listen`.
+    pub fn is_port_taken(&self) -> bool {
+        matches!(self, MeshError::Network(StartError::Listen { source, .. })
+            if source.kind() == std::io::ErrorKind::AddrInUse)
+    }
+}
+
+/// A revoked node is refused by the gate anyway.
+pub(crate) const REVOKED_BAN: Duration = Duration::from_secs(3600);

@@ -1,0 +1,581 @@
+//! Turns local changes into records, and applies remote records locally.
+//!
+//! A locally published path is added to the outbox, committed, announced, and cleared from the
+//! outbox once the log has it. A local removal names exactly the records known to this node. Remote
+//! records create and update caches, delete local rows and grant keys.
+//!
+//! Pushing an existing path announces it again, even if this node announced it before. A concurrent
+//! removal may cover all earlier records, and the new push must survive it. So each push gets its
+//! own record, unless that of an earlier push is still unwritten. A record takes 300 to 500 bytes
+//! in the log and in gossip, and supersedes this node's previous one, which the next checkpoint
+//! drops. A plan is one outbox entry, synced before the response, and its records share segments. A
+//! client that pushes faster than the log is written waits. A node without write access announces
+//! nothing, since peers would ignore it.
+//!
+//! Records of a private cache are sealed ([`private`](crate::cluster::private)). Its paths stay in the
+//! outbox until the key is available.
+//!
+//! A local row of a shared cache counts as removed if it has no live record and is not in the
+//! outbox. This is checked only when the directory reports a change to the path: a node that lost
+//! its logs must not treat its paths as removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, Dot, ManifestId, NodeId};
+use attic_p2p::membership::sealing::OpeningKey;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{
+    Del, DelReason, Left, NarTag, PathRecord, RECORD_LEN_MAX, Record, RevokedToken,
+};
+use attic_store::{CacheName, StoreError, StorePathHash};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use thiserror::Error;
+use tokio::sync::mpsc;
+
+use crate::api::token::TokenId;
+use crate::auth::book::TokenBook;
+use crate::caches::announce::GROUP;
+use crate::caches::local::Local;
+use crate::caches::rows::{PAGE, each_page, each_row};
+use crate::caches::{Cache, CacheError};
+use crate::cluster::announce::uses::{Needed, Unused};
+use crate::cluster::files::{ClusterFileError, ClusterFiles};
+use crate::cluster::last_copies::LastCopies;
+use crate::cluster::members::{Members, now};
+use crate::cluster::outbox::Outbox;
+use crate::cluster::private::{PrivateKeyError, PrivateKeys};
+use crate::cluster::replicas::Replicas;
+use crate::cluster::view::DirectoryView;
+use crate::sys::log::chain;
+
+mod adopt;
+mod holdings;
+mod keys;
+mod prune;
+mod settings;
+pub(crate) mod uses;
+
+/// Announces local changes and applies remote ones. All methods block.
+pub(crate) struct Announcer {
+    pub(crate) local: Arc<Local>,
+    pub(crate) me: NodeId,
+    pub(crate) files: ClusterFiles,
+    pub(crate) opening_key: OpeningKey,
+    pub(crate) view: DirectoryView,
+    pub(crate) members: Arc<Members>,
+    pub(crate) keys: PrivateKeys,
+    replicas: Arc<Replicas>,
+    last_copies: Arc<LastCopies>,
+    records: mpsc::Sender<Vec<Record>>,
+    outbox: Mutex<Outbox>,
+    /// Paths whose records were found too long to announce since startup. They stay in the outbox
+    /// so that they are not treated as removed.
+    untold: Mutex<BTreeSet<(CacheId, StorePathHash)>>,
+    /// Paths that are in the outbox for a signature change rather than a push.
+    renewing: Mutex<BTreeSet<(CacheId, StorePathHash)>>,
+    /// Caches in which a path changed before the log had their configuration. This happens to a
+    /// node's own caches after a crash.
+    unpruned: Mutex<BTreeSet<CacheId>>,
+    /// Whether this node has announced that it is leaving.
+    is_leaving: AtomicBool,
+    /// Whether cluster caches whose name is taken locally get another name. Until then, the local
+    /// cache may still free the name.
+    is_settled: AtomicBool,
+    /// Notified when outbox entries are cleared.
+    crossed_out: Condvar,
+    /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
+    /// newer one.
+    adopting: Mutex<()>,
+    /// The highest version announced for each owned cache since startup. The directory lags, and if
+    /// a version were reused the newer record might not win.
+    versions: Mutex<BTreeMap<CacheId, u64>>,
+    /// Notified when the directory has a new version of a cache.
+    version_shown: Condvar,
+    /// Retention of unused paths in caches that set no period.
+    default_retention: Duration,
+    /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
+    lifetimes: Mutex<()>,
+    pub(crate) unused: Mutex<BTreeMap<(CacheId, Needed), Unused>>,
+    /// Access times of paths that were evicted before the access was announced.
+    pub(crate) evicted: Mutex<BTreeMap<(CacheId, StorePathHash), u64>>,
+}
+
+/// Inputs for an [`Announcer`].
+pub(crate) struct Parts {
+    pub(crate) local: Arc<Local>,
+    pub(crate) me: NodeId,
+    pub(crate) files: ClusterFiles,
+    pub(crate) opening_key: OpeningKey,
+    pub(crate) view: DirectoryView,
+    pub(crate) members: Arc<Members>,
+    pub(crate) keys: PrivateKeys,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) last_copies: Arc<LastCopies>,
+    /// Channel to the replica.
+    pub(crate) records: mpsc::Sender<Vec<Record>>,
+    pub(crate) outbox: Outbox,
+    /// Whether this node was a member before: see [`Announcer::settle`].
+    pub(crate) is_settled: bool,
+    /// `gc.default-retention-period`
+    pub(crate) default_retention: Duration,
+}
+
+impl Announcer {
+    pub(crate) fn new(parts: Parts) -> Announcer {
+        Announcer {
+            local: parts.local,
+            me: parts.me,
+            files: parts.files,
+            opening_key: parts.opening_key,
+            view: parts.view,
+            members: parts.members,
+            keys: parts.keys,
+            replicas: parts.replicas,
+            last_copies: parts.last_copies,
+            records: parts.records,
+            outbox: Mutex::new(parts.outbox),
+            untold: Mutex::default(),
+            renewing: Mutex::default(),
+            unpruned: Mutex::default(),
+            is_leaving: AtomicBool::new(false),
+            is_settled: AtomicBool::new(parts.is_settled),
+            crossed_out: Condvar::new(),
+            adopting: Mutex::new(()),
+            versions: Mutex::default(),
+            version_shown: Condvar::new(),
+            default_retention: parts.default_retention,
+            lifetimes: Mutex::new(()),
+            unused: Mutex::default(),
+            evicted: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn lifetimes(&self) -> MutexGuard<'_, ()> {
+        self.lifetimes.lock()
+    }
+
+    /// Adds paths to the outbox. Call this before committing them or looking them up. Returns the
+    /// paths with no announcement in flight.
+    ///
+    /// **Errors**: the outbox cannot be written; the paths must not be committed.
+    pub(crate) fn note(
+        &self,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) -> std::io::Result<Vec<StorePathHash>> {
+        let end = self.view.log_end();
+        self.last_copies.stay(cache, hashes);
+        self.outbox.lock().note(cache, hashes, end)
+    }
+
+    /// Whether peers accept this node's records for the cache, which takes write access. True if
+    /// the cache is unknown.
+    pub(crate) fn is_accepted(&self, cache: CacheId) -> bool {
+        let config = self.view.cache(cache);
+        config.is_none_or(|config| self.may_found(&config.genesis.name))
+    }
+
+    /// Number of paths waiting to be announced.
+    pub(crate) fn noted(&self) -> usize {
+        let noted = self.outbox.lock().len();
+        noted.saturating_sub(self.untold.lock().len())
+    }
+
+    /// Number of paths found too long to announce so far.
+    pub(crate) fn untold_paths(&self) -> u64 {
+        self.untold.lock().len() as u64
+    }
+
+    /// Whether the path's record is too long to announce.
+    pub(crate) fn is_unannounceable(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.untold.lock().contains(&(cache, *hash))
+    }
+
+    /// Whether the path is in the outbox, and so possibly unannounced.
+    pub(crate) fn is_noted(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.outbox.lock().contains(cache, hash)
+    }
+
+    /// Whether all paths and pins of the cache are waiting to be announced.
+    pub(crate) fn is_all_noted(&self, cache: CacheId) -> bool {
+        self.outbox.lock().caches().contains(&cache)
+    }
+
+    /// Queues and announces paths whose signatures changed. A path with an unannounced push is
+    /// announced as a push.
+    ///
+    /// **Errors**: the outbox cannot be written.
+    fn renew(
+        &self,
+        (cache, id): (&Cache, CacheId),
+        hashes: &[StorePathHash],
+    ) -> Result<(), ShareError> {
+        let (pushed, renewed): (Vec<_>, Vec<_>) = {
+            let (outbox, renewing) = (self.outbox.lock(), self.renewing.lock());
+            let is_pushed = |hash: &StorePathHash| {
+                outbox.noted_at(id, hash).is_some() && !renewing.contains(&(id, *hash))
+            };
+            hashes.iter().copied().partition(is_pushed)
+        };
+        self.note(id, hashes).map_err(ShareError::Outbox)?;
+        self.announce_as((cache, id), &pushed, RecordCause::Pushed);
+        self.renewing
+            .lock()
+            .extend(renewed.iter().map(|hash| (id, *hash)));
+        self.announce_as((cache, id), &renewed, RecordCause::Renewed);
+        Ok(())
+    }
+
+    /// Clears the renewal mark of paths that have been announced or pushed.
+    fn forget_renewing(&self, cache: CacheId, hashes: &[StorePathHash]) {
+        let mut renewing = self.renewing.lock();
+        for hash in hashes {
+            renewing.remove(&(cache, *hash));
+        }
+    }
+
+    /// Announces outbox paths after their commit.
+    pub(crate) fn announce(&self, local: &Cache, cache: CacheId, hashes: &[StorePathHash]) {
+        self.forget_renewing(cache, hashes);
+        self.announce_as((local, cache), hashes, RecordCause::Pushed);
+    }
+
+    fn announce_as(
+        &self,
+        (local, cache): (&Cache, CacheId),
+        hashes: &[StorePathHash],
+        word: RecordCause,
+    ) {
+        if !local.settings.public && !self.keys.has(cache) {
+            tracing::debug!(cache = %local.name, "paths wait for the key of their cache");
+            return;
+        }
+        for group in hashes.chunks(GROUP) {
+            let (mut records, mut told) = (Vec::new(), Vec::new());
+            for hash in group {
+                match self.path_record(local, cache, hash) {
+                    Ok(Some(mut record)) => {
+                        if word == RecordCause::Renewed {
+                            record.renews = self.view.renewed(cache, hash);
+                        }
+                        let tag = NarTag::of(&record.info.nar_hash);
+                        let path = Record::Path(record);
+                        if !self.fits_in_a_record(local, cache, &path) {
+                            if self.untold.lock().insert((cache, *hash)) {
+                                let cache = &local.name;
+                                tracing::warn!(%hash, %cache, "a path has too many references to be announced");
+                            }
+                            continue;
+                        }
+                        self.untold.lock().remove(&(cache, *hash));
+                        told.push(*hash);
+                        records.extend([Record::Hold(vec![tag]), path]);
+                    }
+                    // Already deleted: nothing to announce.
+                    Ok(None) => self.cross_out(cache, &[*hash]),
+                    Err(error) => {
+                        tracing::error!(cause = chain(&error), "a path cannot be announced yet");
+                    }
+                }
+            }
+            self.append_for(local, cache, records);
+            self.replicas.add(cache, &told);
+        }
+    }
+
+    /// Whether the record fits the length limit, after sealing if the cache is private.
+    fn fits_in_a_record(&self, local: &Cache, cache: CacheId, record: &Record) -> bool {
+        match record.encode() {
+            Err(_) => false,
+            // Short records always fit once sealed.
+            Ok(encoded) if local.settings.public || encoded.len() < RECORD_LEN_MAX / 2 => true,
+            Ok(_) => {
+                let sealed = self.keys.seal(cache, std::slice::from_ref(record));
+                sealed.is_ok_and(|sealed| sealed.iter().all(|record| record.encode().is_ok()))
+            }
+        }
+    }
+
+    /// Builds the record of a path. `None` if the path is not stored locally.
+    pub(crate) fn path_record(
+        &self,
+        local: &Cache,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Result<Option<PathRecord>, StoreError> {
+        let Some(row) = self.local.store.path(&local.name, hash)? else {
+            return Ok(None);
+        };
+        let Some(nar) = self.local.store.nar(&row.info.nar_hash)? else {
+            return Ok(None);
+        };
+        let Some(manifest) = self.local.store.manifest(&row.info.nar_hash)? else {
+            return Ok(None);
+        };
+        Ok(Some(PathRecord {
+            cache,
+            file_hash: nar.file_hash,
+            file_size: nar.file_size,
+            manifest: ManifestId::of(&manifest.encode()),
+            used_at: UnixTime(self.local.store.accessed_at(&row)?),
+            renews: Vec::new(),
+            info: row.info,
+        }))
+    }
+
+    /// Announces the removal of paths. First waits for their pending announcements, which would
+    /// otherwise survive the removal.
+    pub(crate) fn removed(&self, cache: CacheId, hashes: &[StorePathHash], reason: DelReason) {
+        let is_noted = |outbox: &mut Outbox| {
+            let mut told = hashes
+                .iter()
+                .filter(|hash| !self.is_unannounceable(cache, hash));
+            told.any(|hash| outbox.noted_at(cache, hash).is_some())
+        };
+        self.crossed_out
+            .wait_while_for(&mut self.outbox.lock(), is_noted, WRITE_PATIENCE);
+        // Announcements that are still pending must not be sent later.
+        self.cross_out(cache, hashes);
+        let dots: Vec<_> = hashes
+            .iter()
+            .flat_map(|hash| self.view.to_remove(cache, hash))
+            .collect();
+        self.announce_removal(&dots, reason);
+    }
+
+    /// Announces the removal of these path records.
+    pub(crate) fn announce_removal(&self, dots: &[Dot], reason: DelReason) {
+        for dots in dots.chunks(DOTS_MAX) {
+            let dots = dots.to_vec();
+            self.append(vec![Record::Del(Del { dots, reason })]);
+        }
+    }
+
+    /// Announces local token revocations that this node has not announced yet.
+    pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenBook) {
+        let is_announced = |mark: &TokenId, at: u64| {
+            let revokers = self.view.token_revokers(mark);
+            let mut revokers = revokers.into_iter();
+            revokers.any(|(node, since)| node == self.me && since.0 >= at)
+        };
+        let unsaid = tokens.revoked().into_iter();
+        let unsaid = unsaid.filter(|(mark, at)| !is_announced(mark, *at));
+        let unsaid = unsaid.map(|(mark, at)| RevokedToken {
+            mark: *mark.as_bytes(),
+            at: UnixTime(at),
+        });
+        for tokens in unsaid.collect::<Vec<_>>().chunks(TAGS_MAX) {
+            self.append(vec![Record::RevokedTokens(tokens.to_vec())]);
+        }
+    }
+
+    /// Publishes records to the cache's readers.
+    pub(crate) fn append_for(&self, local: &Cache, cache: CacheId, records: Vec<Record>) {
+        if local.settings.public {
+            return self.append(records);
+        }
+        match self.keys.seal(cache, &records) {
+            Ok(sealed) => self.append(sealed),
+            Err(error) => {
+                tracing::error!(
+                    cause = chain(&error),
+                    "cannot seal records of a private cache"
+                );
+            }
+        }
+    }
+
+    pub(crate) fn append(&self, records: Vec<Record>) {
+        if !records.is_empty() && self.records.blocking_send(records).is_err() {
+            tracing::debug!("the mesh has stopped");
+        }
+    }
+
+    /// Whether this node may write or create a cache with this name.
+    pub(crate) fn may_found(&self, name: &CacheName) -> bool {
+        let own = self.members.certificate();
+        own.is_some_and(|own| own.value().scopes.may_write(name))
+    }
+
+    /// Announces all paths of a cache and clears its outbox entry.
+    fn announce_all(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
+        each_page(&self.local, cache, |page| {
+            let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
+            self.renew((cache, id), &hashes)
+        })?;
+        self.announce_pins(id, cache)?;
+        self.outbox
+            .lock()
+            .cross_out_all(id)
+            .map_err(ShareError::Outbox)
+    }
+
+    /// Announces pending outbox entries. Runs at startup and periodically, because the log is not
+    /// always writable.
+    pub(crate) fn announce_noted(&self) -> Result<(), ShareError> {
+        let caches = self.outbox.lock().caches();
+        for id in caches {
+            if let Some(cache) = self.local.caches.find_shared(&id) {
+                match self.owns(&id)? {
+                    true => self.announce_all(id, &cache)?,
+                    false => self.announce_own(id, &cache)?,
+                }
+            }
+        }
+        let noted = self.outbox.lock().paths();
+        for (id, hash) in noted {
+            if self.is_unannounceable(id, &hash) {
+                self.forget_untold(id, &hash)?;
+                continue;
+            }
+            match self.local.caches.find_shared(&id) {
+                Some(cache) if self.is_unannounced(id, &hash) => {
+                    self.announce(&cache, id, &[hash]);
+                }
+                Some(_) | None => self.cross_out(id, &[hash]),
+            }
+        }
+        Ok(())
+    }
+
+    /// Clears an unannounceable path from the outbox if it is no longer stored.
+    fn forget_untold(&self, id: CacheId, hash: &StorePathHash) -> Result<(), StoreError> {
+        let is_here = match self.local.caches.find_shared(&id) {
+            Some(cache) => self.local.store.path(&cache.name, hash)?.is_some(),
+            None => false,
+        };
+        if !is_here {
+            self.cross_out(id, &[*hash]);
+        }
+        Ok(())
+    }
+
+    /// Whether the path is in the outbox and has not been logged since it was added.
+    fn is_unannounced(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let noted_at = self.outbox.lock().noted_at(cache, hash);
+        noted_at.is_some_and(|end| self.view.said_at(cache, hash) <= Some(end))
+    }
+
+    /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
+    pub(crate) fn is_noted_by_itself(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.outbox.lock().noted_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
+    }
+
+    /// Whether this node has a live record for the path.
+    pub(crate) fn is_announced_here(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let dots = self.view.dots(cache, hash);
+        dots.iter().any(|dot| dot.node == self.me)
+    }
+
+    fn cross_out(&self, cache: CacheId, hashes: &[StorePathHash]) {
+        let mut untold = self.untold.lock();
+        for hash in hashes {
+            untold.remove(&(cache, *hash));
+        }
+        drop(untold);
+        self.forget_renewing(cache, hashes);
+        if let Err(error) = self.outbox.lock().cross_out(cache, hashes) {
+            tracing::error!(%error, "the outbox cannot be written");
+        }
+        self.crossed_out.notify_all();
+    }
+
+    /// Announces all paths of a cache once more, because their signatures changed.
+    ///
+    /// **Errors**: [`ShareError`]; a restart resumes the work.
+    pub(crate) fn announce_again(&self, cache: &Cache) -> Result<(), ShareError> {
+        let Some(id) = cache.settings.shared_as else {
+            return Ok(());
+        };
+        self.outbox
+            .lock()
+            .note_all(id)
+            .map_err(ShareError::Outbox)?;
+        self.announce_all(id, cache)
+    }
+
+    /// Renews this node's records in a cache and clears the cache's outbox entry. Paths pushed
+    /// elsewhere are skipped, because a record implies that its author received the push.
+    fn announce_own(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
+        let mut own = Vec::new();
+        each_row(&self.local, cache, |row| {
+            let hash = *row.info.path.hash();
+            own.extend(self.is_announced_here(id, &hash).then_some(hash));
+            Ok(())
+        })?;
+        for page in own.chunks(PAGE) {
+            self.renew((cache, id), page)?;
+        }
+        self.outbox
+            .lock()
+            .cross_out_all(id)
+            .map_err(ShareError::Outbox)
+    }
+
+    /// Publishes this node's certificate if its log lacks it. Peers then count the node as a
+    /// member, even if it had left.
+    pub(crate) fn introduce(&self) {
+        let Some(certificate) = self.members.certificate() else {
+            return;
+        };
+        if self.is_leaving.load(Ordering::Relaxed) {
+            return;
+        }
+        let is_shown = self.view.member(self.me).as_ref() == Some(certificate.value());
+        if !is_shown || self.view.left_at(self.me).is_some() {
+            self.append(vec![Record::Member(certificate)]);
+        }
+    }
+
+    /// Announces that this node is leaving the cluster.
+    pub(crate) fn announce_departure(&self) {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        self.append(vec![Record::Left(Left { at: now() })]);
+    }
+}
+
+/// The reason for announcing a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RecordCause {
+    Pushed,
+    /// The path's signatures changed.
+    Renewed,
+}
+
+/// Why a cache was not shared or changed.
+#[derive(Debug, Error)]
+pub(crate) enum ShareError {
+    #[error("another node of the cluster owns this cache: change it there")]
+    NotOwner,
+    #[error(
+        "the node that made this cache is revoked, and no other node can change it: destroy it \
+         on the node that holds the cluster's key, and create another"
+    )]
+    Orphaned,
+    /// The cache was made just now, and the log does not have it yet.
+    #[error("this cache is not in the log yet")]
+    Unshown,
+    /// Pins that were set before are not in the log yet.
+    #[error("earlier pins are not in the log yet")]
+    Pins,
+    #[error("write the outbox")]
+    Outbox(#[source] std::io::Error),
+    #[error(transparent)]
+    File(#[from] ClusterFileError),
+    #[error(transparent)]
+    Keys(#[from] PrivateKeyError),
+    #[error(transparent)]
+    Cache(#[from] CacheError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// How long a removal waits for earlier pushes to reach the log.
+const WRITE_PATIENCE: Duration = Duration::from_secs(2);
+/// Removed records named in one record.
+const DOTS_MAX: usize = 64;
+/// NARs, or tokens, named in one record.
+const TAGS_MAX: usize = 512;

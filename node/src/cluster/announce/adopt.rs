@@ -1,0 +1,273 @@
+//! Creates, updates and deletes local caches to match the cluster's.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use attic_p2p::directory::told_apart;
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::CacheConfig;
+use attic_store::{CacheName, SecretKey};
+
+use crate::caches::rows::each_page;
+use crate::caches::settings::Settings;
+use crate::caches::signatures::is_signed;
+use crate::caches::{Cache, CacheError};
+use crate::cluster::announce::{Announcer, ShareError};
+use crate::cluster::files::ClusterFileError;
+use crate::cluster::view::may_know;
+
+/// An existing local cache before and after an update from the directory.
+type Adopted = (CacheId, Arc<Cache>, Arc<Cache>);
+
+impl Announcer {
+    /// Updates the local caches to match the directory.
+    ///
+    /// A cache whose name is taken locally gets a permanent distinct name ([`told_apart`]). A cache
+    /// that was detached when this node left the cluster is reattached.
+    ///
+    /// **Errors**: [`ShareError`]; earlier changes remain.
+    pub(crate) fn adopt_caches(&self) -> Result<(), ShareError> {
+        // Take the lock so that no waiter misses the notification between its check and its wait.
+        drop(self.versions.lock());
+        self.version_shown.notify_all();
+        self.destroy_gone()?;
+        let mut changed = Vec::new();
+        let adopted = self.adopt_all(&mut changed);
+        // Not under the lock: this waits for the log.
+        for (id, before, now) in changed {
+            self.give_up_keys(id, &before, &now)?;
+        }
+        adopted
+    }
+
+    /// Destroys the local side of deleted caches, freeing their names.
+    fn destroy_gone(&self) -> Result<(), CacheError> {
+        let _adopting = self.adopting.lock();
+        for cache in self.local.caches.snapshot().values() {
+            if cache
+                .settings
+                .shared_as
+                .is_some_and(|id| self.view.is_gone(id))
+            {
+                match self.local.caches.destroy(&cache.name, &self.local.store) {
+                    // The caller that requested the deletion got there first.
+                    Err(CacheError::Absent(_)) => {}
+                    destroyed => drop(destroyed?),
+                }
+                self.local.narinfos.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the directory's settings to the local caches. Appends the old and new state of each
+    /// existing cache to `changed`.
+    fn adopt_all(&self, changed: &mut Vec<Adopted>) -> Result<(), ShareError> {
+        let _adopting = self.adopting.lock();
+        for (id, name, config) in self.readable_caches() {
+            let known = self.local.caches.find_shared(&id);
+            let is_left_alone = match &known {
+                Some(_) => self.owns(&id)?,
+                None => !self.knows_names(),
+            };
+            if is_left_alone {
+                continue;
+            }
+            let (before, now) = match (known, self.left_behind(id, &config)?) {
+                (None, Some(left)) => {
+                    let now = self.reattach(&left, &config)?;
+                    (Some(left), Some(now))
+                }
+                (known, _) => {
+                    let now = self.adopt((id, &name), &config)?;
+                    (known, now)
+                }
+            };
+            changed.extend(before.zip(now).map(|(before, now)| (id, before, now)));
+        }
+        Ok(())
+    }
+
+    /// The live caches that this node may read, with their cluster-wide names.
+    pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
+        let me = self.members.certificate();
+        let Some(me) = me else {
+            return Vec::new();
+        };
+        let mut caches = self.view.caches();
+        caches.retain(|(_, _, config)| may_know(&me.value().scopes, &config.genesis.name));
+        caches
+    }
+
+    /// Whether cache names are reliable enough to persist. A newcomer that has seen only one of
+    /// several caches with the same name would give it that name.
+    fn knows_names(&self) -> bool {
+        self.is_settled.load(Ordering::Relaxed) || self.view.has_caught_up()
+    }
+
+    /// From now on a cache of the cluster whose name is taken here is adopted under another one.
+    pub(crate) fn settle(&self) {
+        self.is_settled.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns `None` if every candidate name is taken locally.
+    fn adopt(
+        &self,
+        (id, name): (CacheId, &CacheName),
+        config: &CacheConfig,
+    ) -> Result<Option<Arc<Cache>>, ShareError> {
+        let is_new = self.local.caches.find_shared(&id).is_none();
+        let founded = &config.genesis.name;
+        let others = self.is_settled.load(Ordering::Relaxed);
+        let others = others
+            .then(|| told_apart(founded, id))
+            .into_iter()
+            .flatten();
+        let adopted = self
+            .local
+            .caches
+            .adopt(id, (name, others), |here, settings| {
+                follow_config(settings, config);
+                settings.founded_as = (here != founded).then(|| founded.clone());
+            });
+        match adopted {
+            Ok(cache) => {
+                if let Some(founded) = cache.settings.founded_as.as_ref().filter(|_| is_new) {
+                    let here = &cache.name;
+                    tracing::warn!(cache = %founded, %here, "a cache of the cluster has another name here: its own is taken");
+                }
+                Ok(Some(cache))
+            }
+            Err(CacheError::Exists(name)) => {
+                tracing::debug!(%name, "the name of a cache of the cluster is taken here");
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Finds the local cache that was detached from `id` when this node left, if it can be
+    /// reattached. Visibility, store directory and key must be unchanged, except for a key change
+    /// that this node can announce as the owner.
+    ///
+    /// **Errors**: a file is damaged.
+    pub(crate) fn left_behind(
+        &self,
+        id: CacheId,
+        config: &CacheConfig,
+    ) -> Result<Option<Arc<Cache>>, ClusterFileError> {
+        let cluster = self.members.view().genesis.cluster_id();
+        let left = self.local.caches.find_left(cluster, id);
+        if left.is_empty() {
+            return Ok(None);
+        }
+        let owns = self.owns(&id)?;
+        let current = config.public_keys.first();
+        let fits = |cache: &Arc<Cache>| {
+            let settings = &cache.settings;
+            let key_fits = match owns {
+                // The secret key may be in another local cache that could not be reattached.
+                true => current.is_some_and(|key| {
+                    cache.public_key().as_ref() == Some(key)
+                        || settings.old_public_keys.contains(key)
+                }),
+                false => {
+                    let own = cache.secret.as_ref().map(SecretKey::public);
+                    own.is_none() || own.as_ref() == current
+                }
+            };
+            key_fits && settings.public == config.public && settings.store_dir == config.store_dir
+        };
+        Ok(left.into_iter().find(fits))
+    }
+
+    /// Reattaches a detached cache. [`Announcer::finish_coming_back`] reconciles its paths later.
+    fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
+        let owns = self.owns(&config.genesis.cache_id())?;
+        let founded = &config.genesis.name;
+        let cache = self.local.caches.come_back(&left.name, |here, settings| {
+            if !owns {
+                follow_config(settings, config);
+            }
+            settings.founded_as = (here != founded).then(|| founded.clone());
+        })?;
+        tracing::info!(cache = %cache.name, "reattached a cache to the cluster");
+        self.local.narinfos.clear();
+        Ok(cache)
+    }
+
+    /// Reconciles reattached caches once this node has caught up with a member: deletes removed
+    /// paths and announces unknown ones.
+    ///
+    /// **Errors**: [`ShareError`]; the next attempt begins again.
+    pub(crate) fn finish_coming_back(&self) -> Result<(), ShareError> {
+        let snapshot = self.local.caches.snapshot();
+        let back = snapshot.values().filter(|cache| is_coming_back(cache));
+        let back: Vec<_> = back
+            .filter_map(|cache| Some((cache.settings.shared_as?, cache)))
+            .collect();
+        if back.is_empty() || !self.view.has_caught_up() {
+            return Ok(());
+        }
+        for (id, cache) in back {
+            let Some(config) = self.view.cache(id) else {
+                continue;
+            };
+            let mine = self.config_of(cache, config.genesis.clone(), config.version);
+            let is_changed = self.owns(&id)? && mine != config;
+            if is_changed {
+                // Do not wait: this task is also the one that signals log changes.
+                self.announce_settings(id, cache, false)?;
+            }
+            self.compare(id, cache)?;
+            self.announce_pins(id, cache)?;
+            if is_changed {
+                self.announce_again(cache)?;
+            }
+            self.local.caches.finish_coming_back(&cache.name)?;
+        }
+        Ok(self.announce_holdings()?)
+    }
+
+    /// Prunes paths known to the cluster, and announces the rest if peers would accept them.
+    fn compare(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
+        let is_accepted = self.is_accepted(id);
+        let (mut removed, mut announced) = (0, 0);
+        each_page(&self.local, cache, |page| {
+            let mut unsaid = Vec::new();
+            for row in page {
+                let hash = row.info.path.hash();
+                if self.view.is_announced(id, hash) || self.view.why_removed(id, hash).is_some() {
+                    removed += u64::from(self.prune_row(id, cache, hash)?);
+                } else if is_accepted && is_signed(cache, &row.info) {
+                    unsaid.push(*hash);
+                }
+            }
+            if !unsaid.is_empty() {
+                announced += unsaid.len();
+                self.note(id, &unsaid).map_err(ShareError::Outbox)?;
+                self.announce(cache, id, &unsaid);
+            }
+            Ok::<_, ShareError>(())
+        })?;
+        tracing::info!(cache = %cache.name, removed, announced, "reconciled a reattached cache");
+        Ok(())
+    }
+}
+
+/// Whether the cache is reattached but not yet reconciled.
+pub(super) fn is_coming_back(cache: &Cache) -> bool {
+    cache.settings.shared_as.is_some() && cache.settings.left.is_some()
+}
+
+/// Copies the cluster's configuration into the local settings.
+fn follow_config(settings: &mut Settings, config: &CacheConfig) {
+    settings.public = config.public;
+    settings.priority = config.priority.cast_signed();
+    settings.store_dir = config.store_dir.clone();
+    settings.retention_period = Some(config.retention.unwrap_or(0));
+    settings.keep_references = config.keep_references;
+    let mut keys = config.public_keys.iter().cloned();
+    settings.public_key = keys.next();
+    settings.old_public_keys = keys.collect();
+}

@@ -1,0 +1,153 @@
+//! Deletes local paths that were removed elsewhere in the cluster.
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::DelReason;
+use attic_store::{StoreError, StorePathHash};
+
+use crate::caches::Cache;
+use crate::caches::rows::{each_row, each_shared};
+use crate::cluster::announce::Announcer;
+use crate::cluster::announce::adopt::is_coming_back;
+use crate::cluster::announce::uses::Needed;
+use crate::sys::log::chain;
+
+impl Announcer {
+    /// Applies a directory change to one local row: deletes it or updates its signatures.
+    pub(crate) fn path_changed(&self, id: CacheId, hash: &StorePathHash) {
+        self.follow_removal(id, hash);
+        let is_noted = self.outbox.lock().noted_at(id, hash).is_some();
+        if is_noted && !self.is_unannounced(id, hash) {
+            self.cross_out(id, &[*hash]);
+        }
+        if self.is_announced_here(id, hash) {
+            return;
+        }
+        if let Err(error) = self.prune(id, hash) {
+            tracing::error!(
+                cause = chain(&error),
+                "a removed path could not be removed here"
+            );
+        }
+    }
+
+    /// Removes signature renewals whose original records were removed concurrently, since a renewal
+    /// is not a new push. Both the remover and the renewal's author do this while the removal is
+    /// retained: until all removed records have left their authors' logs and the remover's log is
+    /// compacted.
+    fn follow_removal(&self, id: CacheId, hash: &StorePathHash) {
+        for outlived in self.view.outlived(id, hash) {
+            // Removing another node's record requires write access.
+            let is_remover =
+                outlived.removed_by.contains(&self.me) && self.view.may_write(self.me, id);
+            if outlived.dot.node == self.me || is_remover {
+                self.announce_removal(&[outlived.dot], outlived.reason);
+            }
+        }
+    }
+
+    fn prune(&self, id: CacheId, hash: &StorePathHash) -> Result<(), StoreError> {
+        match self.local.caches.find_shared(&id) {
+            // The directory may not have the cache's paths yet.
+            Some(cache) if is_coming_back(&cache) => Ok(()),
+            // This node's records are void. It announces them again after rejoining with a new
+            // identity.
+            Some(_) if self.view.is_quarantined(self.me) => Ok(()),
+            // No writers are known yet, so every path would look removed.
+            Some(_) if self.view.cache(id).is_none() => {
+                self.unpruned.lock().insert(id);
+                Ok(())
+            }
+            Some(cache) => self.prune_row(id, &cache, hash).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Prunes a cache whose paths changed before its configuration was known.
+    ///
+    /// **Errors**: store errors; earlier changes remain.
+    pub(crate) fn judge(&self, id: CacheId) -> Result<(), StoreError> {
+        let is_known = self.view.cache(id).is_some();
+        if !is_known || !self.unpruned.lock().remove(&id) {
+            return Ok(());
+        }
+        match self.local.caches.find_shared(&id) {
+            Some(cache) => each_row(&self.local, &cache, |row| {
+                self.prune(id, row.info.path.hash())
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether the row was deleted.
+    pub(super) fn prune_row(
+        &self,
+        id: CacheId,
+        cache: &Cache,
+        hash: &StorePathHash,
+    ) -> Result<bool, StoreError> {
+        let Some(row) = self.local.store.path(&cache.name, hash)? else {
+            return Ok(false);
+        };
+        // Checked before locking the outbox, because that lock blocks pushes.
+        let is_needed = self.is_needed_yet((id, cache), hash)?;
+        // Held until the row is deleted: a push writes the outbox first and then looks up the row.
+        let outbox = self.outbox.lock();
+        if outbox.contains(id, hash) {
+            return Ok(false);
+        }
+        let said = self.view.path(id, hash);
+        let stays = match &said {
+            Some(record) => record.info.nar_hash == row.info.nar_hash,
+            // Announced but unverified: a key or certificate may not have arrived yet.
+            None => self.view.is_announced(id, hash),
+        };
+        if !stays && is_needed {
+            drop(outbox);
+            match self.note(id, &[*hash]) {
+                Ok(_) => self.announce(cache, id, &[*hash]),
+                Err(error) => tracing::error!(%error, "the outbox cannot be written"),
+            }
+            return Ok(false);
+        }
+        if !stays {
+            self.local.store.remove(&cache.name, &[*hash])?;
+            self.local.narinfos.forget(&(cache.id, *hash));
+            return Ok(true);
+        }
+        drop(outbox);
+        match said.filter(|record| record.info.signatures != row.info.signatures) {
+            Some(record) => self
+                .local
+                .publisher
+                .follow(cache, &record.info)
+                .map(|()| false),
+            None => Ok(false),
+        }
+    }
+
+    /// Whether a path with no live record should be announced again.
+    fn is_needed_yet(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        hash: &StorePathHash,
+    ) -> Result<bool, StoreError> {
+        if self.view.is_announced(id, hash) {
+            return Ok(false);
+        }
+        match self.view.why_removed(id, hash) {
+            Some(DelReason::Expired) => self.is_needed_here((id, cache), hash, Needed::ByUse),
+            Some(_) => Ok(false),
+            // The reason is no longer known, but no node removes a path that it knows to be pinned.
+            None => self.is_needed_here((id, cache), hash, Needed::ByPins),
+        }
+    }
+
+    /// Prunes all rows of shared caches. Used when there are too many changes to list.
+    ///
+    /// **Errors**: store errors; earlier changes remain.
+    pub(crate) fn prune_all(&self) -> Result<(), StoreError> {
+        each_shared(&self.local, |id, _, row| {
+            self.prune(id, row.info.path.hash())
+        })
+    }
+}

@@ -1,0 +1,263 @@
+//! Announces reads of paths, and the expiry of paths that were not read.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::log::LogError;
+use attic_p2p::record::{DelReason, PathTag, Record, Touch};
+use attic_store::liveness::Uses;
+use attic_store::{StoreError, StorePathHash};
+use thiserror::Error;
+
+use crate::caches::Cache;
+use crate::caches::local::period;
+use crate::caches::rows::each_row;
+use crate::cluster::announce::{Announcer, ShareError};
+use crate::sys::clock::unix_now;
+
+impl Announcer {
+    /// Removes and returns the paths of a shared cache unused since `before`.
+    pub(crate) fn expire(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        before: u64,
+        dry_run: bool,
+    ) -> Result<Vec<StorePathHash>, ExpireError> {
+        // Blocks local pinning. A node that pins concurrently re-announces the removed paths.
+        let _alone = self.lifetimes();
+        let mut uses = Uses::default();
+        self.view.each_use(id, |path| {
+            uses.insert(path.hash, path.used_at.0, path.references);
+        })?;
+        each_row(&self.local, cache, |row| {
+            let used_at = self.local.store.accessed_at(row)?;
+            if used_at >= before {
+                let references = row.info.references.iter().map(|path| *path.hash());
+                uses.insert(*row.info.path.hash(), used_at, references);
+            }
+            Ok(())
+        })?;
+        let pins = self.view.pins(id);
+        let pins = pins.iter().map(|(_, pin)| *pin.path.hash());
+        let unused = uses.unused_since(before, cache.settings.reach(), pins);
+        if dry_run {
+            return Ok(unused);
+        }
+        let mut expired = Vec::new();
+        for hashes in unused.chunks(EXPIRED_AT_ONCE) {
+            let mut dots = Vec::new();
+            for hash in hashes {
+                // Spare paths pushed since the scan.
+                let path = self.view.path_use(id, hash)?;
+                let path = path.filter(|path| path.used_at.0 < before);
+                let path = path.filter(|_| !self.is_noted(id, hash));
+                expired.extend(path.is_some().then_some(*hash));
+                dots.extend(path.into_iter().flat_map(|path| path.dots));
+            }
+            self.announce_removal(&dots, DelReason::Expired);
+        }
+        Ok(expired)
+    }
+
+    /// For shared caches that are due, publishes local reads that extend a path's known lifetime.
+    ///
+    /// **Errors**: store or log errors; earlier records stay published.
+    pub(crate) fn announce_touches(
+        &self,
+        is_due: impl Fn(&Cache, Duration) -> bool,
+    ) -> Result<(), ExpireError> {
+        for cache in self.local.caches.snapshot().values() {
+            let Some((id, period)) = cache.settings.shared_as.zip(period(&self.local, cache))
+            else {
+                continue;
+            };
+            if is_due(cache, period) {
+                self.local
+                    .caches
+                    .see_period(&cache.name, period.as_secs(), unix_now())
+                    .map_err(ShareError::Cache)?;
+                self.announce_touches_of((id, cache), announce_after(period).as_secs())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn announce_touches_of(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        news: u64,
+    ) -> Result<(), ExpireError> {
+        let (mut hours, now) = (BTreeMap::<u32, Vec<PathTag>>::new(), unix_now());
+        let mut look = |hash: &StorePathHash, used_at: u64| -> Result<(), LogError> {
+            let used_at = used_at.min(now);
+            let is_news = |known: u64| used_at >= known.saturating_add(news);
+            if !is_news(self.view.touched_at(id, hash).0) {
+                return Ok(());
+            }
+            let known = self.view.path_use(id, hash)?;
+            if known.is_some_and(|path| is_news(path.used_at.0)) {
+                let hour = u32::try_from(used_at / HOUR.as_secs()).unwrap_or(u32::MAX);
+                hours.entry(hour).or_default().push(PathTag::of(hash));
+            }
+            Ok(())
+        };
+        let mut outcome = Ok(());
+        each_row(&self.local, cache, |row| {
+            if outcome.is_ok() {
+                outcome = look(row.info.path.hash(), self.local.store.accessed_at(row)?);
+            }
+            Ok(())
+        })?;
+        outcome?;
+        for (hash, used_at) in self.take_evicted(id) {
+            look(&hash, used_at)?;
+        }
+        for (hour, paths) in hours {
+            for paths in paths.chunks(TOUCHED_AT_ONCE) {
+                let touch = Touch {
+                    cache: id,
+                    hour,
+                    paths: paths.to_vec(),
+                };
+                self.append_for(cache, id, vec![Record::Touch(touch)]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the uses that [`note_use`] recorded for a cache.
+    fn take_evicted(&self, id: CacheId) -> Vec<(StorePathHash, u64)> {
+        let mut evicted = self.evicted.lock();
+        let (own, others) = std::mem::take(&mut *evicted)
+            .into_iter()
+            .partition::<BTreeMap<_, _>, _>(|((cache, _), _)| *cache == id);
+        *evicted = others;
+        let own = own.into_iter();
+        own.map(|((_, hash), used_at)| (hash, used_at)).collect()
+    }
+
+    /// Publishes the retention period of each owned cache if the cluster has another value, because
+    /// the default changed.
+    ///
+    /// **Errors**: those of [`Announcer::reconfigure`].
+    pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
+        for cache in self.local.caches.snapshot().values() {
+            let Some(id) = cache.settings.shared_as else {
+                continue;
+            };
+            let known = self.view.cache(id).map(|config| config.retention);
+            let period = period(&self.local, cache).map(|period| period.as_secs());
+            let is_news = known.is_some_and(|known| known != period);
+            if is_news && cache.settings.left.is_none() && self.owns(&id)? {
+                self.reconfigure(cache, false)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether local state shows that a path removed from the cluster is still needed.
+    ///
+    /// **Errors**: store errors.
+    pub(crate) fn is_needed_here(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        hash: &StorePathHash,
+        needed: Needed,
+    ) -> Result<bool, StoreError> {
+        if !self.is_accepted(id) {
+            return Ok(false);
+        }
+        let mut looked = self.unused.lock();
+        looked.retain(|_, looked| looked.at.elapsed() < UNUSED_FRESH);
+        if let Some(looked) = looked.get(&(id, needed)) {
+            return Ok(looked.is_needed(hash));
+        }
+        let before = match (needed, period(&self.local, cache)) {
+            // No margin for unpublished uses: re-announcing publishes the use.
+            (Needed::ByUse, Some(period)) => unix_now().saturating_sub(period.as_secs()),
+            (Needed::ByUse, None) => 0,
+            (Needed::ByPins, _) => u64::MAX,
+        };
+        let reach = cache.settings.reach();
+        let unused = self.local.store.unused_since(&cache.name, before, reach)?;
+        let unused: HashSet<StorePathHash> = unused.into_iter().collect();
+        let paths = match needed {
+            Needed::ByUse => unused,
+            Needed::ByPins => {
+                let mut pinned = HashSet::new();
+                each_row(&self.local, cache, |row| {
+                    let hash = row.info.path.hash();
+                    pinned.extend((!unused.contains(hash)).then_some(*hash));
+                    Ok(())
+                })?;
+                pinned
+            }
+        };
+        let at = Instant::now();
+        let new = Unused { at, needed, paths };
+        let is_needed = new.is_needed(hash);
+        looked.insert((id, needed), new);
+        Ok(is_needed)
+    }
+
+    /// Invalidates the cached sets of needed paths after pins or periods change.
+    pub(crate) fn forget_unused(&self) {
+        self.unused.lock().clear();
+    }
+}
+
+/// Why a path is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Needed {
+    /// Recently used, referenced by a recently used path, or pinned.
+    ByUse,
+    /// In the closure of a pin.
+    ByPins,
+}
+
+/// A short-lived snapshot of a cache's needed paths, since many paths expire at once.
+pub(crate) struct Unused {
+    at: Instant,
+    needed: Needed,
+    /// The unused paths; for [`Needed::ByPins`], the pinned paths.
+    paths: HashSet<StorePathHash>,
+}
+
+impl Unused {
+    /// A path newer than the snapshot counts as used but not pinned.
+    fn is_needed(&self, hash: &StorePathHash) -> bool {
+        let is_listed = self.paths.contains(hash);
+        match self.needed {
+            Needed::ByUse => !is_listed,
+            Needed::ByPins => is_listed,
+        }
+    }
+}
+
+/// Minimum gap between published uses of a path: an hour to a day, to limit log growth, but at most
+/// half the period.
+pub(crate) fn announce_after(period: Duration) -> Duration {
+    (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
+}
+
+/// Why an expiry run failed.
+#[derive(Debug, Error)]
+pub(crate) enum ExpireError {
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A log cannot be read.
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// A cache could not be reconfigured.
+    #[error(transparent)]
+    Share(#[from] ShareError),
+}
+
+pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
+const UNUSED_FRESH: Duration = Duration::from_secs(5);
+/// Paths checked per published removal.
+const EXPIRED_AT_ONCE: usize = 64;
+/// Paths named in one record.
+const TOUCHED_AT_ONCE: usize = 512;

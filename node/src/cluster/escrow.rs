@@ -1,0 +1,64 @@
+//! Key escrow, which lets caches survive the loss of all nodes.
+//!
+//! A cache's owner key is stored on the node that created it, and only readers can unseal a private
+//! cache's records. So the owner also seals its key to the cluster key, which the operator keeps
+//! safe, and publishes it in its log, which keepers copy to the bucket. `cluster rebuild` unseals
+//! it, and the rebuilding node becomes the owner.
+//!
+//! A cache that predates escrow is added when its owner starts. Paths of a private cache are not
+//! reported as durable to waiting clients until the bucket has its escrow record.
+
+use std::collections::BTreeMap;
+
+use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::private::put_into_escrow;
+use attic_p2p::record::{CacheGenesis, Record, Right};
+
+use crate::cluster::announce::Announcer;
+use crate::cluster::view::DirectoryView;
+use crate::sys::random::random;
+
+impl Announcer {
+    /// Puts an owned cache into escrow, unless its escrow is current.
+    pub(crate) fn put_into_escrow(&self, genesis: &CacheGenesis, owner_seed: &[u8; 32]) {
+        let cache = genesis.cache_id();
+        if self.is_in_escrow(cache) {
+            return;
+        }
+        let (epoch, members) = (self.keys.epoch(cache), self.members.view());
+        match put_into_escrow(owner_seed, genesis, epoch, &members.genesis, random()) {
+            Ok(grant) => self.append(vec![Record::Grant(grant)]),
+            Err(error) => tracing::warn!(%error, "nothing can be sealed to the cluster's key"),
+        }
+    }
+
+    /// Whether the cache's escrow covers the newest epoch known to this node.
+    pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
+        let heir = self.members.view().genesis.cluster_key;
+        let epoch = self.keys.epoch(cache);
+        self.view.has_grant(cache, heir, Right::Own, epoch)
+    }
+
+    /// Whether the bucket has the cache's current escrow record.
+    pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
+        let epoch = self.keys.epoch(cache);
+        self.view.with_directory(|directory| {
+            let escrows = directory.escrows(cache).into_iter();
+            let mut fitting = escrows.filter(|(_, up_to)| *up_to >= epoch);
+            fitting.any(|(dot, _)| directory.is_durable(dot))
+        })
+    }
+}
+
+impl DirectoryView {
+    /// Escrow records that are journaled but not yet announced as durable.
+    pub(crate) fn escrows_carried(&self, carried: &BTreeMap<NodeId, u64>) -> Vec<Dot> {
+        self.with_directory(|directory| {
+            let caches = directory.caches().into_iter();
+            let newest = caches.filter_map(|cache| directory.escrows(cache.id).into_iter().next());
+            let carried = newest.filter(|(dot, _)| carried.get(&dot.node) >= Some(&dot.seq));
+            let dots = carried.map(|(dot, _)| dot);
+            dots.filter(|dot| !directory.is_durable(*dot)).collect()
+        })
+    }
+}

@@ -1,0 +1,333 @@
+//! Prevents the eviction of a path's last copy.
+//!
+//! The node that received a push keeps the path until the bucket has it, another node promises to
+//! keep it, or its signature shows that an upstream has it. A copy fetched for a client or for
+//! `mesh.replicas` may be evicted. This module applies the rules of [`attic_p2p::promise`] to the
+//! store, the logs and the peers:
+//!
+//! - Only holders with write access are asked, since they could remove the path anyway.
+//! - A node promises only complete paths, and only while its store is not nearly full. Promises are
+//!   persisted and bind until the path is durable, known to be removed, or evicted after another
+//!   node's promise.
+//! - A promise is void if its node is no longer a member or an announced holder.
+//! - A departing node requests promises for every path that it is bound to keep.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::promise::Bond;
+use attic_store::{NarHash, StoreError, StorePathHash};
+use parking_lot::Mutex;
+
+use crate::caches::local::Local;
+use crate::cluster::Mesh;
+use crate::cluster::outbox::Outbox;
+use crate::sys::log::chain;
+
+/// A path of a cache.
+pub(crate) type Key = (CacheId, StorePathHash);
+
+/// This node's promises and the paths it is handing over.
+pub(crate) struct LastCopies {
+    state: Mutex<State>,
+    /// Request round, used to rotate through holders.
+    pub(crate) round: AtomicUsize,
+}
+
+struct State {
+    promised: Outbox,
+    /// Paths being handed over.
+    leaving: BTreeMap<Key, Bond>,
+    /// Promises given since the last sweep for obsolete ones began.
+    renewed: BTreeSet<Key>,
+}
+
+impl State {
+    fn bond(&self, key: &Key) -> Bond {
+        let leaving = self.leaving.get(key).copied();
+        leaving.unwrap_or_else(|| Bond::restored(self.promised.contains(key.0, &key.1)))
+    }
+
+    /// Stores a bond's handover state. `promised` is not updated.
+    fn set(&mut self, key: Key, bond: Bond) {
+        match bond.is_leaving() {
+            true => drop(self.leaving.insert(key, bond)),
+            false => drop(self.leaving.remove(&key)),
+        }
+    }
+}
+
+impl LastCopies {
+    /// Loads the saved promises.
+    pub(crate) fn open(path: &Path) -> io::Result<LastCopies> {
+        let state = State {
+            promised: Outbox::open(path, 0)?,
+            leaving: BTreeMap::new(),
+            renewed: BTreeSet::new(),
+        };
+        Ok(LastCopies {
+            state: Mutex::new(state),
+            round: AtomicUsize::new(0),
+        })
+    }
+
+    fn bond(&self, key: &Key) -> Bond {
+        self.state.lock().bond(key)
+    }
+
+    /// How many promises bind this node.
+    pub(crate) fn promised(&self) -> usize {
+        self.state.lock().promised.len()
+    }
+
+    /// Cancels the handover of paths that are being pushed here.
+    pub(crate) fn stay(&self, cache: CacheId, hashes: &[StorePathHash]) {
+        self.change(hashes.iter().map(|hash| (cache, *hash)), Bond::stay);
+    }
+
+    /// Promises the paths that are not being handed over, and returns them.
+    ///
+    /// **Errors**: the file cannot be written; no promise is given.
+    fn promise(&self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>> {
+        let mut state = self.state.lock();
+        let staying = |hash: &&StorePathHash| state.bond(&(cache, **hash)).promise();
+        let staying: Vec<StorePathHash> = hashes.iter().filter(staying).copied().collect();
+        if state.promised.len() + staying.len() > PROMISED_MAX {
+            return Ok(Vec::new());
+        }
+        state.promised.note(cache, &staying, 0)?;
+        let keys = staying.iter().map(|hash| (cache, *hash));
+        state.renewed.extend(keys);
+        Ok(staying)
+    }
+
+    pub(crate) fn ask(&self, keys: &[Key]) {
+        self.change(keys.iter().copied(), Bond::ask);
+    }
+
+    /// Records which node promised. A path whose handover was cancelled stays bound.
+    pub(crate) fn answered(&self, key: Key, keeper: Option<NodeId>) {
+        self.change([key], |bond| bond.answered(keeper));
+    }
+
+    fn change(&self, keys: impl IntoIterator<Item = Key>, change: impl Fn(&mut Bond)) {
+        let mut state = self.state.lock();
+        for key in keys {
+            let mut bond = state.bond(&key);
+            change(&mut bond);
+            state.set(key, bond);
+        }
+    }
+
+    /// Drops obsolete promises and handovers.
+    pub(crate) fn forget(&self, is_over: impl Fn(&Key) -> bool, is_gone: impl Fn(&Key) -> bool) {
+        let (promised, leaving) = {
+            let mut state = self.state.lock();
+            state.renewed.clear();
+            let leaving: Vec<Key> = state.leaving.keys().copied().collect();
+            (state.promised.paths(), leaving)
+        };
+        let over: Vec<Key> = promised.into_iter().filter(|key| is_over(key)).collect();
+        let gone: Vec<Key> = leaving.into_iter().filter(|key| is_gone(key)).collect();
+        let mut state = self.state.lock();
+        for key in over {
+            if state.renewed.contains(&key) {
+                continue;
+            }
+            // On failure the promise only binds longer than needed.
+            if let Err(error) = state.promised.cross_out(key.0, &[key.1]) {
+                tracing::warn!(%error, "promises cannot be written");
+            }
+        }
+        for key in gone {
+            // A request in flight is resolved by its sender.
+            if state.bond(&key).keeper().is_some() {
+                state.leaving.remove(&key);
+            }
+        }
+    }
+}
+
+impl Mesh {
+    pub(crate) fn must_keep(&self, key: Key) -> bool {
+        let (cache, hash) = key;
+        if self.is_alone() {
+            return false;
+        }
+        let is_own =
+            self.announcer.is_noted(cache, &hash) || self.announcer.is_announced_here(cache, &hash);
+        let bond = self.last_copies.bond(&key);
+        bond.binds(is_own, |keeper| self.does_keep(keeper, key))
+            && !self.view.is_durable(cache, hash)
+    }
+
+    /// Whether the promise of a node to keep a path still counts.
+    fn does_keep(&self, keeper: NodeId, (cache, hash): Key) -> bool {
+        let said = self.view.path(cache, &hash);
+        let holds = |nar: &NarHash| self.view.holders(nar).contains(&keeper);
+        said.is_some_and(|record| holds(&record.info.nar_hash)) && self.may_keep(keeper, cache)
+    }
+
+    /// Whether the promise of a node to keep paths of a cache would count.
+    pub(crate) fn may_keep(&self, node: NodeId, cache: CacheId) -> bool {
+        let is_in = self.view.left_at(node).is_none() && !self.view.is_out(node);
+        is_in && self.view.may_write(node, cache) && self.view.may_read(node, cache)
+    }
+
+    /// With no bucket and no other member, the node evicts like a standalone one.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.bucket.is_none() && self.view.is_only_member(self.me)
+    }
+
+    /// Promises to keep paths for a peer. Returns one result per hash.
+    pub(crate) fn promise(
+        &self,
+        from: NodeId,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) -> Vec<bool> {
+        let promised = self.try_to_promise(from, cache, hashes);
+        let promised = promised.unwrap_or_else(|error| {
+            tracing::error!(cause = chain(&error), "paths cannot be promised");
+            Vec::new()
+        });
+        hashes.iter().map(|hash| promised.contains(hash)).collect()
+    }
+
+    fn try_to_promise(
+        &self,
+        from: NodeId,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) -> Result<Vec<StorePathHash>, StoreError> {
+        let local = self.local.caches.find_shared(&cache);
+        let may = self.view.may_write(from, cache) && self.may_keep(self.me, cache);
+        let Some(local) = local.filter(|_| may && fill_percent(&self.local) < PROMISE_PERCENT)
+        else {
+            return Ok(Vec::new());
+        };
+        // No path may be evicted between the check and the promise.
+        self.local.store.while_nothing_is_evicted(|| {
+            let mut whole = Vec::new();
+            for hash in hashes {
+                let Some(row) = self.local.store.path(&local.name, hash)? else {
+                    continue;
+                };
+                let nar = row.info.nar_hash;
+                let said = self.view.path(cache, hash);
+                let is_same = said.is_some_and(|record| record.info.nar_hash == nar);
+                if is_same && self.local.store.nar(&nar)?.is_some() {
+                    whole.push(*hash);
+                }
+            }
+            let promised = self.last_copies.promise(cache, &whole);
+            Ok(promised.unwrap_or_else(|error| {
+                tracing::warn!(%error, "promises cannot be written");
+                Vec::new()
+            }))
+        })
+    }
+}
+
+/// How full the store is, in percent of its cap.
+pub(crate) fn fill_percent(local: &Local) -> u64 {
+    let usage = local.store.usage();
+    let bytes = usage.pack_bytes + usage.derived_bytes;
+    usage.size_cap.map_or(0, |cap| bytes / (cap / 100).max(1))
+}
+
+/// Store usage, in percent, at which a node stops giving promises.
+const PROMISE_PERCENT: u64 = 90;
+const PROMISED_MAX: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: u8) -> Key {
+        let hash = StorePathHash::from_bytes([number; 20]);
+        (CacheId::from_bytes([1; 16]), hash)
+    }
+
+    fn open(dir: &tempfile::TempDir) -> LastCopies {
+        LastCopies::open(&dir.path().join("promised")).unwrap()
+    }
+
+    fn promise(copies: &LastCopies, key: Key) -> bool {
+        copies.promise(key.0, &[key.1]).unwrap() == [key.1]
+    }
+
+    /// Whether this node promised the path, and which node took it over.
+    fn bond(copies: &LastCopies, key: Key) -> (bool, Option<NodeId>) {
+        let bond = copies.bond(&key);
+        (bond.is_promised(), bond.keeper())
+    }
+
+    /// Row G7
+    #[test]
+    fn g7_a_path_being_handed_over_is_not_promised() {
+        let dir = tempfile::tempdir().unwrap();
+        let copies = open(&dir);
+        let keeper = NodeId::from_bytes([7; 32]);
+        copies.ask(&[key(1)]);
+        assert!(!promise(&copies, key(1)));
+        copies.answered(key(1), None);
+        assert_eq!(bond(&copies, key(1)), (false, None));
+        assert!(promise(&copies, key(1)));
+        assert_eq!(bond(&copies, key(1)), (true, None));
+        // Hand the path over.
+        copies.ask(&[key(1)]);
+        assert_eq!(bond(&copies, key(1)), (true, None), "bound while it asks");
+        copies.answered(key(1), Some(keeper));
+        assert_eq!(bond(&copies, key(1)), (true, Some(keeper)));
+        assert!(!promise(&copies, key(1)));
+        // The keeper does not keep it after all.
+        copies.ask(&[key(1)]);
+        assert_eq!(bond(&copies, key(1)), (true, None));
+        copies.answered(key(1), None);
+        assert_eq!(bond(&copies, key(1)), (true, None));
+    }
+
+    #[test]
+    fn g7_an_answer_that_comes_too_late_frees_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let copies = open(&dir);
+        copies.ask(&[key(1)]);
+        copies.stay(key(1).0, &[key(1).1]);
+        assert!(promise(&copies, key(1)), "another may rely on it now");
+        copies.answered(key(1), Some(NodeId::from_bytes([7; 32])));
+        assert_eq!(bond(&copies, key(1)), (true, None));
+    }
+
+    #[test]
+    fn g7_promises_outlive_a_restart_and_marks_do_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let copies = open(&dir);
+        assert!(promise(&copies, key(1)));
+        copies.ask(&[key(2)]);
+        copies.answered(key(2), Some(NodeId::from_bytes([7; 32])));
+        let copies = open(&dir);
+        assert_eq!(bond(&copies, key(1)), (true, None));
+        assert_eq!(bond(&copies, key(2)), (false, None));
+        copies.forget(|key| *key == self::key(1), |_| true);
+        assert_eq!(open(&dir).promised(), 0);
+    }
+
+    #[test]
+    fn g7_a_promise_renewed_during_a_sweep_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let copies = open(&dir);
+        assert!(promise(&copies, key(1)));
+        let is_over = |key: &Key| {
+            assert!(promise(&copies, *key));
+            true
+        };
+        copies.forget(is_over, |_| true);
+        assert_eq!(copies.promised(), 1);
+        copies.forget(|_| true, |_| true);
+        assert_eq!(copies.promised(), 0);
+    }
+}

@@ -1,0 +1,79 @@
+//! The cluster's metrics.
+
+use attic_p2p::network::Status as NetworkStatus;
+
+use crate::cluster::Mesh;
+use crate::metrics::MESH_NUMBERS;
+use crate::transfer::exchange::BanCause;
+use crate::transfer::offer::Offer;
+
+impl Mesh {
+    /// Metric values, in the order of [`MESH_NUMBERS`].
+    pub(crate) fn numbers(&self) -> [u64; MESH_NUMBERS.len()] {
+        let (stats, segments, bytes) = self.view.sizes();
+        let counters = *self.counters.borrow();
+        let status = self.network.status();
+        let flights = self.flights.stats();
+        let offer = self.offer.try_lock().ok();
+        let offer = offer.and_then(|offer| offer.as_ref().map(Offer::stats));
+        let offer = offer.unwrap_or_default();
+        let lags = status
+            .peers
+            .iter()
+            .filter_map(|peer| self.view.lag(peer.node));
+        let lag = lags.map(|lag| lag.behind).max().unwrap_or(0);
+        let repairs = self.view.repairs();
+        [
+            status.peers.len() as u64,
+            stats.logs as u64,
+            stats.paths as u64,
+            segments,
+            bytes,
+            self.view.too_long(),
+            counters.gossip_sent,
+            counters.gossip_received,
+            counters.gossip_rejected,
+            lag,
+            self.announcer.noted() as u64,
+            self.replicas.waiting() as u64,
+            counters.sync_sent_bytes,
+            counters.sync_received_bytes,
+            counters.misbehaved,
+            counters.rejected_records,
+            self.exchange.bans(BanCause::WrongBytes),
+            self.exchange.bans(BanCause::Protocol),
+            self.exchange.bans(BanCause::Records),
+            self.exchange.bans(BanCause::Flood),
+            self.kept_out(&status),
+            status.counters.gossip_limited,
+            status.counters.gossip_dropped,
+            status.counters.gossip_unsent,
+            status.counters.requests_limited,
+            status.counters.requests_dropped,
+            status.counters.bulk_dropped,
+            status.counters.inbound_failed,
+            status.counters.restarts,
+            self.exchange.traffic().all().received,
+            self.exchange.traffic().all().sent,
+            offer.refused,
+            flights.flying as u64,
+            flights.landed,
+            flights.failed,
+            flights.hedged,
+            repairs.damaged as u64,
+            repairs.mended,
+            repairs.healed,
+            status.counters.dials_failed,
+            status.counters.confirmed,
+            status.counters.circuits_carried,
+            status.counters.punched,
+            self.last_copies.promised() as u64,
+        ]
+    }
+
+    /// Number of members banned for misbehaviour. Revoked nodes are not counted.
+    pub(crate) fn kept_out(&self, status: &NetworkStatus) -> u64 {
+        let bans = status.bans.iter();
+        bans.filter(|ban| !self.view.is_revoked(ban.node)).count() as u64
+    }
+}

@@ -1,0 +1,265 @@
+//! Pins of the cluster's caches.
+//!
+//! The logs are authoritative. Each node copies a cache's pins into its store, which honours them
+//! during eviction and removal even while the mesh is down. A pin is set once it is on disk in this
+//! node's log.
+//!
+//! Another node may expire a pinned path before it receives the pin. A node with both the pin and
+//! the path then announces the path again ([`retention`](crate::keeper::retention)). So for a path that is
+//! not local, the pin must reach its connected holders, or the keepers if only the bucket has it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{Pin, Record};
+use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
+use futures::future::join_all;
+use thiserror::Error;
+use tokio::time::timeout;
+
+use crate::caches::Cache;
+use crate::cluster::Mesh;
+use crate::cluster::announce::{Announcer, ShareError};
+
+impl Announcer {
+    /// Sets a pin cluster-wide and withdraws its surplus generations. Returns false if the pin is
+    /// not logged in time.
+    ///
+    /// **Errors**: store errors; the pin is still set.
+    pub(crate) fn pin(
+        &self,
+        (id, local): (CacheId, &Cache),
+        pin: &record::Pin,
+    ) -> Result<bool, StoreError> {
+        let _alone = self.lifetimes();
+        let mut older = self.view.pins(id);
+        older.retain(|(_, other)| other.name == pin.name);
+        // Make this the newest generation regardless of other nodes' clocks.
+        let newest = older
+            .iter()
+            .map(|(_, other)| other.created_at.0.saturating_add(1))
+            .max();
+        let mut pin = pin.clone();
+        pin.created_at = newest.map_or(pin.created_at, |newest| newest.max(pin.created_at));
+        let is_same = |other: &Pin| other.path == pin.path;
+        older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
+        let surplus = { older.iter() }
+            .filter(|(_, other)| !is_same(other))
+            .skip(pin.keep.max(1) as usize - 1);
+        let same = older.iter().filter(|(_, other)| is_same(other));
+        let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
+        self.append_for(local, id, vec![Record::Pin(said(id, &pin))]);
+        let is_shown = || {
+            let mut pins = self.view.pins(id).into_iter();
+            pins.any(|(dot, other)| dot.node == self.me && other == said(id, &pin))
+        };
+        if !soon(is_shown) {
+            return Ok(false);
+        }
+        self.withdraw(&gone);
+        self.follow_pins(id)?;
+        Ok(true)
+    }
+
+    /// Withdraws all generations of a pin cluster-wide and returns their number. `None` if the
+    /// withdrawal is not logged in time.
+    ///
+    /// **Errors**: store errors; the pin is still withdrawn.
+    pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<Option<usize>, StoreError> {
+        let _alone = self.lifetimes();
+        let mut pins = self.view.pins(id);
+        pins.retain(|(_, pin)| pin.name == name);
+        let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
+        self.withdraw(&dots);
+        let is_gone = || {
+            let mut left = self.view.pins(id).into_iter();
+            !left.any(|(dot, _)| dots.contains(&dot))
+        };
+        if !soon(is_gone) {
+            return Ok(None);
+        }
+        self.follow_pins(id)?;
+        Ok(Some(dots.len()))
+    }
+
+    fn withdraw(&self, dots: &[Dot]) {
+        for dots in dots.chunks(PINS_AT_ONCE) {
+            self.append(vec![Record::Unpin(dots.to_vec())]);
+        }
+    }
+
+    /// Copies a cache's pins from the logs to the store.
+    pub(crate) fn follow_pins(&self, id: CacheId) -> Result<(), StoreError> {
+        let Some(local) = self.local.caches.find_shared(&id) else {
+            return Ok(());
+        };
+        // The local pins may not be announced yet.
+        if local.settings.left.is_some() || self.is_all_noted(id) || self.view.cache(id).is_none() {
+            return Ok(());
+        }
+        let mut pins = BTreeMap::new();
+        for (_, pin) in self.view.pins(id) {
+            let pin = kept(&local.name, pin);
+            // Keep the newer of two concurrent pins.
+            let newest = pins.entry((pin.name.clone(), pin.path.clone()));
+            let newest: &mut record::Pin = newest.or_insert_with(|| pin.clone());
+            if newest.created_at < pin.created_at {
+                *newest = pin;
+            }
+        }
+        let pins: Vec<record::Pin> = pins.into_values().collect();
+        self.local.store.set_pins(&local.name, &pins)?;
+        self.forget_unused();
+        Ok(())
+    }
+
+    /// Runs `follow_pins` for all shared caches.
+    ///
+    /// **Errors**: store errors; the remaining caches are skipped.
+    pub(crate) fn follow_all_pins(&self) -> Result<(), StoreError> {
+        let snapshot = self.local.caches.snapshot();
+        let caches = snapshot.values();
+        let mut shared = caches.filter_map(|cache| cache.settings.shared_as);
+        shared.try_for_each(|id| self.follow_pins(id))
+    }
+
+    /// Announces local pins that never appeared in a log, because the cache was not shared when
+    /// they were set.
+    ///
+    /// **Errors**: [`ShareError::Pins`] if they are not logged in time.
+    pub(crate) fn announce_pins(&self, id: CacheId, local: &Cache) -> Result<(), ShareError> {
+        let known = self.view.pins(id);
+        let mut unsaid = self.local.store.pins(&local.name)?;
+        unsaid.retain(|pin| {
+            let is_same = |other: &Pin| (&other.name, &other.path) == (&pin.name, &pin.path);
+            !known.iter().any(|(_, other)| is_same(other))
+                && !self.view.was_unpinned(id, &pin.name, pin.path.hash())
+        });
+        if unsaid.is_empty() || !self.is_accepted(id) {
+            return Ok(());
+        }
+        for pin in &unsaid {
+            self.append_for(local, id, vec![Record::Pin(said(id, pin))]);
+        }
+        let is_shown = || {
+            let shown = self.view.pins(id);
+            let is_shown = |pin| shown.iter().any(|(_, other)| *other == said(id, pin));
+            unsaid.iter().all(is_shown)
+        };
+        match soon(is_shown) {
+            true => Ok(()),
+            false => Err(ShareError::Pins),
+        }
+    }
+}
+
+impl Mesh {
+    /// The peers that must receive a pin of `root` before it is effective: holders of the closure's
+    /// non-local paths, and keepers for paths that only the bucket has.
+    ///
+    /// **Errors**: [`Unkept::OutOfReach`] if neither a peer nor the bucket has some path;
+    /// [`Unkept::NoKeeper`] if only the bucket has it and no keeper is connected; store errors.
+    pub(crate) fn members_needing_pin(
+        &self,
+        (id, local): (CacheId, &Cache),
+        root: &StorePathHash,
+    ) -> Result<BTreeSet<NodeId>, Unkept> {
+        let peers = self.network.peers().into_iter().map(|peer| peer.node);
+        let connected: BTreeSet<NodeId> = peers.collect();
+        let mut keepers = self.view.keepers();
+        keepers.retain(|node| connected.contains(node));
+        let (mut todo, mut seen) = (vec![*root], BTreeSet::from([*root]));
+        let mut hearers = BTreeSet::new();
+        while let Some(hash) = todo.pop() {
+            let info = match self.local.store.path(&local.name, &hash)? {
+                Some(row) => row.info,
+                None => {
+                    // A cache need not have all that its paths refer to.
+                    let Some(record) = self.view.path(id, &hash) else {
+                        continue;
+                    };
+                    let holders = self.view.holders(&record.info.nar_hash).into_iter();
+                    let mut holders = holders.filter(|node| connected.contains(node)).peekable();
+                    if holders.peek().is_none() {
+                        if !self.view.is_durable(id, hash) {
+                            return Err(Unkept::OutOfReach(record.info.path));
+                        }
+                        if keepers.is_empty() && !self.is_writing_behind() {
+                            return Err(Unkept::NoKeeper(record.info.path));
+                        }
+                        hearers.extend(&keepers);
+                    }
+                    hearers.extend(holders);
+                    record.info
+                }
+            };
+            let references = info.references.iter().map(|path| *path.hash());
+            todo.extend(references.filter(|hash| seen.insert(*hash)));
+        }
+        Ok(hearers)
+    }
+
+    /// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
+    pub(crate) async fn log_reaches_all(&self, nodes: BTreeSet<NodeId>) -> bool {
+        let seq = self.view.log_end();
+        let heard = join_all(nodes.into_iter().map(|node| self.log_reaches(node, seq)));
+        let heard = timeout(PATIENCE, heard).await;
+        heard.is_ok_and(|heard| heard.into_iter().all(|heard| heard))
+    }
+}
+
+/// The reason a pin is refused.
+#[derive(Debug, Error)]
+pub(crate) enum Unkept {
+    /// The path's holders may already have deleted it.
+    #[error("{0} is not here, and no node is connected that has it")]
+    OutOfReach(StorePath),
+    /// The keepers could delete the path without seeing the pin.
+    #[error("only the bucket has {0}, and no keeper is connected that could be told to keep it")]
+    NoKeeper(StorePath),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+fn said(cache: CacheId, pin: &record::Pin) -> Pin {
+    Pin {
+        cache,
+        name: pin.name.clone(),
+        path: pin.path.clone(),
+        keep: pin.keep,
+        created_at: UnixTime(pin.created_at),
+    }
+}
+
+fn kept(cache: &CacheName, pin: Pin) -> record::Pin {
+    record::Pin {
+        cache: cache.clone(),
+        name: pin.name,
+        path: pin.path,
+        keep: pin.keep,
+        created_at: pin.created_at.0,
+    }
+}
+
+/// Polls a condition on the log. Returns false on timeout.
+fn soon(is_so: impl Fn() -> bool) -> bool {
+    let started = Instant::now();
+    loop {
+        if is_so() {
+            return true;
+        }
+        if started.elapsed() > PATIENCE {
+            return false;
+        }
+        sleep(PAUSE);
+    }
+}
+
+const PATIENCE: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(10);
+/// Pins named in one record.
+const PINS_AT_ONCE: usize = 64;

@@ -1,0 +1,164 @@
+//! Tracks which caches are entitled to a NAR's bytes.
+//!
+//! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of any
+//! cache could thus announce a private cache's NAR without having it, and a node that assembled it
+//! from local chunks would leak it to that cache's readers. Two rules prevent this:
+//!
+//! - A NAR request names a cache. It is served only if a local path of that cache has the NAR, or
+//!   the NAR is in flight for that cache.
+//! - A path is stored only if its bytes were supplied for its cache, by a push or by peers asked
+//!   for that cache. Local chunks and the bucket qualify only if the announcer could read all their
+//!   contents, or if a keeper, which follows the same rule, announced the path as durable.
+//!
+//! So a cache's readers get only data that a contributor had or could read. This needs no extra
+//! requests but costs bandwidth: if the announcer may not read every private cache on this node,
+//! even local chunks are fetched again. Proofs of possession would save the transfer, but both
+//! sides would have to read the chunks.
+//!
+//! Public data is not protected. Leftover chunks of a destroyed private cache are protected until
+//! collection only if the node has another private cache. Older versions name no cache in requests
+//! and serve from any cache that the requester may read, so they remain open to this attack.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_p2p::wire::Object;
+use parking_lot::Mutex;
+
+use crate::caches::Cache;
+use crate::caches::local::Local;
+use crate::cluster::view::DirectoryView;
+use crate::sys::recent::{Bounds, Recent};
+use crate::transfer::flight::Wanted;
+use crate::transfer::offer::{Access, Permission};
+
+/// Decides which NARs may be read through which cache.
+pub(crate) struct Provenance {
+    me: NodeId,
+    local: Arc<Local>,
+    view: DirectoryView,
+    /// NARs recently supplied for a cache. Their paths may not be stored yet.
+    came: Mutex<Recent<Object, ()>>,
+}
+
+impl Provenance {
+    pub(crate) fn new(me: NodeId, local: Arc<Local>, view: DirectoryView) -> Provenance {
+        let bounds = Bounds {
+            ttl: CAME_FOR,
+            len_max: CAME_MAX,
+            weight_max: CAME_MAX,
+        };
+        Provenance {
+            me,
+            local,
+            view,
+            came: Mutex::new(Recent::new(bounds)),
+        }
+    }
+
+    /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
+    pub(crate) fn note(&self, object: Object) {
+        self.came.lock().keep(object, (), 1, Instant::now());
+    }
+
+    /// Whether `note` was recently called for the object.
+    pub(crate) fn has_come(&self, object: &Object) -> bool {
+        let now = Instant::now();
+        self.came.lock().find(object, now).is_some()
+    }
+
+    /// Whether local and bucket chunks may be used to assemble the wanted NAR. Blocks.
+    pub(crate) fn may_reuse(&self, wanted: &Wanted) -> bool {
+        let (cache, object) = (wanted.cache, wanted.object());
+
+        self.has_come(&object)
+            || self.is_entrusted(cache, &object)
+            || self.is_of(cache, &object) && is_made_so(&self.local, &object)
+    }
+
+    /// Whether a locally stored NAR may be used for the wanted cache. Blocks.
+    pub(crate) fn may_take(&self, wanted: &Wanted) -> bool {
+        let (cache, object) = (wanted.cache, wanted.object());
+
+        self.is_entrusted(cache, &object) || self.is_of(cache, &object)
+    }
+
+    /// Whether an announcer of the object may read all data available to this node, or no data is
+    /// private, or a keeper has checked the object.
+    fn is_entrusted(&self, cache: CacheId, object: &Object) -> bool {
+        let snapshot = self.local.caches.snapshot();
+        let private = snapshot.values().filter(|local| !local.settings.public);
+        let private: Vec<&Arc<Cache>> = private.collect();
+        // The bucket also holds private caches for which this node has no key.
+        let knows_all = self.local.bucket.get().is_none() || self.view.unopened_caches() == 0;
+        if private.is_empty() && knows_all {
+            return true;
+        }
+        let can_read_all = |node: NodeId| {
+            let mut private = private.iter();
+            let can_read_known = private.all(|local| self.can_read(node, local));
+            node == self.me || can_read_known && (knows_all || self.view.may_read_any(node))
+        };
+        let is_durable = |dot| self.view.with_directory(|known| known.is_durable(dot));
+        let mut said = self.view.dots_of(cache, object).into_iter();
+        said.any(|dot| can_read_all(dot.node) || is_durable(dot))
+    }
+
+    /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
+    /// can read it here through another cache. Blocks.
+    fn is_of(&self, cache: CacheId, object: &Object) -> bool {
+        let object = &Object {
+            cache: Some(cache),
+            ..*object
+        };
+        let nar = &object.nar;
+        let shows =
+            |local: &Cache| matches!(self.local.store.shows_nar(&local.name, nar), Ok(true));
+        let local = self.local.caches.find_shared(&cache);
+        if self.has_come(object) || local.is_some_and(|local| shows(&local)) {
+            return true;
+        }
+        let snapshot = self.local.caches.snapshot();
+        let others = snapshot.values().filter(|local| shows(local));
+        let others: Vec<&Arc<Cache>> = others.collect();
+        if others.is_empty() {
+            return false;
+        }
+        let mut said = self.view.dots_of(cache, object).into_iter();
+        said.any(|dot| others.iter().any(|local| self.can_read(dot.node, local)))
+    }
+
+    fn can_read(&self, node: NodeId, local: &Cache) -> bool {
+        let shared = local.settings.shared_as;
+        local.settings.public || shared.is_some_and(|id| self.view.may_read(node, id))
+    }
+}
+
+impl Permission for Provenance {
+    fn access(&self, peer: NodeId, object: &Object) -> Access {
+        let snapshot = self.local.caches.snapshot();
+        let local = snapshot.values();
+        let shared = local.filter_map(|local| local.settings.shared_as);
+        // Older versions name no cache in their requests.
+        let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
+        let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
+        let mut of = readable.iter();
+        match of.any(|id| self.is_of(*id, object)) {
+            true => Access::Everything,
+            false if readable.is_empty() => Access::Nothing,
+            false => Access::Coming,
+        }
+    }
+}
+
+/// Whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary
+/// chunks, which would be served before the NAR hash is checked.
+fn is_made_so(local: &Local, object: &Object) -> bool {
+    let manifest = local.store.manifest(&object.nar).ok().flatten();
+    manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
+}
+
+/// Lifetime and maximum number of `came` entries. A NAR whose entry is dropped is fetched again.
+const CAME_FOR: Duration = Duration::from_secs(10 * 60);
+const CAME_MAX: usize = 1 << 14;

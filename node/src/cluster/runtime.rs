@@ -1,0 +1,475 @@
+//! The task that drives the replica: network events in, its actions out.
+//!
+//! The replica is a value behind a lock that queries take as well. Handling an event may wait for
+//! the disk, so it runs on a blocking thread; one event at a time, in the order they came.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::directory::Change;
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::{
+    GossipToken, Network, NetworkEvent, PublishError, Topic, Verdict as GossipVerdict,
+};
+use attic_p2p::record::Record;
+use attic_p2p::replica::{Action, Event, Repairs, Replica, Verdict};
+use attic_p2p::time::Millis;
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep_until;
+
+use crate::cluster::log::LogFiles;
+use crate::cluster::query::{Query, Reply};
+use crate::sys::clock::unix_now_millis;
+use crate::sys::task::blocking;
+use crate::transfer::exchange::{BanCause, Exchange};
+
+/// The replica, shared with directory readers.
+pub(crate) type SharedReplica = Arc<Mutex<Replica<LogFiles>>>;
+
+pub(crate) fn lock(replica: &SharedReplica) -> MutexGuard<'_, Replica<LogFiles>> {
+    replica.lock()
+}
+
+/// An event for the reactor.
+#[derive(Debug)]
+pub(crate) enum News {
+    /// The directory changed.
+    Changed(Vec<Change>),
+    PeerUp(NodeId),
+    PeerDown(NodeId),
+    /// A node was reached at this address.
+    Reached(NodeId, attic_p2p::Multiaddr),
+    /// A peer request that the replica does not handle.
+    Asked {
+        from: NodeId,
+        query: Query,
+        reply: oneshot::Sender<Bytes>,
+    },
+    /// A peer opened a bulk stream.
+    Bulk(attic_p2p::bulk::BulkStream),
+    /// The log now accepts records.
+    Writable,
+}
+
+/// Log segments that are in the bucket but missing locally.
+#[derive(Debug)]
+pub(crate) struct Found {
+    pub(crate) segments: Vec<Bytes>,
+    /// Signalled once the segments that fit are folded.
+    pub(crate) folded: oneshot::Sender<()>,
+}
+
+/// Drives a replica until it is dropped.
+pub(crate) struct Runtime {
+    replica: SharedReplica,
+    network: Network,
+    exchange: Exchange,
+    topic: Topic,
+    events: mpsc::Receiver<NetworkEvent>,
+    records: mpsc::Receiver<Vec<Record>>,
+    found: mpsc::Receiver<Found>,
+    news: mpsc::Sender<News>,
+    untold: Untold,
+    answers: (mpsc::Sender<Answer>, mpsc::Receiver<Answer>),
+    /// Reply channels of requests that the replica has not answered yet.
+    asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    next_id: u64,
+    asking: JoinSet<()>,
+    wake: Option<Instant>,
+    was_starting: bool,
+    repairs: Repairs,
+    clock: Clock,
+    counters: watch::Sender<Counters>,
+}
+
+/// Events not yet delivered to the reactor.
+///
+/// The runtime never waits for the reactor, which may itself be waiting to submit records.
+#[derive(Default)]
+struct Untold {
+    queue: VecDeque<News>,
+}
+
+impl Untold {
+    fn push(&mut self, news: News) {
+        let is_full = self.queue.len() >= UNTOLD_MAX;
+        match (self.queue.back_mut(), news) {
+            (Some(News::Changed(last)), News::Changed(next)) => {
+                if last.len() + next.len() > CHANGES_MAX {
+                    *last = vec![Change::Everything];
+                } else if *last != [Change::Everything] {
+                    last.extend(next);
+                }
+            }
+            // The peer sees its request or stream fail.
+            (_, News::Asked { .. } | News::Bulk(_)) if is_full => {
+                tracing::debug!("dropped a request or stream: the queue is full");
+            }
+            (_, news) => self.queue.push_back(news),
+        }
+    }
+
+    fn pop(&mut self) -> Option<News> {
+        self.queue.pop_front()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+}
+
+/// A peer's response to a request from the replica.
+struct Answer {
+    from: NodeId,
+    id: u64,
+    bytes: Option<Bytes>,
+}
+
+/// For metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) gossip_sent: u64,
+    pub(crate) gossip_received: u64,
+    pub(crate) gossip_rejected: u64,
+    pub(crate) sync_sent_bytes: u64,
+    pub(crate) sync_received_bytes: u64,
+    pub(crate) misbehaved: u64,
+    pub(crate) rejected_records: u64,
+}
+
+/// Inputs for a runtime.
+pub(crate) struct Setup {
+    pub(crate) replica: SharedReplica,
+    pub(crate) network: Network,
+    /// Used to ban misbehaving peers.
+    pub(crate) exchange: Exchange,
+    pub(crate) topic: Topic,
+    pub(crate) events: mpsc::Receiver<NetworkEvent>,
+    pub(crate) records: mpsc::Receiver<Vec<Record>>,
+    pub(crate) found: mpsc::Receiver<Found>,
+    pub(crate) news: mpsc::Sender<News>,
+    pub(crate) counters: watch::Sender<Counters>,
+}
+
+impl Runtime {
+    pub(crate) fn new(setup: Setup) -> Runtime {
+        Runtime {
+            replica: setup.replica,
+            network: setup.network,
+            exchange: setup.exchange,
+            topic: setup.topic,
+            events: setup.events,
+            records: setup.records,
+            found: setup.found,
+            news: setup.news,
+            untold: Untold::default(),
+            answers: mpsc::channel(ANSWERS_MAX),
+            asked: BTreeMap::new(),
+            next_id: 0,
+            asking: JoinSet::new(),
+            wake: None,
+            was_starting: true,
+            repairs: Repairs::default(),
+            clock: Clock::new(),
+            counters: setup.counters,
+        }
+    }
+
+    /// Runs until the network stops or all record senders are dropped.
+    pub(crate) async fn run(mut self) {
+        self.handle(Event::Tick, None).await;
+        loop {
+            let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE);
+            tokio::select! {
+                event = self.events.recv() => match event {
+                    Some(event) => self.network_event(event).await,
+                    None => return,
+                },
+                records = self.records.recv() => match records {
+                    Some(records) => self.handle(Event::Local(records), None).await,
+                    None => return,
+                },
+                Some(Found { segments, folded }) = self.found.recv() => {
+                    self.handle(Event::Found(segments), None).await;
+                    // The caller may be gone.
+                    let _ = folded.send(());
+                }
+                Some(answer) = self.answers.1.recv() => {
+                    let len = answer.bytes.as_ref().map_or(0, Bytes::len) as u64;
+                    self.count(|counters| counters.sync_received_bytes += len);
+                    let Answer { from, id, bytes } = answer;
+                    self.handle(Event::Response { from, id, bytes }, None).await;
+                }
+                Some(_) = self.asking.join_next() => {}
+                room = self.news.clone().reserve_owned(), if !self.untold.is_empty() => match room {
+                    Ok(room) => {
+                        if let Some(news) = self.untold.pop() {
+                            room.send(news);
+                        }
+                    }
+                    // The reactor is gone, so the mesh is stopping.
+                    Err(_) => return,
+                },
+                () = sleep_until(wake.into()) => {
+                    self.wake = None;
+                    self.handle(Event::Tick, None).await;
+                }
+            }
+        }
+    }
+
+    async fn network_event(&mut self, event: NetworkEvent) {
+        match event {
+            NetworkEvent::PeerUp { node, .. } => {
+                self.handle(Event::PeerUp(node), None).await;
+                self.tell(News::PeerUp(node));
+            }
+            NetworkEvent::PeerDown { node } => {
+                self.handle(Event::PeerDown(node), None).await;
+                self.tell(News::PeerDown(node));
+            }
+            NetworkEvent::Reached { node, address } => {
+                self.tell(News::Reached(node, address));
+            }
+            NetworkEvent::Gossip {
+                from, bytes, token, ..
+            } => {
+                self.count(|counters| counters.gossip_received += 1);
+                self.handle(Event::Gossip { from, bytes }, Some(token))
+                    .await;
+            }
+            NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node), None).await,
+            NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
+            NetworkEvent::Bulk { stream, .. } => self.tell(News::Bulk(stream)),
+            NetworkEvent::Misbehaved { node, what } => {
+                self.count(|counters| counters.misbehaved += 1);
+                self.exchange.ban(node, BanCause::Flood, &what.to_string());
+            }
+            NetworkEvent::Listening(address) => tracing::info!(%address, "listening for nodes"),
+        }
+    }
+
+    async fn request(&mut self, from: NodeId, bytes: Bytes, reply: oneshot::Sender<Bytes>) {
+        match Query::decode(&bytes) {
+            Some(Query::Sync(bytes)) => {
+                self.asked.retain(|_, waiting| !waiting.is_closed());
+                let id = self.new_id();
+                self.asked.insert(id, reply);
+                self.handle(Event::Request { from, id, bytes }, None).await;
+            }
+            Some(query) => self.tell(News::Asked { from, query, reply }),
+            // Dropping `reply` fails the request.
+            None => tracing::debug!(%from, "unknown request"),
+        }
+    }
+
+    /// Passes an event to the replica and performs the resulting actions.
+    async fn handle(&mut self, event: Event, token: Option<GossipToken>) {
+        let now = self.clock.now();
+        let replica = Arc::clone(&self.replica);
+        let handled = blocking(move || {
+            let mut replica = lock(&replica);
+            let actions = replica.handle(now, event);
+            (actions, replica.is_starting(), replica.repairs())
+        });
+        let (actions, is_starting, repairs) = handled.await;
+        self.tell_repairs(repairs);
+        let mut token = token;
+        for action in actions {
+            self.act(action, &mut token).await;
+        }
+        if let Some(token) = token {
+            self.network.report(token, GossipVerdict::Ignore).await;
+        }
+        if self.was_starting && !is_starting {
+            self.was_starting = false;
+            self.tell(News::Writable);
+        }
+    }
+
+    /// Logs new damage and repairs.
+    fn tell_repairs(&mut self, repairs: Repairs) {
+        let before = std::mem::replace(&mut self.repairs, repairs);
+        if repairs.damaged > before.damaged {
+            tracing::error!(
+                segments = repairs.damaged,
+                "parts of the cluster's logs are corrupt"
+            );
+        }
+        if repairs.mended > before.mended {
+            tracing::warn!(left = repairs.damaged, "restored a corrupt segment");
+        }
+        if repairs.healed > before.healed {
+            tracing::error!("the directory did not match the logs and was rebuilt");
+        }
+        if repairs.contradicted > before.contradicted {
+            tracing::warn!("a peer's state does not follow from the logs");
+        }
+    }
+
+    async fn act(&mut self, action: Action, token: &mut Option<GossipToken>) {
+        match action {
+            Action::Publish(bytes) => self.publish(bytes).await,
+            Action::Judge(verdict) => self.judge(verdict, token.take()).await,
+            Action::Request { to, id, bytes } => self.ask(to, id, bytes),
+            Action::Respond { id, bytes } => {
+                if let Some(reply) = self.asked.remove(&id) {
+                    let len = bytes.len() as u64;
+                    self.count(|counters| counters.sync_sent_bytes += len);
+                    // The requester may be gone.
+                    let _ = reply.send(Reply::Sync(bytes).encode());
+                }
+            }
+            Action::Changed(changes) => self.tell(News::Changed(changes)),
+            Action::Misbehaved { node, why } => {
+                self.count(|counters| counters.misbehaved += 1);
+                self.exchange.ban(node, BanCause::Records, &why);
+            }
+            Action::Rejected(records) => {
+                let count = records.len();
+                self.count(|counters| counters.rejected_records += count as u64);
+                tracing::error!(
+                    count,
+                    "records were not written: this node's log is as long as mesh.log-max lets it be, \
+                     too much waits to be written, or one is longer than a record may be"
+                );
+            }
+            Action::LogFailed(error) => {
+                tracing::error!(
+                    cause = crate::sys::log::chain(&error),
+                    "the log cannot be used"
+                );
+            }
+            Action::Wake(at) => self.wake = Some(self.clock.instant(at)),
+        }
+    }
+
+    async fn publish(&mut self, bytes: Bytes) {
+        match self.network.publish(&self.topic, bytes).await {
+            Ok(()) => self.count(|counters| counters.gossip_sent += 1),
+            // Anti-entropy delivers it to peers that connect later.
+            Err(PublishError::NoPeers | PublishError::Duplicate) => {}
+            Err(error) => tracing::debug!(%error, "gossip not sent"),
+        }
+    }
+
+    async fn judge(&mut self, verdict: Verdict, token: Option<GossipToken>) {
+        if verdict == Verdict::Reject {
+            self.count(|counters| counters.gossip_rejected += 1);
+        }
+        if let Some(token) = token {
+            self.network.report(token, verdict.into()).await;
+        }
+    }
+
+    /// Sends a request of the replica; the answer comes back as an event.
+    fn ask(&mut self, to: NodeId, id: u64, bytes: Bytes) {
+        let len = bytes.len() as u64;
+        self.count(|counters| counters.sync_sent_bytes += len);
+        let (network, answers) = (self.network.clone(), self.answers.0.clone());
+        self.asking.spawn(async move {
+            let response = network.request(to, Query::Sync(bytes).encode()).await;
+            let bytes = match response.ok().and_then(|bytes| Reply::decode(&bytes)) {
+                Some(Reply::Sync(bytes)) => Some(bytes),
+                _ => None,
+            };
+            let answer = Answer {
+                from: to,
+                id,
+                bytes,
+            };
+            let _ = answers.send(answer).await;
+        });
+    }
+
+    fn tell(&mut self, news: News) {
+        self.untold.push(news);
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+
+    fn count(&self, change: impl FnOnce(&mut Counters)) {
+        self.counters.send_modify(change);
+    }
+}
+
+/// Unix time in milliseconds, monotonic within the process.
+struct Clock {
+    start: Instant,
+    start_millis: u64,
+}
+
+impl Clock {
+    fn new() -> Clock {
+        Clock {
+            start: Instant::now(),
+            start_millis: unix_now_millis(),
+        }
+    }
+
+    fn now(&self) -> Millis {
+        Millis(self.start_millis + self.start.elapsed().as_millis() as u64)
+    }
+
+    fn instant(&self, at: Millis) -> Instant {
+        let at = at.0.min(self.now().0 + WAKE_MAX);
+        let after = at.saturating_sub(self.start_millis);
+        // One millisecond late rather than early: an early tick finds nothing due.
+        self.start + Duration::from_millis(after + 1)
+    }
+}
+
+/// Maximum queued changes before they collapse into `Change::Everything`.
+const CHANGES_MAX: usize = 4096;
+/// Queue length at which new requests and streams are dropped.
+const UNTOLD_MAX: usize = 1024;
+/// Well above the number of replica requests in flight.
+const ANSWERS_MAX: usize = 64;
+/// Tick interval when the replica has requested no wake-up.
+const IDLE: Duration = Duration::from_secs(60);
+/// Wake-up times are capped at one year from now, in milliseconds.
+const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::ids::CacheId;
+    use attic_store::StorePathHash;
+
+    use super::*;
+
+    #[test]
+    fn undelivered_changes_are_coalesced() {
+        let change = |number: u8| Change::Path {
+            cache: CacheId::from_bytes([1; 16]),
+            hash: StorePathHash::from_bytes([number; 20]),
+        };
+        let node = NodeId::from_bytes([7; 32]);
+        let mut untold = Untold::default();
+        untold.push(News::Changed(vec![change(1)]));
+        untold.push(News::Changed(vec![change(2)]));
+        untold.push(News::PeerUp(node));
+        for _ in 0..2 * CHANGES_MAX {
+            untold.push(News::Changed(vec![change(3)]));
+        }
+        let told: Vec<News> = std::iter::from_fn(|| untold.pop()).collect();
+        let [News::Changed(first), News::PeerUp(_), News::Changed(last)] = &told[..] else {
+            panic!("{told:?}");
+        };
+        assert_eq!(first[..], [change(1), change(2)]);
+        assert_eq!(last[..], [Change::Everything]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timers_still_wait_after_two_years() {
+        let clock = Clock::new();
+        tokio::time::advance(Duration::from_millis(2 * WAKE_MAX)).await;
+        assert!(clock.instant(Millis(clock.now().0 + 1000)) > Instant::now());
+    }
+}

@@ -1,0 +1,121 @@
+//! Signs paths on demand with a cache's newest key, when the nodes that would re-sign them have
+//! been offline since the key changed.
+//!
+//! A node with the key signs the paths it serves. A read-only node asks a node with the key. Only
+//! paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
+
+use std::collections::BTreeSet;
+use std::slice;
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::placement::rank;
+use attic_p2p::record::{PathRecord, Record};
+use attic_store::{PathInfo, Signature, StorePathHash, TrustedKeys};
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::time::timeout;
+
+use crate::caches::Cache;
+use crate::caches::signatures::vouched;
+use crate::cluster::Mesh;
+use crate::cluster::query::{Query, Reply};
+use crate::sys::task::blocking;
+
+impl Mesh {
+    /// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
+    pub(crate) async fn vouched(&self, cache: &Cache, record: &PathRecord) -> PathInfo {
+        let info = vouched(cache, record.info.clone());
+        let fingerprint = info.fingerprint(&cache.settings.store_dir);
+        let newest = TrustedKeys::new(cache.public_key());
+        if newest.verify(&fingerprint, &info.signatures).is_some() {
+            return info;
+        }
+        let asked = self.ask_to_vouch((record.cache, *info.path.hash()), &newest, &info, cache);
+        let answer = timeout(PATIENCE, asked).await.ok().flatten();
+        answer.unwrap_or(info)
+    }
+
+    /// Adds the signatures from the first reply that includes the `newest` key.
+    async fn ask_to_vouch(
+        &self,
+        (id, hash): (CacheId, StorePathHash),
+        newest: &TrustedKeys,
+        info: &PathInfo,
+        cache: &Cache,
+    ) -> Option<PathInfo> {
+        let fingerprint = info.fingerprint(&cache.settings.store_dir);
+        let question = Query::Vouch {
+            cache: id,
+            hashes: vec![hash],
+        };
+        let question = question.encode();
+        let ask = |node| self.network.request(node, question.clone());
+        let signers = self.signers(id, hash).await;
+        let mut answers: FuturesUnordered<_> = signers.into_iter().map(ask).collect();
+        while let Some(answer) = answers.next().await {
+            let Some(Reply::Paths(paths)) = answer.ok().and_then(|bytes| Reply::decode(&bytes))
+            else {
+                continue;
+            };
+            let Some(Ok(Record::Path(said))) = paths
+                .into_iter()
+                .next()
+                .flatten()
+                .map(|path| Record::decode(&path))
+            else {
+                continue;
+            };
+            let mut signed = info.clone();
+            let is_good = |signature: &Signature| {
+                let signatures = slice::from_ref(signature);
+                cache.own_keys.verify(&fingerprint, signatures).is_some()
+            };
+            let good = said.info.signatures.into_iter().filter(is_good);
+            good.for_each(|signature| signed.add_signature(signature));
+            if newest.verify(&fingerprint, &signed.signatures).is_some() {
+                return Some(signed);
+            }
+        }
+        None
+    }
+
+    /// Connected members that may have the key of a cache and may be asked for a path of it.
+    async fn signers(&self, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
+        let (view, audience) = (self.view.clone(), self.finder.audience().clone());
+        let connected: BTreeSet<NodeId> = self.finder.connected().into_iter().collect();
+        let find = move || {
+            let writers = connected
+                .into_iter()
+                .filter(|node| view.may_write(*node, id));
+            let mut signers = audience.of((id, hash), rank(id.as_bytes(), writers));
+            signers.truncate(SIGNERS_MAX);
+            signers
+        };
+        blocking(find).await
+    }
+
+    /// Answers a peer with the directory's records for these paths, signed with the local keys.
+    /// Blocks.
+    pub(crate) fn vouch(
+        &self,
+        from: NodeId,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) -> Vec<Option<Bytes>> {
+        let local = self.local.caches.find_shared(&cache);
+        let local = local.filter(|local| local.secret.is_some() && self.view.may_read(from, cache));
+        let vouch = |hash: &StorePathHash| {
+            let (local, record) = (local.as_ref()?, self.view.path(cache, hash)?);
+            let info = vouched(local, record.info.clone());
+            let record = Record::Path(PathRecord { info, ..record });
+            record.encode().ok().map(Bytes::from)
+        };
+        hashes.iter().map(vouch).collect()
+    }
+}
+
+/// Nodes that are asked at a time.
+const SIGNERS_MAX: usize = 3;
+/// After this long the path is served with its existing signatures.
+const PATIENCE: Duration = Duration::from_secs(1);

@@ -1,0 +1,72 @@
+//! The state of the HTTP server: the services behind it, and its limits.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use attic_store::BLOCK_LEN;
+use tokio::sync::Semaphore;
+
+use crate::caches::local::Local;
+use crate::http::host::AllowedHosts;
+use crate::http::refused::RecentRefusals;
+use crate::service::Services;
+
+/// The state that request handlers share.
+pub(crate) struct Server {
+    pub(crate) local: Arc<Local>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) hosts: AllowedHosts,
+    /// One permit per large request body being received.
+    pub(crate) uploads: Semaphore,
+    /// One permit per narinfo upload, so they do not queue behind NARs.
+    pub(crate) narinfo_uploads: Semaphore,
+    /// Uploads recently refused for lack of space.
+    pub(crate) recent_refusals: RecentRefusals,
+    /// One permit per NAR body that reads ahead of its socket.
+    pub(crate) read_ahead: Arc<Semaphore>,
+    /// NAR bodies in flight.
+    pub(crate) nar_bodies: AtomicUsize,
+    /// One permit per commit: each reads and hashes whole NARs.
+    pub(crate) commits: Semaphore,
+    /// One permit per NAR body being recompressed.
+    pub(crate) recompressions: Arc<Semaphore>,
+    /// One permit per `missing` request that reads chunks to check proofs.
+    pub(crate) proofs: Semaphore,
+}
+
+impl Server {
+    pub(crate) fn new(services: &Arc<Services>) -> Arc<Server> {
+        let config = &services.local.config;
+        Arc::new(Server {
+            local: Arc::clone(&services.local),
+            services: Arc::clone(services),
+            hosts: AllowedHosts::new(config.http.names()),
+            uploads: Semaphore::new(config.push.uploads_max),
+            narinfo_uploads: Semaphore::new(NARINFO_UPLOADS_MAX),
+            recent_refusals: RecentRefusals::default(),
+            read_ahead: Arc::new(Semaphore::new(READ_AHEAD_MAX)),
+            nar_bodies: AtomicUsize::new(0),
+            commits: Semaphore::new(config.store.threads),
+            recompressions: Arc::new(Semaphore::new(RECOMPRESSIONS_MAX)),
+            proofs: Semaphore::new(config.store.threads),
+        })
+    }
+
+    /// Maximum length of a NAR body's next block. Shrinks with the number of bodies in flight, so
+    /// thousands of stalled clients hold little memory.
+    pub(crate) fn block_len(&self) -> usize {
+        let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);
+        (BLOCK_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
+    }
+}
+
+/// Bodies that read a block ahead of their socket; others read when the socket asks.
+const READ_AHEAD_MAX: usize = 32;
+/// Concurrent recompressions. Each holds up to 10 MB for as long as its client reads.
+const RECOMPRESSIONS_MAX: usize = 32;
+/// Byte budget for the blocks of all bodies, though each block holds at least one chunk.
+const BLOCK_BYTES: usize = 32 << 20;
+/// Shorter blocks save nothing: a chunk is about this long.
+const BLOCK_LEN_MIN: usize = 64 << 10;
+/// Narinfos, of at most a MiB each, read and published at once.
+const NARINFO_UPLOADS_MAX: usize = 64;

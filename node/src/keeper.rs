@@ -1,0 +1,94 @@
+//! Background jobs that keep data available, and delete it when it is no longer needed:
+//! replication, writing to the bucket, scrubbing, expiry, collection, and signing again.
+
+use std::sync::Arc;
+
+use crate::caches::local::Local;
+use crate::cluster::Mesh;
+use crate::cluster::slot::MeshSlot;
+use crate::keeper::bucket_index::tend;
+use crate::keeper::chores::{keep, keep_names};
+use crate::keeper::collect::{BucketCollector, Collector, Maintainer, Toucher};
+use crate::keeper::hand_on::{find_keepers, is_bound};
+use crate::keeper::history::Collections;
+use crate::keeper::renewal::renew;
+use crate::keeper::resign::Resigner;
+use crate::keeper::retention::note_use;
+use crate::keeper::retire::KeyRetirer;
+use crate::sys::worker::Workers;
+
+pub(crate) mod bucket_gc;
+pub(crate) mod bucket_index;
+pub(crate) mod bucket_run;
+pub(crate) mod chores;
+pub(crate) mod collect;
+pub(crate) mod dead_packs;
+pub(crate) mod hand_on;
+pub(crate) mod history;
+pub(crate) mod pace;
+pub(crate) mod packing;
+pub(crate) mod renewal;
+pub(crate) mod replicate;
+pub(crate) mod resign;
+pub(crate) mod retention;
+pub(crate) mod retire;
+pub(crate) mod scrub;
+pub(crate) mod witness;
+pub(crate) mod write_behind;
+
+/// The state that background jobs share.
+pub(crate) struct Upkeep {
+    pub(crate) local: Arc<Local>,
+    /// The cluster, while this node is in one.
+    pub(crate) mesh: Arc<MeshSlot>,
+    /// Results of the last collections.
+    pub(crate) collections: Collections,
+}
+
+impl Upkeep {
+    /// Starts the jobs that every node runs.
+    pub(crate) fn start_jobs(self: &Arc<Self>, workers: &mut Workers) {
+        workers.spawn(Collector::new(Arc::clone(self)));
+        workers.spawn(Toucher::new(Arc::clone(self)));
+        workers.spawn(BucketCollector::new(Arc::clone(self)));
+        workers.spawn(Maintainer::new(Arc::clone(self)));
+        workers.spawn(KeyRetirer::new(Arc::clone(self)));
+        workers.spawn(Resigner::new(Arc::clone(self)));
+    }
+
+    /// Starts the jobs of a member. They end with the mesh.
+    pub(crate) fn start_member_jobs(self: &Arc<Self>, mesh: &Arc<Mesh>) {
+        mesh.spawn(keep(Arc::clone(mesh)));
+        mesh.spawn(keep_names(Arc::clone(mesh)));
+        mesh.spawn(renew(Arc::clone(mesh)));
+        mesh.spawn(replicate::replicate(Arc::clone(mesh)));
+        mesh.spawn(find_keepers(Arc::clone(mesh)));
+        if let Some(bucket) = &mesh.bucket {
+            mesh.spawn(tend(Arc::clone(mesh), Arc::clone(bucket)));
+            mesh.spawn(write_behind::write_behind(
+                Arc::clone(mesh),
+                Arc::clone(bucket),
+            ));
+            mesh.spawn(scrub::scrub(
+                Arc::clone(self),
+                Arc::clone(mesh),
+                Arc::clone(bucket),
+            ));
+        }
+    }
+
+    /// Keeps the store from evicting last copies, and remembers the use of the paths that it evicts.
+    pub(crate) fn guard_eviction(self: &Arc<Self>) {
+        let upkeep = Arc::downgrade(self);
+        self.local.store.guard_eviction(move |cache, hash| {
+            let Some(upkeep) = upkeep.upgrade() else {
+                return true;
+            };
+            let must_keep = is_bound(&upkeep.local, upkeep.mesh.get().as_deref(), cache, hash);
+            if !must_keep {
+                note_use(&upkeep, cache, hash);
+            }
+            must_keep
+        });
+    }
+}

@@ -1,0 +1,98 @@
+//! Certificate renewal for nodes that stay connected and so never dial an issuer.
+//!
+//! A node that dials an issuer is renewed in the handshake. Otherwise it asks every peer once its
+//! certificate is due, because issuers are not announced; non-issuers decline quickly. Only issuers
+//! accept an expired certificate, so the first peer of an expired node is an issuer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::signed::Signed;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::Mesh;
+use crate::cluster::members::now;
+use crate::cluster::query::{Query, Reply};
+use crate::sys::task::blocking;
+
+/// Keeps this node's certificate current until the mesh stops.
+pub(crate) async fn renew(mesh: Arc<Mesh>) {
+    loop {
+        tokio::select! {
+            () = mesh.members.renewed.notified() => show(&mesh).await,
+            () = ask_when_due(&mesh) => {}
+        }
+    }
+}
+
+/// Publishes the new certificate and redials the nodes that refused the old one.
+async fn show(mesh: &Mesh) {
+    let announcer = Arc::clone(&mesh.announcer);
+    blocking(move || announcer.introduce()).await;
+    mesh.network.retry().await;
+}
+
+/// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
+async fn ask_when_due(mesh: &Mesh) {
+    match mesh.members.wants_renewal() {
+        None => sleep(until_due(mesh)).await,
+        Some(certificate) if ask_all(mesh, &certificate).await => {}
+        // Wake early for a new peer, which may be an issuer.
+        Some(_) => drop(timeout(ASK_AGAIN_AFTER, mesh.peer_came.notified()).await),
+    }
+}
+
+/// Time until the next check. Capped, because the clock may change.
+fn until_due(mesh: &Mesh) -> Duration {
+    let due = mesh
+        .members
+        .certificate()
+        .filter(|_| !mesh.members.issues());
+    let left = due.map(|certificate| certificate.value().renew_after().since(now()));
+    left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
+}
+
+/// Asks each peer in turn for a renewal. Returns whether one succeeded.
+async fn ask_all(mesh: &Mesh, certificate: &Signed<Certificate>) -> bool {
+    let query = Query::Renew {
+        certificate: certificate.encode().into(),
+    };
+    let query = query.encode();
+    for peer in mesh.network.peers() {
+        let Ok(answer) = mesh.network.request(peer.node, query.clone()).await else {
+            continue;
+        };
+        if let Some(Reply::Renew(Some(bytes))) = Reply::decode(&answer)
+            && let Ok(renewed) = Signed::decode(&bytes)
+            && take(mesh, peer.node, renewed).await
+        {
+            return true;
+        }
+    }
+    false
+}
+
+async fn take(mesh: &Mesh, from: NodeId, renewed: Signed<Certificate>) -> bool {
+    let members = Arc::clone(&mesh.members);
+    let taken = blocking(move || {
+        let not_after = renewed.value().not_after;
+        members.take_renewed(renewed).map(|()| not_after)
+    });
+    match taken.await {
+        Ok(not_after) => {
+            tracing::info!(%from, %not_after, "certificate renewed");
+            true
+        }
+        Err(refusal) => {
+            tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
+            false
+        }
+    }
+}
+
+const LOOK_EVERY: Duration = Duration::from_secs(3600);
+const LOOK_SOON: Duration = Duration::from_secs(1);
+/// Retry interval while no new peer connects.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);

@@ -1,0 +1,239 @@
+//! Detects and repairs corruption in the bucket.
+//!
+//! A node that reads damaged bytes avoids that copy for a while and reports it to a keeper. The
+//! keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because
+//! network and disk errors can be transient. Keepers also divide up all packs and read each once
+//! per `s3.scrub-period`. A pack whose length changed counts as damaged without a read.
+//!
+//! The keeper marks a damaged pack with an empty object, which stays until the pack is deleted or
+//! proves intact. No keeper relies on a marked pack or prefers it to a rewritten copy. A collection
+//! then rewrites its live data ([`super::bucket_gc`]).
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::placement::rank;
+use attic_store::PackId;
+use tokio::time::{sleep, timeout};
+
+use crate::api::bucket::CollectRequest;
+use crate::bucket::SharedBucket;
+use crate::bucket::damage::{Examined, PACKS_MAX};
+use crate::cluster::Mesh;
+use crate::cluster::query::{Query, Reply};
+use crate::keeper::Upkeep;
+use crate::keeper::bucket_run::collect_bucket;
+use crate::sys::data_dir::{Secrecy, read_file, replace_file};
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+
+/// Scrubs the bucket and repairs or reports damage until the mesh stops.
+pub(crate) async fn scrub(upkeep: Arc<Upkeep>, mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
+    shared.known().await;
+    let period = upkeep.local.config.s3.as_ref().map(|s3| s3.scrub_period);
+    let file = mesh.announcer.files.bucket().join("scrubbed");
+    let mut sweep = Sweep::resume(period.unwrap_or_default(), file);
+    loop {
+        let pause = match mesh.is_writing_behind() {
+            true => {
+                let turns = sweep.turns(&mesh, &shared).await;
+                shared.damage().have_turns(turns);
+                let examined = shared.examine_suspects().await;
+                if shared.damage().suspects.is_empty() {
+                    sweep.note();
+                }
+                match (heal(&shared, &upkeep).await, examined) {
+                    (true, Examined::All) => sweep.pause(),
+                    (true, Examined::Again) => READ_AGAIN_AFTER,
+                    (false, _) | (_, Examined::Unanswered) => {
+                        // Do not wake for new reports: each attempt lists the whole bucket.
+                        sleep(TRY_AGAIN_AFTER).await;
+                        continue;
+                    }
+                }
+            }
+            false => match tell(&shared, &mesh).await {
+                true => sweep.pause(),
+                // No keeper is connected, or this node is about to be one.
+                false => TELL_AGAIN_AFTER,
+            },
+        };
+        let _ = timeout(pause, shared.damage_news.notified()).await;
+        for pack in shared.damage().doubted_no_more() {
+            shared.index.trust(pack);
+        }
+    }
+}
+
+/// Connected keepers.
+fn keepers(mesh: &Mesh) -> Vec<NodeId> {
+    let peers = mesh.network.peers();
+    let is_connected = |node: &NodeId| peers.iter().any(|peer| peer.node == *node);
+    mesh.view
+        .keepers()
+        .into_iter()
+        .filter(is_connected)
+        .collect()
+}
+
+/// Visits all packs once per period in the order of their random ids. All keepers reach the same id
+/// at the same time.
+struct Sweep {
+    period: Duration,
+    /// The time up to which packs have been scheduled.
+    done: Duration,
+    /// Persists `done` in Unix seconds, so that packs due during downtime are scrubbed later.
+    file: PathBuf,
+}
+
+impl Sweep {
+    fn resume(period: Duration, file: PathBuf) -> Sweep {
+        let noted = read_file(&file).ok();
+        let noted = noted.and_then(|text| Some(Duration::from_secs(text.trim().parse().ok()?)));
+        Sweep {
+            period,
+            done: noted.unwrap_or_else(since_1970),
+            file,
+        }
+    }
+
+    /// Records that all due packs have been verified.
+    fn note(&self) {
+        if self.period.is_zero() {
+            return;
+        }
+        let text = format!("{}\n", self.done.as_secs());
+        if let Err(error) = replace_file(&self.file, &text, Secrecy::Public) {
+            tracing::debug!(
+                cause = chain(&error),
+                "cannot save the scrub's read position"
+            );
+        }
+    }
+
+    /// How long to wait for the next turns.
+    fn pause(&self) -> Duration {
+        match self.period.is_zero() {
+            true => LOOK_MAX,
+            false => (self.period / 1000).clamp(LOOK_MIN, LOOK_MAX),
+        }
+    }
+
+    /// This keeper's share of the packs that became due since the last call.
+    async fn turns(&mut self, mesh: &Arc<Mesh>, shared: &Arc<SharedBucket>) -> Vec<PackId> {
+        let now = since_1970();
+        let since = std::mem::replace(&mut self.done, now);
+        let (looking, shared, period) = (Arc::clone(mesh), Arc::clone(shared), self.period);
+        let turns = blocking(move || {
+            let keepers = keepers(&looking);
+            let is_own = |pack: &PackId| {
+                let all = keepers.iter().copied().chain([looking.me]);
+                rank(pack.as_bytes(), all).first() == Some(&looking.me)
+            };
+            let packs = shared.index().packs().into_iter();
+            let packs = packs.filter(|pack| has_turn(pack, period, since, now));
+            packs.filter(is_own).collect()
+        });
+        turns.await
+    }
+}
+
+/// Whether a pack becomes due between `since` and `now`.
+fn has_turn(pack: &PackId, period: Duration, since: Duration, now: Duration) -> bool {
+    let period = period.as_millis();
+    let name = pack.as_bytes().first_chunk().expect("16 bytes");
+    let turn = (u128::from(u64::from_be_bytes(*name)) * period) >> 64;
+    // Turns up to `at`, counted from one period before 1970 to avoid underflow.
+    let turns = |at: Duration| (at.as_millis() + period - turn).checked_div(period);
+    turns(now) > turns(since)
+}
+
+fn since_1970() -> Duration {
+    let now = std::time::SystemTime::now();
+    now.duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default()
+}
+
+/// Reports damaged and suspect packs to a keeper. Returns `false` if no keeper accepts them.
+async fn tell(shared: &SharedBucket, mesh: &Mesh) -> bool {
+    let untold = {
+        let damage = shared.damage();
+        let suspects = damage
+            .suspects
+            .keys()
+            .filter(|pack| !damage.untold.contains(pack));
+        let all = damage.untold.iter().chain(suspects);
+        all.copied().take(PACKS_MAX).collect::<Vec<PackId>>()
+    };
+    if untold.is_empty() {
+        return true;
+    }
+    let question = Query::Damaged(untold.clone()).encode();
+    for keeper in keepers(mesh) {
+        let answer = mesh.network.request(keeper, question.clone()).await;
+        let answer = answer.ok().and_then(|answer| Reply::decode(&answer));
+        if answer == Some(Reply::Damaged) {
+            shared.forget_untold(&untold);
+            shared
+                .damage()
+                .suspects
+                .retain(|pack, _| !untold.contains(pack));
+            return true;
+        }
+    }
+    false
+}
+
+/// Marks newly damaged packs and rewrites their live data. Returns whether this succeeded.
+async fn heal(shared: &Arc<SharedBucket>, upkeep: &Arc<Upkeep>) -> bool {
+    let found = shared.untold();
+    if found.is_empty() {
+        return true;
+    }
+    if let Err(error) = shared.mark(&found).await {
+        tracing::warn!(
+            cause = chain(&error),
+            "damage in the bucket is not marked yet"
+        );
+        return false;
+    }
+    match collect_bucket(upkeep, CollectRequest::default()).await {
+        Ok(reply) => {
+            tracing::info!(healed = reply.healed, "finished a repair run on the bucket");
+            shared.forget_untold(&found);
+            true
+        }
+        Err(failure) => {
+            tracing::warn!(%failure, "cannot repair the bucket yet");
+            false
+        }
+    }
+}
+
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
+const TELL_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const LOOK_MIN: Duration = Duration::from_secs(1);
+const LOOK_MAX: Duration = Duration::from_secs(10 * 60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_pack_has_one_turn_in_a_period() {
+        let start = Duration::from_secs(1_800_000_123);
+        for period in [1, 60, 86_400 * 365].map(Duration::from_secs) {
+            for first in [0, 1, 100, 255] {
+                let pack = PackId::from_bytes([first; 16]);
+                let steps = (0..50).map(|step| start + period / 25 * step);
+                let turns = steps.filter(|at| has_turn(&pack, period, *at, *at + period / 25));
+                assert_eq!(turns.count(), 2, "{period:?} {first}");
+            }
+        }
+        let pack = PackId::from_bytes([7; 16]);
+        assert!(!has_turn(&pack, Duration::ZERO, Duration::ZERO, start));
+    }
+}

@@ -1,0 +1,41 @@
+//! Compares this machine's clock with the bucket's or the peers' before paths expire.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::bucket::clock::server_time;
+use crate::cluster::Mesh;
+use crate::cluster::query::{Query, Reply};
+use crate::sys::clock::unix_now;
+
+/// How far the local clock is ahead of the bucket's (on a keeper), or else of the median of a
+/// few peers. `None` if there is no reply.
+pub(crate) async fn clock_ahead(mesh: &Mesh) -> Option<Duration> {
+    let ahead = |theirs: u64| unix_now().saturating_sub(theirs);
+    let bucket = mesh.bucket.as_ref().filter(|_| mesh.is_writing_behind());
+    if let Some(shared) = bucket
+        && let Ok(Ok(server)) = timeout(WITNESS_PATIENCE, server_time(shared)).await
+    {
+        return Some(Duration::from_secs(ahead(server.0)));
+    }
+    let ask = |node| async move {
+        let answer = mesh.network.request(node, Query::Clock.encode()).await;
+        match Reply::decode(&answer.ok()?)? {
+            Reply::Clock(theirs) => Some(ahead(theirs)),
+            _ => None,
+        }
+    };
+    let peers = mesh.network.peers().into_iter().take(WITNESSES_MAX);
+    let asked = peers.map(|peer| timeout(WITNESS_PATIENCE, ask(peer.node)));
+    let answers = futures::future::join_all(asked).await.into_iter();
+    let mut all: Vec<u64> = answers.filter_map(|answer| answer.ok().flatten()).collect();
+    all.sort_unstable();
+    // Take the lower median: a peer with a slow clock makes this node look ahead.
+    let middle = all.get(all.len().checked_sub(1)? / 2);
+    middle.copied().map(Duration::from_secs)
+}
+
+/// Maximum number of peers asked for the time.
+const WITNESSES_MAX: usize = 5;
+const WITNESS_PATIENCE: Duration = Duration::from_secs(5);

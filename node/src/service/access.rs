@@ -1,0 +1,174 @@
+//! Resolves a caller's rights on a cache of this node.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::CacheName;
+use tower::ServiceExt;
+
+use crate::api::failure::{Failure, Kind};
+use crate::api::rights::Rights;
+use crate::auth::Caller;
+use crate::auth::book::{counts_for, mark_of_subject, marks_of};
+use crate::auth::token::{Issuer, Token, TokenError};
+use crate::caches::Cache;
+use crate::cluster::Mesh;
+use crate::service::Services;
+use crate::sys::clock::unix_now;
+
+impl Services {
+    /// The rights of `caller` on the cache `name`, whether or not it exists. Does not include
+    /// anonymous read access to public caches.
+    ///
+    /// A token from another member is limited to that member's read and write access, and grants no
+    /// administrative rights. It applies only to shared caches that were not renamed here.
+    ///
+    /// A token is invalid once revoked by this node, its issuer, or a member that may write this
+    /// cache name. Another member's token also becomes invalid when that member leaves.
+    pub(crate) fn rights(&self, caller: &Caller, name: &str) -> Rights {
+        let token = match caller {
+            Caller::Admin => return Rights::ALL,
+            Caller::Anonymous | Caller::Stranger(_) => return Rights::default(),
+            Caller::Holder(token) => token,
+        };
+        let Ok(name) = name.parse::<CacheName>() else {
+            return Rights::default();
+        };
+        let said = token.caches.of(&name);
+        if !said.is_any() || self.tokens.has_revoked(token) {
+            return Rights::default();
+        }
+        let cache = self.local.caches.find(name.as_str());
+        let mesh = self.mesh.get();
+        let shared = cache.as_ref().and_then(|cache| cache.settings.shared_as);
+        let is_revoked = |mesh: &Arc<Mesh>| is_revoked(token, mesh, shared, &name);
+        if mesh.as_ref().is_some_and(is_revoked) {
+            return Rights::default();
+        }
+        let shared = shared.zip(mesh);
+        match token.issuer {
+            Issuer::Configured => said,
+            Issuer::Node(issuer) if issuer == self.local.identity().node_id() => said,
+            Issuer::Node(issuer) => {
+                let has_its_name = |cache: &Cache| cache.settings.founded_as.is_none();
+                let named = cache.as_deref().is_some_and(has_its_name);
+                let shared = shared.filter(|_| named);
+                said.and(
+                    shared.map_or(Rights::default(), |(id, mesh)| of_issuer(issuer, &mesh, id)),
+                )
+            }
+        }
+    }
+
+    /// Whether any node revoked the token. For error messages only, not for access decisions.
+    pub(crate) fn seems_revoked(&self, token: &Token) -> bool {
+        let mesh = self.mesh.get();
+        let elsewhere = |mesh: Arc<Mesh>| revokers(token, &mesh).next().is_some();
+        self.tokens.has_revoked(token) || mesh.is_some_and(elsewhere)
+    }
+
+    /// The revocation that voids the token for every cache, if there is one.
+    pub(crate) fn why_revoked(&self, token: &Token) -> Option<&'static str> {
+        if self.tokens.has_revoked(token) {
+            return Some("it was revoked here");
+        }
+        let mesh = self.mesh.get()?;
+        let by_issuer = revokers(token, &mesh).any(|node| token.issuer == Issuer::Node(node));
+        by_issuer.then_some("it was revoked by the node that issued it")
+    }
+
+    /// The issue time in seconds for a new token: `now`, or just after the last known revocation of
+    /// `subject`, so that revocation does not cover it.
+    pub(crate) fn issue_time(&self, subject: &str, now: u64) -> u64 {
+        let here = self.tokens.subject_revoked_at(subject);
+        let mesh = self.mesh.get();
+        let elsewhere = mesh.map(|mesh| mesh.view.token_revokers(&mark_of_subject(subject)));
+        let elsewhere = elsewhere.into_iter().flatten().map(|(_, at)| at.0);
+        let revoked = here.into_iter().chain(elsewhere).max();
+        revoked.map_or(now, |at| now.max(at.saturating_add(1)))
+    }
+
+    /// Downgrades the caller to a stranger if a non-member issued its token: anyone can generate a
+    /// node key.
+    pub(crate) fn vouched(&self, caller: Caller) -> Caller {
+        match matches!(&caller, Caller::Holder(token) if !self.trusts_issuer(token.issuer)) {
+            true => Caller::Stranger(TokenError::UnknownKey),
+            false => caller,
+        }
+    }
+
+    /// Whether this node accepts tokens from `issuer`.
+    fn trusts_issuer(&self, issuer: Issuer) -> bool {
+        let Issuer::Node(node) = issuer else {
+            return true;
+        };
+        let lets_in = |mesh: Arc<Mesh>| is_member(node, &mesh);
+        node == self.local.identity().node_id() || self.mesh.get().is_some_and(lets_in)
+    }
+}
+
+/// Whether a node is in the cluster with an unexpired certificate.
+fn is_member(node: NodeId, mesh: &Mesh) -> bool {
+    let certificate = mesh.view.member(node);
+    let is_over = certificate.is_none_or(|certificate| certificate.not_after.0 <= unix_now());
+    !is_over && !mesh.view.is_out(node) && mesh.view.left_at(node).is_none()
+}
+
+/// The rights another member can delegate on a shared cache.
+fn of_issuer(issuer: NodeId, mesh: &Mesh, cache: CacheId) -> Rights {
+    if !is_member(issuer, mesh) {
+        return Rights::default();
+    }
+    let writes = mesh.view.may_write(issuer, cache);
+    Rights {
+        pull: mesh.view.may_read(issuer, cache),
+        push: writes,
+        delete: writes,
+        ..Rights::default()
+    }
+}
+
+/// Whether an authorized member revoked the token: its issuer, or a member that may write the cache
+/// (or its name, if unshared) and so could delete the token's uploads anyway.
+fn is_revoked(token: &Token, mesh: &Mesh, shared: Option<CacheId>, name: &CacheName) -> bool {
+    let may_write = |node: NodeId| match shared {
+        Some(cache) => mesh.view.may_write(node, cache),
+        None => mesh.view.may_write_name(node, name),
+    };
+    let has_a_say = |node: NodeId| token.issuer == Issuer::Node(node) || may_write(node);
+    revokers(token, mesh).any(has_a_say)
+}
+
+/// Members, authorized or not, that revoked the token, or its subject after it was issued.
+fn revokers(token: &Token, mesh: &Mesh) -> impl Iterator<Item = NodeId> {
+    marks_of(token).flat_map(move |mark| {
+        let revokers = mesh.view.token_revokers(&mark).into_iter();
+        let revokers = revokers.filter(move |(_, at)| counts_for(token, mark, at.0));
+        revokers.map(|(node, _)| node)
+    })
+}
+
+impl Services {
+    /// Refuses everybody but the admin.
+    ///
+    /// **Errors**: 401 and 403, with the reason.
+    pub(crate) fn admitted(&self, caller: &Caller) -> Result<(), Failure> {
+        let (kind, message) = match caller {
+            Caller::Admin => return Ok(()),
+            Caller::Anonymous => (
+                Kind::Unauthorized,
+                "this needs a token that allows it".to_owned(),
+            ),
+            Caller::Holder(token) if self.seems_revoked(token) => {
+                (Kind::Forbidden, "the token was revoked".to_owned())
+            }
+            Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this".to_owned()),
+            Caller::Stranger(error) => {
+                let message =
+                    format!("this is not the admin token or any other valid token: {error}");
+                (Kind::WrongToken, message)
+            }
+        };
+        Err(Failure::new(kind, message))
+    }
+}

@@ -1,0 +1,94 @@
+//! Answers the queries of peers.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::record::Record;
+use attic_p2p::signed::Signed;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::cluster::Mesh;
+use crate::cluster::peer_exchange::{self, peers_for};
+use crate::cluster::query::{Query, Reply};
+use crate::keeper::replicate::fetch_copies;
+use crate::service::Services;
+use crate::service::pull_for_peer::pulled;
+use crate::service::pushed_by::answer_pushed_by;
+use crate::service::sign_for_peer::sign_for;
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
+
+pub(super) async fn answer(
+    services: &Arc<Services>,
+    mesh: &Arc<Mesh>,
+    from: NodeId,
+    query: Query,
+    reply: oneshot::Sender<Bytes>,
+) {
+    if let Query::Hold { cache, hashes } = &query {
+        let accepted = match mesh.view.may_write(from, *cache) {
+            true => fetch_copies(mesh, *cache, hashes).await,
+            false => 0,
+        };
+        let _ = reply.send(Reply::Hold { accepted }.encode());
+        return;
+    }
+    if let Query::PushedBy(question) = query {
+        if let Some(told) = answer_pushed_by(&mesh, services, from, question).await {
+            let _ = reply.send(told.encode());
+        }
+        return;
+    }
+    if let Query::Pull(pull) = query {
+        let pulled = pulled(&mesh, services, from, pull).await;
+        let _ = reply.send(Reply::Pull(pulled).encode());
+        return;
+    }
+    if let Query::Sign(request) = query {
+        let signed = sign_for(&mesh, services, from, request).await;
+        let _ = reply.send(Reply::Sign(signed).encode());
+        return;
+    }
+    let (services, mesh) = (Arc::clone(services), Arc::clone(mesh));
+    let answered = blocking(move || match query {
+        Query::Paths { cache, hashes } => {
+            let may = mesh.view.may_read(from, cache);
+            let found = hashes.iter().map(|hash| {
+                let local = services.local.caches.find_shared(&cache).filter(|_| may)?;
+                let record = mesh.announcer.path_record(&local, cache, hash).ok()??;
+                Record::Path(record).encode().ok().map(Bytes::from)
+            });
+            Some(Reply::Paths(found.collect()))
+        }
+        Query::Renew { certificate } => {
+            let shown = Signed::decode(&certificate).ok();
+            let next = shown.and_then(|shown| mesh.members.renew(from, &shown));
+            Some(Reply::Renew(next.map(|next| next.encode().into())))
+        }
+        Query::Peers => {
+            let peers = peers_for(from, &mesh.network.peers(), peer_exchange::lot());
+            Some(Reply::Peers(peers))
+        }
+        Query::Promise { cache, hashes } => {
+            let given = mesh.promise(from, cache, &hashes);
+            Some(Reply::Promise(given))
+        }
+        Query::Clock => Some(Reply::Clock(unix_now())),
+        Query::Vouch { cache, hashes } => Some(Reply::Paths(mesh.vouch(from, cache, &hashes))),
+        Query::Damaged(packs) => {
+            let shared = mesh.bucket.as_ref().filter(|_| mesh.is_writing_behind())?;
+            shared.receive_suspects(packs).then_some(Reply::Damaged)
+        }
+        // Answered above or by the replica.
+        Query::Hold { .. }
+        | Query::PushedBy(_)
+        | Query::Pull(_)
+        | Query::Sign(_)
+        | Query::Sync(_) => None,
+    });
+    if let Some(answer) = answered.await {
+        // The requester may be gone.
+        let _ = reply.send(answer.encode());
+    }
+}

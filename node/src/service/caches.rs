@@ -1,0 +1,202 @@
+//! Creates, changes and destroys caches, and replaces their keys.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::CacheId;
+use attic_store::{CacheName, PublicKey, SecretKey};
+
+use crate::api::failure::{Failure, Kind};
+use crate::api::{CachePatch, CacheView};
+use crate::caches::{Cache, CacheError};
+use crate::cluster::Mesh;
+use crate::service::Services;
+use crate::sys::clock::unix_now;
+
+pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
+    let cache = services.local.caches.find(name.as_str());
+    cache.ok_or_else(|| CacheError::Absent(name.clone()).into())
+}
+
+/// Creates a cache, and shares it if wanted and allowed. Blocks on the disk.
+pub(crate) fn create_cache(
+    services: &Services,
+    name: &CacheName,
+    settings: &CachePatch,
+    secret: Option<SecretKey>,
+) -> Result<CacheView, Failure> {
+    let mut unshared_because = None;
+    let mesh = match (settings.shared, services.mesh.get()) {
+        (Some(false), _) | (None, None) => None,
+        (Some(true), _) => Some(mesh_to_share(services, name)?),
+        (None, Some(mesh)) if mesh.announcer.may_found(name) => Some(mesh),
+        (None, Some(_)) => {
+            unshared_because = Some(no_right_to(name));
+            None
+        }
+    };
+    let cache = services.local.caches.create(name, settings, secret)?;
+    let cache = match mesh {
+        Some(mesh) => share(services, &mesh, &cache)?,
+        None => cache,
+    };
+    Ok(CacheView {
+        unshared_because,
+        ..cache.view()
+    })
+}
+
+fn no_right_to(name: &CacheName) -> String {
+    format!("this node may not write a cache called {name} in its cluster")
+}
+
+/// Changes a cache's settings, cluster-wide if it is shared. Blocks on the disk.
+pub(crate) fn patch_cache(
+    services: &Services,
+    name: &CacheName,
+    patch: &CachePatch,
+) -> Result<Arc<Cache>, Failure> {
+    let current = find_cache(services, name)?;
+    let others = CachePatch {
+        quota: None,
+        ..patch.clone()
+    };
+    // The quota is per node, not a cluster setting.
+    let mesh = match others == CachePatch::default() {
+        true => None,
+        false => own_or_alone(services, &current)?,
+    };
+    check_shared(&current, patch)?;
+    let to_share = match (patch.shared, current.settings.shared_as) {
+        (Some(true), None) => Some(mesh_to_share(services, name)?),
+        (_, _) => None,
+    };
+    let cache = services
+        .local
+        .caches
+        .patch(name, patch, &services.local.store)?;
+    if let Some(mesh) = mesh {
+        mesh.announcer.reconfigure(&cache, false)?;
+    }
+    // Narinfos depend on the store directory.
+    services.local.narinfos.clear();
+    match to_share {
+        Some(mesh) => share(services, &mesh, &cache),
+        None => Ok(cache),
+    }
+}
+
+/// The mesh, if this node may share a cache of this name.
+///
+/// **Errors**: 404 in no cluster; 403 for a name that this node may not write.
+fn mesh_to_share(services: &Services, name: &CacheName) -> Result<Arc<Mesh>, Failure> {
+    let absent = || Failure::new(Kind::NoCluster, "this node is in no cluster");
+    let mesh = services.mesh.get().ok_or_else(absent)?;
+    match mesh.announcer.may_found(name) {
+        true => Ok(mesh),
+        false => Err(Failure::new(Kind::Forbidden, no_right_to(name))),
+    }
+}
+
+/// Shares a local cache and returns its updated state.
+fn share(services: &Services, mesh: &Mesh, cache: &Cache) -> Result<Arc<Cache>, Failure> {
+    mesh.announcer.share(cache)?;
+    find_cache(services, &cache.name)
+}
+
+/// Refuses to unshare a shared cache or change its visibility.
+fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
+    if cache.settings.shared_as.is_none() {
+        return Ok(());
+    }
+    let message = match (cache.settings.public, patch.public, patch.shared) {
+        (_, _, Some(false)) => "the cluster has this cache: destroy it, or leave the cluster",
+        (true, Some(false), _) => {
+            "the contents of this cache were published to the whole cluster: create a private \
+             cache and push to that"
+        }
+        (false, Some(true), _) => {
+            "a shared private cache stays private: create a public cache and push to that"
+        }
+        (_, _, _) => return Ok(()),
+    };
+    Err(Failure::new(Kind::Conflict, message))
+}
+
+/// Destroys a cache, cluster-wide if it is shared. Blocks on the disk.
+pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
+    let cache = find_cache(services, name)?;
+    match (cache.settings.shared_as, services.mesh.get()) {
+        (Some(id), Some(mesh)) if !mesh.announcer.owns(&id).map_err(Failure::internal)? => {
+            mesh.announcer.end_cache(id)?;
+        }
+        (Some(_), Some(mesh)) => mesh.announcer.reconfigure(&cache, true)?,
+        (_, _) => {}
+    }
+    match services.local.caches.destroy(name, &services.local.store) {
+        // The published deletion was already applied locally.
+        Err(CacheError::Absent(_)) if cache.settings.shared_as.is_some() => {}
+        destroyed => drop(destroyed?),
+    }
+    services.local.narinfos.clear();
+    Ok(cache)
+}
+
+/// Switches to another signing key and re-signs every path. Blocks on the disk.
+pub(crate) fn replace_key(
+    services: &Services,
+    name: &CacheName,
+    secret: Option<SecretKey>,
+    keep_old_seconds: Option<u64>,
+) -> Result<Arc<Cache>, Failure> {
+    let old_until = keep_old_seconds.map(|seconds| unix_now().saturating_add(seconds));
+    let current = find_cache(services, name)?;
+    let mesh = own_or_alone(services, &current)?;
+    let cache = services.local.caches.replace_key(name, secret, old_until)?;
+    let signed = services.local.publisher.sign_all(&cache)?;
+    if let Some(mesh) = mesh {
+        mesh.announcer.reconfigure(&cache, false)?;
+        mesh.announcer.announce_again(&cache)?;
+    }
+    tracing::info!(cache = %cache.name, key = cache.public_key().as_ref().map(PublicKey::name), signed, "key replaced");
+    Ok(cache)
+}
+
+/// The mesh, if the cache is shared and owned by this node; `None` for a local cache.
+///
+/// **Errors**: 403 for a cache that another node owns.
+fn own_or_alone(services: &Services, cache: &Cache) -> Result<Option<Arc<Mesh>>, Failure> {
+    let (Some(id), Some(mesh)) = (cache.settings.shared_as, services.mesh.get()) else {
+        return Ok(None);
+    };
+    match mesh.announcer.owns(&id).map_err(Failure::internal)? {
+        true => Ok(Some(mesh)),
+        false => Err(mesh.announcer.why_not(id).into()),
+    }
+}
+
+/// The mesh, if the cache is shared; `None` for a local cache.
+///
+/// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, until
+/// its log shows the permission.
+pub(crate) fn shared_to_write(
+    services: &Services,
+    cache: &Cache,
+) -> Result<Option<(CacheId, Arc<Mesh>)>, Failure> {
+    let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) else {
+        return Ok(None);
+    };
+    if mesh.view.may_write(mesh.me, id) {
+        return Ok(Some((id, mesh)));
+    }
+    let name = &cache.name;
+    if mesh.announcer.is_accepted(id) && !mesh.view.is_revoked(mesh.me) {
+        let message = format!(
+            "this node joined its cluster just now and cannot change {name} yet: try again"
+        );
+        return Err(Failure::new(Kind::Busy, message));
+    }
+    let message = format!(
+        "this node may not write {name} in its cluster: the ticket by which it joined does not allow that"
+    );
+    Err(Failure::new(Kind::Forbidden, message))
+}

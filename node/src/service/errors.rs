@@ -1,0 +1,108 @@
+//! Maps the errors of the lower floors to failures.
+
+use attic_store::StoreError;
+
+use crate::api::failure::{Failure, Kind};
+use crate::auth::book::BookError;
+use crate::caches::CacheError;
+use crate::caches::publish_error::PublishError;
+use crate::cluster::announce::ShareError;
+use crate::cluster::announce::uses::ExpireError;
+use crate::service::sessions::SessionError;
+use crate::sys::task::blocking;
+
+impl From<CacheError> for Failure {
+    fn from(error: CacheError) -> Failure {
+        match error {
+            CacheError::Absent(_) => Failure::new(Kind::NoSuchCache, error),
+            CacheError::Exists(_) | CacheError::NotEmpty(_) => Failure::new(Kind::Conflict, error),
+            CacheError::Key(_)
+            | CacheError::TooManyKeys(_)
+            | CacheError::StoreDir(_)
+            | CacheError::Reserved(_) => Failure::bad_request(error),
+            CacheError::Store(error) => error.into(),
+            CacheError::Settings { .. }
+            | CacheError::KeyFile { .. }
+            | CacheError::StrayFile(_)
+            | CacheError::File(_) => Failure::internal(error),
+        }
+    }
+}
+
+impl From<ShareError> for Failure {
+    fn from(error: ShareError) -> Failure {
+        match error {
+            ShareError::NotOwner | ShareError::Orphaned => Failure::new(Kind::Forbidden, error),
+            ShareError::Pins | ShareError::Unshown => Failure::new(Kind::Busy, error),
+            ShareError::Cache(error) => error.into(),
+            ShareError::Store(error) => error.into(),
+            ShareError::Outbox(_) | ShareError::File(_) | ShareError::Keys(_) => {
+                Failure::internal(error)
+            }
+        }
+    }
+}
+
+impl From<ExpireError> for Failure {
+    fn from(error: ExpireError) -> Failure {
+        match error {
+            ExpireError::Store(error) => error.into(),
+            ExpireError::Share(error) => error.into(),
+            ExpireError::Log(_) => Failure::internal(error),
+        }
+    }
+}
+
+impl From<PublishError> for Failure {
+    fn from(error: PublishError) -> Failure {
+        match &error {
+            PublishError::Store(cause) | PublishError::Commit(cause) => match **cause {
+                StoreError::NoSpace { cap, .. } => Failure::no_space(cap, error),
+                StoreError::ReferenceEvicted { .. } => Failure::torn(cause),
+                _ => Failure::internal(error),
+            },
+            PublishError::Differs => Failure::new(Kind::Conflict, error),
+            PublishError::Quota(..) => Failure::new(Kind::QuotaReached, error),
+            PublishError::NoKey(_) | PublishError::NotSigned(_) | PublishError::Out(_) => {
+                Failure::new(Kind::Forbidden, error)
+            }
+            PublishError::NotNow(_) => Failure::new(Kind::Busy, error),
+            PublishError::Outbox(_) | PublishError::Pushers(_) => Failure::internal(error),
+            PublishError::CacheGone => Failure::new(Kind::NoSuchCache, error),
+            PublishError::NarAbsent
+            | PublishError::Mismatch(_)
+            | PublishError::BadSignature(_)
+            | PublishError::Unsigned
+            | PublishError::TooManySignatures(_)
+            | PublishError::Duplicate => Failure::bad_request(error),
+        }
+    }
+}
+
+impl From<SessionError> for Failure {
+    fn from(error: SessionError) -> Failure {
+        match error {
+            SessionError::Unknown => Failure::new(Kind::NotFound, error),
+            SessionError::Busy(_) | SessionError::Crowded => Failure::new(Kind::Busy, error),
+            SessionError::Full | SessionError::FullOfIds => Failure::new(Kind::TooLarge, error),
+            SessionError::Gap(_) => Failure::new(Kind::Conflict, error),
+        }
+    }
+}
+
+impl From<BookError> for Failure {
+    fn from(error: BookError) -> Failure {
+        match error {
+            BookError::Full(_) => Failure::new(Kind::Conflict, error),
+            BookError::File(_) | BookError::Damaged { .. } => Failure::internal(error),
+        }
+    }
+}
+
+/// Runs `work`, which may wait for the disk, on a blocking thread. Dropping the future does not
+/// stop it.
+pub(crate) async fn try_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    blocking(work).await
+}

@@ -1,0 +1,258 @@
+//! Joins a cluster, and fits the local caches to the cluster's.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::identity::Identity;
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::membership::ticket::{Ticket, TicketError};
+use attic_store::CacheName;
+use tokio::time::timeout;
+
+use crate::api::cluster::{JoinReply, JoinedCache, RenamedCache};
+use crate::api::failure::{Failure, Kind};
+use crate::cluster::Mesh;
+use crate::cluster::files::ClusterFiles;
+use crate::cluster::join::{Admitted, JoinError, ask_in};
+use crate::service::Services;
+use crate::service::errors::try_blocking;
+use crate::service::membership::start;
+use crate::sys::task::{blocking, joined};
+
+/// Joins the ticket's cluster, and waits for its caches.
+pub(crate) async fn join(services: Arc<Services>, ticket: &str) -> Result<JoinReply, Failure> {
+    let ticket: Ticket = ticket.trim().parse().map_err(ticket_failure)?;
+    let _membership = services.membership.lock().await;
+    if let Some(mesh) = services.mesh.get() {
+        let message = match mesh.cluster == ticket.genesis().cluster_id() {
+            true => "this node is in this cluster already",
+            false => "this node is in another cluster: leave it first",
+        };
+        return Err(Failure::new(Kind::InCluster, message));
+    }
+    let files = ClusterFiles::new(&services.local.data);
+    let mut identity = services.local.identity();
+    let mut admitted = ask_in(&identity, &files, &ticket).await;
+    let is_revoked = matches!(&admitted, Err(JoinError::Refused(Refusal::Revoked)));
+    if is_revoked {
+        // A key is revoked permanently, but the ticket can admit this node under a new one.
+        identity = Identity::generate();
+        admitted = ask_in(&identity, &files, &ticket).await;
+    }
+    let Admitted {
+        charter,
+        by,
+        addresses,
+    } = admitted.map_err(join_failure)?;
+    if is_revoked {
+        let (services, identity) = (Arc::clone(&services), identity.clone());
+        let replaced = blocking(move || services.local.replace_identity(identity)).await;
+        replaced.map_err(Failure::internal)?;
+    }
+    {
+        let (files, charter) = (files.clone(), charter.clone());
+        let made = blocking(move || {
+            files.found(&charter)?;
+            files.take_back_owned(charter.genesis.cluster_id())
+        });
+        made.await.map_err(Failure::internal)?;
+    }
+    let before: Vec<CacheName> = local_caches(&services);
+    let mesh = start(&services, &identity, files, charter, Some(addresses)).await?;
+    // Spawned, so it finishes even if the client disconnects.
+    let settling = {
+        let (services, mesh) = (Arc::clone(&services), Arc::clone(&mesh));
+        tokio::spawn(async move {
+            let caught_up = catch_up(&mesh).await;
+            let settled = settle(&services, &mesh, &before).await;
+            settled.map(|(renamed, dropped)| (caught_up, renamed, dropped))
+        })
+    };
+    let (caught_up, renamed, dropped) = joined(settling.await)?;
+    let caches = joined_caches(&services, &mesh);
+    Ok(JoinReply {
+        cluster: mesh.cluster,
+        name: mesh.name.clone(),
+        admitted_by: by,
+        caches,
+        renamed,
+        dropped,
+        new_identity: is_revoked,
+        incomplete: !caught_up,
+    })
+}
+
+pub(crate) fn local_caches(services: &Services) -> Vec<CacheName> {
+    let snapshot = services.local.caches.snapshot();
+    let local = snapshot
+        .values()
+        .filter(|cache| cache.settings.shared_as.is_none());
+    local.map(|cache| cache.name.clone()).collect()
+}
+
+/// Waits until this node has synced with a member, including the latest cache settings and any
+/// private cache keys due to it ([`lacks_no_key`]). False if the sync is incomplete. Missing keys
+/// are tolerated, as their holder may be offline.
+async fn catch_up(mesh: &Mesh) -> bool {
+    let started = Instant::now();
+    loop {
+        let has_all = has_all_of_a_member(mesh);
+        let patience = match has_all {
+            true => CACHES_PATIENCE,
+            false => CATCH_UP_PATIENCE,
+        };
+        if (has_all && lacks_no_key(mesh)) || started.elapsed() >= patience {
+            return has_all;
+        }
+        let _ = timeout(CATCH_UP_PAUSE, mesh.caches_changed.notified()).await;
+    }
+}
+
+/// Whether this node has caught up with a connected member.
+fn has_all_of_a_member(mesh: &Mesh) -> bool {
+    // A new cluster's log is briefly empty. Its cache records come first, then the author's
+    // membership record.
+    let mut members = mesh.view.members().into_iter();
+    let is_told = members.any(|member| member.node != mesh.me);
+    is_told && mesh.view.has_caught_up() && mesh.view.has_all_of_a_peer()
+}
+
+/// Adopts the cluster's known caches, freeing their names if local caches use them.
+pub(crate) async fn settle(
+    services: &Arc<Services>,
+    mesh: &Arc<Mesh>,
+    local: &[CacheName],
+) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
+    let (services, mesh, local) = (Arc::clone(services), Arc::clone(mesh), local.to_vec());
+    let settled = try_blocking(move || {
+        let made = make_room(&services, &mesh, &local);
+        // From now on caches of this node keep their names.
+        mesh.announcer.settle();
+        let adopted = mesh
+            .announcer
+            .adopt_caches()
+            .and_then(|()| mesh.announcer.finish_coming_back())
+            .and_then(|()| mesh.announcer.take_keys());
+        let made = made?;
+        adopted.map_err(Failure::internal)?;
+        Ok(made)
+    });
+    settled.await
+}
+
+/// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
+/// name is unknown until the key arrives.
+fn lacks_no_key(mesh: &Mesh) -> bool {
+    let Some(certificate) = mesh.members.certificate() else {
+        return true;
+    };
+    let known = mesh.view.caches();
+    let is_open = |pattern: &Pattern| match pattern.as_str().parse::<CacheName>() {
+        Ok(name) => !known
+            .iter()
+            .any(|(_, _, config)| config.genesis.name == name),
+        // A wildcard may match any unopened cache.
+        Err(_) => true,
+    };
+    let scopes = &certificate.value().scopes;
+    let mut patterns = scopes.read().iter().chain(scopes.write());
+    !(patterns.any(is_open) && mesh.view.unopened_caches() > 0)
+}
+
+/// Frees the names of cluster caches: conflicting `local` caches are dropped if empty, else
+/// renamed. A cache left over from this cluster does not conflict.
+fn make_room(
+    services: &Services,
+    mesh: &Mesh,
+    local: &[CacheName],
+) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
+    let (mut renamed, mut dropped) = (Vec::new(), Vec::new());
+    for (id, name, config) in mesh.announcer.readable_caches() {
+        let returns = mesh.announcer.left_behind(id, &config);
+        let is_here = services.local.caches.find_shared(&id).is_some()
+            || returns.map_err(Failure::internal)?.is_some();
+        let taken = services.local.caches.find(name.as_str());
+        let Some(cache) = taken.filter(|_| !is_here && local.contains(&name)) else {
+            continue;
+        };
+        // Preserve the key of a cache this node owns in another cluster.
+        let is_owned = cache.settings.left.is_some() && cache.secret.is_some();
+        if services.local.store.paths(&cache.name, None, 1)?.is_empty() && !is_owned {
+            services
+                .local
+                .caches
+                .destroy(&cache.name, &services.local.store)?;
+            dropped.push(name);
+        } else {
+            let to =
+                services
+                    .local
+                    .caches
+                    .rename(&cache.name, mesh.cluster, &services.local.store)?;
+            renamed.push(RenamedCache { from: name, to });
+        }
+        services.local.narinfos.clear();
+    }
+    Ok((renamed, dropped))
+}
+
+fn joined_caches(services: &Services, mesh: &Mesh) -> Vec<JoinedCache> {
+    let address = services
+        .addresses
+        .get()
+        .and_then(|addresses| addresses.first());
+    let address = address.map_or("127.0.0.1:7745", String::as_str);
+    // A node that serves on all addresses is reached from here on the loopback one.
+    let address = address
+        .replace("0.0.0.0:", "127.0.0.1:")
+        .replace("[::]:", "[::1]:");
+    let known = mesh.view.caches();
+    let snapshot = services.local.caches.snapshot();
+    let shared = snapshot.values().filter(|cache| {
+        let id = cache.settings.shared_as;
+        known.iter().any(|(known, _, _)| Some(*known) == id)
+    });
+    shared
+        .map(|cache| {
+            // For a cache this node owns, local settings may be newer than the cluster's.
+            let view = cache.view();
+            JoinedCache {
+                name: cache.name.clone(),
+                founded_as: cache.settings.founded_as.clone(),
+                public_key: view.public_key,
+                old_public_keys: view.old_public_keys,
+                substituter: format!("http://{address}/{}", cache.name),
+            }
+        })
+        .collect()
+}
+
+fn ticket_failure(error: TicketError) -> Failure {
+    match error {
+        TicketError::Expired { .. } => Failure::new(Kind::TicketExpired, error),
+        _ => Failure::new(Kind::BadTicket, error),
+    }
+}
+
+fn join_failure(error: JoinError) -> Failure {
+    match error {
+        JoinError::Ticket(error) => ticket_failure(error),
+        JoinError::Refused(refusal @ Refusal::TicketExpired { .. }) => {
+            Failure::new(Kind::TicketExpired, refusal)
+        }
+        JoinError::Refused(refusal @ Refusal::TicketUsedUp) => {
+            Failure::new(Kind::TicketUsedUp, refusal)
+        }
+        JoinError::Refused(refusal @ Refusal::Revoked) => Failure::new(Kind::Revoked, refusal),
+        JoinError::Refused(_) | JoinError::Unclear(_) => Failure::new(Kind::NotAdmitted, error),
+        JoinError::Nobody(_) => Failure::new(Kind::NobodyReached, error),
+        JoinError::Network(_) => Failure::internal(error),
+    }
+}
+
+/// How long joining waits for the initial sync.
+const CATCH_UP_PATIENCE: Duration = Duration::from_secs(15);
+/// How long joining waits for private cache keys, which may not be meant for this node.
+const CACHES_PATIENCE: Duration = Duration::from_secs(10);
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);

@@ -1,0 +1,72 @@
+//! Collects garbage and verifies the store on request.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use attic_store::{CollectOptions, NarHash, VerifyOptions, VerifyReport};
+
+use crate::api::bucket::CollectRequest;
+use crate::api::failure::Failure;
+use crate::api::report::verify_reply;
+use crate::api::{GcReply, GcRequest, VerifyReply};
+use crate::keeper::bucket_run::{collect_bucket, does_collect_bucket, foresee_bucket};
+use crate::keeper::collect;
+use crate::service::Services;
+use crate::service::errors::try_blocking;
+use crate::service::repair::fetch_all;
+
+/// Collects the store, and on a keeper the bucket.
+pub(crate) async fn gc(services: Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
+    let GcRequest {
+        dry_run,
+        full,
+        force,
+    } = request;
+    let options = CollectOptions { dry_run, full };
+    let collected = collect::run(&services.upkeep, options, false).await;
+    let (mut reply, expired) = collected.map_err(Failure::from)?;
+    if does_collect_bucket(&services.upkeep) {
+        let outcome = match dry_run {
+            true => foresee_bucket(&services.upkeep, force, expired).await,
+            false => collect_bucket(&services.upkeep, CollectRequest { dry_run, force }).await,
+        };
+        match outcome {
+            Ok(bucket) => reply.bucket = Some(bucket),
+            Err(failure) => reply.bucket_failed = Some(failure.to_string()),
+        }
+    } else {
+        reply.bucket_is_keepers = services
+            .mesh
+            .get()
+            .is_some_and(|mesh| mesh.bucket.is_some());
+    }
+    Ok(reply)
+}
+
+/// Verifies the store. With `repair`, fetches damaged NARs from the cluster.
+pub(crate) async fn verify(services: Arc<Services>, repair: bool) -> Result<VerifyReply, Failure> {
+    let start = Instant::now();
+    let mut report = verify_store(&services, repair).await?;
+    let damaged = report.damaged_nars.iter().map(|nar| nar.nar_hash);
+    let damaged: Vec<NarHash> = damaged.filter(|_| repair).collect();
+    let fetched = fetch_all(&services, damaged).await;
+    if fetched > 0 {
+        let healed = report.healed_nars + fetched;
+        report = verify_store(&services, repair).await?;
+        report.healed_nars += healed;
+    }
+    Ok(verify_reply(&report, start.elapsed()))
+}
+
+async fn verify_store(services: &Arc<Services>, repair: bool) -> Result<VerifyReport, Failure> {
+    let services = Arc::clone(services);
+    try_blocking(move || {
+        let report = services
+            .local
+            .store
+            .verify(&VerifyOptions { repair }, &mut |_| {})?;
+        services.local.narinfos.clear();
+        Ok(report)
+    })
+    .await
+}

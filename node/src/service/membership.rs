@@ -1,0 +1,252 @@
+//! Founds, resumes and leaves a cluster, and revokes members.
+
+use std::sync::Arc;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::genesis::ClusterKey;
+use attic_p2p::membership::revocation::Subject;
+use attic_p2p::record::Record;
+
+use crate::api::cluster::{ClusterMade, LeaveReply, LeaveRequest, RevokeReply};
+use crate::api::failure::{Failure, Kind};
+use crate::cluster::announce::ShareError;
+use crate::cluster::files::{Charter, ClusterFiles};
+use crate::cluster::members::{IssueError, founder};
+use crate::cluster::names::host_name;
+use crate::cluster::slot::mesh_of;
+use crate::cluster::{Mesh, MeshError, REVOKED_BAN};
+use crate::keeper::replicate::hand_over;
+use crate::service::Services;
+use crate::service::errors::try_blocking;
+use crate::service::reactor::react;
+use crate::sys::log::chain;
+use crate::sys::random::random;
+use crate::sys::task::blocking;
+
+/// Founds a cluster.
+pub(crate) async fn init(
+    services: Arc<Services>,
+    name: Option<String>,
+) -> Result<ClusterMade, Failure> {
+    let _membership = services.membership.lock().await;
+    let mesh = found(&services, name).await?;
+    let made = ClusterMade {
+        cluster: mesh.cluster,
+        name: mesh.name.clone(),
+    };
+    Ok(made)
+}
+
+/// Hands this node's last copies over, and leaves the cluster.
+pub(crate) async fn leave(
+    services: Arc<Services>,
+    request: LeaveRequest,
+) -> Result<LeaveReply, Failure> {
+    let _membership = services.membership.lock().await;
+    let mesh = mesh_of(&services.mesh)?;
+    if mesh.members.issues() && !request.delete_cluster_key {
+        let message = "this node holds the cluster key: without it nobody is let in, revoked or \
+                       renewed any more";
+        return Err(Failure::new(Kind::HoldsClusterKey, message));
+    }
+    let is_forked = mesh.view.is_quarantined(mesh.me);
+    let handed_over = hand_over(&mesh).await;
+    mesh.depart().await;
+    services.mesh.set(None);
+    mesh.stop().await;
+    let files = ClusterFiles::new(&services.local.data);
+    let leaving = Arc::clone(&services);
+    let done = try_blocking(move || {
+        let services = leaving;
+        files.keep_owned(mesh.cluster).map_err(Failure::internal)?;
+        for cache in services.local.caches.snapshot().values() {
+            let Some(id) = cache.settings.shared_as else {
+                continue;
+            };
+            match files.owner_seed(&id).map_err(Failure::internal)? {
+                Some(_) => services.local.caches.unshare(&cache.name, mesh.cluster)?,
+                None => services
+                    .local
+                    .caches
+                    .unshare_without_key(&cache.name, mesh.cluster)?,
+            };
+        }
+        services.local.narinfos.clear();
+        files.leave().map_err(Failure::internal)?;
+        if is_forked {
+            // That cluster ignores all records signed with this key.
+            services
+                .local
+                .replace_identity(Identity::generate())
+                .map_err(Failure::internal)?;
+        }
+        Ok(())
+    });
+    done.await?;
+    Ok(LeaveReply {
+        handed_off: handed_over.handed_off,
+        only_here: handed_over.left,
+    })
+}
+
+/// Revokes a member, and withdraws the tickets that it used.
+pub(crate) async fn revoke(services: Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
+    let mesh = mesh_of(&services.mesh)?;
+    let node: NodeId = node
+        .parse()
+        .map_err(|_| Failure::new(Kind::NoSuchPeer, "not the id of a node"))?;
+    if node == mesh.me {
+        let message = "this is the node itself: use `attic-node leave`";
+        return Err(Failure::new(Kind::BadRequest, message));
+    }
+    if mesh.view.member(node).is_none() && !mesh.view.is_quarantined(node) {
+        return Err(Failure::new(
+            Kind::NoSuchPeer,
+            "no member of the cluster has this id",
+        ));
+    }
+    let revocation = mesh
+        .members
+        .sign_revocation(Subject::Node(node))
+        .map_err(issue_failure)?;
+    mesh.members.revoke_known(&revocation);
+    let members = Arc::clone(&mesh.members);
+    let withdrawn = try_blocking(move || {
+        let withdrawn = members.withdraw_tickets_of(node);
+        withdrawn.map_err(Failure::internal)
+    });
+    // The revocation proceeds even if the tickets cannot be withdrawn.
+    let withdrawn = withdrawn.await;
+    let announcer = Arc::clone(&mesh.announcer);
+    try_blocking(move || {
+        announcer.append(vec![Record::Revoke(revocation)]);
+        // Seal future pushes under keys the revoked node does not receive.
+        announcer.grant_to_all().map_err(Failure::from)
+    })
+    .await?;
+    mesh.network.ban(node, REVOKED_BAN, "revoked").await;
+    let caches = mesh.view.made_by(node).into_iter();
+    let caches = caches.map(|(id, name)| {
+        let local = services.local.caches.find_shared(&id);
+        local.map_or(name, |cache| cache.name.clone())
+    });
+    Ok(RevokeReply {
+        tickets_withdrawn: withdrawn?,
+        caches: caches.collect(),
+    })
+}
+
+/// Starts the mesh if the node is in a cluster, and releases requests waiting for it.
+///
+/// **Errors**: [`MeshError`]; the node should then not run, as it would act as a standalone node.
+pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), MeshError> {
+    let files = ClusterFiles::new(&services.local.data);
+    let charter = {
+        let files = files.clone();
+        blocking(move || files.load()).await?
+    };
+    let mesh = match charter {
+        Some(charter) => {
+            Some(launch(services, &services.local.identity(), files, charter, None).await?)
+        }
+        None => None,
+    };
+    services.mesh.set(mesh);
+    Ok(())
+}
+
+/// Creates a single-node cluster and shares the public caches. Private caches are only shared
+/// explicitly.
+pub(super) async fn found(
+    services: &Arc<Services>,
+    name: Option<String>,
+) -> Result<Arc<Mesh>, Failure> {
+    if services.mesh.get().is_some() {
+        return Err(Failure::new(
+            Kind::InCluster,
+            "this node is in a cluster already",
+        ));
+    }
+    let name = name.unwrap_or_else(host_name);
+    let name = name
+        .parse()
+        .map_err(|error| Failure::bad_request(format!("name of the cluster: {error}")))?;
+    let key = ClusterKey::from_seed(random());
+    let genesis = key.found(name, random());
+    let charter = founder(&services.local.identity(), genesis, key);
+    let files = ClusterFiles::new(&services.local.data);
+    {
+        let (files, charter) = (files.clone(), charter.clone());
+        blocking(move || files.found(&charter))
+            .await
+            .map_err(Failure::internal)?;
+    }
+    let mesh = start(services, &services.local.identity(), files, charter, None).await?;
+    let (sharing, shared) = (Arc::clone(services), Arc::clone(&mesh));
+    let done = blocking(move || {
+        for cache in sharing.local.caches.snapshot().values() {
+            if cache.settings.public && cache.settings.shared_as.is_none() {
+                shared.announcer.share(cache)?;
+            }
+        }
+        Ok(())
+    });
+    done.await.map_err(|error: ShareError| {
+        tracing::error!(cause = chain(&error), "a cache could not be shared");
+        Failure::internal(error)
+    })?;
+    Ok(mesh)
+}
+
+pub(crate) async fn start(
+    services: &Arc<Services>,
+    identity: &Identity,
+    files: ClusterFiles,
+    charter: Charter,
+    newcomer: Option<Vec<Multiaddr>>,
+) -> Result<Arc<Mesh>, Failure> {
+    let started = launch(services, identity, files.clone(), charter, newcomer).await;
+    match started {
+        Ok(mesh) => {
+            services.mesh.set(Some(Arc::clone(&mesh)));
+            Ok(mesh)
+        }
+        Err(error) => {
+            tracing::error!(cause = chain(&error), "the mesh does not start");
+            let left = blocking(move || files.leave()).await;
+            if let Err(error) = left {
+                tracing::error!(cause = chain(&error), "the cluster's files remain");
+            }
+            let remedy = match error.is_port_taken() {
+                true => "; another node may run there: choose another port with mesh.listen",
+                false => "",
+            };
+            let message = format!("{}{remedy}", chain(&error));
+            Err(Failure::new(Kind::Internal, message))
+        }
+    }
+}
+
+pub(super) fn issue_failure(error: IssueError) -> Failure {
+    match &error {
+        IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
+        IssueError::Invite(_) | IssueError::Ticket(_) => Failure::bad_request(error),
+        IssueError::File(_) => Failure::internal(error),
+    }
+}
+
+/// Starts a mesh with its reactor and jobs.
+async fn launch(
+    services: &Arc<Services>,
+    identity: &Identity,
+    files: ClusterFiles,
+    charter: Charter,
+    newcomer: Option<Vec<Multiaddr>>,
+) -> Result<Arc<Mesh>, MeshError> {
+    let (mesh, news) = Mesh::start(&services.local, identity, files, charter, newcomer).await?;
+    mesh.spawn(react(Arc::clone(services), Arc::clone(&mesh), news));
+    services.upkeep.start_member_jobs(&mesh);
+    Ok(mesh)
+}

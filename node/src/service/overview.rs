@@ -1,0 +1,263 @@
+//! Describes the node, its cluster and its bucket.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::membership::Role as MemberRole;
+use attic_p2p::signed::Signer;
+use attic_store::{Store, StoreError};
+use tokio::time::timeout;
+
+use crate::api::bucket::{BucketRequests, BucketView};
+use crate::api::cluster::{
+    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Revoked, Role, Teller,
+};
+use crate::api::failure::Failure;
+use crate::api::{CacheUsage, PATHS_PAGE_MAX, Status, UsageReply};
+use crate::caches::Cache;
+use crate::cluster::Mesh;
+use crate::cluster::slot::mesh_of;
+use crate::metrics::rss_bytes;
+use crate::service::Services;
+use crate::service::errors::try_blocking;
+use crate::sys::task::blocking;
+
+/// The state of this node.
+pub(crate) async fn node(services: Arc<Services>) -> Status {
+    let metrics = &services.local.metrics;
+    let asked = Arc::clone(&services);
+    let cluster = blocking(move || brief(&asked)).await;
+    Status {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        peer_id: services.local.identity().peer_id().to_string(),
+        data_dir: services.local.config.data_dir.display().to_string(),
+        addresses: services.addresses.get().cloned().unwrap_or_default(),
+        started_at: services.started_at,
+        ready: services.is_ready(),
+        rss_bytes: rss_bytes(),
+        connections: u64::try_from(metrics.connections.get()).unwrap_or(0),
+        push_sessions: services.sessions.len() as u64,
+        narinfo_hits: metrics.narinfo_hits_total(),
+        narinfo_misses: metrics.narinfo_misses.get(),
+        nar_bytes_sent: metrics.nar_sent.get(),
+        store: services.local.usage(),
+        cluster,
+        bucket: current(&services).await,
+        upstreams: services.upstreams.status(&services.local.caches),
+    }
+}
+
+/// The cluster as this node sees it.
+pub(crate) async fn cluster(services: Arc<Services>) -> Result<ClusterView, Failure> {
+    let mesh = mesh_of(&services.mesh)?;
+    let certificate = mesh.members.certificate();
+    let certificate = certificate.as_ref().map(|signed| signed.value());
+    let is_keeper = certificate.is_some_and(|own| own.role == MemberRole::Keeper);
+    let (_, segments, bytes) = mesh.view.sizes();
+    let known = mesh.view.caches();
+    let snapshot = services.local.caches.snapshot();
+    let shared = snapshot.values().filter_map(|cache| {
+        let id = cache.settings.shared_as?;
+        let (_, _, config) = known.iter().find(|(known, _, _)| *known == id)?;
+        Some((id, cache, config))
+    });
+    let view = mesh.view.clone();
+    let ids: Vec<CacheId> = shared.clone().map(|(id, _, _)| id).collect();
+    let paths = try_blocking(move || Ok(ids.into_iter().map(|id| view.count_paths(id)).sum()));
+    let paths = paths.await?;
+    let caches = shared.map(|(id, cache, config)| ClusterCache {
+        name: cache.name.clone(),
+        founded_as: cache.settings.founded_as.clone(),
+        public_keys: config.public_keys.iter().map(ToString::to_string).collect(),
+        public: config.public,
+        writable: cache.secret.is_some(),
+        readers: mesh.view.readers(id).max(1),
+    });
+    let addresses = mesh.addresses(&services.local.config.mesh);
+    Ok(ClusterView {
+        cluster: mesh.cluster,
+        name: mesh.name.clone(),
+        node: mesh.me,
+        role: role(is_keeper),
+        certificate_expires: mesh.certificate_expires(),
+        revoked: revoked(&mesh),
+        forked: mesh.view.is_quarantined(mesh.me),
+        issuer: mesh.members.issues(),
+        keeper: is_keeper,
+        members: members(&mesh),
+        connected: mesh.network.peers().len() as u64,
+        addresses: addresses.iter().map(ToString::to_string).collect(),
+        caches: caches.collect(),
+        paths,
+        log: LogUsage { segments, bytes },
+        bucket: current(&services).await,
+    })
+}
+
+pub(super) fn role(is_keeper: bool) -> Role {
+    if is_keeper {
+        Role::Keeper
+    } else {
+        Role::Member
+    }
+}
+
+/// A cluster summary; `None` outside a cluster.
+pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
+    let mesh = services.mesh.get()?;
+    let status = mesh.network.status();
+    Some(ClusterStatus {
+        name: mesh.name.clone(),
+        members: members(&mesh),
+        connected: status.peers.len() as u64,
+        banned: mesh.kept_out(&status),
+        renamed: renamed(services),
+        certificate_expires: mesh.certificate_expires(),
+        revoked: revoked(&mesh),
+        forked: mesh.view.is_quarantined(mesh.me),
+        untold_paths: mesh.announcer.untold_paths(),
+    })
+}
+
+/// Number of members, including this node even if its log does not show that yet.
+fn members(mesh: &Mesh) -> u64 {
+    let known = mesh.view.members();
+    let is_counted = known.iter().any(|member| member.node == mesh.me) || mesh.view.is_out(mesh.me);
+    known.len() as u64 + u64::from(!is_counted)
+}
+
+/// Shared caches renamed on this node, ordered by local name.
+fn renamed(services: &Services) -> Vec<RenamedCache> {
+    let snapshot = services.local.caches.snapshot();
+    let renamed = snapshot.values().filter_map(|cache| {
+        let from = cache.settings.founded_as.clone()?;
+        let to = cache.name.clone();
+        Some(RenamedCache { from, to })
+    });
+    renamed.collect()
+}
+
+/// Evidence of this node's revocation. Claims by non-members are ignored.
+fn revoked(mesh: &Mesh) -> Option<Revoked> {
+    let proven_at = mesh.members.own_revocation().map(|own| own.at.0);
+    let said_by = mesh.members.shut_out_by().into_iter();
+    let said_by = said_by.filter(|node| mesh.view.member(*node).is_some());
+    let said_by = said_by.map(|node| Teller {
+        node,
+        name: mesh.names.of(&node, None).name,
+    });
+    let said_by: Vec<Teller> = said_by.collect();
+    (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
+}
+
+/// The bucket's current status; `None` without a bucket. Sends a probe, because a read-only node
+/// may not have noticed an outage.
+pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
+    let shared = services.mesh.get().and_then(|mesh| mesh.bucket.clone());
+    let is_silent = match &shared {
+        Some(shared) => timeout(LOOK_MAX, shared.ask()).await.is_err(),
+        None => false,
+    };
+    let looking = Arc::clone(services);
+    let mut view = blocking(move || known(&looking)).await?;
+    if is_silent {
+        view.reachable = false;
+        view.last_error = Some(format!("no answer in {} s", LOOK_MAX.as_secs()));
+    }
+    Some(view)
+}
+
+/// The bucket's last known status, without a request. Scans the directory.
+fn known(services: &Services) -> Option<BucketView> {
+    let (remote, name) = services.local.open_bucket("")?;
+    let mesh = services.mesh.get();
+    let shared = mesh.as_ref().and_then(|mesh| mesh.bucket.clone());
+    let health = remote.health();
+    let progress = mesh.as_ref().map(|mesh| mesh.backlog.progress());
+    let progress = progress.unwrap_or_default();
+    let waiting = mesh
+        .as_ref()
+        .map_or(0, |mesh| mesh.view.count_not_durable());
+    let seconds = |at: std::time::SystemTime| {
+        at.duration_since(UNIX_EPOCH)
+            .map_or(0, |since| since.as_secs())
+    };
+    let counters = remote.counters();
+    let all = [
+        &counters.put,
+        &counters.get,
+        &counters.head,
+        &counters.list,
+        &counters.delete,
+    ];
+    Some(BucketView {
+        name: shared.as_ref().map_or(name, |shared| shared.name.clone()),
+        writes: mesh.is_some_and(|mesh| mesh.is_writing_behind()),
+        reachable: shared.as_ref().is_none_or(|shared| shared.is_reachable()),
+        last_error: health.last_error,
+        failing_since: health.failing_since.map(seconds),
+        objects: shared.as_ref().map_or(0, |shared| shared.index().len()),
+        damaged: shared
+            .as_ref()
+            .map_or(0, |shared| shared.damaged_count() as u64),
+        waiting,
+        written: progress.written,
+        trouble: progress.trouble,
+        uncollected: services.upkeep.collections.why_uncollected(),
+        requests: BucketRequests {
+            put: counters.put.requests,
+            get: counters.get.requests,
+            head: counters.head.requests,
+            list: counters.list.requests,
+            delete: counters.delete.requests,
+            sent_bytes: counters.put.bytes,
+            received_bytes: counters.get.bytes,
+            throttled: all.iter().map(|counters| counters.throttled).sum(),
+        },
+    })
+}
+
+/// The space that the store and each cache use.
+pub(crate) async fn usage(services: Arc<Services>) -> Result<UsageReply, Failure> {
+    let reply = try_blocking(move || {
+        let snapshot = services.local.caches.snapshot();
+        let caches = snapshot
+            .values()
+            .map(|cache| cache_usage(&services.local.store, cache));
+        let caches = caches.collect::<Result<_, StoreError>>()?;
+        Ok(UsageReply {
+            store: services.local.usage(),
+            caches,
+        })
+    });
+    Ok(reply.await?)
+}
+
+fn cache_usage(store: &Store, cache: &Cache) -> Result<CacheUsage, StoreError> {
+    let mut usage = CacheUsage {
+        name: cache.name.clone(),
+        paths: 0,
+        nar_bytes: 0,
+        file_bytes: 0,
+        quota: cache.settings.quota,
+    };
+    let mut after = None;
+    loop {
+        let rows = store.paths(&cache.name, after, PATHS_PAGE_MAX)?;
+        let Some(last) = rows.last() else {
+            return Ok(usage);
+        };
+        after = Some(*last.info.path.hash());
+        for row in &rows {
+            usage.paths += 1;
+            usage.nar_bytes += row.info.nar_size;
+            usage.file_bytes += store
+                .nar(&row.info.nar_hash)?
+                .map_or(0, |nar| nar.file_size);
+        }
+    }
+}
+
+/// Timeout of the status probe.
+const LOOK_MAX: Duration = Duration::from_secs(2);

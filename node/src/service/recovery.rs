@@ -1,0 +1,217 @@
+//! Rebuilds a cluster from its bucket and its key.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::{ClusterId, Dot};
+use attic_p2p::journal::{JOURNALS, Restore, Restored, read_entry_key};
+use attic_p2p::membership::genesis::{ClusterKey, Genesis};
+use attic_p2p::signed::Signer;
+use attic_store::bucket::Bucket;
+
+use crate::api::cluster::{RebuildReply, RebuildRequest, RebuiltCache};
+use crate::api::failure::{Failure, Kind};
+use crate::bucket::prefixed::Prefixed;
+use crate::bucket::{SharedBucket, keys, read_entry};
+use crate::cluster::Mesh;
+use crate::cluster::files::ClusterFiles;
+use crate::cluster::journal::{GENESES, genesis_key};
+use crate::cluster::log::LogFiles;
+use crate::cluster::members::founder;
+use crate::keeper::bucket_run::{no_bucket, unanswered};
+use crate::service::Services;
+use crate::service::errors::try_blocking;
+use crate::service::joining::{local_caches, settle};
+use crate::service::membership::start;
+use crate::sys::task::blocking;
+use crate::transfer::flight::Wanted;
+
+/// Makes this node the first member of the cluster that the bucket's journals describe.
+pub(crate) async fn rebuild(
+    services: Arc<Services>,
+    request: RebuildRequest,
+) -> Result<RebuildReply, Failure> {
+    let RebuildRequest {
+        cluster_key,
+        cluster,
+    } = request;
+    let key: ClusterKey = cluster_key
+        .trim()
+        .parse()
+        .map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
+    let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
+    let _membership = services.membership.lock().await;
+    if services.mesh.get().is_some() {
+        let message = "this node is in a cluster already";
+        return Err(Failure::new(Kind::InCluster, message));
+    }
+    let genesis = find_genesis(&*remote, &name, &key, cluster.as_deref()).await?;
+    let id = genesis.cluster_id();
+    let part = Prefixed::new(remote, format!("{id}/"));
+    let (restore, written, damaged) = read_journals(&part, id).await?;
+    let files = ClusterFiles::new(&services.local.data);
+    let identity = services.local.identity();
+    let charter = founder(&identity, genesis, key.clone());
+    let restored = {
+        let (files, charter, me) = (files.clone(), charter.clone(), identity.node_id());
+        // The certificate comes last: until then the node is in no cluster, and this can be run again.
+        let written = blocking(move || -> Result<Restored, Failure> {
+            files.forget_logs().map_err(Failure::internal)?;
+            let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
+            let escrowed = restore.escrowed(&key);
+            let restored = restore.write(&mut log).map_err(Failure::internal)?;
+            drop(log);
+            files.take_over(&escrowed).map_err(Failure::internal)?;
+            files.found(&charter).map_err(Failure::internal)?;
+            files
+                .take_back_owned(charter.genesis.cluster_id())
+                .map_err(Failure::internal)?;
+            Ok(restored)
+        });
+        written.await?
+    };
+    let before = local_caches(&services);
+    let mesh = start(&services, &identity, files, charter, Some(Vec::new())).await?;
+    // Local caches yield their names, as on joining. The logs are already complete.
+    let (renamed, dropped) = settle(&services, &mesh, &before).await?;
+    if let Some(shared) = &mesh.bucket {
+        shared
+            .index_all()
+            .await
+            .map_err(|error| unanswered(&error))?;
+    }
+    let looking = Arc::clone(&mesh);
+    blocking(move || trust_written(&looking, &written)).await;
+    let caches = rebuilt_caches(&services, &mesh).await?;
+    Ok(RebuildReply {
+        cluster: id,
+        name: mesh.name.clone(),
+        logs: restored.logs as u64,
+        refused: restored.refused as u64 + damaged,
+        left_out: restored.left_out as u64,
+        unopened: mesh.view.unopened_caches(),
+        renamed,
+        dropped,
+        caches,
+    })
+}
+
+/// The cluster in the bucket that a key founded.
+async fn find_genesis(
+    remote: &dyn Bucket,
+    name: &str,
+    key: &ClusterKey,
+    wanted: Option<&str>,
+) -> Result<Genesis, Failure> {
+    let mut found = Vec::new();
+    for key_of in list(remote, GENESES).await? {
+        let bytes = remote.get(&key_of, GENESIS_LEN_MAX).await;
+        let bytes = bytes.map_err(|error| unanswered(&error))?;
+        let genesis = Genesis::decode(&bytes).ok();
+        let fits = |genesis: &Genesis| {
+            let id = genesis.cluster_id();
+            genesis.cluster_key == key.public()
+                && genesis_key(&id) == key_of
+                && wanted.is_none_or(|wanted| wanted == id.to_string())
+        };
+        found.extend(genesis.filter(fits));
+    }
+    match found.len() {
+        1 => Ok(found.remove(0)),
+        0 => Err(Failure::new(
+            Kind::NotFound,
+            format!("{name} has no cluster that this key founded"),
+        )),
+        _ => {
+            let ids: Vec<String> = found
+                .iter()
+                .map(|one| one.cluster_id().to_string())
+                .collect();
+            Err(Failure::bad_request(format!(
+                "this key founded several clusters in {name}: choose one of {}",
+                ids.join(", ")
+            )))
+        }
+    }
+}
+
+/// All segments that keepers' journals carry, the records of paths that keepers wrote to the bucket, and how
+/// many entries are damaged.
+async fn read_journals(
+    part: &Prefixed,
+    cluster: ClusterId,
+) -> Result<(Restore, Vec<Dot>, u64), Failure> {
+    let mut restore = Restore::new(cluster);
+    let (mut written, mut damaged) = (Vec::new(), 0);
+    for key in list(part, JOURNALS).await? {
+        let Some((keeper, _)) = read_entry_key(&key) else {
+            continue;
+        };
+        let entry = read_entry(part, &cluster, &keeper, &key).await;
+        match entry.map_err(|error| unanswered(&error))? {
+            Some(entry) => {
+                written.extend(entry.references.iter().map(|reference| reference.dot));
+                let segments = entry.segments.into_iter();
+                segments.for_each(|segment| restore.add(segment.into()));
+            }
+            None => damaged += 1,
+        }
+    }
+    Ok((restore, written, damaged))
+}
+
+async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure> {
+    let listed = keys(remote, prefix).await;
+    listed.map_err(|error| unanswered(&error))
+}
+
+/// Trusts paths that keepers wrote as if announced durable, since their last log records may be
+/// lost. Blocks.
+fn trust_written(mesh: &Mesh, written: &[Dot]) {
+    let living = mesh.view.living();
+    let is_unannounced = |dot: &&Dot| living.get(*dot) == Some(&false);
+    for dot in written.iter().filter(is_unannounced) {
+        if let Some(path) = mesh.view.path_of(*dot) {
+            mesh.provenance.note(Wanted::of(&path).object());
+        }
+    }
+}
+
+async fn rebuilt_caches(
+    services: &Arc<Services>,
+    mesh: &Arc<Mesh>,
+) -> Result<Vec<RebuiltCache>, Failure> {
+    let address = services
+        .addresses
+        .get()
+        .and_then(|addresses| addresses.first());
+    let address = address.map_or("127.0.0.1:7745", String::as_str).to_owned();
+    let (services, mesh) = (Arc::clone(services), Arc::clone(mesh));
+    try_blocking(move || {
+        let mut rebuilt = Vec::new();
+        for cache in services.local.caches.snapshot().values() {
+            let Some(id) = cache.settings.shared_as else {
+                continue;
+            };
+            let (mut paths, mut lost) = (0, 0);
+            mesh.view.each_path(id, |record| {
+                let has = |shared: &Arc<SharedBucket>| shared.has(&record.manifest);
+                match mesh.bucket.as_ref().is_some_and(has) {
+                    true => paths += 1,
+                    false => lost += 1,
+                }
+            });
+            rebuilt.push(RebuiltCache {
+                name: cache.name.clone(),
+                public_key: cache.view().public_key,
+                substituter: format!("http://{address}/{}", cache.name),
+                paths,
+                lost,
+            });
+        }
+        Ok(rebuilt)
+    })
+    .await
+}
+
+/// A genesis is a few hundred bytes.
+const GENESIS_LEN_MAX: u64 = 64 << 10;

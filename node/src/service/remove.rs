@@ -1,0 +1,129 @@
+//! Removes paths from a cache.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use attic_p2p::record::DelReason;
+use attic_store::references::References;
+use attic_store::{StoreError, StorePath, StorePathHash};
+
+use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
+use crate::caches::Cache;
+use crate::caches::rows::each_row;
+use crate::service::Services;
+
+pub(crate) fn remove_paths(
+    services: &Services,
+    cache: &Cache,
+    request: &RemoveRequest,
+) -> Result<RemoveReply, StoreError> {
+    let pinned = if request.force {
+        BTreeMap::new()
+    } else {
+        pinned_paths(services, cache)?
+    };
+    let mut reply = RemoveReply::default();
+    let mut doomed = Vec::new();
+    let mut asked: BTreeSet<_> = request.paths.iter().copied().collect();
+    if request.closure {
+        asked.extend(references(services, cache)?.removable(&asked));
+    }
+    for hash in &asked {
+        let row = services.local.store.path(&cache.name, hash)?;
+        let path = row.map(|row| row.info.path);
+        match path.or_else(|| elsewhere(services, cache, hash)) {
+            None => reply.absent.push(*hash),
+            Some(path) => match pinned.get(hash) {
+                Some(pin) => {
+                    let pin = pin.clone();
+                    reply.pinned.push(PinnedPath { path, pin });
+                }
+                None => {
+                    reply.removed.push(path);
+                    doomed.push(*hash);
+                }
+            },
+        }
+    }
+    if !request.dry_run {
+        services.local.store.remove(&cache.name, &doomed)?;
+        doomed
+            .iter()
+            .for_each(|hash| services.local.narinfos.forget(&(cache.id, *hash)));
+        if let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) {
+            mesh.finder.hide(id, &doomed);
+            let reason = match request.quarantine {
+                true => DelReason::Quarantine,
+                false => DelReason::Removed,
+            };
+            mesh.announcer.removed(id, &doomed, reason);
+        }
+    }
+    Ok(reply)
+}
+
+/// A cache's reference graph, across all nodes if it is shared.
+fn references(services: &Services, cache: &Cache) -> Result<References, StoreError> {
+    let mut references = References::default();
+    if let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) {
+        mesh.view
+            .each_path(id, |record| references.insert(&record.info));
+    }
+    each_row(&services.local, cache, |row| {
+        references.insert(&row.info);
+        Ok(())
+    })?;
+    Ok(references)
+}
+
+/// A path of the cluster's cache that only other nodes hold.
+pub(super) fn elsewhere(
+    services: &Services,
+    cache: &Cache,
+    hash: &StorePathHash,
+) -> Option<StorePath> {
+    let (id, mesh) = cache.settings.shared_as.zip(services.mesh.get())?;
+    let started = Instant::now();
+    loop {
+        if let Some(record) = mesh.view.path(id, hash) {
+            return Some(record.info.path);
+        }
+        // Only paths in the directory can be removed. A path that a peer reported will be there
+        // soon.
+        mesh.finder.found_by_query(id, hash)?;
+        if started.elapsed() > GOSSIP_PATIENCE {
+            return None;
+        }
+        std::thread::sleep(GOSSIP_PAUSE);
+    }
+}
+
+/// Every path in a pin's closure, with the name of one pin that covers it.
+fn pinned_paths(
+    services: &Services,
+    cache: &Cache,
+) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
+    let shared = cache.settings.shared_as.zip(services.mesh.get());
+    let mut pinned = BTreeMap::new();
+    for pin in services.local.store.pins(&cache.name)? {
+        let mut todo = vec![*pin.path.hash()];
+        while let Some(hash) = todo.pop() {
+            if pinned.contains_key(&hash) {
+                continue;
+            }
+            pinned.insert(hash, pin.name.clone());
+            let row = services.local.store.path(&cache.name, &hash)?;
+            let info = row.map(|row| row.info).or_else(|| {
+                let (id, mesh) = shared.as_ref()?;
+                mesh.view.path(*id, &hash).map(|record| record.info)
+            });
+            let references = info.iter().flat_map(|info| &info.references);
+            todo.extend(references.map(|path| *path.hash()));
+        }
+    }
+    Ok(pinned)
+}
+
+/// How long a removal waits for a peer-reported path to reach the directory.
+const GOSSIP_PATIENCE: Duration = Duration::from_secs(2);
+const GOSSIP_PAUSE: Duration = Duration::from_millis(50);

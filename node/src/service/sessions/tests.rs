@@ -1,0 +1,203 @@
+use super::*;
+use crate::api::rights::CacheRights;
+use crate::api::token::TokenId;
+use crate::auth::token::Token;
+
+struct Fixture {
+    _tmp: tempfile::TempDir,
+    store: attic_store::Store,
+    start: Instant,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let tmp = tempfile::tempdir().unwrap();
+        let options = attic_store::Options::default();
+        let store = attic_store::Store::open(tmp.path(), options).unwrap();
+        Fixture {
+            _tmp: tmp,
+            store,
+            start: Instant::now(),
+        }
+    }
+
+    fn open(&self, sessions: &Sessions, seconds: u64) -> String {
+        let cache = "main".parse().unwrap();
+        let lease = self.store.lease();
+        let opened = sessions.open(&Caller::Admin, cache, lease, self.at(seconds));
+        opened.expect("there is room").0
+    }
+
+    fn at(&self, seconds: u64) -> Instant {
+        self.start + Duration::from_secs(seconds)
+    }
+}
+
+#[test]
+fn sessions_end_when_unused_and_not_while_in_use() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(10, Duration::from_secs(60));
+    let (first, second) = (fixture.open(&sessions, 0), fixture.open(&sessions, 0));
+    let held = sessions.find(&second, fixture.at(1)).unwrap();
+    assert_eq!(sessions.expire(fixture.at(59)), 0);
+    assert_eq!(sessions.expire(fixture.at(500)), 1);
+    assert_eq!(
+        sessions.find(&first, fixture.at(500)).err(),
+        Some(SessionError::Unknown)
+    );
+    drop(held);
+    assert_eq!(sessions.expire(fixture.at(500)), 1);
+    assert_eq!(sessions.len(), 0);
+}
+
+#[test]
+fn at_the_limit_an_idle_session_ends() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(2, Duration::from_secs(60));
+    let (first, second) = (fixture.open(&sessions, 0), fixture.open(&sessions, 1));
+    sessions.find(&first, fixture.at(2)).unwrap();
+    let (cache, lease) = ("main".parse().unwrap(), fixture.store.lease());
+    let third = sessions.open(&Caller::Admin, cache, lease, fixture.at(3));
+    let busy = Some(SessionError::Busy(2));
+    assert_eq!(third.err(), busy, "both are in use");
+    let third = fixture.open(&sessions, 61);
+    assert_eq!(sessions.len(), 2);
+    assert_eq!(
+        sessions.find(&second, fixture.at(61)).err(),
+        Some(SessionError::Unknown)
+    );
+    sessions.close(&first).unwrap();
+    sessions.close(&third).unwrap();
+    assert_eq!(sessions.close(&third), Err(SessionError::Unknown));
+}
+
+#[test]
+fn a_starved_session_yields_when_idle() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(2, Duration::from_secs(60));
+    let (starved, fed) = (fixture.open(&sessions, 0), fixture.open(&sessions, 0));
+    let held = sessions.find(&starved, fixture.at(1)).unwrap();
+    held.starve();
+    assert_eq!(sessions.make_way(fixture.at(1)), 0, "it may be committing");
+    drop(held);
+    assert_eq!(sessions.expire(fixture.at(1)), 0, "nobody needs its space");
+    assert_eq!(sessions.make_way(fixture.at(1)), 1);
+    assert!(sessions.find(&starved, fixture.at(1)).is_err());
+    assert!(sessions.find(&fed, fixture.at(1)).is_ok());
+}
+
+#[test]
+fn uploads_are_remembered_with_their_length() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(2, Duration::from_secs(60));
+    let id = fixture.open(&sessions, 0);
+    let session = sessions.find(&id, fixture.at(0)).unwrap();
+    let chunk = ChunkId::of(b"x");
+    assert_eq!(session.upload_of(&chunk), None);
+    session.uploaded(&chunk, 7).unwrap();
+    assert_eq!(session.upload_of(&chunk), Some(7));
+}
+
+#[test]
+fn sent_and_proven_chunks_count_as_shown() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(2, Duration::from_secs(60));
+    let id = fixture.open(&sessions, 0);
+    let session = sessions.find(&id, fixture.at(0)).unwrap();
+    let [sent, proven, neither] = [b"a", b"b", b"c"].map(|plain| ChunkId::of(plain));
+    session.uploaded(&sent, 7).unwrap();
+    assert!(session.proven(&proven));
+    let shown = [sent, proven, neither].map(|id| session.has_shown(&id));
+    assert_eq!(shown, [true, true, false]);
+    assert_eq!(session.upload_of(&proven), None, "it was not sent");
+}
+
+#[test]
+fn lists_grow_in_parts_and_are_bounded() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(2, Duration::from_secs(60));
+    let id = fixture.open(&sessions, 0);
+    let session = sessions.find(&id, fixture.at(0)).unwrap();
+    let path = StorePathHash::from_bytes([1; 20]);
+    let ids: Vec<_> = (0..10u8).map(|n| ChunkId::of(&[n])).collect();
+    assert_eq!(session.listed(&path, 1), None);
+    assert_eq!(session.list(path, 1, &ids), Err(SessionError::Gap(0)));
+    session.list(path, 0, &ids[..4]).unwrap();
+    for _ in 0..2 {
+        session.list(path, 4, &ids[4..]).unwrap();
+    }
+    assert_eq!(session.listed(&path, 10), Some(ids.clone()));
+    assert_eq!(session.listed(&path, 11), None);
+    let many = vec![ids[0]; LISTED_MAX];
+    let other = StorePathHash::from_bytes([2; 20]);
+    assert_eq!(session.list(other, 0, &many), Err(SessionError::FullOfIds));
+    session.unlist(&path);
+    session.list(other, 0, &many).unwrap();
+}
+
+/// A fresh token for `subject`.
+fn holder(subject: &str) -> Caller {
+    let text = HEXLOWER.encode(&random::<8>());
+    Caller::Holder(Box::new(Token {
+        id: TokenId::of(&text),
+        text: text.as_str().into(),
+        subject: Some(subject.to_owned()),
+        issued_at: None,
+        expires_at: None,
+        caches: CacheRights::default(),
+        issuer: Issuer::Configured,
+    }))
+}
+
+/// One token must not be able to take all sessions.
+#[test]
+fn g13_there_are_sessions_left_for_others() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(100, Duration::from_secs(60));
+    let open = |caller: &Caller| {
+        let (cache, lease) = ("main".parse().unwrap(), fixture.store.lease());
+        sessions.open(caller, cache, lease, fixture.at(0)).is_ok()
+    };
+    let take = |subject: &str| (0..100).filter(|_| open(&holder(subject))).count();
+    assert_eq!(take("one"), 51);
+    assert_eq!(take("two"), 25);
+    assert_eq!(take("one"), 0);
+    assert!(open(&Caller::Admin) && open(&holder("three")));
+}
+
+/// One token must not be able to fill memory with lists of nonexistent chunks.
+#[test]
+fn g10_sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
+    let fixture = Fixture::new();
+    let sessions = Sessions::new(100, Duration::from_secs(3600));
+    let open = |subject: &str| {
+        let (cache, lease) = ("main".parse().unwrap(), fixture.store.lease());
+        let opened = sessions.open(&holder(subject), cache, lease, fixture.at(0));
+        opened.expect("there is room")
+    };
+    let (path, ids) = (StorePathHash::from_bytes([1; 20]), [ChunkId::of(b"x"); 10]);
+    let ((id, first), (_, second), (_, other)) = (open("one"), open("one"), open("two"));
+    first.share.take(IDS_MAX / 2 - 20).unwrap();
+    first.list(path, 0, &ids).unwrap();
+    second.uploaded(&ids[0], 1).unwrap();
+    assert!(second.proven(&ids[0]) && second.proven(&ids[0]));
+    assert_eq!(second.list(path, 0, &ids), Err(SessionError::Crowded));
+    second.list(path, 0, &ids[..8]).unwrap();
+    assert_eq!(
+        second.uploaded(&ChunkId::of(b"y"), 1),
+        Err(SessionError::Crowded)
+    );
+    assert!(!second.proven(&ChunkId::of(b"y")));
+    second.uploaded(&ids[0], 2).unwrap();
+    other.list(path, 0, &ids).unwrap();
+
+    // A closed session counts until its last request ends.
+    sessions.close(&id).unwrap();
+    assert_eq!(second.list(path, 0, &ids), Err(SessionError::Crowded));
+    first.share.give_back(IDS_MAX / 2 - 20);
+    drop(first);
+    assert_eq!(sessions.ids.load(Ordering::Relaxed), 20);
+    drop((second, other));
+    assert_eq!(sessions.expire(fixture.at(3600)), 2);
+    assert_eq!(sessions.ids.load(Ordering::Relaxed), 0);
+}

@@ -1,0 +1,421 @@
+//! Delegates signing to another node when this node lacks the cache's key.
+//!
+//! A client may push with its token to any member that reads the cache. A member without the key
+//! stores the NAR and forwards the path and token to a signer. The signer checks the token as if it
+//! were presented directly, reads the whole NAR from the requester ([`Mesh::transfer`]), verifies
+//! it, then signs and publishes the path. So a signer signs only data it has read, and the
+//! requester must have every byte: knowing the hash of a NAR on the signer is not enough. The key
+//! never moves.
+//!
+//! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
+//!
+//! The signer always replies promptly. The requester polls until the work is done or times out.
+//!
+//! The two sides depend on each other, so both are in this file: first the requester, then the
+//! signer.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::control::REQUEST_LEN_MAX;
+use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::network::RequestError;
+use attic_p2p::placement::rank;
+use attic_p2p::record::{PathRecord, Record};
+use attic_store::{CacheName, Lease, PathInfo, Store, StorePath};
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::api::rights::{CacheRights, Rights};
+use crate::auth::Caller;
+use crate::auth::token::{Issuer, Token};
+use crate::caches::Cache;
+use crate::caches::publish::Arrival;
+use crate::caches::publish_error::PublishError;
+use crate::caches::signatures::is_signed;
+use crate::cluster::Mesh;
+use crate::cluster::query::{Query, Reply, SignReply, SignRequest};
+use crate::service::Services;
+use crate::sys::task::blocking;
+
+/// The outcome of publishing a client's paths.
+#[must_use = "paths that need remote signing are not published yet"]
+pub(crate) enum Publication {
+    /// The local results, in input order.
+    Over(Vec<Result<(), PublishError>>),
+    /// Another node must sign the paths first.
+    Unsigned(Asking, Vec<PathInfo>),
+}
+
+impl Publication {
+    /// The result for each path, in input order. Waits for the signers, so the caller must hold
+    /// nothing that other tasks wait for. Signing starts at the first poll and continues if the
+    /// future is dropped.
+    pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
+        match self {
+            Publication::Over(results) => results,
+            Publication::Unsigned(asking, infos) => asking.results(infos).await,
+        }
+    }
+}
+
+impl Services {
+    /// Publishes the caller's paths like
+    /// [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without the cache's key, defers
+    /// to signers that trust the caller's token. Blocks, but never on another node.
+    pub(crate) fn publish(
+        self: &Arc<Services>,
+        caller: &Caller,
+        cache: &Arc<Cache>,
+        infos: Vec<PathInfo>,
+        arrival: Arrival,
+    ) -> Publication {
+        // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
+        // so that no request has to wait for a signer.
+        let noted = self.local.publisher.check_quota(cache, &infos);
+        let noted = noted.and_then(|()| self.note_pusher(caller, cache, &infos));
+        if let Err(error) = noted {
+            return Publication::Over(infos.iter().map(|_| Err(error.clone())).collect());
+        }
+        let shared = cache.settings.shared_as.zip(self.mesh.get());
+        match (caller, shared) {
+            (Caller::Holder(token), Some((id, mesh))) if cache.secret.is_none() => {
+                let lease = self.local.store.lease();
+                self.local
+                    .store
+                    .hold(&lease, infos.iter().map(|info| info.nar_hash));
+                // Use the stored sizes, not the claimed ones.
+                let stored =
+                    |info: &PathInfo| Some(self.local.store.nar(&info.nar_hash).ok()??.nar_size);
+                let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
+                let asking = Asking {
+                    services: Arc::clone(self),
+                    mesh,
+                    cache: Arc::clone(cache),
+                    id,
+                    token: token.clone(),
+                    replaces: arrival == Arrival::Pushed,
+                    lease,
+                    time_max: TIME_MIN + Duration::from_secs(nar_bytes / SPEED_MIN),
+                };
+                Publication::Unsigned(asking, infos)
+            }
+            _ => Publication::Over(self.local.publisher.publish(cache, infos, arrival)),
+        }
+    }
+}
+
+/// One caller's request for remote signing.
+pub(crate) struct Asking {
+    services: Arc<Services>,
+    mesh: Arc<Mesh>,
+    cache: Arc<Cache>,
+    id: CacheId,
+    token: Box<Token>,
+    replaces: bool,
+    /// Protects the NARs from collection.
+    lease: Lease,
+    /// Time limit for all paths together.
+    time_max: Duration,
+}
+
+/// A path and its index in the caller's list.
+type Placed = (usize, PathInfo);
+
+impl Asking {
+    /// Signs in a mesh task, so that a client that gives up and retries keeps the progress.
+    async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
+        let (mesh, count) = (Arc::clone(&self.mesh), infos.len());
+        let not_now = |why: &str| vec![Err(PublishError::NotNow(why.to_owned())); count];
+        let Ok(permit) = Arc::clone(&mesh.signings.requests).try_acquire_owned() else {
+            return not_now("too many pushes wait for nodes with the key of their cache");
+        };
+        let (tell, told) = oneshot::channel();
+        mesh.spawn(async move {
+            let _permit = permit;
+            // The client may be gone.
+            let _ = tell.send(self.all(infos).await);
+        });
+        told.await
+            .unwrap_or_else(|_| not_now("the node stopped asking for signatures"))
+    }
+
+    /// Has the paths signed, references first, and stores them. Results are in the order of
+    /// `infos`.
+    async fn all(&self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
+        let name = &self.cache.name;
+        let late = format!("no node with the key of cache {name} signed it in time");
+        let late: Result<(), PublishError> = Err(PublishError::NotNow(late));
+        let mut results = vec![late; infos.len()];
+        // Unfinished paths keep the timeout error.
+        let _ = timeout(self.time_max, self.in_turn(infos, &mut results)).await;
+        results
+    }
+
+    /// Stops at the first temporary failure. The remaining paths get the same error.
+    async fn in_turn(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
+        let mut left: Vec<Placed> = infos.into_iter().enumerate().collect();
+        let mut refused: BTreeSet<StorePath> = BTreeSet::new();
+        while !left.is_empty() {
+            let (mut now, later) = part(left);
+            left = later;
+            while !now.is_empty() {
+                let rest = now.split_off(now.len().min(AT_ONCE));
+                let group = std::mem::replace(&mut now, rest);
+                let before = &refused;
+                let asked = group.into_iter().map(|(place, info)| async move {
+                    let path = info.path.clone();
+                    (place, path, self.one(info, before).await)
+                });
+                let signed = join_all(asked).await;
+                let mut outage = None;
+                for (place, path, result) in signed {
+                    if let Err(error) = &result {
+                        refused.insert(path);
+                        outage = outage.or(error.is_passing().then(|| error.clone()));
+                    }
+                    results[place] = result;
+                }
+                if let Some(error) = outage {
+                    for (place, _) in now.iter().chain(&left) {
+                        results[*place] = Err(error.clone());
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Tries each signer in turn until one signs the path.
+    async fn one(&self, info: PathInfo, refused: &BTreeSet<StorePath>) -> Result<(), PublishError> {
+        let mut references = info.references.iter();
+        if let Some(path) = references.find(|path| refused.contains(*path)) {
+            let why = format!("it refers to {path}, which was not taken");
+            return Err(PublishError::NotSigned(why));
+        }
+        let question = self.question(&info).await?;
+        let (signers, is_one_away) = self.signers().await?;
+        let (mut outage, mut refusal) = (None, None);
+        for signer in signers {
+            let answer = {
+                let _loan = self.mesh.signings.lend(signer, info.nar_hash);
+                self.ask(signer, &question).await
+            };
+            match answer {
+                Some(SignReply::Signed(record)) => {
+                    if let Some(signed) = signed(&self.cache, &info, &record) {
+                        return self.keep(signed).await;
+                    }
+                    outage = outage.or(Some(self.unanswered()));
+                }
+                // A refusal by the token's issuer is final.
+                Some(SignReply::Refused(why)) if self.token.issuer == Issuer::Node(signer) => {
+                    return Err(PublishError::NotSigned(why));
+                }
+                Some(SignReply::Refused(why)) => {
+                    refusal = refusal.or(Some(PublishError::NotSigned(why)));
+                }
+                Some(SignReply::Failed(why)) => {
+                    let why = format!("the signing node failed: {why}");
+                    outage = Some(PublishError::NotNow(why));
+                }
+                Some(SignReply::NotHere) => {}
+                Some(SignReply::Working) | None => {
+                    outage = outage.or(Some(self.unanswered()));
+                }
+            }
+        }
+        // An unreachable signer might accept a path that another refused.
+        Err(outage.or(refusal).unwrap_or_else(|| match is_one_away {
+            true => self.unanswered(),
+            false => self.no_key(),
+        }))
+    }
+
+    /// Encodes the signing request for a path.
+    async fn question(&self, info: &PathInfo) -> Result<Bytes, PublishError> {
+        let (store, id, wanted) = (self.services.local.store.clone(), self.id, info.clone());
+        let record = blocking(move || record_of(&store, id, wanted)).await?;
+        let too_long = || PublishError::NotSigned(TOO_LONG.to_owned());
+        let path = Record::Path(record).encode().map_err(|_| too_long())?;
+        let request = SignRequest {
+            cache: self.id,
+            token: self.token.text.clone(),
+            path: path.into(),
+            replaces: self.replaces,
+        };
+        let question = Query::Sign(request).encode();
+        match question.len() > REQUEST_LEN_MAX {
+            true => Err(too_long()),
+            false => Ok(question),
+        }
+    }
+
+    /// Returns the members that may have the key and see the token, in request order, and whether
+    /// any is unreachable. The order is the same for all paths, which keeps a closure on one node.
+    ///
+    /// **Errors**: no member may both have the key and see the token.
+    async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
+        let (view, me, cache) = (self.mesh.view.clone(), self.mesh.me, self.id);
+        let find = move || {
+            let members = view.members().into_iter().map(|member| member.node);
+            let writers = members.filter(|node| *node != me && view.may_write(*node, cache));
+            rank(cache.as_bytes(), writers)
+        };
+        let writers = blocking(find).await;
+        let shown = shown_to(&self.token, &self.cache.name, writers);
+        if shown.is_empty() {
+            return Err(self.no_key());
+        }
+        let peers = self.mesh.network.peers().into_iter();
+        let direct = peers.filter(|peer| !peer.relayed).map(|peer| peer.node);
+        let direct: BTreeSet<NodeId> = direct.collect();
+        let (mut signers, away): (Vec<_>, Vec<_>) =
+            shown.into_iter().partition(|node| direct.contains(node));
+        signers.truncate(SIGNERS_MAX);
+        Ok((signers, !away.is_empty()))
+    }
+
+    /// Polls a signer for its final reply. `None` if it stops responding.
+    async fn ask(&self, signer: NodeId, question: &Bytes) -> Option<SignReply> {
+        let mut failures = 0;
+        loop {
+            let answer = self.mesh.network.request(signer, question.clone()).await;
+            match answer.map(|answer| Reply::decode(&answer)) {
+                Ok(Some(Reply::Sign(SignReply::Working))) | Err(RequestError::TooMany) => {
+                    failures = 0;
+                }
+                Ok(Some(Reply::Sign(reply))) => return Some(reply),
+                Err(_) if failures < FAILURES_MAX => failures += 1,
+                Ok(_) | Err(_) => return None,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Stores a path that another node signed and published.
+    async fn keep(&self, info: PathInfo) -> Result<(), PublishError> {
+        let (services, mesh) = (Arc::clone(&self.services), Arc::clone(&self.mesh));
+        let (cache, id, lease) = (Arc::clone(&self.cache), self.id, self.lease.clone());
+        let keep = move || -> Result<(), PublishError> {
+            // Keep the lease even if the caller is cancelled.
+            let _lease = lease;
+            let nar = info.nar_hash;
+            if services.local.publisher.keep(&cache, info)? {
+                mesh.announcer.hold(&cache, id, &nar);
+            }
+            Ok(())
+        };
+        blocking(keep).await
+    }
+
+    /// The temporary error for when no signer replied.
+    fn unanswered(&self) -> PublishError {
+        let (name, hint) = (&self.cache.name, self.hint());
+        PublishError::NotNow(format!(
+            "no node with the key of cache {name} answered{hint}"
+        ))
+    }
+
+    /// The error for when there is no signer.
+    fn no_key(&self) -> PublishError {
+        let no_key = PublishError::NoKey(self.cache.name.clone());
+        PublishError::NotSigned(format!("{no_key}{}", self.hint()))
+    }
+
+    /// An explanation to append if the token's scope restricts the choice of signers.
+    fn hint(&self) -> &'static str {
+        match is_good_for_no_more(&self.token.caches, &self.cache.name) {
+            true => "",
+            false => "; a token that is good for more is shown only to the node that issued it",
+        }
+    }
+}
+
+/// Accepts a signer's record if it matches `asked` and is signed by a key of the cache. Different
+/// contents could expose another cache's NAR to this cache's readers.
+fn signed(cache: &Cache, asked: &PathInfo, record: &[u8]) -> Option<PathInfo> {
+    let Ok(Record::Path(record)) = Record::decode(record) else {
+        return None;
+    };
+    let store_dir = &cache.settings.store_dir;
+    let is_same = record.info.fingerprint(store_dir) == asked.fingerprint(store_dir);
+    (is_same && is_signed(cache, &record.info)).then_some(record.info)
+}
+
+/// Splits `left` into the paths that reference no other path in it, and the rest.
+fn part(left: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
+    let waiting: BTreeSet<_> = left.iter().map(|(_, info)| info.path.clone()).collect();
+    let waits = |info: &PathInfo| {
+        let mut others = info.references.iter().filter(|path| **path != info.path);
+        others.any(|path| waiting.contains(path))
+    };
+    let (later, now): (Vec<_>, Vec<_>) = left.into_iter().partition(|(_, info)| waits(info));
+    match now.is_empty() {
+        // A reference cycle, which no real store has.
+        true => (later, now),
+        false => (now, later),
+    }
+}
+
+/// The writers that may see the token. Its issuer already knows it and comes first.
+fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<NodeId> {
+    let is_issuer = |node: &NodeId| token.issuer == Issuer::Node(*node);
+    match is_good_for_no_more(&token.caches, cache) {
+        true => writers.sort_by_key(|node| !is_issuer(node)),
+        false => writers.retain(is_issuer),
+    }
+    writers
+}
+
+/// Whether `rights` grant nothing beyond those of a writer of the cache.
+fn is_good_for_no_more(rights: &CacheRights, cache: &CacheName) -> bool {
+    let of_writer = Rights {
+        pull: true,
+        push: true,
+        delete: true,
+        ..Rights::NONE
+    };
+    let mut given = rights.entries().iter().filter(|(_, given)| given.is_any());
+    given.all(|(pattern, given)| {
+        pattern.as_str() == cache.as_str() && given.and(of_writer) == *given
+    })
+}
+
+/// Builds the record of a path whose NAR is stored locally.
+fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord, PublishError> {
+    let nar = store.nar(&info.nar_hash)?;
+    let manifest = store.manifest(&info.nar_hash)?;
+    let (nar, manifest) = nar.zip(manifest).ok_or(PublishError::NarAbsent)?;
+    Ok(PathRecord {
+        cache,
+        info,
+        file_hash: nar.file_hash,
+        file_size: nar.file_size,
+        manifest: ManifestId::of(&manifest.encode()),
+        // Constant, so that a retry is identical and finds the running job.
+        used_at: UnixTime(0),
+        renews: Vec::new(),
+    })
+}
+
+/// Delay before a request is repeated.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Consecutive retries before a signer is abandoned.
+const FAILURES_MAX: u32 = 2;
+/// Base time limit for signing one request's paths. The transfer time at [`SPEED_MIN`] is added.
+const TIME_MIN: Duration = Duration::from_secs(300);
+/// Assumed minimum speed to a signer, in NAR bytes per second.
+const SPEED_MIN: u64 = 1 << 20;
+/// Nodes that are asked, one after the other.
+const SIGNERS_MAX: usize = 3;
+/// Paths that are asked for at a time.
+pub(super) const AT_ONCE: usize = 4;
+pub(super) const TOO_LONG: &str = "it has too many references";
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! Issues the tickets with which nodes join.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::membership::Role as MemberRole;
+use attic_p2p::membership::address::Address;
+use attic_p2p::membership::invite::Terms;
+use attic_p2p::membership::scopes::{Pattern, Scopes};
+use attic_p2p::network::{Direction as NetworkDirection, PeerInfo};
+use tokio::time::sleep;
+
+use crate::api::cluster::{InviteReply, InviteRequest, Role};
+use crate::api::failure::Failure;
+use crate::cluster::Mesh;
+use crate::cluster::addresses::Reach;
+use crate::cluster::members::now;
+use crate::service::Services;
+use crate::service::errors::try_blocking;
+use crate::service::membership::{found, issue_failure};
+
+/// Makes a ticket. A node that is in no cluster founds one first.
+pub(crate) async fn invite(
+    services: Arc<Services>,
+    request: InviteRequest,
+) -> Result<InviteReply, Failure> {
+    let scopes = scopes(&request)?;
+    if request.expires_seconds == 0 {
+        return Err(Failure::bad_request(
+            "a ticket must be valid for at least 1 second",
+        ));
+    }
+    let mesh = match services.mesh.get() {
+        Some(mesh) => mesh,
+        None => {
+            let _membership = services.membership.lock().await;
+            match services.mesh.get() {
+                Some(mesh) => mesh,
+                None => found(&services, None).await?,
+            }
+        }
+    };
+    let terms = Terms {
+        role: match request.role {
+            Role::Member => MemberRole::Member,
+            Role::Keeper => MemberRole::Keeper,
+        },
+        scopes,
+        not_after: now().plus(Duration::from_secs(
+            request.expires_seconds.min(TICKET_AGE_MAX),
+        )),
+    };
+    wait_for_addresses(&mesh, services.local.config.mesh.listen).await;
+    let own = mesh.addresses(&services.local.config.mesh).into_iter();
+    let addresses = match request.uses {
+        Some(_) => own.map(|address| (mesh.me, address)).collect(),
+        None => {
+            wait_for_introductions(&mesh).await;
+            mesh.addresses_of_all(&services.local.config.mesh)
+        }
+    };
+    let addresses: Vec<Address> = addresses
+        .iter()
+        .filter_map(|(node, address)| Address::new(&address.to_string(), *node).ok())
+        .collect();
+    let ticket = try_blocking(move || {
+        mesh.members
+            .invite(terms, request.uses, addresses)
+            .map_err(issue_failure)
+    });
+    let ticket = ticket.await?.to_text();
+    Ok(InviteReply { ticket })
+}
+
+/// A newly started network reports its addresses one by one, loopback first. A ticket that is made
+/// too early names no address that another machine can reach.
+async fn wait_for_addresses(mesh: &Mesh, listen: Option<SocketAddr>) {
+    let listens_everywhere = listen.is_some_and(|address| address.ip().is_unspecified());
+    let is_enough =
+        |address: &Multiaddr| !listens_everywhere || Reach::of(address) == Reach::Routed;
+    let mut before = Vec::new();
+    for _ in 0..ADDRESS_TRIES {
+        let addresses = mesh.network.listen_addresses();
+        if addresses == before && addresses.iter().any(is_enough) {
+            return;
+        }
+        before = addresses;
+        sleep(ADDRESS_PAUSE).await;
+    }
+}
+
+/// Newly connected peers report their listen addresses after a delay.
+async fn wait_for_introductions(mesh: &Mesh) {
+    let told =
+        |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;
+    for _ in 0..ADDRESS_TRIES {
+        if mesh.network.peers().iter().all(told) {
+            return;
+        }
+        sleep(ADDRESS_PAUSE).await;
+    }
+}
+
+fn scopes(request: &InviteRequest) -> Result<Scopes, Failure> {
+    let parse = |texts: &[String]| -> Result<Vec<Pattern>, Failure> {
+        texts
+            .iter()
+            .map(|text| {
+                text.parse()
+                    .map_err(|error| Failure::bad_request(format!("pattern {text}: {error}")))
+            })
+            .collect()
+    };
+    Scopes::new(parse(&request.read)?, parse(&request.write)?).map_err(Failure::bad_request)
+}
+
+/// Ten years: a longer lifetime is a mistake.
+const TICKET_AGE_MAX: u64 = 10 * 365 * 24 * 3600;
+const ADDRESS_TRIES: u32 = 50;
+const ADDRESS_PAUSE: Duration = Duration::from_millis(20);

@@ -1,0 +1,194 @@
+//! Stores the NARs and narinfos that `nix copy` uploads.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, Read};
+use std::sync::Arc;
+use std::time::Instant;
+
+use attic_store::record::UploadName;
+use attic_store::{FileHash, ImportError, NarHash, NarInfo, StorePathHash};
+use sha2::{Digest, Sha256};
+
+use crate::api::failure::{Failure, Kind};
+use crate::auth::Caller;
+use crate::caches::Cache;
+use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::publish::{Arrival, Publisher};
+use crate::caches::publish_error::PublishError;
+use crate::service::Services;
+use crate::service::signing::Publication;
+use crate::sys::decode::{Decoder, Encoding, MAGIC_LEN};
+use crate::sys::pipe::BodyReader;
+
+/// Returns the NAR size, the path's references, and the publication.
+pub(crate) fn publish_narinfo(
+    services: &Arc<Services>,
+    (caller, cache): (&Caller, &Arc<Cache>),
+    narinfo: NarInfo,
+    brought: Option<NarHash>,
+) -> Result<(u64, Vec<StorePathHash>, Publication), PublishError> {
+    services
+        .local
+        .publisher
+        .check_upload(cache, &narinfo, brought)?;
+    let nar_size = narinfo.info.nar_size;
+    let references = narinfo.info.references.iter();
+    let references = references.map(|path| *path.hash()).collect();
+    let publication = services.publish(caller, cache, vec![narinfo.info], Arrival::Put);
+    Ok((nar_size, references, publication))
+}
+
+impl Services {
+    /// Re-announces the closure of a newly uploaded path. Nix does not push paths it finds here,
+    /// and a peer unaware of the new path may have removed its references. Skips recently announced
+    /// or uploaded paths. Blocks on the disk.
+    ///
+    /// **Errors**: store errors, or the announcement could not be recorded.
+    pub(crate) fn reannounce_references(
+        &self,
+        cache: &Cache,
+        path: StorePathHash,
+        references: Vec<StorePathHash>,
+    ) -> Result<(), Failure> {
+        if cache.settings.shared_as.is_none() {
+            return Ok(());
+        }
+        let now = Instant::now();
+        let told = || self.recently_announced.lock();
+        let mut seen = BTreeSet::from([path]);
+        let (mut left, mut untold) = (references, Vec::new());
+        while let Some(hash) = left.pop() {
+            if !seen.insert(hash) || told().find(&(cache.id, hash), now).is_some() {
+                continue;
+            }
+            if let Some(row) = self.local.store.path(&cache.name, &hash)? {
+                left.extend(row.info.references.iter().map(|path| *path.hash()));
+                untold.push(hash);
+            }
+        }
+        if !untold.is_empty() {
+            self.local.publisher.reannounce(cache, &untold)?;
+        }
+        for hash in untold.into_iter().chain([path]) {
+            told().keep((cache.id, hash), (), 1, now);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn refused(&self) {
+        self.local.metrics.push.paths_refused.inc();
+    }
+}
+
+pub(crate) struct Stored {
+    pub(crate) received: u64,
+    pub(crate) new_bytes: u64,
+}
+
+/// Imports an uploaded NAR, and records its file name once the full body hashes to that name.
+/// Refuses a NAR over the remaining quota: it could never be published, yet would evict other
+/// paths.
+pub(crate) fn store_nar(
+    publisher: &Publisher,
+    cache: &Cache,
+    file: &NarFile,
+    body: &mut BodyReader,
+) -> Result<Stored, Failure> {
+    let mut body = Hashing {
+        inner: body,
+        hasher: Sha256::new(),
+        len: 0,
+    };
+    let mut start = [0; MAGIC_LEN];
+    let start = read_up_to(&mut body, &mut start)?;
+    let encoding = recognise(start, file.suffix)?;
+    let store = &publisher.store;
+    let lease = store.lease();
+    let left = publisher.quota_left(cache)?.unwrap_or(u64::MAX);
+    let imported = {
+        let whole = std::io::BufReader::with_capacity(READ_LEN, start.chain(&mut body));
+        let plain = Decoder::new(encoding, whole).map_err(Failure::internal)?;
+        let mut plain = plain.take(left.saturating_add(1));
+        let imported = store.import(&lease, &mut plain);
+        if let (Some(quota), 0) = (cache.settings.quota, plain.limit()) {
+            return Err(PublishError::Quota(cache.name.clone(), quota).into());
+        }
+        imported?
+    };
+    // Brotli stops at the end of its stream; the hash must cover trailing bytes too.
+    std::io::copy(&mut body, &mut std::io::sink()).map_err(ImportError::Source)?;
+    let body_hash = FileHash::from_bytes(body.hasher.finalize().into());
+    if *body_hash.as_bytes() != file.hash {
+        return Err(Failure::bad_request(
+            "the file's hash is not that of its name",
+        ));
+    }
+    store.set_upload_name(UploadName {
+        cache: cache.name.clone(),
+        file: file.to_string(),
+        nar_hash: imported.nar_hash,
+        body_hash,
+        body_len: body.len,
+    })?;
+    Ok(Stored {
+        received: body.len,
+        new_bytes: imported.new_bytes,
+    })
+}
+
+/// How a body is compressed: by its first bytes, since Nix names gzip files like plain ones.
+fn recognise(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
+    if let Some(encoding) = Encoding::sniff(start) {
+        return Ok(encoding);
+    }
+    if start.starts_with(b"LZIP") || start.starts_with(b"\x04\x22\x4d\x18") {
+        return Err(Failure::new(
+            Kind::Unsupported,
+            format_args!("compressions lzip and lz4 are not supported; {COMPRESSIONS} are"),
+        ));
+    }
+    match suffix {
+        NarSuffix::Br => Ok(Encoding::Br),
+        NarSuffix::Plain => Ok(Encoding::Identity),
+        NarSuffix::Zstd | NarSuffix::Xz | NarSuffix::Bzip2 => Err(Failure::bad_request(
+            "the file is not compressed as its name says",
+        )),
+    }
+}
+
+fn read_up_to<'a>(input: &mut impl Read, buffer: &'a mut [u8]) -> Result<&'a [u8], Failure> {
+    let mut len = 0;
+    while len < buffer.len() {
+        match input
+            .read(&mut buffer[len..])
+            .map_err(ImportError::Source)?
+        {
+            0 => break,
+            read => len += read,
+        }
+    }
+    Ok(&buffer[..len])
+}
+
+/// A reader that hashes and counts its bytes.
+struct Hashing<'a> {
+    inner: &'a mut BodyReader,
+    hasher: Sha256,
+    len: u64,
+}
+
+impl Read for Hashing<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let available = self.inner.fill_buf()?;
+        let len = available.len().min(buffer.len());
+        buffer[..len].copy_from_slice(&available[..len]);
+        self.hasher.update(&buffer[..len]);
+        self.len += len as u64;
+        self.inner.consume(len);
+        Ok(len)
+    }
+}
+
+/// Spelled as in `?compression=`.
+pub(crate) const COMPRESSIONS: &str = "zstd, xz, bzip2, br, gzip and none";
+const READ_LEN: usize = 128 << 10;

@@ -1,0 +1,979 @@
+//! Rows C7 and P11: what is pushed is made durable, survives every node, and is fetched back. Whole
+//! nodes on loopback; the bucket is the one in memory, which fails as it is told to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use attic_p2p::ids::{CacheId, Dot};
+use attic_p2p::journal::{
+    Condemnations, Entry, JOURNALS, Reference, condemnations_key, read_entry_key,
+};
+use attic_p2p::record::{Del, DelReason, Record};
+use attic_p2p::signed::Signed;
+use attic_p2p::wire::Priority;
+use attic_store::bucket::memory::{Fault, MemoryBucket};
+use attic_store::bucket::pack::PACKS;
+use attic_store::bucket::{Answer, Bucket, Counters, Health, Operation, Page};
+use attic_store::{PackId, StorePathHash};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::{Request, Response, StatusCode};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use crate::caches::nar_file::NarFile;
+use crate::cluster::Mesh;
+use crate::cluster::pins::Unkept;
+use crate::http::body::Body;
+use crate::http::state::Server;
+use crate::http::{nar, narinfo};
+use crate::metrics::Source;
+use crate::tests::private::Member;
+use crate::tests::world::{noise, soon, until};
+use crate::transfer::flight::Wanted;
+
+mod outage;
+mod rotated;
+mod slow;
+mod unreadable;
+
+/// A member that shares a bucket.
+pub(super) struct Keeper {
+    pub(super) member: Member,
+    pub(super) bucket: Arc<MemoryBucket>,
+}
+
+impl Keeper {
+    async fn start(bucket: MemoryBucket) -> Keeper {
+        let (member, bucket) = (Member::start().await, Arc::new(bucket));
+        let remote = Arc::clone(&bucket);
+        let set = member
+            .services
+            .local
+            .bucket
+            .set((remote, "memory/".to_owned()));
+        assert!(set.is_ok());
+        Keeper { member, bucket }
+    }
+
+    /// The only node of a cluster, which has the cache `main`.
+    pub(super) async fn founding(bucket: MemoryBucket) -> Keeper {
+        let keeper = Keeper::start(bucket).await;
+        keeper.member.post("/cluster/init", json!({})).await;
+        keeper
+    }
+
+    /// Makes a private cache with something in it.
+    async fn make_vault(&self) -> Wanted {
+        let create = json!({ "name": "vault", "settings": { "public": false } });
+        let created = self.member.post("/caches", create).await;
+        assert_eq!(created["shared"], true);
+        let secret = noise("secret", 300_000);
+        self.member.publish("vault", 9, secret).await.1
+    }
+
+    /// Lets in another keeper that shares the bucket. Both know of each other.
+    async fn admit_keeper(&self) -> Keeper {
+        let other = Keeper::start(self.bucket.beside()).await;
+        let terms = json!({
+            "role": "keeper", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
+        });
+        let ticket = self.member.post("/cluster/invites", terms).await;
+        other.member.post("/cluster/join", ticket).await;
+        let cache = self.cache();
+        let (one, two) = (self.member.mesh(), other.member.mesh());
+        until("both know that they are keepers, and the cache", || {
+            let knows = |mesh: &Mesh| mesh.view.keepers().len() == 2;
+            knows(&one) && knows(&two) && two.view.cache(cache).is_some()
+        })
+        .await;
+        other
+    }
+
+    /// Has nothing to do with another any more.
+    async fn part_from(&self, other: &Keeper) {
+        let (one, two) = (self.member.mesh(), other.member.mesh());
+        let long = Duration::from_secs(600);
+        one.network.ban(two.me, long, "a partition").await;
+        until("they are parted", || {
+            one.network.peers().is_empty() && two.network.peers().is_empty()
+        })
+        .await;
+    }
+
+    /// Makes the bucket one that passes the check before a collection: pages of listings are tried, too.
+    fn allow_collection(&self) {
+        self.bucket.clock(SystemTime::now());
+        self.bucket.page_len(4);
+    }
+
+    /// Deletes from the bucket what nothing needs, or says what that is, once this keeper knows its journal.
+    async fn collect(&self, dry_run: bool) -> Value {
+        self.collect_as(json!({ "dry_run": dry_run, "force": true }))
+            .await
+    }
+
+    async fn collect_as(&self, request: Value) -> Value {
+        self.allow_collection();
+        let collecting = async {
+            loop {
+                let collected = self.member.try_post("/bucket/collect", request.clone());
+                match collected.await {
+                    Err(refused) if refused.contains("not known yet") => {
+                        sleep(Duration::from_millis(10)).await;
+                    }
+                    collected => return collected.unwrap(),
+                }
+            }
+        };
+        let collected = timeout(Duration::from_secs(120), collecting).await;
+        collected.expect("the journal is known soon")
+    }
+
+    /// Collects until a pack is gone.
+    async fn until_gone(&self, pack: &PackId) {
+        for _ in 0..5 {
+            if !self.packs().contains(pack) {
+                return;
+            }
+            self.collect(false).await;
+        }
+        panic!("pack {pack} is still there");
+    }
+
+    /// Says that a path is removed.
+    async fn remove(&self, path: &StorePathHash) {
+        let (dots, reason) = (self.dots(path), DelReason::Removed);
+        let removal = Record::Del(Del { dots, reason });
+        let announcer = Arc::clone(&self.member.mesh().announcer);
+        let said = spawn_blocking(move || announcer.append(vec![removal]));
+        said.await.unwrap();
+        until("it is removed", || self.dots(path).is_empty()).await;
+    }
+
+    fn cache(&self) -> CacheId {
+        let cache = self.member.services.local.caches.find("main").unwrap();
+        cache.settings.shared_as.unwrap()
+    }
+
+    async fn push(&self, number: u8, contents: Vec<u8>) -> (StorePathHash, Wanted) {
+        self.member.publish("main", number, contents).await
+    }
+
+    async fn is_durable(&self, path: StorePathHash, seconds: u64) -> bool {
+        let request = json!({
+            "cache": "main", "paths": [path.to_string()], "timeout_seconds": seconds,
+        });
+        let reply = self.member.post("/bucket/durable", request).await;
+        reply["left"].as_array().unwrap().is_empty()
+    }
+
+    async fn until_durable(&self, path: StorePathHash) {
+        for _ in 0..6 {
+            if self.is_durable(path, 10).await {
+                return;
+            }
+        }
+        panic!("not durable: {:?}", self.member.mesh().backlog.progress());
+    }
+
+    /// What a client is answered that wants a NAR of `main`.
+    async fn nar(&self, wanted: &Wanted) -> Response<Body> {
+        let services = &self.member.services;
+        let file = NarFile::canonical(&wanted.nar);
+        let wanted = nar::Wanted { file, path: None };
+        let head = Request::new(()).into_parts().0;
+        nar::get(
+            &Server::new(services),
+            services.local.caches.find("main").unwrap(),
+            wanted,
+            &head,
+        )
+        .await
+    }
+
+    fn dots(&self, path: &StorePathHash) -> Vec<Dot> {
+        self.member.mesh().view.dots(self.cache(), path)
+    }
+
+    /// The text of the cluster's key.
+    pub(super) fn cluster_key(&self) -> String {
+        let path = self
+            .member
+            .services
+            .local
+            .data
+            .cluster()
+            .join("cluster.key");
+        std::fs::read_to_string(path).unwrap()
+    }
+
+    /// The part of the cluster in the bucket.
+    pub(super) fn objects(&self) -> BTreeMap<String, Vec<u8>> {
+        let prefix = format!("{}/", self.member.mesh().cluster);
+        let objects = self.bucket.objects().into_iter();
+        objects
+            .filter_map(|(key, body)| Some((key.strip_prefix(&prefix)?.to_owned(), body.to_vec())))
+            .collect()
+    }
+
+    fn packs(&self) -> BTreeSet<PackId> {
+        let objects = self.objects();
+        let packs = objects.keys().filter(|key| key.starts_with(PACKS));
+        packs
+            .map(|key| PackId::of_object_key(key).unwrap())
+            .collect()
+    }
+
+    /// The last reference to each record, in the order of the journal.
+    fn references(&self) -> BTreeMap<Dot, BTreeSet<PackId>> {
+        let cluster = self.member.mesh().cluster;
+        let mut references = BTreeMap::new();
+        for (key, body) in self.objects() {
+            if !key.starts_with(JOURNALS) {
+                continue;
+            }
+            let (keeper, _) = read_entry_key(&key).unwrap();
+            let signed = Signed::<Entry>::decode(&body).unwrap();
+            for Reference { dot, packs } in &signed.check(&cluster, &keeper).unwrap().references {
+                references.insert(*dot, packs.iter().map(|(pack, _)| *pack).collect());
+            }
+        }
+        references
+    }
+
+    /// Every pack is needed by a durable record, and every durable record's packs are there.
+    fn check_nothing_lost_or_leaked(&self, paths: &[StorePathHash]) {
+        let (references, packs) = (self.references(), self.packs());
+        let mut needed = BTreeSet::new();
+        for path in paths {
+            for dot in self.dots(path) {
+                let of_dot = references
+                    .get(&dot)
+                    .expect("a reference to a durable record");
+                needed.extend(of_dot.iter().copied());
+            }
+        }
+        assert_eq!(needed, packs);
+    }
+}
+
+/// Fetches a NAR; returns its bytes as frames.
+pub(super) async fn fetch(
+    member: &Member,
+    wanted: &Wanted,
+) -> Result<(), crate::transfer::flight::FlightError> {
+    let mesh = member.mesh();
+    let flight = mesh.flights.follow(wanted.clone(), Priority::Client)?;
+    flight.ready(soon()).await?;
+    let imported = flight.landed().await?;
+    assert_eq!(imported.nar_hash, wanted.nar);
+    Ok(())
+}
+
+/// Damages one byte of an object.
+fn flip(bucket: &MemoryBucket, object: &str, at: usize) {
+    let mut bytes = bucket.objects()[object].to_vec();
+    bytes[at] ^= 1;
+    bucket.set(object, bytes.into());
+}
+
+pub(super) async fn rebuild(bucket: &MemoryBucket, key: &str) -> (Keeper, Value) {
+    let keeper = Keeper::start(bucket.beside()).await;
+    let request = json!({ "cluster_key": key });
+    let reply = keeper.member.post("/cluster/rebuild", request).await;
+    (keeper, reply)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_a_cluster_is_rebuilt_from_its_bucket_alone() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let shared = noise("shared", 2_000_000);
+    let mut pushed = Vec::new();
+    for number in 1..=3 {
+        let own = noise(&format!("own {number}"), 300_000);
+        pushed.push(keeper.push(number, [&shared[..], &own].concat()).await);
+    }
+    for (path, _) in &pushed {
+        keeper.until_durable(*path).await;
+    }
+    let paths: Vec<_> = pushed.iter().map(|(path, _)| *path).collect();
+    keeper.check_nothing_lost_or_leaked(&paths);
+    let stored: usize = keeper.objects().values().map(Vec::len).sum();
+    assert!(
+        stored < 3_500_000,
+        "{stored} bytes: what they share is there once"
+    );
+
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    drop(keeper);
+    let (rebuilt, reply) = rebuild(&bucket, &key).await;
+    let cache = &reply["caches"][0];
+    assert_eq!(
+        (&cache["name"], &cache["paths"], &cache["lost"]),
+        (&json!("main"), &json!(3), &json!(0))
+    );
+    for (path, wanted) in &pushed {
+        let found = rebuilt
+            .member
+            .mesh()
+            .finder
+            .path(rebuilt.cache(), *path)
+            .await;
+        assert_eq!(found.map(|record| record.info.nar_hash), Some(wanted.nar));
+        fetch(&rebuilt.member, wanted).await.unwrap();
+    }
+    // It goes on: what it has heard of is durable already, and nothing is written again.
+    let counters = |keeper: &Keeper| keeper.bucket.counters().of(Operation::Put).bytes;
+    assert!(counters(&rebuilt) < 100_000, "{}", counters(&rebuilt));
+}
+
+/// What a member pushes who may not read all that is in the bucket is taken from there only on a keeper's word. The
+/// last words are lost with the keeper, and with them the key of the private cache.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_a_push_beside_a_private_cache_is_rebuilt_whoever_made_it() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    keeper.make_vault().await;
+    let pusher = Member::start().await;
+    keeper.member.admit(&pusher, "main", &["main"]).await;
+    let main = keeper.cache();
+    until("it may sign", || {
+        let cache = pusher.services.local.caches.find_shared(&main);
+        cache.is_some_and(|cache| cache.secret.is_some())
+    })
+    .await;
+    let (path, wanted) = pusher.publish("main", 1, noise("one", 300_000)).await;
+    keeper.until_durable(path).await;
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    drop((keeper, pusher));
+    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    fetch(&rebuilt.member, &wanted).await.unwrap();
+}
+
+/// Others would take it from the bucket on the keeper's word.
+#[tokio::test(flavor = "multi_thread")]
+async fn c10_a_keeper_calls_no_path_durable_of_which_only_hashes_were_shown() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let secret = keeper.make_vault().await;
+    let outsider = Member::start().await;
+    keeper.member.admit(&outsider, "main", &["den"]).await;
+    let den = outsider.make("den", &[&keeper.member]).await;
+    let forged = outsider.forge("den", 7, &secret).await;
+    let (own, _) = outsider.publish("den", 2, noise("own", 100_000)).await;
+    let mesh = keeper.member.mesh();
+    until("the other one is durable", || {
+        mesh.view.is_durable(den, own)
+    })
+    .await;
+    assert!(mesh.view.path(den, &forged).is_some());
+    assert!(!mesh.view.is_durable(den, forged));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, _) = keeper.push(1, noise("one", 100_000)).await;
+    keeper.until_durable(path).await;
+    let other = Keeper::founding(MemoryBucket::new()).await;
+    let newcomer = Keeper::start(keeper.bucket.beside()).await;
+    for (member, key, word) in [
+        (&newcomer.member, other.cluster_key(), "404"),
+        (&keeper.member, keeper.cluster_key(), "409"),
+        (&newcomer.member, "nonsense".to_owned(), "400"),
+    ] {
+        let refused = member
+            .try_post("/cluster/rebuild", json!({ "cluster_key": key }))
+            .await;
+        assert!(refused.unwrap_err().contains(word), "{word}");
+    }
+    assert!(newcomer.member.services.mesh.get().is_none());
+}
+
+/// Each write of the first pushes meets each kind of loss in turn. What was pushed becomes durable all
+/// the same, and no pack is left that nobody needs.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_lost_requests_and_answers_lose_and_leak_nothing() {
+    let loss = [Fault::RequestLost, Fault::AnswerLost, Fault::Busy];
+    let rounds = loss
+        .into_iter()
+        .flat_map(|fault| (0..4).map(move |at| (fault, at)));
+    let mut running = tokio::task::JoinSet::new();
+    for (fault, at) in rounds {
+        running.spawn(async move {
+            let bucket = MemoryBucket::new();
+            for _ in 0..at {
+                bucket.script([None]);
+            }
+            let keeper = Keeper::founding(bucket).await;
+            keeper.bucket.script_next(Operation::Put, fault);
+            keeper.bucket.script_next(Operation::Put, fault);
+            let (one, wanted) = keeper.push(1, noise("one", 700_000)).await;
+            keeper.until_durable(one).await;
+            let (two, _) = keeper.push(2, noise("two", 500_000)).await;
+            keeper.until_durable(two).await;
+            keeper.check_nothing_lost_or_leaked(&[one, two]);
+            let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+            drop(keeper);
+            let (rebuilt, _) = rebuild(&bucket, &key).await;
+            let outcome = fetch(&rebuilt.member, &wanted).await;
+            assert!(outcome.is_ok(), "{fault:?} at {at}: {outcome:?}");
+        });
+    }
+    while let Some(done) = running.join_next().await {
+        done.unwrap();
+    }
+}
+
+/// What somebody condemned, and what is gone, is not relied on, however well it is known.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let shared = noise("shared", 1_000_000);
+    let (one, _) = keeper.push(1, shared.clone()).await;
+    keeper.until_durable(one).await;
+    let condemned = keeper.packs();
+    assert_eq!(condemned.len(), 1);
+    let sets = Condemnations {
+        condemned: condemned.clone(),
+        doomed: BTreeSet::new(),
+    };
+    let mesh = keeper.member.mesh();
+    let signed = Signed::new(sets, &keeper.member.services.local.identity());
+    let key = format!("{}/{}", mesh.cluster, condemnations_key(&mesh.me, 1, 0));
+    keeper.bucket.set(&key, signed.encode().into());
+
+    let (two, _) = keeper.push(2, [&shared[..], b"two"].concat()).await;
+    keeper.until_durable(two).await;
+    let relied = |path: &StorePathHash| {
+        let references = keeper.references();
+        let dots = keeper.dots(path);
+        dots.iter()
+            .flat_map(|dot| references[dot].clone())
+            .collect::<BTreeSet<_>>()
+    };
+    assert!(relied(&two).is_disjoint(&condemned), "condemned");
+
+    let gone = relied(&two);
+    for pack in &gone {
+        keeper
+            .bucket
+            .unset(&format!("{}/{}", mesh.cluster, pack.object_key()));
+    }
+    let (three, _) = keeper.push(3, [&shared[..], b"three"].concat()).await;
+    keeper.until_durable(three).await;
+    let relied = relied(&three);
+    assert!(relied.is_disjoint(&gone) && relied.is_disjoint(&condemned));
+    assert!(relied.is_subset(&keeper.packs()));
+}
+
+/// A keeper made a path durable while another was cut off from it, and died. The other collected nothing
+/// any more: the bucket had more of the log than it had heard.
+#[tokio::test(flavor = "multi_thread")]
+async fn g5_what_a_keeper_that_is_gone_said_is_heard_from_the_bucket() {
+    let one = Keeper::founding(MemoryBucket::new()).await;
+    let two = one.admit_keeper().await;
+    two.part_from(&one).await;
+    let cache = one.cache();
+    let (path, _) = one.push(1, noise("one", 100_000)).await;
+    one.until_durable(path).await;
+    drop(one);
+    let collected = two.collect(true).await;
+    assert_eq!(collected["stops"], json!([]), "{collected}");
+    assert_eq!(collected["unknown"], 0, "{collected}");
+    assert!(two.member.mesh().view.path(cache, &path).is_some());
+}
+
+/// What a keeper condemned that never came back stayed in the bucket for ever.
+#[tokio::test(flavor = "multi_thread")]
+async fn g5_what_a_keeper_condemned_that_is_gone_is_deleted_by_another() {
+    let one = Keeper::founding(MemoryBucket::new()).await;
+    let (path, _) = one.push(1, noise("one", 100_000)).await;
+    one.until_durable(path).await;
+    let two = one.admit_keeper().await;
+    let sets = Condemnations {
+        condemned: one.packs(),
+        doomed: BTreeSet::new(),
+    };
+    let mesh = two.member.mesh();
+    let signed = Signed::new(sets, &two.member.services.local.identity());
+    let key = format!("{}/{}", mesh.cluster, condemnations_key(&mesh.me, 1, 0));
+    one.bucket.set(&key, signed.encode().into());
+    drop((mesh, two));
+    one.remove(&path).await;
+    let collected = one.collect(false).await;
+    assert_eq!(collected["deleted"]["count"], 1, "{collected}");
+    assert!(one.packs().is_empty());
+}
+
+/// Of what only the bucket has a pin was taken though every keeper was out of reach: one of them could
+/// delete it before it heard of the pin.
+#[tokio::test(flavor = "multi_thread")]
+async fn g4_a_pin_of_what_only_the_bucket_has_needs_a_keeper_that_hears_of_it() {
+    let one = Keeper::founding(MemoryBucket::new()).await;
+    let (path, _) = one.push(1, noise("one", 100_000)).await;
+    one.until_durable(path).await;
+    let two = one.admit_keeper().await;
+    let member = Member::start().await;
+    one.member.admit(&member, "*", &["*"]).await;
+    let (id, mesh) = (one.cache(), member.mesh());
+    until(
+        "the member is connected to both, and knows the path",
+        || {
+            let is_here = member.services.local.caches.find_shared(&id).is_some();
+            let is_known = mesh.view.path(id, &path).is_some() && mesh.view.is_durable(id, path);
+            is_here && is_known && mesh.network.peers().len() == 2
+        },
+    )
+    .await;
+    let hearers = async || {
+        let (services, mesh) = (Arc::clone(&member.services), member.mesh());
+        let found = spawn_blocking(move || {
+            let cache = services.local.caches.find_shared(&id).unwrap();
+            mesh.members_needing_pin((id, &cache), &path)
+        });
+        found.await.unwrap()
+    };
+    let keeper = two.member.mesh().me;
+    drop(one);
+    until("only the second keeper is connected", || {
+        let peers = mesh.network.peers();
+        matches!(&peers[..], [peer] if peer.node == keeper)
+    })
+    .await;
+    assert_eq!(hearers().await.unwrap(), BTreeSet::from([keeper]));
+    drop(two);
+    until("nobody is", || mesh.network.peers().is_empty()).await;
+    let refused = hearers().await;
+    assert!(matches!(refused, Err(Unkept::NoKeeper(_))), "{refused:?}");
+}
+
+/// What became shorter in the bucket, or was read there and was wrong, is written anew by a keeper that has
+/// it; what is left of the old pack goes then.
+#[tokio::test(flavor = "multi_thread")]
+async fn g5_damaged_packs_are_written_anew_and_go() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let cluster = keeper.member.mesh().cluster;
+    let shared = keeper.member.mesh().bucket.clone().unwrap();
+    let (path, _) = keeper.push(1, noise("one", 500_000)).await;
+    keeper.until_durable(path).await;
+    for is_cut in [true, false] {
+        let damaged = keeper.packs();
+        assert_eq!(damaged.len(), 1);
+        let pack = *damaged.first().unwrap();
+        let object = format!("{cluster}/{}", pack.object_key());
+        match is_cut {
+            true => {
+                let bytes = keeper.bucket.objects()[&object].clone();
+                keeper.bucket.set(&object, bytes.slice(..bytes.len() / 2));
+                let healed = keeper.collect(false).await;
+                assert_eq!(healed["healed"], 1, "{healed}");
+            }
+            // Nobody has to ask for it.
+            false => {
+                flip(&keeper.bucket, &object, 100_000);
+                shared.suspect(pack);
+            }
+        }
+        until("it was written anew", || keeper.packs().len() > 1).await;
+        keeper.until_gone(&pack).await;
+        keeper.check_nothing_lost_or_leaked(&[path]);
+        until("nothing is damaged", || shared.damaged_count() == 0).await;
+    }
+}
+
+/// Row G8: what a member that may only read finds to be damaged in the bucket, a keeper writes anew; one that
+/// comes later does not take the damaged pack for the better one.
+#[tokio::test(flavor = "multi_thread")]
+async fn g8_a_keeper_mends_what_a_reader_of_the_bucket_finds() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, wanted) = keeper.push(1, noise("one", 500_000)).await;
+    keeper.until_durable(path).await;
+    let reader = Keeper::start(keeper.bucket.beside()).await;
+    keeper.member.admit(&reader.member, "*", &[]).await;
+    let (shared, cluster) = (
+        reader.member.mesh().bucket.clone().unwrap(),
+        keeper.member.mesh().cluster,
+    );
+    until("it knows the bucket", || shared.has(&wanted.manifest)).await;
+    let place = shared.find(wanted.manifest.as_bytes()).unwrap().unwrap();
+    let object = format!("{cluster}/{}", place.pack.object_key());
+    // By its date it is the last that was written.
+    let later = SystemTime::now() + Duration::from_secs(30 * 60);
+    keeper.bucket.clock(later);
+    flip(&keeper.bucket, &object, place.offset as usize);
+
+    keeper.allow_collection();
+    assert!(shared.manifest(wanted.manifest).await.unwrap().is_none());
+    until("it was written anew", || keeper.packs().len() == 2).await;
+    until("the reader finds it there", || shared.has(&wanted.manifest)).await;
+    assert!(shared.manifest(wanted.manifest).await.unwrap().is_some());
+    let other = keeper.admit_keeper().await;
+    other.until_gone(&place.pack).await;
+    keeper.check_nothing_lost_or_leaked(&[path]);
+}
+
+/// Row G8: bytes that were wrong on their way hide a path of which the bucket has all for a moment, and have nothing
+/// removed.
+#[tokio::test(flavor = "multi_thread")]
+async fn g8_what_was_wrong_for_a_moment_is_there_again() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, wanted) = keeper.push(1, noise("one", 700_000)).await;
+    keeper.until_durable(path).await;
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    let pack = *keeper.packs().first().unwrap();
+    let object = format!("{}/{}", keeper.member.mesh().cluster, pack.object_key());
+    drop(keeper);
+    let whole = bucket.objects()[&object].clone();
+    flip(&bucket, &object, 200_000);
+    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    assert!(fetch(&rebuilt.member, &wanted).await.is_err());
+    let shared = rebuilt.member.mesh().bucket.clone().unwrap();
+    assert!(!shared.has(&wanted.manifest));
+    bucket.set(&object, whole);
+    until("it is there again", || shared.has(&wanted.manifest)).await;
+    assert_eq!(shared.damaged_count(), 0);
+    let fetching = async {
+        while fetch(&rebuilt.member, &wanted).await.is_err() {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), fetching).await.unwrap();
+
+    // Even what a keeper believes is looked at again before anybody is told to push or remove something.
+    shared.note_damaged(pack);
+    let told = rebuilt.collect(false).await;
+    assert_eq!(told["stops"], json!([]), "{told}");
+}
+
+/// Row G8: what the bucket has lost and nobody else has is named, and keeps garbage in the bucket until it is
+/// removed.
+#[tokio::test(flavor = "multi_thread")]
+async fn g8_what_is_lost_for_good_is_named() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, _) = keeper.push(1, noise("one", 300_000)).await;
+    keeper.until_durable(path).await;
+    let pack = *keeper.packs().first().unwrap();
+    let (kept, _) = keeper.push(2, noise("two", 300_000)).await;
+    keeper.until_durable(kept).await;
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    let object = format!("{}/{}", keeper.member.mesh().cluster, pack.object_key());
+    drop(keeper);
+    bucket.unset(&object);
+    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let told = rebuilt.collect(false).await;
+    let named = format!("no node that answers has a copy of {path}-");
+    let stop = told["stops"][0].as_str().unwrap_or_default();
+    assert!(
+        stop.contains(&named) && !stop.contains(&kept.to_string()),
+        "{told}"
+    );
+    rebuilt.remove(&path).await;
+    let told = rebuilt.collect(false).await;
+    assert_eq!(told["stops"], json!([]), "{told}");
+}
+
+/// While the bucket is away pushes go on, and what is here is served; then all of them are written.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_an_outage_of_the_bucket_queues_and_replays() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (before, _) = keeper.push(1, noise("before", 100_000)).await;
+    keeper.until_durable(before).await;
+    keeper.bucket.down(true);
+    let mut during = Vec::new();
+    for number in 2..=20 {
+        during.push(
+            keeper
+                .push(number, noise(&number.to_string(), 50_000))
+                .await
+                .0,
+        );
+    }
+    until("the outage is told of", || {
+        keeper.member.mesh().backlog.progress().trouble.is_some()
+    })
+    .await;
+    assert!(!keeper.is_durable(during[0], 0).await);
+    let found = keeper
+        .member
+        .services
+        .local
+        .store
+        .path(&"main".parse().unwrap(), &during[3]);
+    assert!(found.unwrap().is_some());
+    keeper.bucket.down(false);
+    for path in &during {
+        keeper.until_durable(*path).await;
+    }
+    until("the trouble is over", || {
+        keeper.member.mesh().backlog.progress().trouble.is_none()
+    })
+    .await;
+    during.push(before);
+    keeper.check_nothing_lost_or_leaked(&during);
+}
+
+/// Rows C8 and G5: what is pushed in small paths is written in few requests, and said in few words: at most 250
+/// bytes of gossip for each path, in batches of 100.
+#[tokio::test(flavor = "multi_thread")]
+async fn c8_many_small_paths_take_few_requests() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    keeper.bucket.down(true);
+    let mut pushed = Vec::new();
+    for number in 1..=100 {
+        pushed.push(
+            keeper
+                .push(number, noise(&number.to_string(), 20_000))
+                .await
+                .0,
+        );
+    }
+    let (mesh, cache) = (keeper.member.mesh(), keeper.cache());
+    until("all of them are said", || {
+        mesh.view.count_paths(cache) == 100
+    })
+    .await;
+    let said = BTreeMap::from([(mesh.me, mesh.view.log_end())]);
+    keeper.bucket.down(false);
+    for path in &pushed {
+        keeper.until_durable(*path).await;
+    }
+    let counters = keeper.bucket.counters();
+    let puts = keeper.objects().len();
+    assert!(puts <= 12, "{puts} objects, {counters:?}");
+    let since = mesh.view.segments_beyond(&said, 1 << 20).segments;
+    let len: usize = since.iter().map(Vec::len).sum();
+    println!("=> {len} bytes said of 100 paths");
+    assert!((100..=100 * 250).contains(&len), "{len}");
+}
+
+/// Bytes of a pack that decayed in the bucket reach nobody.
+#[tokio::test(flavor = "multi_thread")]
+async fn c6_damaged_bytes_of_the_bucket_are_not_served() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, wanted) = keeper.push(1, noise("one", 700_000)).await;
+    keeper.until_durable(path).await;
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    let cluster = keeper.member.mesh().cluster;
+    let pack = *keeper.packs().first().unwrap();
+    drop(keeper);
+    let object = format!("{cluster}/{}", pack.object_key());
+    flip(&bucket, &object, 200_000);
+    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let outcome = fetch(&rebuilt.member, &wanted).await;
+    assert!(outcome.is_err(), "{outcome:?}");
+    let shared = rebuilt.member.mesh().bucket.clone().unwrap();
+    until("the damage is known", || shared.damaged_count() == 1).await;
+}
+
+/// A NAR of which nothing can be sent because its first chunk decayed in the bucket is not there: the status
+/// line is not sent before that is known.
+#[tokio::test(flavor = "multi_thread")]
+async fn s3_a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, wanted) = keeper.push(1, noise("one", 3_000_000)).await;
+    keeper.until_durable(path).await;
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    let manifest = keeper.member.services.local.store.manifest(&wanted.nar);
+    let first = manifest.unwrap().unwrap().chunks()[0].id;
+    let mesh = keeper.member.mesh();
+    let place = mesh.bucket.as_ref().unwrap().find(first.as_bytes());
+    let place = place.unwrap().unwrap();
+    let object = format!("{}/{}", mesh.cluster, place.pack.object_key());
+    drop((mesh, keeper));
+    flip(&bucket, &object, place.range().start as usize + 10);
+    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let answer = rebuilt.nar(&wanted).await;
+    assert_eq!(answer.status(), StatusCode::NOT_FOUND);
+    // From then on nobody is told that it is here.
+    let services = &rebuilt.member.services;
+    let main = services.local.caches.find("main").unwrap();
+    let head = Request::new(()).into_parts().0;
+    let answer = narinfo::get(&Server::new(&services), main, path, &head).await;
+    assert_eq!(answer.status(), StatusCode::NOT_FOUND);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_comes_from_the_bucket_is_counted_as_that() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, wanted) = keeper.push(1, noise("one", 3_000_000)).await;
+    keeper.until_durable(path).await;
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    drop(keeper);
+    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let services = &rebuilt.member.services;
+    let main = services.local.caches.find("main").unwrap();
+    let head = Request::new(()).into_parts().0;
+    let mut sent = 0;
+    for answer in [
+        narinfo::get(&Server::new(&services), main, path, &head).await,
+        rebuilt.nar(&wanted).await,
+    ] {
+        assert_eq!(answer.status(), StatusCode::OK);
+        let body = answer.into_body().collect().await.unwrap();
+        sent += body.to_bytes().len() as u64;
+    }
+    assert!(sent > 3_000_000, "{sent}");
+    assert_eq!(services.local.metrics.narinfo_hits(Source::S3).get(), 1);
+    assert_eq!(services.local.metrics.sent(Source::S3).get(), sent);
+}
+
+/// Row S10: nodes that want the same NAR at once, which only the bucket has, read it about once and trade.
+#[tokio::test(flavor = "multi_thread")]
+async fn s10_nodes_that_want_the_same_of_the_bucket_read_it_once() {
+    const NODES: usize = 5;
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, wanted) = keeper.push(1, noise("one", 24_000_000)).await;
+    keeper.until_durable(path).await;
+    let stored = wanted.file.unwrap().1;
+    let mut others = Vec::new();
+    for _ in 0..NODES {
+        let other = Keeper::start(keeper.bucket.beside()).await;
+        keeper.member.admit(&other.member, "*", &[]).await;
+        others.push(other);
+    }
+    let cache = keeper.cache();
+    for other in &others {
+        until("it is connected to all, and knows of the path", || {
+            let mesh = other.member.mesh();
+            mesh.network.peers().len() == NODES && mesh.view.path(cache, &path).is_some()
+        })
+        .await;
+        let mesh = other.member.mesh();
+        until("it knows the bucket", || {
+            mesh.bucket.as_ref().unwrap().has(&wanted.manifest)
+        })
+        .await;
+    }
+    drop(keeper);
+    for other in &others {
+        until("the keeper is gone", || {
+            other.member.mesh().network.peers().len() == NODES - 1
+        })
+        .await;
+    }
+    let mut fetching = tokio::task::JoinSet::new();
+    for other in others {
+        fetching.spawn(async move {
+            let mesh = other.member.mesh();
+            let record = mesh
+                .finder
+                .path(cache, path)
+                .await
+                .expect("it is in the bucket");
+            let flight = mesh.fetch(record, Priority::Client).unwrap();
+            flight.landed().await.unwrap();
+            other
+        });
+    }
+    let others: Vec<Keeper> = fetching.join_all().await;
+    let read = |keeper: &Keeper| keeper.bucket.counters().of(Operation::Get).bytes;
+    let all: u64 = others.iter().map(read).sum();
+    let ratio = all as f64 / stored as f64;
+    assert!(
+        ratio < 1.5,
+        "{ratio}: {:?}",
+        others.iter().map(read).collect::<Vec<_>>()
+    );
+}
+
+/// Row S2: a path whose nodes are gone, and a bucket that does not answer, cost the deadline of a narinfo and
+/// no more. The look at the bucket goes on: a retry finds what it brought.
+#[tokio::test(flavor = "multi_thread")]
+async fn s2_a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (path, wanted) = keeper.push(1, noise("one", 100_000)).await;
+    keeper.until_durable(path).await;
+    let (member, cache) = (Member::start().await, keeper.cache());
+    let bucket = Arc::new(Late::new(keeper.bucket.beside()));
+    let remote = Arc::clone(&bucket);
+    let set = member
+        .services
+        .local
+        .bucket
+        .set((remote, "memory/".to_owned()));
+    assert!(set.is_ok());
+    keeper.member.admit(&member, "*", &[]).await;
+    let mesh = member.mesh();
+    until("it knows of the path", || {
+        mesh.view.path(cache, &path).is_some()
+    })
+    .await;
+    drop(keeper);
+    until("the keeper is gone", || mesh.network.peers().is_empty()).await;
+
+    let asked = Instant::now();
+    assert!(mesh.finder.path(cache, path).await.is_none());
+    let took = asked.elapsed();
+    assert!(took < Duration::from_secs(2), "a miss took {took:?}");
+    bucket.answers.send_replace(true);
+    let retried = async {
+        loop {
+            if let Some(found) = mesh.finder.path(cache, path).await {
+                return found;
+            }
+        }
+    };
+    let found = timeout(Duration::from_secs(2), retried).await;
+    let found = found.expect("a retry within 2 s finds it");
+    assert_eq!(found.info.nar_hash, wanted.nar);
+}
+
+/// A bucket that answers nothing before it is let.
+struct Late {
+    bucket: MemoryBucket,
+    answers: watch::Sender<bool>,
+}
+
+impl Late {
+    fn new(bucket: MemoryBucket) -> Late {
+        let answers = watch::Sender::new(false);
+        Late { bucket, answers }
+    }
+
+    fn answer<'a, T: Send + 'a>(&'a self, answer: Answer<'a, T>) -> Answer<'a, T> {
+        let mut answers = self.answers.subscribe();
+        Box::pin(async move {
+            // The sender lives as long as `self`.
+            let _ = answers.wait_for(|answers| *answers).await;
+            answer.await
+        })
+    }
+}
+
+impl Bucket for Late {
+    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
+        self.answer(self.bucket.put(key, body))
+    }
+
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes> {
+        self.answer(self.bucket.get_range(key, range))
+    }
+
+    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
+        self.answer(self.bucket.get(key, len_max))
+    }
+
+    fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
+        self.answer(self.bucket.head(key))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
+        self.answer(self.bucket.list(prefix, after))
+    }
+
+    fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
+        self.answer(self.bucket.delete(key))
+    }
+
+    fn counters(&self) -> Counters {
+        self.bucket.counters()
+    }
+
+    fn health(&self) -> Health {
+        self.bucket.health()
+    }
+}

@@ -1,0 +1,55 @@
+//! The state of a bucket as nodes show it, during an outage and after it.
+
+use std::time::Duration;
+
+use attic_store::bucket::memory::MemoryBucket;
+use tokio::time::{sleep, timeout};
+
+use crate::api::bucket::BucketView;
+use crate::service::overview::current;
+use crate::tests::bucket::Keeper;
+use crate::tests::world::noise;
+
+async fn view(node: &Keeper) -> BucketView {
+    current(&node.member.services)
+        .await
+        .expect("it has a bucket")
+}
+
+/// Waits until both say this of it.
+async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
+    let saying = async {
+        for node in nodes {
+            while !is_so(&view(node).await) {
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
+    };
+    let said = timeout(Duration::from_secs(60), saying).await;
+    assert!(said.is_ok(), "{:?}", view(nodes[1]).await);
+}
+
+/// A node that only reads called the bucket reachable through an outage, and said that nothing waited; a keeper
+/// was in trouble long after it.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_all_nodes_say_how_the_bucket_is_now() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let reader = Keeper::start(keeper.bucket.beside()).await;
+    keeper.member.admit(&reader.member, "*", &[]).await;
+    until_both([&keeper, &reader], |view| view.reachable).await;
+    for node in [&keeper, &reader] {
+        node.bucket.down(true);
+        assert!(!view(node).await.reachable);
+    }
+    let (path, _) = keeper.push(1, noise("one", 10_000)).await;
+    until_both([&keeper, &reader], |view| view.waiting == 1).await;
+    for node in [&keeper, &reader] {
+        node.bucket.down(false);
+        assert!(view(node).await.reachable);
+    }
+    keeper.until_durable(path).await;
+    until_both([&keeper, &reader], |view| {
+        view.waiting == 0 && view.trouble.is_none()
+    })
+    .await;
+}

@@ -1,0 +1,20 @@
+//! A bucket behind a slow line.
+
+use attic_store::bucket::memory::MemoryBucket;
+
+use crate::tests::bucket::Keeper;
+use crate::tests::world::noise;
+
+/// Of a pack of 16 MiB an upload that failed had to send everything again.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_packs_are_as_small_as_the_line_is_slow() {
+    let mut packs = Vec::new();
+    for speed in [None, Some(100_000), Some(10_000_000)] {
+        let keeper = Keeper::founding(MemoryBucket::new()).await;
+        keeper.bucket.uplink(speed);
+        let (path, _) = keeper.push(1, noise("one", 10_000_000)).await;
+        keeper.until_durable(path).await;
+        packs.push(keeper.packs().len());
+    }
+    assert_eq!(packs, [3, 3, 1]);
+}

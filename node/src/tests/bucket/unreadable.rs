@@ -1,0 +1,26 @@
+//! A bucket of which some objects cannot be read.
+
+use attic_store::bucket::memory::MemoryBucket;
+use serde_json::json;
+
+use crate::tests::bucket::{Keeper, fetch, rebuild};
+use crate::tests::world::noise;
+
+/// One pack that a life-cycle rule had moved hid the whole bucket from a node that was new to it.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_a_pack_in_cold_storage_hides_no_other() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (cold, _) = keeper.push(1, noise("cold", 300_000)).await;
+    keeper.until_durable(cold).await;
+    let pack = *keeper.packs().first().unwrap();
+    let (path, wanted) = keeper.push(2, noise("warm", 300_000)).await;
+    keeper.until_durable(path).await;
+    let object = format!("{}/{}", keeper.member.mesh().cluster, pack.object_key());
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    drop(keeper);
+    bucket.archive(&object);
+    let (rebuilt, reply) = rebuild(&bucket, &key).await;
+    let cache = &reply["caches"][0];
+    assert_eq!((&cache["paths"], &cache["lost"]), (&json!(1), &json!(1)));
+    fetch(&rebuilt.member, &wanted).await.unwrap();
+}

@@ -1,0 +1,159 @@
+//! Row C7: private caches outlive every node, for whoever has the cluster's key, and nobody is told so before
+//! it is true. Whole nodes on loopback; the bucket is the one in memory.
+
+use std::sync::Arc;
+
+use attic_p2p::identity::Identity;
+use attic_p2p::private::EpochKey;
+use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
+use attic_p2p::signed::Signed;
+use attic_store::bucket::memory::MemoryBucket;
+use attic_store::{SecretKey, StoreDir, StorePathHash};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use crate::tests::bucket::{Keeper, fetch, rebuild};
+use crate::tests::private::Member;
+use crate::tests::world::{noise, until};
+
+const VAULT: &str = "geheimfach-7q";
+
+/// Whether the node calls a path of the private cache durable, or why it never will.
+async fn is_durable(keeper: &Keeper, path: StorePathHash, seconds: u64) -> Result<bool, String> {
+    let request = json!({
+        "cache": VAULT, "paths": [path.to_string()], "timeout_seconds": seconds,
+    });
+    let reply = keeper.member.try_post("/bucket/durable", request).await?;
+    Ok(reply["left"].as_array().unwrap().is_empty())
+}
+
+async fn until_durable(keeper: &Keeper, path: StorePathHash) {
+    for _ in 0..6 {
+        if is_durable(keeper, path, 10).await.unwrap() {
+            return;
+        }
+    }
+    panic!("not durable: {:?}", keeper.member.mesh().backlog.progress());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let create = json!({ "name": VAULT, "settings": { "public": false } });
+    keeper.member.post("/caches", create).await;
+    let secret = noise("secret", 300_000);
+    let (path, wanted) = keeper.member.publish(VAULT, 200, secret).await;
+    until_durable(&keeper, path).await;
+    let (mesh, vault) = (
+        keeper.member.mesh(),
+        keeper.member.services.local.caches.find(VAULT).unwrap(),
+    );
+    let id = vault.settings.shared_as.unwrap();
+    let said = mesh.view.path(id, &path);
+    assert!(said.is_some());
+
+    let seed = mesh.announcer.files.owner_seed(&id).unwrap().unwrap();
+    let reading = EpochKey::derive(&seed, 1).unwrap();
+    let (hash, signing) = (path.to_string(), vault.secret.as_ref().unwrap().to_text());
+    let (_, signing) = signing.split_once(':').unwrap();
+    let secrets: [(&str, &[u8]); 6] = [
+        ("the name of the cache", VAULT.as_bytes()),
+        ("the hash of the path", path.as_bytes()),
+        ("the hash of the path", hash.as_bytes()),
+        ("what owns the cache", &seed),
+        ("what reads it", reading.key().as_bytes()),
+        // The other half everybody may know.
+        ("what signs for it", &signing.as_bytes()[..40]),
+    ];
+    for (key, object) in keeper.objects() {
+        for (what, secret) in secrets {
+            let is_there = object.windows(secret.len()).any(|part| part == secret);
+            assert!(!is_there, "{what} lies open in {key}");
+        }
+    }
+
+    let trusted = vault.public_key();
+    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    drop((mesh, vault, keeper));
+    let (rebuilt, reply) = rebuild(&bucket, &key).await;
+    assert_eq!(reply["unopened"], 0, "{reply}");
+    let member = &rebuilt.member;
+    assert_eq!(member.mesh().view.path(id, &path), said);
+    fetch(member, &wanted).await.unwrap();
+
+    // It goes on, under the same key, for those who may read it.
+    let vault = member.services.local.caches.find(VAULT).unwrap();
+    assert_eq!(vault.secret.as_ref().map(SecretKey::public), trusted);
+    let (later, _) = member.publish(VAULT, 201, noise("later", 50_000)).await;
+    until_durable(&rebuilt, later).await;
+    let (reader, outsider) = (Member::start().await, Member::start().await);
+    member.admit(&reader, "*", &[]).await;
+    member.admit(&outsider, "main", &[]).await;
+    until("the reader knows both paths", || {
+        let mesh = reader.mesh();
+        let knows = |path| mesh.view.path(id, path).is_some();
+        [path, later].iter().all(knows)
+    })
+    .await;
+    assert!(outsider.services.local.caches.find_shared(&id).is_none());
+    assert!(outsider.mesh().view.path(id, &path).is_none());
+}
+
+/// A cache that an older version made: the bucket has its paths, and nothing that opens them. That is said,
+/// until the node that made it has this version.
+#[tokio::test(flavor = "multi_thread")]
+async fn c7_a_path_that_nobody_could_open_is_not_called_durable() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (seed, services) = ([7; 32], Arc::clone(&keeper.member.services));
+    let (owner, name) = (Identity::from_seed(seed), VAULT.parse().unwrap());
+    let signing = SecretKey::generate("vault-1", [5; 32]).unwrap();
+    let config = CacheConfig {
+        genesis: CacheGenesis {
+            name,
+            owner: owner.node_id(),
+            nonce: [3; 16],
+        },
+        version: 1,
+        public_keys: vec![signing.public()],
+        priority: 40,
+        public: false,
+        store_dir: StoreDir::default(),
+        retention: None,
+        keep_references: true,
+        destroyed: false,
+    };
+    let (id, mesh) = (config.genesis.cache_id(), keeper.member.mesh());
+    let announcer = Arc::clone(&mesh.announcer);
+    let said = spawn_blocking(move || {
+        announcer.keys.found(id, &seed).unwrap();
+        let config = Record::Cache(Signed::new(config, &owner));
+        announcer.append(announcer.keys.seal(id, &[config]).unwrap());
+    });
+    said.await.unwrap();
+    until("the cache is here", || {
+        services.local.caches.find_shared(&id).is_some()
+    })
+    .await;
+    let vault = services.local.caches.find_shared(&id).unwrap();
+    services
+        .local
+        .caches
+        .give_key(&vault.name, signing)
+        .unwrap();
+    let contents = noise("one", 100_000);
+    let (path, _) = keeper.member.publish(VAULT, 1, contents).await;
+    until("the bucket has the path", || mesh.view.is_durable(id, path)).await;
+    let refused = is_durable(&keeper, path, 0).await.unwrap_err();
+    assert!(refused.contains("`cluster rebuild`"), "{refused}");
+
+    let announcer = Arc::clone(&mesh.announcer);
+    let started = spawn_blocking(move || {
+        announcer.files.write_owner_seed(&id, &seed).unwrap();
+        announcer.grant_to_all().unwrap();
+    });
+    started.await.unwrap();
+    // The journal carries it with what comes next.
+    let contents = noise("two", 1000);
+    keeper.member.publish(VAULT, 2, contents).await;
+    until_durable(&keeper, path).await;
+}

@@ -1,0 +1,283 @@
+//! How long paths stay in a cluster: what expires, and what keeps it from that.
+
+use std::time::Duration;
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::Record;
+use attic_store::record::Pin;
+use attic_store::{CacheName, StorePath, StorePathHash};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use crate::api::{CachePatch, RetentionPeriod};
+use crate::cluster::announce::uses::Needed;
+use crate::keeper::retention::{Order, expire, note_use};
+use crate::service::Services;
+use crate::service::caches::patch_cache;
+use crate::tests::private::Member;
+use crate::tests::world::{noise, until};
+
+const HOUR: u64 = 60 * 60;
+
+pub(super) fn main_cache() -> CacheName {
+    "main".parse().unwrap()
+}
+
+/// Two members that may write the cache `main`.
+pub(super) async fn pair() -> (Member, Member, CacheId) {
+    let (one, two) = (Member::start().await, Member::start().await);
+    one.post("/cluster/init", json!({})).await;
+    one.admit(&two, "*", &["*"]).await;
+    let id = one
+        .services
+        .local
+        .caches
+        .find("main")
+        .unwrap()
+        .settings
+        .shared_as;
+    let id = id.unwrap();
+    until("the other may write", || {
+        let has_key = two.services.local.caches.find_shared(&id);
+        has_key.is_some_and(|cache| cache.secret.is_some())
+    })
+    .await;
+    (one, two, id)
+}
+
+impl Member {
+    /// Runs `work` where it may wait for the disk.
+    pub(super) async fn work<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Services) -> T + Send + 'static,
+    ) -> T {
+        let services = self.services.clone();
+        spawn_blocking(move || work(&services)).await.unwrap()
+    }
+
+    async fn set_period(&self, seconds: u64) {
+        self.work(move |services| {
+            let patch = CachePatch {
+                retention_period: Some(RetentionPeriod::Period(seconds)),
+                ..CachePatch::default()
+            };
+            let cache = services
+                .local
+                .caches
+                .patch(&main_cache(), &patch, &services.local.store)
+                .unwrap();
+            let mesh = services.mesh.get().unwrap();
+            mesh.announcer.reconfigure(&cache, false).unwrap();
+        })
+        .await;
+    }
+
+    /// Why nothing of the cache expires here, if so.
+    async fn held_back(&self) -> Vec<String> {
+        let order = Order {
+            dry_run: true,
+            by_turn: false,
+        };
+        let expired =
+            self.work(move |services| expire(&services.upkeep, order, Some(Duration::ZERO)));
+        let held_back = expired.await.unwrap().held_back.into_iter();
+        held_back.map(|held| held.why).collect()
+    }
+}
+
+/// Row G4: as with a node that was away so long that nobody remembers why a path is gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn g4_what_nobody_says_any_more_stays_if_it_is_pinned_and_goes_if_not() {
+    let (one, two, id) = pair().await;
+    let row = {
+        let (hash, _) = two.publish("main", 1, noise("said", 1000)).await;
+        let is_announced = || one.mesh().view.is_announced(id, &hash);
+        until("the other path is said", is_announced).await;
+        two.services
+            .local
+            .store
+            .path(&main_cache(), &hash)
+            .unwrap()
+            .unwrap()
+    };
+    let [pinned, unpinned] = [8, 9].map(|byte| StorePathHash::from_bytes([byte; 20]));
+    two.work(move |services| {
+        for hash in [pinned, unpinned] {
+            let mut row = row.clone();
+            row.info.path = StorePath::new(hash, "file").unwrap();
+            services.local.store.publish(vec![row]).unwrap();
+        }
+        let mesh = services.mesh.get().unwrap();
+        let cache = services.local.caches.find("main").unwrap();
+        let pin = Pin {
+            cache: main_cache(),
+            name: "release".to_owned(),
+            path: StorePath::new(pinned, "file").unwrap(),
+            keep: 1,
+            created_at: 7,
+        };
+        assert!(mesh.announcer.pin((id, &cache), &pin).unwrap());
+        mesh.announcer.prune_all().unwrap();
+    })
+    .await;
+    assert!(two.is_here("main", &pinned) && !two.is_here("main", &unpinned));
+    until("it is said again", || {
+        one.mesh().view.is_announced(id, &pinned)
+    })
+    .await;
+    assert!(!one.mesh().view.is_announced(id, &unpinned));
+}
+
+/// Row G4: whether references stay is the cluster's setting, and every node defends them by that.
+#[tokio::test(flavor = "multi_thread")]
+async fn g4_references_are_defended_until_the_cache_does_without_them() {
+    let (one, two, id) = pair().await;
+    one.set_period(100 * HOUR).await;
+    let (root, _) = two.publish("main", 1, noise("root", 1000)).await;
+    let (leaf, _) = two.publish("main", 2, noise("leaf", 1000)).await;
+    two.work(move |services| {
+        let row = |hash| {
+            services
+                .local
+                .store
+                .path(&main_cache(), &hash)
+                .unwrap()
+                .unwrap()
+        };
+        let (mut root, mut leaf) = (row(root), row(leaf));
+        root.info.references.insert(leaf.info.path.clone());
+        // As if it had been pushed long ago.
+        leaf.published_at = 1000;
+        services.local.store.publish(vec![leaf, root]).unwrap();
+    })
+    .await;
+    for keep_references in [true, false] {
+        let patch = CachePatch {
+            keep_references: Some(keep_references),
+            ..CachePatch::default()
+        };
+        let set = async |member: &Member| {
+            let patch = patch.clone();
+            let set =
+                member.work(move |services| patch_cache(services, &main_cache(), &patch).is_ok());
+            set.await
+        };
+        assert!(!set(&two).await, "the other made the cache");
+        assert!(set(&one).await);
+        until("the setting is known", || {
+            let cache = two.services.local.caches.find_shared(&id).unwrap();
+            let settings = &cache.settings;
+            settings.keep_references == keep_references
+                && settings.retention_period == Some(100 * HOUR)
+        })
+        .await;
+        let is_needed = two.work(move |services| {
+            let announcer = &services.mesh.get().unwrap().announcer;
+            announcer.forget_unused();
+            let cache = services.local.caches.find("main").unwrap();
+            let needed = announcer.is_needed_here((id, &cache), &leaf, Needed::ByUse);
+            needed.unwrap()
+        });
+        assert_eq!(is_needed.await, keep_references);
+    }
+}
+
+/// Row G3: a read of a copy counts although the copy is gone before anybody was told.
+#[tokio::test(flavor = "multi_thread")]
+async fn g3_a_read_of_a_copy_that_was_evicted_is_told() {
+    let (one, two, id) = pair().await;
+    let contents = noise("read", 1000);
+    let (hash, _) = one.publish("main", 1, contents.clone()).await;
+    until("both know of it", || {
+        two.mesh().view.path(id, &hash).is_some()
+    })
+    .await;
+    one.set_period(100 * HOUR).await;
+    // As if it had been pushed long ago.
+    one.work(move |services| {
+        let announcer = &services.mesh.get().unwrap().announcer;
+        let mut record = announcer.view.path(id, &hash).unwrap();
+        record.used_at = UnixTime(1000);
+        announcer.append(vec![Record::Path(record)]);
+    })
+    .await;
+    until("both know that", || {
+        let known = two.mesh().view.path(id, &hash);
+        let cache = two.services.local.caches.find_shared(&id).unwrap();
+        known.is_some_and(|record| record.used_at == UnixTime(1000))
+            && cache.settings.retention_period == Some(100 * HOUR)
+    })
+    .await;
+    let read_at = crate::sys::clock::unix_now();
+    let looked = two.work(move |services| {
+        let mesh = services.mesh.get().unwrap();
+        let cache = services.local.caches.find("main").unwrap();
+        let record = mesh.view.path(id, &hash).unwrap();
+        (mesh, cache, record)
+    });
+    let (mesh, cache, record) = looked.await;
+    two.publish_by("main", 1, contents, move |services, cache, _| {
+        assert!(services.local.publisher.keep(cache, record.info).unwrap());
+    })
+    .await;
+    two.work(move |services| {
+        // It goes before it was told of.
+        note_use(&services.upkeep, &cache.name, &hash);
+        services.local.store.remove(&cache.name, &[hash]).unwrap();
+        assert_eq!(mesh.view.touched_at(id, &hash), UnixTime(0));
+        mesh.announcer.announce_touches(|_, _| true).unwrap();
+    })
+    .await;
+    until("the other knows that it was read", || {
+        one.mesh().view.touched_at(id, &hash).0 > read_at
+    })
+    .await;
+    let evicted = two.mesh().announcer.evicted.lock().len();
+    assert_eq!(evicted, 0);
+}
+
+/// Row G3: reads from before there was a period were not told. Nothing expires until they were.
+#[tokio::test(flavor = "multi_thread")]
+async fn g3_nothing_expires_by_a_period_that_is_new() {
+    let (one, two, id) = pair().await;
+    one.set_period(100 * HOUR).await;
+    let seen = |member: &Member| {
+        let cache = member.services.local.caches.find_shared(&id).unwrap();
+        cache.settings.period_seen.map(|seen| seen.seconds)
+    };
+    for member in [&one, &two] {
+        until("the period is met", || seen(member) == Some(100 * HOUR)).await;
+        let why = member.held_back().await;
+        assert!(why.len() == 1 && why[0].contains("is new"), "{why:?}");
+    }
+    let meet = |seconds: u64, at: u64| {
+        one.work(move |services| {
+            services
+                .local
+                .caches
+                .see_period(&main_cache(), seconds, at)
+                .unwrap()
+        })
+    };
+    // It has been known for long.
+    meet(1, 5).await;
+    assert_eq!(meet(100 * HOUR, 10).await, 10);
+    assert_eq!(meet(100 * HOUR, 20).await, 10, "it was known");
+    assert_eq!(one.held_back().await, [""; 0]);
+    // A clock that was ahead must not make it old for ever.
+    assert_eq!(meet(100 * HOUR, 9).await, 9);
+}
+
+/// A period beyond all reckoning is one for ever.
+#[tokio::test(flavor = "multi_thread")]
+async fn g3_the_longest_period_there_is_keeps_everything() {
+    let (one, _two, id) = pair().await;
+    let (hash, _) = one.publish("main", 1, noise("kept", 1000)).await;
+    until("it is said", || one.mesh().view.is_announced(id, &hash)).await;
+    one.set_period(u64::MAX).await;
+    let order = Order::default();
+    let expired = one.work(move |services| expire(&services.upkeep, order, Some(Duration::ZERO)));
+    assert_eq!(expired.await.unwrap().paths, []);
+    assert!(one.is_here("main", &hash));
+}

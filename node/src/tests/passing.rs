@@ -1,0 +1,147 @@
+//! NARs that are passed on without being stored, because there is no room for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_store::StorePathHash;
+use http_body_util::BodyExt;
+use hyper::header::RANGE;
+use hyper::{Request, Response, StatusCode};
+use tokio::time::sleep;
+
+use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::http::body::Body;
+use crate::http::state::Server;
+use crate::http::{nar, narinfo};
+use crate::tests::private::Member;
+use crate::tests::world::{Peer, Serving, noise, read, soon, until};
+use crate::transfer::flight::body::FlightReader;
+use crate::transfer::flight::{Follower, Wanted};
+
+/// Two peers, the second of which has the NAR of a file.
+async fn parted(contents: &[u8]) -> (Peer, Peer, Wanted) {
+    let client = Peer::start(1, Serving::Honestly).await;
+    let holder = Peer::start(2, Serving::Honestly).await;
+    let wanted = holder.import(contents);
+    client.meet(&holder).await;
+    client.sources.add(&wanted, &holder);
+    (client, holder, wanted)
+}
+
+async fn pass(client: &Peer, wanted: &Wanted) -> Follower {
+    let flight = client.flights.pass(wanted.clone()).await.unwrap();
+    flight.ready(soon()).await.unwrap();
+    flight
+}
+
+fn plain(holder: &Peer, wanted: &Wanted) -> Vec<u8> {
+    let nar = holder.store.open_nar(&wanted.nar).unwrap().unwrap();
+    let mut blocks = nar.plain(0..u64::MAX);
+    let mut out = Vec::new();
+    while let Some(block) = blocks.next_block().unwrap() {
+        out.extend_from_slice(&block);
+    }
+    out
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_passed_on_is_right_in_both_forms_and_nothing_is_stored() {
+    let twice = noise("twice", 3 << 20).repeat(2);
+    for (name, contents) in [
+        ("small", noise("small", 10)),
+        ("large", noise("large", 12 << 20)),
+        ("equal chunks", vec![0; 6 << 20]),
+        ("twice the same", twice),
+    ] {
+        let (client, holder, wanted) = parted(&contents).await;
+        let (frames, plain) = (holder.frames(&wanted), plain(&holder, &wanted));
+        let reader = FlightReader::frames(pass(&client, &wanted).await, 0..u64::MAX);
+        assert!(read(reader.unwrap()).await.1.unwrap() == frames, "{name}");
+        let reader = FlightReader::plain(pass(&client, &wanted).await, 0..u64::MAX);
+        assert!(read(reader.unwrap()).await.1.unwrap() == plain, "{name}");
+        let size = frames.len() as u64;
+        for range in [size - 1..size, size / 2..size / 2 + 1, size / 3..size] {
+            let wanted_bytes = &frames[range.start as usize..range.end as usize];
+            let reader = FlightReader::frames(pass(&client, &wanted).await, range.clone());
+            let part = read(reader.unwrap()).await.1.unwrap();
+            assert!(part == wanted_bytes, "{name} {range:?}");
+        }
+        assert_eq!(client.store.usage().chunks, 0, "{name}");
+        assert_eq!(client.store.nar(&wanted.nar).unwrap(), None, "{name}");
+    }
+}
+
+/// Memory must not hold what a slow client has not taken.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_more_is_fetched_than_the_client_takes() {
+    let (client, _holder, wanted) = parted(&noise("slow", 32 << 20)).await;
+    let mut reader = FlightReader::frames(pass(&client, &wanted).await, 0..u64::MAX).unwrap();
+    let mut taken = 0;
+    let received = || client.exchange.traffic().all().received;
+    while let Some((_, block)) = reader.next().await.unwrap() {
+        taken += block.len() as u64;
+        if taken < 2 << 20 {
+            // Time enough for a peer on the same machine to send all of it.
+            sleep(Duration::from_millis(10)).await;
+        }
+        assert!(received() <= taken + (12 << 20), "{} {taken}", received());
+    }
+    assert_eq!(taken, wanted.file.unwrap().1);
+}
+
+impl Member {
+    async fn nar_of(&self, wanted: &Wanted, suffix: NarSuffix, range: &str) -> Response<Body> {
+        let file = NarFile {
+            suffix,
+            ..NarFile::canonical(&wanted.nar)
+        };
+        let head = Request::get("/").header(RANGE, range).body(()).unwrap();
+        let cache = self.services.local.caches.find("main").unwrap();
+        let wanted = nar::Wanted { file, path: None };
+        nar::get(
+            &Server::new(&self.services),
+            cache,
+            wanted,
+            &head.into_parts().0,
+        )
+        .await
+    }
+
+    async fn knows(&self, hash: &StorePathHash) -> StatusCode {
+        let (cache, head) = (
+            self.services.local.caches.find("main").unwrap(),
+            Request::new(()),
+        );
+        let head = head.into_parts().0;
+        narinfo::get(&Server::new(&self.services), cache, *hash, &head)
+            .await
+            .status()
+    }
+}
+
+/// A node without room answered 404 for all that only others had, and called itself ready.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_room_gives_what_others_have() {
+    let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
+    let (one, two) = (Member::start().await, Member::with(&small).await);
+    one.admit(&two, "*", &[]).await;
+    let (hash, wanted) = one.publish("main", 1, noise("room", 3 << 20)).await;
+    until("the path is known", || {
+        two.mesh().view.path(wanted.cache, &hash).is_some()
+    })
+    .await;
+    let record = Arc::new(two.mesh().view.path(wanted.cache, &hash).unwrap());
+    assert!(!two.mesh().has_room_for(&record).await);
+    assert_eq!(two.knows(&hash).await, StatusCode::OK);
+    for (suffix, len) in [
+        (NarSuffix::Zstd, wanted.file.unwrap().1),
+        (NarSuffix::Plain, wanted.nar_size),
+    ] {
+        let response = two.nar_of(&wanted, suffix, "bytes=100-").await;
+        assert_eq!(response.status(), StatusCode::PARTIAL_CONTENT);
+        let body = response.into_body().collect().await;
+        let body = body.map_err(|error| error.to_string()).unwrap().to_bytes();
+        assert_eq!(body.len() as u64, len - 100);
+    }
+    assert_eq!(two.services.local.store.nar(&wanted.nar).unwrap(), None);
+}

@@ -1,0 +1,221 @@
+//! C10, P12: a member that may write some cache says there that it has what a private one has. Whole nodes, on
+//! loopback.
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{NarTag, PathRecord, Record};
+use attic_store::{PathInfo, StorePath, StorePathHash};
+use hyper::{Request, StatusCode};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use crate::caches::nar_file::NarFile;
+use crate::cluster::query::{Query, Reply};
+use crate::http::nar;
+use crate::http::state::Server;
+use crate::keeper::replicate::fetch_copies;
+use crate::tests::private::{Member, parted_from};
+use crate::tests::world::{noise, until};
+use crate::transfer::flight::Wanted;
+use crate::transfer::offer::{Access, Permission};
+
+impl Member {
+    fn node(&self) -> NodeId {
+        self.mesh().me
+    }
+
+    /// Makes a public cache of the cluster, and waits until the others have it.
+    pub(super) async fn make(&self, name: &str, others: &[&Member]) -> CacheId {
+        let create = json!({ "name": name, "settings": { "public": true } });
+        let created = self.post("/caches", create).await;
+        assert_eq!(created["shared"], true);
+        let cache = self.services.local.caches.find(name).unwrap();
+        let id = cache.settings.shared_as.unwrap();
+        until("others have the cache", || {
+            let mut others = others.iter();
+            others.all(|other| other.services.local.caches.find_shared(&id).is_some())
+        })
+        .await;
+        id
+    }
+
+    /// Says, and signs, that a cache has a NAR which this node never had.
+    pub(super) async fn forge(&self, name: &str, number: u8, nar: &Wanted) -> StorePathHash {
+        let hash = StorePathHash::from_bytes([number; 20]);
+        let mut info = PathInfo {
+            path: StorePath::new(hash, "file").unwrap(),
+            nar_hash: nar.nar,
+            nar_size: nar.nar_size,
+            references: Default::default(),
+            deriver: None,
+            ca: None,
+            signatures: Vec::new(),
+            other_lines: Default::default(),
+        };
+        let cache = self.services.local.caches.find(name).unwrap();
+        let fingerprint = info.fingerprint(&cache.settings.store_dir);
+        let secret = cache.secret.as_ref().unwrap();
+        info.add_signature(secret.sign(fingerprint.as_ref()));
+        let (file_hash, file_size) = nar.file.unwrap();
+        let path = Record::Path(PathRecord {
+            cache: cache.settings.shared_as.unwrap(),
+            info,
+            file_hash,
+            file_size,
+            manifest: nar.manifest,
+            used_at: UnixTime(0),
+            renews: Vec::new(),
+        });
+        let records = vec![Record::Hold(vec![NarTag::of(&nar.nar)]), path];
+        let mesh = self.mesh();
+        let said = spawn_blocking(move || mesh.announcer.append(records));
+        said.await.unwrap();
+        hash
+    }
+
+    async fn was_found_by_query(&self, cache: CacheId, hash: &StorePathHash) {
+        let mesh = self.mesh();
+        until("the path is known", || {
+            mesh.view.path(cache, hash).is_some()
+        })
+        .await;
+    }
+
+    /// What a peer may read here.
+    async fn access(&self, peer: &Member, wanted: &Wanted) -> Access {
+        let (mesh, peer, object) = (self.mesh(), peer.node(), wanted.object());
+        let access = spawn_blocking(move || mesh.provenance.access(peer, &object));
+        access.await.unwrap()
+    }
+
+    /// Whether what is here may become a part of a NAR.
+    async fn may_reuse(&self, wanted: &Wanted) -> bool {
+        let (mesh, wanted) = (self.mesh(), wanted.clone());
+        let may_reuse = spawn_blocking(move || mesh.provenance.may_reuse(&wanted));
+        may_reuse.await.unwrap()
+    }
+
+    fn has_path(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let local = self.services.local.caches.find_shared(&cache).unwrap();
+        self.services
+            .local
+            .store
+            .path(&local.name, hash)
+            .unwrap()
+            .is_some()
+    }
+
+    /// Has this node keep a path, as a pusher asks for it.
+    async fn keep(&self, cache: CacheId, hash: StorePathHash) {
+        let accepted = fetch_copies(&self.mesh(), cache, &[hash]).await;
+        assert_eq!(accepted, 1);
+        until("the path is kept", || self.has_path(cache, &hash)).await;
+    }
+
+    /// What a client is answered that wants a NAR of a cache.
+    async fn status_of(&self, cache: CacheId, wanted: &Wanted) -> StatusCode {
+        let file = NarFile::canonical(&wanted.nar);
+        let (cache, head) = (
+            self.services.local.caches.find_shared(&cache).unwrap(),
+            Request::new(()).into_parts().0,
+        );
+        let wanted = nar::Wanted { file, path: None };
+        nar::get(&Server::new(&self.services), cache, wanted, &head)
+            .await
+            .status()
+    }
+}
+
+/// A member knows all hashes of a private NAR, and says that its own cache has it. Who has the NAR gives it to
+/// nobody for that: not to the member, not to clients who read that cache, and not in two steps, by taking the
+/// path on first.
+#[tokio::test(flavor = "multi_thread")]
+async fn c10_a_forged_record_opens_no_private_nar() {
+    let ([founder, reader, outsider], vault) = parted_from(&["den"]).await;
+    let (path, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
+    reader.was_found_by_query(vault, &path).await;
+    reader.keep(vault, path).await;
+
+    let den = outsider.make("den", &[&founder, &reader]).await;
+    let forged = outsider.forge("den", 7, &secret).await;
+    let lie = Wanted {
+        cache: den,
+        ..secret.clone()
+    };
+    for victim in [&founder, &reader] {
+        victim.was_found_by_query(den, &forged).await;
+        assert!(!outsider.can_fetch(victim, &lie).await);
+        let hold = Query::Hold {
+            cache: den,
+            hashes: vec![forged],
+        };
+        let reply = Reply::decode(&outsider.ask(victim, hold).await);
+        assert_eq!(reply, Some(Reply::Hold { accepted: 1 }), "it tries");
+        assert!(!outsider.can_fetch(victim, &lie).await, "while it tries");
+        assert_eq!(victim.status_of(den, &lie).await, StatusCode::NOT_FOUND);
+        let mesh = victim.mesh();
+        until("it has given up", || mesh.flights.stats().flying == 0).await;
+        assert!(!victim.has_path(den, &forged));
+        assert!(!outsider.can_fetch(victim, &lie).await, "afterwards");
+        let paths = Query::Paths {
+            cache: den,
+            hashes: vec![forged],
+        };
+        let reply = Reply::decode(&outsider.ask(victim, paths).await);
+        assert_eq!(reply, Some(Reply::Paths(vec![None])));
+        assert_eq!(victim.access(&outsider, &secret).await, Access::Nothing);
+    }
+    assert_eq!(reader.access(&founder, &secret).await, Access::Everything);
+    assert_eq!(founder.access(&reader, &secret).await, Access::Everything);
+}
+
+/// Who has the bytes, too, loses nothing: they are fetched from there, although they are here, and then they are
+/// the other cache's as well.
+#[tokio::test(flavor = "multi_thread")]
+async fn p12_who_shows_the_bytes_may_have_them_in_another_cache() {
+    let ([founder, _reader, outsider], _) = parted_from(&["den"]).await;
+    founder.publish("vault", 1, noise("both", 3 << 20)).await;
+    let den = outsider.make("den", &[&founder]).await;
+    let (path, own) = outsider.publish("den", 2, noise("both", 3 << 20)).await;
+    founder.was_found_by_query(den, &path).await;
+    assert!(!founder.may_reuse(&own).await);
+    assert_eq!(founder.access(&outsider, &own).await, Access::Coming);
+    founder.keep(den, path).await;
+    let traffic = founder.mesh().exchange.traffic().of(&outsider.node());
+    assert_eq!(traffic.received, own.file.unwrap().1);
+    assert_eq!(founder.access(&outsider, &own).await, Access::Everything);
+    assert!(founder.may_reuse(&own).await, "to mend it");
+}
+
+/// What is here is used for what somebody says who could have read it here, cut as he says; and another manifest of
+/// the same NAR, which may name any chunks, is somebody else's word.
+#[tokio::test(flavor = "multi_thread")]
+async fn p12_chunks_are_shared_between_caches_for_who_may_read_them() {
+    let ([founder, reader, outsider], _) = parted_from(&["den"]).await;
+    let (_, secret) = founder.publish("vault", 1, noise("shared", 300_000)).await;
+    let den = outsider.make("den", &[&founder, &reader]).await;
+    let (path, own) = outsider.publish("den", 2, noise("own", 300_000)).await;
+    let (told, open) = founder.publish("main", 3, noise("shared", 300_000)).await;
+    let main = open.cache;
+    reader.was_found_by_query(main, &told).await;
+    reader.was_found_by_query(den, &path).await;
+    let other_chunks = Wanted {
+        manifest: own.manifest,
+        ..open.clone()
+    };
+    let unsaid = Wanted {
+        cache: den,
+        ..secret
+    };
+    // The reader has the private cache, and nothing of what is in any yet.
+    for (what, wanted, expected) in [
+        ("said by who reads everything", &open, true),
+        ("said by who does not", &own, false),
+        ("cut as nobody says", &other_chunks, false),
+        ("said by nobody", &unsaid, false),
+    ] {
+        assert_eq!(reader.may_reuse(wanted).await, expected, "{what}");
+    }
+    // Where nothing is private, nothing is kept apart.
+    assert!(outsider.may_reuse(&other_chunks).await);
+}

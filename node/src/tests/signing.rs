@@ -1,0 +1,143 @@
+//! C11: what is pushed to a node without the cache's key, and signed by another. Whole nodes, on loopback.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_store::{CacheName, StorePathHash};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::api::failure::{Failure, Kind};
+use crate::auth::Caller;
+use crate::caches::publish::Arrival;
+use crate::service::caches::replace_key;
+use crate::service::signing::Publication;
+use crate::tests::private::Member;
+use crate::tests::world::{noise, until};
+
+/// One with the key of the cache `main`, one that may only read it, and somebody who may push there.
+async fn cluster() -> (Member, Member, Caller) {
+    let (signer, reader) = (Member::start().await, Member::start().await);
+    signer.admit(&reader, "*", &[]).await;
+    let rights = json!({"main": {"r": 1, "w": 1}});
+    let create = json!({"subject": "ci", "validity_seconds": 600, "caches": rights});
+    let created: Value = signer.post("/tokens", create).await;
+    let token = created["token"].as_str().unwrap();
+    let caller = reader.services.doorkeeper.know(token.as_bytes());
+    until("both know of each other", || {
+        let is_known = signer.mesh().view.member(reader.mesh().me).is_some();
+        is_known && reader.services.rights(&caller, "main").push
+    })
+    .await;
+    (signer, reader, caller)
+}
+
+/// Pushes a file to `main`: where it will be, and what becomes of it.
+async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publication) {
+    let (services, caller) = (Arc::clone(&to.services), caller.clone());
+    let (tell, told) = oneshot::channel();
+    let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, info| {
+        let cache = services.local.caches.find("main").unwrap();
+        let publication = services.publish(&caller, &cache, vec![info], Arrival::Pushed);
+        assert!(tell.send(publication).is_ok());
+    });
+    let (hash, _) = publish.await;
+    (hash, told.await.unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c11_what_is_signed_for_a_client_that_has_gone_is_kept() {
+    let (_signer, reader, caller) = cluster().await;
+    let (hash, publication) = push(&reader, &caller).await;
+    // It goes as soon as the other node is asked.
+    let _ = timeout(Duration::ZERO, publication.results()).await;
+    let main: CacheName = "main".parse().unwrap();
+    until("the path is here", || {
+        reader
+            .services
+            .local
+            .store
+            .path(&main, &hash)
+            .unwrap()
+            .is_some()
+    })
+    .await;
+}
+
+/// It was answered as if the token did not allow to push.
+#[tokio::test(flavor = "multi_thread")]
+async fn c11_who_pushes_while_nobody_can_sign_is_to_come_again() {
+    let (signer, reader, caller) = cluster().await;
+    let (here, there) = (reader.mesh(), signer.mesh().me);
+    let long = Duration::from_secs(600);
+    here.network.ban(there, long, "a partition").await;
+    until("they are parted", || here.network.peers().is_empty()).await;
+    let (_, publication) = push(&reader, &caller).await;
+    let error = publication.results().await.remove(0).unwrap_err();
+    let failure = Failure::from(error);
+    assert_eq!(failure.kind(), Kind::Busy, "{failure}");
+}
+
+/// Clients that trust the newest key alone were refused what a node had signed that was off since the key was changed.
+#[tokio::test(flavor = "multi_thread")]
+async fn c11_who_signed_with_the_old_key_may_be_away() {
+    let (signer, reader, _) = cluster().await;
+    let (hash, wanted) = signer.publish("main", 1, noise("c11", 50_000)).await;
+    let said = |member: &Member| member.mesh().view.path(wanted.cache, &hash);
+    until("the path is known", || said(&reader).is_some()).await;
+    // As it stays where nobody signs it again.
+    let old = said(&reader).unwrap();
+    assert_eq!(old.info.signatures.len(), 1);
+    let services = Arc::clone(&signer.services);
+    let main: CacheName = "main".parse().unwrap();
+    let rotated = spawn_blocking(move || replace_key(&services, &main, None, None)).await;
+    let newest = rotated.unwrap().unwrap().public_key();
+    let local = |member: &Member| {
+        member
+            .services
+            .local
+            .caches
+            .find_shared(&wanted.cache)
+            .unwrap()
+    };
+    until("both know the next key", || {
+        local(&reader).public_key() == newest
+    })
+    .await;
+    for member in [&signer, &reader] {
+        let shown = member.mesh().vouched(&local(member), &old).await;
+        let signers = shown.signatures.iter().map(|it| it.key_name().to_owned());
+        let signers: Vec<String> = signers.collect();
+        assert_eq!(signers.len(), 2, "{signers:?}");
+        assert!(signers.contains(&newest.as_ref().unwrap().name().to_owned()));
+    }
+    assert!(local(&reader).secret.is_none(), "it may only read");
+}
+
+/// Clients that trust the old key alone get new paths, too, as long as it is in force.
+#[tokio::test(flavor = "multi_thread")]
+async fn c11_what_is_pushed_after_a_rotation_bears_both_signatures() {
+    let member = Member::start().await;
+    let services = Arc::clone(&member.services);
+    let main: CacheName = "main".parse().unwrap();
+    let rotated = spawn_blocking(move || replace_key(&services, &main, None, Some(3600))).await;
+    let keys = rotated.unwrap().unwrap().own_keys.keys().to_vec();
+    assert_eq!(keys.len(), 2);
+    let (hash, _) = member.publish("main", 1, noise("both", 1000)).await;
+    let main: CacheName = "main".parse().unwrap();
+    let info = member
+        .services
+        .local
+        .store
+        .path(&main, &hash)
+        .unwrap()
+        .unwrap()
+        .info;
+    let signers: Vec<_> = info.signatures.iter().map(|it| it.key_name()).collect();
+    assert!(
+        keys.iter().all(|key| signers.contains(&key.name())),
+        "{signers:?}"
+    );
+}

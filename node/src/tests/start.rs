@@ -1,0 +1,59 @@
+//! Answers of a node in the first moments after its start. Whole nodes, on loopback.
+
+use std::time::Duration;
+
+use attic_store::StorePathHash;
+use hyper::{Request, StatusCode};
+use tokio::time::timeout;
+
+use crate::caches::announce::AnnounceSlot;
+use crate::cluster::slot::MeshSlot;
+use crate::http::narinfo;
+use crate::http::state::Server;
+use crate::tests::private::Member;
+use crate::tests::world::{noise, until};
+
+impl Member {
+    /// The answer to a request for a path of the cache `main`.
+    async fn status_of_path(&self, hash: &StorePathHash) -> StatusCode {
+        let cache = self.services.local.caches.find("main").unwrap();
+        let head = Request::new(()).into_parts().0;
+        narinfo::get(&Server::new(&self.services), cache, *hash, &head)
+            .await
+            .status()
+    }
+}
+
+/// For up to half a second after a start it was 404 while `/readyz` said 200, and Nix remembers a 404 for an hour.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
+    let (one, two) = (Member::start().await, Member::start().await);
+    one.admit(&two, "*", &[]).await;
+    let (hash, _) = one.publish("main", 1, noise("start", 50_000)).await;
+    until("it remembers where the other one is", || {
+        !two.mesh().announcer.files.peers().is_empty()
+    })
+    .await;
+    let two = two.restart().await;
+    assert_eq!(two.status_of_path(&hash).await, StatusCode::OK);
+
+    let two = two.restart().await;
+    until("it is ready", || two.services.is_ready()).await;
+    assert_eq!(two.mesh().network.peers().len(), 1, "ready is who has met");
+    assert_eq!(two.status_of_path(&hash).await, StatusCode::OK);
+    let absent = StorePathHash::from_bytes([9; 20]);
+    assert_eq!(two.status_of_path(&absent).await, StatusCode::NOT_FOUND);
+}
+
+/// A node serves what it has while its part of the cluster starts.
+#[tokio::test(start_paused = true)]
+async fn who_asks_for_the_mesh_waits_until_it_is_known_whether_there_is_one() {
+    let slot = MeshSlot::new(AnnounceSlot::default());
+    assert!(slot.is_ready() && slot.started().await.is_none());
+    slot.await_start();
+    assert!(!slot.is_ready());
+    let waited = timeout(Duration::from_secs(60), slot.started()).await;
+    assert!(waited.is_err());
+    slot.set(None);
+    assert!(slot.is_ready() && slot.started().await.is_none());
+}

@@ -1,0 +1,100 @@
+//! The reasons why a node refuses a peer.
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::membership::address::Address;
+use crate::membership::certificate::CertificateError;
+use crate::membership::time::UnixTime;
+use crate::membership::{VERSION, bounded};
+
+/// Why a node is refused.
+///
+/// The text does not name the node. Callers prefix it with "… refused us:" or "we refused …:".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
+pub enum Refusal {
+    /// The certificate does not lead back to the cluster's key, or is another node's.
+    #[error("not a member: the certificate is not valid for this node and cluster")]
+    NotAMember,
+    /// A member, but of another cluster.
+    #[error("member of another cluster")]
+    OtherCluster,
+    /// The certificate has expired and cannot be renewed here.
+    #[error("certificate expired at {not_after}: connect to an issuer or join again")]
+    Expired {
+        /// The last second of validity.
+        not_after: UnixTime,
+    },
+    /// The node or its issuer was revoked.
+    #[error("revoked: this key is out of the cluster for good")]
+    Revoked,
+    /// The ticket has expired.
+    #[error("ticket expired at {not_after}: ask for a new one")]
+    TicketExpired {
+        /// The last second of validity.
+        not_after: UnixTime,
+    },
+    /// The ticket has no uses left.
+    #[error("ticket is used up: ask for a new one")]
+    TicketUsedUp,
+    /// This issuer did not create the ticket, or withdrew it.
+    #[error("ticket is unknown here: withdrawn, or made by another issuer")]
+    TicketUnknown,
+    /// The ticket's key was revoked.
+    #[error("ticket is revoked: ask for a new one")]
+    TicketRevoked,
+    /// The proof is not by the ticket's key, or for another pair of nodes.
+    #[error("proof of the ticket is wrong")]
+    BadProof,
+    /// Counted tickets are redeemed elsewhere.
+    #[error("not an issuer, so cannot redeem this ticket{}", ask(issuers))]
+    NotAnIssuer {
+        /// Known issuer addresses, at most [`Refusal::ISSUERS_MAX`].
+        #[serde(deserialize_with = "bounded::list::<_, _, { Refusal::ISSUERS_MAX }>")]
+        issuers: Vec<Address>,
+    },
+    /// The listener has no certificate itself yet.
+    #[error("has not joined the cluster yet: try another member")]
+    NotJoined,
+    /// The issuer could not save the redemption.
+    #[error("issuer cannot record this now: try again later")]
+    Unavailable,
+    /// The receiver does not support the message's version.
+    #[error("too new for a node that knows version {known}: update that node")]
+    VersionTooNew {
+        /// The highest version it knows.
+        known: u8,
+    },
+    /// The message cannot be read, or breaks the rules.
+    #[error("membership message is malformed")]
+    Malformed,
+}
+
+impl Refusal {
+    /// Most issuers that are named.
+    pub const ISSUERS_MAX: usize = 4;
+}
+
+impl From<CertificateError> for Refusal {
+    fn from(error: CertificateError) -> Refusal {
+        match error {
+            CertificateError::Version { found } if found > VERSION => {
+                Refusal::VersionTooNew { known: VERSION }
+            }
+            CertificateError::Version { .. } => Refusal::Malformed,
+            CertificateError::Cluster { .. } => Refusal::OtherCluster,
+            CertificateError::Expired { not_after } => Refusal::Expired { not_after },
+            CertificateError::Signature | CertificateError::Rights | CertificateError::Lifetime => {
+                Refusal::NotAMember
+            }
+        }
+    }
+}
+
+fn ask(issuers: &[Address]) -> String {
+    let addresses: Vec<_> = issuers.iter().map(Address::to_string).collect();
+    match addresses.is_empty() {
+        true => String::new(),
+        false => format!(": ask {}", addresses.join(" or ")),
+    }
+}

@@ -1,0 +1,98 @@
+//! The errors of a network.
+
+use std::io;
+
+use libp2p::Multiaddr;
+use thiserror::Error;
+
+use crate::gate::Refusal;
+use crate::ids::NodeId;
+
+/// Why a network does not start.
+#[derive(Debug, Error)]
+pub enum StartError {
+    /// An address cannot be bound.
+    #[error("listen at {address}")]
+    Listen {
+        /// The address.
+        address: Multiaddr,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The identity cannot sign handshakes.
+    #[error("prepare handshakes")]
+    Identity(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The settings of gossip contradict each other.
+    #[error("set up gossip: {0}")]
+    Gossip(String),
+}
+
+/// Why a message was not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum PublishError {
+    /// Longer than [`GOSSIP_LEN_MAX`].
+    #[error("gossip message of {0} bytes is too long")]
+    Length(usize),
+    /// No peer subscribes to the topic.
+    #[error("no peer follows this topic")]
+    NoPeers,
+    /// The same bytes were sent within two minutes.
+    #[error("published already")]
+    Duplicate,
+    /// All subscribed peers are too slow.
+    #[error("the peers are too slow")]
+    Congested,
+    /// The network is not running.
+    #[error("the network is not available")]
+    Unavailable,
+}
+
+/// Why there is no response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum RequestError {
+    /// Longer than [`REQUEST_LEN_MAX`].
+    #[error("request of {0} bytes is too long")]
+    Length(usize),
+    /// There is no connection to the peer.
+    #[error("not connected")]
+    NotConnected,
+    /// [`REQUESTS_PER_PEER_MAX`](crate::control::REQUESTS_PER_PEER_MAX) wait for this peer already.
+    #[error("too many requests in flight to this peer")]
+    TooMany,
+    /// No response within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
+    #[error("no response in time")]
+    Deadline,
+    /// The peer or the connection went away, or the peer did not answer this request. Also when two
+    /// nodes dialed each other at once and one of the connections is closed; ask again.
+    #[error("the peer did not answer")]
+    Failed,
+    /// The network is not running.
+    #[error("the network is not available")]
+    Unavailable,
+}
+
+/// Why a dial failed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum DialError {
+    /// Either side refused the connection.
+    #[error("{0}")]
+    Refused(Refusal),
+    /// No compatible node answered.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The address is of a kind that cannot be dialed.
+    #[error("{0} is not an address of a node")]
+    Address(Multiaddr),
+    /// The address belongs to this node.
+    #[error("this is the address of this node")]
+    Myself,
+    /// A different node answered.
+    #[error("another node answers there: {0}")]
+    Other(NodeId),
+    /// A connection limit was reached, or the peer is banned.
+    #[error("connection denied by a limit or a ban")]
+    Denied,
+    /// The network is not running.
+    #[error("the network is not available")]
+    Unavailable,
+}

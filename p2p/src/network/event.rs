@@ -1,0 +1,138 @@
+//! The events that a network reports.
+
+use bytes::Bytes;
+use libp2p::Multiaddr;
+use libp2p::gossipsub::MessageId;
+use thiserror::Error;
+use tokio::sync::oneshot;
+
+use crate::bulk::BulkStream;
+use crate::ids::NodeId;
+use crate::network::options::Topic;
+use crate::replica;
+
+/// An event from the network. At most [`EVENTS_MAX`] are queued. Drops are counted in [`Counters`].
+#[derive(Debug)]
+pub enum NetworkEvent {
+    /// The first connection to an admitted node opened. Never dropped.
+    PeerUp {
+        /// The peer.
+        node: NodeId,
+        /// The remote address. For an inbound connection, this is not a listen address.
+        address: Multiaddr,
+        /// The side that dialed.
+        direction: Direction,
+    },
+    /// The last connection to a node closed. Never dropped, but an undelivered up and down may
+    /// cancel out.
+    PeerDown {
+        /// The peer.
+        node: NodeId,
+    },
+    /// A dial succeeded. The address can be saved for [`NetworkOptions::remembered`]. Dropped when
+    /// the queue is full, since the event recurs.
+    Reached {
+        /// The peer.
+        node: NodeId,
+        /// The address, without `/p2p/…`.
+        address: Multiaddr,
+    },
+    /// A gossip message, forwarded only after [`Network::report`] accepts it. Dropped when the
+    /// queue is full or the sender is rate-limited; anti-entropy recovers it.
+    Gossip {
+        /// The forwarding peer, not necessarily the author.
+        from: NodeId,
+        /// The topic.
+        topic: Topic,
+        /// At most [`GOSSIP_LEN_MAX`].
+        bytes: Bytes,
+        /// To be handed to [`Network::report`].
+        token: GossipToken,
+    },
+    /// Gossip for a slow peer was dropped. Reported at most once a second per peer. Dropped when
+    /// the queue is full; anti-entropy catches the peer up later.
+    GossipUnsent {
+        /// The slow peer.
+        node: NodeId,
+    },
+    /// A control request. Dropping `reply` fails the request, as does a full queue.
+    Request {
+        /// The requesting peer.
+        from: NodeId,
+        /// At most [`REQUEST_LEN_MAX`].
+        bytes: Bytes,
+        /// Takes at most [`RESPONSE_LEN_MAX`](crate::control::RESPONSE_LEN_MAX), within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
+        reply: oneshot::Sender<Bytes>,
+    },
+    /// A peer opened a bulk stream. Reset when the queue is full: the peer tries again.
+    Bulk {
+        /// The peer.
+        from: NodeId,
+        /// The stream.
+        stream: BulkStream,
+    },
+    /// A peer far exceeded a rate limit. The node decides whether to call [`Network::ban`].
+    /// Repeated after the same excess again.
+    Misbehaved {
+        /// The peer.
+        node: NodeId,
+        /// The offence.
+        what: Misbehaviour,
+    },
+    /// We listen at this address. Never dropped.
+    Listening(Multiaddr),
+}
+
+/// Abuse by a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum Misbehaviour {
+    /// Too many gossip messages.
+    #[error("floods with gossip")]
+    GossipFlood,
+    /// Too many requests.
+    #[error("floods with requests")]
+    RequestFlood,
+    /// Too many streams.
+    #[error("floods with streams")]
+    StreamFlood,
+    /// Too many connections.
+    #[error("floods with connections")]
+    ConnectionFlood,
+}
+
+/// The side that opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// The peer.
+    Inbound,
+    /// This node.
+    Outbound,
+}
+
+/// Names a gossip message that waits for a verdict.
+#[derive(Debug)]
+pub struct GossipToken {
+    pub(crate) id: MessageId,
+    pub(crate) from: NodeId,
+}
+
+/// The result of validating a gossip message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Valid: forward the message.
+    Accept,
+    /// Drop the message without penalty.
+    Ignore,
+    /// Invalid: penalise the forwarding peer, which is ignored after a few rejections.
+    Reject,
+}
+
+impl From<replica::Verdict> for Verdict {
+    fn from(verdict: replica::Verdict) -> Verdict {
+        match verdict {
+            replica::Verdict::Accept => Verdict::Accept,
+            replica::Verdict::Ignore => Verdict::Ignore,
+            replica::Verdict::Reject => Verdict::Reject,
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The settings of a network.
+
+use std::fmt::{Display, Formatter, Result as FmtResult};
+use std::sync::Arc;
+
+use libp2p::Multiaddr;
+
+/// Options for starting the network.
+#[derive(Clone, Debug)]
+pub struct NetworkOptions {
+    /// Listen addresses, like `/ip4/0.0.0.0/tcp/0`. TCP only.
+    pub listen: Vec<Multiaddr>,
+    /// Peers to stay connected to, from the configuration and tickets. `/p2p/…` is optional. Host
+    /// names (`/dns/…`) are resolved by the system.
+    pub peers: Vec<Multiaddr>,
+    /// Addresses from [`NetworkEvent::Reached`] in earlier runs, with `/p2p/…`.
+    pub remembered: Vec<Multiaddr>,
+    /// Whether to find nodes on the local network, and to be found.
+    pub mdns: bool,
+    /// Addresses to announce in addition to the listen addresses.
+    pub external: Vec<Multiaddr>,
+    /// Whether to dial relay addresses (`…/p2p/<relay>/p2p-circuit`).
+    pub relay_client: bool,
+    /// Relays to be reachable through, with `/p2p/…`. The node stays connected to them.
+    pub relays: Vec<Multiaddr>,
+    /// Whether to be a relay for other members, within limits that keep bulk streams out.
+    pub relay_server: bool,
+    /// Whether two nodes that met through a relay try to reach each other without it.
+    pub hole_punching: bool,
+    /// Whether to ask peers which of our addresses they can reach, and to find out for them.
+    pub autonat: bool,
+    /// Gossip topics, at most [`TOPICS_MAX`]. Other topics are not forwarded.
+    pub topics: Vec<Topic>,
+    /// Name and version shown to peers.
+    pub agent: String,
+    /// Memory of the process beyond which new connections are denied, in bytes.
+    pub memory_bytes_max: Option<usize>,
+    /// Decides jitter; different for every node and start.
+    pub seed: u64,
+}
+
+impl Default for NetworkOptions {
+    /// No peers and no listen addresses.
+    fn default() -> NetworkOptions {
+        NetworkOptions {
+            listen: Vec::new(),
+            peers: Vec::new(),
+            remembered: Vec::new(),
+            mdns: false,
+            external: Vec::new(),
+            relay_client: false,
+            relays: Vec::new(),
+            relay_server: false,
+            hole_punching: false,
+            autonat: false,
+            topics: Vec::new(),
+            agent: concat!("attic-node/", env!("CARGO_PKG_VERSION")).to_owned(),
+            memory_bytes_max: None,
+            seed: 0,
+        }
+    }
+}
+
+impl NetworkOptions {
+    /// Whether circuits through relays can be made.
+    pub(crate) fn uses_relays(&self) -> bool {
+        self.relay_client || !self.relays.is_empty()
+    }
+}
+
+/// A gossip topic.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Topic(Arc<str>);
+
+impl Topic {
+    /// The topic with this name.
+    pub fn new(name: impl Into<Arc<str>>) -> Topic {
+        Topic(name.into())
+    }
+
+    /// Its name.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Display for Topic {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.write_str(&self.0)
+    }
+}
+
+/// Longest gossip message, in bytes.
+pub const GOSSIP_LEN_MAX: usize = 64 * 1024;
+/// Maximum topics per node.
+pub const TOPICS_MAX: usize = 16;

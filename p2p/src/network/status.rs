@@ -1,0 +1,89 @@
+//! A snapshot of the peers, bans and counters of a network.
+
+use std::time::{Duration, Instant};
+
+use libp2p::Multiaddr;
+
+use crate::ids::NodeId;
+use crate::network::event::Direction;
+
+/// A snapshot of the network.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    /// Connected peers, ordered by node.
+    pub peers: Vec<PeerInfo>,
+    /// Listen addresses, including relayed and external addresses.
+    pub listen_addresses: Vec<Multiaddr>,
+    /// Banned nodes, ordered by node.
+    pub bans: Vec<BanInfo>,
+    /// Whether, at some point since the start, every known target had connected or finished a dial
+    /// attempt.
+    pub tried_all: bool,
+    /// Totals since the start.
+    pub counters: Counters,
+}
+
+/// A connected node.
+#[derive(Clone, Debug)]
+pub struct PeerInfo {
+    /// The peer.
+    pub node: NodeId,
+    /// The connection's address, then the peer's announced listen addresses.
+    pub addresses: Vec<Multiaddr>,
+    /// The side that dialed.
+    pub direction: Direction,
+    /// When the peer connected.
+    pub since: Instant,
+    /// The last round trip that was measured; `None` in the first moments.
+    pub rtt: Option<Duration>,
+    /// The peer's reported name and version, empty until received. At most 128 characters.
+    pub agent: String,
+    /// Open connections. Normally one, briefly two.
+    pub connections: usize,
+    /// Whether all connections are relayed, which rules out bulk streams.
+    pub relayed: bool,
+}
+
+/// A banned node.
+#[derive(Clone, Debug)]
+pub struct BanInfo {
+    /// The node.
+    pub node: NodeId,
+    /// When the ban ends.
+    pub until: Instant,
+    /// The reason.
+    pub why: String,
+}
+
+/// Totals since the start, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Remotes that were not admitted, or failed on the way.
+    pub inbound_failed: u64,
+    /// Dials that reached no node.
+    pub dials_failed: u64,
+    /// Dials that either side refused.
+    pub dials_refused: u64,
+    /// Gossip messages dropped because the node did not take them in time.
+    pub gossip_dropped: u64,
+    /// Gossip messages dropped because their sender sent too many.
+    pub gossip_limited: u64,
+    /// Gossip messages dropped for slow peers, counted once per peer.
+    pub gossip_unsent: u64,
+    /// Requests dropped because the node did not take them in time.
+    pub requests_dropped: u64,
+    /// Requests dropped because their sender sent too many.
+    pub requests_limited: u64,
+    /// Bulk streams reset because the node did not take them, or the peer had too many.
+    pub bulk_dropped: u64,
+    /// Starts of the network's task after a panic.
+    pub restarts: u64,
+    /// Times a peer found that it can reach an address of ours.
+    pub confirmed: u64,
+    /// Circuits carried for others.
+    pub circuits_carried: u64,
+    /// Successful hole punches.
+    pub punched: u64,
+    /// Failed hole punches.
+    pub punches_failed: u64,
+}

@@ -1,0 +1,83 @@
+//! The places of the chunks of a NAR, cached for recently read NARs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use crate::hash::NarHash;
+use crate::locator::Location;
+use crate::manifest::Manifest;
+use crate::pack_id::PackId;
+use crate::record::HEADER_LEN;
+
+/// A manifest and its chunks' locations.
+pub(crate) struct Located {
+    pub(crate) manifest: Manifest,
+    pub(crate) at: Vec<Location>,
+    /// The minimum required length of each pack.
+    pub(crate) packs: BTreeMap<PackId, u64>,
+}
+
+impl Located {
+    pub(crate) fn new(manifest: Manifest, at: Vec<Location>) -> Located {
+        let mut packs = BTreeMap::new();
+        for at in &at {
+            let end: &mut u64 = packs.entry(at.pack).or_default();
+            *end = record_end(at).max(*end);
+        }
+        Located {
+            manifest,
+            at,
+            packs,
+        }
+    }
+}
+
+/// An LRU cache of located NARs, bounded by total chunk count.
+#[derive(Default)]
+pub(crate) struct NarCache {
+    /// The most recently used last.
+    nars: Mutex<VecDeque<(u64, Arc<Located>)>>,
+}
+
+impl NarCache {
+    pub(crate) fn find(&self, hash: &NarHash, seq: u64) -> Option<Arc<Located>> {
+        let mut nars = self.nars.lock().expect("no panic under this lock");
+        let of =
+            |(known, nar): &(u64, Arc<Located>)| *known == seq && nar.manifest.nar_hash() == hash;
+        let position = nars.iter().rposition(of)?;
+        let entry = nars.remove(position)?;
+        let nar = Arc::clone(&entry.1);
+        nars.push_back(entry);
+        Some(nar)
+    }
+
+    pub(crate) fn keep(&self, seq: u64, nar: Arc<Located>) {
+        let mut nars = self.nars.lock().expect("no panic under this lock");
+        nars.push_back((seq, nar));
+        let mut chunks: usize = nars.iter().map(|(_, nar)| nar.at.len()).sum();
+        while (chunks > CACHED_CHUNKS_MAX || nars.len() > CACHED_NARS_MAX) && nars.len() > 1 {
+            if let Some((_, nar)) = nars.pop_front() {
+                chunks -= nar.at.len();
+            }
+        }
+    }
+
+    pub(crate) fn forget(&self, hash: &NarHash) {
+        let mut nars = self.nars.lock().expect("no panic under this lock");
+        nars.retain(|(_, nar)| nar.manifest.nar_hash() != hash);
+    }
+
+    /// Drops everything, because packs were rewritten.
+    pub(crate) fn clear(&self) {
+        self.nars.lock().expect("no panic under this lock").clear();
+    }
+}
+
+/// The end offset of a chunk's record in its pack.
+pub(crate) fn record_end(at: &Location) -> u64 {
+    u64::from(at.offset) + HEADER_LEN as u64 + u64::from(at.frame_len)
+}
+
+/// 76 bytes each: 20 MB.
+const CACHED_CHUNKS_MAX: usize = 1 << 18;
+const CACHED_NARS_MAX: usize = 1024;

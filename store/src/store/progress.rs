@@ -1,0 +1,12 @@
+//! The progress of a running collection.
+
+/// A collection's progress in deleting and rewriting packs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CollectProgress {
+    /// Packs removed so far.
+    pub packs_done: u64,
+    /// Packs selected for removal, including finished ones. May still grow.
+    pub packs: u64,
+    /// Bytes of disk freed, copies subtracted.
+    pub freed_bytes: u64,
+}

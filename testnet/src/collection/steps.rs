@@ -1,0 +1,57 @@
+//! The steps at which a keeper waits while it writes or collects.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use attic_p2p::collector::{Collector, Look, Writer};
+use attic_p2p::ids::Dot;
+use attic_store::PackId;
+
+use crate::collection::{Chunk, ThingIndex};
+
+/// State of a batch between two requests.
+pub(super) enum Writing {
+    /// Upload the packs.
+    Upload(Batch, Vec<(PackId, BTreeSet<Chunk>)>),
+    /// Write the journal entry.
+    Enter(Batch),
+    /// Run the remaining steps of the writer state machine.
+    Machine(Writer),
+}
+
+/// Records, and the pack of each chunk that they need.
+pub(super) struct Batch {
+    pub(super) items: Vec<(Dot, ThingIndex)>,
+    pub(super) packs: BTreeMap<Chunk, PackId>,
+}
+
+/// State of a collection between two requests.
+pub(super) enum Collecting {
+    /// Read the journals.
+    Journals(Others, Collector),
+    /// Compute the plan.
+    Plan(Others, Collector),
+    /// Journal the log segments that the plan is based on.
+    Carry(Planned, Collector),
+    Drive(Drive, Collector),
+    /// Journal the log segments that the recheck of condemned packs is based on.
+    LookCarry(Drive, Look, HashMap<Dot, bool>),
+    /// Rewrite sparse packs.
+    Rewrite(Writing),
+}
+
+/// Packs condemned by other keepers.
+pub(super) type Others = Vec<PackId>;
+
+/// The packs that a plan deletes or rewrites.
+pub(super) struct Planned {
+    pub(super) going: BTreeSet<PackId>,
+    pub(super) sparse: BTreeSet<PackId>,
+}
+
+/// The packs still to condemn, and then to rewrite.
+pub(super) struct Drive {
+    pub(super) going: BTreeSet<PackId>,
+    pub(super) sparse: BTreeSet<PackId>,
+    /// Packs being rechecked, until the result is written.
+    pub(super) asked: BTreeSet<PackId>,
+}

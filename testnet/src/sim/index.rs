@@ -1,0 +1,4 @@
+//! The number of a simulated host.
+
+/// Index into `World::hosts`.
+pub(crate) type Index = usize;
