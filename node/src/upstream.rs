@@ -9,7 +9,7 @@
 //!
 //! Nodes of a cluster share downloads: [`pull`](crate::cluster::pull).
 //!
-//! - [`health`]: circuit breaker; [`client`]: HTTP client;
+//! - [`health`]: circuit breaker; `http_client`: HTTP client;
 //! - [`flight`]: one download per NAR; [`source`]: failover between upstreams; [`body`]: streaming
 //!   to clients; [`passing`]: relaying NARs that do not fit.
 

@@ -68,7 +68,7 @@ impl Mesh {
     }
 
     /// Requests the next chunks of a NAR, after waiting for a per-peer slot. The request takes at
-    /// most [`REQUEST_DEADLINE`].
+    /// most `REQUEST_DEADLINE`.
     ///
     /// `None` if there is no answer.
     pub(crate) async fn pull(&self, node: NodeId, pull: Pull) -> Option<Pulled> {

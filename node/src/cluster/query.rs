@@ -244,7 +244,7 @@ pub(crate) struct SignRequest {
     pub(crate) token: TokenText,
     /// The path record in wire form. Its NAR can be pulled from the requester.
     pub(crate) path: Bytes,
-    /// Whether the path replaces different contents; see [`Arrival`].
+    /// Whether the path replaces different contents; see `Arrival`.
     pub(crate) replaces: bool,
 }
 

@@ -1,6 +1,6 @@
 //! Request bodies: into memory when small, into a blocking reader when large.
 //!
-//! A NAR arrives on an async task and is stored on a blocking thread. A channel of [`QUEUE`] pieces
+//! A NAR arrives on an async task and is stored on a blocking thread. A channel of a few pieces
 //! between them applies backpressure and bounds memory. A client disconnect is always an error,
 //! never mistaken for the end of the body.
 

@@ -4,7 +4,6 @@ use attic_store::CacheName;
 use axum::extract::Request;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
-use tower::ServiceExt;
 
 use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;

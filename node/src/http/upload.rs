@@ -5,7 +5,6 @@
 //! which may come hours later, is parsed, checked against the stored bytes, signed and published.
 //! Neither is served verbatim.
 
-use std::io::BufRead;
 use std::sync::Arc;
 
 use attic_store::{NarHash, NarInfo, StorePathHash};
@@ -14,7 +13,6 @@ use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use serde::de::IgnoredAny;
-use sha2::Digest;
 use tokio::sync::SemaphorePermit;
 use tokio::task::spawn_blocking;
 
@@ -243,8 +241,7 @@ async fn put_nar(
 /// The node generates listings from the NAR. An uploaded listing is validated and dropped, so
 /// clients that send one succeed.
 async fn put_listing(text: Bytes) -> Result<(), Failure> {
-    let checked = blocking(move || check_json(&text)).await;
-    checked
+    blocking(move || check_json(&text)).await
 }
 
 async fn put_blob(

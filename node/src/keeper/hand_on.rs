@@ -117,7 +117,7 @@ fn to_hand_on(mesh: &Mesh) -> Result<Questions, StoreError> {
         return Ok(Questions::new());
     }
     let mut questions = Questions::new();
-    let candidates = candidates(&mesh);
+    let candidates = candidates(mesh);
     let wanted = bytes - cap / 100 * END_PERCENT;
     // A path with no candidate stays, and other paths are evicted instead.
     let evictable = mesh.local.store.evictable(wanted, |name, hash, nar| {
@@ -148,7 +148,7 @@ pub(crate) async fn hand_bonds_over(mesh: &Arc<Mesh>) -> u64 {
             (Questions::new(), 0)
         });
         let is_asking = !questions.is_empty();
-        let given = ask_all_to_promise(&mesh, questions).await;
+        let given = ask_all_to_promise(mesh, questions).await;
         unpromised = count.saturating_sub(given);
         if unpromised == 0 || !is_asking {
             break;
@@ -161,7 +161,7 @@ pub(crate) async fn hand_bonds_over(mesh: &Arc<Mesh>) -> u64 {
 /// paths.
 fn all_bound(mesh: &Mesh) -> Result<(Questions, u64), StoreError> {
     let (mut questions, mut count) = (Questions::new(), 0);
-    let candidates = candidates(&mesh);
+    let candidates = candidates(mesh);
     each_shared(&mesh.local, |id, cache, row| {
         let hash = *row.info.path.hash();
         if is_bound(&mesh.local, Some(mesh), &cache.name, &hash) {
@@ -189,7 +189,7 @@ async fn ask_all_to_promise(mesh: &Mesh, questions: Questions) -> u64 {
     let mut given = 0;
     for ((node, cache), hashes) in questions {
         for hashes in hashes.chunks(HASHES_MAX) {
-            given += ask_to_promise(&mesh, node, cache, hashes).await;
+            given += ask_to_promise(mesh, node, cache, hashes).await;
         }
     }
     given

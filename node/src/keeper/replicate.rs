@@ -143,7 +143,7 @@ pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
         }
         sleep(HAND_OVER_PAUSE).await;
     }
-    let unpromised = hand_bonds_over(&mesh).await;
+    let unpromised = hand_bonds_over(mesh).await;
     if unpromised > 0 {
         tracing::warn!(
             paths = unpromised,
@@ -161,7 +161,7 @@ fn plan_hand_over(mesh: &Mesh, due: Vec<Key>) -> HandOverPlan {
     let is_announced = |(cache, hash): &Key| mesh.view.path(*cache, hash).is_some();
     let (said, unsaid) = due.into_iter().partition(is_announced);
     // Two holders: this one, which leaves, and another.
-    let lacking = lacking(&mesh, said, 2);
+    let lacking = lacking(mesh, said, 2);
     HandOverPlan { lacking, unsaid }
 }
 

@@ -218,7 +218,7 @@ fn sign_page(
     Ok(signed)
 }
 
-/// The result of [`Publisher::sign_page`].
+/// The result of [`sign_page`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SignedPage {
     /// The page's last path; `None` if it was empty.

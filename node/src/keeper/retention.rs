@@ -243,7 +243,7 @@ fn expire_shared(
         return Ok(Outcome::HeldBack(NOT_COMPARED));
     }
     let now = unix_now();
-    if order.by_turn && !is_turn(&mesh, id, now) {
+    if order.by_turn && !is_turn(mesh, id, now) {
         return Ok(Outcome::NotItsTurn);
     }
     if !mesh.view.may_write(mesh.me, id) {

@@ -398,7 +398,7 @@ async fn present(
 /// Queues a path, with a delay if another keeper should go first.
 pub(crate) fn want_durable(mesh: &Mesh, key: Key, dots: &[Dot]) {
     let own = dots.iter().any(|dot| dot.node == mesh.me);
-    let due = match own || is_first_keeper(&mesh, &key, dots) {
+    let due = match own || is_first_keeper(mesh, &key, dots) {
         true => Instant::now(),
         false => Instant::now() + OTHERS_FIRST,
     };
@@ -422,7 +422,7 @@ fn is_first_keeper(mesh: &Mesh, key: &Key, dots: &[Dot]) -> bool {
 
 fn item(mesh: &Mesh, key: Key) -> Result<Found, StoreError> {
     let (cache, hash) = key;
-    item_of(&mesh, key, mesh.view.dots_not_durable(cache, hash))
+    item_of(mesh, key, mesh.view.dots_not_durable(cache, hash))
 }
 
 /// Prepares these records of a path for writing.

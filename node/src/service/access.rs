@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::CacheName;
-use tower::ServiceExt;
 
 use crate::api::failure::{Failure, Kind};
 use crate::api::rights::Rights;

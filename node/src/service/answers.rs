@@ -35,18 +35,18 @@ pub(super) async fn answer(
         return;
     }
     if let Query::PushedBy(question) = query {
-        if let Some(told) = answer_pushed_by(&mesh, services, from, question).await {
+        if let Some(told) = answer_pushed_by(mesh, services, from, question).await {
             let _ = reply.send(told.encode());
         }
         return;
     }
     if let Query::Pull(pull) = query {
-        let pulled = pulled(&mesh, services, from, pull).await;
+        let pulled = pulled(mesh, services, from, pull).await;
         let _ = reply.send(Reply::Pull(pulled).encode());
         return;
     }
     if let Query::Sign(request) = query {
-        let signed = sign_for(&mesh, services, from, request).await;
+        let signed = sign_for(mesh, services, from, request).await;
         let _ = reply.send(Reply::Sign(signed).encode());
         return;
     }

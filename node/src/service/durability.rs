@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
-use attic_p2p::signed::Signer;
 use attic_store::StorePathHash;
 use tokio::time::timeout;
 

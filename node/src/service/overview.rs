@@ -5,7 +5,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::Role as MemberRole;
-use attic_p2p::signed::Signer;
 use attic_store::{Store, StoreError};
 use tokio::time::timeout;
 
@@ -231,7 +230,7 @@ pub(crate) async fn usage(services: Arc<Services>) -> Result<UsageReply, Failure
             caches,
         })
     });
-    Ok(reply.await?)
+    reply.await
 }
 
 fn cache_usage(store: &Store, cache: &Cache) -> Result<CacheUsage, StoreError> {

@@ -26,7 +26,7 @@ pub(crate) async fn pulled(
     pull: Pull,
 ) -> Pulled {
     let deadline = Instant::now() + PATIENCE;
-    let Some(pulled) = chunks_for(&mesh, services, from, pull, deadline).await else {
+    let Some(pulled) = chunks_for(mesh, services, from, pull, deadline).await else {
         return Pulled::Nothing;
     };
     let bytes = pulled.bytes();

@@ -90,7 +90,7 @@ pub(crate) async fn ask_members(
         .filter(|node| *node != mesh.me && mesh.view.may_read(*node, cache))
         .collect();
     let asked = readers.into_iter().map(|node| async move {
-        let told = pushed_to(&mesh, node, cache, subject).await;
+        let told = pushed_to(mesh, node, cache, subject).await;
         (node, told)
     });
     join_all(asked).await

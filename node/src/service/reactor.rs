@@ -118,7 +118,7 @@ async fn changed(mesh: &Arc<Mesh>, changes: Vec<Change>) {
                     if mesh.is_writing_behind() {
                         let dots = mesh.view.dots_not_durable(cache, hash);
                         if !dots.is_empty() {
-                            want_durable(&mesh, (cache, hash), &dots);
+                            want_durable(mesh, (cache, hash), &dots);
                         }
                     }
                 }

@@ -31,7 +31,7 @@ pub(crate) async fn sign_for(
     from: NodeId,
     request: SignRequest,
 ) -> SignReply {
-    let Some(mut job) = signing_job(&mesh, services, from, request) else {
+    let Some(mut job) = signing_job(mesh, services, from, request) else {
         return SignReply::Working;
     };
     let done = job.wait_for(|reply| *reply != SignReply::Working);
@@ -116,7 +116,7 @@ fn sign(
             .check_quota(&cache, std::slice::from_ref(&info));
         quota.map_err(refused_by)?;
         let lease = services.local.store.lease();
-        take_nar(&mesh, services, &lease, from, (id, &info))?;
+        take_nar(mesh, services, &lease, from, (id, &info))?;
         let arrival = match request.replaces {
             true => Arrival::Pushed,
             false => Arrival::Put,

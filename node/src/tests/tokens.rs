@@ -44,7 +44,7 @@ impl Member {
 fn holder(services: &Arc<Services>, token: &str) -> Caller {
     let bearer = format!("Bearer {token}").parse().unwrap();
     caller(
-        &Server::new(&services),
+        &Server::new(services),
         &HeaderMap::from_iter([(AUTHORIZATION, bearer)]),
     )
 }

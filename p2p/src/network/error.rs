@@ -30,7 +30,7 @@ pub enum StartError {
 /// Why a message was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PublishError {
-    /// Longer than [`GOSSIP_LEN_MAX`].
+    /// Longer than [`super::GOSSIP_LEN_MAX`].
     #[error("gossip message of {0} bytes is too long")]
     Length(usize),
     /// No peer subscribes to the topic.
@@ -50,7 +50,7 @@ pub enum PublishError {
 /// Why there is no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
-    /// Longer than [`REQUEST_LEN_MAX`].
+    /// Longer than [`crate::control::REQUEST_LEN_MAX`].
     #[error("request of {0} bytes is too long")]
     Length(usize),
     /// There is no connection to the peer.

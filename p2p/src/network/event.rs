@@ -11,7 +11,7 @@ use crate::ids::NodeId;
 use crate::network::options::Topic;
 use crate::replica;
 
-/// An event from the network. At most [`EVENTS_MAX`] are queued. Drops are counted in [`Counters`].
+/// An event from the network. At most [`super::EVENTS_MAX`] are queued. Drops are counted in [`super::Counters`].
 #[derive(Debug)]
 pub enum NetworkEvent {
     /// The first connection to an admitted node opened. Never dropped.
@@ -29,7 +29,7 @@ pub enum NetworkEvent {
         /// The peer.
         node: NodeId,
     },
-    /// A dial succeeded. The address can be saved for [`NetworkOptions::remembered`]. Dropped when
+    /// A dial succeeded. The address can be saved for [`super::NetworkOptions::remembered`]. Dropped when
     /// the queue is full, since the event recurs.
     Reached {
         /// The peer.
@@ -37,16 +37,16 @@ pub enum NetworkEvent {
         /// The address, without `/p2p/…`.
         address: Multiaddr,
     },
-    /// A gossip message, forwarded only after [`Network::report`] accepts it. Dropped when the
+    /// A gossip message, forwarded only after [`super::Network::report`] accepts it. Dropped when the
     /// queue is full or the sender is rate-limited; anti-entropy recovers it.
     Gossip {
         /// The forwarding peer, not necessarily the author.
         from: NodeId,
         /// The topic.
         topic: Topic,
-        /// At most [`GOSSIP_LEN_MAX`].
+        /// At most [`super::GOSSIP_LEN_MAX`].
         bytes: Bytes,
-        /// To be handed to [`Network::report`].
+        /// To be handed to [`super::Network::report`].
         token: GossipToken,
     },
     /// Gossip for a slow peer was dropped. Reported at most once a second per peer. Dropped when
@@ -59,7 +59,7 @@ pub enum NetworkEvent {
     Request {
         /// The requesting peer.
         from: NodeId,
-        /// At most [`REQUEST_LEN_MAX`].
+        /// At most [`crate::control::REQUEST_LEN_MAX`].
         bytes: Bytes,
         /// Takes at most [`RESPONSE_LEN_MAX`](crate::control::RESPONSE_LEN_MAX), within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
         reply: oneshot::Sender<Bytes>,
@@ -71,7 +71,7 @@ pub enum NetworkEvent {
         /// The stream.
         stream: BulkStream,
     },
-    /// A peer far exceeded a rate limit. The node decides whether to call [`Network::ban`].
+    /// A peer far exceeded a rate limit. The node decides whether to call [`super::Network::ban`].
     /// Repeated after the same excess again.
     Misbehaved {
         /// The peer.

@@ -13,7 +13,7 @@ pub struct NetworkOptions {
     /// Peers to stay connected to, from the configuration and tickets. `/p2p/…` is optional. Host
     /// names (`/dns/…`) are resolved by the system.
     pub peers: Vec<Multiaddr>,
-    /// Addresses from [`NetworkEvent::Reached`] in earlier runs, with `/p2p/…`.
+    /// Addresses from [`super::NetworkEvent::Reached`] in earlier runs, with `/p2p/…`.
     pub remembered: Vec<Multiaddr>,
     /// Whether to find nodes on the local network, and to be found.
     pub mdns: bool,

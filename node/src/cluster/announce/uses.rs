@@ -126,7 +126,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// Takes the uses that [`note_use`] recorded for a cache.
+    /// Takes the uses that `note_use` recorded for a cache.
     fn take_evicted(&self, id: CacheId) -> Vec<(StorePathHash, u64)> {
         let mut evicted = self.evicted.lock();
         let (own, others) = std::mem::take(&mut *evicted)
