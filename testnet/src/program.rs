@@ -244,7 +244,7 @@ pub fn attic_node() -> PathBuf {
 
 /// Waits until `ready` gives something. Panics, naming `what`, when that takes longer than `limit`.
 ///
-/// For what other processes do and cannot tell: it asks again every few milliseconds.
+/// For events in other processes: it polls, less often the longer it waits.
 #[track_caller]
 pub fn eventually<T>(what: &str, limit: Duration, mut ready: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
@@ -253,7 +253,10 @@ pub fn eventually<T>(what: &str, limit: Duration, mut ready: impl FnMut() -> Opt
             return found;
         }
         assert!(started.elapsed() < limit, "waited {limit:?} for {what}");
-        thread::sleep(Duration::from_millis(5));
+        // Frequent questions would take the processor from the process that is waited for.
+        thread::sleep(
+            (started.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(250)),
+        );
     }
 }
 

@@ -1,14 +1,13 @@
 //! Many want the same at once.
 
 use std::thread;
-use std::time::Instant;
 
 use testnet::cluster::Cluster;
 use testnet::http::{Connection, Request};
 use testnet::program::is_root;
 use testnet::served::{hash_part, narinfo_fields};
 
-use super::{VISIBLE_MAX, all_answer, moved, path, read_whole, realise};
+use super::{all_answer, moved, path, read_whole, realise};
 
 /// S10: five nodes are asked for a path that one node holds, all at once, one of them by real Nix.
 /// They find each other at the holder and trade: it sends three times what was asked for at most, not five
@@ -23,8 +22,7 @@ fn s10_what_five_nodes_want_at_once_is_traded_among_them() {
     // Slow enough for the network, not this machine, to be what they share.
     (0..6).for_each(|host| cluster.network().limit(host, Some(UPLINK)));
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1, 2, 3, 4, 5], &path, 200, pushed);
+    all_answer(&cluster, &[0, 1, 2, 3, 4, 5], &path, 200);
 
     let (cluster, path) = (&cluster, &*path);
     thread::scope(|scope| {
@@ -51,8 +49,7 @@ fn s9_clients_of_a_node_share_one_download() {
     let path = path("s9-clients", LEN as usize / 2);
     cluster.network().limit(0, Some(UPLINK));
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], &path, 200, pushed);
+    all_answer(&cluster, &[1], &path, 200);
 
     let (cluster, path) = (&cluster, &*path);
     let narinfo = format!("/main/{}.narinfo", hash_part(path));
@@ -88,8 +85,7 @@ fn s9_a_range_of_what_is_on_its_way_is_the_same_bytes() {
     let path = path("s9-ranges", LEN as usize / 4);
     cluster.network().limit(0, Some(UPLINK));
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], &path, 200, pushed);
+    all_answer(&cluster, &[1], &path, 200);
     let narinfo = format!("/main/{}.narinfo", hash_part(&path));
     let fields = narinfo_fields(&cluster[1].get(&narinfo).expect("an answer").text());
     let nar = format!("/main/{}", fields["URL"]);

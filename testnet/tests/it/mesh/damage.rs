@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use testnet::cluster::Cluster;
@@ -10,7 +10,7 @@ use testnet::node::TestNode;
 use testnet::program::{eventually, is_root};
 use testnet::served::Served;
 
-use super::{HEALED_MAX, VISIBLE_MAX, all_answer, path};
+use super::{all_answer, path};
 
 /// The log files of a node, by name: one for each node of the cluster.
 fn logs(node: &TestNode) -> Vec<(String, PathBuf)> {
@@ -48,13 +48,7 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     for round in 0..6 {
         let pushed = path(&format!("rot-{round}"), 20_000);
         cluster[round % 3].push(&[&pushed]).succeeds();
-        all_answer(
-            &cluster,
-            &[0, 1, 2],
-            &pushed,
-            200,
-            (Instant::now(), VISIBLE_MAX),
-        );
+        all_answer(&cluster, &[0, 1, 2], &pushed, 200);
         paths.push(pushed);
     }
     cluster[1].stop();
@@ -63,20 +57,13 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     files.iter().for_each(|(_, file)| rot(file));
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1, 2]);
-    let since = (Instant::now(), HEALED_MAX);
     for path in &paths {
-        all_answer(&cluster, &[1], path, 200, since);
+        all_answer(&cluster, &[1], path, 200);
     }
     // It writes again, and everybody believes it.
     let own = path("rot-own", 20_000);
     cluster[1].push(&[&own]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 1, 2],
-        &own,
-        200,
-        (Instant::now(), HEALED_MAX),
-    );
+    all_answer(&cluster, &[0, 1, 2], &own, 200);
     // Bytes for bytes what the others have.
     let others = logs(&cluster[0]);
     eventually("the logs to be equal", EQUAL_MAX, || {
@@ -108,7 +95,7 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
     let mut cluster = Cluster::joined(2);
     let pushed = path("rot-first", 20_000);
     cluster[0].push(&[&pushed]).succeeds();
-    all_answer(&cluster, &[1], &pushed, 200, (Instant::now(), VISIBLE_MAX));
+    all_answer(&cluster, &[1], &pushed, 200);
     // Alone with a damaged log of its own it keeps silent, however often it starts.
     cluster[1].kill();
     cluster.network().cut(1);
@@ -123,11 +110,10 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
     cluster.network().heal(1);
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
-    let since = (Instant::now(), HEALED_MAX);
-    all_answer(&cluster, &[1], &pushed, 200, since);
+    all_answer(&cluster, &[1], &pushed, 200);
     let after = path("rot-after", 20_000);
     cluster[1].push(&[&after]).succeeds();
-    all_answer(&cluster, &[0], &after, 200, (Instant::now(), HEALED_MAX));
+    all_answer(&cluster, &[0], &after, 200);
 }
 
 /// Until gossip and comparisons have brought everything to everybody.
@@ -142,7 +128,7 @@ fn g8_verify_repair_fetches_what_is_damaged_from_peers() {
     let cluster = Cluster::joined(2);
     let (kept, lost) = (path("g8-repair", 6 << 20), path("g8-repair-lost", 6 << 20));
     cluster[0].push(&[&kept]).succeeds();
-    all_answer(&cluster, &[1], &kept, 200, (Instant::now(), VISIBLE_MAX));
+    all_answer(&cluster, &[1], &kept, 200);
     super::realise(&cluster, 1, &[&kept]);
     // In a cache of the node alone: nobody else has it.
     cluster[1]

@@ -9,7 +9,7 @@ use attic_node_core::api::PeerState;
 use testnet::cluster::{Cluster, Family, Network};
 use testnet::program::{eventually, is_root};
 
-use super::{HEALED_MAX, LASTING, VISIBLE_MAX, all_answer, all_keep_answering, path, status};
+use super::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, path, status};
 
 /// A cluster of three in which nodes 1 and 2 were told of node 0 only, and it is gone.
 fn acquaintances(family: Option<Family>, config: &str) -> Cluster {
@@ -95,7 +95,7 @@ fn c2_names_outlive_those_who_say_them_and_a_restart() {
     cluster[1].kill();
     cluster[0].kill();
     cluster[0].start_again();
-    let peer = eventually("the other to be listed", VISIBLE_MAX, || {
+    let peer = eventually("the other to be listed", SPREAD_MAX, || {
         let mut peers = cluster.peers(0).into_iter();
         peers.find(|peer| peer.node.to_string() == id)
     });
@@ -163,8 +163,7 @@ fn c2_members_tell_each_other_where_members_are() {
     cluster.wait_connected(&[1, 2, 3]);
     let pushed = path("c2-told", 20_000);
     cluster[1].push(&[&pushed]).succeeds();
-    let start = Instant::now();
-    all_answer(&cluster, &[2, 3], &pushed, 200, (start, HEALED_MAX));
+    all_answer(&cluster, &[2, 3], &pushed, 200);
 }
 
 /// Without mDNS a ticket leads to the cluster, also when the first of its addresses leads nowhere; from
@@ -201,7 +200,7 @@ fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
     cluster.wait_connected(&[2, 3]);
     let secret = path("c2-secret", 20_000);
     cluster[0].push(&[&secret]).succeeds();
-    all_answer(&cluster, &[1], &secret, 200, (Instant::now(), VISIBLE_MAX));
+    all_answer(&cluster, &[1], &secret, 200);
     let start = Instant::now();
     while start.elapsed() < LASTING {
         for (node, other) in [(0, 1), (1, 0), (2, 3), (3, 2)] {
@@ -221,8 +220,8 @@ fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
         b"",
     ] {
         let heard = cluster[2].place().enter(|| {
-            let mut stream = TcpStream::connect_timeout(&address, HEALED_MAX).expect("connect");
-            stream.set_read_timeout(Some(HEALED_MAX)).expect("set");
+            let mut stream = TcpStream::connect_timeout(&address, SPREAD_MAX).expect("connect");
+            stream.set_read_timeout(Some(SPREAD_MAX)).expect("set");
             stream.write_all(words).expect("write");
             let mut heard = Vec::new();
             // The node hangs up.
@@ -246,13 +245,7 @@ fn c2_a_stranger_is_refused_and_given_nothing() {
     let mut cluster = Cluster::joined(2);
     let pushed = path("c2-stranger", 1 << 20);
     cluster[0].push(&[&pushed]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 1],
-        &pushed,
-        200,
-        (Instant::now(), VISIBLE_MAX),
-    );
+    all_answer(&cluster, &[0, 1], &pushed, 200);
 
     let stranger = cluster.add();
     let init = ["cluster", "init", "--name", "elsewhere"];
@@ -263,7 +256,7 @@ fn c2_a_stranger_is_refused_and_given_nothing() {
         "[mesh]\nbootstrap = [\"/ip4/{address}/tcp/7746\"]\n"
     ));
     cluster[stranger].start_again();
-    eventually("the stranger to be refused", HEALED_MAX, || {
+    eventually("the stranger to be refused", SPREAD_MAX, || {
         let refused = cluster[0].metric("attic_node_mesh_inbound_failed");
         refused.filter(|refused| *refused > 0.0)
     });
@@ -291,13 +284,7 @@ fn c2_a_node_is_found_at_its_new_address() {
     cluster.wait_connected(&[0, 1, 2]);
     let pushed = path("c2-moved", 20_000);
     cluster[1].push(&[&pushed]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 2],
-        &pushed,
-        200,
-        (Instant::now(), HEALED_MAX),
-    );
+    all_answer(&cluster, &[0, 2], &pushed, 200);
 }
 
 /// A laptop that closes: the others give it up, and have it back when it opens.
@@ -320,7 +307,7 @@ fn c9_a_node_that_slept_for_long_comes_back_by_itself() {
     cluster[0].push(&[&missed]).succeeds();
     cluster[2].thaw();
     cluster.wait_connected(&[0, 1, 2]);
-    all_answer(&cluster, &[2], &missed, 200, (Instant::now(), HEALED_MAX));
+    all_answer(&cluster, &[2], &missed, 200);
 }
 
 /// A node that is gone is tried ever less often, and there again when it comes back.

@@ -8,7 +8,7 @@ use rustix::process::{Signal, kill_process};
 use testnet::cluster::Cluster;
 use testnet::program::{eventually, is_root};
 
-use super::{HEALED_MAX, JOINED_MAX, VISIBLE_MAX, all_answer, path, realise, status};
+use super::{SPREAD_MAX, all_answer, path, realise, status};
 
 #[test]
 fn c1_a_late_node_serves_what_the_cluster_has() {
@@ -22,9 +22,8 @@ fn c1_a_late_node_serves_what_the_cluster_has() {
     cluster[0].push(&paths).succeeds();
     // Not the node that was given them lets it in, and that one is gone by then.
     let ticket = cluster.invite(0, &["--open"]);
-    let pushed = (Instant::now(), VISIBLE_MAX);
     for path in &paths {
-        all_answer(&cluster, &[1, 2], path, 200, pushed);
+        all_answer(&cluster, &[1, 2], path, 200);
     }
     let all: Vec<&str> = paths.iter().map(String::as_str).collect();
     realise(&cluster, 1, &all);
@@ -32,9 +31,8 @@ fn c1_a_late_node_serves_what_the_cluster_has() {
     let late = cluster.add();
     let joined = cluster.join(late, &ticket).succeeds();
     assert!(joined.stdout.contains("extra-substituters ="), "{joined}");
-    let since = (Instant::now(), JOINED_MAX);
     for path in &paths {
-        all_answer(&cluster, &[late], path, 200, since);
+        all_answer(&cluster, &[late], path, 200);
     }
     realise(&cluster, late, &all);
     cluster.wait_connected(&[1, 2, late]);
@@ -85,7 +83,7 @@ fn c1_join_starts_a_node_where_none_runs() {
     cluster[1].kill();
     // Its old address would pass for the one of the node that is to start.
     let _ = std::fs::remove_file(cluster[1].data_dir().join("address"));
-    eventually("the ticket to expire", JOINED_MAX, || {
+    eventually("the ticket to expire", SPREAD_MAX, || {
         (made.elapsed() > Duration::from_secs(2)).then_some(())
     });
     let late = cluster[1].cli().run(&["join", &brief]).exits_with(1);
@@ -93,8 +91,8 @@ fn c1_join_starts_a_node_where_none_runs() {
     let address = cluster[1].data_dir().join("address");
     assert!(!address.exists(), "the node stopped");
     let join = cluster[1].cli().start(&["join", &ticket]);
-    join.wait_until_it_says("Joined cluster", JOINED_MAX);
-    eventually("the other node to be connected", JOINED_MAX, || {
+    join.wait_until_it_says("Joined cluster", SPREAD_MAX);
+    eventually("the other node to be connected", SPREAD_MAX, || {
         (cluster.connected(0).len() == 1).then_some(())
     });
     kill_process(join.pid(), Signal::TERM).expect("signal the node");
@@ -145,8 +143,7 @@ fn c1_a_node_that_leaves_keeps_what_it_has() {
     let (had, only_here) = (path("c1-had", 1 << 20), path("c1-only-here", 1 << 20));
     cluster[0].push(&[&had]).succeeds();
     cluster[2].push(&[&only_here]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[2], &had, 200, pushed);
+    all_answer(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
     // What was pushed just now is handed over as well.
     let just_now = path("c1-just-now", 1 << 20);
@@ -161,8 +158,7 @@ fn c1_a_node_that_leaves_keeps_what_it_has() {
     realise(&cluster, 1, &[&only_here, &just_now]);
     let after = path("c1-after", 1 << 20);
     cluster[0].push(&[&after]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], &after, 200, pushed);
+    all_answer(&cluster, &[1], &after, 200);
     assert_eq!(status(&cluster[2], &after), 404);
     // The key of the cluster's cache stayed behind.
     let pushed = cluster[2].push(&[&path("c1-without-key", 1000)]);
@@ -184,7 +180,7 @@ fn c1_who_left_is_listed_as_that_and_not_counted() {
         { peers }.find(|peer| peer.node.to_string() == id)
     };
     let is_left = |cluster: &Cluster, node: usize| {
-        eventually("the node to be listed as left", VISIBLE_MAX, || {
+        eventually("the node to be listed as left", SPREAD_MAX, || {
             let peer = seen(cluster, node)?;
             matches!(peer.state, PeerState::Left { .. }).then_some(())
         });
@@ -203,7 +199,7 @@ fn c1_who_left_is_listed_as_that_and_not_counted() {
     }
     // The one that stays a member and is not there is away.
     cluster[1].kill();
-    eventually("the other to be away", HEALED_MAX, || {
+    eventually("the other to be away", SPREAD_MAX, || {
         let peers = cluster.peers(0);
         let mut states = peers.iter().map(|peer| &peer.state);
         states
@@ -220,12 +216,12 @@ fn c1_who_left_is_listed_as_that_and_not_counted() {
     assert_eq!(cluster[2].id(), id, "it is who it was");
     cluster.wait_connected(&[0, 1, 2]);
     for node in 0..3 {
-        eventually("three members", JOINED_MAX, || {
+        eventually("three members", SPREAD_MAX, || {
             (cluster.view(node).members == 3).then_some(())
         });
     }
     cluster[2].kill();
-    eventually("the one that came back to be away", HEALED_MAX, || {
+    eventually("the one that came back to be away", SPREAD_MAX, || {
         let peer = seen(&cluster, 0)?;
         matches!(peer.state, PeerState::Away { .. }).then_some(())
     });

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Instant;
 
 use attic_store::SecretKey;
 use testnet::cluster::Cluster;
@@ -12,7 +11,7 @@ use testnet::node::TestNode;
 use testnet::program::{eventually, is_root};
 use testnet::served::{hash_part, narinfo_fields};
 
-use super::{HEALED_MAX, VISIBLE_MAX, all_answer, path, realise, status};
+use super::{SPREAD_MAX, all_answer, path, realise, status};
 
 /// A node with the key of `main`, one that was given it, and one that may only read.
 fn cluster() -> Cluster {
@@ -50,7 +49,7 @@ fn wait_signers(cluster: &Cluster, path: &str, keys: &[&str]) {
     wanted.sort();
     for node in 0..cluster.len() {
         let what = format!("node {node} to serve {path} signed by {wanted:?}");
-        eventually(&what, HEALED_MAX, || {
+        eventually(&what, SPREAD_MAX, || {
             (signers(&cluster[node], path) == wanted).then_some(())
         });
     }
@@ -82,10 +81,9 @@ fn c11_signers_sign_once_and_others_serve_what_they_signed() {
     let (by_founder, by_writer) = (path("c11-one", 100_000), path("c11-two", 100_000));
     cluster[0].push(&[&by_founder]).succeeds();
     cluster[1].push(&[&by_writer]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
     let key = cluster[0].public_key("main");
     for path in [&by_founder, &by_writer] {
-        all_answer(&cluster, &[0, 1, 2], path, 200, pushed);
+        all_answer(&cluster, &[0, 1, 2], path, 200);
         wait_signers(&cluster, path, &[&key]);
     }
     // The reader's Nix takes both, signed by a key that its node does not have.
@@ -115,8 +113,7 @@ fn c11_an_imported_key_signs_on_all_signers_what_there_is_and_what_comes() {
     let (old_one, old_two) = (path("c11-old-one", 1000), path("c11-old-two", 1000));
     cluster[0].push(&[&old_one]).succeeds();
     cluster[1].push(&[&old_two]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1, 2], &old_two, 200, pushed);
+    all_answer(&cluster, &[0, 1, 2], &old_two, 200);
     // One of them is on the reader's own disk.
     realise(&cluster, 2, &[&old_one]);
     let before = cluster[0].public_key("main");
@@ -129,7 +126,7 @@ fn c11_an_imported_key_signs_on_all_signers_what_there_is_and_what_comes() {
     for path in [&old_one, &old_two] {
         wait_signers(&cluster, path, &[&before, &imported.public]);
     }
-    eventually("the writer to have the key", HEALED_MAX, || {
+    eventually("the writer to have the key", SPREAD_MAX, || {
         let secret = fs::read_to_string(cluster[1].data_dir().join("keys/main.key")).ok()?;
         (secret.trim() == imported.secret()).then_some(())
     });
@@ -155,8 +152,7 @@ fn c11_a_rotation_keeps_old_signatures_as_long_as_it_was_told() {
     let paths = [path("c11-rotate-one", 1000), path("c11-rotate-two", 1000)];
     cluster[0].push(&[&paths[0]]).succeeds();
     cluster[1].push(&[&paths[1]]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1, 2], &paths[1], 200, pushed);
+    all_answer(&cluster, &[0, 1, 2], &paths[1], 200);
     realise(&cluster, 2, &[&paths[0]]);
     let first = cluster[0].public_key("main");
     let rotate = ["key", "rotate", "main", "--no-confirm"];
@@ -175,7 +171,7 @@ fn c11_a_rotation_keeps_old_signatures_as_long_as_it_was_told() {
     }
     for node in 0..3 {
         let what = format!("node {node} to know two keys");
-        eventually(&what, HEALED_MAX, || {
+        eventually(&what, SPREAD_MAX, || {
             let shown = cluster[node].cli().run(&["key", "show", "main"]).succeeds();
             (shown.lines().eq([&*third, &*first])).then_some(())
         });
@@ -190,7 +186,7 @@ fn c11_a_rotation_keeps_old_signatures_as_long_as_it_was_told() {
     cluster[1].push(&[&third_path]).succeeds();
     for node in 0..3 {
         let what = format!("node {node} to serve what a member signed with the fourth key");
-        eventually(&what, HEALED_MAX, || {
+        eventually(&what, SPREAD_MAX, || {
             signers(&cluster[node], &third_path)
                 .contains(&fourth)
                 .then_some(())
@@ -208,7 +204,7 @@ fn c11_join_prints_the_keys_in_force() {
     let mut cluster = Cluster::new(1);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "9"]);
     // Who has just made a cluster says nothing for a moment.
-    eventually("the cluster to know of the cache", HEALED_MAX, || {
+    eventually("the cluster to know of the cache", SPREAD_MAX, || {
         (cluster.view(0).caches.len() == 1).then_some(())
     });
     let rotate = ["key", "rotate", "main", "--no-confirm"];
@@ -229,7 +225,7 @@ fn c11_join_prints_the_keys_in_force() {
     let briefly = [&rotate[..], &["--keep-old", "1s"]].concat();
     cluster[0].cli().run(&briefly).succeeds();
     in_force[0] = cluster[0].public_key("main");
-    eventually("the key to be given up", HEALED_MAX, || {
+    eventually("the key to be given up", SPREAD_MAX, || {
         let caches = cluster.view(0).caches;
         (caches[0].public_keys.len() == in_force.len()).then_some(())
     });
@@ -238,7 +234,7 @@ fn c11_join_prints_the_keys_in_force() {
     assert_eq!(trusted(&joined.stdout), in_force, "{joined}");
     for node in 0..cluster.len() {
         let what = format!("node {node} to know the keys in force");
-        eventually(&what, HEALED_MAX, || {
+        eventually(&what, SPREAD_MAX, || {
             let used = cluster[node].cli().run(&["use", "main", "--print"]);
             (trusted(&used.succeeds().stdout) == in_force).then_some(())
         });
@@ -265,20 +261,14 @@ fn c11_what_was_pushed_behind_a_partition_outlasts_the_key() {
     let first = cluster[0].public_key("main");
     let before = path("c11-before-partition", 1000);
     cluster[1].push(&[&before]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 1, 2],
-        &before,
-        200,
-        (Instant::now(), VISIBLE_MAX),
-    );
+    all_answer(&cluster, &[0, 1, 2], &before, 200);
     cluster.network().cut(1);
     let behind = path("c11-behind-partition", 1000);
     cluster[1].push(&[&behind]).succeeds();
     let briefly = ["key", "rotate", "main", "--no-confirm", "--keep-old", "1s"];
     cluster[0].cli().run(&briefly).succeeds();
     let second = cluster[0].public_key("main");
-    eventually("the first key to be given up", HEALED_MAX, || {
+    eventually("the first key to be given up", SPREAD_MAX, || {
         let caches = cluster.view(0).caches;
         (caches[0].public_keys == [second.as_str()]).then_some(())
     });
@@ -303,14 +293,13 @@ fn c11_who_comes_back_to_read_does_not_sign() {
     let cluster = Cluster::joined(2);
     let (before, after) = (path("c11-as-writer", 1000), path("c11-as-reader", 1000));
     cluster[1].push(&[&before]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0], &before, 200, pushed);
+    all_answer(&cluster, &[0], &before, 200);
     let leave = ["leave", "--no-confirm"];
     cluster[1].cli().run(&leave).succeeds();
     let ticket = cluster.invite(0, &["--read", "main"]);
     cluster.join(1, &ticket).succeeds();
     cluster.wait_connected(&[0, 1]);
-    all_answer(&cluster, &[1], &before, 200, (Instant::now(), HEALED_MAX));
+    all_answer(&cluster, &[1], &before, 200);
     let caches = cluster.view(1).caches;
     assert!(caches.iter().all(|cache| !cache.writable), "{caches:?}");
     cluster[1]

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
 
@@ -11,7 +11,7 @@ use testnet::cluster::Cluster;
 use testnet::program::{eventually, is_root};
 use testnet::seed::Seed;
 
-use super::{VISIBLE_MAX, all_answer, moved, path, read_whole, realise, wait_held};
+use super::{all_answer, moved, path, read_whole, realise, wait_held};
 
 /// S3: one of two holders is killed at a random byte of a response, again and again; the response
 /// goes on with the other and is right.
@@ -26,9 +26,8 @@ fn s3_a_holder_killed_in_the_middle_of_a_response_is_replaced() {
         .map(|round| path(&format!("s3-killed-{round}"), LEN as usize))
         .collect();
     cluster[0].push(&paths).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
     for path in &paths {
-        all_answer(&cluster, &[1, 2], path, 200, pushed);
+        all_answer(&cluster, &[1, 2], path, 200);
         read_whole(&cluster, 1, path);
     }
     wait_held(&cluster, 1, ROUNDS as u64 * LEN);
@@ -62,8 +61,7 @@ fn s3_what_decayed_here_comes_from_a_peer() {
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = path("s3-decay", LEN as usize);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], &path, 200, pushed);
+    all_answer(&cluster, &[1], &path, 200);
     let whole = read_whole(&cluster, 1, &path);
     wait_held(&cluster, 1, LEN);
     let fetched = moved(&cluster, 1).1;
@@ -93,8 +91,7 @@ fn c4_a_holder_that_lost_what_it_held_fails_nobody() {
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let path = path("c4-lost", LEN as usize);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1, 2], &path, 200, pushed);
+    all_answer(&cluster, &[1, 2], &path, 200);
     read_whole(&cluster, 1, &path);
     wait_held(&cluster, 1, LEN);
     cluster[1].kill();
@@ -116,8 +113,7 @@ fn c5_holders_behind_a_dead_switch_fail_nobody() {
     let mut cluster = Cluster::joined_with_config(5, ONE_COPY);
     let path = path("c5-black-holes", LEN as usize);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1, 2, 3, 4], &path, 200, pushed);
+    all_answer(&cluster, &[1, 2, 3, 4], &path, 200);
     for node in 1..4 {
         read_whole(&cluster, node, &path);
         wait_held(&cluster, node, LEN);
@@ -147,8 +143,7 @@ fn s3_what_there_is_no_room_for_is_passed_on() {
     cluster[0].push(&paths).succeeds();
     // More than fits together: what was used longest ago makes way.
     for fits in &fitting {
-        let pushed = (Instant::now(), VISIBLE_MAX);
-        all_answer(&cluster, &[1], fits, 200, pushed);
+        all_answer(&cluster, &[1], fits, 200);
         realise(&cluster, 1, &[fits]);
     }
     let before = cluster[1].usage().store;

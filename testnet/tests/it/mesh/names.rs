@@ -1,7 +1,6 @@
 //! Caches of one name, and nodes that come back.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use attic_node_core::api::CacheView;
 use serde_json::Value;
@@ -10,7 +9,7 @@ use testnet::cluster::Cluster;
 use testnet::program::{eventually, is_root};
 use testnet::served::hash_part;
 
-use super::{HEALED_MAX, JOINED_MAX, VISIBLE_MAX, all_answer, path};
+use super::{SPREAD_MAX, all_answer, path};
 
 /// The caches of a node that are called `name` in the cluster: public key to name on the node.
 #[track_caller]
@@ -59,7 +58,7 @@ fn c9_caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
             .into_keys()
             .collect();
         let known = |node| {
-            eventually("both caches to be served", HEALED_MAX, || {
+            eventually("both caches to be served", SPREAD_MAX, || {
                 let found = called(cluster, node, "bar");
                 found.keys().eq(wanted.iter().copied()).then_some(found)
             })
@@ -72,7 +71,7 @@ fn c9_caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
     for node in 0..3 {
         for (key, path) in keys.iter().zip(&paths) {
             let name = &names[node][key];
-            eventually("the path to be known", HEALED_MAX, || {
+            eventually("the path to be known", SPREAD_MAX, || {
                 (answer(&cluster, node, name, path) == 200).then_some(())
             });
             let nix = cluster.nix(node, name);
@@ -105,7 +104,7 @@ fn c9_caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
         for (node, names) in names.iter().enumerate() {
             for (other, name) in names {
                 let wanted = if other == key { 200 } else { 404 };
-                eventually("the path in its cache alone", VISIBLE_MAX, || {
+                eventually("the path in its cache alone", SPREAD_MAX, || {
                     (answer(&cluster, node, name, &pushed) == wanted).then_some(())
                 });
             }
@@ -149,7 +148,7 @@ fn c1_who_comes_back_has_the_same_caches() {
     for cache in ["foo", "main", "mine"] {
         push(&cluster, 1, cache, &had);
     }
-    all_answer(&cluster, &[0, 2], &had, 200, (Instant::now(), VISIBLE_MAX));
+    all_answer(&cluster, &[0, 2], &had, 200);
     for round in 0..3 {
         let leave = cluster[1].cli().json(&["leave", "--no-confirm"]);
         assert_eq!(leave["only_here"], 0, "{leave}");
@@ -174,7 +173,7 @@ fn c1_who_comes_back_has_the_same_caches() {
         for (cache, new) in [("foo", &theirs), ("main", &theirs), ("mine", &own)] {
             for path in [&had, new] {
                 for node in [0, 1, 2] {
-                    eventually("old and new paths", JOINED_MAX, || {
+                    eventually("old and new paths", SPREAD_MAX, || {
                         (answer(&cluster, node, cache, path) == 200).then_some(())
                     });
                 }

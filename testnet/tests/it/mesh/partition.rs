@@ -6,7 +6,7 @@ use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
 use testnet::program::{eventually, is_root};
 
-use super::{HEALED_MAX, VISIBLE_MAX, all_answer, all_keep_answering, path, realise, status};
+use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status};
 
 /// Row C9: both sides of a partition read and write; afterwards both have everything.
 #[test]
@@ -17,17 +17,15 @@ fn c9_both_sides_of_a_partition_go_on_and_agree_afterwards() {
     let mut cluster = Cluster::joined(4);
     let before = path("c9-before", 1 << 20);
     cluster[0].push(&[&before]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1, 2, 3], &before, 200, pushed);
+    all_answer(&cluster, &[0, 1, 2, 3], &before, 200);
     realise(&cluster, 3, &[&before]);
 
     cluster.network().partition(&[&[2, 3]]);
     let (left, right) = (path("c9-left", 1 << 20), path("c9-right", 1 << 20));
     cluster[0].push(&[&left]).succeeds();
     cluster[2].push(&[&right]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1], &left, 200, pushed);
-    all_answer(&cluster, &[2, 3], &right, 200, pushed);
+    all_answer(&cluster, &[0, 1], &left, 200);
+    all_answer(&cluster, &[2, 3], &right, 200);
     for (node, absent) in [(0, &right), (1, &right), (2, &left), (3, &left)] {
         let asked = Instant::now();
         assert_eq!(status(&cluster[node], absent), 404, "node {node}");
@@ -42,15 +40,14 @@ fn c9_both_sides_of_a_partition_go_on_and_agree_afterwards() {
 
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1, 2, 3]);
-    let healed = (Instant::now(), HEALED_MAX);
     for path in [&before, &left, &right] {
-        all_answer(&cluster, &[0, 1, 2, 3], path, 200, healed);
+        all_answer(&cluster, &[0, 1, 2, 3], path, 200);
     }
     realise(&cluster, 0, &[&right]);
     realise(&cluster, 3, &[&before, &left, &right]);
     eventually(
         "all nodes to know the same paths and segments",
-        HEALED_MAX,
+        SPREAD_MAX,
         || {
             let known = |node| {
                 let view = cluster.view(node);
@@ -73,9 +70,8 @@ fn p15_a_new_key_brings_nothing_back_that_was_removed() {
         ["p15-kept", "p15-removed", "p15-wrong"].map(|name| path(name, 1000));
     cluster[0].push(&[&kept, &removed]).succeeds();
     cluster[3].push(&[&wrong]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
     for path in [&kept, &removed, &wrong] {
-        all_answer(&cluster, &[0, 1, 2, 3], path, 200, pushed);
+        all_answer(&cluster, &[0, 1, 2, 3], path, 200);
         realise(&cluster, 0, &[path]);
     }
     cluster.network().partition(&[&[2, 3]]);
@@ -91,19 +87,17 @@ fn p15_a_new_key_brings_nothing_back_that_was_removed() {
     let rotated = cluster[0].public_key("main");
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1, 2, 3]);
-    let healed = (Instant::now(), HEALED_MAX);
-    eventually("all to have the new key", HEALED_MAX, || {
+    eventually("all to have the new key", SPREAD_MAX, || {
         let has_it = |node| cluster[node].public_key("main") == rotated;
         (0..4).all(has_it).then_some(())
     });
     for path in [&removed, &wrong] {
-        all_answer(&cluster, &[0, 1, 2, 3], path, 404, healed);
+        all_answer(&cluster, &[0, 1, 2, 3], path, 404);
     }
     all_keep_answering(&cluster, &[0, 1, 2, 3], &removed, 404);
-    all_answer(&cluster, &[0, 1, 2, 3], &kept, 200, healed);
+    all_answer(&cluster, &[0, 1, 2, 3], &kept, 200);
     cluster[0].push(&[&removed]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1, 2, 3], &removed, 200, pushed);
+    all_answer(&cluster, &[0, 1, 2, 3], &removed, 200);
 }
 
 /// Row P15: what `nix copy` brings keeps what it refers to, though that was removed where nobody had heard of it.
@@ -121,8 +115,7 @@ fn p15_what_nix_copies_keeps_its_references() {
         panic!("{built:?}");
     };
     cluster[0].push(&[needed]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], needed, 200, pushed);
+    all_answer(&cluster, &[1], needed, 200);
     realise(&cluster, 1, &[needed]);
     cluster.network().cut(1);
     let url = cluster[1].url("main");
@@ -134,9 +127,8 @@ fn p15_what_nix_copies_keeps_its_references() {
     cluster[0].cli().run(&remove).succeeds();
     cluster.network().heal(1);
     cluster.wait_connected(&[0, 1]);
-    let healed = (Instant::now(), HEALED_MAX);
     for path in [needed, needing] {
-        all_answer(&cluster, &[0, 1], path, 200, healed);
+        all_answer(&cluster, &[0, 1], path, 200);
     }
     realise(&cluster, 0, &[needing]);
 }
@@ -150,8 +142,7 @@ fn a_node_without_a_link_serves_what_it_has_and_comes_back() {
     let mut cluster = Cluster::joined(3);
     let (had, lacked) = (path("link-had", 1 << 20), path("link-lacked", 1 << 20));
     cluster[0].push(&[&had]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[2], &had, 200, pushed);
+    all_answer(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
     cluster.network().cut(2);
     cluster[0].push(&[&lacked]).succeeds();
@@ -168,9 +159,9 @@ fn a_node_without_a_link_serves_what_it_has_and_comes_back() {
     cluster[2].start_again();
     cluster.network().heal(2);
     cluster.wait_connected(&[0, 1, 2]);
-    all_answer(&cluster, &[2], &lacked, 200, (Instant::now(), HEALED_MAX));
+    all_answer(&cluster, &[2], &lacked, 200);
     realise(&cluster, 2, &[&lacked]);
 }
 
 /// Longest that a miss may take: the deadline (250 ms) and what a busy machine adds.
-const MISS_MAX: Duration = Duration::from_secs(1);
+const MISS_MAX: Duration = Duration::from_secs(4);

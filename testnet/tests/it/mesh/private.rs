@@ -15,7 +15,7 @@ use testnet::node::TestNode;
 use testnet::program::{eventually, is_root};
 use testnet::served::hash_part;
 
-use super::{HEALED_MAX, JOINED_MAX, path, status};
+use super::{SPREAD_MAX, path, status};
 
 /// A cache by a name that nothing else on a machine has.
 const CACHE: &str = "geheimfach-7q";
@@ -55,7 +55,7 @@ fn own_status(node: &TestNode, path: &str) -> u16 {
 
 fn wait_own_status(cluster: &Cluster, node: usize, path: &str, wanted: u16) {
     let what = format!("node {node} to answer {wanted} for {path}");
-    eventually(&what, HEALED_MAX, || {
+    eventually(&what, SPREAD_MAX, || {
         (own_status(&cluster[node], path) == wanted).then_some(())
     });
 }
@@ -237,12 +237,12 @@ fn c10_a_former_reader_opens_nothing_that_is_said_later() {
     for node in [0, 2] {
         cluster[node].start_again();
         // It serves a moment before it is back in its cluster.
-        eventually("the node to be in its cluster", HEALED_MAX, || {
+        eventually("the node to be in its cluster", SPREAD_MAX, || {
             (cluster[node].api("cluster", None).status == 200).then_some(())
         });
     }
     let known = cluster.view(0).paths;
-    eventually("the former reader to fold the logs", HEALED_MAX, || {
+    eventually("the former reader to fold the logs", SPREAD_MAX, || {
         (cluster.view(2).paths + 1 == known).then_some(())
     });
     let (old, new) = (secrets_of(&before), secrets_of(&after));
@@ -345,7 +345,7 @@ fn c10_private_caches_stay_on_their_node_until_they_are_shared() {
         .exits_with(1)
         .says("another node");
     cluster[0].cli().run(&other).succeeds();
-    eventually("the change to arrive", JOINED_MAX, || {
+    eventually("the change to arrive", SPREAD_MAX, || {
         let info = cluster[1].cli().json(&["cache", "info", CACHE]);
         (info["priority"] == -12).then_some(())
     });
@@ -403,7 +403,7 @@ fn c10_scopes_decide_who_reads() {
             .collect()
     };
     // The founder may read everything.
-    eventually("the founder to see both", JOINED_MAX, || {
+    eventually("the founder to see both", SPREAD_MAX, || {
         (names(0) == ["main", "other-y", "team-x", "team-y"]).then_some(())
     });
     assert_eq!(names(1), ["team-x", "team-y"]);

@@ -1,15 +1,10 @@
 //! Row P15: what was removed is gone, everywhere and for good.
 
-use std::time::Instant;
-
 use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
 use testnet::program::{eventually, is_root};
 
-use super::{
-    HEALED_MAX, REMOVED_MAX, VISIBLE_MAX, all_answer, all_keep_answering, path, realise, status,
-    wait_held,
-};
+use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status, wait_held};
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 
@@ -17,8 +12,7 @@ const ALL: [usize; 4] = [0, 1, 2, 3];
 fn holding(path: &str) -> Cluster {
     let cluster = Cluster::joined(4);
     cluster[0].push(&[path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &ALL, path, 200, pushed);
+    all_answer(&cluster, &ALL, path, 200);
     for node in ALL {
         realise(&cluster, node, &[path]);
     }
@@ -30,16 +24,15 @@ fn holding(path: &str) -> Cluster {
 /// asked around need not know it by itself yet, and removes nothing then.
 #[track_caller]
 fn all_know_of_one_path(cluster: &Cluster) {
-    eventually("all nodes to know of the path", HEALED_MAX, || {
+    eventually("all nodes to know of the path", SPREAD_MAX, || {
         let knows = |node: &usize| cluster.view(*node).paths == 1;
         ALL.iter().all(knows).then_some(())
     });
 }
 
-fn remove(cluster: &Cluster, node: usize, path: &str) -> Instant {
+fn remove(cluster: &Cluster, node: usize, path: &str) {
     let removed = cluster[node].cli().run(&["rm", "main", path]);
     removed.succeeds().says("1 path removed");
-    Instant::now()
 }
 
 #[test]
@@ -50,9 +43,9 @@ fn p15_a_removed_path_is_gone_on_all_nodes() {
     let path = path("p15-all", 1 << 20);
     let cluster = holding(&path);
     // Not by the node that was given it: whoever may write may remove.
-    let removed = remove(&cluster, 2, &path);
+    remove(&cluster, 2, &path);
     assert_eq!(status(&cluster[2], &path), 404);
-    all_answer(&cluster, &ALL, &path, 404, (removed, REMOVED_MAX));
+    all_answer(&cluster, &ALL, &path, 404);
     all_keep_answering(&cluster, &ALL, &path, 404);
 }
 
@@ -71,11 +64,10 @@ fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
         .expect("four paths");
     let cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 1\n");
     cluster[0].push(&[&a, &b]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
     for path in [&dep, &own, &a, &b] {
-        all_answer(&cluster, &[0, 1, 2], path, 200, pushed);
+        all_answer(&cluster, &[0, 1, 2], path, 200);
     }
-    eventually("all nodes to know of the paths", HEALED_MAX, || {
+    eventually("all nodes to know of the paths", SPREAD_MAX, || {
         let knows = |node: &usize| cluster.view(*node).paths == 4;
         [1, 2].iter().all(knows).then_some(())
     });
@@ -84,12 +76,11 @@ fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
     for (node, root, count, gone) in [(1, &a, 2, vec![&a, &own]), (2, &b, 2, vec![&b, &dep])] {
         let removed = cluster[node].cli().run(&["rm", "main", "--closure", root]);
         removed.succeeds().says(&format!("{count} paths removed"));
-        let removed = (Instant::now(), REMOVED_MAX);
         for path in gone {
-            all_answer(&cluster, &[0, 1, 2], path, 404, removed);
+            all_answer(&cluster, &[0, 1, 2], path, 404);
         }
         if node == 1 {
-            all_answer(&cluster, &[0, 1, 2], &dep, 200, removed);
+            all_answer(&cluster, &[0, 1, 2], &dep, 200);
             realise(&cluster, 0, &[&b]);
         }
     }
@@ -103,13 +94,12 @@ fn p15_a_node_that_was_cut_off_does_not_bring_a_removed_path_back() {
     let path = path("p15-cut-off", 1 << 20);
     let mut cluster = holding(&path);
     cluster.network().partition(&[&[3]]);
-    let removed = remove(&cluster, 0, &path);
-    all_answer(&cluster, &[0, 1, 2], &path, 404, (removed, REMOVED_MAX));
+    remove(&cluster, 0, &path);
+    all_answer(&cluster, &[0, 1, 2], &path, 404);
     assert_eq!(status(&cluster[3], &path), 200, "nobody told it");
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
-    let returned = (Instant::now(), REMOVED_MAX);
-    all_answer(&cluster, &ALL, &path, 404, returned);
+    all_answer(&cluster, &ALL, &path, 404);
     all_keep_answering(&cluster, &ALL, &path, 404);
 }
 
@@ -121,14 +111,13 @@ fn p15_a_node_that_was_down_does_not_bring_a_removed_path_back() {
     let path = path("p15-down", 1 << 20);
     let mut cluster = holding(&path);
     cluster[3].kill();
-    let removed = remove(&cluster, 1, &path);
-    all_answer(&cluster, &[0, 1, 2], &path, 404, (removed, REMOVED_MAX));
+    remove(&cluster, 1, &path);
+    all_answer(&cluster, &[0, 1, 2], &path, 404);
     // Nor does the last witness of the removal have to be up all the time.
     cluster[1].kill();
     cluster[3].start_again();
     cluster.wait_connected(&[0, 2, 3]);
-    let returned = (Instant::now(), REMOVED_MAX);
-    all_answer(&cluster, &[0, 2, 3], &path, 404, returned);
+    all_answer(&cluster, &[0, 2, 3], &path, 404);
     cluster[1].start_again();
     cluster.wait_connected(&ALL);
     all_keep_answering(&cluster, &ALL, &path, 404);
@@ -146,8 +135,7 @@ fn p15_who_may_not_write_removes_nothing() {
     cluster.join(1, &ticket).succeeds();
     cluster.wait_connected(&[0, 1]);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], &path, 200, pushed);
+    all_answer(&cluster, &[1], &path, 200);
     let removed = cluster[1].cli().run(&["rm", "main", &path]);
     removed.exits_with(1).says("may not write main");
     all_keep_answering(&cluster, &[0, 1], &path, 200);
@@ -155,7 +143,7 @@ fn p15_who_may_not_write_removes_nothing() {
 
 #[track_caller]
 fn both_know_the_same(cluster: &Cluster) {
-    eventually("both to know the same", HEALED_MAX, || {
+    eventually("both to know the same", SPREAD_MAX, || {
         let known = |node| {
             let view = cluster.view(node);
             (view.paths, view.log.segments)
@@ -174,8 +162,7 @@ fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
     let path = path("p15-crossing", 1 << 20);
     let mut cluster = Cluster::joined(2);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1], &path, 200, pushed);
+    all_answer(&cluster, &[0, 1], &path, 200);
     realise(&cluster, 1, &[&path]);
     wait_held(&cluster, 1, 1 << 20);
     // Where it was pushed first, and where it was not.
@@ -192,16 +179,15 @@ fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
         cluster[pusher].start_again();
         cluster.network().heal_all();
         cluster.wait_connected(&[0, 1]);
-        let healed = (Instant::now(), HEALED_MAX);
-        all_answer(&cluster, &[0, 1], &path, 200, healed);
+        all_answer(&cluster, &[0, 1], &path, 200);
         all_keep_answering(&cluster, &[0, 1], &path, 200);
         realise(&cluster, remover, &[&path]);
         wait_held(&cluster, remover, 1 << 20);
     }
     // And a removal that knows of the pushes is one.
     both_know_the_same(&cluster);
-    let removed = remove(&cluster, 1, &path);
-    all_answer(&cluster, &[0, 1], &path, 404, (removed, REMOVED_MAX));
+    remove(&cluster, 1, &path);
+    all_answer(&cluster, &[0, 1], &path, 404);
     all_keep_answering(&cluster, &[0, 1], &path, 404);
 }
 
@@ -213,11 +199,10 @@ fn p15_a_removed_path_can_be_pushed_again() {
     }
     let path = path("p15-again", 1 << 20);
     let mut cluster = holding(&path);
-    let removed = remove(&cluster, 0, &path);
-    all_answer(&cluster, &ALL, &path, 404, (removed, REMOVED_MAX));
+    remove(&cluster, 0, &path);
+    all_answer(&cluster, &ALL, &path, 404);
     cluster[2].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &ALL, &path, 200, pushed);
+    all_answer(&cluster, &ALL, &path, 200);
 
     all_know_of_one_path(&cluster);
 
@@ -228,6 +213,6 @@ fn p15_a_removed_path_can_be_pushed_again() {
     cluster[3].push(&[&path]).succeeds();
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
-    all_answer(&cluster, &ALL, &path, 200, (Instant::now(), HEALED_MAX));
+    all_answer(&cluster, &ALL, &path, 200);
     all_keep_answering(&cluster, &ALL, &path, 200);
 }

@@ -7,7 +7,7 @@ use attic_node_core::api::PeerState;
 use testnet::cluster::Cluster;
 use testnet::program::{eventually, is_root};
 
-use super::HEALED_MAX;
+use super::SPREAD_MAX;
 
 /// A node that was never restarted, and whose connection never broke, has a new certificate before
 /// the old one ends.
@@ -28,7 +28,7 @@ fn a_running_node_is_given_its_next_certificate_in_time() {
         || (cluster.view(1).certificate_expires > now() + MONTH / 2).then_some(()),
     );
     assert!(now() <= first, "renewed when the old one had ended");
-    eventually("the other to know of it", HEALED_MAX, || {
+    eventually("the other to know of it", SPREAD_MAX, || {
         (cluster.peers(0)[0].certificate_expires > now() + MONTH / 2).then_some(())
     });
     assert_eq!(cluster.connected(0), [cluster[1].id()]);
@@ -63,7 +63,7 @@ fn who_has_run_out_says_so_and_comes_back_with_the_issuer() {
     let expired = "certificate expired at";
     for (node, other) in [(1, 2), (2, 1)] {
         let id = cluster[other].id();
-        let reason = eventually("a reason", HEALED_MAX, || {
+        let reason = eventually("a reason", SPREAD_MAX, || {
             let peers = cluster.peers(node);
             let peer = peers.iter().find(|peer| peer.node.to_string() == id)?;
             match &peer.state {

@@ -8,10 +8,7 @@ use testnet::program::{eventually, is_root};
 use testnet::seed::Seed;
 use testnet::upload::Upload;
 
-use super::{
-    HEALED_MAX, REMOVED_MAX, VISIBLE_MAX, all_answer, all_keep_answering, path, realise, status,
-    wait_held,
-};
+use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status, wait_held};
 
 const ALL: [usize; 3] = [0, 1, 2];
 const PERIOD: Duration = Duration::from_secs(4);
@@ -21,11 +18,10 @@ const TIME_MAX: Duration = Duration::from_secs(60);
 fn knowing(paths: &[&str], count: u64) -> Cluster {
     let cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 1\n");
     cluster[0].push(paths).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
     for path in paths {
-        all_answer(&cluster, &ALL, path, 200, pushed);
+        all_answer(&cluster, &ALL, path, 200);
     }
-    know(&cluster, &ALL, count, HEALED_MAX);
+    know(&cluster, &ALL, count, SPREAD_MAX);
     cluster
 }
 
@@ -69,7 +65,7 @@ fn g3_a_read_on_any_node_keeps_a_path() {
     // It says what was read on it, and what goes.
     let told = cluster[2].cli().run(&["gc"]).succeeds();
     told.says("Expired: 1 path of cache main");
-    know(&cluster, &ALL, 1, REMOVED_MAX);
+    know(&cluster, &ALL, 1, SPREAD_MAX);
     // Those on which nobody read it have heard of it.
     for node in ALL {
         let told = cluster[node].cli().json(&["gc"]);
@@ -94,7 +90,7 @@ fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
     cluster.join(2, &reader).succeeds();
     cluster.wait_connected(&ALL);
     cluster[1].push(&[&read, &unused]).succeeds();
-    know(&cluster, &ALL, 2, VISIBLE_MAX);
+    know(&cluster, &ALL, 2, SPREAD_MAX);
     age(&cluster, 1, 2);
     realise(&cluster, 2, &[&read]);
     eventually("the read to be known", TIME_MAX, || {
@@ -107,7 +103,7 @@ fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
     // The space is free at once, not after the next run.
     told.says("Expired: 1 path of cache main")
         .says("dropped: 1 NAR");
-    know(&cluster, &ALL, 1, REMOVED_MAX);
+    know(&cluster, &ALL, 1, SPREAD_MAX);
     all_keep_answering(&cluster, &ALL, &read, 200);
     all_keep_answering(&cluster, &ALL, &unused, 404);
 }
@@ -131,7 +127,7 @@ fn g4_a_pin_holds_on_all_nodes() {
     let pin = ["pin", "add", "main", "release", &root];
     cluster[1].cli().run(&pin).succeeds();
     for node in ALL {
-        eventually("the pin to be known", HEALED_MAX, || {
+        eventually("the pin to be known", SPREAD_MAX, || {
             let pins = cluster[node].cli().run(&["pin", "list", "main"]).succeeds();
             pins.stdout.contains("release").then_some(())
         });
@@ -150,15 +146,14 @@ fn g4_a_pin_holds_on_all_nodes() {
     }
     let unpin = ["pin", "rm", "main", "release"];
     cluster[2].cli().run(&unpin).succeeds();
-    eventually("the pin to be gone", HEALED_MAX, || {
+    eventually("the pin to be gone", SPREAD_MAX, || {
         let pins = cluster[0].cli().run(&["pin", "list", "main"]).succeeds();
         (!pins.stdout.contains("release")).then_some(())
     });
     // It was asked for on each node a moment ago.
     for path in &closure {
         cluster[0].cli().run(&["rm", "main", path]).succeeds();
-        let removed = (Instant::now(), REMOVED_MAX);
-        all_answer(&cluster, &ALL, path, 404, removed);
+        all_answer(&cluster, &ALL, path, 404);
     }
 }
 
@@ -180,7 +175,7 @@ fn g4_what_a_node_that_was_cut_off_pinned_comes_back_with_it() {
     age(&cluster, 0, 2);
     let told = cluster[0].cli().run(&["gc"]).succeeds();
     told.says("Expired: 2 paths");
-    know(&cluster, &[0, 1], 0, REMOVED_MAX);
+    know(&cluster, &[0, 1], 0, SPREAD_MAX);
     for path in [&pinned, &unused] {
         all_keep_answering(&cluster, &[0, 1], path, 404);
     }
@@ -189,7 +184,7 @@ fn g4_what_a_node_that_was_cut_off_pinned_comes_back_with_it() {
     });
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
-    know(&cluster, &ALL, 1, HEALED_MAX);
+    know(&cluster, &ALL, 1, SPREAD_MAX);
     all_keep_answering(&cluster, &ALL, &unused, 404);
     assert_eq!(status(&cluster[0], &pinned), 200);
     realise(&cluster, 0, &[&pinned]);
@@ -211,7 +206,7 @@ fn g4_pins_come_along_when_a_cache_is_shared() {
         let pins = cluster[node].cli().run(&["pin", "list", "main"]).succeeds();
         pins.stdout.contains("early")
     };
-    eventually("the pin to be known", HEALED_MAX, || lists(1).then_some(()));
+    eventually("the pin to be known", SPREAD_MAX, || lists(1).then_some(()));
     assert!(lists(0));
     let leave = ["leave", "--no-confirm"];
     cluster[1].cli().run(&leave).succeeds();
@@ -227,7 +222,7 @@ fn g4_what_nobody_in_reach_has_cannot_be_pinned() {
     let mut cluster = Cluster::on_loopback(2, "[mesh]\nreplicas = 1\n").join_all();
     let upload = Upload::random(&mut Seed::for_test("g4-reach"), "elsewhere", 9000);
     upload.publish(cluster[0].address(), "main", &cluster[0].token());
-    know(&cluster, &[0, 1], 1, HEALED_MAX);
+    know(&cluster, &[0, 1], 1, SPREAD_MAX);
     let path = upload.path();
     let pin = |cluster: &Cluster, name: &str| {
         let args = ["pin", "add", "main", name, &path];

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -11,7 +10,7 @@ use testnet::cluster::Cluster;
 use testnet::program::{eventually, is_root};
 use testnet::served::hash_part;
 
-use super::{HEALED_MAX, VISIBLE_MAX, all_answer, all_keep_answering, path, realise, status};
+use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status};
 
 /// A revoked node gets nothing: no connection, no news, no bytes, and what it says is not heard.
 #[test]
@@ -28,8 +27,7 @@ fn a_revoked_node_gets_nothing_and_is_not_heard() {
     cluster.wait_connected(&[0, 1, 2, 3]);
     let (had, known) = (path("revoked-had", 1 << 20), path("revoked-known", 1 << 20));
     cluster[0].push(&[&had, &known]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1, 2, 3], &had, 200, pushed);
+    all_answer(&cluster, &[1, 2, 3], &had, 200);
     realise(&cluster, 3, &[&had]);
 
     let id = cluster[3].id();
@@ -46,8 +44,7 @@ fn a_revoked_node_gets_nothing_and_is_not_heard() {
 
     let later = path("revoked-later", 1 << 20);
     cluster[1].push(&[&later]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1, 2], &later, 200, pushed);
+    all_answer(&cluster, &[0, 1, 2], &later, 200);
     all_keep_answering(&cluster, &[3], &later, 404);
     let nix = cluster.nix(3, "main");
     nix.run("nix-store", &["--realise", &known]).fails();
@@ -61,7 +58,7 @@ fn a_revoked_node_gets_nothing_and_is_not_heard() {
     // A new start or the old ticket do not help it; what it has it keeps.
     cluster[3].kill();
     cluster[3].start_again();
-    all_answer(&cluster, &[3], &had, 200, (Instant::now(), HEALED_MAX));
+    all_answer(&cluster, &[3], &had, 200);
     cluster[3].cli().run(&["leave", "--no-confirm"]).succeeds();
     cluster.join(3, &ticket).exits_with(1).says("withdrawn");
     assert_eq!(cluster[3].id(), id);
@@ -73,7 +70,7 @@ fn a_revoked_node_gets_nothing_and_is_not_heard() {
 fn shut_out(cluster: &Cluster, node: usize, tellers: &[usize]) -> Value {
     let mut wanted: Vec<String> = tellers.iter().map(|node| cluster[*node].id()).collect();
     wanted.sort();
-    eventually("the node to know that it is out", HEALED_MAX, || {
+    eventually("the node to know that it is out", SPREAD_MAX, || {
         let status = cluster[node].cli().json(&["status"]);
         let revoked = status["cluster"]["revoked"].clone();
         let said_by = revoked["said_by"].as_array()?;
@@ -92,7 +89,7 @@ fn a_revoked_node_says_so_and_a_new_ticket_lets_it_in_as_another() {
     }
     let mut cluster = Cluster::joined(3);
     assert!(cluster[2].cli().json(&["status"])["cluster"]["revoked"].is_null());
-    eventually("the others to be known by name", HEALED_MAX, || {
+    eventually("the others to be known by name", SPREAD_MAX, || {
         let peers = cluster.peers(2);
         let known = peers.iter().all(|peer| peer.name.is_some());
         (peers.len() == 2 && known).then_some(())
@@ -123,7 +120,7 @@ fn a_revoked_node_says_so_and_a_new_ticket_lets_it_in_as_another() {
     }
 
     // It knows after a start, though nobody is there to tell it.
-    eventually("the revocation to be in its log", HEALED_MAX, || {
+    eventually("the revocation to be in its log", SPREAD_MAX, || {
         (cluster.view(2).members == 2).then_some(())
     });
     cluster[0].kill();
@@ -150,13 +147,7 @@ fn a_revoked_node_says_so_and_a_new_ticket_lets_it_in_as_another() {
     cluster.wait_writable(2, "main");
     let after = path("revoked-and-back", 1 << 20);
     cluster[2].push(&[&after]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 1],
-        &after,
-        200,
-        (Instant::now(), VISIBLE_MAX),
-    );
+    all_answer(&cluster, &[0, 1], &after, 200);
 
     // It stays who it is, and the other one stays out.
     let id = cluster[2].id();
@@ -216,7 +207,7 @@ fn a_cache_of_a_revoked_node_is_ended_by_who_holds_the_cluster_key() {
         answer.status
     };
     for node in [0, 1, 2] {
-        eventually("the path to be there", HEALED_MAX, || {
+        eventually("the path to be there", SPREAD_MAX, || {
             (answer(&cluster, node) == 200).then_some(())
         });
     }
@@ -234,7 +225,7 @@ fn a_cache_of_a_revoked_node_is_ended_by_who_holds_the_cluster_key() {
     let rotate = ["key", "rotate", "tools", "--no-confirm"];
     let refused = cluster[0].cli().run(&rotate).exits_with(1);
     refused.says("the node that made this cache is revoked");
-    eventually("a member to hear of it", HEALED_MAX, || {
+    eventually("a member to hear of it", SPREAD_MAX, || {
         let refused = cluster[1].cli().run(&destroy).exits_with(1);
         let said = "the node that made this cache is revoked";
         refused.stderr.contains(said).then_some(())
@@ -250,7 +241,7 @@ fn a_cache_of_a_revoked_node_is_ended_by_who_holds_the_cluster_key() {
     cluster.wait_connected(&[0, 1, 2]);
     for node in [0, 1, 2] {
         let what = format!("node {node} to have the other cache");
-        eventually(&what, HEALED_MAX, || {
+        eventually(&what, SPREAD_MAX, || {
             let shown = cluster[node].cli().run(&["key", "show", "tools"]);
             (shown.stdout.trim() == new).then_some(())
         });
@@ -259,7 +250,7 @@ fn a_cache_of_a_revoked_node_is_ended_by_who_holds_the_cluster_key() {
     cluster.wait_writable(1, "tools");
     cluster[1].cli().run(&["push", "tools", &made]).succeeds();
     for node in [0, 1, 2] {
-        eventually("what was pushed again to be there", HEALED_MAX, || {
+        eventually("what was pushed again to be there", SPREAD_MAX, || {
             (answer(&cluster, node) == 200).then_some(())
         });
     }
@@ -277,8 +268,7 @@ fn a_node_that_went_on_from_a_copy_comes_back_under_another_id() {
     let [before, said, forked, more, after] = ["before", "said", "forked", "more", "after"]
         .map(|name| path(&format!("copy-{name}"), 1000));
     cluster[2].push(&[&before]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1], &before, 200, pushed);
+    all_answer(&cluster, &[0, 1], &before, 200);
     let id = cluster[2].id();
     let data = cluster[2].data_dir().to_owned();
     let backup = TempDir::new().expect("make a directory");
@@ -292,8 +282,7 @@ fn a_node_that_went_on_from_a_copy_comes_back_under_another_id() {
     cluster[2].start_again();
     cluster.wait_connected(&[0, 1, 2]);
     cluster[2].push(&[&said]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1], &said, 200, pushed);
+    all_answer(&cluster, &[0, 1], &said, 200);
 
     cluster[2].stop();
     for entry in fs::read_dir(&data).expect("the data directory") {
@@ -312,14 +301,14 @@ fn a_node_that_went_on_from_a_copy_comes_back_under_another_id() {
         let info: Value = serde_json::from_str(&info.stdout).ok()?;
         (info["paths"] == paths).then_some(())
     };
-    eventually("it to know its cluster", HEALED_MAX, || knows(1));
+    eventually("it to know its cluster", SPREAD_MAX, || knows(1));
     cluster[2].push(&[&forked]).succeeds();
-    eventually("its log to go on", HEALED_MAX, || knows(2));
+    eventually("its log to go on", SPREAD_MAX, || knows(2));
     cluster.network().heal(2);
     // Two logs of one length are told apart by what follows. By then it may be refused.
     cluster[2].push(&[&more]);
 
-    eventually("it to know that nobody heeds it", HEALED_MAX, || {
+    eventually("it to know that nobody heeds it", SPREAD_MAX, || {
         let status = cluster[2].cli().json(&["status"]);
         (status["cluster"]["forked"] == true).then_some(())
     });
@@ -335,9 +324,8 @@ fn a_node_that_went_on_from_a_copy_comes_back_under_another_id() {
     assert_ne!(cluster[2].id(), id);
     cluster.wait_writable(2, "main");
     cluster[2].push(&[&after]).succeeds();
-    let back = (Instant::now(), HEALED_MAX);
     for path in [&before, &forked, &after] {
-        all_answer(&cluster, &[0, 1, 2], path, 200, back);
+        all_answer(&cluster, &[0, 1, 2], path, 200);
     }
     cluster[0]
         .cli()

@@ -7,7 +7,7 @@ use data_encoding::BASE32_NOPAD;
 use testnet::cluster::Cluster;
 use testnet::program::{eventually, is_root};
 
-use super::{JOINED_MAX, path, realise, status};
+use super::{SPREAD_MAX, path, realise, status};
 
 /// An office box in the open, and a node in each of two sites that reach nobody but it. Each node is
 /// reached through the box, and holds what is pushed to it alone.
@@ -76,7 +76,7 @@ fn nat_two_sites_meet_through_a_relay_and_bytes_take_the_way_round() {
     });
     let pushed = path("nat-relay", 8 << 20);
     cluster[1].push(&[&pushed]).succeeds();
-    eventually("the other site to know the path", JOINED_MAX, || {
+    eventually("the other site to know the path", SPREAD_MAX, || {
         (status(&cluster[2], &pushed) == 200).then_some(())
     });
     // The circuit carries no bulk: nothing of the path can have come through it.
@@ -101,7 +101,7 @@ fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
     let pushed = path("nat-punch", 8 << 20);
     cluster[1].push(&[&pushed]).succeeds();
     let start = Instant::now();
-    eventually("the other site to know the path", JOINED_MAX, || {
+    eventually("the other site to know the path", SPREAD_MAX, || {
         (status(&cluster[2], &pushed) == 200).then_some(())
     });
     while is_relayed(&cluster) && start.elapsed() < PUNCH_MAX {

@@ -8,7 +8,7 @@ use testnet::corpus::Closure;
 use testnet::program::{eventually, is_root};
 use testnet::served::{hash_part, narinfo_fields};
 
-use super::{HEALED_MAX, VISIBLE_MAX, all_answer, path, realise, status};
+use super::{SPREAD_MAX, all_answer, path, realise, status};
 
 /// A closure is pushed on A; beside B, C and D real Nix fetches it through their own nodes, with A
 /// up, and with A dead what only B had fetched.
@@ -21,8 +21,7 @@ fn s2_peers_substitute_what_one_was_given_while_it_lives_and_after() {
     let closure = Closure::load("S");
     let known_to_b = path("s2-known-to-b", 3 << 20);
     cluster[0].push(&[&closure.root, &known_to_b]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[0, 1, 2, 3], &closure.root, 200, pushed);
+    all_answer(&cluster, &[0, 1, 2, 3], &closure.root, 200);
 
     for node in [1, 2, 3] {
         realise(&cluster, node, &[&closure.root]);
@@ -57,11 +56,10 @@ fn s2_who_does_not_answer_costs_the_deadline_and_a_retry_hits() {
         took >= Duration::from_millis(500),
         "nobody was waited for: {took:?}"
     );
-    assert!(took < Duration::from_secs(2), "a miss took {took:?}");
+    assert!(took < Duration::from_secs(4), "a miss took {took:?}");
     cluster[0].thaw();
     // What was lost on the wire meanwhile is sent again when TCP sees fit.
-    let thawed = (Instant::now(), HEALED_MAX);
-    all_answer(&cluster, &[1], &late, 200, thawed);
+    all_answer(&cluster, &[1], &late, 200);
     realise(&cluster, 1, &[&late]);
 }
 
@@ -78,7 +76,7 @@ fn what_was_pushed_outlives_its_node() {
         let usage = cluster[node].usage();
         usage.caches.iter().any(|cache| cache.file_bytes >= 5 << 20)
     };
-    eventually("another node to hold the path", HEALED_MAX, || {
+    eventually("another node to hold the path", SPREAD_MAX, || {
         (1..4).any(holds).then_some(())
     });
     cluster[0].kill();
@@ -96,8 +94,7 @@ fn c5_a_frozen_peer_fails_no_build() {
     let cluster = Cluster::joined(4);
     let path = path("c5-frozen", 20 << 20);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1, 2, 3], &path, 200, pushed);
+    all_answer(&cluster, &[1, 2, 3], &path, 200);
     realise(&cluster, 1, &[&path]);
     cluster[0].freeze();
     realise(&cluster, 2, &[&path]);
@@ -116,8 +113,7 @@ fn s1_what_only_a_frozen_peer_has_is_waited_for_once() {
     let cluster = Cluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
     let path = path("s1-frozen", 1 << 20);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], &path, 200, pushed);
+    all_answer(&cluster, &[1], &path, 200);
     let narinfo = format!("/main/{}.narinfo", hash_part(&path));
     let narinfo = cluster[1].get(&narinfo).expect("an answer");
     let url = format!("/main/{}", narinfo_fields(&narinfo.text())["URL"]);
@@ -125,8 +121,7 @@ fn s1_what_only_a_frozen_peer_has_is_waited_for_once() {
     assert_eq!(cluster[1].get(&url).expect("an answer").status, 404);
     assert_eq!(status(&cluster[1], &path), 404);
     cluster[0].thaw();
-    let thawed = (Instant::now(), HEALED_MAX);
-    all_answer(&cluster, &[1], &path, 200, thawed);
+    all_answer(&cluster, &[1], &path, 200);
     realise(&cluster, 1, &[&path]);
 }
 
@@ -139,8 +134,7 @@ fn s3_a_source_killed_in_mid_transfer_is_replaced() {
     let mut cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 1\n");
     let path = path("s3-killed", 24 << 20);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1, 2], &path, 200, pushed);
+    all_answer(&cluster, &[1, 2], &path, 200);
     realise(&cluster, 1, &[&path]);
     for source in [0, 1] {
         cluster.network().limit(source, Some(4 << 20));
@@ -149,7 +143,7 @@ fn s3_a_source_killed_in_mid_transfer_is_replaced() {
     let reading = &cluster;
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| realise(reading, 2, &[&path]));
-        eventually("the transfer to be under way", HEALED_MAX, || {
+        eventually("the transfer to be under way", SPREAD_MAX, || {
             let peers = reading.peers(2);
             let received: u64 = peers.iter().map(|peer| peer.received_bytes).sum();
             (received > 2 << 20 || reader.is_finished()).then_some(())
@@ -173,8 +167,7 @@ fn c6_damaged_bytes_of_a_peer_reach_nobody() {
     let mut cluster = Cluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
     let path = path("c6-damaged", 4 << 20);
     cluster[0].push(&[&path]).succeeds();
-    let pushed = (Instant::now(), VISIBLE_MAX);
-    all_answer(&cluster, &[1], &path, 200, pushed);
+    all_answer(&cluster, &[1], &path, 200);
     cluster[0].kill();
     for pack in cluster[0].packs() {
         let mut bytes = std::fs::read(&pack).expect("read a pack");

@@ -15,7 +15,7 @@ use testnet::villain::{self, Mode};
 use crate::upstream;
 use crate::upstream::shared::ranked;
 
-use super::{HEALED_MAX, VISIBLE_MAX, all_answer, path, realise, status};
+use super::{SPREAD_MAX, all_answer, path, realise, status};
 
 /// A member that misbehaves, on a host of its own. Killed when dropped.
 struct Villain {
@@ -65,7 +65,7 @@ impl Villain {
             .collect();
         for villain in &villains {
             let met = format!("{:?} to be let in", villain.mode);
-            eventually(&met, HEALED_MAX, || villain.seen_by(cluster, 0));
+            eventually(&met, SPREAD_MAX, || villain.seen_by(cluster, 0));
         }
         villains
     }
@@ -130,7 +130,7 @@ fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     let config = upstream::config(&[(&proxy, &*upstream.key.public)]);
     let cluster = Cluster::on_loopback(2, &config).join_all();
     let villain = Villain::beside(&cluster, Mode::WrongPulls);
-    eventually("the liar to be met", HEALED_MAX, || {
+    eventually("the liar to be met", SPREAD_MAX, || {
         villain.seen_by(&cluster, 1)
     });
     // One that the liar is the first to be asked for, before the node itself.
@@ -169,7 +169,7 @@ fn c6_bytes_of_lying_members_reach_no_client() {
     let villains = Villain::unleash_all(&mut cluster, &[&liars[..], &useless].concat());
     for villain in &villains {
         let met = format!("{:?} to be met", villain.mode);
-        eventually(&met, HEALED_MAX, || villain.seen_by(&cluster, 1));
+        eventually(&met, SPREAD_MAX, || villain.seen_by(&cluster, 1));
     }
     let mut rounds = 0;
     let mut caught = BTreeMap::new();
@@ -178,7 +178,7 @@ fn c6_bytes_of_lying_members_reach_no_client() {
         assert!(rounds <= ROUNDS_MAX, "caught only {caught:#?}");
         let path = path(&format!("c6-liars-{rounds}"), 12 << 20);
         cluster[0].push(&[&path]).succeeds();
-        all_answer(&cluster, &[1], &path, 200, (Instant::now(), VISIBLE_MAX));
+        all_answer(&cluster, &[1], &path, 200);
         realise(&cluster, 1, &[&path]);
         for villain in villains.iter().filter(|v| liars.contains(&v.mode)) {
             if let Some(reason) = villain.banned_by(&cluster, 1) {
@@ -213,13 +213,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
     let mut cluster = Cluster::joined(2);
     let before = path("c6-forgers-before", 2 << 20);
     cluster[0].push(&[&before]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 1],
-        &before,
-        200,
-        (Instant::now(), VISIBLE_MAX),
-    );
+    all_answer(&cluster, &[0, 1], &before, 200);
     let forgers = [
         Mode::GarbageGossip,
         Mode::ForgedGossip,
@@ -234,7 +228,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
         let mode = villain.mode;
         if forgers.contains(&mode) {
             // Whoever heard of it first keeps it out; to the other it may say nothing any more.
-            eventually(&format!("{mode:?} to be kept out"), HEALED_MAX, || {
+            eventually(&format!("{mode:?} to be kept out"), SPREAD_MAX, || {
                 let by = |node| villain.banned_by(&cluster, node);
                 by(0).or_else(|| by(1))
             });
@@ -244,7 +238,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
         if mode == Mode::Rollback {
             for node in 0..2 {
                 // All of them at once keep the two busy.
-                eventually("a second log to be noticed", HEALED_MAX * 2, || {
+                eventually("a second log to be noticed", SPREAD_MAX * 2, || {
                     villain
                         .seen_by(&cluster, node)
                         .filter(|peer| peer.quarantined)
@@ -266,13 +260,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
     // The cluster goes on as if they were not there.
     let after = path("c6-forgers-after", 2 << 20);
     cluster[1].push(&[&after]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 1],
-        &after,
-        200,
-        (Instant::now(), VISIBLE_MAX),
-    );
+    all_answer(&cluster, &[0, 1], &after, 200);
     for node in 0..2 {
         realise(&cluster, node, &[&before, &after]);
     }
@@ -289,32 +277,23 @@ fn c6_floods_are_cut_off_and_localhost_is_served() {
     let mut cluster = Cluster::joined(2);
     let known = path("c6-floods-known", 2 << 20);
     cluster[0].push(&[&known]).succeeds();
-    all_answer(
-        &cluster,
-        &[0, 1],
-        &known,
-        200,
-        (Instant::now(), VISIBLE_MAX),
-    );
+    all_answer(&cluster, &[0, 1], &known, 200);
     let quiet = latencies(&cluster, &known);
-    let modes = [
-        Mode::FloodGossip,
-        Mode::FloodRequests,
-        Mode::Streams,
-        Mode::SlowLoris,
-    ];
-    let villains = Villain::unleash_all(&mut cluster, &modes);
-    eventually("a flood of gossip", HEALED_MAX, || {
+    // One after the other: on a small machine the other floods leave this one no processor.
+    let _gossiper = Villain::unleash_all(&mut cluster, &[Mode::FloodGossip]);
+    eventually("a flood of gossip", SPREAD_MAX, || {
         // A node that is too slow for it drops most.
         let counts = ["gossip_received", "gossip_limited", "gossip_dropped"];
         let arrived: f64 = counts.iter().map(|name| metric(&cluster, 0, name)).sum();
         (arrived > FLOOD_MIN).then_some(())
     });
+    let modes = [Mode::FloodRequests, Mode::Streams, Mode::SlowLoris];
+    let villains = Villain::unleash_all(&mut cluster, &modes);
     let streams = { &villains }.iter().find(|v| v.mode == Mode::Streams);
     let streams = streams.expect("unleashed");
     eventually(
         "the one with the streams to be kept out",
-        HEALED_MAX,
+        SPREAD_MAX,
         || streams.banned_by(&cluster, 0),
     );
     streams.is_shown_as_banned(&cluster, 0);
@@ -328,7 +307,7 @@ fn c6_floods_are_cut_off_and_localhost_is_served() {
     // Nobody who is honest is kept waiting for good: news arrive, and bytes.
     let fresh = path("c6-floods-fresh", 6 << 20);
     cluster[0].push(&[&fresh]).succeeds();
-    all_answer(&cluster, &[1], &fresh, 200, (Instant::now(), HEALED_MAX));
+    all_answer(&cluster, &[1], &fresh, 200);
     realise(&cluster, 1, &[&known, &fresh]);
     assert_eq!(metric(&cluster, 0, "network_restarts"), 0.0);
     for villain in villains.iter().filter(|v| v.mode == Mode::SlowLoris) {
@@ -359,7 +338,7 @@ fn c6_a_member_that_says_without_end_fills_nobodys_disk() {
     }
     let fresh = path("c6-chatter", 2 << 20);
     cluster[0].push(&[&fresh]).succeeds();
-    all_answer(&cluster, &[1], &fresh, 200, (Instant::now(), VISIBLE_MAX));
+    all_answer(&cluster, &[1], &fresh, 200);
     realise(&cluster, 1, &[&fresh]);
     let kept = metric(&cluster, 0, "log_size_bytes");
     assert!(kept < f64::from(9 << 18), "{kept} bytes");

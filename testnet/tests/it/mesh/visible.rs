@@ -1,11 +1,9 @@
 //! Row P11: what was pushed is there, everywhere.
 
-use std::time::Instant;
-
 use testnet::cluster::Cluster;
 use testnet::program::is_root;
 
-use super::{VISIBLE_MAX, all_answer, path, status};
+use super::{all_answer, path, status};
 
 #[test]
 fn p11_a_push_is_visible_here_at_once_and_on_every_connected_node_soon() {
@@ -17,8 +15,7 @@ fn p11_a_push_is_visible_here_at_once_and_on_every_connected_node_soon() {
         let node = round % cluster.len();
         let path = path(&format!("p11-{round}"), 100_000);
         cluster[node].push(&[&path]).succeeds();
-        let pushed = (Instant::now(), VISIBLE_MAX);
         assert_eq!(status(&cluster[node], &path), 200, "on node {node} itself");
-        all_answer(&cluster, &[0, 1, 2, 3, 4], &path, 200, pushed);
+        all_answer(&cluster, &[0, 1, 2, 3, 4], &path, 200);
     }
 }
