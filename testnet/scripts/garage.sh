@@ -87,7 +87,8 @@ wanted=("$@")
 status=0
 for name in "${wanted[@]}"; do
   case $name in
-    garage | moto) "$name" || status=$? ;;
+    garage) garage || status=$? ;;
+    moto) moto || status=$? ;;
     *) echo "garage.sh: no such server: $name" >&2; exit 2 ;;
   esac
 done

@@ -3,8 +3,9 @@
 #
 #   cli -> node -> p2p -> store core,  node -> store backends,  nothing -> testnet
 #
-# A build of the whole workspace unifies features and would hide a leak, so each crate is checked
-# alone, and its dependencies are looked through by name.
+# A build of the whole workspace unifies features and would hide a leak, so the dependencies of each
+# crate are searched by name, and the core and the program are compiled alone. floors.py checks the
+# imports inside each crate.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -39,9 +40,9 @@ if [ "$(cargo tree --quiet --workspace --edges normal,build,dev --invert testnet
   failed=1
 fi
 
+testnet/scripts/floors.py || failed=1
+
 cargo check --quiet --package attic-store --no-default-features
-for crate in attic-store attic-p2p attic-node-core attic-node testnet; do
-  cargo check --quiet --package "$crate"
-done
+cargo check --quiet --package attic-node
 [ "$failed" = 0 ] && echo "import rule: holds"
 exit "$failed"

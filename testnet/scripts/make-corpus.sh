@@ -40,16 +40,19 @@ mkdir -p /nix/store /nix/var/nix
 # Each update of the kernel is a package of its own: L1 takes the last but one.
 read -r KERNEL NEXT_KERNEL < <(apt-cache pkgnames linux-headers-6.1.0- |
   sed -n 's/^linux-headers-6\.1\.0-\([0-9]*\)-common$/\1/p' | sort -n | tail -2 | xargs)
+# shellcheck disable=SC2034 # read by name
 L1="linux-headers-6.1.0-$KERNEL-common linux-image-6.1.0-$KERNEL-cloud-amd64-unsigned
 libreoffice-core=4:7.4.7-1+deb12u13 libreoffice-common=4:7.4.7-1+deb12u14
 libwebkit2gtk-4.1-0=2.50.6-1~deb12u1 openjdk-17-jre-headless=17.0.19+10-1~deb12u2
 git=1:2.39.5-0+deb12u2 chromium=150.0.7871.100-1~deb12u1
 libllvm14 libllvm15 fonts-noto-cjk cpp-12 gcc-12 g++-12 vim-runtime libboost1.74-dev
 golang-1.19-src libicu72 libqt5webenginecore5"
+# shellcheck disable=SC2034 # read by name
 L2="linux-headers-6.1.0-$NEXT_KERNEL-common linux-image-6.1.0-$NEXT_KERNEL-cloud-amd64-unsigned
 libreoffice-core=4:7.4.7-1+deb12u14 libwebkit2gtk-4.1-0=2.50.6-1~deb12u2
 openjdk-17-jre-headless=17.0.21.1+2-1~deb12u1 git=1:2.39.5-0+deb12u3
 chromium=156.0.8078.79-1~deb12u1"
+# shellcheck disable=SC2034 # read by name
 S=$(cat "$HERE/S.list")
 
 resolve() { # set spec -> pkg=version
@@ -129,12 +132,12 @@ done
 if [ -s "$CORPUS/S.resolved" ]; then
   : > "$CORPUS/src.paths"
   for p in jq mercurial ruby rsync curl htop; do
-    f=$(ls "$CORPUS"/debs/${p}_*.deb | head -1)
+    f=$(find "$CORPUS/debs" -name "${p}_*.deb" | sort | head -1)
     rm -rf "$CORPUS/tmp/src-$p"; mkdir "$CORPUS/tmp/src-$p"; dpkg-deb -x "$f" "$CORPUS/tmp/src-$p"
     nix-store --add "$CORPUS/tmp/src-$p" >> "$CORPUS/src.paths"; rm -rf "$CORPUS/tmp/src-$p"
   done
 fi
-(cd "$CORPUS/debs" && sha256sum *.deb) > "$CORPUS/manifest.sha256"
+(cd "$CORPUS/debs" && sha256sum -- *.deb) > "$CORPUS/manifest.sha256"
 for set in "${SETS[@]}"; do
   printf '%s: %d paths, NAR bytes %d\n' "$set" "$(wc -l < "$CORPUS/$set.paths")" \
     "$(xargs nix-store -q --size < "$CORPUS/$set.paths" | awk '{s+=$1}END{print s}')"

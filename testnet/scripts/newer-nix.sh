@@ -94,7 +94,7 @@ unpack() {
     dpkg-deb --extract "$deb" "$new" || return
     echo "${deb##*/}" >>"$new/packages"
   done
-  rm -rf "$new"/usr/share "$new"/etc "$new"/var
+  rm -rf "${new:?}"/{usr/share,etc,var}
   loaders=("$new"/usr/lib/*/ld-linux*.so.*)
   [ -x "${loaders[0]}" ] && [ -x "$new/usr/bin/nix" ] || return 1
   # Nix decides by the name it is called by what it is, and calls itself.

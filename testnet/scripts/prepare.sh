@@ -12,7 +12,7 @@ as_root() {
   if [ "$(id -u)" = 0 ]; then "$@"; else sudo -- "$@"; fi
 }
 
-packages=(nix-bin python3 util-linux curl iproute2 nftables openssl btrfs-progs exfatprogs exfat-fuse)
+packages=(nix-bin python3 python3-venv util-linux curl iproute2 nftables openssl btrfs-progs exfatprogs exfat-fuse)
 corpora=(S)
 if [ "${1:-}" = bench ]; then
   packages+=(nginx-light wrk iperf3)

@@ -102,7 +102,7 @@ impl Desk {
     /// Half of all objects exist.
     fn holding(&self, object: &Object) -> Option<Holding> {
         let manifest = Bytes::from_static(&[1; 3000]);
-        let is_there = object.nar.as_bytes()[0] % 2 == 0;
+        let is_there = object.nar.as_bytes()[0].is_multiple_of(2);
         is_there.then(|| Holding {
             layout: Arc::clone(&self.layout),
             have: Have::Complete,

@@ -11,6 +11,7 @@ mod contract;
 mod crash;
 mod first_hours;
 mod fixtures;
+mod floors;
 mod gc;
 mod import;
 mod manage;
