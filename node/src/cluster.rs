@@ -174,9 +174,7 @@ impl Mesh {
         let certificate = self.members.certificate();
         certificate.map_or(0, |signed| signed.value().not_after.0)
     }
-}
 
-impl Mesh {
     /// Whether this node is responsible for making paths durable.
     pub(crate) fn is_writing_behind(&self) -> bool {
         self.bucket.is_some() && self.view.is_keeper(self.me)

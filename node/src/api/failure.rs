@@ -109,6 +109,12 @@ impl Failure {
     }
 }
 
+impl Display for Failure {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.write_str(&self.message)
+    }
+}
+
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Failure {
         match error {
@@ -130,12 +136,6 @@ impl From<ImportError> for Failure {
             | ImportError::WrongChunk(_)
             | ImportError::Manifest(_) => Failure::bad_request(chain(&error)),
         }
-    }
-}
-
-impl Display for Failure {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.write_str(&self.message)
     }
 }
 

@@ -66,9 +66,7 @@ impl NarFile {
             suffix,
         })
     }
-}
 
-impl NarFile {
     /// The URL below a cache at which a narinfo offers it.
     pub(crate) fn url(&self) -> String {
         format!("nar/{self}")

@@ -5,6 +5,48 @@ use attic_store::{Fingerprint, PathInfo, PublicKey, SecretKey, Signature};
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, content_path};
 
+/// Signs a path with every valid cache secret this node holds, if any.
+pub(crate) fn sign(cache: &Cache, info: &mut PathInfo) {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    for secret in cache.secrets() {
+        info.add_signature(secret.sign(fingerprint.as_ref()));
+    }
+}
+
+/// Refuses forged signatures, and a path without one that the cache demands.
+pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    if let Some(wrong) = (info.signatures.iter()).find(|it| is_namesake(cache, &fingerprint, it)) {
+        return Err(PublishError::BadSignature(wrong.key_name().to_owned()));
+    }
+    let required = &cache.required_keys;
+    if !required.keys().is_empty() && required.verify(&fingerprint, &info.signatures).is_none() {
+        return Err(PublishError::Unsigned);
+    }
+    Ok(())
+}
+
+/// Whether a key of the cache itself, old or new, vouches for a path.
+pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    cache
+        .own_keys
+        .verify(&fingerprint, &info.signatures)
+        .is_some()
+}
+
+/// Adds this node's signatures to a cluster path, whose original signer may have been offline since
+/// a key rotation. Paths without a valid cache signature are unchanged.
+pub(crate) fn vouched(cache: &Cache, mut info: PathInfo) -> PathInfo {
+    let own = cache.secret.as_ref().map(SecretKey::public);
+    // If the cache has a newer key that has not arrived yet, the local key may be retired.
+    let is_in_force = own.is_some() && own == cache.public_key();
+    if is_in_force && is_signed(cache, &info) {
+        sign(cache, &mut info);
+    }
+    info
+}
+
 /// Whether a remote path may be served: a narinfo that would not be published must not be shown
 /// either.
 pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
@@ -50,46 +92,4 @@ pub(crate) fn without_signatures(cache: &Cache, info: &PathInfo, keys: &[PublicK
     let mut rest = info.clone();
     rest.signatures.retain(|signature| !is_theirs(signature));
     rest
-}
-
-/// Signs a path with every valid cache secret this node holds, if any.
-pub(crate) fn sign(cache: &Cache, info: &mut PathInfo) {
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    for secret in cache.secrets() {
-        info.add_signature(secret.sign(fingerprint.as_ref()));
-    }
-}
-
-/// Adds this node's signatures to a cluster path, whose original signer may have been offline since
-/// a key rotation. Paths without a valid cache signature are unchanged.
-pub(crate) fn vouched(cache: &Cache, mut info: PathInfo) -> PathInfo {
-    let own = cache.secret.as_ref().map(SecretKey::public);
-    // If the cache has a newer key that has not arrived yet, the local key may be retired.
-    let is_in_force = own.is_some() && own == cache.public_key();
-    if is_in_force && is_signed(cache, &info) {
-        sign(cache, &mut info);
-    }
-    info
-}
-
-/// Whether a key of the cache itself, old or new, vouches for a path.
-pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    cache
-        .own_keys
-        .verify(&fingerprint, &info.signatures)
-        .is_some()
-}
-
-/// Refuses forged signatures, and a path without one that the cache demands.
-pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    if let Some(wrong) = (info.signatures.iter()).find(|it| is_namesake(cache, &fingerprint, it)) {
-        return Err(PublishError::BadSignature(wrong.key_name().to_owned()));
-    }
-    let required = &cache.required_keys;
-    if !required.keys().is_empty() && required.verify(&fingerprint, &info.signatures).is_none() {
-        return Err(PublishError::Unsigned);
-    }
-    Ok(())
 }

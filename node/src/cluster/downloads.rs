@@ -24,9 +24,6 @@ use crate::sys::task::blocking;
 use crate::transfer::bucket_source::BUCKET;
 use crate::transfer::flight::{FlightError, Follower, Sources, Wanted};
 
-/// Paths whose NARs are in flight.
-pub(super) type Landing = BTreeMap<Object, Vec<Arc<PathRecord>>>;
-
 impl Mesh {
     /// Whether the path's NAR fits in the store along with all NARs in flight. False on error.
     pub(crate) async fn has_room_for(&self, record: &PathRecord) -> bool {
@@ -115,6 +112,9 @@ impl Mesh {
         Ok(())
     }
 }
+
+/// Paths whose NARs are in flight.
+pub(super) type Landing = BTreeMap<Object, Vec<Arc<PathRecord>>>;
 
 /// Publishes paths locally as their fetches complete.
 pub(super) async fn land(mesh: Arc<Mesh>) {

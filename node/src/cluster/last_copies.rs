@@ -11,6 +11,8 @@
 //!   node's promise.
 //! - A promise is void if its node is no longer a member or an announced holder.
 //! - A departing node requests promises for every path that it is bound to keep.
+//!
+//! The job that requests promises is [`hand_on`](crate::keeper::hand_on).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

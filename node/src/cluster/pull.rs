@@ -10,6 +10,8 @@
 //! Chunks are sent as their stored frames and trusted no more than the upstream: the receiver
 //! hashes the whole NAR. The sender withholds the last chunk until it has done the same.
 //!
+//! This file is the receiver. The sender is [`pull_for_peer`](crate::service::pull_for_peer).
+//!
 //! A signing node uses the same mechanism to read a NAR from the node that received the push
 //! ([`signing`](crate::service::signing)).
 //!

@@ -14,6 +14,8 @@ use crate::caches::announce::{Announce, AnnounceSlot};
 use crate::cluster::Mesh;
 
 /// Holds the current mesh, if any.
+///
+/// The mesh and the publisher refer to each other, so the store stays open until this is cleared.
 pub(crate) struct MeshSlot {
     publishing: AnnounceSlot,
     mesh: RwLock<Option<Arc<Mesh>>>,

@@ -22,12 +22,6 @@ use crate::keeper::retention::Paths;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Whether this node has a bucket to collect.
-pub(crate) fn does_collect_bucket(upkeep: &Upkeep) -> bool {
-    let mesh = upkeep.mesh.get();
-    mesh.is_some_and(|mesh| mesh.is_writing_behind())
-}
-
 /// Deletes unreferenced data from the bucket and records the result.
 ///
 /// **Errors**: 409 if collection cannot run now; server errors.
@@ -83,6 +77,12 @@ pub(crate) async fn foresee_bucket(
     let dry_run = true;
     let request = CollectRequest { dry_run, force };
     collect_once(upkeep, request, gone.await).await
+}
+
+/// Whether this node has a bucket to collect.
+pub(crate) fn does_collect_bucket(upkeep: &Upkeep) -> bool {
+    let mesh = upkeep.mesh.get();
+    mesh.is_some_and(|mesh| mesh.is_writing_behind())
 }
 
 async fn collect_once(

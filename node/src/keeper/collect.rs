@@ -1,5 +1,5 @@
-//! Background housekeeping: path expiry, garbage collection (periodic and near the size cap), store
-//! maintenance, and reaping idle push sessions.
+//! Background housekeeping: path expiry, garbage collection (periodic and near the size cap), and
+//! store maintenance.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The file that records since when each pack in the bucket is garbage.
+//! The file that records when each pack in the bucket became garbage.
 
 use std::collections::BTreeMap;
 use std::path::Path;

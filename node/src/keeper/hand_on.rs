@@ -18,45 +18,6 @@ use crate::cluster::query::{HASHES_MAX, Query, Reply};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Whether a path must not be evicted from this node. True when in doubt.
-pub(crate) fn is_bound(
-    local: &Local,
-    mesh: Option<&Mesh>,
-    cache: &CacheName,
-    hash: &StorePathHash,
-) -> bool {
-    let Some(cache) = local.caches.find(cache.as_str()) else {
-        return false;
-    };
-    let Some(id) = cache.settings.shared_as else {
-        return false;
-    };
-    let is_bound = match mesh {
-        // The cache has not been reconciled since this node rejoined.
-        Some(_) if cache.settings.left.is_some() => true,
-        Some(mesh) => mesh.must_keep((id, *hash)),
-        // The mesh is starting.
-        None => true,
-    };
-    is_bound && !is_upstream(local, &cache, hash)
-}
-
-/// Whether the path could be fetched again from an upstream.
-fn is_upstream(local: &Local, cache: &Cache, hash: &StorePathHash) -> bool {
-    let Ok(Some(row)) = local.store.path(&cache.name, hash) else {
-        return false;
-    };
-    let upstreams = local
-        .config
-        .upstreams
-        .iter()
-        .filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
-    let keys =
-        TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.iter().cloned()));
-    let fingerprint = row.info.fingerprint(&cache.settings.store_dir);
-    keys.verify(&fingerprint, &row.info.signatures).is_some()
-}
-
 /// Hands bound paths over to peers when the store fills up. Runs until the mesh stops.
 pub(crate) async fn find_keepers(mesh: Arc<Mesh>) {
     let (mut pause, mut looked) = (LOOK_EVERY, Instant::now());
@@ -89,6 +50,66 @@ pub(crate) async fn find_keepers(mesh: Arc<Mesh>) {
             _ => LOOK_EVERY,
         };
     }
+}
+
+/// Requests promises for all bound paths before leaving the cluster. Returns the number left
+/// without one.
+pub(crate) async fn hand_bonds_over(mesh: &Arc<Mesh>) -> u64 {
+    let mut unpromised = 0;
+    for _ in 0..ROUNDS_OF_LEAVER {
+        let looking = Arc::clone(mesh);
+        let bound = blocking(move || all_bound(&looking));
+        let (questions, count) = bound.await.unwrap_or_else(|error| {
+            tracing::error!(cause = chain(&error), "cannot list the promised paths");
+            (Questions::new(), 0)
+        });
+        let is_asking = !questions.is_empty();
+        let given = ask_all_to_promise(mesh, questions).await;
+        unpromised = count.saturating_sub(given);
+        if unpromised == 0 || !is_asking {
+            break;
+        }
+    }
+    unpromised
+}
+
+/// Whether a path must not be evicted from this node. True when in doubt.
+pub(crate) fn is_bound(
+    local: &Local,
+    mesh: Option<&Mesh>,
+    cache: &CacheName,
+    hash: &StorePathHash,
+) -> bool {
+    let Some(cache) = local.caches.find(cache.as_str()) else {
+        return false;
+    };
+    let Some(id) = cache.settings.shared_as else {
+        return false;
+    };
+    let is_bound = match mesh {
+        // The cache has not been reconciled since this node rejoined.
+        Some(_) if cache.settings.left.is_some() => true,
+        Some(mesh) => mesh.must_keep((id, *hash)),
+        // The mesh is starting.
+        None => true,
+    };
+    is_bound && !is_upstream(local, &cache, hash)
+}
+
+/// Whether the path could be fetched again: one of the cache's upstreams signed it.
+fn is_upstream(local: &Local, cache: &Cache, hash: &StorePathHash) -> bool {
+    let Ok(Some(row)) = local.store.path(&cache.name, hash) else {
+        return false;
+    };
+    let upstreams = local
+        .config
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
+    let keys =
+        TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.iter().cloned()));
+    let fingerprint = row.info.fingerprint(&cache.settings.store_dir);
+    keys.verify(&fingerprint, &row.info.signatures).is_some()
 }
 
 /// The paths to request promises for, by peer and cache.
@@ -134,27 +155,6 @@ fn to_hand_on(mesh: &Mesh) -> Result<Questions, StoreError> {
         keeper.is_some()
     });
     evictable.map(|_| questions)
-}
-
-/// Requests promises for all bound paths before leaving the cluster. Returns the number left
-/// without one.
-pub(crate) async fn hand_bonds_over(mesh: &Arc<Mesh>) -> u64 {
-    let mut unpromised = 0;
-    for _ in 0..ROUNDS_OF_LEAVER {
-        let looking = Arc::clone(mesh);
-        let bound = blocking(move || all_bound(&looking));
-        let (questions, count) = bound.await.unwrap_or_else(|error| {
-            tracing::error!(cause = chain(&error), "cannot list the promised paths");
-            (Questions::new(), 0)
-        });
-        let is_asking = !questions.is_empty();
-        let given = ask_all_to_promise(mesh, questions).await;
-        unpromised = count.saturating_sub(given);
-        if unpromised == 0 || !is_asking {
-            break;
-        }
-    }
-    unpromised
 }
 
 /// Returns the requests for bound paths that have a candidate, and the count of all bound

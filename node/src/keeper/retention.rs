@@ -34,30 +34,6 @@ use crate::cluster::announce::uses::{ExpireError, HOUR, announce_after};
 use crate::keeper::Upkeep;
 use crate::sys::clock::unix_now;
 
-/// The result of an expiry run or its dry run.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Expired {
-    pub(crate) paths: Vec<ExpiredPaths>,
-    pub(crate) held_back: Vec<HeldBack>,
-    /// All expired paths.
-    pub(crate) gone: HashSet<(CacheName, StorePathHash)>,
-}
-
-/// Interval between publishing reads: at most an hour.
-fn announce_every(period: Duration) -> Duration {
-    (period / 4).clamp(SECOND, HOUR)
-}
-
-/// The longest time a use can go unpublished.
-fn untold(period: Duration) -> Duration {
-    announce_after(period) + announce_every(period)
-}
-
-/// Paths last used before this time have expired, allowing for unpublished uses.
-fn expires_before(now: u64, period: Duration) -> u64 {
-    now.saturating_sub((period + untold(period)).as_secs())
-}
-
 /// Expires unused paths. With `by_turn`, skips shared caches unless it is this node's turn. Blocks.
 ///
 /// **Errors**: store errors; earlier removals stay in effect.
@@ -113,6 +89,39 @@ pub(crate) fn expire(
     Ok(expired)
 }
 
+/// Options for an expiry run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Order {
+    /// Count, and change nothing.
+    pub(crate) dry_run: bool,
+    /// Leave a cache to the connected node whose turn it is.
+    pub(crate) by_turn: bool,
+}
+
+/// The result of an expiry run or its dry run.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Expired {
+    pub(crate) paths: Vec<ExpiredPaths>,
+    pub(crate) held_back: Vec<HeldBack>,
+    /// All expired paths.
+    pub(crate) gone: HashSet<(CacheName, StorePathHash)>,
+}
+
+/// Interval between publishing reads: at most an hour.
+fn announce_every(period: Duration) -> Duration {
+    (period / 4).clamp(SECOND, HOUR)
+}
+
+/// The longest time a use can go unpublished.
+fn untold(period: Duration) -> Duration {
+    announce_after(period) + announce_every(period)
+}
+
+/// Paths last used before this time have expired, allowing for unpublished uses.
+fn expires_before(now: u64, period: Duration) -> u64 {
+    now.saturating_sub((period + untold(period)).as_secs())
+}
+
 /// Full names of the first [`EXPIRED_LISTED_MAX`] paths, if known.
 fn names(
     upkeep: &Upkeep,
@@ -137,15 +146,6 @@ pub(crate) fn needs_witness(upkeep: &Upkeep) -> bool {
     let snapshot = upkeep.local.caches.snapshot();
     let mut shared = { snapshot.values() }.filter(|cache| cache.settings.shared_as.is_some());
     shared.any(|cache| period(&upkeep.local, cache).is_some())
-}
-
-/// Options for an expiry run.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Order {
-    /// Count, and change nothing.
-    pub(crate) dry_run: bool,
-    /// Leave a cache to the connected node whose turn it is.
-    pub(crate) by_turn: bool,
 }
 
 enum Outcome {

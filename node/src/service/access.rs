@@ -104,6 +104,29 @@ impl Services {
         let lets_in = |mesh: Arc<Mesh>| is_member(node, &mesh);
         node == self.local.identity().node_id() || self.mesh.get().is_some_and(lets_in)
     }
+
+    /// Refuses everybody but the admin.
+    ///
+    /// **Errors**: 401 and 403, with the reason.
+    pub(crate) fn admitted(&self, caller: &Caller) -> Result<(), Failure> {
+        let (kind, message) = match caller {
+            Caller::Admin => return Ok(()),
+            Caller::Anonymous => (
+                Kind::Unauthorized,
+                "this needs a token that allows it".to_owned(),
+            ),
+            Caller::Holder(token) if self.seems_revoked(token) => {
+                (Kind::Forbidden, "the token was revoked".to_owned())
+            }
+            Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this".to_owned()),
+            Caller::Stranger(error) => {
+                let message =
+                    format!("this is not the admin token or any other valid token: {error}");
+                (Kind::WrongToken, message)
+            }
+        };
+        Err(Failure::new(kind, message))
+    }
 }
 
 /// Whether a node is in the cluster with an unexpired certificate.
@@ -145,29 +168,4 @@ fn revokers(token: &Token, mesh: &Mesh) -> impl Iterator<Item = NodeId> {
         let revokers = revokers.filter(move |(_, at)| counts_for(token, mark, at.0));
         revokers.map(|(node, _)| node)
     })
-}
-
-impl Services {
-    /// Refuses everybody but the admin.
-    ///
-    /// **Errors**: 401 and 403, with the reason.
-    pub(crate) fn admitted(&self, caller: &Caller) -> Result<(), Failure> {
-        let (kind, message) = match caller {
-            Caller::Admin => return Ok(()),
-            Caller::Anonymous => (
-                Kind::Unauthorized,
-                "this needs a token that allows it".to_owned(),
-            ),
-            Caller::Holder(token) if self.seems_revoked(token) => {
-                (Kind::Forbidden, "the token was revoked".to_owned())
-            }
-            Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this".to_owned()),
-            Caller::Stranger(error) => {
-                let message =
-                    format!("this is not the admin token or any other valid token: {error}");
-                (Kind::WrongToken, message)
-            }
-        };
-        Err(Failure::new(kind, message))
-    }
 }

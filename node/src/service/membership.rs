@@ -229,14 +229,6 @@ pub(crate) async fn start(
     }
 }
 
-pub(super) fn issue_failure(error: IssueError) -> Failure {
-    match &error {
-        IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
-        IssueError::Invite(_) | IssueError::Ticket(_) => Failure::bad_request(error),
-        IssueError::File(_) => Failure::internal(error),
-    }
-}
-
 /// Starts a mesh with its reactor and jobs.
 async fn launch(
     services: &Arc<Services>,
@@ -249,4 +241,12 @@ async fn launch(
     mesh.spawn(react(Arc::clone(services), Arc::clone(&mesh), news));
     services.upkeep.start_member_jobs(&mesh);
     Ok(mesh)
+}
+
+pub(super) fn issue_failure(error: IssueError) -> Failure {
+    match &error {
+        IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
+        IssueError::Invite(_) | IssueError::Ticket(_) => Failure::bad_request(error),
+        IssueError::File(_) => Failure::internal(error),
+    }
 }

@@ -20,12 +20,6 @@ use crate::service::sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
 
-/// Whether a path of a shared cache cannot be announced.
-pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
-    let shared = cache.settings.shared_as.zip(services.mesh.get());
-    shared.is_some_and(|(id, mesh)| mesh.announcer.is_unannounceable(id, hash))
-}
-
 /// The paths of a plan that the cache lacks, or holds with another NAR.
 pub(crate) fn absent_paths(
     services: &Services,
@@ -83,6 +77,12 @@ pub(crate) fn reannounce_present(
         services.local.publisher.reannounce(cache, &present)?;
     }
     Ok(absent_paths(services, plan, false)?)
+}
+
+/// Whether a path of a shared cache cannot be announced.
+pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
+    let shared = cache.settings.shared_as.zip(services.mesh.get());
+    shared.is_some_and(|(id, mesh)| mesh.announcer.is_unannounceable(id, hash))
 }
 
 /// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks

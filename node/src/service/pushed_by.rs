@@ -78,6 +78,33 @@ impl Services {
     }
 }
 
+/// The paths that the subject pushed to any member.
+pub(crate) async fn find(
+    services: Arc<Services>,
+    cache: Arc<Cache>,
+    subject: String,
+) -> Result<PushedByReply, Failure> {
+    let shared = shared_to_write(&services, &cache)?;
+    let (asked, by) = (Arc::clone(&services), subject.clone());
+    let here = try_blocking(move || Ok(asked.pushed_by(&by, &cache.name)?)).await?;
+    let mut told = vec![(services.local.identity().node_id(), Some(here))];
+    if let Some((id, mesh)) = shared {
+        told.extend(ask_members(&mesh, id, &subject).await);
+    }
+    let (mut paths, mut reply) = (BTreeSet::new(), PushedByReply::default());
+    for (node, pushed) in told {
+        match pushed {
+            Some(pushed) => {
+                paths.extend(pushed.paths);
+                reply.cut.extend(pushed.is_cut.then_some(node));
+            }
+            None => reply.silent.push(node),
+        }
+    }
+    reply.paths = paths.into_iter().collect();
+    Ok(reply)
+}
+
 /// Queries every other member that may read the cache. A member that fails to reply gets
 /// `None`.
 pub(crate) async fn ask_members(
@@ -168,33 +195,6 @@ pub(crate) async fn answer_pushed_by(
         true => Reply::PushedLately(page),
         false => Reply::PushedBy(page),
     })
-}
-
-/// The paths that the subject pushed to any member.
-pub(crate) async fn find(
-    services: Arc<Services>,
-    cache: Arc<Cache>,
-    subject: String,
-) -> Result<PushedByReply, Failure> {
-    let shared = shared_to_write(&services, &cache)?;
-    let (asked, by) = (Arc::clone(&services), subject.clone());
-    let here = try_blocking(move || Ok(asked.pushed_by(&by, &cache.name)?)).await?;
-    let mut told = vec![(services.local.identity().node_id(), Some(here))];
-    if let Some((id, mesh)) = shared {
-        told.extend(ask_members(&mesh, id, &subject).await);
-    }
-    let (mut paths, mut reply) = (BTreeSet::new(), PushedByReply::default());
-    for (node, pushed) in told {
-        match pushed {
-            Some(pushed) => {
-                paths.extend(pushed.paths);
-                reply.cut.extend(pushed.is_cut.then_some(node));
-            }
-            None => reply.silent.push(node),
-        }
-    }
-    reply.paths = paths.into_iter().collect();
-    Ok(reply)
 }
 
 /// Paths in one answer.

@@ -11,8 +11,7 @@
 //!
 //! The signer always replies promptly. The requester polls until the work is done or times out.
 //!
-//! The two sides depend on each other, so both are in this file: first the requester, then the
-//! signer.
+//! This file is the requester. The signer is [`super::sign_for_peer`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

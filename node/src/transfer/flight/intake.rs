@@ -6,9 +6,6 @@ use crate::transfer::flight::arrival::{Arrival, Checked};
 use crate::transfer::flight::plan::{Plan, is_pinned};
 use crate::transfer::flight::state::Shared;
 
-/// Frames stored per batch: twice the store's parallelism.
-pub(super) const BATCH_MAX: usize = 32;
-
 /// Verifies frames and stores the good ones, in memory if the NAR is only streamed. Releases the
 /// credit of all frames on return.
 ///
@@ -60,3 +57,6 @@ fn is_chunk(flight: &Shared, frame: &(ChunkId, u32, &[u8])) -> Result<bool, Impo
         Err(error) => Err(error),
     }
 }
+
+/// Frames stored per batch: twice the store's parallelism.
+pub(super) const BATCH_MAX: usize = 32;
