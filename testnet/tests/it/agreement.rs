@@ -1,5 +1,5 @@
-//! Rows G3 to G7 and P15 together: garbage goes by agreement of several nodes, from their disks and from
-//! the bucket that they share, and nothing else goes.
+//! Rows G3 to G7 and P15 together: nodes agree on garbage and delete only that, from their disks
+//! and their shared bucket.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +20,7 @@ use crate::s3::{Server, contents, rebuild};
 const TIME_MAX: Duration = Duration::from_secs(60);
 const SIZE_CAP: u64 = 24 << 20;
 
-/// What is built for it: `tool-a` and `tool-b` refer to `lib`, as does `late`.
+/// The test's store paths. `tool-a`, `tool-b` and `late` refer to `lib`.
 struct Paths {
     tool_a: String,
     tool_b: String,
@@ -52,7 +52,7 @@ fn status(node: &TestNode, cache: &str, path: &str) -> u16 {
     node.get(&target).expect("the node answers").status
 }
 
-/// Waits until a collection of the bucket by this node finds nothing that must go, or may.
+/// Runs GC on this node until the bucket has no garbage or candidates left.
 #[track_caller]
 fn collect_all(node: &TestNode) -> GcReply {
     eventually("the bucket to have no garbage", TIME_MAX, || {
@@ -70,9 +70,9 @@ fn collect_all(node: &TestNode) -> GcReply {
     })
 }
 
-/// Overlapping closures that two nodes push to two caches, of one of which paths expire; a pin on a third
-/// node, and a fourth one that is cut off meanwhile and pushes. What lives is verified by Nix on every
-/// node, and once more when nothing is left but the bucket, which has no pack that nothing needs.
+/// Two nodes push overlapping closures to two caches, one with expiry. A third node pins a path; a
+/// fourth pushes while partitioned. Nix verifies the live paths on every node, and again after a
+/// rebuild from the bucket, which must hold no unneeded pack.
 #[test]
 fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     if !is_root("g5 agreement") {
@@ -125,7 +125,7 @@ fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     eventually("time to pass", TIME_MAX, || {
         let would = cluster[0].cli().json(&["gc", "--dry-run", "--force"]);
         let is_over = would["expired"][0]["paths"] == 3;
-        // What the bucket will be rid of is foreseen, too.
+        // The dry run also predicts deletions from the bucket.
         let freed = would["bucket"]["going"]["bytes"].as_u64();
         (is_over && freed > Some(0)).then_some(())
     });
@@ -161,7 +161,7 @@ fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
             copy(&cluster[node], cache, path);
         }
     }
-    // More than a disk may take: what the bucket has makes room.
+    // Exceed the size cap: data already in the bucket is evicted.
     for number in 0..4 {
         let name = format!("agreed-more-{number}");
         let more = NixClient::host().add_file(&name, &Seed::new(number).bytes(10 << 20));
@@ -193,7 +193,7 @@ fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
         assert_eq!(status(&rebuilt, "ci", path), 404);
     }
 
-    // It has now what lives and nothing else, and so has the bucket.
+    // The rebuilt node and the bucket now hold only live data.
     rebuilt.kill();
     let living = keys(&rebuilt.data_dir().join("store"), &["main", "ci"]);
     let there = place.enter(|| contents(access, id));
@@ -204,7 +204,7 @@ fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     assert!(living.is_subset(&all), "something is not in the bucket");
 }
 
-/// Ids of all chunks and manifests that the paths of these caches need, as a store that nobody uses has them.
+/// Ids of all chunks and manifests that these caches' paths need. The store must not be in use.
 #[track_caller]
 fn keys(store: &Path, caches: &[&str]) -> BTreeSet<[u8; 32]> {
     let store = Store::open(store, Options::default()).expect("a store");
@@ -228,7 +228,7 @@ fn push(node: &TestNode, cache: &str, path: &str) {
     node.cli().run(&push).succeeds();
 }
 
-/// Has a Nix with an empty store copy a path with all it refers to from a node, and verify it.
+/// Copies a path's closure from a node into an empty Nix store and verifies it.
 #[track_caller]
 fn copy(node: &TestNode, cache: &str, path: &str) {
     let nix = NixClient::empty()

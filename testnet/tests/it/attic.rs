@@ -17,7 +17,7 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome};
 
-/// A node that takes tokens, and the key that signs them.
+/// A node that accepts tokens, and the key that signs them.
 struct Server {
     node: TestNode,
     key: TokenKey,
@@ -31,13 +31,13 @@ impl Server {
         Server { node, key }
     }
 
-    /// A user with a token that says this.
+    /// A user whose token has these claims.
     #[track_caller]
     fn user(&self, claims: &Claims) -> Attic {
         user(&self.node, Some(&self.key.sign(claims)))
     }
 
-    /// One who may do everything.
+    /// A user with all permissions.
     #[track_caller]
     fn root(&self) -> Attic {
         self.user(&Claims::all("root"))
@@ -58,20 +58,20 @@ impl Server {
         self.node.send(request).expect("the node answers")
     }
 
-    /// Status of an answer to one who shows a token that says this.
+    /// The response status for a request whose token has these claims.
     #[track_caller]
     fn status(&self, request: Request, claims: &Claims) -> u16 {
         self.ask(request.token(&self.key.sign(claims))).status
     }
 }
 
-/// The configuration of a node that takes tokens signed with these keys.
+/// Node configuration that accepts tokens signed with these keys.
 fn taking(keys: &[&TokenKey]) -> String {
     let files: Vec<String> = keys.iter().map(|key| format!("{:?}", key.file())).collect();
     format!("[auth]\ntoken-keys = [{}]\n", files.join(", "))
 }
 
-/// A user of attic's client who knows one server.
+/// An attic client logged in to one server.
 #[track_caller]
 fn user(node: &TestNode, token: Option<&str>) -> Attic {
     let attic = Attic::beside(node);
@@ -79,7 +79,7 @@ fn user(node: &TestNode, token: Option<&str>) -> Attic {
     attic
 }
 
-/// Checks that the server said no, with this status and this word.
+/// Asserts a refusal with this status and error name.
 #[track_caller]
 fn refused<T: std::fmt::Debug>(result: Result<T, AtticError>, status: u16, word: &str) {
     match result {
@@ -99,27 +99,27 @@ fn refused<T: std::fmt::Debug>(result: Result<T, AtticError>, status: u16, word:
     }
 }
 
-/// A question after the settings of a cache: it takes the right to pull.
+/// A request for a cache's settings. Needs pull permission.
 fn ask_config(cache: &str) -> Request {
     Request::get(&format!("/_api/v1/cache-config/{cache}"))
 }
 
-/// A question after paths that a cache lacks: it takes the right to push.
+/// A request for the paths that a cache lacks. Needs push permission.
 fn ask_missing(cache: &str, hashes: &[&str]) -> Request {
     let body = serde_json::json!({ "cache": cache, "store_path_hashes": hashes });
     Request::post("/_api/v1/get-missing-paths", body.to_string())
         .header("content-type", "application/json")
 }
 
-/// A store path of the machine that is built, so that nobody takes it without a signature.
+/// A host store path. It is built rather than added, so Nix requires a signature.
 #[track_caller]
 fn path(name: &str) -> String {
     let built = format!("run \"{name}\" ''head -c 200000 /dev/urandom > $out''");
     NixClient::host().build(&built).remove(0)
 }
 
-/// Has a user's configuration name another cache before attic's client changes it, so that this does not
-/// add the one on the internet.
+/// Presets a substituter in the user's Nix configuration, so that attic's client does not add the
+/// public default.
 #[track_caller]
 fn configure_nix(attic: &Attic, node: &TestNode) {
     let file = attic.user_config().join("nix/nix.conf");
@@ -129,8 +129,8 @@ fn configure_nix(attic: &Attic, node: &TestNode) {
     fs::write(file, conf).expect("write nix.conf");
 }
 
-/// Has a Nix with an empty store fetch paths. Nothing but the files of the user tells it from where, whom
-/// to trust and what to show.
+/// Fetches paths into an empty Nix store. Substituters, trusted keys and credentials come only from
+/// the user's files.
 #[track_caller]
 fn realise<P: AsRef<str>>(attic: &Attic, node: &TestNode, paths: &[P]) -> (NixClient, Outcome) {
     let nix = NixClient::empty()
@@ -145,7 +145,7 @@ fn realise<P: AsRef<str>>(attic: &Attic, node: &TestNode, paths: &[P]) -> (NixCl
     (nix, outcome)
 }
 
-/// Checks that these paths come whole.
+/// Asserts that Nix fetches these paths intact.
 #[track_caller]
 fn fetches<P: AsRef<str>>(attic: &Attic, node: &TestNode, paths: &[P]) {
     let (nix, outcome) = realise(attic, node, paths);

@@ -1,4 +1,4 @@
-//! The network that clusters of tests run on, tested with programs that know nothing of clusters.
+//! Tests of the test network itself, using ordinary programs.
 
 use std::fs;
 use std::net::{IpAddr, TcpStream};
@@ -12,7 +12,7 @@ use testnet::nix::NixClient;
 use testnet::program::{self, Running, eventually, is_root};
 use testnet::seed::Seed;
 
-/// What each host serves is its own number.
+/// Web servers that each serve their host's number.
 struct Web {
     servers: Vec<Running>,
     network: Network,
@@ -101,7 +101,7 @@ fn reachable(network: &Network) -> Option<Vec<(usize, usize)>> {
         let there = can(network, a, b)?;
         (can(network, b, a)? == there).then_some(there.then_some((a, b)))
     };
-    // Silence takes its time, so all are asked at once.
+    // Failed probes wait for a timeout, so run them in parallel.
     let probed: Option<Vec<_>> = thread::scope(|scope| {
         let probes: Vec<_> = pairs.map(|pair| scope.spawn(move || probe(pair))).collect();
         let results = probes.into_iter().map(|probe| probe.join());
@@ -110,7 +110,7 @@ fn reachable(network: &Network) -> Option<Vec<(usize, usize)>> {
     Some(probed?.into_iter().flatten().collect())
 }
 
-/// The kernel tells hosts of a change of their link within a second, and some packets are early.
+/// Polls, because the kernel takes up to a second to propagate a link change.
 #[track_caller]
 fn becomes_reachable(network: &Network, pairs: &[(usize, usize)]) {
     eventually(&format!("only {pairs:?} to be reachable"), LONG, || {
@@ -175,10 +175,10 @@ fn a_host_sends_no_faster_than_it_may() {
     assert!(fast < FAST, "the limit is lifted: {fast} s");
 }
 
-/// Two networks have the same addresses and nothing to do with each other. Nothing leads out of one,
-/// and threads of a test can stand in it.
+/// Two networks share addresses but are isolated, with no route out. Test threads can enter a
+/// network.
 #[test]
-fn a_network_is_an_island() {
+fn a_network_is_isolated() {
     if !is_root("island") {
         return;
     }
@@ -201,14 +201,14 @@ fn a_network_is_an_island() {
     assert!(!routes.stdout.contains("default"), "{routes}");
 }
 
-/// A killed test leaves no namespaces behind for longer than until the next one.
+/// The next test removes the namespaces that a killed test left behind.
 #[test]
 fn namespaces_of_dead_processes_are_removed() {
     if !is_root("leftovers") {
         return;
     }
     let kept = Namespace::new("kept");
-    // As a process that has ended would have named it: this one's id, but another time.
+    // Mimics a dead process: our pid with a different start time.
     let dead = format!("attic-{}-1-0-dead", std::process::id());
     program::run(Command::new("ip").args(["netns", "add", &dead])).succeeds();
     let mut sleeper = Command::new("ip");
@@ -228,9 +228,9 @@ fn namespaces_of_dead_processes_are_removed() {
     assert!(left.stdout.contains(kept.name()), "{left}");
 }
 
-/// Nodes on hosts are reached by the Nix and the users beside them, also when they are cut off.
+/// A node stays reachable from its own host, even when the host is cut off.
 #[test]
-fn a_node_on_a_host_serves_what_is_beside_it() {
+fn a_node_serves_clients_on_its_host() {
     if !is_root("nodes on hosts") {
         return;
     }
@@ -264,8 +264,8 @@ fn a_node_on_a_host_serves_what_is_beside_it() {
     assert!(cluster[0].read(&path) != testnet::served::Served::Absent);
 }
 
-/// Silence for so long is taken for a broken way; a busy machine is given another chance.
+/// Timeout after which a link counts as down. Probes are retried in case the machine is busy.
 const SHORT: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(60);
-/// Seconds that no limited transfer can be as fast as.
+/// Lower bound on a rate-limited transfer's duration, in seconds.
 const FAST: f64 = 1.7;

@@ -1,5 +1,5 @@
-//! What the node says to anything that speaks HTTP: the contract with Nix, and the answers to what
-//! no Nix would send.
+//! The node's HTTP behaviour: the contract with Nix, and responses to requests that Nix would never
+//! send.
 
 mod connections;
 mod limits;

@@ -1,4 +1,4 @@
-//! Crashes, full disks and rotten disks: what was acknowledged stays, what is wrong is not served.
+//! Crashes, full disks and bit rot: acknowledged data survives and corrupt data is not served.
 
 mod damage;
 mod derived;

@@ -11,7 +11,8 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, is_root};
 
-/// A key that `use` wrote for the node's own empty cache is not that of the cluster, whose cache takes its place.
+/// Joining replaces the node's empty cache with the cluster's, so the key that `use` wrote must be
+/// replaced too.
 #[test]
 fn a_cache_that_is_in_use_gets_the_keys_of_the_cluster() {
     if !is_root("join after use") {
@@ -37,7 +38,7 @@ fn join_starts_a_node_that_is_a_member_already() {
     }
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &[]);
-    // As it was copied from an answer to a mail.
+    // The ticket as copied from a quoted email.
     let (begin, end) = ticket.split_at(60);
     let quoted = format!("Hi,\n> attic-node join <{begin}\n> {end}>\n");
     let opened = cluster.join(1, &quoted).succeeds();
@@ -50,9 +51,10 @@ fn join_starts_a_node_that_is_a_member_already() {
     join.wait().succeeds().says("Stopping");
 }
 
-/// A later line that replaces the list of substituters took the cache out of use, and `use` said that all is well.
+/// Regression test: `use` reported success although a later `substituters` line overrode its
+/// setting.
 #[test]
-fn use_says_what_is_true() {
+fn use_reports_the_effective_configuration() {
     let node = TestNode::start();
     let cli = node.cli();
     cli.run(&["use", "main"])
@@ -80,9 +82,9 @@ fn use_says_what_is_true() {
         .says("hint: try it without the environment variable");
 }
 
-/// The script names program and queue in full, and ends well without either.
+/// The script uses absolute paths for the program and the queue, and succeeds if either is missing.
 #[test]
-fn the_hook_that_a_verb_writes_queues_what_is_built_and_never_fails() {
+fn the_generated_hook_queues_built_paths_and_never_fails() {
     if !is_root("queue hook") {
         return;
     }
@@ -106,7 +108,7 @@ fn the_hook_that_a_verb_writes_queues_what_is_built_and_never_fails() {
     nix.build(&format!("run \"hooked-still\" \"echo {hook} > $out\""));
 }
 
-/// A second node on a machine used to fail without a word about the setting that mends it.
+/// Regression test: a second node on a machine failed without naming the setting to change.
 #[test]
 fn a_taken_port_is_named_with_its_setting() {
     let node = TestNode::start();
@@ -127,7 +129,7 @@ fn a_taken_port_is_named_with_its_setting() {
         .says("choose another port with mesh.listen");
 }
 
-/// For some seconds a new member cannot change a cache of its cluster, and these commands wait for it.
+/// A new member cannot change a cluster cache for a few seconds; these commands wait until it can.
 #[test]
 fn pins_are_set_and_paths_removed_right_after_a_cluster_was_made() {
     if !is_root("pins in a new cluster") {

@@ -1,4 +1,4 @@
-//! The tools of the tests, tested.
+//! Tests of the test fixtures.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -73,7 +73,7 @@ fn hand_made_nars_are_what_nix_makes() {
 }
 
 #[test]
-fn the_proxy_does_to_each_request_what_it_is_told() {
+fn the_proxy_injects_the_configured_faults() {
     let faults = [
         Fault::None,
         Fault::Status(503),

@@ -1,4 +1,4 @@
-//! The check of floors and circles fails when it should.
+//! Tests of `floors.py`, which checks module layering and import cycles.
 
 use std::fs;
 use std::process::Command;

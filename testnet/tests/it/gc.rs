@@ -1,4 +1,4 @@
-//! Garbage collection: what nothing needs goes, what something needs stays.
+//! Garbage collection deletes unreferenced data and nothing else.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -57,7 +57,7 @@ fn only_unshared_chunks_are_reclaimed(node: &TestNode) {
     );
     assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
     let again = node.cli().json(&["gc", "--full"]);
-    // The record of the removal itself may go only now, when nothing older is left.
+    // The removal record itself can be dropped only now that nothing older is left.
     assert!(
         again["freed_bytes"]
             .as_u64()
@@ -66,7 +66,6 @@ fn only_unshared_chunks_are_reclaimed(node: &TestNode) {
     );
 }
 
-/// A collection that finds files gone goes on: gone is gone.
 #[test]
 fn g6_a_collection_survives_files_that_are_gone() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
@@ -93,7 +92,7 @@ fn g6_a_collection_survives_files_that_are_gone() {
 
 /// Collections and uploads of the same chunks at once: nothing that is acknowledged is lost.
 #[test]
-fn g6_collections_do_not_take_what_is_being_uploaded() {
+fn g6_gc_spares_uploads_in_flight() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let (address, token) = (node.address(), node.token());
     let mut seed = Seed::for_test("g6_race");
@@ -117,7 +116,6 @@ fn g6_collections_do_not_take_what_is_being_uploaded() {
     });
 }
 
-/// A pin protects its path with everything that the path refers to.
 #[test]
 fn a_pin_protects_its_closure_from_removal_and_eviction() {
     if !is_root("pins") {
@@ -163,10 +161,10 @@ fn a_pin_protects_its_closure_from_removal_and_eviction() {
     assert_eq!(node.read(&root), Served::Absent);
 }
 
-/// Rows G3 and G4: what nobody pushed or read for as long as its cache keeps it goes, but not what a pin
-/// or a path needs that was used since.
+/// Rows G3 and G4: a path not pushed or read within the retention period expires, unless a pin or a
+/// recently used path needs it.
 #[test]
-fn g3_what_nobody_used_for_too_long_expires() {
+fn g3_unused_paths_expire() {
     if !is_root("g3") {
         return;
     }
@@ -226,9 +224,9 @@ fn g3_what_nobody_used_for_too_long_expires() {
     assert_eq!(told["expired"], serde_json::json!([]));
 }
 
-/// Row G4: what a path in use refers to stays with it, until its cache does without that.
+/// Row G4: the references of a used path are kept unless `--keep-references=false` is set.
 #[test]
-fn g4_references_go_by_their_own_use_where_that_is_wanted() {
+fn g4_references_expire_independently_if_configured() {
     let node = &TestNode::start();
     let cli = node.cli();
     let mut seed = Seed::for_test("g4-alone");
@@ -254,7 +252,7 @@ fn g4_references_go_by_their_own_use_where_that_is_wanted() {
     assert!(matches!(node.read(&root.path()), Served::Whole(_)));
 }
 
-/// Row G3: a node collects by itself, by a period for all caches that do not say another.
+/// Row G3: GC runs automatically. The default retention period applies unless a cache overrides it.
 #[test]
 fn g3_a_node_collects_by_itself() {
     let node =
@@ -277,7 +275,7 @@ fn g3_a_node_collects_by_itself() {
 
 /// Only the newest revisions of a pin are kept.
 #[test]
-fn a_pin_keeps_as_many_revisions_as_it_is_told() {
+fn a_pin_keeps_the_configured_number_of_revisions() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("revisions");
     let uploads: Vec<Upload> = (0..4)
@@ -299,7 +297,7 @@ fn a_pin_keeps_as_many_revisions_as_it_is_told() {
     }
 }
 
-/// Row G7: the cap holds while many upload at once and what was evicted is collected.
+/// Row G7: the cap holds during concurrent uploads and collection of evicted paths.
 #[test]
 fn g7_the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
     const CAP: u64 = 64 << 20;
@@ -335,7 +333,7 @@ fn g7_the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
         done.store(true, Ordering::Relaxed);
         for refusals in refusals {
             let refusals = refusals.expect("a worker ends");
-            // What uploads under way hold cannot be evicted: then there is no space for a moment.
+            // Uploads in flight cannot be evicted, so space may briefly run out.
             assert!(
                 refusals.iter().all(|refusal| refusal.contains("space")) && refusals.len() < 5,
                 "{refusals:?}"
@@ -353,7 +351,7 @@ fn g7_the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
     );
 }
 
-/// Row G7: the cap is kept at every moment, and what was used longest ago goes first.
+/// Row G7: the cap always holds, and the least recently used paths are evicted first.
 #[test]
 fn g7_the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     const CAP: u64 = 64 << 20;
@@ -377,7 +375,7 @@ fn g7_the_size_cap_is_never_exceeded_by_more_than_one_percent() {
         left > CAP / 2,
         "evicts no more than it must: {left} bytes are left"
     );
-    // Times count in seconds, so the order is that of seconds too.
+    // Timestamps have one-second resolution, so the order is approximate.
     assert!(
         uploads[..100]
             .iter()
@@ -386,8 +384,8 @@ fn g7_the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     );
 }
 
-/// A path larger than the cap is refused and costs nobody else anything; one that says so only by
-/// its bytes has its session give way, and with it what it held.
+/// A path larger than the cap is refused without evicting anything. If its size was not announced,
+/// its session is aborted and the space released.
 #[test]
 fn g7_a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     const CAP: u64 = 40 << 20;
@@ -428,8 +426,8 @@ fn g7_a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     );
 }
 
-/// Closures by plain `nix copy --to`, which sends path by path: one that fits is taken, one larger
-/// than the cap fails, also when it is tried again, and nothing that is served lacks a reference.
+/// `nix copy --to` sends one path at a time. A closure that fits is accepted; a larger one fails,
+/// even on retry, and no served path lacks a reference.
 #[test]
 fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
     if !is_root("g7 nix copy") {
@@ -443,7 +441,7 @@ fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
         nix.run("nix", &[&["copy", "--to", &url], options, &[path]].concat())
     };
     let none: &[&str] = &[];
-    // Each refers to the one before it.
+    // Each path refers to the previous one.
     let chain = |name: &str, paths: usize| {
         let mut expression = "builtins.storeDir".to_owned();
         for number in 0..paths {
@@ -460,14 +458,14 @@ fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
     };
     let is_served = |path: &str| node.read(path) != Served::Absent;
 
-    // More than fits all together.
+    // Together, these closures exceed the cap.
     for turn in 0..4 {
         let (root, closure) = chain(&format!("fits-{turn}"), 4);
         copy(none, &root).succeeds();
         for path in &closure {
             assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
         }
-        // Times count in seconds: what follows must be newer.
+        // Timestamps have one-second resolution, and the next closure must be newer.
         let seconds = || UNIX_EPOCH.elapsed().expect("a clock").as_secs();
         let used = seconds();
         eventually("the next second", Duration::from_secs(10), || {

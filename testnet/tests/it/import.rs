@@ -1,4 +1,4 @@
-//! Row G14: what other programs keep comes into a node, with the signatures that clients know.
+//! Row G14: importing other caches preserves the signatures that clients trust.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,8 +16,8 @@ use self::server::{AtticServer, Settings, contents, dump};
 
 mod server;
 
-/// Paths of the machine's store, each of which refers to the one before it. They are built, so that
-/// nobody takes them without a signature.
+/// Host store paths, each referring to the previous one. They are built rather than added, so Nix
+/// requires signatures.
 #[track_caller]
 fn chain(name: &str, len: usize) -> Vec<String> {
     let host = NixClient::host();
@@ -88,8 +88,8 @@ fn signatures(node: &TestNode, cache: &str, path: &str) -> Vec<String> {
     fields["Sig"].split(' ').map(str::to_owned).collect()
 }
 
-/// Checks that a path is served with `count` signatures beside that of its upload to attic, and among them the one that
-/// real Nix makes with this key, as attic does: Ed25519 leaves no choice.
+/// Asserts that a path has `count` signatures besides the one uploaded to attic, including the one
+/// Nix makes with `key`. Ed25519 is deterministic, so attic's is identical.
 #[track_caller]
 fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: usize) {
     let host = NixClient::host();
@@ -113,8 +113,8 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().expect("a path has a name")
 }
 
-/// The whole move: a public and a private cache, every compression that attic writes, a chunk that is
-/// gone. Who trusts attic's key sees no difference.
+/// A full migration: a public and a private cache, every compression that attic writes, and a
+/// missing chunk. Clients that trust attic's key see no difference.
 #[test]
 fn g14_caches_of_attic_are_served_with_the_same_signatures() {
     if !is_root("g14 attic") {
@@ -193,7 +193,7 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
     assert_eq!(node.ask::<Value>("caches/g14-private")["public"], false);
     assert_eq!(node.api("caches/g14-gone", None).status, 404);
 
-    // The chunk is found again, in a backup perhaps: only what lacked it comes.
+    // Restore the chunk: only the path that lacked it is imported.
     fs::write(&lacking[2], lost).expect("write a chunk");
     let again = import(&node, &attic, &["--json", "--cache", "g14"]).succeeds();
     let found = statuses(&again);
@@ -206,14 +206,14 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
         .succeeds()
         .says("0 imported, 6 already there");
 
-    // Whoever trusted attic goes on without a change but the address.
+    // Attic's clients need to change only the URL.
     let nix = NixClient::empty()
         .substituter(&node.url("g14"))
         .trusting(&key.public);
     nix.run("nix-store", &["--realise", &paths[4]]).succeeds();
     nix.verify_store();
 
-    // SQLite's notes on who reads what are no part of the database.
+    // SQLite's shared-memory file tracks readers and is not database content.
     let is_content = |(file, _): &(std::path::PathBuf, Vec<u8>)| !file.ends_with("server.db-shm");
     let after: Vec<_> = contents(attic.directory())
         .into_iter()
@@ -225,8 +225,8 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
     assert!(before.eq(after), "the import wrote to attic's files");
 }
 
-/// An atticd that was stopped leaves a database without a log: nothing at all is written beside it.
-/// What attic stored twice is taken from where it is whole.
+/// A stopped atticd leaves no WAL, and the import creates no files. Data that attic stored twice is
+/// read from the intact copy.
 #[test]
 fn g14_a_stopped_attic_is_read_without_a_trace() {
     if !is_root("g14 stopped") {
@@ -236,11 +236,11 @@ fn g14_a_stopped_attic_is_read_without_a_trace() {
     let key = KeyPair::generate("g14-stopped");
     let cache = attic.add_cache("g14-stopped", &key, &settings(true));
     let paths = chain("g14-stopped", 2);
-    // Two clients uploaded the same at once; later, one of the copies lost a chunk.
+    // Two clients uploaded the same NAR concurrently; one copy later lost a chunk.
     let broken = attic.add_path(cache, &paths[0], "zstd", 100_000);
     fs::remove_file(&broken[1]).expect("lose a chunk");
     attic.add_nar(&dump(&paths[0]), "xz", 70_000);
-    // And a chunk that is there twice is as good from either file.
+    // A duplicated chunk can be read from either file.
     let broken = attic.add_path(cache, &paths[1], "zstd", 90_000);
     fs::remove_file(&broken[0]).expect("lose a chunk");
     let twin = dump(&paths[1])[..90_000].to_vec();
@@ -272,10 +272,10 @@ fn g14_a_stopped_attic_is_read_without_a_trace() {
     );
 }
 
-/// Where a cache of the name is in use already, its key stays, and what comes bears both signatures. One
-/// without paths, as every node begins with, becomes attic's.
+/// An existing cache with paths keeps its key, and imported paths get both signatures. An empty
+/// cache, like a new node's, takes attic's key and settings.
 #[test]
-fn g14_a_cache_that_is_there_keeps_its_key_unless_it_is_empty() {
+fn g14_an_existing_cache_keeps_its_key_unless_it_is_empty() {
     if !is_root("g14 there") {
         return;
     }
@@ -304,7 +304,7 @@ fn g14_a_cache_that_is_there_keeps_its_key_unless_it_is_empty() {
     postgres.exits_with(2).says("docs/attic.md");
 }
 
-/// The bucket of an attic is read where it is, large objects in parts.
+/// Large objects are read in parts.
 #[test]
 fn g14_an_attic_with_a_bucket_is_read_in_place() {
     if !is_root("g14 bucket") {
@@ -352,7 +352,7 @@ fn g14_an_attic_with_a_bucket_is_read_in_place() {
     }
 }
 
-/// Tables that came from PostgreSQL by way of CSV files are text throughout.
+/// Tables copied from PostgreSQL through CSV have only text columns.
 #[test]
 fn g14_tables_copied_from_postgres_are_read() {
     if !is_root("g14 postgres") {
@@ -362,7 +362,7 @@ fn g14_tables_copied_from_postgres_are_read() {
     let key = KeyPair::generate("g14-postgres");
     let cache = attic.add_cache("g14-postgres", &key, &settings(false));
     let paths = chain("g14-postgres", 2);
-    // More than ten, so that their order as text is another.
+    // More than ten chunks, so that text order differs from numeric order.
     attic.add_path(cache, &paths[0], "zstd", 20_000);
     attic.add_path(cache, &paths[1], "zstd", 20_000);
     for table in ["cache", "object", "nar", "chunkref", "chunk"] {
@@ -401,7 +401,7 @@ fn g14_tables_copied_from_postgres_are_read() {
     }
 }
 
-/// A binary cache made of files is taken whole from its directory, whatever it is compressed with.
+/// Covers every compression format.
 #[test]
 fn g14_a_directory_of_narinfos_is_imported_whole() {
     if !is_root("g14 directory") {
@@ -409,7 +409,7 @@ fn g14_a_directory_of_narinfos_is_imported_whole() {
     }
     let cache = StaticCache::serve("g14-static-1");
     let paths = chain("g14-static", 6);
-    // From the first on, so that each is written by itself.
+    // Dependencies first, so that each path gets its own compression.
     for (path, compression) in paths
         .iter()
         .zip(["xz", "zstd", "bzip2", "gzip", "br", "none"])
@@ -443,7 +443,7 @@ fn g14_a_directory_of_narinfos_is_imported_whole() {
     }
 }
 
-/// From the web come paths that are named, with all they refer to.
+/// An HTTP import fetches the closures of the named paths.
 #[test]
 fn g14_closures_are_imported_from_the_web() {
     if !is_root("g14 web") {

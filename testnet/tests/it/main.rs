@@ -1,8 +1,8 @@
 //! End-to-end tests: a real `attic-node`, real Nix, real faults.
 //!
-//! A test whose name begins with a letter and a number (`s4_…`) holds the row of that name in the
-//! project's list of features true. Tests that need root fail without it, unless they are told to
-//! be left out; `README.md` says how to run everything.
+//! A name prefix like `s4_…` is the row of the project's feature list that the test covers. Tests
+//! that need root fail without it unless explicitly skipped; see `README.md` for how to run
+//! everything.
 
 mod agreement;
 mod attic;

@@ -1,4 +1,4 @@
-//! The verbs that are not `push`: what a person types to look at a node and to change it.
+//! Commands that inspect and manage a node: everything but `push`.
 
 mod caches;
 mod daemon;

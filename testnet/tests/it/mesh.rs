@@ -28,15 +28,15 @@ use testnet::node::TestNode;
 use testnet::program::eventually;
 use testnet::served::{Served, hash_part};
 
-/// A store path of the machine that holds `len` bytes which do not compress. It is built, so that
-/// nobody takes it without a signature.
+/// A host store path with `len` incompressible bytes. It is built rather than added, so Nix
+/// requires a signature.
 #[track_caller]
 fn path(name: &str, len: usize) -> String {
     let built = format!("run \"{name}\" ''head -c {len} /dev/urandom > $out''");
     NixClient::host().build(&built).remove(0)
 }
 
-/// How a node answers for the narinfo of a path.
+/// Status of a narinfo request for a path.
 #[track_caller]
 fn status(node: &TestNode, path: &str) -> u16 {
     let target = format!("/main/{}.narinfo", hash_part(path));
@@ -54,7 +54,7 @@ fn all_answer(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u16) {
     }
 }
 
-/// Watches that each of `nodes` answers `wanted` for a path, time and again for `LASTING`.
+/// Asserts that each of `nodes` keeps returning `wanted` for a path for `LASTING`.
 #[track_caller]
 fn all_keep_answering(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u16) {
     let start = Instant::now();
@@ -65,7 +65,7 @@ fn all_keep_answering(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u1
     }
 }
 
-/// Has a Nix with an empty store beside a node fetch paths from the node, and checks every byte.
+/// Fetches paths from a node into an empty Nix store on its host, and verifies them.
 #[track_caller]
 fn realise(cluster: &Cluster, node: usize, paths: &[&str]) {
     let nix = cluster.nix(node, "main");
@@ -84,7 +84,7 @@ fn read_whole(cluster: &Cluster, node: usize, path: &str) -> Vec<u8> {
     }
 }
 
-/// Waits until a node holds so many bytes of NARs.
+/// Waits until a node holds at least `bytes` bytes of NARs.
 #[track_caller]
 fn wait_held(cluster: &Cluster, node: usize, bytes: u64) {
     let what = format!("node {node} to hold {bytes} bytes");
@@ -95,7 +95,7 @@ fn wait_held(cluster: &Cluster, node: usize, bytes: u64) {
     });
 }
 
-/// Bytes of chunks that a node sent to others, and got from them.
+/// Chunk bytes that a node sent to and received from peers.
 #[track_caller]
 fn moved(cluster: &Cluster, node: usize) -> (u64, u64) {
     let number = |name| cluster[node].metric(name).expect("a number") as u64;
@@ -103,8 +103,8 @@ fn moved(cluster: &Cluster, node: usize) -> (u64, u64) {
     (sent, number("attic_node_mesh_bulk_received_bytes"))
 }
 
-/// The longest wait for a change to reach a node. The simulator checks how quickly it does: here that
-/// depends on the load of the machine.
+/// Timeout for a change to reach a node. Speed here depends on machine load, so the simulator
+/// checks it instead.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
-/// Long enough for several rounds of gossip to undo what they should not.
+/// Several gossip rounds: long enough to catch a change being wrongly reverted.
 const LASTING: Duration = Duration::from_secs(3);

@@ -1,5 +1,4 @@
-//! Row S6: a narinfo says everything that Nix knows about a path, in a form that strict parsers
-//! take.
+//! Row S6: a narinfo has all of Nix's metadata for a path, in a form that strict parsers accept.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +64,7 @@ fn base_name(path: &str) -> &str {
     path.strip_prefix("/nix/store/").expect("a store path")
 }
 
-/// Compares what is served for a path with what `nix path-info --json` said about it.
+/// Compares a served narinfo with the output of `nix path-info --json`.
 #[track_caller]
 fn compare(node: &TestNode, known: &Value) {
     let path = known["path"].as_str().expect("a path");

@@ -1,8 +1,8 @@
-//! What the node promises to Nix, kept to clients newer than the machine's.
+//! Compatibility with Nix versions newer than the host's.
 //!
-//! `testnet/scripts/newer-nix.sh` puts such clients into a cache folder; where there is none, each
-//! test says that it is left out. A newer Nix adds tables to the database of every store that it
-//! opens, so none is ever given the machine's: each works on a copy, or on a store of its own.
+//! `testnet/scripts/newer-nix.sh` installs them in a cache directory; without any, the tests report
+//! a skip. A newer Nix adds tables to every store database it opens, so it gets a copy or its own
+//! store, never the host's.
 
 use std::env;
 use std::ffi::OsString;
@@ -27,7 +27,7 @@ struct Newer {
 }
 
 impl Newer {
-    /// All there are, in the order of their names; says so when `what` is left out.
+    /// All installed versions, sorted by name. Reports `what` as skipped if there are none.
     fn all(what: &str) -> Vec<Newer> {
         if !is_root(what) {
             return Vec::new();
@@ -102,11 +102,11 @@ impl Newer {
 enum Fill {
     /// `attic-node push`, which asks `nix path-info --json`.
     Push,
-    /// `nix copy --to http://…?compression=` this.
+    /// `nix copy --to` with this compression.
     Copy(&'static str),
 }
 
-/// A node that holds `roots` with their closures, all of it by the doing of `newer`.
+/// A node filled with the closures of `roots` using `newer`.
 #[track_caller]
 fn filled(newer: &Newer, fill: Fill, roots: &[&str]) -> TestNode {
     let node = TestNode::start();
@@ -252,8 +252,7 @@ fn s12_newer_nix_looks_into_the_node_without_downloading_all_of_it() {
     }
 }
 
-/// The NAR of a path that an upstream has is found again by the URL that a newer Nix remembers, also
-/// after the node has started again and forgotten.
+/// An upstream NAR URL cached by a newer Nix still works after the node restarts.
 #[test]
 fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
     for newer in Newer::all("newer Nix s7") {
@@ -265,7 +264,7 @@ fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
         upstream.add(&[path], "xz");
         let proxy = FaultProxy::clean(upstream.address());
         let mut node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
-        // The node comes back on another port, and Nix remembers by address.
+        // The node restarts on another port, and Nix caches by address.
         let front = FaultProxy::clean(node.address());
         let url = front.url("main");
         let nix = || {
@@ -292,7 +291,7 @@ fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
         for nix in [&copied, &realised] {
             newer.verify_store(nix);
         }
-        // It did not ask for the narinfo again.
+        // Nix did not request the narinfo again.
         let asked = front.log();
         let asked = asked
             .iter()
@@ -301,7 +300,6 @@ fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
     }
 }
 
-/// Without a key that it trusts, a newer Nix takes nothing from the node either.
 #[test]
 fn newer_nix_that_trusts_no_key_takes_nothing() {
     for newer in Newer::all("newer Nix, no key") {
@@ -327,7 +325,7 @@ fn with<'a>(words: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
     words.iter().chain(more).copied().collect()
 }
 
-/// Where `newer-nix.sh` puts what it unpacks.
+/// The install directory of `newer-nix.sh`.
 fn folder() -> PathBuf {
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")));

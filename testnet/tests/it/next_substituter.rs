@@ -1,5 +1,5 @@
-//! Row S1 with real Nix: what rots inside a large NAR is found when it is read, after the status
-//! line has gone. The build goes on all the same.
+//! Row S1 with real Nix: corruption inside a large NAR is detected only after the status line is
+//! sent. The build still succeeds.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,8 +12,8 @@ use testnet::program::is_root;
 use testnet::proxy::{Exchange, FaultProxy};
 use testnet::seed::Seed;
 
-/// A running node with a path of 24 MiB, in whose middle a bit has flipped. (When it starts it looks
-/// through packs that were still open, and would find it then.)
+/// A node with a bit flipped in the middle of a 24 MiB path. It stays running, because the startup
+/// scan of open packs would find the damage.
 fn rotten(path: &str) -> TestNode {
     let node = TestNode::start();
     node.push(&[path]).succeeds();
@@ -46,7 +46,7 @@ fn s1_a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     let next = KeyPair::generate("next-1");
     let dir = tempfile::TempDir::new().expect("make a directory");
     let second = format!("file://{}", dir.path().display());
-    // Nix asks a folder first unless it is told otherwise.
+    // By default, Nix prefers a `file://` cache.
     let behind = format!("{second}?priority=100");
     let signing = format!(
         "{second}?compression=none&secret-key={}",
@@ -71,7 +71,7 @@ fn s1_a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     );
     assert_eq!(last.and_then(|e| e.status), Some(404), "{requests:#?}");
 
-    // Whoever comes now is told at once, and is not sent a byte.
+    // Later clients get an immediate miss and request no NAR.
     proxy.clear_log();
     let nix =
         NixClient::fresh(&node, "main").substituter(&format!("{} {behind}", proxy.url("main")));
@@ -80,7 +80,7 @@ fn s1_a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     assert_eq!(nars(&proxy), []);
 }
 
-/// With nobody else to ask, it fails soon and clearly, and takes no wrong byte.
+/// Nix fails promptly and stores no wrong bytes.
 #[test]
 fn s1_a_flipped_bit_fails_cleanly_when_there_is_no_other_substituter() {
     if !is_root("s1 alone") {

@@ -1,4 +1,4 @@
-//! `attic-node push`: what it sends, what it survives, what it says.
+//! `attic-node push`: traffic, fault tolerance and output.
 
 mod economy;
 mod faults;
@@ -12,10 +12,10 @@ mod words;
 use testnet::nix::NixClient;
 use testnet::seed::Seed;
 
-/// Puts `files` files of `file_len` random bytes each into a directory of the machine's store.
-/// With `changed`, one of them differs from what it is without.
+/// Adds a directory of `files` files, each `file_len` random bytes, to the host store. `changed`
+/// alters one file.
 ///
-/// The same each time, so that a store holds them once however often tests run.
+/// Deterministic, so that repeated runs do not grow the store.
 fn directory(name: &str, files: u64, file_len: usize, changed: bool) -> String {
     let dir = tempfile::TempDir::new().expect("make a directory");
     let path = dir.path().join(name);

@@ -1,4 +1,4 @@
-//! Rows C7, C8, P11 and S1 with a real S3 server and real Nix: what is durable outlives every node.
+//! Rows C7, C8, P11 and S1 with a real S3 server and real Nix: durable paths outlive every node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -48,7 +48,7 @@ impl Server {
         garage.or_else(|| Moto::start(what).map(Server::Moto))
     }
 
-    /// One on a host and at an address of it.
+    /// Starts a server on this host and address.
     #[track_caller]
     pub(crate) fn start_on(place: &Place, address: IpAddr, what: &str) -> Option<Server> {
         let garage = Garage::start_on(place.clone(), address, what).map(Server::Garage);
@@ -83,7 +83,7 @@ impl Keeper {
         Keeper::with_config(dir, &config)
     }
 
-    /// One that lets what nothing needs go at once.
+    /// A keeper with no GC grace period.
     #[track_caller]
     fn hasty(access: &S3Access) -> Keeper {
         let dir = TempDir::new().expect("make a directory");
@@ -109,7 +109,7 @@ impl Keeper {
     }
 }
 
-/// A bucket, and a keeper that lets what nothing needs go at once; `None` where the test cannot run.
+/// A bucket and a keeper with no GC grace period. `None` if the test cannot run.
 #[track_caller]
 fn hasty_keeper(what: &str) -> Option<(Server, Keeper)> {
     if !is_root(what) {
@@ -158,7 +158,7 @@ async fn list(client: &S3Bucket, prefix: &str) -> Vec<String> {
     }
 }
 
-/// What each pack of a cluster in the bucket has in it: ids of chunks and manifests.
+/// The chunk and manifest ids in each of a cluster's packs in the bucket.
 pub(crate) fn contents(access: &S3Access, cluster: ClusterId) -> Vec<BTreeSet<[u8; 32]>> {
     let client = access.client();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -175,7 +175,7 @@ pub(crate) fn contents(access: &S3Access, cluster: ClusterId) -> Vec<BTreeSet<[u
     })
 }
 
-/// All that the bucket has of a cluster, each object with its key.
+/// All of a cluster's objects in the bucket, with their keys.
 #[track_caller]
 fn objects(access: &S3Access, cluster: ClusterId) -> Vec<(Bytes, String)> {
     let client = access.client();
@@ -192,13 +192,13 @@ fn objects(access: &S3Access, cluster: ClusterId) -> Vec<(Bytes, String)> {
     objects
 }
 
-/// Checks that no object of a cluster has a key in it with which a cache is signed, as text or as bytes.
+/// Asserts that no object of a cluster contains this signing key, as text or as bytes.
 #[track_caller]
 fn assert_secret(access: &S3Access, cluster: ClusterId, key_file: &str) {
     let (_, text) = key_file.trim().split_once(':').expect("a name and a key");
     let bytes = BASE64.decode(text.as_bytes()).expect("base64");
     for (object, key) in objects(access, cluster) {
-        // The first half of it is the secret, the other half everybody knows.
+        // The first half is the secret; the second is the public key.
         for secret in [&text.as_bytes()[..40], &bytes[..32]] {
             let is_there = object.windows(secret.len()).any(|part| part == secret);
             assert!(!is_there, "a key lies open in {key}");
@@ -206,8 +206,8 @@ fn assert_secret(access: &S3Access, cluster: ClusterId, key_file: &str) {
     }
 }
 
-/// The journey of the durable floor: pushed with `--wait=durable`, all nodes destroyed, rebuilt from the
-/// bucket, and every path verified by Nix.
+/// Pushes with `--wait=durable`, destroys all nodes, rebuilds from the bucket, and verifies every
+/// path with Nix.
 #[test]
 fn c7_a_closure_outlives_every_node() {
     if !is_root("c7 closure") {
@@ -249,8 +249,8 @@ fn c7_a_closure_outlives_every_node() {
     assert_eq!(nix.nar_hashes(&all), NixClient::host().nar_hashes(&all));
 }
 
-/// A private cache outlives every node, for whoever has the cluster's key, and goes on for those who may read
-/// it. The bucket tells neither names nor keys.
+/// The cluster key restores a private cache, and its readers keep access. The bucket reveals
+/// neither names nor keys.
 #[test]
 fn c7_c10_a_private_cache_outlives_every_node() {
     const VAULT: &str = "geheimfach-7q";
@@ -312,7 +312,7 @@ fn c7_c10_a_private_cache_outlives_every_node() {
     nix.run("nix-store", &["--realise", &path]).succeeds();
     nix.verify_store();
 
-    // Both have the bucket, and one of them is let in to read the cache.
+    // Both members have bucket access, but only one may read the cache.
     let [reader, outsider] = ["*", "main"].map(|read| {
         let member = TestNode::with_config(&access.config(&access.endpoint, dir.path()));
         let invite = ["invite", "--read", read];
@@ -325,7 +325,7 @@ fn c7_c10_a_private_cache_outlives_every_node() {
     });
     assert_eq!(secrets.known_to(&outsider), BTreeSet::new());
     assert_eq!(narinfo(&outsider), None);
-    // What is pushed to it from now on is signed as before.
+    // New pushes are signed with the same key.
     let later = NixClient::host()
         .build("run \"c7-later\" ''head -c 1000 /dev/urandom > $out''")
         .remove(0);
@@ -334,7 +334,7 @@ fn c7_c10_a_private_cache_outlives_every_node() {
     assert_eq!(node.public_key(VAULT), trusted);
 }
 
-/// Has Nix copy a path with all it refers to from a node, and verify it.
+/// Copies a path's closure from a node with Nix and verifies it.
 #[track_caller]
 fn copy(nix: &NixClient, node: &TestNode, path: &str) {
     let args = ["copy", "--from", &node.url("main"), path];
@@ -342,9 +342,8 @@ fn copy(nix: &NixClient, node: &TestNode, path: &str) {
     nix.verify_store();
 }
 
-/// `kill -9` when a request was not sent yet, and when it was answered and the answer was not heard: at
-/// each request that a push causes. What was pushed becomes durable after the next start; nothing is
-/// lost, and no pack is there that nobody needs.
+/// `kill -9` at each S3 request of a push, both before delivery and after a lost response. After a
+/// restart the path becomes durable, and no pack is lost or leaked.
 #[test]
 fn c7_killed_at_any_request_it_loses_and_leaks_nothing() {
     if !is_root("c7 kills") {
@@ -388,13 +387,13 @@ fn c7_killed_at_any_request_it_loses_and_leaks_nothing() {
                 std::thread::yield_now();
             }
             if !is_reached() {
-                // Fewer requests than that are made.
+                // All of the push's requests are covered.
                 break;
             }
-            // What is held is never sent: with its sender the connection is gone.
+            // The held request is never delivered: its connection dies with the node.
             keeper.node.kill();
             keeper.node.start_again();
-            // Before it is pushed again, which would heal what was lost.
+            // Check before pushing again, which would mask a loss.
             let answer = keeper.node.get(&target).expect("an answer");
             assert_eq!(answer.status, 200, "{fault:?} at request {at}");
             keeper.node.cli().run(&wait).succeeds();
@@ -405,8 +404,7 @@ fn c7_killed_at_any_request_it_loses_and_leaks_nothing() {
     }
 }
 
-/// While the server is away pushes go on and paths are served; who waits for durable ones is told why
-/// they are not.
+/// Pushes and reads continue during an S3 outage. `--wait durable` fails with the reason.
 #[test]
 fn c7_s1_an_outage_delays_and_breaks_nothing() {
     if !is_root("c7 outage") {
@@ -457,7 +455,7 @@ fn c7_s1_an_outage_delays_and_breaks_nothing() {
     assert_eq!(warnings.count(), 2, "{log}");
 }
 
-/// A member that is no keeper reads from the bucket what no node can give it, and writes nothing.
+/// A non-keeper reads from the bucket but never writes to it.
 #[test]
 fn c7_a_member_reads_from_the_bucket_when_no_node_has_a_path() {
     if !is_root("c7 member") {
@@ -492,8 +490,8 @@ fn c7_a_member_reads_from_the_bucket_when_no_node_has_a_path() {
     assert_eq!(client.counters().of(Operation::Put).requests, 0);
 }
 
-/// Row S2: a path is looked for here, at other nodes, in the bucket and at upstreams, and the first of these
-/// that has it gives it. All of them have what those before them have.
+/// Row S2: the lookup order is local, peers, bucket, upstreams. Each source here also has the paths
+/// of the earlier ones.
 #[test]
 fn s2_a_path_comes_from_the_nearest_that_has_it() {
     if !is_root("s2 order") {
@@ -557,9 +555,9 @@ fn s2_a_path_comes_from_the_nearest_that_has_it() {
     assert_eq!(node.get(absent).expect("an answer").status, 404);
 }
 
-/// Row C7: what bad credentials and a bucket that is not there look like, to whoever asks.
+/// Row C7: error reporting for bad credentials and a missing bucket.
 #[test]
-fn c7_a_bucket_that_refuses_is_told_of() {
+fn c7_bucket_refusals_are_reported() {
     if !is_root("c7 refusal") {
         return;
     }
@@ -602,7 +600,7 @@ fn c7_a_bucket_that_refuses_is_told_of() {
     assert!(!check.stdout.contains('❌'), "{}", check.stdout);
 }
 
-/// Row G8: what a verification finds damaged comes again from the bucket, when no other node is left.
+/// Row G8: without peers, damaged NARs are repaired from the bucket.
 #[test]
 fn g8_verify_repair_reads_from_the_bucket() {
     if !is_root("g8 bucket") {
@@ -632,8 +630,8 @@ fn g8_verify_repair_reads_from_the_bucket() {
     assert!(matches!(keeper.node.read(&path), Served::Whole(_)));
 }
 
-/// Row S10: nodes that want the same cold path of the bucket at once share the reading. With [`LARGE`] it has
-/// 1 GiB.
+/// Row S10: nodes that fetch the same cold path at once split the bucket reads. With [`LARGE`], the
+/// path is 1 GiB.
 #[test]
 fn s10_six_nodes_share_the_reading_of_the_bucket() {
     if !is_root("s10 bucket") {
@@ -704,17 +702,17 @@ fn s10_six_nodes_share_the_reading_of_the_bucket() {
     let read: u64 = of_packs.map(|exchange| exchange.answer_bytes).sum();
     let ratio = read as f64 / len as f64;
     println!("=> read {ratio:.2} times");
-    // Without sharing it is six times. A peer that a busy machine stalls is rightly passed over, so the
-    // simulator checks the exact share.
+    // Without sharing, the ratio is 6. Peers stalled by a busy machine are rightly skipped, so only
+    // the simulator checks the exact ratio.
     assert!(ratio <= 3.0, "{ratio:.2}");
 }
 
-/// A configuration by which what nothing needs goes at once.
+/// A configuration with no GC grace period.
 fn hasty(access: &S3Access, endpoint: &str, dir: &TempDir) -> String {
     format!("{}grace = \"0s\"\n", access.config(endpoint, dir.path()))
 }
 
-/// A new node of a cluster of which nothing is left but the bucket.
+/// A new node rebuilt from the bucket alone.
 #[track_caller]
 fn rebuilt(access: &S3Access, dir: &TempDir, cluster_key: &str) -> TestNode {
     let node = TestNode::with_config(&hasty(access, &access.endpoint, dir));
@@ -722,7 +720,7 @@ fn rebuilt(access: &S3Access, dir: &TempDir, cluster_key: &str) -> TestNode {
     node
 }
 
-/// Makes a node that of a cluster of which nothing is left but the bucket.
+/// Rebuilds a cluster on this node from the bucket alone.
 #[track_caller]
 pub(crate) fn rebuild(node: &TestNode, dir: &TempDir, cluster_key: &str) {
     let key_file = dir.path().join("cluster.key");
@@ -739,10 +737,10 @@ pub(crate) fn rebuild(node: &TestNode, dir: &TempDir, cluster_key: &str) {
     node.cli().run(&rebuild).succeeds();
 }
 
-/// Row G5: what nothing needs goes from the bucket and nothing else, and what is pushed again is there
-/// again, from the bucket alone.
+/// Row G5: GC deletes only unneeded packs. A path pushed again can be restored from the bucket
+/// alone.
 #[test]
-fn g5_what_nothing_needs_goes_from_the_bucket_and_nothing_else() {
+fn g5_bucket_gc_deletes_only_unneeded_packs() {
     let Some((server, keeper)) = hasty_keeper("g5 bucket") else {
         return;
     };
@@ -750,7 +748,7 @@ fn g5_what_nothing_needs_goes_from_the_bucket_and_nothing_else() {
     let (cluster, cluster_key) = (keeper.cluster(), keeper.cluster_key());
     let Keeper { node, dir } = keeper;
     let cli = node.cli();
-    // Of different lengths: listings of single files say no more, and would be shared.
+    // Use different lengths, or the two single-file listings would be identical and deduplicated.
     let build = |(name, len): (&str, u32)| {
         let built = format!("run \"{name}\" ''head -c {len} /dev/urandom > $out''");
         NixClient::host().build(&built).remove(0)
@@ -774,7 +772,7 @@ fn g5_what_nothing_needs_goes_from_the_bucket_and_nothing_else() {
             .contains("Needed by nothing: 1 pack")
             .then_some(())
     });
-    // Half of the bucket at once may be a mistake.
+    // Deleting half of the bucket at once needs `--force`.
     let stopped = cli.run(&["s3", "gc"]).exits_with(1);
     stopped.says("1 of 2 packs would go");
     assert_eq!(packs(access, cluster).0, before);
@@ -784,7 +782,7 @@ fn g5_what_nothing_needs_goes_from_the_bucket_and_nothing_else() {
     done.says("Deleted: 1 pack");
     assert_eq!(packs(access, cluster).0.len(), 1);
     cli.run(&["s3", "gc"]).succeeds().says("Deleted: 0 packs");
-    // Its chunks are not thought to be there any more.
+    // The deleted chunks must be uploaded again.
     push(&gone);
     assert_eq!(packs(access, cluster).0.len(), 2);
     let trusted = node.public_key("main");
@@ -796,9 +794,9 @@ fn g5_what_nothing_needs_goes_from_the_bucket_and_nothing_else() {
     }
 }
 
-/// Row G6: whatever request of a collection is lost, or its answer, the next one ends it.
+/// Row G6: whichever request or response of a GC run is lost, the next run finishes the job.
 #[test]
-fn g6_a_collection_that_was_broken_off_is_ended_by_the_next_one() {
+fn g6_an_interrupted_gc_is_finished_by_the_next_run() {
     if !is_root("g6 bucket") {
         return;
     }
@@ -806,11 +804,11 @@ fn g6_a_collection_that_was_broken_off_is_ended_by_the_next_one() {
         return;
     };
     let access = server.access();
-    // Counted down to the request that is lost: its answer, or, each other time, all of it.
+    // Counts down to the faulty request. The response and the request itself are lost alternately.
     let fuse = Arc::new(AtomicUsize::new(usize::MAX));
     let burning = Arc::clone(&fuse);
     let proxy = FaultProxy::new(server.address(), move |head| {
-        // The check before it takes a great many that are none of its own.
+        // Skip the many requests of the bucket check that precedes GC.
         let counts = !head.target.contains("check");
         let left = burning.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
             (counts && left != usize::MAX).then(|| left.wrapping_sub(1))
@@ -843,7 +841,7 @@ fn g6_a_collection_that_was_broken_off_is_ended_by_the_next_one() {
         fuse.store(round, Ordering::SeqCst);
         broken += usize::from(!cli.run(&["s3", "gc", "--force"]).status.success());
         fuse.store(usize::MAX, Ordering::SeqCst);
-        // The removal may not have been heard of yet.
+        // GC may not have seen the removal yet.
         eventually("the pack to be gone", Duration::from_secs(30), || {
             cli.run(&["s3", "gc", "--force"]).succeeds();
             (packs(access, view.cluster).0 == live).then_some(())
@@ -855,7 +853,7 @@ fn g6_a_collection_that_was_broken_off_is_ended_by_the_next_one() {
     cli.run(&["s3", "gc"]).succeeds();
 }
 
-/// Row G5: one keeper collects in the very moment in which another one begins to rely on a pack that nothing needed.
+/// Row G5: one keeper runs GC just as another starts to reference a previously unneeded pack.
 #[test]
 fn g5_a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     if !is_root("g5 race") {
@@ -867,7 +865,7 @@ fn g5_a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     let access = server.access();
     let is_armed = Arc::new(AtomicUsize::new(0));
     let armed = Arc::clone(&is_armed);
-    // Once it is armed: the first entry of a journal.
+    // Once armed, hold the first journal write.
     let proxy = FaultProxy::new(server.address(), move |head| {
         let is_entry = head.method == "PUT" && head.target.contains(JOURNALS);
         match is_entry && armed.swap(0, Ordering::SeqCst) == 1 {
@@ -915,7 +913,8 @@ fn g5_a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     std::thread::scope(|scope| {
         let pushing = scope.spawn(|| two.cli().run(&durable));
         proxy.wait_for_held_request();
-        // It stays if this keeper has heard of the push; else the other one writes it again.
+        // The pack stays if this keeper has received the push; otherwise the other keeper rewrites
+        // it.
         one.cli().run(&["s3", "gc", "--force"]).succeeds();
         proxy.release();
         pushing.join().expect("no panic").succeeds();
@@ -929,10 +928,10 @@ fn g5_a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     copy(&nix, &rebuilt, &path);
 }
 
-/// Row G5: a pack of which little is needed is not kept for that: what is needed is written anew, and the
-/// pack goes, while its path can be read all the time.
+/// Row G5: a sparse pack's live data is rewritten and the pack deleted. The path stays readable
+/// throughout.
 #[test]
-fn g5_a_pack_of_which_little_is_needed_gives_way() {
+fn g5_a_sparse_pack_is_repacked() {
     let Some((server, keeper)) = hasty_keeper("g5 sparse") else {
         return;
     };
@@ -962,7 +961,7 @@ fn g5_a_pack_of_which_little_is_needed_gives_way() {
     };
     eventually("the removal to be heard", Duration::from_secs(30), || {
         let (going, sparse, bytes) = would();
-        // Small packs count, too: that of the other path is one.
+        // Small packs count as sparse too, including the other path's.
         (going == 0 && sparse > Some(1) && bytes > 3_500_000).then_some(())
     });
     eventually("the pack to be gone", Duration::from_secs(60), || {
@@ -980,8 +979,7 @@ fn g5_a_pack_of_which_little_is_needed_gives_way() {
     copy(&nix, &rebuilt, &little);
 }
 
-/// Row G8: of what the bucket has lost a keeper says so, deletes nothing more, and writes it again from what
-/// nodes have.
+/// Row G8: a keeper reports lost packs, stops deleting, and rewrites them from the nodes' copies.
 #[test]
 fn g8_packs_that_the_bucket_has_lost_are_written_again() {
     let Some((server, keeper)) = hasty_keeper("g8 lost") else {
@@ -1026,10 +1024,10 @@ fn g8_packs_that_the_bucket_has_lost_are_written_again() {
     }
 }
 
-/// Row G8: what decays in the bucket is found without anybody's reading it, and written anew; a cluster that is
-/// rebuilt while the damaged pack is still there has everything.
+/// Row G8: scrubbing finds and rewrites corrupt data in the bucket. A rebuild is complete even
+/// while the damaged pack still exists.
 #[test]
-fn g8_what_decays_in_the_bucket_is_written_again() {
+fn g8_corrupt_packs_in_the_bucket_are_rewritten() {
     if !is_root("g8 decay") {
         return;
     }

@@ -1,7 +1,7 @@
-//! The node's client of S3 and real servers.
+//! The node's S3 client against real servers.
 //!
-//! `testnet/scripts/garage.sh` puts the servers into cache folders; where one is missing, each test
-//! that wants it says that it is left out, or fails when `ATTIC_NODE_TEST_S3=1` is set.
+//! `testnet/scripts/garage.sh` installs the servers in cache directories. If one is missing, its
+//! tests report a skip, or fail if `ATTIC_NODE_TEST_S3=1` is set.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ fn bucket(options: S3Options) -> S3Bucket {
     S3Bucket::new(options).expect("right options")
 }
 
-/// Asks for the same as any other, and gives up soon.
+/// The usual options with few retries and a short timeout.
 fn impatient(access: &S3Access) -> S3Options {
     let policy = Policy {
         tries_max: 2,
@@ -43,7 +43,7 @@ fn impatient(access: &S3Access) -> S3Options {
     }
 }
 
-/// Every claim of the suite, without and with a prefix, and every guarantee of the check.
+/// Runs the conformance suite, with and without a prefix, and the bucket check.
 fn does_what_every_bucket_does(access: &S3Access) {
     block_on(async {
         let found = violations(&access.client(), "suite").await;
@@ -79,7 +79,7 @@ fn moto_does_what_every_bucket_does() {
     }
 }
 
-/// Moto has versions as S3 has them, where they are wanted.
+/// Moto supports S3's optional versioning.
 #[test]
 fn a_bucket_that_keeps_old_versions_is_found_out() {
     let Some(moto) = Moto::start("a_bucket_that_keeps_old_versions_is_found_out") else {
@@ -148,7 +148,7 @@ fn a_write_whose_answer_is_lost_was_sent_once_and_is_there() {
     };
     let proxy = FaultProxy::new(garage.address(), |head| match head.method.as_str() {
         "PUT" => Fault::LoseAnswer,
-        // The first of each is cut; it is asked for again.
+        // Cut the first GET to force a retry.
         "GET" if head.number < 2 => Fault::CutAnswer(10),
         _ => Fault::None,
     });

@@ -1,5 +1,5 @@
-//! Simulated clusters: what must hold under fifty seeds of every scenario, what an oracle must
-//! notice, and downloads whose time is known.
+//! Simulated clusters: invariants under fifty seeds per scenario, mutants that the oracle must
+//! catch, and download times.
 
 mod collection;
 mod exchange;
@@ -22,8 +22,8 @@ fn options(seed: u64) -> Options {
     }
 }
 
-/// Runs a scenario under [`SEEDS`] seeds at its small size; shows the figures, and fails with the
-/// commands that repeat what went wrong.
+/// Runs a scenario at small scale under [`SEEDS`] seeds and prints the figures. Failures include
+/// the commands to reproduce them.
 #[track_caller]
 fn holds(name: &str) -> Vec<Outcome> {
     let scenario = Scenario::load(name).expect("the scenario can be read");
@@ -39,7 +39,7 @@ fn all_good(scenario: &Scenario, seeds: u64) -> Vec<Outcome> {
     outcomes
 }
 
-/// A scenario's file, with one text in the place of another.
+/// Loads a scenario with `from` replaced by `to`.
 fn altered(name: &str, from: &str, to: &str) -> Scenario {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let text = std::fs::read_to_string(dir.join(format!("{name}.toml"))).expect("read a scenario");

@@ -16,7 +16,7 @@ use testnet::served::hash_part;
 enum Fill {
     /// `attic-node push`.
     Push,
-    /// `nix copy --to http://…?compression=` this.
+    /// `nix copy --to` with this compression.
     Copy(&'static str),
 }
 
@@ -69,8 +69,7 @@ fn check(fill: Fill) {
     nix.verify_store();
 }
 
-/// `nix path-info --store` knows every path of the closure, and Nix finds each NAR to be what its
-/// narinfo says.
+/// Asserts that `nix path-info --store` lists the whole closure and each NAR matches its narinfo.
 #[track_caller]
 fn look_into(nix: &NixClient, url: &str, roots: &[&str]) {
     let lines = |outcome: Outcome| {
@@ -147,7 +146,7 @@ fn realise(fill: Fill) {
     assert!(closure.all().all(|path| nix.physical(path).exists()));
 }
 
-/// What `nix path-info`, `nix store verify`, `ls` and `cat` say with the node as their store (S12).
+/// S12: `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
 fn s12_nix_looks_into_the_node_without_downloading_all_of_it() {
     if !is_root("s12") {
@@ -339,7 +338,7 @@ fn a_client_that_trusts_another_key_takes_nothing() {
     }
 }
 
-/// Content-addressed paths keep saying so, and need no key.
+/// Content-addressed paths keep their `CA` field.
 #[test]
 fn content_addressed_paths_need_no_key() {
     if !is_root("content-addressed") {
@@ -370,7 +369,7 @@ fn s1_a_build_goes_on_with_the_next_substituter() {
     host.run("nix", &["copy", "--to", &signing, &path])
         .succeeds();
 
-    // Nix asks a folder first unless it is told otherwise.
+    // By default, Nix prefers a `file://` cache.
     let last = format!("{second}?priority=100");
     let asked = |node: &TestNode| {
         let status = node.status();
@@ -410,7 +409,7 @@ fn many_clients_substitute_at_once() {
     let roots: Vec<&str> = paths.iter().map(String::as_str).collect();
     let node = filled(Fill::Push, &roots);
     let shared = NixClient::fresh(&node, "main");
-    // Each with a memory of narinfos of its own, which Nix 2.8 cannot share from the first moment.
+    // Each client has its own narinfo cache: Nix 2.8 cannot share one that is still being created.
     let realise = |nix: NixClient| {
         let args: Vec<&str> = ["--realise"]
             .into_iter()

@@ -1,4 +1,4 @@
-//! Rows P8 and P9: what the machine's own Nix makes is pushed with nobody at hand.
+//! Rows P8 and P9: unattended pushing of the host's builds.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -20,7 +20,7 @@ fn narinfo(node: &TestNode, path: &str) -> u16 {
     answer.expect("an answer").status
 }
 
-/// The machine's Nix with a hook that adds to `queue`: Nix takes no arguments there.
+/// The host's Nix with a hook that adds to `queue`. Uses a script, because hooks take no arguments.
 fn hooked(dir: &Path, queue: &Path) -> NixClient {
     let script = dir.join("hook");
     let program = attic_node();
@@ -43,7 +43,7 @@ fn build(nix: &NixClient, name: &str) -> String {
 }
 
 #[test]
-fn p9_what_nix_builds_is_queued_and_flushed() {
+fn p9_built_paths_are_queued_and_flushed() {
     if !is_root("p9 flush") {
         return;
     }
@@ -60,7 +60,7 @@ fn p9_what_nix_builds_is_queued_and_flushed() {
     assert_eq!(narinfo(&node, &path), 200);
 }
 
-/// Row P16: the recipe of `docs/build-machines.md` as it stands there, on a host that has nothing yet.
+/// Row P16: runs the recipe in `docs/build-machines.md` verbatim on a fresh host.
 #[test]
 fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
     if !is_root("p16 recipe") {
@@ -109,7 +109,7 @@ fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
     });
 }
 
-/// Root's hook writes nothing of root's into the directory of the user who runs the node.
+/// A hook run by root leaves no root-owned files in the node user's directory.
 #[test]
 fn p9_the_hook_acts_as_the_owner_of_the_queue() {
     if !is_root("p9 owner") {
@@ -140,8 +140,8 @@ fn p9_the_hook_acts_as_the_owner_of_the_queue() {
         .says("hint: run as that user");
 }
 
-/// Who owns a directory decides what its names mean: root's hook must not follow a link of theirs to where only
-/// root may write.
+/// A directory's owner controls its symlinks, so root's hook must not follow them to a place that
+/// only root may write.
 #[test]
 fn p9_the_hook_is_not_led_astray_by_links() {
     if !is_root("p9 links") {
@@ -172,7 +172,7 @@ fn p9_the_hook_is_not_led_astray_by_links() {
 }
 
 #[test]
-fn p8_what_comes_into_the_store_is_pushed_by_itself() {
+fn p8_new_store_paths_are_pushed_automatically() {
     let (node, nix) = (TestNode::start(), NixClient::empty());
     nix.add_file("p8-before", b"before");
     let root = nix.physical("/").display().to_string();
@@ -185,12 +185,11 @@ fn p8_what_comes_into_the_store_is_pushed_by_itself() {
     watch.terminate().succeeds();
 }
 
-/// Whoever looks after the machine sees that a watcher lives while its node does not, and what that keeps from
-/// being pushed.
+/// While the node is down, the watcher's metrics show that it is alive and how many paths wait.
 #[test]
-fn p8_a_watcher_shows_that_it_lives_and_what_waits() {
+fn p8_a_watcher_reports_liveness_and_backlog() {
     let (mut node, nix) = (TestNode::start(), NixClient::empty());
-    // There is a store to watch.
+    // Create the store to watch.
     nix.add_file("p8-earlier", b"earlier");
     let dir = TempDir::new().expect("make a directory");
     let file = dir.path().join("watcher.prom");

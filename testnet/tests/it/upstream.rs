@@ -18,15 +18,15 @@ use testnet::static_cache::StaticCache;
 
 pub(crate) mod shared;
 
-/// A store path of the machine that holds `len` bytes which do not compress. It is built, so that
-/// nobody takes it without a signature.
+/// A host store path with `len` incompressible bytes. It is built rather than added, so Nix
+/// requires a signature.
 #[track_caller]
 pub(crate) fn path(name: &str, len: usize) -> String {
     let built = format!("run \"{name}\" ''head -c {len} /dev/urandom > $out''");
     NixClient::host().build(&built).remove(0)
 }
 
-/// The same path with other contents: what builders elsewhere made of the derivation.
+/// Rebuilds a path with different contents, as another builder might.
 #[track_caller]
 fn rebuilt(name: &str, len: usize) -> String {
     let host = NixClient::host();
@@ -39,7 +39,7 @@ fn rebuilt(name: &str, len: usize) -> String {
     new
 }
 
-/// A configuration with these upstreams, the first one preferred: where each is, and its key.
+/// A configuration with these upstreams (proxy and public key), in order of preference.
 pub(crate) fn config(upstreams: &[(&FaultProxy, &str)]) -> String {
     let tables = upstreams.iter().zip(1..).map(|((proxy, key), priority)| {
         let address = proxy.address();
@@ -57,7 +57,7 @@ pub(crate) fn nix(node: &TestNode, upstreams: &[&StaticCache]) -> NixClient {
     NixClient::fresh(node, "main").trusting(&keys.join(" "))
 }
 
-/// The requests for NARs, or for narinfos, that passed.
+/// The proxied requests whose target contains `text`.
 pub(crate) fn asked(proxy: &FaultProxy, text: &str) -> Vec<Exchange> {
     let of = |exchange: &Exchange| exchange.head.target.contains(text);
     proxy.log().into_iter().filter(of).collect()
@@ -67,14 +67,14 @@ fn is_nar(head: &Head) -> bool {
     head.target.contains("/nar/")
 }
 
-/// How a node answers for the narinfo of a path.
+/// Status of a narinfo request for a path.
 #[track_caller]
 fn status(node: &TestNode, path: &str) -> u16 {
     let target = format!("/main/{}.narinfo", hash_part(path));
     node.get(&target).expect("the node answers").status
 }
 
-/// Where a node has the NAR of a path, as it says.
+/// The NAR target from a node's narinfo for a path.
 #[track_caller]
 fn nar_target(node: &TestNode, path: &str) -> String {
     let narinfo = format!("/main/{}.narinfo", hash_part(path));
@@ -124,13 +124,13 @@ fn s7_paths_of_two_upstreams_come_through_the_node_once() {
             );
         }
     }
-    // Whoever trusts the cache alone has them too: its key signed what the upstreams' had.
+    // Trusting only the cache's key works too: the node signs paths that an upstream signed.
     let trusting = NixClient::fresh(&node, "main");
     let args = [&["--realise"][..], &paths[..]].concat();
     trusting.run("nix-store", &args).succeeds();
 }
 
-/// What nobody signed whom the node was told to trust is not there, and Nix goes on.
+/// A path without a trusted signature is a miss.
 #[test]
 fn s7_a_path_signed_with_an_unknown_key_is_refused() {
     if !is_root("s7 unknown key") {
@@ -152,9 +152,8 @@ fn s7_a_path_signed_with_an_unknown_key_is_refused() {
         .says("0 found, 0 B received");
 }
 
-/// What an upstream has is a hit, like what is here.
 #[test]
-fn g11_status_counts_what_upstreams_had_as_found() {
+fn g11_status_counts_upstream_hits() {
     if !is_root("g11 hits") {
         return;
     }
@@ -172,10 +171,10 @@ fn g11_status_counts_what_upstreams_had_as_found() {
     said.says("Narinfo: 1 found, 1 not (50.0% hits)");
 }
 
-/// An upstream for a cache that nobody has is asked nothing, which may be a mistake: it is told wherever
-/// somebody looks.
+/// An upstream for a nonexistent cache is never used and may be a typo. `status`, `config check`
+/// and the log report it.
 #[test]
-fn g16_an_upstream_for_a_cache_that_is_not_there_is_told() {
+fn g16_an_upstream_for_a_missing_cache_is_reported() {
     let key = KeyPair::generate("upstream-1").public;
     let node = TestNode::with_config(&format!(
         "[[upstream]]\nurl = \"http://127.0.0.1:9\"\npublic-keys = [\"{key}\"]\n\
@@ -201,7 +200,6 @@ fn g16_an_upstream_for_a_cache_that_is_not_there_is_told() {
     assert!(!check.stderr.contains(checked), "{check}");
 }
 
-/// Two nodes of a cluster, one upstream: what one has fetched the other one does not fetch.
 #[test]
 fn s7_the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
     if !is_root("s7 second node") {
@@ -216,7 +214,7 @@ fn s7_the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
     let first = nix(&cluster[0], &[&upstream]);
     first.run("nix-store", &["--realise", &path]).succeeds();
     assert_eq!(asked(&proxy, "/nar/").len(), 1);
-    // Until it has heard of it, it would have it from the upstream as well.
+    // Until the announcement arrives, the second node would use the upstream too.
     let target = format!("/main/{}.narinfo", hash_part(&path));
     eventually(
         "the second node to hear of it",
@@ -232,9 +230,9 @@ fn s7_the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
     assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
 }
 
-/// Nix remembers for a month where a NAR is; the node forgets with the restart, and asks again.
+/// Nix caches NAR URLs for a month. A restarted node must look them up again.
 #[test]
-fn s7_a_nar_is_still_there_for_who_was_told_of_it_before_a_restart() {
+fn s7_a_nar_url_survives_a_restart() {
     if !is_root("s7 restart") {
         return;
     }
@@ -244,7 +242,7 @@ fn s7_a_nar_is_still_there_for_who_was_told_of_it_before_a_restart() {
     for copies in [false, true] {
         let proxy = FaultProxy::clean(upstream.address());
         let mut node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
-        // The node comes back on another port, and Nix remembers by address.
+        // The node restarts on another port, and Nix caches by address.
         let front = FaultProxy::clean(node.address());
         let url = front.url("main");
         let nix = nix(&node, &[&upstream]).substituter(&url);
@@ -265,10 +263,10 @@ fn s7_a_nar_is_still_there_for_who_was_told_of_it_before_a_restart() {
     }
 }
 
-/// Between the narinfo and the NAR an upstream comes to have another build of the path, and the node
-/// starts again: whoever was told of the old one gets that, from where it still is, or nothing.
+/// Between the narinfo and NAR requests, an upstream gets a different build and the node restarts.
+/// A client with the old narinfo gets the old NAR from another upstream, or nothing.
 #[test]
-fn s5_an_upstream_that_changed_its_mind_gives_no_other_bytes() {
+fn s5_an_upstream_rebuild_does_not_change_an_old_url() {
     if !is_root("s5 changed mind") {
         return;
     }
@@ -309,7 +307,7 @@ fn s5_an_upstream_that_changed_its_mind_gives_no_other_bytes() {
     let nars = asked(&front, "/nar/");
     assert!(!nars.is_empty() && nars.iter().all(|nar| nar.status == Some(404)));
     assert_eq!(asked(&changed, "/nar/"), []);
-    // Who asks now is told of the new one.
+    // A new client gets the new build.
     let asking_now = NixClient::fresh(&node, "main").trusting(&new.key.public);
     asking_now
         .run("nix-store", &["--realise", &path])
@@ -317,7 +315,7 @@ fn s5_an_upstream_that_changed_its_mind_gives_no_other_bytes() {
     assert_ne!(asking_now.nar_hashes(&[&path]), hashes);
 }
 
-/// A dead upstream costs one question, however many paths are asked for.
+/// A dead upstream gets one request, however many paths are looked up.
 #[test]
 fn s8_a_dead_upstream_is_asked_once() {
     let upstream = StaticCache::serve("upstream-1");
@@ -334,8 +332,8 @@ fn s8_a_dead_upstream_is_asked_once() {
     assert!(json.contains("\"failing_since\""), "{json}");
 }
 
-/// A look-up that goes on after its deadline, because an upstream may still answer, is waited for once:
-/// who asks for the same path then is told at once that it is not here.
+/// A lookup continues past its deadline in case the upstream responds. Further requests for the
+/// path miss immediately.
 #[test]
 fn s8_a_late_look_up_is_not_waited_for_again() {
     let upstream = StaticCache::serve("upstream-1");
@@ -359,7 +357,7 @@ fn s8_a_late_look_up_is_not_waited_for_again() {
     node.cli().run(&["cache", "create", "measure"]).succeeds();
     let path = "/nix/store/00000000000000000000000000000000-missing";
     assert_eq!(status(&node, path), 404);
-    // The measure is another question that is asked before, and waits to its deadline.
+    // The timing reference is an earlier lookup that waits for its full deadline.
     thread::scope(|scope| {
         let other = scope.spawn(|| {
             let target = format!("/measure/{}.narinfo", hash_part(path));
@@ -375,8 +373,8 @@ fn s8_a_late_look_up_is_not_waited_for_again() {
     assert_eq!(asked(&dead, "narinfo").len(), 1, "{:#?}", dead.log());
 }
 
-/// SIGTERM while one NAR comes and another one does not: who waits for nothing is told so, the other
-/// one is sent to its end, and the node does not take all the time that it has.
+/// SIGTERM with one NAR streaming and one stalled: the first completes, the second gets a 404, and
+/// the node exits before its shutdown timeout.
 #[test]
 fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
     if !is_root("stop") {
@@ -419,8 +417,8 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
     });
 }
 
-/// What an upstream gave wrong, or not at all, is not asked of it for as long as misses are remembered,
-/// and no longer: others that have another build of the path are asked, and itself when it is mended.
+/// After a corrupt or missing NAR, the upstream is skipped for that path until the negative TTL
+/// ends. Upstreams with another build are still used.
 #[test]
 fn s7_one_bad_download_hides_a_path_no_longer_than_a_miss() {
     if !is_root("s7 bad download") {
@@ -474,7 +472,7 @@ fn s7_one_bad_download_hides_a_path_no_longer_than_a_miss() {
     }
 }
 
-/// Many clients of one node at once are one download, and one that leaves disturbs nobody.
+/// A client that disconnects does not affect the others.
 #[test]
 fn s9_many_clients_at_once_are_one_download() {
     if !is_root("s9") {
@@ -524,8 +522,8 @@ fn s9_many_clients_at_once_are_one_download() {
     assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
 }
 
-/// Whatever the upstream does, a build whose next substituter has the path goes on; and where the
-/// upstream can be asked again, with no other.
+/// A build falls back to its next substituter on any upstream fault. Recoverable faults need no
+/// fallback.
 #[test]
 fn s1_no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
     if !is_root("s1 upstream faults") {
@@ -563,7 +561,7 @@ fn s1_no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
         let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
         let nix = nix(&node, &[&upstream])
             .trusting(&format!("{} {}", upstream.key.public, next.public))
-            // Nix asks a folder first unless it is told otherwise.
+            // By default, Nix prefers a `file://` cache.
             .substituter(&format!("{} {second}?priority=100", node.url("main")));
         let outcome = nix.run("nix-store", &["--realise", &path]);
         assert!(outcome.status.success(), "{name}: {outcome}");
@@ -582,7 +580,7 @@ fn on_nar(head: &Head, fault: Fault) -> Fault {
     }
 }
 
-/// A download that is cut on its way is not seen to be: there is no other substituter.
+/// There is no other substituter, so success proves that the node resumed.
 #[test]
 fn s1_a_cut_download_is_resumed_and_the_build_does_not_see_it() {
     if !is_root("s1 resumed") {
@@ -613,8 +611,8 @@ fn s1_a_cut_download_is_resumed_and_the_build_does_not_see_it() {
     }
 }
 
-/// A flipped bit, in the file of a NAR or in what was left of it: no wrong byte is taken, and the
-/// next substituter is asked.
+/// With a bit flipped in a plain or compressed NAR, Nix stores no wrong bytes and uses the next
+/// substituter.
 #[test]
 fn s1_a_corrupt_or_changed_nar_never_gets_into_a_store() {
     if !is_root("s1 corrupt") {

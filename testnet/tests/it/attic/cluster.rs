@@ -1,4 +1,4 @@
-//! Attic's tokens are worth the same on every node that has the key, and so is what they do not open.
+//! An attic token grants the same access on every node that has the key.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use testnet::served::hash_part;
 
 use super::{configure_nix, fetches, path, realise, refused, taking, user};
 
-/// Pushed to one node with attic's protocol, read by Nix from another with the same token; and with a
-/// neighbour's, nothing.
+/// Nix reads a path pushed with attic's protocol from another node with the same token. Another
+/// tenant's token is refused.
 #[test]
 fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
     if !is_root("c10 attic") {
@@ -52,7 +52,7 @@ fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
         let narinfo = format!("/{cache}/{}.narinfo", hash_part(&path));
         assert_eq!(status(1, &narinfo, &neighbour), 404);
     }
-    // With the files of who may read it, and the token of who may not.
+    // An authorized user's configuration with an unauthorized token.
     let other = user(&cluster[1], Some(&token));
     configure_nix(&other, &cluster[1]);
     other.use_cache("customer-a-1").expect("used");
@@ -64,9 +64,10 @@ fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
     assert!(!nix.has(&path));
 }
 
-/// Who made a cache of the cluster changes and ends it, for all nodes; and nobody makes it public or private.
+/// Only the node that created a cluster cache can change or destroy it, for all nodes. Its
+/// visibility is fixed.
 #[test]
-fn p1_a_clusters_cache_is_settled_where_it_was_made() {
+fn p1_a_cluster_cache_is_managed_by_its_creator() {
     if !is_root("p1 cluster") {
         return;
     }
@@ -97,5 +98,5 @@ fn p1_a_clusters_cache_is_settled_where_it_was_made() {
     }
 }
 
-/// How long after a push another node may lack a path.
+/// Maximum time for a push to become visible on another node.
 pub(super) const HEARD_MAX: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Uploads that are not what they say, and how they are refused.
+//! Uploads that do not match their metadata are refused.
 
 use std::io::{self, Read};
 
@@ -11,7 +11,7 @@ use testnet::upload::Upload;
 
 use super::Server;
 
-/// What attic's client would say about this path.
+/// The metadata that attic's client would send for this path.
 pub(super) fn info_of(upload: &Upload, cache: &str) -> NarInfo {
     NarInfo {
         cache: cache.to_owned(),
@@ -33,7 +33,6 @@ fn api(server: &Server) -> Api {
     Api::new(&endpoint, Some(&token)).expect("a URL")
 }
 
-/// Uploads `nar` as what `info` says.
 pub(super) fn put(
     server: &Server,
     cache: &str,
@@ -44,13 +43,13 @@ pub(super) fn put(
     api(server).upload_path(info, nar, false)
 }
 
-/// Status of the narinfo for one who may read everything.
+/// Status of a narinfo request with all permissions.
 fn status(server: &Server, path: &str) -> u16 {
     let narinfo = Request::get(&format!("/test/{}.narinfo", hash_part(path)));
     server.status(narinfo, &Claims::all("root"))
 }
 
-/// Ends in the middle, as a client does that is killed.
+/// A reader that fails midway, like a killed client.
 struct Broken<'a>(&'a [u8]);
 
 impl Read for Broken<'_> {
@@ -63,7 +62,7 @@ impl Read for Broken<'_> {
 }
 
 #[test]
-fn p1_a_nar_that_is_not_what_was_said_is_refused() {
+fn p1_a_nar_that_contradicts_its_metadata_is_refused() {
     let server = &Server::start();
     server.create(&["test"]);
     let mut seed = Seed::for_test("p1_lies");
@@ -116,7 +115,7 @@ fn p1_a_nar_that_is_not_what_was_said_is_refused() {
     assert_eq!(status(server, &upload.path()), 200);
 }
 
-/// A client that dies while it sends leaves nothing behind that can be seen or is in the way.
+/// An aborted upload leaves nothing visible and does not block a retry.
 #[test]
 fn p1_an_upload_that_breaks_off_leaves_nothing() {
     let server = Server::start();
@@ -136,9 +135,9 @@ fn p1_an_upload_that_breaks_off_leaves_nothing() {
     assert_eq!(status(&server, &upload.path()), 200);
 }
 
-/// Who uploads says what a path refers to; who reads is told, with a signature of the cache over it.
+/// The narinfo has the uploaded references and the cache's signature.
 #[test]
-fn p1_a_narinfo_says_what_the_upload_said() {
+fn p1_a_narinfo_matches_the_upload() {
     let server = Server::start();
     server.create(&["test"]);
     let mut seed = Seed::for_test("p1_narinfo");

@@ -1,4 +1,4 @@
-//! Row P1: what attic's own test does, in its order, and what its users see beside.
+//! Row P1: attic's own integration test, and other behaviour visible to its users.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ fn p1_attics_own_script_passes() {
     };
     attic.configure("test", brief).expect("configured");
     eventually("all paths to expire", Duration::from_secs(60), || {
-        // Looking for one would count as a use.
+        // Requesting a path would count as a use.
         node.cli().run(&["gc"]).succeeds();
         let expired = node.metric("attic_node_gc_expired_paths_total")?;
         (expired == 1.0 + many.len() as f64).then_some(())
@@ -92,7 +92,7 @@ fn p1_attics_own_script_passes() {
     assert_eq!(status(node, "/test/nix-cache-info"), 404);
 }
 
-/// What a cache has is not sent again, what another cache has is sent but kept once.
+/// A cached path is not sent again. A path in another cache is sent, but stored once.
 #[test]
 fn p1_a_push_sends_what_the_cache_lacks() {
     let server = Server::start();
@@ -110,7 +110,7 @@ fn p1_a_push_sends_what_the_cache_lacks() {
     assert_eq!(kinds(&elsewhere), [UploadedKind::Deduplicated]);
 }
 
-/// Row G7: a cache that may not have more says so in words that attic's client shows.
+/// Row G7: attic's client can display the quota error.
 #[test]
 fn g7_a_push_beyond_the_quota_is_refused() {
     let server = Server::start();
@@ -121,9 +121,9 @@ fn g7_a_push_beyond_the_quota_is_refused() {
     refused(server.root().push("test", &[&path]), 507, "QuotaReached");
 }
 
-/// Clients send a closure in no order, and say what a path refers to before the NAR when that is long.
+/// Clients send a closure in any order, and put long reference lists in a preamble before the NAR.
 #[test]
-fn p1_paths_come_before_what_they_refer_to() {
+fn p1_paths_may_arrive_before_their_references() {
     if !is_root("p1 order") {
         return;
     }
@@ -155,9 +155,9 @@ fn p1_paths_come_before_what_they_refer_to() {
     fetches(&attic, &server.node, &[&top]);
 }
 
-/// Clients leave out what is signed with a key whose name the cache tells them.
+/// Clients skip paths signed with one of the cache's upstream key names.
 #[test]
-fn p1_what_an_upstream_signed_is_left_out() {
+fn p1_paths_signed_upstream_are_skipped() {
     let server = Server::start();
     let (attic, path) = (server.root(), path("p1-upstream"));
     let key = KeyPair::generate("upstream-7");
@@ -181,15 +181,15 @@ fn p1_what_an_upstream_signed_is_left_out() {
     assert_eq!(push(all).uploaded.len(), 1);
 }
 
-/// Another server's cache of this name had a key of this name, which means nothing here; and a narinfo that
-/// Nix remembers of attic calls the NAR after its path.
+/// After a migration, a signature by the old server's key of the same name is ignored. Attic's NAR
+/// URLs, named after the store path, still work because Nix caches narinfos.
 #[test]
-fn p1_what_attic_said_before_a_move_does_no_harm() {
+fn p1_old_signatures_and_urls_are_harmless_after_migration() {
     let server = Server::start();
     let node = &server.node;
     let public_key = node.public_key("main");
     let (key_name, _) = public_key.split_once(':').expect("a name and a key");
-    // Of this run: the host's store keeps the signatures of earlier ones.
+    // Unique per run: the host store keeps signatures from earlier runs.
     let path = path(&format!("p1-moved-{key_name}"));
     let old = KeyPair::generate(key_name);
     let sign = ["store", "sign", "--key-file", &old.secret_file(), &path];
@@ -207,7 +207,7 @@ fn p1_what_attic_said_before_a_move_does_no_harm() {
     assert_eq!(absent.status, 404);
 }
 
-/// What `attic cache info` shows is what was asked for, and what is not changed stays.
+/// `attic cache info` shows the requested settings; other settings are preserved.
 #[test]
 fn p1_caches_are_configured() {
     let server = Server::start();
@@ -251,11 +251,11 @@ fn p1_caches_are_configured() {
     assert_eq!(info(), changed);
     let nix_cache_info = node.get("/test/nix-cache-info").expect("an answer").text();
     assert_eq!(narinfo_fields(&nix_cache_info)["Priority"], "30");
-    // A public cache is for everybody, and so are its settings.
+    // A public cache's settings are public too.
     assert_eq!(server.ask(ask_config("test")).status, 200);
 
-    // Attic's client says each time how long paths are kept, whatever its user changes. It counts when
-    // nothing else is changed.
+    // Attic's client sends the retention period with every change. It applies only when nothing
+    // else changes.
     let priority = CacheConfig {
         priority: Some(30),
         ..CacheConfig::default()
@@ -274,7 +274,7 @@ fn p1_caches_are_configured() {
 
 /// Nix and attic have priorities below zero.
 #[test]
-fn p1_a_priority_below_zero_is_one() {
+fn p1_a_negative_priority_is_valid() {
     if !is_root("p1 priority") {
         return;
     }
@@ -293,7 +293,7 @@ fn p1_a_priority_below_zero_is_one() {
     fetches(&attic, node, &[&path]);
 }
 
-/// A new key signs what is there and what comes.
+/// A new key signs both existing and new paths.
 #[test]
 fn p1_a_regenerated_key_is_used() {
     if !is_root("p1 key") {

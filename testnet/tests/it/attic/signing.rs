@@ -1,4 +1,4 @@
-//! A node without a cache's key takes what is pushed to it with a token, and has others sign it.
+//! A node without a cache's key accepts pushes with a token and has a peer sign them.
 
 use std::fs;
 
@@ -41,7 +41,7 @@ fn copy(node: &TestNode, token: &str, path: &str) -> program::Outcome {
 /// With attic's client, our own and Nix itself: the path is signed when the push is acknowledged, and both
 /// nodes have it.
 #[test]
-fn c11_what_is_pushed_to_a_node_without_the_key_is_signed_by_one_with_it() {
+fn c11_a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
     if !is_root("c11 signing") {
         return;
     }
@@ -60,7 +60,7 @@ fn c11_what_is_pushed_to_a_node_without_the_key_is_signed_by_one_with_it() {
             );
         }
     }
-    // What node 1 serves it has itself, and Nix trusts it.
+    // Node 1 serves its own copies, and Nix trusts them.
     let mut cluster = cluster;
     cluster[0].kill();
     let nix = cluster.nix(1, "main");
@@ -69,10 +69,10 @@ fn c11_what_is_pushed_to_a_node_without_the_key_is_signed_by_one_with_it() {
     nix.verify_store();
 }
 
-/// The node with the key judges the token itself; whoever may do everything on the other one may not have
-/// anything signed.
+/// The key holder checks the token itself. Full access to the other node is not enough to get a
+/// signature.
 #[test]
-fn c11_nobody_signs_for_who_may_not_push() {
+fn c11_signing_requires_push_permission() {
     if !is_root("c11 refused") {
         return;
     }
@@ -81,7 +81,7 @@ fn c11_nobody_signs_for_who_may_not_push() {
     let reader = cluster[0].issue_token("ci", &["--pull", "*"]);
     // Node 1 may not write the cache, so its tokens do not allow it either.
     let own = cluster[1].issue_token("ci", &["--pull", "*", "--push", "main"]);
-    // The one before is good for more than the cache, so node 0 does not get to see it; it does this one.
+    // `own` covers more than this cache, so it is not forwarded to node 0. This token is.
     let shown = cluster[1].issue_token("ci", &["--pull", "main", "--push", "main"]);
     for token in [&reader, &own, &shown] {
         let attic = user(&cluster[1], Some(token));
@@ -97,10 +97,10 @@ fn c11_nobody_signs_for_who_may_not_push() {
     }
 }
 
-/// What one subject pushed is taken back on all nodes, to whichever it was pushed; what somebody else had
-/// pushed before is not.
+/// A subject's pushes are removed on all nodes, whichever received them. Paths that another subject
+/// pushed first stay.
 #[test]
-fn c12_what_somebody_pushed_is_quarantined_everywhere() {
+fn c12_a_subjects_pushes_are_quarantined_everywhere() {
     if !is_root("c12 quarantine") {
         return;
     }
@@ -132,13 +132,13 @@ fn c12_what_somebody_pushed_is_quarantined_everywhere() {
     let told = cluster[0].cli().run(&quarantine).succeeds();
     told.says("2 paths removed");
     wait([404, 404, 200]);
-    // Whoever cannot be asked is named.
+    // Unreachable nodes are reported.
     let frozen = cluster[1].id();
     cluster[1].freeze();
     let told = cluster[0].cli().run(&quarantine).exits_with(1);
     told.says(&format!("did not tell: {frozen}"));
     cluster[1].thaw();
-    // So is who had to forget what was pushed.
+    // So are nodes whose push history was truncated.
     for entry in fs::read_dir(cluster[0].data_dir()).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.extension().is_some_and(|end| end == "jsonl") {

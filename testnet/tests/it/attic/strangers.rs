@@ -1,5 +1,5 @@
-//! Rows P12 and C10: who may not read a private cache learns nothing from answers, not even that it is
-//! there.
+//! Rows P12 and C10: responses to unauthorized clients reveal nothing about a private cache, not
+//! even its existence.
 
 use testnet::attic::{Api, AtticError, NarInfo};
 use testnet::http::{Request, Response};
@@ -40,7 +40,7 @@ impl Vault {
         }
     }
 
-    /// Tokens that are of no use here.
+    /// Tokens that grant no access to the cache.
     fn strangers(&self) -> Vec<(&'static str, Option<String>)> {
         let key = &self.server.key;
         let other = TokenKey::hs256(&mut Seed::for_test("another key"));
@@ -60,7 +60,7 @@ impl Vault {
         ]
     }
 
-    /// The answer without when it was given.
+    /// The response without its `Date` header.
     fn answer(&self, request: Request, token: Option<&str>) -> Response {
         let request = match token {
             Some(token) => request.token(token),
@@ -125,7 +125,7 @@ fn p12_a_private_cache_answers_strangers_as_if_it_were_not_there() {
 }
 
 #[test]
-fn p12_attics_requests_tell_strangers_nothing() {
+fn p12_the_attic_api_reveals_nothing_to_strangers() {
     let vault = Vault::new("p12_api");
     let (present, absent) = (vault.path.hash.as_str(), vault.absent.hash.as_str());
     let caches = ["vault", "nowhere"];
@@ -157,14 +157,14 @@ fn p12_attics_requests_tell_strangers_nothing() {
     ];
     vault.answers_alike("an upload", 401, &uploads);
 
-    // Nothing of it was done.
+    // None of the requests took effect.
     let root = vault.server.root();
     let config = root.info("vault").expect("it is there");
     assert_eq!(config.is_public, Some(false));
     refused(root.info("nowhere"), 404, "NoSuchCache");
 }
 
-/// Knowing what a path is called, and what its NAR hashes to, does not bring it into another cache.
+/// A path's name and NAR hash are not enough to add it to another cache.
 #[test]
 fn p12_a_hash_is_no_proof_of_possession() {
     let vault = Vault::new("p12_possession");

@@ -1,4 +1,4 @@
-//! Row G13: which tokens count, and what they allow.
+//! Row G13: token validity and permissions.
 
 use std::fs;
 
@@ -11,14 +11,13 @@ use testnet::seed::Seed;
 
 use super::{Server, ask_config, ask_missing, refused, taking, user};
 
-/// How a node answers one who asks for the settings of `nowhere`: 404 when the token counts.
+/// Status of a request for the settings of `nowhere`: 404 if the token is valid.
 fn judge(node: &TestNode, token: &str) -> u16 {
     let answer = node.send(ask_config("nowhere").token(token));
     answer.expect("the node answers").status
 }
 
-/// The entry of exactly this name decides, else the first in the token whose pattern matches: alone,
-/// whatever others would allow.
+/// Only one entry applies: the exact name, or else the token's first matching pattern.
 #[test]
 fn g13_one_entry_of_a_token_decides() {
     let server = Server::start();
@@ -64,7 +63,7 @@ fn g13_one_entry_of_a_token_decides() {
             403,
             200,
         ),
-        // The name itself comes before all patterns, also when it allows nothing.
+        // An exact name overrides all patterns, even if it allows nothing.
         (
             claims().allow("*", "r").allow("team-x", "w"),
             "team-x",
@@ -88,7 +87,6 @@ fn g13_one_entry_of_a_token_decides() {
     }
 }
 
-/// Each right allows what it is for and nothing else.
 #[test]
 fn g13_rights_are_separate() {
     let server = Server::start();
@@ -99,7 +97,7 @@ fn g13_rights_are_separate() {
     let requests = [
         ("r", ask_config("test"), 200),
         ("w", ask_missing("test", &[]), 200),
-        // There is one already.
+        // The cache already exists.
         ("cc", json(Request::post(config, create)), 400),
         (
             "cr",
@@ -131,7 +129,7 @@ fn g13_rights_are_separate() {
 }
 
 #[test]
-fn g13_a_token_counts_in_its_time() {
+fn g13_token_validity_period_is_enforced() {
     let server = Server::start();
     let claims = |nbf: Option<u64>, exp: Option<u64>| Claims {
         nbf,
@@ -142,7 +140,7 @@ fn g13_a_token_counts_in_its_time() {
     let rows = [
         (claims(Some(now), Some(now + hour)), 404),
         (claims(None, Some(now + hour)), 404),
-        // Attic takes tokens that do not end.
+        // Attic accepts tokens without an expiry.
         (claims(Some(now), None), 404),
         (claims(Some(now - 2 * hour), Some(now - hour)), 401),
         (claims(Some(now + hour), Some(now + 2 * hour)), 401),
@@ -155,7 +153,7 @@ fn g13_a_token_counts_in_its_time() {
 }
 
 #[test]
-fn g13_a_token_counts_where_it_is_meant_to() {
+fn g13_token_issuer_and_audience_are_enforced() {
     let key = TokenKey::hs256(&mut Seed::for_test("g13_iss"));
     let free = TestNode::with_config(&taking(&[&key]));
     let bound = "token-issuer = \"https://id.example\"\ntoken-audiences = [\"cache\", \"ci\"]\n";
@@ -184,9 +182,10 @@ fn g13_a_token_counts_where_it_is_meant_to() {
     }
 }
 
-/// Keys of both kinds and in every form that attic knows count side by side, so that they can be changed.
+/// Both key types, in every format that attic supports, are accepted together, which allows
+/// rotation.
 #[test]
-fn g13_several_keys_count_at_once() {
+fn g13_several_keys_are_accepted_at_once() {
     let seed = &mut Seed::for_test("g13_keys");
     let keys = [
         TokenKey::hs256(seed),
@@ -205,7 +204,7 @@ fn g13_several_keys_count_at_once() {
     refused(attic.info("nowhere"), 404, "NoSuchCache");
 }
 
-/// What everybody knows of a key signs nothing, and neither does nobody.
+/// Unsigned tokens and tokens that use the public key as an HMAC secret are refused.
 #[test]
 fn g13_a_token_cannot_choose_how_it_is_verified() {
     let rsa = TokenKey::rs256(RsaFile::PublicPem);
@@ -250,7 +249,7 @@ fn g13_a_token_cannot_choose_how_it_is_verified() {
     }
 }
 
-/// Nix shows one token to a whole host, whatever it is good for: a public cache is read all the same.
+/// Nix sends one token per host regardless of its scope, so a public cache must stay readable.
 #[test]
 fn g13_a_bad_token_does_not_close_a_public_cache() {
     let server = Server::start();

@@ -1,4 +1,4 @@
-//! Connections that no proper client would make, and more of them than there should be.
+//! Malformed, slow and excessive connections.
 
 use std::io::ErrorKind;
 use std::thread;
@@ -15,7 +15,7 @@ use testnet::upload::Upload;
 #[track_caller]
 fn status_of(node: &TestNode, bytes: &[u8]) -> Option<u16> {
     let mut connection = Connection::open(node.address()).expect("connect");
-    // The node may close while we are still sending; then its answer is what counts.
+    // The node may close while we are still sending; only its response matters.
     let _ = connection.send_raw(bytes);
     connection.finish_sending();
     connection
@@ -231,7 +231,7 @@ fn traversal_finds_nothing() {
             if method == "PUT" {
                 request = Request::put(target, b"x".as_slice()).token(&token);
             }
-            // What is no target at all may also be answered by closing the connection.
+            // The node may close the connection on an invalid target.
             let Ok(response) = request.send(node.address()) else {
                 continue;
             };
@@ -251,9 +251,9 @@ fn traversal_finds_nothing() {
     }
 }
 
-/// A client that trickles its request holds up nobody and is let go.
+/// A client that trickles its request is disconnected and does not block others.
 #[test]
-fn slow_clients_are_let_go() {
+fn slow_clients_are_disconnected() {
     let node = &TestNode::with_config(
         "[http]\nheader-timeout = \"1s\"\nbody-idle-timeout = \"1s\"\nidle-timeout = \"2s\"\n",
     );
@@ -336,7 +336,7 @@ fn ten_thousand_keep_alive_connections_do_not_stop_the_node() {
         "{:?}",
         started.elapsed()
     );
-    // The newest ones are still good: it is the idle ones that go first.
+    // The newest connections still work: idle ones are closed first.
     for connection in connections.iter_mut().rev().take(100) {
         let response = connection.send(&Request::get("/main/nix-cache-info"));
         assert_eq!(response.expect("an answer").status, 200);
@@ -348,7 +348,6 @@ fn ten_thousand_keep_alive_connections_do_not_stop_the_node() {
     );
 }
 
-/// Requests that come before the last answer was read are answered in order.
 #[test]
 fn pipelined_requests_are_answered_in_order() {
     let node = &TestNode::start();
@@ -378,9 +377,8 @@ fn http_1_0_is_understood() {
     assert_eq!(status_of(node, request), Some(200));
 }
 
-/// What is under way when the node is told to stop is finished first.
 #[test]
-fn a_graceful_stop_finishes_what_it_accepted() {
+fn a_graceful_stop_finishes_requests_in_flight() {
     let mut node = TestNode::start();
     let mut seed = Seed::for_test("graceful");
     let upload = Upload::random(&mut seed, "graceful", 8_000_000);

@@ -10,7 +10,7 @@ use testnet::seed::Seed;
 use testnet::served::{Served, hash_part, narinfo_fields};
 use testnet::upload::Upload;
 
-/// G10: client and server, pushing a NAR several times larger than what they may use.
+/// G10: client and server handle a NAR well above their memory limit.
 #[test]
 fn g10_pushing_a_large_nar_needs_little_memory() {
     if !is_root("g10") {
@@ -70,7 +70,7 @@ fn g10_two_hundred_downloads_need_little_memory() {
     );
 }
 
-/// Clients that ask for a NAR and do not read it hold little, however many they are.
+/// Clients that request a NAR without reading it use little memory.
 #[test]
 fn g10_a_thousand_clients_that_stall_need_little_memory() {
     let node = &TestNode::start();
@@ -85,8 +85,8 @@ fn g10_a_thousand_clients_that_stall_need_little_memory() {
     drop(connections);
 }
 
-/// Connections that have read the head of the NAR's answer and nothing else, and the length of its
-/// body.
+/// Opens NAR downloads and reads only the response heads. Returns each connection with its body
+/// length.
 fn begin_downloads(node: &TestNode, upload: &Upload, count: usize) -> Vec<(Connection, usize)> {
     let target = format!("/main/nar/{}.nar.zst", upload.nar_hash().nix32());
     let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");

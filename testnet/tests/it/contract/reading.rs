@@ -103,7 +103,7 @@ fn s14_nars_are_immutable_and_narinfos_are_revalidated() {
 }
 
 #[test]
-fn head_says_what_get_says() {
+fn head_matches_get() {
     let filled = &Filled::new("head");
     let hash = &filled.upload.hash;
     let targets = [
@@ -249,7 +249,7 @@ fn s4_impossible_ranges_get_416_and_senseless_ones_the_whole() {
     }
 }
 
-/// S4 and G2: what was half downloaded before a restart can be finished after it.
+/// S4 and G2: a partial download can be resumed after a restart.
 #[test]
 fn g2_nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
     let mut filled = Filled::new("g2");
@@ -280,7 +280,7 @@ fn g2_nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
     );
 }
 
-/// S5: a narinfo that a client remembers never leads to other bytes.
+/// S5: a narinfo cached by a client never leads to different bytes.
 #[test]
 fn s5_replacing_a_path_never_changes_what_an_old_url_gives() {
     let filled = &Filled::new("s5");
@@ -304,7 +304,6 @@ fn s5_replacing_a_path_never_changes_what_an_old_url_gives() {
     assert_eq!(filled.get(&old_target).status, 404, "P15: gone");
 }
 
-/// S1: whatever is asked, a substituter says 200 or 404, and soon.
 #[test]
 fn s1_reads_are_answered_200_or_404_at_once() {
     let filled = &Filled::new("s1");
@@ -352,8 +351,7 @@ fn s1_reads_are_answered_200_or_404_at_once() {
     }
 }
 
-/// S1: 99 of 100 narinfos are answered within half a second, hits and misses, while the node takes in
-/// uploads, collects and verifies.
+/// S1: covers hits and misses during uploads, GC and verification.
 #[test]
 fn s1_narinfo_p99_is_below_500_ms_while_the_node_works() {
     let filled = &Filled::new("s1_p99");
@@ -389,7 +387,7 @@ fn s1_narinfo_p99_is_below_500_ms_while_the_node_works() {
     assert!(p99 <= Duration::from_millis(500), "p99 is {p99:?}");
 }
 
-/// How long each of 500 narinfos took, of which half are there.
+/// Latencies of 500 narinfo requests, half of them hits.
 fn timed_narinfos(filled: &Filled, hit: &str, seed: &mut Seed) -> Vec<Duration> {
     let ask = |number: u64| {
         let absent = attic_store::nixbase32::encode(&seed.bytes(20));
@@ -404,7 +402,7 @@ fn timed_narinfos(filled: &Filled, hit: &str, seed: &mut Seed) -> Vec<Duration> 
     (0..500).map(ask).collect()
 }
 
-/// S1: a substituter that lost its disk is a substituter that has nothing.
+/// S1: a node that lost its packs behaves like an empty cache.
 #[test]
 fn s1_and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
     let mut filled = Filled::new("s3");
@@ -428,7 +426,7 @@ fn s1_and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
     );
 }
 
-/// S9, as far as one node goes: many read at once, one gives up, nobody notices.
+/// S9 on one node: aborted downloads do not affect concurrent ones.
 #[test]
 fn s9_readers_do_not_disturb_each_other() {
     let filled = &Filled::new("s9");
@@ -454,7 +452,7 @@ fn s9_readers_do_not_disturb_each_other() {
 
 /// S12: a listing is what Nix would have uploaded, and its offsets are right.
 #[test]
-fn s12_a_listing_says_where_each_file_lies() {
+fn s12_a_listing_has_correct_file_offsets() {
     let filled = &Filled::new("s12");
     let response = filled.get(&format!("/main/{}.ls", filled.upload.hash));
     assert_eq!(response.status, 200);
@@ -475,7 +473,7 @@ fn s12_a_listing_says_where_each_file_lies() {
     assert_eq!(&plain[offset - 8..offset], 3_000_000u64.to_le_bytes());
 }
 
-/// G11: whoever watches the node finds every counter from the first moment.
+/// G11: every counter is exported from startup.
 #[test]
 fn g11_metrics_are_there_before_anything_happened() {
     let node = TestNode::start();
@@ -497,7 +495,6 @@ fn g11_metrics_are_there_before_anything_happened() {
     }
 }
 
-/// G11: and they count.
 #[test]
 fn g11_metrics_count_what_happened() {
     let filled = &Filled::new("g11");

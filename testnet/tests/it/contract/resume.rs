@@ -1,4 +1,4 @@
-//! S4 with real Nix: a download that is cut goes on where it was.
+//! S4 with real Nix: interrupted downloads resume.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -10,7 +10,7 @@ use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
 use testnet::seed::Seed;
 use testnet::served::{hash_part, narinfo_fields};
 
-/// Bytes of the path: a GiB, if large ones are wanted.
+/// Path size in bytes: 1 GiB if large tests are enabled.
 fn len() -> usize {
     match std::env::var_os(LARGE) {
         Some(_) => 1 << 30,
@@ -18,8 +18,8 @@ fn len() -> usize {
     }
 }
 
-/// Downloads a path of that length through a proxy that cuts the first `cuts` NAR answers. Gives the
-/// NAR requests, and the length of the whole file.
+/// Downloads a path through a proxy that cuts the first `cuts` NAR responses. Returns the NAR
+/// requests and the full file size.
 fn download(test: &str, cuts: usize, after: u64) -> (Vec<Exchange>, u64) {
     let node = TestNode::start();
     let contents = Seed::new(4).bytes(len());
@@ -60,7 +60,7 @@ fn check(test: &str, cuts: usize, after: u64) {
     }
     let (requests, file_size) = download(test, cuts, after);
     assert_eq!(requests.len(), cuts + 1, "{requests:#?}");
-    // Each request begins at the very byte that the one before it did not bring.
+    // Each request starts exactly where the previous one ended.
     let mut position = 0;
     for (number, request) in requests.iter().enumerate() {
         let range = (number > 0).then(|| format!("bytes={position}-"));

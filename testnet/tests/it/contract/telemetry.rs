@@ -1,4 +1,4 @@
-//! Row G11: what a node tells of itself to those who watch many.
+//! Row G11: telemetry export.
 
 use serde_json::Value;
 use testnet::collector::SpanCollector;
@@ -6,7 +6,7 @@ use testnet::node::TestNode;
 use testnet::seed::Seed;
 use testnet::upload::Upload;
 
-/// A span for each request, with what it was answered; nothing that was asked for by name.
+/// Each request has a span with its status. Spans contain no requested names.
 #[test]
 fn g11_spans_of_requests_reach_a_collector() {
     let collector = SpanCollector::serve();
@@ -17,11 +17,11 @@ fn g11_spans_of_requests_reach_a_collector() {
     node.read(&upload.path());
     let absent = format!("/main/{}.ls", "0".repeat(32));
     assert_eq!(node.get(&absent).expect("an answer").status, 404);
-    // What is left is sent before it ends.
+    // Pending spans are flushed on shutdown.
     assert!(node.stop().success());
 
     let spans = collector.spans();
-    // Numbers are texts in this form, or numbers.
+    // OTLP JSON encodes integers as strings or numbers.
     let attribute = |span: &Value, key: &str| {
         let mut attributes = span["attributes"].as_array()?.iter();
         let value = &attributes.find(|attribute| attribute["key"] == key)?["value"];

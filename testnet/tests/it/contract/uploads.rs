@@ -1,4 +1,4 @@
-//! `PUT`: what a cache takes from plain `nix copy`, and every lie it refuses.
+//! `PUT`: uploads from plain `nix copy`, and rejection of invalid ones.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -67,8 +67,7 @@ impl Desk {
     }
 }
 
-/// S15: what is uploaded is served, by HEAD as soon as the NAR is there, as a path once the
-/// narinfo is.
+/// S15: HEAD finds a NAR once uploaded; the path is served once its narinfo is too.
 #[test]
 fn s15_an_upload_becomes_visible_with_its_narinfo() {
     let desk = &Desk::open("");
@@ -112,7 +111,7 @@ fn s15_an_upload_becomes_visible_with_its_narinfo() {
     }
 }
 
-/// S15: writes need the token, in the form netrc gives it or as a bearer, and say so.
+/// S15: writes need the token, as Basic auth (netrc) or as a bearer token.
 #[test]
 fn s15_without_the_token_nothing_is_written() {
     let desk = &Desk::open("");
@@ -156,7 +155,7 @@ fn s15_without_the_token_nothing_is_written() {
 
 /// A NAR that Nix would not unpack is refused whole.
 #[test]
-fn lying_nars_are_refused_and_leave_nothing() {
+fn invalid_nars_are_refused_and_leave_nothing() {
     let desk = &Desk::open("[store]\nnar-size-max = \"64 MiB\"\n");
     let mut seed = Seed::for_test("lying_nars");
     let file = Node::file(seed.bytes(300_000));
@@ -224,9 +223,9 @@ fn lying_nars_are_refused_and_leave_nothing() {
     leaves_nothing(desk);
 }
 
-/// What is compressed wrongly, or too well, is refused.
+/// Malformed compression and decompression bombs are refused.
 #[test]
-fn lying_compression_is_refused_and_leaves_nothing() {
+fn invalid_compression_is_refused_and_leaves_nothing() {
     let desk = &Desk::open("[store]\nnar-size-max = \"64 MiB\"\n");
     let mut seed = Seed::for_test("lying_compression");
     let honest = Upload::random(&mut seed, "lie", 300_000).zstd();
@@ -296,9 +295,9 @@ fn lying_compression_is_refused_and_leaves_nothing() {
     leaves_nothing(desk);
 }
 
-/// A narinfo that says something untrue, or what some Nix would choke on, is refused.
+/// A narinfo is refused if it is wrong or some Nix version cannot parse it.
 #[test]
-fn lying_narinfos_are_refused() {
+fn invalid_narinfos_are_refused() {
     let desk = &Desk::open("");
     let mut seed = Seed::for_test("lying_narinfos");
     let honest = Upload::random(&mut seed, "honest", 50_000).zstd();
@@ -436,7 +435,6 @@ fn lying_narinfos_are_refused() {
     assert_eq!(desk.node.read(&path), Served::Whole(honest.nar.clone()));
 }
 
-/// A narinfo without its NAR would be a promise nobody can keep.
 #[test]
 fn a_narinfo_without_its_nar_is_refused() {
     let desk = &Desk::open("");
@@ -446,7 +444,6 @@ fn a_narinfo_without_its_nar_is_refused() {
     desk.shows_no_narinfo(&upload);
 }
 
-/// An upload that does not end is an upload that did not happen.
 #[test]
 fn an_interrupted_upload_is_invisible() {
     let desk = &Desk::open("[http]\nbody-idle-timeout = \"1s\"\n");
@@ -471,7 +468,7 @@ fn an_interrupted_upload_is_invisible() {
             if ends {
                 connection.finish_sending();
             }
-            // Either an answer that it is not enough, or a closed connection; in time.
+            // Expect a prompt 4xx or a closed connection.
             let started = Instant::now();
             if let Ok(response) = connection.read_response(false) {
                 assert!((400..500).contains(&response.status), "{}", response.status);
@@ -486,7 +483,6 @@ fn an_interrupted_upload_is_invisible() {
     }
 }
 
-/// How a body may be framed.
 #[test]
 fn bodies_are_framed_or_refused() {
     let desk = &Desk::open("");
@@ -582,7 +578,6 @@ fn expect_is_answered_before_the_body_is_sent() {
     );
 }
 
-/// What is published stays as it is, whoever uploads what.
 #[test]
 fn published_things_cannot_be_overwritten() {
     let desk = &Desk::open("");
@@ -660,7 +655,7 @@ fn signatures_are_merged() {
     );
 }
 
-/// What newer Nix versions may compress on their own is understood or refused, never stored raw.
+/// Newer Nix versions may compress narinfos. The compressed body must never be stored as is.
 #[test]
 fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
     let desk = &Desk::open("");
@@ -684,7 +679,7 @@ fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
     }
 }
 
-/// G9: many upload at once, and nobody is told to come back later.
+/// G9: no client has to retry.
 #[test]
 fn g9_five_hundred_concurrent_uploads_all_succeed() {
     let desk = &Desk::open("");

@@ -46,7 +46,7 @@ impl Rotten {
             .for_each(|upload| upload.publish(address, "main", &token));
     }
 
-    /// Reads every path; says how many were not whole. Wrong bytes end the test.
+    /// Reads every path and counts those that are absent or cut. Panics on wrong bytes.
     #[track_caller]
     fn missing(&self) -> usize {
         let whole = |upload: &&Upload| match self.node.read(&upload.path()) {
@@ -84,7 +84,7 @@ fn flipped_bytes_are_never_served(test: &str, restart: bool) {
         rotten.rot(&mut seed);
     }
     assert!(rotten.missing() > 0, "three flips in each pack hit nobody");
-    // What was once found damaged is not offered again: 404, no cut bodies.
+    // Once damage is detected, the response is a 404 rather than a cut body.
     for upload in &rotten.uploads {
         assert_ne!(
             rotten.node.read(&upload.path()),
@@ -131,8 +131,7 @@ fn g8_verify_finds_what_is_damaged_and_what_was_healed() {
     cli.run(&["verify"]).succeeds();
 }
 
-/// Row G8 with the node's own push: what has decayed and was read by nobody is found and healed by a
-/// push that rechecks.
+/// Row G8: `push --recheck` finds and heals damage that no read has detected.
 #[test]
 fn g8_a_native_push_heals_undiscovered_damage() {
     if !is_root("g8 native") {
@@ -155,7 +154,7 @@ fn g8_a_native_push_heals_undiscovered_damage() {
             matches!(node.read(&path), Served::Whole(_)),
             "round {round}"
         );
-        // Read, and found damaged, by somebody: the next push heals without being told to look.
+        // After a read detects the damage, a plain push heals it.
         node.kill();
         node.packs()
             .iter()
@@ -170,8 +169,8 @@ fn g8_a_native_push_heals_undiscovered_damage() {
     }
 }
 
-/// What `verify` finds, the next plain push heals; the bad copies that nothing needs any more are no
-/// damage after that, and `--repair` drops them.
+/// After the push, the superseded corrupt copies no longer count as damage, and `--repair` drops
+/// them.
 #[test]
 fn g8_a_plain_push_heals_what_verify_found() {
     if !is_root("g8 verify push") {
@@ -211,7 +210,7 @@ fn g8_a_plain_push_heals_what_verify_found() {
 /// noticed before the status line. Only bytes that rot in place can cut a body short, once: after
 /// that the NAR is 404 until it is pushed again.
 ///
-/// `ATTIC_NODE_TEST_DAMAGES` sets how often it is damaged; 30 without it.
+/// `ATTIC_NODE_TEST_DAMAGES` sets the number of rounds (default 30).
 #[test]
 fn s3_a_large_nar_is_whole_or_404_and_cut_at_most_once() {
     let damages = env::var("ATTIC_NODE_TEST_DAMAGES").map_or(30, |text| {
@@ -278,7 +277,7 @@ fn s3_a_large_nar_is_whole_or_404_and_cut_at_most_once() {
     assert!(absent > 0, "nothing was ever hit");
 }
 
-/// Packs alone are the truth: everything else can be lost.
+/// Packs are the source of truth; the rest of the store can be rebuilt.
 #[test]
 fn a_lost_index_is_rebuilt_from_packs() {
     let mut rotten = Rotten::new(&mut Seed::for_test("rebuild"));
@@ -326,7 +325,7 @@ fn a_torn_pack_loses_only_what_is_torn() {
     assert_eq!(rotten.missing(), 0, "a push heals everything");
 }
 
-/// Removes the index and whatever else stands beside the packs in the store.
+/// Removes every store directory except the packs, including the index.
 fn delete_all_but_packs(node: &TestNode) {
     let packs = node.packs();
     let dirs = packs.first().expect("there are packs").ancestors();

@@ -1,4 +1,4 @@
-//! Damaged files that a node can do without, or make again: it starts, and serves.
+//! A node starts and serves despite damage to optional or rebuildable files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,11 +8,11 @@ use testnet::seed::Seed;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
-/// Files that nobody else has: packs, keys, and those that make the node a member.
+/// Files that cannot be rebuilt: packs, keys and membership files.
 const IRREPLACEABLE: [&str; 8] = [
     "store/packs/",
     "keys/",
-    // One of two.
+    // One of two copies must survive.
     "caches/main.toml.copy",
     "identity.key",
     "cluster/genesis",
@@ -21,12 +21,11 @@ const IRREPLACEABLE: [&str; 8] = [
     "cluster/owners/",
 ];
 
-/// Ways in which a file is damaged.
 const WAYS: [&str; 5] = ["empty", "half", "zeros", "noise", "flipped"];
 
-/// Row G8: of 60 folders with damaged files 22 kept the node from starting for good.
+/// Row G8. Regression test: 22 of 60 damaged data directories permanently prevented startup.
 #[test]
-fn g8_no_file_that_can_be_made_again_keeps_a_node_from_starting() {
+fn g8_damaged_rebuildable_files_do_not_prevent_startup() {
     let mut seed = Seed::for_test("g8 derived");
     let mut node = TestNode::with_config("[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n");
     node.cli().run(&["cluster", "init"]).succeeds();
@@ -59,7 +58,7 @@ fn g8_no_file_that_can_be_made_again_keeps_a_node_from_starting() {
     }
 }
 
-/// The files below a data directory that a node can make again, sorted.
+/// The rebuildable files in a data directory, sorted.
 fn replaceable(dir: &Path) -> Vec<PathBuf> {
     let (mut files, mut folders) = (Vec::new(), vec![dir.to_owned()]);
     while let Some(folder) = folders.pop() {
@@ -82,7 +81,7 @@ fn replaceable(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn damage(file: &Path, way: &str, seed: &mut Seed) {
-    // Made at one start and gone at the next.
+    // Some files disappear between starts.
     let Ok(mut bytes) = fs::read(file) else {
         return;
     };

@@ -37,7 +37,7 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
     assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
     assert_eq!(node.get("/healthz").expect("an answer").status, 200);
 
-    // A full disk is no reason not to start.
+    // The node starts on a full disk.
     node.kill();
     node.start_again();
     assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
@@ -52,11 +52,11 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
     }
 }
 
-/// Paths that are all there are pushed once more while there is not a byte on the disk. A node that is
-/// alone has nothing to write down. One of a cluster has: that they are still wanted, so that a removal
-/// which is on its way spares them; when it cannot, it says so.
+/// Pushes cached paths again on a full disk. A standalone node writes nothing. A member must record
+/// that the paths are still wanted, so that a removal in flight spares them, and fails if it
+/// cannot.
 #[test]
-fn p5_a_push_of_what_is_there_fails_on_a_full_disk_only_in_a_cluster() {
+fn p5_a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
     if !is_root("full disk, pushed again") {
         return;
     }
@@ -65,7 +65,7 @@ fn p5_a_push_of_what_is_there_fails_on_a_full_disk_only_in_a_cluster() {
         &disk.path().join("data"),
         "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n[store]\npack-size = \"8 MiB\"\n",
     );
-    // As many as do not fit what is left of a page of a file.
+    // Enough paths to overflow the rest of a file's last page.
     let files: Vec<(String, Vec<u8>)> = (0..200)
         .map(|n| (format!("full-again-{n}"), Seed::new(8000 + n).bytes(1000)))
         .collect();
@@ -82,7 +82,7 @@ fn p5_a_push_of_what_is_there_fails_on_a_full_disk_only_in_a_cluster() {
 
     node.cli().run(&["invite", "--write", "main"]).succeeds();
     node.push(&paths).succeeds().says("200 already cached");
-    // What is noted already need not be noted once more.
+    // Drain the outbox: paths still in it would need no new record.
     let outbox = node.data_dir().join("cluster/outbox");
     eventually("the log to have it", Duration::from_secs(60), || {
         let noted = std::fs::metadata(&outbox).expect("there is an outbox");
@@ -97,9 +97,8 @@ fn p5_a_push_of_what_is_there_fails_on_a_full_disk_only_in_a_cluster() {
     node.push(&paths).succeeds().says("200 already cached");
 }
 
-/// Somebody else fills the disk to the last byte, in the middle of uploads: reads are 200 or 404,
-/// writes 507, nothing acknowledged is lost, and when there is space again writes go on, all without
-/// a restart.
+/// Another process fills the disk during uploads. Reads return 200 or 404, writes 507, and nothing
+/// acknowledged is lost. Writes resume without a restart once there is space.
 #[test]
 fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
     if !is_root("foreign full disk") {
@@ -145,7 +144,7 @@ fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
         node.push(&[&large]).exits_with(1).says("space");
         assert_eq!(node.get("/healthz").expect("an answer").status, 200);
 
-        // Killed and started while there is not a byte: it reads, refuses, removes and collects.
+        // After a restart on a full disk, writes are refused but reads, removal and GC work.
         node.kill();
         fill_to_the_last_byte(&disk.path().join(format!("foreign-{round}")));
         node.start_again();
@@ -169,7 +168,7 @@ fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
     node.cli().run(&["verify"]).succeeds();
 }
 
-/// Publishes if the node takes it; whether it did. Refusals are 507.
+/// Tries to publish and returns whether the node accepted. Refusals must be 507.
 pub(super) fn offer(node: &TestNode, upload: &Upload) -> bool {
     let (address, token) = (node.address(), node.token());
     let taken = |status: u16| {

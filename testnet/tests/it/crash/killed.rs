@@ -1,6 +1,6 @@
 //! `kill -9` in a loop, at random moments, during everything that writes (row G9).
 //!
-//! `ATTIC_NODE_TEST_KILLS` sets how often each loop kills; 20 without it.
+//! `ATTIC_NODE_TEST_KILLS` sets the number of kills per loop (default 20).
 
 use std::collections::BTreeMap;
 use std::env;
@@ -21,7 +21,7 @@ use testnet::upload::Upload;
 
 /// How many paths one round writes.
 const ROUND: usize = 12;
-/// More are removed, oldest first, so that a kill costs the same however many there were.
+/// The oldest paths beyond this limit are removed, to keep the cost per kill constant.
 const PATHS_MAX: usize = 40 * ROUND;
 
 fn kills() -> u32 {
@@ -31,14 +31,14 @@ fn kills() -> u32 {
     })
 }
 
-/// What the node promised about a path.
+/// The acknowledged state of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Promise {
-    /// It said that the path is published.
+    /// Published.
     There,
-    /// It said that the path is removed.
+    /// Removed.
     Gone,
-    /// It was killed before it said anything: either is right.
+    /// The node was killed before responding; either state is valid.
     Either,
 }
 
@@ -54,7 +54,7 @@ struct Witness {
 impl Witness {
     fn new(test: &str) -> Witness {
         let seed = Seed::for_test(test);
-        // Small packs, so that sealing and compaction are met often.
+        // Small packs, so that sealing and compaction happen often.
         let node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
         Witness {
             node,
@@ -106,15 +106,14 @@ impl Witness {
             while !started.load(Ordering::Acquire) {
                 thread::yield_now();
             }
-            // Not a wait for something: the random moment is what is tested.
+            // The sleep randomizes the moment of the kill.
             thread::sleep(after);
             self.node.kill();
         });
         self.node.start_again();
     }
 
-    /// Checks every promise, and that the store finds nothing wrong with itself. Then removes the
-    /// oldest of too many paths.
+    /// Checks every promise, verifies the store, then trims to `PATHS_MAX` paths.
     #[track_caller]
     fn check(&mut self) {
         for upload in &self.uploads {
@@ -144,7 +143,7 @@ impl Witness {
         }
     }
 
-    /// Removes all of them at once.
+    /// Removes the paths in one request.
     #[track_caller]
     fn remove_all(&self, uploads: &[Upload]) {
         let hashes: Vec<&str> = uploads.iter().map(|upload| upload.hash.as_str()).collect();
@@ -156,7 +155,7 @@ impl Witness {
     #[track_caller]
     fn check_that_nothing_leaked(&mut self) {
         self.remove_all(&self.uploads);
-        // NARs whose narinfo never came are kept for a while, which is over now.
+        // End the grace period for NARs whose narinfo never arrived.
         self.node.kill();
         self.node.configure("[store]\nupload-grace = \"0s\"\n");
         self.node.start_again();
@@ -166,14 +165,14 @@ impl Witness {
     }
 }
 
-/// A way to the node that outlives it.
+/// A client handle that can outlive the node.
 struct Wire {
     address: SocketAddr,
     token: String,
 }
 
 impl Wire {
-    /// Whether the node said that the path is published.
+    /// Whether the node acknowledged the upload.
     fn publish(&self, upload: &Upload) -> bool {
         let ok = |status: u16| matches!(status, 200 | 201 | 204);
         let (address, token) = (self.address, self.token.as_str());
@@ -186,12 +185,12 @@ impl Wire {
                 .is_ok_and(|narinfo| ok(narinfo.status))
     }
 
-    /// Whether the node said that it took the path by its own push.
+    /// Whether the node acknowledged the native push.
     fn push(&self, upload: &Upload) -> bool {
         native::push(self.address, &self.token, upload).unwrap_or(false)
     }
 
-    /// Whether the node said that the path is removed.
+    /// Whether the node acknowledged the removal.
     fn remove(&self, upload: &Upload) -> bool {
         let body = format!("{{\"paths\":[\"{}\"]}}", upload.hash);
         self.post("caches/main/remove", &body)
@@ -271,7 +270,7 @@ fn g9_kills_during_removal_bring_nothing_back() {
                 .count();
         });
         witness.promise(Promise::Gone, &uploads[..removed]);
-        // The one that was under way when the node died may have gone or not.
+        // The removal in flight at the kill may or may not have been applied.
         witness.promise(Promise::There, uploads.iter().skip(removed + 1));
         witness.check();
     }
@@ -285,7 +284,7 @@ fn g9_kills_during_compaction_lose_nothing() {
         let uploads = witness.more_uploads();
         let (kept, doomed) = uploads.split_at(ROUND / 2);
         let wire = witness.wire();
-        // Alternately, so that every pack holds garbage beside what is needed.
+        // Interleave, so that every pack mixes garbage and live data.
         for (kept, doomed) in kept.iter().zip(doomed) {
             assert!(wire.publish(kept) && wire.publish(doomed) && wire.remove(doomed));
         }
@@ -329,8 +328,8 @@ fn g9_kills_during_everything_at_once_lose_nothing() {
     witness.check_that_nothing_leaked();
 }
 
-/// A crash may take what the log said first: that there is a cache. What is pushed before the log says it
-/// again is of a cache that the cluster does not know, and must not be taken for removed.
+/// A crash can lose the log record that creates a cache. Paths pushed before it is rewritten belong
+/// to an unknown cache and must not be treated as removed.
 #[test]
 fn what_is_pushed_before_the_log_knows_its_cache_stays() {
     let mut seed = Seed::for_test("what_is_pushed_before_the_log_knows_its_cache_stays");

@@ -1,4 +1,4 @@
-//! Disks that are not like those of servers.
+//! File systems with unusual behaviour.
 
 use std::fs;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use testnet::upload::Upload;
 
 use super::full::{fill_to_the_last_byte, offer};
 
-/// Row S1: btrfs writes to another place what replaces something, so no space that the index holds keeps a full disk
-/// away from it. After one write had failed it took none until a restart.
+/// Row S1: btrfs is copy-on-write, so reserved space does not protect the index from a full disk.
+/// Regression test: one failed write blocked all writes until a restart.
 #[test]
 fn s1_on_btrfs_writes_go_on_when_there_is_space_again() {
     if !is_root("btrfs") {
@@ -51,9 +51,10 @@ fn s1_on_btrfs_writes_go_on_when_there_is_space_again() {
     node.cli().run(&["verify"]).succeeds();
 }
 
-/// Sticks and many network shares are like exFAT: a node ended there before it served.
+/// USB sticks and many network shares behave like exFAT. Regression test: the node exited at
+/// startup.
 #[test]
-fn a_node_on_exfat_works_and_says_what_is_missing() {
+fn a_node_on_exfat_works_and_logs_missing_features() {
     if !is_root("exFAT") {
         return;
     }

@@ -1,4 +1,4 @@
-//! What an atticd leaves on the disk: its database, as its migrations make it, and its storage.
+//! A fixture of atticd's on-disk state: its migrated database and its storage.
 //!
 //! **Source**: `server/src/database/migration` and `server/src/storage/local.rs` of attic, as of 2026.
 
@@ -22,7 +22,7 @@ pub(super) struct AtticServer {
     pub(super) database: Connection,
 }
 
-/// How a cache is set up there.
+/// An attic cache's settings.
 pub(super) struct Settings {
     pub(super) public: bool,
     pub(super) priority: i32,
@@ -32,7 +32,7 @@ pub(super) struct Settings {
 }
 
 impl AtticServer {
-    /// An attic without caches, whose database is open, as atticd has it.
+    /// An attic without caches. The database stays open, as in a running atticd.
     pub(super) fn start() -> AtticServer {
         let dir = TempDir::new().expect("make a directory");
         fs::create_dir(dir.path().join("storage")).expect("make the storage");
@@ -57,7 +57,7 @@ impl AtticServer {
         self.dir.path().join("storage").display().to_string()
     }
 
-    /// Ends it as SIGTERM does, and gives what is left on the disk.
+    /// Closes the database as atticd does on SIGTERM, and returns the directory.
     pub(super) fn stop(self) -> TempDir {
         self.database.close().expect("close the database");
         self.dir
@@ -80,8 +80,8 @@ impl AtticServer {
         self.database.last_insert_rowid()
     }
 
-    /// Puts a path of the machine's store into a cache, in chunks of this length at most; returns the
-    /// files of these.
+    /// Adds a host store path to a cache in chunks of at most `chunk_len` bytes. Returns the chunk
+    /// files.
     pub(super) fn add_path(
         &self,
         cache: i64,
@@ -94,7 +94,7 @@ impl AtticServer {
         files
     }
 
-    /// Has a cache say that a path has this NAR.
+    /// Maps a path in a cache to this NAR.
     pub(super) fn add_object(&self, cache: i64, path: &str, nar: i64) {
         let references = NixClient::host().run("nix-store", &["--query", "--references", path]);
         let references = references.succeeds();
@@ -110,14 +110,14 @@ impl AtticServer {
             hash_part(path),
             path,
             json!(references).to_string(),
-            // What a client says is not looked at there.
+            // Attic does not validate client signatures.
             json!(["somebody-1:c2lnbmVk"]).to_string(),
             TIME,
         ];
         self.database.execute(insert, row).expect("add an object");
     }
 
-    /// Puts the files of all chunks into a bucket instead, but for one, which gets lost.
+    /// Moves all chunk files to a bucket, except `lost`, which is deleted.
     pub(super) fn move_to_bucket(&self, bucket: &S3Access, lost: &Path) {
         let address = bucket.endpoint.trim_start_matches("http://");
         let address: SocketAddr = address.parse().expect("it is at an address");
@@ -140,7 +140,6 @@ impl AtticServer {
         }
     }
 
-    /// Stores a NAR.
     pub(super) fn add_nar(
         &self,
         nar: &[u8],
@@ -176,7 +175,7 @@ impl AtticServer {
             .database
             .query_row("SELECT count(*) FROM chunk", [], |row| row.get(0))
             .expect("count the chunks");
-        // As a UUID, which differs from the others at its beginning.
+        // A UUID with a distinct prefix.
         let name = format!(
             "{:08x}-0000-4000-8000-000000000000.chunk",
             number * 0x0123_4567

@@ -13,7 +13,6 @@ use testnet::seed::Seed;
 use testnet::served::{self, Served, narinfo_fields};
 use testnet::upload::Upload;
 
-/// Row P15: what is there can be listed and measured, and goes when told.
 #[test]
 fn p15_paths_are_listed_measured_and_removed() {
     let node = &TestNode::start();
@@ -53,9 +52,8 @@ fn p15_paths_are_listed_measured_and_removed() {
     cli.run(&["rm", "main", &doomed]).says("listed-2");
 }
 
-/// What changes a cache can be read by programs.
 #[test]
-fn p15_changes_are_said_in_json() {
+fn p15_changes_are_reported_in_json() {
     let node = &TestNode::start();
     let cli = node.cli();
     let made = cli.json(&["cache", "create", "other", "--priority", "30"]);
@@ -123,7 +121,7 @@ fn file_size(node: &TestNode, upload: &Upload) -> u64 {
         .expect("a number")
 }
 
-/// What refers to what: root -> (leaf, shared), other -> shared.
+/// References: root -> (leaf, shared), other -> shared.
 fn family(node: &TestNode) -> [Upload; 4] {
     let mut seed = Seed::for_test("family");
     let mut make = |name: &str, references: &[&Upload]| {
@@ -154,7 +152,7 @@ fn members(outcome: &Outcome) -> Vec<&str> {
     names
 }
 
-/// P15: `rm --closure` takes what nobody else needs, and a pin keeps its closure unless forced.
+/// P15: `rm --closure` spares shared references, and pinned closures unless forced.
 #[test]
 fn p15_rm_takes_the_closure_and_forces_pins() {
     let node = &TestNode::start();
@@ -196,9 +194,9 @@ fn p15_rm_takes_the_closure_and_forces_pins() {
     }
 }
 
-/// P15: what `ls` says about a path, in both forms, and about paths that are named.
+/// P15: `ls` with named paths, `--long` and `--json`.
 #[test]
-fn p15_ls_says_sizes_and_times() {
+fn p15_ls_shows_sizes_and_times() {
     let node = &TestNode::start();
     let uploads = family(node);
     let cli = node.cli();
@@ -240,7 +238,6 @@ fn p15_ls_says_sizes_and_times() {
     assert!(before.as_secs().abs_diff(published) < 300, "{view}");
 }
 
-/// P15: with its closure, a listing follows references.
 #[test]
 fn p15_ls_follows_references() {
     if !is_root("p15 closure") {
@@ -330,7 +327,6 @@ fn g16_configuring_one_thing_changes_one_thing() {
     assert_eq!(after["priority"], 7);
 }
 
-/// What a crash may not lose: settings and keys.
 #[test]
 fn caches_and_keys_outlive_a_crash() {
     let mut node = TestNode::start();
@@ -402,7 +398,7 @@ fn keys_are_shown_imported_and_rotated() {
         .says(&imported.public);
 }
 
-/// Everything that a cache can be given when it is made.
+/// Covers the options of `cache create`.
 #[test]
 fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
     if !is_root("cache create") {
@@ -425,7 +421,7 @@ fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
     assert_eq!(info["require_signed_by"], json!([required.public]));
 
     let host = NixClient::host();
-    // New at each run: signatures stay in the store, and those of an earlier key are forged now.
+    // Unique per run: the store keeps signatures, and those by an earlier key would be invalid.
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .expect("after 1970")
@@ -474,7 +470,7 @@ fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
     cli.run(&["cache", "info", "bad"]).exits_with(1);
 }
 
-/// A secret key may come through a pipe, and is in no message.
+/// The secret key must not appear in the output.
 #[test]
 fn a_key_is_imported_from_standard_input() {
     let node = TestNode::start();
@@ -515,8 +511,7 @@ fn secrets_are_readable_by_their_owner_only() {
     assert!(!node.log().contains(secret), "the key is logged");
 }
 
-/// The admin API takes the token from everybody, in every route but the one that tells how a public cache is
-/// set up.
+/// Every admin route needs a token, except reading a public cache's settings.
 #[test]
 fn the_admin_api_needs_the_token() {
     let node = &TestNode::start();

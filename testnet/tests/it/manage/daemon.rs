@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, Running, eventually, is_root};
 
-/// A daemon of its own on the machine's store, which trusts nobody who asks it here.
+/// A private Nix daemon on the host store that does not trust the test's user.
 struct Daemon {
     dir: TempDir,
     process: Option<Running>,
@@ -32,7 +32,7 @@ impl Daemon {
         // A daemon that was stopped leaves its socket.
         let _ = fs::remove_file(&socket);
         let mut command = Command::new("nix-daemon");
-        // A daemon that asks a daemon asks itself, without an end.
+        // With `NIX_REMOTE` set, the daemon would connect to itself endlessly.
         let command = self.configure(&mut command).env_remove("NIX_REMOTE");
         self.process = Some(program::start(command));
         eventually("the daemon to listen", Duration::from_secs(10), || {
@@ -47,7 +47,7 @@ impl Daemon {
             .env("NIX_DAEMON_SOCKET_PATH", dir.join("socket"))
     }
 
-    /// Has a program use this daemon and its settings.
+    /// Points a command at this daemon and its settings.
     fn reach<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         self.configure(command).env("NIX_REMOTE", "daemon")
     }
@@ -61,9 +61,9 @@ impl Drop for Daemon {
     }
 }
 
-/// Each answer names the next step, and these steps lead to a cache that Nix substitutes from.
+/// Following each hint in turn ends with Nix substituting from the cache.
 #[test]
-fn use_says_what_the_daemon_does_with_the_setting() {
+fn use_reports_whether_the_daemon_applies_the_setting() {
     if !is_root("a daemon") {
         return;
     }
@@ -76,7 +76,7 @@ fn use_says_what_the_daemon_does_with_the_setting() {
     let mut lines = untrusted.stderr.lines();
     let hint = lines.find_map(|line| line.strip_prefix("hint: set it for all users: "));
     let hint = hint.unwrap_or_else(|| panic!("no hint: {untrusted}"));
-    // The rest starts the machine's own daemon again.
+    // Drop the rest of the hint, which would restart the host's daemon.
     let add = hint.split(" && ").next().unwrap_or(hint);
     let add = add.split("; then ").next().unwrap_or(add);
     program::run(Command::new("sh").args(["-c", add])).succeeds();

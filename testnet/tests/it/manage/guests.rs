@@ -1,11 +1,11 @@
-//! The verbs of a person without a node, who has its address and perhaps a token.
+//! Commands run by a user who has only a node's address and perhaps a token.
 
 use tempfile::TempDir;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, is_root};
 
-/// Somebody who has no data directory.
+/// A user without a data directory.
 struct Guest<'a> {
     node: &'a TestNode,
     token: Option<String>,
@@ -28,7 +28,7 @@ impl Guest<'_> {
     }
 }
 
-/// A guest of `node` with a token that has these rights; none without any.
+/// A guest of `node` whose token has these rights. No token if `rights` is empty.
 #[track_caller]
 fn guest<'a>(node: &'a TestNode, rights: &[&str]) -> Guest<'a> {
     Guest {
@@ -47,7 +47,7 @@ fn p13_a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
     let url = node.url("main");
     let print = |cache| ["use", cache, "--print"];
     stranger.run(&print("main")).succeeds().says(&url);
-    // As if it were not there.
+    // A private cache looks like a missing one.
     for cache in ["secret", "absent"] {
         let refused = stranger.run(&print(cache)).fails();
         refused
@@ -63,7 +63,7 @@ fn p13_a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
     stranger.run(&["ls", "secret"]).fails();
 }
 
-/// Each right is good for what its option of `token create` says, and for nothing else.
+/// Each `token create` option grants only its own operation.
 #[test]
 fn g13_a_guest_does_what_the_token_allows() {
     if !is_root("g13 guest") {
@@ -102,7 +102,7 @@ fn g13_a_guest_does_what_the_token_allows() {
     for (right, verb) in rows {
         let pattern = "ma*";
         let others = all.into_iter().filter(|other| *other != right);
-        // Whoever may read it anyway is no proof of a right.
+        // The cache is public, so reads succeed without the right.
         if right != "--pull" {
             let others: Vec<&str> = others.flat_map(|other| [other, pattern]).collect();
             let refused = guest(&node, &others).run(verb).fails();
@@ -110,7 +110,7 @@ fn g13_a_guest_does_what_the_token_allows() {
         }
         guest(&node, &[right, pattern]).run(verb).succeeds();
     }
-    // What a cache takes of the node is for its admin to say.
+    // Only the node's admin may set quotas.
     let tenant = guest(&node, &["--configure-cache", "*", "--create-cache", "*"]);
     let quota = ["cache", "configure", "main", "--quota", "1TiB"];
     tenant.run(&quota).fails().says("the token does not allow");
@@ -118,7 +118,7 @@ fn g13_a_guest_does_what_the_token_allows() {
     tenant.run(&roomy).fails().says("the token does not allow");
 }
 
-/// Row C12: a token that is made after its subject was revoked counts, also in the same second.
+/// Row C12: a token issued after its subject was revoked is valid, even within the same second.
 #[test]
 fn c12_a_subject_gets_another_token_at_once() {
     let node = TestNode::start();
@@ -135,9 +135,8 @@ fn c12_a_subject_gets_another_token_at_once() {
     }
 }
 
-/// The name in its public URL is one that the node answers to.
 #[test]
-fn a_node_answers_to_the_name_it_gives_itself() {
+fn a_node_accepts_the_host_of_its_public_url() {
     let node = TestNode::with_config("[http]\npublic-url = \"https://cache.example.org\"\n");
     for (host, status) in [("cache.example.org", 200), ("other.example.org", 421)] {
         let info = testnet::http::Request::get("/main/nix-cache-info").header("host", host);

@@ -1,4 +1,4 @@
-//! Row G16: a wrong setting is found before it does harm. Row G11: the node says how it is.
+//! Row G16: configuration validation. Row G11: status reporting.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,7 +12,7 @@ use testnet::seed::Seed;
 use testnet::served::Served;
 
 #[test]
-fn g16_config_check_says_what_is_wrong_by_its_exit_code() {
+fn g16_config_check_reports_errors_by_exit_code() {
     let node = TestNode::start();
     let dir = tempfile::TempDir::new().expect("make a directory");
     let file = dir.path().join("config.toml");
@@ -53,7 +53,7 @@ fn a_second_node_on_the_same_data_directory_does_not_start() {
 }
 
 #[test]
-fn g11_status_tells_a_program_what_it_tells_a_person() {
+fn g11_status_has_json_and_text_output() {
     let node = TestNode::start();
     let status = node.cli().json(&["status"]);
     assert_eq!(status["ready"], true, "{status}");
@@ -101,10 +101,10 @@ fn the_command_line_speaks_over_the_unix_socket() {
 }
 
 #[test]
-fn verbs_without_a_node_say_how_to_start_one() {
+fn commands_without_a_node_hint_how_to_start_one() {
     let mut node = TestNode::start();
     assert!(node.stop().success(), "{}", node.log());
-    // Nobody listens on a privileged port; on the default one somebody's own node might.
+    // Use a privileged port: a real node might be listening on the default one.
     node.cli()
         .run(&["status", "--endpoint", "http://127.0.0.1:1"])
         .fails()
@@ -112,7 +112,7 @@ fn verbs_without_a_node_say_how_to_start_one() {
         .says("attic-node up");
 }
 
-/// A killed node's address may be somebody else's by now: the token stays at home.
+/// Another process may have taken over the port.
 #[test]
 fn the_port_of_a_killed_node_is_not_sent_the_token() {
     let mut node = TestNode::start();
@@ -135,7 +135,7 @@ fn the_port_of_a_killed_node_is_not_sent_the_token() {
     node.cli().run(&["status"]).succeeds();
 }
 
-/// A node that stops says so before its port is free.
+/// A stopping node removes its address file before releasing the port.
 #[test]
 fn a_stopped_node_leaves_no_address() {
     let mut node = TestNode::start();

@@ -1,4 +1,4 @@
-//! Row P13: two words, and Nix substitutes from the node.
+//! Row P13: `use` configures Nix to substitute from the node.
 
 use std::fs;
 use std::net::TcpListener;
@@ -29,7 +29,7 @@ fn p13_use_makes_nix_substitute_from_the_node() {
     node.push(&[&path]).succeeds();
     node.cli().run(&["use", "main"]).succeeds();
 
-    // Nothing but the file that `use` wrote tells this Nix where to look and whom to trust.
+    // Substituters and trusted keys come only from the file that `use` wrote.
     let nix = NixClient::empty()
         .unset("substituters")
         .unset("trusted-public-keys");
@@ -78,8 +78,8 @@ fn p13_use_is_idempotent_and_unuse_restores_the_file() {
     }
 }
 
-/// The caches called main of two nodes: each is used and unused by itself, whichever way the node is
-/// named.
+/// `use` and `unuse` handle each node's `main` separately, whether the node is selected by endpoint
+/// or data directory.
 #[test]
 fn p13_caches_of_one_name_at_two_nodes_are_both_used() {
     let (node, other) = (TestNode::start(), TestNode::start());
@@ -99,7 +99,7 @@ fn p13_caches_of_one_name_at_two_nodes_are_both_used() {
         assert!(both.contains(&node.url("main")), "{both}");
         assert!(both.contains(&node.public_key("main")), "{both}");
     }
-    // Of a node that is neither of them it is not said which is meant.
+    // With a third node selected, `main` is ambiguous.
     let stranger = TestNode::start();
     let nowhere = stranger.data_dir().display().to_string();
     let which = cli.run(&["unuse", "main", "--data-dir", &nowhere]);
@@ -154,9 +154,9 @@ fn p13_print_changes_nothing() {
 
 /// The first start prints the two lines that a `nix.conf` needs.
 #[test]
-fn p13_the_first_start_says_what_nix_conf_needs() {
+fn p13_the_first_start_prints_nix_conf_lines() {
     let node = TestNode::start();
-    // Others may notice that it serves a moment before it says so.
+    // The node starts serving just before it logs that.
     let log = eventually("the node to say that it serves", SAID_MAX, || {
         Some(node.log()).filter(|log| log.contains("Serving on"))
     });
@@ -168,9 +168,9 @@ fn p13_the_first_start_says_what_nix_conf_needs() {
     );
 }
 
-/// So does the first that serves, when one before it found its port taken.
+/// A start that fails on a taken port does not count as the first.
 #[test]
-fn p13_the_first_start_that_serves_says_what_nix_conf_needs() {
+fn p13_the_first_successful_start_prints_nix_conf_lines() {
     let node = TestNode::start();
     let cli = node.another_user();
     let taken = TcpListener::bind("127.0.0.1:0").expect("bind a port");
@@ -249,5 +249,5 @@ fn p13_a_private_cache_is_read_with_a_netrc() {
     .succeeds();
 }
 
-/// How long after it serves a node may take to say so.
+/// Maximum delay between serving and logging it.
 const SAID_MAX: Duration = Duration::from_secs(10);

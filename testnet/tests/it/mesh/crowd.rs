@@ -1,4 +1,4 @@
-//! Many want the same at once.
+//! Concurrent requests for the same path.
 
 use std::thread;
 
@@ -9,17 +9,16 @@ use testnet::served::{hash_part, narinfo_fields};
 
 use super::{all_answer, moved, path, read_whole, realise};
 
-/// S10: five nodes are asked for a path that one node holds, all at once, one of them by real Nix.
-/// They find each other at the holder and trade: it sends three times what was asked for at most, not five
-/// times.
+/// S10: five nodes fetch a path from a single holder at once, one for real Nix. They discover each
+/// other through the holder and exchange chunks, so it sends at most three copies.
 #[test]
-fn s10_what_five_nodes_want_at_once_is_traded_among_them() {
+fn s10_five_concurrent_fetchers_exchange_chunks() {
     if !is_root("s10 crowd") {
         return;
     }
     let mut cluster = Cluster::joined(6);
     let path = path("s10-crowd", LEN as usize);
-    // Slow enough for the network, not this machine, to be what they share.
+    // Make the network the bottleneck, not this machine.
     (0..6).for_each(|host| cluster.network().limit(host, Some(UPLINK)));
     cluster[0].push(&[&path]).succeeds();
     all_answer(&cluster, &[0, 1, 2, 3, 4, 5], &path, 200);
@@ -39,7 +38,7 @@ fn s10_what_five_nodes_want_at_once_is_traded_among_them() {
     assert!(traded >= 2 * LEN, "the others sent {traded}");
 }
 
-/// S9: clients of one node share one download, and whoever leaves takes nothing from the others.
+/// S9: a client that disconnects does not affect the others.
 #[test]
 fn s9_clients_of_a_node_share_one_download() {
     if !is_root("s9 clients") {
@@ -75,9 +74,9 @@ fn s9_clients_of_a_node_share_one_download() {
     assert_eq!(landed, Some(1.0));
 }
 
-/// What nobody holds any more but those who fetched it is had from them, and a part of it as well.
+/// A range request for a NAR that is still being fetched returns the holder's bytes.
 #[test]
-fn s9_a_range_of_what_is_on_its_way_is_the_same_bytes() {
+fn s9_a_range_of_a_nar_in_flight_is_correct() {
     if !is_root("s9 ranges") {
         return;
     }
@@ -103,5 +102,5 @@ fn s9_a_range_of_what_is_on_its_way_is_the_same_bytes() {
 const LEN: u64 = 64 << 20;
 /// Bytes a second that a host sends, and receives.
 const UPLINK: u64 = 30_000_000;
-/// Nothing moves but what is asked for.
+/// Disables replication, so data moves only on request.
 const ONE_COPY: &str = "[mesh]\nreplicas = 1\n";

@@ -36,8 +36,8 @@ fn rot(file: &PathBuf) {
     fs::write(file, bytes).expect("write a log");
 }
 
-/// A node whose disk bent bits in the logs, those of the others and its own, is whole again once it
-/// has met one other node, and says what it has to say without being taken for a forger.
+/// One peer is enough to repair a node's own log and its copies of the others. The node then
+/// publishes without being treated as a forger.
 #[test]
 fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     if !is_root("bit rot") {
@@ -60,11 +60,11 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     for path in &paths {
         all_answer(&cluster, &[1], path, 200);
     }
-    // It writes again, and everybody believes it.
+    // Peers accept the node's new records.
     let own = path("rot-own", 20_000);
     cluster[1].push(&[&own]).succeeds();
     all_answer(&cluster, &[0, 1, 2], &own, 200);
-    // Bytes for bytes what the others have.
+    // The logs become byte-identical.
     let others = logs(&cluster[0]);
     eventually("the logs to be equal", EQUAL_MAX, || {
         let same = logs(&cluster[1]).into_iter().zip(&others);
@@ -96,7 +96,7 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
     let pushed = path("rot-first", 20_000);
     cluster[0].push(&[&pushed]).succeeds();
     all_answer(&cluster, &[1], &pushed, 200);
-    // Alone with a damaged log of its own it keeps silent, however often it starts.
+    // While isolated with its own log damaged, the node appends nothing, even across restarts.
     cluster[1].kill();
     cluster.network().cut(1);
     let files = logs(&cluster[1]);
@@ -116,10 +116,10 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
     all_answer(&cluster, &[0], &after, 200);
 }
 
-/// Until gossip and comparisons have brought everything to everybody.
+/// Timeout for gossip and sync to converge.
 const EQUAL_MAX: Duration = Duration::from_secs(180);
 
-/// G8: what a verification finds damaged comes again from the cluster, and only then is the node clean.
+/// G8: damaged NARs are refetched from the cluster; verification fails while any remain.
 #[test]
 fn g8_verify_repair_fetches_what_is_damaged_from_peers() {
     if !is_root("g8 repair") {
@@ -130,7 +130,7 @@ fn g8_verify_repair_fetches_what_is_damaged_from_peers() {
     cluster[0].push(&[&kept]).succeeds();
     all_answer(&cluster, &[1], &kept, 200);
     super::realise(&cluster, 1, &[&kept]);
-    // In a cache of the node alone: nobody else has it.
+    // This path is meant to have no copy on a peer.
     cluster[1]
         .cli()
         .run(&["cache", "create", "alone", "--private"])
@@ -153,7 +153,7 @@ fn g8_verify_repair_fetches_what_is_damaged_from_peers() {
         (&1.into(), &1.into()),
         "{left}"
     );
-    // By itself, with nobody to ask.
+    // Served from the repaired local copy.
     assert!(matches!(cluster[1].read(&kept), Served::Whole(_)));
     cluster[1].cli().run(&["rm", "alone", &lost]).succeeds();
     cluster[1].cli().run(&["gc", "--full"]).succeeds();

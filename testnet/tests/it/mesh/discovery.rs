@@ -1,4 +1,4 @@
-//! Rows C2 and C9: how nodes find each other, and whom they leave alone.
+//! Rows C2 and C9: peer discovery, and isolation from non-members.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,7 +11,7 @@ use testnet::program::{eventually, is_root};
 
 use super::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, path, status};
 
-/// A cluster of three in which nodes 1 and 2 were told of node 0 only, and it is gone.
+/// A cluster of three in which nodes 1 and 2 have met only node 0, which is down.
 fn acquaintances(family: Option<Family>, config: &str) -> Cluster {
     let mut cluster = Cluster::with_config(3, config);
     if let Some(gone) = family {
@@ -22,7 +22,7 @@ fn acquaintances(family: Option<Family>, config: &str) -> Cluster {
         cluster[node].stop();
         cluster[node].start_again();
     }
-    // Each is let in while the other is not there: nobody can tell them of each other.
+    // Each joins while the other is down, so they are never introduced.
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "2"]);
     cluster[2].kill();
     cluster.join(1, &ticket).succeeds();
@@ -36,7 +36,7 @@ fn acquaintances(family: Option<Family>, config: &str) -> Cluster {
     cluster
 }
 
-/// Where a node is connected to another; empty if it is not.
+/// The address at which `node` is connected to `other`; empty if not connected.
 fn address_of(cluster: &Cluster, node: usize, other: usize) -> String {
     let id = cluster[other].id();
     let peers = cluster.peers(node).into_iter();
@@ -75,9 +75,9 @@ fn c2_nodes_find_each_other_by_mdns_over_ipv6() {
     assert!(address_of(&cluster, 1, 2).starts_with("/ip6/"));
 }
 
-/// What others are called is known of those that are away, too: from the last time they were there.
+/// An offline peer keeps its last known name.
 #[test]
-fn c2_names_outlive_those_who_say_them_and_a_restart() {
+fn c2_peer_names_survive_disconnect_and_restart() {
     if !is_root("c2 names") {
         return;
     }
@@ -105,7 +105,7 @@ fn c2_names_outlive_those_who_say_them_and_a_restart() {
     shown.says("desk 4");
 }
 
-/// Switched off, a node neither asks nor answers, and finds only whom it is told of.
+/// The node sends no mDNS queries or responses, and finds only peers whose addresses it is given.
 #[test]
 fn c2_mdns_can_be_switched_off() {
     if !is_root("c2 off") {
@@ -125,7 +125,8 @@ fn c2_mdns_can_be_switched_off() {
     }
 }
 
-/// Addresses in the configuration are enough; and an address that worked is remembered without it.
+/// Configured addresses suffice, and a working address is remembered after it leaves the
+/// configuration.
 #[test]
 fn c2_static_peers_are_connected_and_remembered() {
     if !is_root("c2 static") {
@@ -149,9 +150,9 @@ fn c2_static_peers_are_connected_and_remembered() {
     cluster.wait_connected(&[1, 2]);
 }
 
-/// Without mDNS, nodes that were told of one node find each other through it, and need it no more.
+/// Without mDNS, nodes discover each other through a common peer, which may then go down.
 #[test]
-fn c2_members_tell_each_other_where_members_are() {
+fn c2_members_exchange_addresses() {
     let mut cluster = Cluster::with_config(4, "[mesh]\nmdns = false\n");
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "3"]);
     for node in [1, 2, 3] {
@@ -166,8 +167,8 @@ fn c2_members_tell_each_other_where_members_are() {
     all_answer(&cluster, &[2, 3], &pushed, 200);
 }
 
-/// Without mDNS a ticket leads to the cluster, also when the first of its addresses leads nowhere; from
-/// then on the way is remembered.
+/// Without mDNS, a ticket works even if its first address is unreachable. The working address is
+/// remembered.
 #[test]
 fn c2_the_addresses_in_a_ticket_are_enough() {
     if !is_root("c2 tickets") {
@@ -183,8 +184,8 @@ fn c2_the_addresses_in_a_ticket_are_enough() {
     cluster.wait_connected(&[0, 1]);
 }
 
-/// Two clusters on one switch, with mDNS: neither's nodes connect to, or learn anything from, the
-/// other's. Somebody who speaks no protocol of ours gets no more than the names of some.
+/// Two clusters on one switch with mDNS neither connect nor exchange data. A client speaking
+/// another protocol gets at most some protocol names.
 #[test]
 fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
     if !is_root("c2 strangers") {
@@ -236,7 +237,7 @@ fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
     }
 }
 
-/// A node of another cluster on the same network, which even dials: it is refused, and gets nothing.
+/// A node of another cluster dials a member directly.
 #[test]
 fn c2_a_stranger_is_refused_and_given_nothing() {
     if !is_root("c2 stranger") {
@@ -287,7 +288,7 @@ fn c2_a_node_is_found_at_its_new_address() {
     all_answer(&cluster, &[0, 2], &pushed, 200);
 }
 
-/// A laptop that closes: the others give it up, and have it back when it opens.
+/// Like a suspended laptop: peers drop the node and reconnect when it wakes.
 #[test]
 fn c9_a_node_that_slept_for_long_comes_back_by_itself() {
     if !is_root("c9 sleep") {
@@ -310,9 +311,9 @@ fn c9_a_node_that_slept_for_long_comes_back_by_itself() {
     all_answer(&cluster, &[2], &missed, 200);
 }
 
-/// A node that is gone is tried ever less often, and there again when it comes back.
+/// Dials to a dead node back off, and the node reconnects when it returns.
 #[test]
-fn c9_a_node_that_is_gone_is_tried_ever_less_often() {
+fn c9_dials_to_a_dead_node_back_off() {
     if !is_root("c9 backoff") {
         return;
     }
@@ -332,9 +333,9 @@ fn c9_a_node_that_is_gone_is_tried_ever_less_often() {
     cluster.wait_connected(&[0, 1]);
 }
 
-/// The pauses between them, of 1 to 16 seconds, at their shortest, less the first.
+/// Minimum sum of the backoff delays (1 to 16 seconds), excluding the first.
 const SIX_ATTEMPTS_MIN: Duration = Duration::from_secs(14);
-/// A node writes down whom it reached every 15 seconds.
+/// A node saves its peers' addresses every 15 seconds.
 const REMEMBERED_MAX: Duration = Duration::from_secs(60);
 /// Two pings that are not answered, 20 seconds apart, and a try or two to connect.
 const NOTICED_MAX: Duration = Duration::from_secs(180);

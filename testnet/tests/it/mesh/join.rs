@@ -1,4 +1,4 @@
-//! Row C1: how nodes come and go.
+//! Row C1: joining and leaving.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ fn c1_a_late_node_serves_what_the_cluster_has() {
         .map(|number| path(&format!("c1-late-{number}"), 200_000))
         .collect();
     cluster[0].push(&paths).succeeds();
-    // Not the node that was given them lets it in, and that one is gone by then.
+    // The node that received the push will be down, so another member admits the late node.
     let ticket = cluster.invite(0, &["--open"]);
     for path in &paths {
         all_answer(&cluster, &[1, 2], path, 200);
@@ -37,17 +37,17 @@ fn c1_a_late_node_serves_what_the_cluster_has() {
     realise(&cluster, late, &all);
     cluster.wait_connected(&[1, 2, late]);
 
-    // It is a member from now on, without the ticket.
+    // Membership survives a restart without the ticket.
     cluster[late].kill();
     cluster[late].start_again();
     cluster.wait_connected(&[1, 2, late]);
-    // It may read, and was not invited to write.
+    // The ticket grants read access only.
     let own = path("c1-late-own", 1000);
     cluster[late].push(&[&own]).fails();
     assert_eq!(status(&cluster[1], &own), 404);
 }
 
-/// Nodes that were killed right after they met know where they met, without mDNS.
+/// Nodes killed right after connecting remember the address and reconnect without mDNS.
 #[test]
 fn c1_nodes_that_were_killed_soon_meet_again() {
     if !is_root("c1 soon") {
@@ -70,7 +70,7 @@ fn c1_nodes_that_were_killed_soon_meet_again() {
     cluster.wait_connected(&[0, 1]);
 }
 
-/// Where no node runs, `join` becomes one; it stays if it was let in, and only then.
+/// The node that `join` starts keeps running only if it is admitted.
 #[test]
 fn c1_join_starts_a_node_where_none_runs() {
     if !is_root("c1 start") {
@@ -81,7 +81,7 @@ fn c1_join_starts_a_node_where_none_runs() {
     let brief = cluster.invite(0, &["--expires", "1s"]);
     let made = Instant::now();
     cluster[1].kill();
-    // Its old address would pass for the one of the node that is to start.
+    // The stale address would be mistaken for the new node's.
     let _ = std::fs::remove_file(cluster[1].data_dir().join("address"));
     eventually("the ticket to expire", SPREAD_MAX, || {
         (made.elapsed() > Duration::from_secs(2)).then_some(())
@@ -102,8 +102,7 @@ fn c1_join_starts_a_node_where_none_runs() {
     cluster.wait_connected(&[0, 1]);
 }
 
-/// A cache of the cluster takes the place of an empty one of its name, and leaves one that is in use
-/// alone under another name.
+/// A cluster cache replaces an empty local cache of the same name. A non-empty one is renamed.
 #[test]
 fn c1_joining_keeps_the_paths_that_a_node_has() {
     if !is_root("c1 names") {
@@ -133,7 +132,6 @@ fn c1_joining_keeps_the_paths_that_a_node_has() {
     nix.run("nix-store", &["--realise", &own]).succeeds();
 }
 
-/// A node that leaves takes what it has with it, and the others do without.
 #[test]
 fn c1_a_node_that_leaves_keeps_what_it_has() {
     if !is_root("c1 leave") {
@@ -145,7 +143,7 @@ fn c1_a_node_that_leaves_keeps_what_it_has() {
     cluster[2].push(&[&only_here]).succeeds();
     all_answer(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
-    // What was pushed just now is handed over as well.
+    // A path pushed just before leaving is handed over too.
     let just_now = path("c1-just-now", 1 << 20);
     cluster[2].push(&[&just_now]).succeeds();
     let reply = cluster[2].cli().json(&["leave", "--no-confirm"]);
@@ -154,22 +152,22 @@ fn c1_a_node_that_leaves_keeps_what_it_has() {
     let left = cluster[2].cli().run(&["cluster", "info"]);
     left.exits_with(1).says("hint: make one with");
     realise(&cluster, 2, &[&had]);
-    // What only it held was handed over before.
+    // Paths held only by node 2 were handed over before it left.
     realise(&cluster, 1, &[&only_here, &just_now]);
     let after = path("c1-after", 1 << 20);
     cluster[0].push(&[&after]).succeeds();
     all_answer(&cluster, &[1], &after, 200);
     assert_eq!(status(&cluster[2], &after), 404);
-    // The key of the cluster's cache stayed behind.
+    // The node no longer has the cluster cache's key.
     let pushed = cluster[2].push(&[&path("c1-without-key", 1000)]);
     let wanted = "this node does not have the key of cache main";
     pushed.exits_with(1).says(wanted);
 }
 
-/// Who leaves says so: it is no member any more, is listed as one that left until its certificate ends,
-/// and is a member again when it comes back.
+/// A node announces that it leaves. It is listed as left until its certificate expires, and counts
+/// as a member again if it rejoins.
 #[test]
-fn c1_who_left_is_listed_as_that_and_not_counted() {
+fn c1_a_departed_node_is_listed_as_left_and_not_counted() {
     if !is_root("c1 left") {
         return;
     }
@@ -197,7 +195,7 @@ fn c1_who_left_is_listed_as_that_and_not_counted() {
     for node in [0, 1] {
         is_left(&cluster, node);
     }
-    // The one that stays a member and is not there is away.
+    // An offline member is listed as away.
     cluster[1].kill();
     eventually("the other to be away", SPREAD_MAX, || {
         let peers = cluster.peers(0);
@@ -227,9 +225,10 @@ fn c1_who_left_is_listed_as_that_and_not_counted() {
     });
 }
 
-/// Nobody leaves with the cluster's only key by accident, and what nobody takes over is said.
+/// Leaving with the only cluster key needs an explicit flag. NARs that no peer takes over are
+/// reported.
 #[test]
-fn c1_who_holds_the_cluster_key_leaves_on_purpose_only() {
+fn c1_the_cluster_key_holder_needs_a_flag_to_leave() {
     if !is_root("c1 leave with the key") {
         return;
     }

@@ -1,4 +1,4 @@
-//! Row C11: what is signed where, and where the keys are.
+//! Row C11: signing and key distribution.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -55,7 +55,7 @@ fn wait_signers(cluster: &Cluster, path: &str, keys: &[&str]) {
     }
 }
 
-/// The secret key that a node signs `main` with, in every form it could lie somewhere.
+/// A node's secret key for `main`, in every encoding it could be stored in.
 fn secret_of(node: &TestNode) -> Secrets {
     let file = node.data_dir().join("keys/main.key");
     let text = fs::read_to_string(file).expect("a key");
@@ -105,7 +105,7 @@ fn c11_signers_sign_once_and_others_serve_what_they_signed() {
 }
 
 #[test]
-fn c11_an_imported_key_signs_on_all_signers_what_there_is_and_what_comes() {
+fn c11_an_imported_key_signs_old_and_new_paths_on_all_signers() {
     if !is_root("c11 import") {
         return;
     }
@@ -114,7 +114,7 @@ fn c11_an_imported_key_signs_on_all_signers_what_there_is_and_what_comes() {
     cluster[0].push(&[&old_one]).succeeds();
     cluster[1].push(&[&old_two]).succeeds();
     all_answer(&cluster, &[0, 1, 2], &old_two, 200);
-    // One of them is on the reader's own disk.
+    // Store one of the paths on the reader's disk.
     realise(&cluster, 2, &[&old_one]);
     let before = cluster[0].public_key("main");
     let imported = KeyPair::generate("office.example.org-1");
@@ -133,7 +133,7 @@ fn c11_an_imported_key_signs_on_all_signers_what_there_is_and_what_comes() {
     let new = path("c11-new", 1000);
     cluster[1].push(&[&new]).succeeds();
     wait_signers(&cluster, &new, &[&before, &imported.public]);
-    // Who trusts either key is served, by the node that has neither.
+    // The reader has neither secret key, yet serves clients that trust either.
     for key in [&before, &imported.public] {
         let nix = cluster.nix(2, "main").trusting(key);
         nix.run("nix-store", &["--realise", &old_one, &old_two])
@@ -144,7 +144,7 @@ fn c11_an_imported_key_signs_on_all_signers_what_there_is_and_what_comes() {
 }
 
 #[test]
-fn c11_a_rotation_keeps_old_signatures_as_long_as_it_was_told() {
+fn c11_a_rotation_keeps_old_signatures_for_the_given_period() {
     if !is_root("c11 rotation") {
         return;
     }
@@ -179,7 +179,7 @@ fn c11_a_rotation_keeps_old_signatures_as_long_as_it_was_told() {
         nix.run("nix-store", &["--realise", &paths[0], &paths[1]])
             .succeeds();
     }
-    // Members get each further key, whatever became of those before.
+    // Members receive each new key, even after earlier ones expired.
     cluster[0].cli().run(&rotate).succeeds();
     let fourth = key_name(&cluster[0].public_key("main"));
     let third_path = path("c11-rotate-three", 1000);
@@ -194,8 +194,7 @@ fn c11_a_rotation_keeps_old_signatures_as_long_as_it_was_told() {
     }
 }
 
-/// What `join` and `use` print is what Nix must trust: all keys in force and no other, the newest
-/// first, however shortly before they changed.
+/// `join` and `use` print exactly the valid keys, newest first, even right after a rotation.
 #[test]
 fn c11_join_prints_the_keys_in_force() {
     if !is_root("c11 join") {
@@ -203,7 +202,7 @@ fn c11_join_prints_the_keys_in_force() {
     }
     let mut cluster = Cluster::new(1);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "9"]);
-    // Who has just made a cluster says nothing for a moment.
+    // A founder publishes no records for a moment after creating the cluster.
     eventually("the cluster to know of the cache", SPREAD_MAX, || {
         (cluster.view(0).caches.len() == 1).then_some(())
     });
@@ -221,7 +220,7 @@ fn c11_join_prints_the_keys_in_force() {
         let used = cluster[late].cli().run(&used).succeeds();
         assert_eq!(trusted(&used.stdout), in_force, "{used}");
     }
-    // One that is given up soon after is not printed once the node that made the cache said so.
+    // A retired key is not printed once the cache's owner has announced its retirement.
     let briefly = [&rotate[..], &["--keep-old", "1s"]].concat();
     cluster[0].cli().run(&briefly).succeeds();
     in_force[0] = cluster[0].public_key("main");
@@ -250,10 +249,9 @@ fn trusted(lines: &str) -> Vec<String> {
     lines.lines().find_map(keys).expect("a line of keys")
 }
 
-/// What a member pushed while it heard of nobody, with a key that was given up meanwhile, it signs anew
-/// by itself.
+/// A member re-signs paths that it pushed during a partition if the key was retired meanwhile.
 #[test]
-fn c11_what_was_pushed_behind_a_partition_outlasts_the_key() {
+fn c11_a_push_during_a_partition_survives_key_rotation() {
     if !is_root("c11 partition") {
         return;
     }
@@ -283,10 +281,9 @@ fn c11_what_was_pushed_behind_a_partition_outlasts_the_key() {
     realise(&cluster, 2, &[&before, &behind]);
 }
 
-/// Who could write a cache, left, and came back to read it does not sign for it any more, though it was given the
-/// key once.
+/// A former writer that rejoins as a reader cannot sign, although it once had the key.
 #[test]
-fn c11_who_comes_back_to_read_does_not_sign() {
+fn c11_a_writer_that_rejoins_as_reader_does_not_sign() {
     if !is_root("c11 demoted") {
         return;
     }

@@ -1,4 +1,4 @@
-//! Row G7 in a cluster: what no other node is bound to keep is not evicted.
+//! Row G7 in a cluster: a path is evicted only if another node is obliged to keep it.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn one_small_of(nodes: usize, replicas: usize) -> Cluster {
     cluster.join_all()
 }
 
-/// Sends a path; whether there was room for it.
+/// Uploads a path and returns whether there was room for it.
 fn publish(node: &TestNode, upload: &Upload) -> bool {
     let (address, token) = (node.address(), node.token());
     let nar = upload.put_nar(address, "main", &token);
@@ -61,8 +61,8 @@ fn evicted(node: &TestNode) -> f64 {
     evicted.expect("a counter")
 }
 
-/// What was fetched goes first, however lately it was read; and what was pushed here and nobody else has
-/// stays, if that fills the disk.
+/// Fetched copies are evicted first, even if recently read. The only copy of a pushed path stays,
+/// even if that fills the disk.
 #[test]
 fn g7_the_last_copy_is_never_evicted() {
     let mut cluster = small_and_large(1);
@@ -85,7 +85,7 @@ fn g7_the_last_copy_is_never_evicted() {
     });
     cluster[0].kill();
     is_whole(&cluster[1], &precious);
-    // From now on nobody takes anything over.
+    // No peer is left to take over copies.
     let own: Vec<Upload> = (0..16)
         .map(|number| Upload::random(&mut seed, &format!("own-{number}"), LEN))
         .take_while(|own| publish(&cluster[1], own))
@@ -94,7 +94,7 @@ fn g7_the_last_copy_is_never_evicted() {
     let bytes = cluster[1].disk_bytes();
     assert!(bytes <= CAP / 100 * 101, "{bytes}");
     cluster[1].cli().run(&["gc", "--full"]).succeeds();
-    // Nor does it forget with a restart.
+    // The protection survives a restart.
     cluster[1].kill();
     cluster[1].start_again();
     is_whole(&cluster[1], &precious);
@@ -103,9 +103,9 @@ fn g7_the_last_copy_is_never_evicted() {
     }
 }
 
-/// What another node promised to keep goes when its disk is full, and that one keeps it.
+/// A full node evicts paths that a peer promised to keep, and the peer keeps them.
 #[test]
-fn g7_a_copy_goes_that_another_node_promised_to_keep() {
+fn g7_a_copy_promised_by_a_peer_is_evicted() {
     let mut cluster = small_and_large(2);
     let mut seed = Seed::for_test("g7-promise");
     let own: Vec<Upload> = (0..20)
@@ -127,7 +127,7 @@ fn g7_a_copy_goes_that_another_node_promised_to_keep() {
         (main?.paths == own.len() as u64).then_some(())
     });
     cluster[1].kill();
-    // It is bound by its promises after a restart, too.
+    // Promises survive a restart.
     cluster[0].kill();
     cluster[0].start_again();
     eventually("its promises to be known again", TIME_MAX, || {
@@ -139,9 +139,8 @@ fn g7_a_copy_goes_that_another_node_promised_to_keep() {
     }
 }
 
-/// Who leaves has others promise what it promised itself.
 #[test]
-fn g7_who_leaves_hands_its_promises_on() {
+fn g7_a_leaving_node_hands_over_its_promises() {
     let cluster = one_small_of(3, 3);
     let mut seed = Seed::for_test("g7-leave");
     let own: Vec<Upload> = (0..16)

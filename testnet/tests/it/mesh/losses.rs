@@ -1,4 +1,4 @@
-//! Holders that die, lie about what they have, fall silent or decay cost nobody an error.
+//! Clients see no error when holders die, announce data they lack, hang or suffer bit rot.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,8 +13,8 @@ use testnet::seed::Seed;
 
 use super::{all_answer, moved, path, read_whole, realise, wait_held};
 
-/// S3: one of two holders is killed at a random byte of a response, again and again; the response
-/// goes on with the other and is right.
+/// S3: in each round, one of two holders is killed at a random byte. The response completes
+/// correctly from the other.
 #[test]
 fn s3_a_holder_killed_in_the_middle_of_a_response_is_replaced() {
     if !is_root("s3 killed") {
@@ -51,10 +51,10 @@ fn s3_a_holder_killed_in_the_middle_of_a_response_is_replaced() {
     }
 }
 
-/// S3, G8: bytes that decayed on the disk of a node, be it in the middle of a response, come from a
-/// peer; the client sees nothing of it, and from then on the node has them again.
+/// S3, G8: corrupt local data is refetched from a peer and stored, even mid-response, without the
+/// client noticing.
 #[test]
-fn s3_what_decayed_here_comes_from_a_peer() {
+fn s3_corrupt_local_data_is_fetched_from_a_peer() {
     if !is_root("s3 decay") {
         return;
     }
@@ -66,7 +66,7 @@ fn s3_what_decayed_here_comes_from_a_peer() {
     wait_held(&cluster, 1, LEN);
     let fetched = moved(&cluster, 1).1;
 
-    // Not in the first block, which is looked at before the response begins.
+    // Skip the first block, which is checked before the response begins.
     flip(&cluster, 1, 2 << 20, 3 << 20);
     assert!(read_whole(&cluster, 1, &path) == whole);
     let mended = moved(&cluster, 1).1 - fetched;
@@ -82,9 +82,9 @@ fn s3_what_decayed_here_comes_from_a_peer() {
     assert!(read_whole(&cluster, 1, &path) == whole);
 }
 
-/// C4: a node that is said to hold what it lost is no error, to whom another one has it.
+/// C4: a stale holder announcement causes no error if another holder has the data.
 #[test]
-fn c4_a_holder_that_lost_what_it_held_fails_nobody() {
+fn c4_a_holder_that_lost_its_data_fails_no_read() {
     if !is_root("c4 lost") {
         return;
     }
@@ -106,7 +106,7 @@ fn c4_a_holder_that_lost_what_it_held_fails_nobody() {
 
 /// C5: half of the holders are behind a dead switch, their connections open.
 #[test]
-fn c5_holders_behind_a_dead_switch_fail_nobody() {
+fn c5_holders_behind_a_dead_switch_fail_no_read() {
     if !is_root("c5 black holes") {
         return;
     }
@@ -120,13 +120,13 @@ fn c5_holders_behind_a_dead_switch_fail_nobody() {
     }
     cluster.network().partition(&[&[1], &[3]]);
     read_whole(&cluster, 4, &path);
-    // They are seen to be gone while nobody asks them for anything.
+    // Dead peers are detected even when no requests are sent to them.
     cluster.wait_connected(&[0, 2, 4]);
 }
 
-/// Row S3: what a node has no room for it passes on without storing it, and throws nothing away for it.
+/// Row S3: a NAR that does not fit is streamed through without storing or evicting anything.
 #[test]
-fn s3_what_there_is_no_room_for_is_passed_on() {
+fn s3_a_nar_that_does_not_fit_is_streamed_through() {
     if !is_root("s3 room") {
         return;
     }
@@ -141,7 +141,7 @@ fn s3_what_there_is_no_room_for_is_passed_on() {
         .collect();
     let paths: Vec<&str> = fitting.iter().chain([&large]).map(String::as_str).collect();
     cluster[0].push(&paths).succeeds();
-    // More than fits together: what was used longest ago makes way.
+    // These do not all fit, so the least recently used are evicted.
     for fits in &fitting {
         all_answer(&cluster, &[1], fits, 200);
         realise(&cluster, 1, &[fits]);
@@ -178,5 +178,5 @@ const ROUNDS: usize = 6;
 /// Bytes a second that a holder sends.
 const UPLINK: u64 = 12_000_000;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Nothing moves but what is asked for.
+/// Disables replication, so data moves only on request.
 const ONE_COPY: &str = "[mesh]\nreplicas = 1\n";

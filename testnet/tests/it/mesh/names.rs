@@ -1,4 +1,4 @@
-//! Caches of one name, and nodes that come back.
+//! Cache name collisions, and nodes that rejoin.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ fn called(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, String
         .collect()
 }
 
-/// How a node answers for the narinfo of a path in a cache.
+/// Status of a narinfo request for a path in a cache.
 #[track_caller]
 fn answer(cluster: &Cluster, node: usize, cache: &str, path: &str) -> u16 {
     let target = format!("/{cache}/{}.narinfo", hash_part(path));
@@ -95,7 +95,7 @@ fn c9_caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
         let info = cli.run(&["cache", "info", other]).succeeds();
         info.says("Cluster: shared, as bar");
     }
-    // Each is written where it has the other name, and where it is nobody's own.
+    // Write each cache from the node that renamed it, and from the node that owns neither.
     for (key, writer) in [(&keys[0], 2), (&keys[1], 0), (&keys[0], 1), (&keys[1], 1)] {
         let name = &names[writer][key];
         cluster.wait_writable(writer, name);
@@ -114,15 +114,14 @@ fn c9_caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
         cluster[node].kill();
         cluster[node].start_again();
     }
-    // A node answers before it is in its cluster again.
+    // A node serves HTTP before it has reconnected to its cluster.
     cluster.wait_connected(&[0, 1, 2]);
     assert_eq!(both(&cluster), names, "for good");
 }
 
-/// Who leaves and comes back finds the same caches under the same names, time and again, with what was
-/// and what came meanwhile.
+/// After each rejoin, the caches keep their names and have both old and new paths.
 #[test]
-fn c1_who_comes_back_has_the_same_caches() {
+fn c1_a_rejoining_node_has_the_same_caches() {
     if !is_root("c1 back") {
         return;
     }
@@ -187,9 +186,8 @@ fn c1_who_comes_back_has_the_same_caches() {
     }
 }
 
-/// A node that has just made its cluster is the member of it.
 #[test]
-fn c1_who_makes_a_cluster_is_counted_at_once() {
+fn c1_the_founder_counts_as_a_member_at_once() {
     let cluster = Cluster::new(1);
     cluster[0].cli().run(&["cluster", "init"]).succeeds();
     assert_eq!(cluster.view(0).members, 1);

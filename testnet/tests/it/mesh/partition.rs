@@ -1,4 +1,4 @@
-//! Nodes that do not hear each other for a while.
+//! Network partitions.
 
 use std::time::{Duration, Instant};
 
@@ -58,8 +58,8 @@ fn c9_both_sides_of_a_partition_go_on_and_agree_afterwards() {
     );
 }
 
-/// Row P15: what was removed on one side of a partition stays removed, though the other side gave it new
-/// signatures meanwhile.
+/// Row P15: a path removed on one side of a partition stays removed, although the other side
+/// re-signed it.
 #[test]
 fn p15_a_new_key_brings_nothing_back_that_was_removed() {
     if !is_root("p15 key") {
@@ -100,7 +100,8 @@ fn p15_a_new_key_brings_nothing_back_that_was_removed() {
     all_answer(&cluster, &[0, 1, 2, 3], &removed, 200);
 }
 
-/// Row P15: what `nix copy` brings keeps what it refers to, though that was removed where nobody had heard of it.
+/// Row P15: a path uploaded by `nix copy` keeps its references, even if they were concurrently
+/// removed across a partition.
 #[test]
 fn p15_what_nix_copies_keeps_its_references() {
     if !is_root("p15 copy") {
@@ -154,7 +155,7 @@ fn a_node_without_a_link_serves_what_it_has_and_comes_back() {
         "a miss took {:?}",
         asked.elapsed()
     );
-    // Restarted meanwhile, it has to find the others by what it remembers.
+    // After a restart, the node must reconnect from saved addresses.
     cluster[2].kill();
     cluster[2].start_again();
     cluster.network().heal(2);

@@ -1,4 +1,4 @@
-//! Row C10: private caches among nodes of which some may read them and some may not.
+//! Row C10: private caches that only some members may read.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +17,7 @@ use testnet::served::hash_part;
 
 use super::{SPREAD_MAX, path, status};
 
-/// A cache by a name that nothing else on a machine has.
+/// A cache name that occurs nowhere else on the machine.
 const CACHE: &str = "geheimfach-7q";
 
 /// A founder, a node that may read and write everything, and one that may read `main`.
@@ -46,7 +46,7 @@ fn push(node: &TestNode, path: &str) {
     node.cli().run(&["push", CACHE, path]).succeeds();
 }
 
-/// How a node answers its own user for the narinfo of a path of the private cache.
+/// Status of a narinfo request to the private cache with the node's own token.
 fn own_status(node: &TestNode, path: &str) -> u16 {
     let target = format!("/{CACHE}/{}.narinfo", hash_part(path));
     let request = Request::get(&target).token(&node.token());
@@ -60,7 +60,7 @@ fn wait_own_status(cluster: &Cluster, node: usize, path: &str, wanted: u16) {
     });
 }
 
-/// Has the Nix of a node's user fetch a path of the private cache.
+/// Fetches a private path with Nix, using the node's token.
 fn realise(cluster: &Cluster, node: usize, path: &str) {
     let nix = cluster.nix(node, CACHE).authorised(&cluster[node]);
     nix.run("nix-store", &["--realise", path]).succeeds();
@@ -82,7 +82,7 @@ fn secrets_of(path: &str) -> Secrets {
         .with("contents", &contents[5000..5016])
 }
 
-/// And about the cache itself.
+/// The secrets of a path, plus the cache's name and public key.
 fn all_secrets(cluster: &Cluster, path: &str) -> Secrets {
     let key: PublicKey = cluster[0].public_key(CACHE).parse().expect("a key");
     secrets_of(path)
@@ -90,7 +90,7 @@ fn all_secrets(cluster: &Cluster, path: &str) -> Secrets {
         .with("public key", key.as_bytes())
 }
 
-/// What a node answers to whoever asks, without when it answered.
+/// The response without its `Date` header.
 fn answer(node: &TestNode, request: Request) -> Response {
     let mut answer = node.send(request).expect("the node answers");
     answer.headers.retain(|(name, _)| name != "date");
@@ -98,7 +98,7 @@ fn answer(node: &TestNode, request: Request) -> Response {
 }
 
 #[test]
-fn c10_an_outsider_learns_nothing_of_a_private_cache() {
+fn c10_a_private_cache_leaks_nothing_to_an_outsider() {
     if !is_root("c10") {
         return;
     }
@@ -113,7 +113,8 @@ fn c10_an_outsider_learns_nothing_of_a_private_cache() {
     assert_eq!(learnt(), nothing, "from news of the push");
 
     realise(&cluster, 1, &path);
-    // Nix asks all caches for all paths: a public one does not ask around for what is private.
+    // Nix queries every cache for every path. A public cache must not look up a private path on
+    // peers.
     assert_eq!(status(&cluster[1], &path), 404);
     assert_eq!(learnt(), nothing, "from another node's look-ups");
     let reader = secrets.known_to(&cluster[1]);
@@ -136,11 +137,11 @@ fn c10_an_outsider_learns_nothing_of_a_private_cache() {
     wait_own_status(&cluster, 0, &path, 404);
     assert_eq!(learnt(), nothing, "from news of the removal");
 
-    // And after it was told the path, it has no more to say of it than of any other.
+    // Even given the path, the outsider responds as for any other.
     same_answers(&cluster[2], &path, &absent);
 }
 
-/// What an outsider's own user is shown of the cluster.
+/// Asserts that the outsider's commands and metrics do not name the cache.
 fn outsider_sees_none(node: &TestNode) {
     for args in [
         &["cluster", "info"][..],
@@ -201,10 +202,9 @@ fn same_answers(outsider: &TestNode, present: &str, absent: &str) {
     assert_eq!(info, none);
 }
 
-/// A reader that is shut out does not open what is said afterwards, even when somebody hands it the
-/// logs.
+/// A revoked reader cannot decrypt later records, even with a copy of the logs.
 #[test]
-fn c10_a_former_reader_opens_nothing_that_is_said_later() {
+fn c10_a_former_reader_cannot_decrypt_later_records() {
     if !is_root("c10 revoked") {
         return;
     }
@@ -221,13 +221,13 @@ fn c10_a_former_reader_opens_nothing_that_is_said_later() {
     let id = cluster[2].id();
     let revoke = ["revoke", &id, "--no-confirm"];
     cluster[0].cli().run(&revoke).succeeds();
-    // Until a member has heard of it, it says what it holds as before: under the key that both have.
+    // Until a member receives the revocation, it announces its holdings under the old key.
     cluster.wait_connected(&[0, 1]);
     push(&cluster[0], &after);
     wait_own_status(&cluster, 1, &after, 200);
     realise(&cluster, 1, &after);
 
-    // A node that runs replaces files of its logs at any time.
+    // A running node may replace its log files at any time.
     for node in [0, 2] {
         cluster[node].kill();
     }
@@ -236,7 +236,7 @@ fn c10_a_former_reader_opens_nothing_that_is_said_later() {
     copy(&log(&cluster[0]), &log(&cluster[2]));
     for node in [0, 2] {
         cluster[node].start_again();
-        // It serves a moment before it is back in its cluster.
+        // A node serves HTTP just before it is back in its cluster.
         eventually("the node to be in its cluster", SPREAD_MAX, || {
             (cluster[node].api("cluster", None).status == 200).then_some(())
         });
@@ -282,7 +282,7 @@ fn c10_late_readers_see_what_was_there_before() {
     cluster.join(1, &ticket).succeeds();
     wait_own_status(&cluster, 1, &path, 200);
     realise(&cluster, 1, &path);
-    // What it has it serves after a restart, and in turn to the next.
+    // The reader serves its copy after a restart, including to the next reader.
     cluster[1].kill();
     cluster[1].start_again();
     wait_own_status(&cluster, 1, &path, 200);
@@ -291,12 +291,12 @@ fn c10_late_readers_see_what_was_there_before() {
     wait_own_status(&cluster, late, &path, 200);
     cluster[0].kill();
     realise(&cluster, late, &path);
-    // It may read, and was not invited to write.
+    // The ticket grants read access only.
     let own = super::path("c10-late-own", 1000);
     cluster[late].cli().run(&["push", CACHE, &own]).fails();
 }
 
-/// Nothing private is shared by the way: not by making a cluster, not by joining one.
+/// Neither creating nor joining a cluster shares a private cache.
 #[test]
 fn c10_private_caches_stay_on_their_node_until_they_are_shared() {
     if !is_root("c10 share") {
@@ -325,7 +325,7 @@ fn c10_private_caches_stay_on_their_node_until_they_are_shared() {
     wait_own_status(&cluster, 1, &path, 200);
     realise(&cluster, 1, &path);
 
-    // What the cluster was told is not taken back, and what it was not told stays so.
+    // A shared cache's visibility cannot change in either direction.
     for (cache, change, hint) in [
         (CACHE, "--public", "create a public cache and push to that"),
         (
@@ -376,7 +376,7 @@ fn c10_scopes_decide_who_reads() {
     };
     create(1, "team-x").says("shared with members that may read it");
     create(2, "other-y").says("shared with members that may read it");
-    // Not a name that it may write: it stays its own.
+    // The name is outside the node's write scope, so the cache stays local.
     let why = "the cache is on this node only, because this node may not write a cache called";
     let alone = create(1, "abstellraum").says("no, on this node alone");
     alone.says(&format!("{why} abstellraum in its cluster"));
@@ -384,7 +384,7 @@ fn c10_scopes_decide_who_reads() {
     let made = cluster[1].cli().json(&json);
     assert!(made["unshared_because"].is_string(), "{made}");
     assert_eq!(made["shared"], false);
-    // Where nothing stands in the way, or where it was asked for, nothing is explained.
+    // No reason is given if sharing succeeds or `--local` was passed.
     let asked = ["cache", "create", "schrank", "--private", "--local"];
     let asked = cluster[1].cli().json(&asked);
     assert!(asked.get("unshared_because").is_none(), "{asked}");

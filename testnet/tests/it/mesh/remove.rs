@@ -1,4 +1,4 @@
-//! Row P15: what was removed is gone, everywhere and for good.
+//! Row P15: a removed path stays removed on all nodes.
 
 use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
@@ -20,8 +20,8 @@ fn holding(path: &str) -> Cluster {
     cluster
 }
 
-/// Waits until the directory of each node has the one path that was pushed: who answers because it
-/// asked around need not know it by itself yet, and removes nothing then.
+/// Waits until each node's directory has the pushed path. A node can serve the path earlier through
+/// a peer lookup, but cannot remove it yet.
 #[track_caller]
 fn all_know_of_one_path(cluster: &Cluster) {
     eventually("all nodes to know of the path", SPREAD_MAX, || {
@@ -42,15 +42,15 @@ fn p15_a_removed_path_is_gone_on_all_nodes() {
     }
     let path = path("p15-all", 1 << 20);
     let cluster = holding(&path);
-    // Not by the node that was given it: whoever may write may remove.
+    // Any writer may remove a path, not just the node it was pushed to.
     remove(&cluster, 2, &path);
     assert_eq!(status(&cluster[2], &path), 404);
     all_answer(&cluster, &ALL, &path, 404);
     all_keep_answering(&cluster, &ALL, &path, 404);
 }
 
-/// What the rest of the closure is needed for may be on other nodes: the one that removes it holds but a
-/// part of the cache.
+/// The removing node holds only part of the cache, so paths that need the closure may be on other
+/// nodes.
 #[test]
 fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
     if !is_root("p15 closure") {
@@ -71,7 +71,7 @@ fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
         let knows = |node: &usize| cluster.view(*node).paths == 4;
         [1, 2].iter().all(knows).then_some(())
     });
-    // It holds one of the two that need `dep`; the other holds none of them.
+    // Node 1 holds one of the two paths that need `dep`; node 2 holds neither.
     realise(&cluster, 1, &[&a]);
     for (node, root, count, gone) in [(1, &a, 2, vec![&a, &own]), (2, &b, 2, vec![&b, &dep])] {
         let removed = cluster[node].cli().run(&["rm", "main", "--closure", root]);
@@ -113,7 +113,7 @@ fn p15_a_node_that_was_down_does_not_bring_a_removed_path_back() {
     cluster[3].kill();
     remove(&cluster, 1, &path);
     all_answer(&cluster, &[0, 1, 2], &path, 404);
-    // Nor does the last witness of the removal have to be up all the time.
+    // The node that removed the path need not stay up.
     cluster[1].kill();
     cluster[3].start_again();
     cluster.wait_connected(&[0, 2, 3]);
@@ -123,9 +123,9 @@ fn p15_a_node_that_was_down_does_not_bring_a_removed_path_back() {
     all_keep_answering(&cluster, &ALL, &path, 404);
 }
 
-/// A removal by who may not write counts nowhere, so it is refused where it is asked for.
+/// Peers would ignore a removal by a non-writer, so the node refuses it up front.
 #[test]
-fn p15_who_may_not_write_removes_nothing() {
+fn p15_a_reader_cannot_remove_paths() {
     if !is_root("p15 reader") {
         return;
     }
@@ -152,8 +152,8 @@ fn both_know_the_same(cluster: &Cluster) {
     });
 }
 
-/// A push of what is there is a push, also of a path that the node itself has said: a removal that does
-/// not know of it, on the other side of a partition, does not take the path away.
+/// Pushing a cached path counts as a new push, even on the node that first published it. A
+/// concurrent removal across a partition does not remove the path.
 #[test]
 fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
     if !is_root("p15 crossing") {
@@ -165,7 +165,7 @@ fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
     all_answer(&cluster, &[0, 1], &path, 200);
     realise(&cluster, 1, &[&path]);
     wait_held(&cluster, 1, 1 << 20);
-    // Where it was pushed first, and where it was not.
+    // On the original publisher, then on the other node.
     for pusher in [0, 1] {
         let remover = 1 - pusher;
         both_know_the_same(&cluster);
@@ -174,7 +174,7 @@ fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
         assert_eq!(status(&cluster[remover], &path), 404);
         let again = cluster[pusher].push(&[&path]);
         again.succeeds().says("1 already cached");
-        // What is answered is kept, whatever becomes of the node until it has told others.
+        // An acknowledged push survives a crash before it is announced.
         cluster[pusher].kill();
         cluster[pusher].start_again();
         cluster.network().heal_all();
@@ -184,14 +184,14 @@ fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
         realise(&cluster, remover, &[&path]);
         wait_held(&cluster, remover, 1 << 20);
     }
-    // And a removal that knows of the pushes is one.
+    // A removal made after receiving the pushes takes effect.
     both_know_the_same(&cluster);
     remove(&cluster, 1, &path);
     all_answer(&cluster, &[0, 1], &path, 404);
     all_keep_answering(&cluster, &[0, 1], &path, 404);
 }
 
-/// Removing is no curse: the same path can be pushed again, also by a node that did not yet know.
+/// This includes a push on a node that has not received the removal yet.
 #[test]
 fn p15_a_removed_path_can_be_pushed_again() {
     if !is_root("p15 again") {
@@ -206,7 +206,7 @@ fn p15_a_removed_path_can_be_pushed_again() {
 
     all_know_of_one_path(&cluster);
 
-    // A push at the same time as the removal, on sides that do not hear each other, survives it.
+    // A push survives a concurrent removal across a partition.
     cluster.network().partition(&[&[2, 3]]);
     remove(&cluster, 0, &path);
     cluster[3].cli().run(&["rm", "main", &path]).succeeds();

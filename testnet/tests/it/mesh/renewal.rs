@@ -1,5 +1,5 @@
-//! Certificates end, and are renewed in time. The certificate that an open ticket gives ends with the
-//! ticket, so that a test need not wait for a month.
+//! Certificate expiry and renewal. A certificate from an open ticket expires with the ticket, so
+//! tests need not wait a month.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,8 +9,7 @@ use testnet::program::{eventually, is_root};
 
 use super::SPREAD_MAX;
 
-/// A node that was never restarted, and whose connection never broke, has a new certificate before
-/// the old one ends.
+/// Renewal needs neither a restart nor a reconnect.
 #[test]
 fn a_running_node_is_given_its_next_certificate_in_time() {
     if !is_root("renewal") {
@@ -36,10 +35,10 @@ fn a_running_node_is_given_its_next_certificate_in_time() {
     info.says("Certificate: good until");
 }
 
-/// Nobody renews while the issuer is away: nodes whose certificate ran out say so and keep serving
-/// what they have, and are back as soon as the issuer is, with nothing done to them.
+/// Certificates are not renewed while the issuer is down. Expired nodes report that, keep serving,
+/// and recover automatically when the issuer returns.
 #[test]
-fn who_has_run_out_says_so_and_comes_back_with_the_issuer() {
+fn an_expired_node_reports_it_and_recovers_with_the_issuer() {
     if !is_root("run out") {
         return;
     }
@@ -57,7 +56,7 @@ fn who_has_run_out_says_so_and_comes_back_with_the_issuer() {
         Duration::from_secs(2 * BRIEF),
         || (now() > end + 1).then_some(()),
     );
-    // Who is connected stays so; who comes anew is asked for its certificate.
+    // Existing connections stay up; certificates are checked on new ones.
     cluster[2].kill();
     cluster[2].start_again();
     let expired = "certificate expired at";

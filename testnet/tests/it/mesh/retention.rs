@@ -14,7 +14,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 const PERIOD: Duration = Duration::from_secs(4);
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Three nodes that know of these paths, which node 0 was given, and of so many in all.
+/// Three nodes that each list `count` paths after `paths` are pushed to node 0.
 fn knowing(paths: &[&str], count: u64) -> Cluster {
     let cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 1\n");
     cluster[0].push(paths).succeeds();
@@ -25,8 +25,8 @@ fn knowing(paths: &[&str], count: u64) -> Cluster {
     cluster
 }
 
-/// Waits until nodes know of so many paths, and have no others themselves. They are not asked for one: that
-/// would be a read.
+/// Waits until each node lists `count` paths and stores no more than that. Requests no path, which
+/// would count as a read.
 #[track_caller]
 fn know(cluster: &Cluster, nodes: &[usize], count: u64, max: Duration) {
     eventually("nodes to know of the paths", max, || {
@@ -40,7 +40,7 @@ fn know(cluster: &Cluster, nodes: &[usize], count: u64, max: Duration) {
     });
 }
 
-/// Gives the cache a short period, and waits until so many paths would expire.
+/// Sets a short retention period and waits until `paths` paths would expire.
 #[track_caller]
 fn age(cluster: &Cluster, node: usize, paths: u64) {
     let period = format!("{}s", PERIOD.as_secs());
@@ -52,7 +52,7 @@ fn age(cluster: &Cluster, node: usize, paths: u64) {
     });
 }
 
-/// Row G3: a read on any node counts, and what nobody read goes from all of them.
+/// Row G3: a read on any node counts, and unread paths expire on all nodes.
 #[test]
 fn g3_a_read_on_any_node_keeps_a_path() {
     if !is_root("g3 mesh") {
@@ -62,11 +62,11 @@ fn g3_a_read_on_any_node_keeps_a_path() {
     let cluster = knowing(&[&read, &unused], 2);
     age(&cluster, 2, 2);
     realise(&cluster, 2, &[&read]);
-    // It says what was read on it, and what goes.
+    // GC publishes the node's reads and the expired paths.
     let told = cluster[2].cli().run(&["gc"]).succeeds();
     told.says("Expired: 1 path of cache main");
     know(&cluster, &ALL, 1, SPREAD_MAX);
-    // Those on which nobody read it have heard of it.
+    // The other nodes have received the read.
     for node in ALL {
         let told = cluster[node].cli().json(&["gc"]);
         assert_eq!(told["expired"], serde_json::json!([]), "{told}");
@@ -75,8 +75,7 @@ fn g3_a_read_on_any_node_keeps_a_path() {
     all_keep_answering(&cluster, &ALL, &unused, 404);
 }
 
-/// Row G3: a read counts on a member, too, that may do no more than read, and without anybody's asking it
-/// to tell.
+/// Row G3: a read-only member publishes its reads automatically.
 #[test]
 fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
     if !is_root("g3 reader") {
@@ -108,8 +107,8 @@ fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
     all_keep_answering(&cluster, &ALL, &unused, 404);
 }
 
-/// Row G4: a pin that is set on one node keeps the closure from being removed and from expiring on all of
-/// them, wherever it lies, until it is withdrawn on any.
+/// Row G4: a pin set on one node protects the closure from removal and expiry on all nodes, until
+/// any node removes the pin.
 #[test]
 fn g4_a_pin_holds_on_all_nodes() {
     if !is_root("g4 mesh") {
@@ -150,17 +149,17 @@ fn g4_a_pin_holds_on_all_nodes() {
         let pins = cluster[0].cli().run(&["pin", "list", "main"]).succeeds();
         (!pins.stdout.contains("release")).then_some(())
     });
-    // It was asked for on each node a moment ago.
+    // The paths were just requested on every node.
     for path in &closure {
         cluster[0].cli().run(&["rm", "main", path]).succeeds();
         all_answer(&cluster, &ALL, path, 404);
     }
 }
 
-/// Row G4: a pin that was set behind a partition, of which nobody else heard, wins against the expiry of
-/// its path. What nobody pinned or read stays away.
+/// Row G4: a pin set during a partition overrides its path's expiry. Unpinned, unread paths stay
+/// expired.
 #[test]
-fn g4_what_a_node_that_was_cut_off_pinned_comes_back_with_it() {
+fn g4_a_path_pinned_during_a_partition_is_restored() {
     if !is_root("g4 partition") {
         return;
     }
@@ -190,8 +189,8 @@ fn g4_what_a_node_that_was_cut_off_pinned_comes_back_with_it() {
     realise(&cluster, 0, &[&pinned]);
 }
 
-/// Pins that were set on a cache before the cluster had it are the cluster's then, and stay a node's own
-/// when it leaves.
+/// Existing pins become cluster pins when a cache is shared. A leaving node keeps them as local
+/// pins.
 #[test]
 fn g4_pins_come_along_when_a_cache_is_shared() {
     let cluster = Cluster::on_loopback(2, "");
@@ -216,9 +215,9 @@ fn g4_pins_come_along_when_a_cache_is_shared() {
     assert!(lists(1));
 }
 
-/// Row G4: what is pinned and not here must be with somebody who hears of the pin.
+/// Row G4: pinning a remote path requires a holder that receives the pin.
 #[test]
-fn g4_what_nobody_in_reach_has_cannot_be_pinned() {
+fn g4_a_path_without_a_reachable_holder_cannot_be_pinned() {
     let mut cluster = Cluster::on_loopback(2, "[mesh]\nreplicas = 1\n").join_all();
     let upload = Upload::random(&mut Seed::for_test("g4-reach"), "elsewhere", 9000);
     upload.publish(cluster[0].address(), "main", &cluster[0].token());

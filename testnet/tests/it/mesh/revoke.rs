@@ -1,4 +1,4 @@
-//! A node that was shut out.
+//! Node revocation.
 
 use std::fs;
 use std::path::Path;
@@ -12,9 +12,9 @@ use testnet::served::hash_part;
 
 use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status};
 
-/// A revoked node gets nothing: no connection, no news, no bytes, and what it says is not heard.
+/// A revoked node gets no connections, records or data, and its own records are ignored.
 #[test]
-fn a_revoked_node_gets_nothing_and_is_not_heard() {
+fn a_revoked_node_gets_nothing_and_is_ignored() {
     if !is_root("revoked") {
         return;
     }
@@ -50,12 +50,12 @@ fn a_revoked_node_gets_nothing_and_is_not_heard() {
     nix.run("nix-store", &["--realise", &known]).fails();
     assert!(!nix.has(&known), "it knew of the path, and must not get it");
 
-    // It had the key of the cache, and may have kept it: nobody takes what it signs now.
+    // The node may still have the cache's key, but peers reject its new paths.
     let forged = path("revoked-forged", 1 << 20);
     cluster[3].push(&[&forged]);
     all_keep_answering(&cluster, &[0, 1, 2], &forged, 404);
 
-    // A new start or the old ticket do not help it; what it has it keeps.
+    // Neither a restart nor the old ticket readmits the node. It keeps its local data.
     cluster[3].kill();
     cluster[3].start_again();
     all_answer(&cluster, &[3], &had, 200);
@@ -66,7 +66,7 @@ fn a_revoked_node_gets_nothing_and_is_not_heard() {
     cluster.wait_connected(&[0, 1, 2]);
 }
 
-/// What a node says of its own revocation, once that is proven and all of `tellers` refused it.
+/// A node's revocation status, once it has proof and all of `tellers` have refused it.
 fn shut_out(cluster: &Cluster, node: usize, tellers: &[usize]) -> Value {
     let mut wanted: Vec<String> = tellers.iter().map(|node| cluster[*node].id()).collect();
     wanted.sort();
@@ -81,9 +81,9 @@ fn shut_out(cluster: &Cluster, node: usize, tellers: &[usize]) -> Value {
     })
 }
 
-/// A revoked node went on calling its certificate good, and could come back under no circumstances.
+/// Regression test: a revoked node reported its certificate as valid and could never rejoin.
 #[test]
-fn a_revoked_node_says_so_and_a_new_ticket_lets_it_in_as_another() {
+fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     if !is_root("revoked and back") {
         return;
     }
@@ -113,13 +113,13 @@ fn a_revoked_node_says_so_and_a_new_ticket_lets_it_in_as_another() {
     tells_it(&cluster);
     let peers = cluster[2].cli().run(&["peers"]).succeeds();
     peers.says("it says that this node is revoked");
-    // The others do not say it of themselves.
+    // The other nodes do not report themselves as revoked.
     for node in [0, 1] {
         let info = cluster[node].cli().json(&["cluster", "info"]);
         assert!(info.get("revoked").is_none(), "{info}");
     }
 
-    // It knows after a start, though nobody is there to tell it.
+    // The status survives a restart with no peer up.
     eventually("the revocation to be in its log", SPREAD_MAX, || {
         (cluster.view(2).members == 2).then_some(())
     });
@@ -149,7 +149,7 @@ fn a_revoked_node_says_so_and_a_new_ticket_lets_it_in_as_another() {
     cluster[2].push(&[&after]).succeeds();
     all_answer(&cluster, &[0, 1], &after, 200);
 
-    // It stays who it is, and the other one stays out.
+    // The new id survives a restart and is not revoked.
     let id = cluster[2].id();
     cluster[2].kill();
     cluster[2].start_again();
@@ -159,7 +159,7 @@ fn a_revoked_node_says_so_and_a_new_ticket_lets_it_in_as_another() {
     assert!(status["cluster"]["revoked"].is_null(), "{status}");
 }
 
-/// Who made the cluster does not take itself out of it by mistake: nobody could let anybody in again.
+/// If the founder revoked itself, no node could admit members again.
 #[test]
 fn a_node_cannot_revoke_itself() {
     if !is_root("revoke itself") {
@@ -187,10 +187,10 @@ fn a_member_cannot_revoke() {
     cluster.wait_connected(&[0, 1, 2]);
 }
 
-/// A cache that a revoked node made has keys that only this node could replace. Who holds the cluster's
-/// key ends it, for all, and its name is free for another.
+/// Only the revoked owner could replace its cache's keys. The cluster key holder can destroy the
+/// cache on all nodes, which frees the name.
 #[test]
-fn a_cache_of_a_revoked_node_is_ended_by_who_holds_the_cluster_key() {
+fn the_cluster_key_holder_can_destroy_a_revoked_nodes_cache() {
     if !is_root("orphaned") {
         return;
     }
@@ -214,7 +214,7 @@ fn a_cache_of_a_revoked_node_is_ended_by_who_holds_the_cluster_key() {
     let destroy = ["cache", "destroy", "tools", "--no-confirm"];
     let refused = cluster[0].cli().run(&destroy).exits_with(1);
     refused.says("another node of the cluster owns this cache");
-    // One member does not hear of what comes now until all of it is over.
+    // One member is cut off for the whole procedure.
     cluster.network().cut(2);
     let revoked = cluster[0]
         .cli()
@@ -256,11 +256,10 @@ fn a_cache_of_a_revoked_node_is_ended_by_who_holds_the_cluster_key() {
     }
 }
 
-/// A node that was restored from a copy while nobody could tell it how far its log goes says something else than
-/// it had said. Nobody heeds it from then on: it says so, takes no push for the cluster, and comes back under
-/// another id with what it has.
+/// A node restored from a backup while isolated forks its log, and peers ignore it from then on. It
+/// reports the fork, refuses cluster pushes, and can rejoin under a new id with its data.
 #[test]
-fn a_node_that_went_on_from_a_copy_comes_back_under_another_id() {
+fn a_node_forked_by_a_restore_rejoins_under_a_new_id() {
     if !is_root("copy") {
         return;
     }
@@ -295,7 +294,7 @@ fn a_node_that_went_on_from_a_copy_comes_back_under_another_id() {
     copy(backup.path(), &data);
     cluster.network().cut(2);
     cluster[2].start_again();
-    // Just after the start it is in no cluster yet.
+    // Right after startup, the node is not in its cluster yet.
     let knows = |paths: u64| {
         let info = cluster[2].cli().run(&["cluster", "info", "--json"]);
         let info: Value = serde_json::from_str(&info.stdout).ok()?;
@@ -305,7 +304,8 @@ fn a_node_that_went_on_from_a_copy_comes_back_under_another_id() {
     cluster[2].push(&[&forked]).succeeds();
     eventually("its log to go on", SPREAD_MAX, || knows(2));
     cluster.network().heal(2);
-    // Two logs of one length are told apart by what follows. By then it may be refused.
+    // A fork between logs of equal length shows only with the next record. This push may already be
+    // refused.
     cluster[2].push(&[&more]);
 
     eventually("it to know that nobody heeds it", SPREAD_MAX, || {

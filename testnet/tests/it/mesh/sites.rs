@@ -1,4 +1,4 @@
-//! Two sites behind routers that translate addresses, and a relay between them.
+//! Two sites behind NAT, and a relay between them.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,8 +9,8 @@ use testnet::program::{eventually, is_root};
 
 use super::{SPREAD_MAX, path, realise, status};
 
-/// An office box in the open, and a node in each of two sites that reach nobody but it. Each node is
-/// reached through the box, and holds what is pushed to it alone.
+/// A public relay, and a node in each of two sites that can reach only the relay. Replication is
+/// off.
 fn sites(more: &str) -> Cluster {
     let settings = |rest: &str| format!("[mesh]\nreplicas = 1\nmdns = false\n{rest}\n{more}\n");
     let mut cluster = Cluster::in_sites(3, &settings(""));
@@ -25,7 +25,7 @@ fn sites(more: &str) -> Cluster {
     }
     let ticket = cluster.invite(0, &["--write", "*"]);
     cluster.join(1, &ticket).succeeds();
-    // A ticket that any member honours names the others, and how they are reached.
+    // An open ticket lists the other members and their addresses.
     let ticket = eventually(
         "a ticket to say how the first site is reached",
         CONNECTED_MAX,
@@ -82,7 +82,7 @@ fn nat_two_sites_meet_through_a_relay_and_bytes_take_the_way_round() {
     // The circuit carries no bulk: nothing of the path can have come through it.
     let other = || cluster[2].metric("attic_node_mesh_bulk_received_bytes");
     assert_eq!(other(), Some(0.0));
-    // Who reaches both sites can hand it on.
+    // A node that reaches both sites can pass the data on.
     realise(&cluster, 0, &[&pushed]);
     realise(&cluster, 2, &[&pushed]);
     assert!(other() >= Some(1.0));
@@ -121,8 +121,8 @@ fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
     assert!(cluster[2].metric("attic_node_mesh_bulk_received_bytes") >= Some(1.0));
 }
 
-/// A router may let a port in. That it does, and under which address, a node learns from others; the
-/// node in the other site learns that its router does not.
+/// AutoNAT confirms the external address of a node with a forwarded port, and none for the other
+/// site's node.
 #[test]
 fn nat_a_forwarded_port_is_found_by_asking_others() {
     if !is_root("nat autonat") {
@@ -139,7 +139,7 @@ fn nat_a_forwarded_port_is_found_by_asking_others() {
     eventually("the address to be tried", CONFIRMED_MAX, || {
         (confirmed(1) >= Some(1.0)).then_some(())
     });
-    // Whoever tried it knows from then on where to find the node.
+    // The probing peer remembers the address.
     let outer = format!("/ip4/{}/tcp/7746", cluster.sites().outer_address(1));
     let file = cluster[0].data_dir().join("cluster/peers");
     eventually("the address to be remembered", REMEMBERED_MAX, || {
@@ -154,7 +154,7 @@ fn nat_a_forwarded_port_is_found_by_asking_others() {
 /// Three tries, and what they take on a busy machine.
 const PUNCH_MAX: Duration = Duration::from_secs(30);
 const CONNECTED_MAX: Duration = Duration::from_secs(30);
-/// An address is tried every five seconds, and the first may be another.
+/// One address is probed every five seconds, and the right one may not be first.
 const CONFIRMED_MAX: Duration = Duration::from_secs(60);
-/// A node writes down whom it reached every 15 seconds.
+/// A node saves its peers' addresses every 15 seconds.
 const REMEMBERED_MAX: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! What one node was given, Nix fetches beside all others.
+//! Nix can fetch a path pushed to one node through any other.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,10 @@ use testnet::served::{hash_part, narinfo_fields};
 
 use super::{SPREAD_MAX, all_answer, path, realise, status};
 
-/// A closure is pushed on A; beside B, C and D real Nix fetches it through their own nodes, with A
-/// up, and with A dead what only B had fetched.
+/// A closure is pushed to A, and Nix fetches it through B, C and D. After A dies, they also serve a
+/// path that only B had fetched.
 #[test]
-fn s2_peers_substitute_what_one_was_given_while_it_lives_and_after() {
+fn s2_peers_serve_a_push_before_and_after_its_node_dies() {
     if !is_root("s2 peers") {
         return;
     }
@@ -35,16 +35,16 @@ fn s2_peers_substitute_what_one_was_given_while_it_lives_and_after() {
     }
 }
 
-/// Row S2: who does not answer costs the deadline and no more, and a retry finds what came after it.
+/// Row S2: an unresponsive peer delays a miss only until the deadline, and a later retry hits.
 #[test]
-fn s2_who_does_not_answer_costs_the_deadline_and_a_retry_hits() {
+fn s2_an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
     if !is_root("s2 deadline") {
         return;
     }
     let config = "[mesh]\nreplicas = 1\ndeadline = \"500ms\"\n";
     let mut cluster = Cluster::joined_with_config(2, config);
     let late = path("s2-late", 1 << 20);
-    // The other does not hear of it, and then nobody answers who knows of it.
+    // Node 1 misses the announcement, then the only node with the path freezes.
     cluster.network().partition(&[&[1]]);
     cluster[0].push(&[&late]).succeeds();
     cluster[0].freeze();
@@ -58,14 +58,14 @@ fn s2_who_does_not_answer_costs_the_deadline_and_a_retry_hits() {
     );
     assert!(took < Duration::from_secs(4), "a miss took {took:?}");
     cluster[0].thaw();
-    // What was lost on the wire meanwhile is sent again when TCP sees fit.
+    // Lost packets arrive whenever TCP retransmits them.
     all_answer(&cluster, &[1], &late, 200);
     realise(&cluster, 1, &[&late]);
 }
 
-/// What was pushed has a second holder soon, although nobody asked for it.
+/// A pushed path is replicated to a second holder without being requested.
 #[test]
-fn what_was_pushed_outlives_its_node() {
+fn a_pushed_path_outlives_its_node() {
     if !is_root("replicas") {
         return;
     }
@@ -85,7 +85,7 @@ fn what_was_pushed_outlives_its_node() {
     }
 }
 
-/// C5: a node that stops answering, its connections open, fails nobody's build.
+/// C5: the peer stops responding but keeps its connections open.
 #[test]
 fn c5_a_frozen_peer_fails_no_build() {
     if !is_root("c5 frozen") {
@@ -104,9 +104,10 @@ fn c5_a_frozen_peer_fails_no_build() {
     cluster[1].thaw();
 }
 
-/// S1: one client waits for what only a frozen node has; then it is not here, until the node answers again.
+/// S1: the first request waits for the frozen holder. The path is then a miss until the holder
+/// responds again.
 #[test]
-fn s1_what_only_a_frozen_peer_has_is_waited_for_once() {
+fn s1_a_frozen_sole_holder_is_waited_for_once() {
     if !is_root("s1 frozen") {
         return;
     }
@@ -157,10 +158,10 @@ fn s3_a_source_killed_in_mid_transfer_is_replaced() {
     });
 }
 
-/// C6: the nodes trust each other's bytes no more than strangers': what a peer's disk damaged is
-/// not served, by it or by those who fetch from it.
+/// C6: data from peers is verified. Neither a peer with a corrupt disk nor the nodes that fetch
+/// from it serve wrong bytes.
 #[test]
-fn c6_damaged_bytes_of_a_peer_reach_nobody() {
+fn c6_damaged_bytes_of_a_peer_reach_no_client() {
     if !is_root("c6 damage") {
         return;
     }
@@ -180,6 +181,6 @@ fn c6_damaged_bytes_of_a_peer_reach_nobody() {
     let nix = cluster.nix(1, "main");
     nix.run("nix-store", &["--realise", &path]).fails();
     assert!(!nix.has(&path));
-    // What the node says of itself is still a right NAR or nothing: wrong bytes end the test.
+    // `read` panics on wrong bytes; any other outcome is fine.
     let _ = cluster[1].read(&path);
 }

@@ -1,4 +1,4 @@
-//! Row C1: a bad ticket lets nobody in, and says what is wrong with it.
+//! Row C1: a bad ticket is refused with a specific error.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use testnet::cluster::Cluster;
 use testnet::program::{eventually, is_root};
 
-/// What joining with a ticket on node 1 said, which must not have let it in.
+/// Asserts that node 1 cannot join with this ticket. Returns the error line.
 #[track_caller]
 fn refused(cluster: &Cluster, ticket: &str, hint: &str) -> String {
     let joined = cluster.join(1, ticket).exits_with(1).says(hint);
@@ -44,7 +44,7 @@ fn c1_each_kind_of_bad_ticket_has_its_own_message() {
     cluster.join(2, &good).succeeds();
     said.insert(refused(&cluster, &good, new));
 
-    // Of a cluster that the node it leads to has left for another.
+    // A ticket whose issuer has moved to another cluster.
     cluster[3].cli().run(&["cluster", "init"]).succeeds();
     let foreign = cluster.invite(3, &[]);
     let leave = ["leave", "--no-confirm", "--delete-cluster-key"];
@@ -58,13 +58,13 @@ fn c1_each_kind_of_bad_ticket_has_its_own_message() {
     said.insert(refused(&cluster, &fresh, reach));
     assert_eq!(said.len(), 6, "one message for two reasons: {said:#?}");
 
-    // Nothing of that keeps a good ticket from being good.
+    // A valid ticket still works after these failures.
     cluster[0].start_again();
     cluster.join(1, &fresh).succeeds();
     cluster.join(1, &fresh).succeeds().says("already");
 }
 
-/// One who used a ticket may use it again: its first answer may have been lost.
+/// A node may reuse its ticket, because the first response may have been lost.
 #[test]
 fn c1_a_ticket_is_not_used_up_by_the_same_node_twice() {
     if !is_root("c1 twice") {
@@ -78,7 +78,6 @@ fn c1_a_ticket_is_not_used_up_by_the_same_node_twice() {
     cluster.wait_connected(&[0, 1]);
 }
 
-/// A counted ticket needs a node that issues them; an open one any node.
 #[test]
 fn c1_open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
     if !is_root("c1 open") {

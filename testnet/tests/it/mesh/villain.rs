@@ -1,5 +1,5 @@
-//! C6: members that misbehave, real processes with real certificates. Whatever they do, clients get
-//! right bytes or none, the node beside them answers, and people see who it was.
+//! C6: misbehaving members, as real processes with real certificates. Clients get correct bytes or
+//! none, their node stays responsive, and the offender is reported.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -29,7 +29,7 @@ impl Villain {
         100 + mode as u8
     }
 
-    /// Lets one in through node 0.
+    /// Starts a villain on a new host, invited by node 0.
     fn unleash(cluster: &mut Cluster, mode: Mode) -> Villain {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let network = cluster.network();
@@ -39,7 +39,7 @@ impl Villain {
         Villain::start(command, mode, &ticket)
     }
 
-    /// Lets one in on the machine itself.
+    /// Starts a villain on loopback.
     fn beside(cluster: &Cluster, mode: Mode) -> Villain {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let mut command = Command::new(env!("CARGO_BIN_EXE_testnet"));
@@ -70,13 +70,13 @@ impl Villain {
         villains
     }
 
-    /// What a node knows of it.
+    /// A node's view of this villain.
     fn seen_by(&self, cluster: &Cluster, node: usize) -> Option<PeerView> {
         let peers = cluster.peers(node).into_iter();
         { peers }.find(|peer| peer.node.to_string() == self.id)
     }
 
-    /// What a node keeps it out for, if it does.
+    /// The reason for which a node banned this villain, if it did.
     fn banned_by(&self, cluster: &Cluster, node: usize) -> Option<String> {
         match self.seen_by(cluster, node)?.state {
             PeerState::Banned { reason, .. } => Some(reason),
@@ -84,7 +84,7 @@ impl Villain {
         }
     }
 
-    /// Sees that a node keeps it out, and says so wherever one looks.
+    /// Asserts that the ban shows in the API and in both output formats of `peers`.
     fn is_shown_as_banned(&self, cluster: &Cluster, node: usize) {
         let reason = self.banned_by(cluster, node).expect("banned");
         let seen = self.seen_by(cluster, node).expect("seen");
@@ -118,8 +118,8 @@ fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
     value.unwrap_or_else(|| panic!("no metric {name}"))
 }
 
-/// A member that is to get NARs of an upstream for others, and sends them what is something else: they see
-/// it before a client does, and ask the upstream.
+/// A member fetching upstream NARs for peers sends wrong data. The peer detects that before any
+/// client does, and fetches from the upstream itself.
 #[test]
 fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     if !is_root("c6 upstream") {
@@ -133,7 +133,7 @@ fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     eventually("the liar to be met", SPREAD_MAX, || {
         villain.seen_by(&cluster, 1)
     });
-    // One that the liar is the first to be asked for, before the node itself.
+    // Find a path for which the villain ranks first.
     let nodes = [cluster[0].id(), cluster[1].id(), villain.id.clone()];
     let mut paths = (0..).map(|number| path(&format!("c6-upstream-{number}"), 3 << 20));
     let is_asked = |path: &String| ranked(&nodes, path)[0] == 2;
@@ -146,12 +146,12 @@ fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     assert!(!log.stderr.contains("retrying"), "{log}");
     nix.verify_store();
     assert_eq!(upstream::asked(&proxy, "/nar/").len(), 1);
-    // It may have been given wrong bytes itself.
+    // No ban: the member may have received wrong bytes itself.
     assert_eq!(villain.banned_by(&cluster, 1), None);
 }
 
-/// One honest holder, and seven members that say to hold everything and send wrong bytes, wrong
-/// lengths, one chunk for ever, no frames, an invented manifest, nothing found, nothing at all.
+/// One honest holder, and seven members that claim to hold everything. They send wrong bytes, wrong
+/// lengths, an endless chunk, garbage frames, a fake manifest, "not found", or nothing.
 #[test]
 fn c6_bytes_of_lying_members_reach_no_client() {
     if !is_root("c6 liars") {
@@ -190,7 +190,7 @@ fn c6_bytes_of_lying_members_reach_no_client() {
     for villain in &villains {
         match liars.contains(&villain.mode) {
             true => villain.is_shown_as_banned(&cluster, 1),
-            // Not to have what one said to have is a stale view, and to be slow no lie.
+            // Stale announcements and slowness are not grounds for a ban.
             false => assert_eq!(villain.banned_by(&cluster, 1), None, "{:?}", villain.mode),
         }
     }
@@ -203,8 +203,8 @@ fn c6_bytes_of_lying_members_reach_no_client() {
     cluster.wait_among(&[0, 1]);
 }
 
-/// Forged, foreign, replayed, rolled-back and oversized segments, by gossip and in answers: they
-/// change nothing that anybody sees, and whoever made them up is kept out.
+/// Forged, foreign, replayed, rolled-back and oversized segments, in gossip and in responses, have
+/// no visible effect. Forgers are banned.
 #[test]
 fn c6_forged_records_change_nothing_and_are_seen() {
     if !is_root("c6 forgers") {
@@ -221,13 +221,13 @@ fn c6_forged_records_change_nothing_and_are_seen() {
         Mode::GarbageSync,
         Mode::OversizedSync,
     ];
-    // What these say may be said in good faith, or harms only themselves.
+    // These records could be sent in good faith, or harm only their sender.
     let others = [Mode::Rollback, Mode::ForgedPath, Mode::ReplaySync];
     let villains = Villain::unleash_all(&mut cluster, &[&forgers[..], &others].concat());
     for villain in &villains {
         let mode = villain.mode;
         if forgers.contains(&mode) {
-            // Whoever heard of it first keeps it out; to the other it may say nothing any more.
+            // The first receiver bans the villain; the other node may receive nothing more from it.
             eventually(&format!("{mode:?} to be kept out"), SPREAD_MAX, || {
                 let by = |node| villain.banned_by(&cluster, node);
                 by(0).or_else(|| by(1))
@@ -237,7 +237,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
         }
         if mode == Mode::Rollback {
             for node in 0..2 {
-                // All of them at once keep the two busy.
+                // The villains together keep both nodes busy.
                 eventually("a second log to be noticed", SPREAD_MAX * 2, || {
                     villain
                         .seen_by(&cluster, node)
@@ -257,7 +257,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
         .sum();
     assert!(rejected >= 3.0, "{rejected}");
 
-    // The cluster goes on as if they were not there.
+    // The cluster still works normally.
     let after = path("c6-forgers-after", 2 << 20);
     cluster[1].push(&[&after]).succeeds();
     all_answer(&cluster, &[0, 1], &after, 200);
@@ -267,8 +267,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
     cluster.wait_among(&[0, 1]);
 }
 
-/// Gossip, requests, streams and half-sent frames without end: what a client of the node sees of it
-/// is that it is a little slower.
+/// Floods of gossip, requests, streams and partial frames only slow clients down a little.
 #[test]
 fn c6_floods_are_cut_off_and_localhost_is_served() {
     if !is_root("c6 floods") {
@@ -279,10 +278,10 @@ fn c6_floods_are_cut_off_and_localhost_is_served() {
     cluster[0].push(&[&known]).succeeds();
     all_answer(&cluster, &[0, 1], &known, 200);
     let quiet = latencies(&cluster, &known);
-    // One after the other: on a small machine the other floods leave this one no processor.
+    // Start this flood first: on a small machine the others would starve it of CPU.
     let _gossiper = Villain::unleash_all(&mut cluster, &[Mode::FloodGossip]);
     eventually("a flood of gossip", SPREAD_MAX, || {
-        // A node that is too slow for it drops most.
+        // A node that cannot keep up drops most messages.
         let counts = ["gossip_received", "gossip_limited", "gossip_dropped"];
         let arrived: f64 = counts.iter().map(|name| metric(&cluster, 0, name)).sum();
         (arrived > FLOOD_MIN).then_some(())
@@ -304,7 +303,7 @@ fn c6_floods_are_cut_off_and_localhost_is_served() {
     let counts = ["gossip_limited", "requests_limited", "streams_dropped"];
     let counts = counts.map(|name| (name, metric(&cluster, 0, name)));
     println!("=> narinfo p50, p99 in ms: quiet {quiet:?}, flooded {flooded:?}; {counts:?}");
-    // Nobody who is honest is kept waiting for good: news arrive, and bytes.
+    // Honest peers still receive records and data.
     let fresh = path("c6-floods-fresh", 6 << 20);
     cluster[0].push(&[&fresh]).succeeds();
     all_answer(&cluster, &[1], &fresh, 200);
@@ -316,10 +315,10 @@ fn c6_floods_are_cut_off_and_localhost_is_served() {
     cluster.wait_among(&[0, 1]);
 }
 
-/// A member that says by all the rules more than anybody can keep is not heard beyond its share, and
-/// nobody else notices.
+/// A member that publishes valid records endlessly is cut off at its log limit, without affecting
+/// others.
 #[test]
-fn c6_a_member_that_says_without_end_fills_nobodys_disk() {
+fn c6_a_member_that_publishes_endlessly_fills_no_disk() {
     if !is_root("c6 chatter") {
         return;
     }
@@ -357,10 +356,10 @@ fn latencies(cluster: &Cluster, path: &str) -> (f64, f64) {
     (taken[taken.len() / 2], taken[taken.len() * 99 / 100])
 }
 
-/// Until 2 MiB are said and heard on a busy machine.
+/// Timeout for 2 MiB of records to spread on a busy machine.
 const CHATTER_MAX: Duration = Duration::from_secs(120);
-/// Paths that are read before all liars must have lied.
+/// Maximum number of paths to read before every liar is caught.
 const ROUNDS_MAX: usize = 12;
-/// Messages from which on it is one: no honest node of three sends as many, and a busy machine does
-/// not let the villain send many more.
+/// Message count that indicates a flood: more than an honest node of three sends, yet reachable on
+/// a busy machine.
 const FLOOD_MIN: f64 = 2000.0;

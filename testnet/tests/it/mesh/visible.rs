@@ -1,4 +1,4 @@
-//! Row P11: what was pushed is there, everywhere.
+//! Row P11: a pushed path is visible on all nodes.
 
 use testnet::cluster::Cluster;
 use testnet::program::is_root;

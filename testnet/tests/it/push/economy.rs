@@ -110,20 +110,20 @@ enum Death {
     Server,
 }
 
-/// Pushes `paths` with a death at a random moment in each round. Nothing that was answered is sent
-/// again: what is sent beyond what one undisturbed push sends is at most `unanswered` bytes.
+/// Pushes `paths` with a kill at a random moment in each round. Acknowledged data is not resent:
+/// the overhead over a clean push is at most `unanswered` bytes.
 fn dies(test: &str, death: Death, paths: &[String], unanswered: usize) {
     dies_with("", test, death, paths, unanswered);
 }
 
-/// The same with this in the node's configuration.
+/// Like `dies`, with extra node configuration.
 fn dies_with(config: &str, test: &str, death: Death, paths: &[String], unanswered: usize) {
     let mut seed = Seed::for_test(test);
     let undisturbed = TestNode::with_config(config);
     let proxy = FaultProxy::clean(undisturbed.address());
     undisturbed.cli_through(&proxy).push(paths).succeeds();
     let once = chunk_bytes(&proxy.log());
-    // Records have heads, and what does not compress grows a little.
+    // Allow for record headers and the slight growth of incompressible data.
     let limit = once + unanswered as u64 * 101 / 100;
     drop(undisturbed);
 
@@ -140,7 +140,7 @@ fn dies_with(config: &str, test: &str, death: Death, paths: &[String], unanswere
                 node.kill();
                 node.start_again();
                 proxy.set_upstream(node.address());
-                // The client may live through it; when not, it is run again.
+                // The client may survive the restart; otherwise the next push finishes the job.
                 drop(running.wait());
             }
         }
@@ -218,7 +218,7 @@ fn p3_a_killed_server_with_many_paths_costs_little() {
     }
 }
 
-/// However small a request must be, no more than one is sent twice.
+/// At most one request is resent, however small the body limit.
 #[test]
 fn p3_a_death_costs_one_request_at_most() {
     if is_root("p3 one request") {
@@ -231,9 +231,9 @@ fn p3_a_death_costs_one_request_at_most() {
     }
 }
 
-/// `--jobs` paths travel at once: with one, each is committed before the next begins.
+/// With one job, each path is committed before the next begins.
 #[test]
-fn as_many_paths_travel_at_once_as_there_are_jobs() {
+fn jobs_sets_the_number_of_paths_in_flight() {
     if !is_root("jobs") {
         return;
     }
@@ -280,7 +280,7 @@ fn as_many_paths_travel_at_once_as_there_are_jobs() {
 }
 
 #[test]
-fn p4_what_compresses_is_sent_compressed() {
+fn p4_compressible_data_is_sent_compressed() {
     if !is_root("p4") {
         return;
     }

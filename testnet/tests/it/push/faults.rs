@@ -1,5 +1,5 @@
-//! Row P5: a push finishes over a bad network, and says what it could not do. Row P11: what it
-//! says is done can be read.
+//! Row P5: a push completes over a bad network and reports its failures. Row P11: acknowledged
+//! paths are readable.
 
 use std::fs;
 use std::io::{Seek, Write};
@@ -37,7 +37,7 @@ fn p5_a_push_finishes_although_every_third_request_fails() {
     }
 }
 
-/// Every request of a kind fails once, after the node did what was asked: doing it again is safe.
+/// Every other response is lost after the node has acted. Retries must be safe.
 #[test]
 fn p5_lost_answers_do_no_harm() {
     if !is_root("p5 lost answers") {
@@ -54,9 +54,8 @@ fn p5_lost_answers_do_no_harm() {
     assert!(matches!(node.read(&path), Served::Whole(_)));
 }
 
-/// A node that is not there is said so, with a hint; nothing hangs.
 #[test]
-fn p5_a_push_to_nobody_fails_with_a_hint() {
+fn p5_a_push_to_a_stopped_node_fails_with_a_hint() {
     if !is_root("p5 nobody") {
         return;
     }
@@ -67,7 +66,7 @@ fn p5_a_push_to_nobody_fails_with_a_hint() {
 }
 
 #[test]
-fn p5_exit_codes_say_all_some_or_misuse() {
+fn p5_exit_codes_distinguish_success_failure_and_misuse() {
     if !is_root("p5 exit codes") {
         return;
     }
@@ -109,10 +108,9 @@ fn p5_exit_codes_say_all_some_or_misuse() {
     cli.run(&["push", "no such cache!", &small]).exits_with(2);
 }
 
-/// What Nix does not know, or what is no store path at all, is named with the reason and costs the
-/// others nothing.
+/// Unknown paths and non-store paths are each reported with a reason.
 #[test]
-fn p5_arguments_that_mean_nothing_do_not_keep_the_others_from_being_pushed() {
+fn p5_invalid_arguments_do_not_block_other_paths() {
     if !is_root("p5 arguments") {
         return;
     }
@@ -174,7 +172,7 @@ fn p5_arguments_that_mean_nothing_do_not_keep_the_others_from_being_pushed() {
     assert_eq!(events[5..], [done], "{again}");
 }
 
-/// A path whose files are gone, though Nix believes in it, costs what refers to it and nothing else.
+/// A registered path whose files are missing fails only itself and its referrers.
 #[test]
 fn p5_a_closure_with_a_hole_costs_only_its_root() {
     if !is_root("p5 hole") {
@@ -269,7 +267,7 @@ fn p11_a_pushed_path_can_be_read_at_once() {
         let path = host
             .build(&format!("run \"p11-{number}\" ''echo {number} > $out''"))
             .remove(0);
-        // Somebody asks too early: the node must not remember that it had nothing.
+        // Request the path too early: the node must not cache the miss.
         nix.run("nix-store", &["--realise", &path]).fails();
         node.push(&[&path]).succeeds();
         assert!(matches!(node.read(&path), Served::Whole(_)), "{path}");

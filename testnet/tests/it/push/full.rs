@@ -1,4 +1,4 @@
-//! Row P5: a push that meets a full disk or the size cap keeps what had arrived by then.
+//! Row P5: a push that hits a full disk or the size cap keeps the paths already received.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,8 +23,8 @@ fn paths() -> Vec<String> {
     NixClient::host().add_files(&files)
 }
 
-/// Pushes more than fits: every path is either pushed, or listed with `reason` and absent. Gives how
-/// many were pushed, and how many of them are still there.
+/// Pushes more than fits: every path is either pushed, or listed with `reason` and absent. Returns
+/// how many were pushed and how many remain.
 fn push_too_much(node: &TestNode, reason: &str) -> (usize, usize) {
     let paths = paths();
     let mut command = node.cli().push_command(&paths);
@@ -65,11 +65,11 @@ fn p5_a_push_that_meets_the_size_cap_keeps_what_arrived() {
         return;
     }
     let node = TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
-    // What was pushed can be evicted from then on, like anything that is not pinned.
+    // Pushed paths are evictable at once, like any unpinned path.
     let (_, kept) = push_too_much(&node, "size cap of 67108864 bytes");
     assert!(kept >= 24, "{kept}");
     let more = NixClient::host().add_file("p5-full-more", &Seed::new(5999).bytes(16 << 20));
-    // What was read a moment ago may still be held.
+    // Recent reads may still hold their data.
     eventually("room for more", Duration::from_secs(30), || {
         node.push(&[&more]).status.success().then_some(())
     });
@@ -88,10 +88,9 @@ fn p5_a_push_that_meets_a_full_disk_keeps_what_arrived() {
     assert!(pushed >= 40 && kept == pushed, "{kept} of {pushed}");
 }
 
-/// What a push found there is not evicted for what it brings, and what is evicted instead is gone from
-/// every answer at once.
+/// A push does not evict the paths it found cached. Other evicted paths stop being served at once.
 #[test]
-fn g7_a_push_does_not_evict_what_it_found_there() {
+fn g7_a_push_does_not_evict_its_cached_paths() {
     if !is_root("g7 found there") {
         return;
     }
@@ -113,7 +112,7 @@ fn g7_a_push_does_not_evict_what_it_found_there() {
     let refers = host.build(&refers).remove(0);
     for path in [&found, &other] {
         node.push(&[path]).succeeds();
-        // The answers are ready to be sent from now on.
+        // Warm the response cache.
         assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
     }
     let pushed = node.push(&[&refers]).succeeds();
@@ -127,8 +126,8 @@ fn g7_a_push_does_not_evict_what_it_found_there() {
     assert_eq!(evicted, Some(1.0));
 }
 
-/// Closures that fit one at a time are pushed in turn, and each evicts the other and no more. What is
-/// evicted used to stay, as the push held the packs that both were in: so all went, and for nothing.
+/// Closures that fit one at a time are pushed in turn, evicting only as much as needed. Regression
+/// test: the push held their shared packs, so everything was evicted and no space freed.
 #[test]
 fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
     if !is_root("g7 in turn") {
@@ -151,7 +150,7 @@ fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
         for path in closure {
             assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
         }
-        // For the large one only the root goes.
+        // Only the root is evicted for the large path.
         let evicted = node.metric("attic_node_gc_evicted_paths_total");
         assert_eq!(evicted, Some(turn as f64), "turn {turn}");
     }
@@ -195,7 +194,6 @@ fn g7_small_paths_are_pushed_in_turn_below_a_small_cap() {
     }
 }
 
-/// What a cache may not have is not sent, not even in part, until the quota is lifted.
 #[test]
 fn g7_a_push_beyond_the_quota_sends_nothing() {
     if !is_root("g7 quota") {
@@ -226,7 +224,6 @@ fn g7_a_push_beyond_the_quota_sends_nothing() {
     node.push(&[&large]).succeeds();
 }
 
-/// One path that can never fit costs the others nothing.
 #[test]
 fn p5_a_path_larger_than_the_cap_fails_alone() {
     if !is_root("p5 larger than the cap") {
@@ -246,7 +243,7 @@ fn p5_a_path_larger_than_the_cap_fails_alone() {
     node.push(&[&large]).exits_with(1).says("size cap");
 }
 
-/// The size cap limits what lies on the disk, where a path takes less than its NAR is long.
+/// The size cap applies to bytes on disk, not to NAR size.
 #[test]
 fn a_path_fits_below_the_size_cap_if_it_does_once_compressed() {
     if !is_root("compressible path") {
@@ -254,7 +251,7 @@ fn a_path_fits_below_the_size_cap_if_it_does_once_compressed() {
     }
     let node = TestNode::with_config("[store]\nsize-cap = \"24 MiB\"\npack-size = \"4 MiB\"\n");
     let host = NixClient::host();
-    // Every line is another one, so that no chunk is there twice.
+    // Distinct lines prevent chunk deduplication.
     let text: String = (0..4_000_000).map(|line| format!("{line:015}\n")).collect();
     let path = host.add_file("compressible", text.as_bytes());
     node.push(&[&path]).succeeds();

@@ -1,4 +1,4 @@
-//! Row S12: build logs, and where debug information is, go along with a push.
+//! Row S12: a push includes build logs and the debug info index.
 
 use std::fs;
 use std::process::Command;
@@ -8,7 +8,7 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, is_root};
 
-/// A path that the machine's Nix builds now, and its derivation. Its build says `line`.
+/// A freshly built host path and its derivation. The build prints `line`.
 fn built(name: &str, line: &str, compress_log: &str) -> (String, String) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.expect("after 1970").as_nanos();
@@ -43,7 +43,7 @@ fn s12_nix_log_shows_the_log_of_a_pushed_path() {
 }
 
 #[test]
-fn s12_logs_stay_at_home_when_told_or_when_they_are_elsewhere() {
+fn s12_logs_are_skipped_when_disabled_or_not_found() {
     if !is_root("s12 no logs") {
         return;
     }
@@ -64,7 +64,7 @@ fn s12_logs_stay_at_home_when_told_or_when_they_are_elsewhere() {
     });
 }
 
-/// A log that cannot be read is said, and the path is pushed all the same.
+/// An unreadable log causes a warning, and the path is still pushed.
 #[test]
 fn s12_an_unreadable_log_costs_no_path() {
     if !is_root("s12 unreadable log") {
@@ -118,7 +118,7 @@ fn s12_a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
     assert_eq!(log(&node, &derivation), (200, "said inside\n".into()));
 }
 
-/// What dwarffs asks: which file of which NAR holds the debug information of a build id.
+/// The lookup that dwarffs uses: build id to NAR and member file.
 #[test]
 fn s12_debug_information_of_a_pushed_path_is_found_by_its_build_id() {
     if !is_root("s12 debug information") {

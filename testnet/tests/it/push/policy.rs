@@ -1,4 +1,4 @@
-//! Row P7: what others already serve is left out, when they really signed it.
+//! Row P7: paths with a valid upstream signature are skipped.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -92,7 +92,6 @@ fn p7_a_dry_run_says_why_a_path_is_left_out() {
         .says("upstream-1");
 }
 
-/// The filter is the cache's, and one who pushes may overrule it.
 #[test]
 fn p7_the_filter_belongs_to_a_cache_and_can_be_ignored() {
     if !is_root("p7 ignored filter") {

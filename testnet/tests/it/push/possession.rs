@@ -122,8 +122,7 @@ fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
     chunks
 }
 
-/// Somebody else's path lies in a private cache; one who knows all its hashes, but not its bytes,
-/// cannot map it into another.
+/// A client with all hashes of a private path, but not its bytes, cannot add it to another cache.
 #[test]
 fn p12_knowing_every_hash_is_not_possession() {
     let node = &TestNode::start();
@@ -188,10 +187,10 @@ fn p12_knowing_every_hash_is_not_possession() {
     assert_eq!(node.read(&upload.path()), Served::Whole(upload.nar.clone()));
 }
 
-/// Somebody else's path lies in a private cache. One who may push to another cache, and knows the ids of
-/// its chunks, is answered as if they were not here, until it shows that it has them.
+/// A private path's chunks are reported as missing to a client with a token for another cache,
+/// until it proves possession.
 #[test]
-fn p12_a_token_tells_of_no_chunk_that_its_holder_lacks() {
+fn p12_a_token_reveals_no_chunk_that_its_holder_lacks() {
     let node = &TestNode::start();
     node.cli()
         .run(&["cache", "create", "private", "--private"])
@@ -249,7 +248,7 @@ fn p12_a_token_tells_of_no_chunk_that_its_holder_lacks() {
     assert_eq!(node.read(&upload.path()), Served::Whole(upload.nar.clone()));
 }
 
-/// The proofs cost a push nothing: what the node has is not sent, whoever pushes.
+/// Possession proofs do not defeat deduplication.
 #[test]
 fn p12_a_push_with_a_token_sends_only_what_is_missing() {
     if !is_root("p12 push with a token") {
@@ -267,7 +266,7 @@ fn p12_a_push_with_a_token_sends_only_what_is_missing() {
     assert!(matches!(node.read(&after), Served::Whole(_)));
 }
 
-/// Chunks may not add up to another NAR than the one that is announced.
+/// The chunks must add up to the announced NAR.
 #[test]
 fn a_commit_that_lies_about_its_nar_is_rejected() {
     let node = &TestNode::start();

@@ -1,4 +1,4 @@
-//! Row P6: what a push says, to people and to programs.
+//! Row P6: text and JSON output of `push`.
 
 use std::fs::File;
 use std::process::{Command, Stdio};
@@ -21,7 +21,7 @@ fn base_name(path: &str) -> &str {
 }
 
 #[test]
-fn p6_without_a_terminal_the_words_are_plain_and_those_of_attic() {
+fn p6_without_a_terminal_output_is_plain_and_matches_attic() {
     if !is_root("p6 words") {
         return;
     }
@@ -114,9 +114,8 @@ fn p6_json_events_name_every_path() {
     }
 }
 
-/// What others have pushed already is named as deduplicated, with its share.
 #[test]
-fn p6_the_deduplicated_share_is_said() {
+fn p6_the_deduplicated_share_is_reported() {
     if !is_root("p6 share") {
         return;
     }
@@ -149,7 +148,7 @@ fn p6_the_deduplicated_share_is_said() {
     assert!((65.0..75.1f64).contains(&share), "{outcome}");
 }
 
-/// On a terminal, bars move and the words stay.
+/// On a terminal, progress bars are drawn in addition to the messages.
 #[test]
 fn p6_on_a_terminal_bars_are_drawn() {
     if !is_root("p6 terminal") {
@@ -203,7 +202,7 @@ fn p6_a_dry_run_explains_every_path() {
     node.push(&paths[..1]).succeeds();
     let names = [&paths[0], &paths[1], &large].map(|path| base_name(path));
     let push = ["push", "main", "--dry-run", &paths[0], &paths[1], &large];
-    // As the push itself will end.
+    // Same exit code as the real push.
     let dry = node.cli().run(&push).exits_with(1);
     let mut lines: Vec<&str> = dry.lines().collect();
     lines.sort_unstable();

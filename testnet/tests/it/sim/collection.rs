@@ -1,5 +1,5 @@
-//! Rows C4, C5 and G5: keepers that collect one bucket while everything goes wrong lose nothing that lives,
-//! and leave no garbage. A longer run: `testnet collection --seeds 800`, which is 12,800 schedules.
+//! Rows C4, C5 and G5: keepers collecting one bucket under faults lose no live data and leave no
+//! garbage. For a longer run, use `testnet collection --seeds 800` (12,800 schedules).
 
 use testnet::collection::{Mutant, SETTINGS, Setting, Violation, run, run_seeds};
 use testnet::sim::threads;
@@ -40,7 +40,7 @@ fn g5_one_seed_is_one_schedule() {
     assert_ne!(one.trace, other.trace);
 }
 
-/// An oracle that catches none of them would prove nothing.
+/// An oracle that catches no mutant would prove nothing.
 #[test]
 fn g5_every_broken_keeper_is_caught() {
     let is_loss = |violation: &Violation| matches!(violation, Violation::Lost(_));
@@ -60,7 +60,7 @@ fn g5_every_broken_keeper_is_caught() {
     assert!(Mutant::ALL.iter().all(|mutant| caught.contains(mutant)));
 }
 
-/// Schedules by which it shows what is broken.
+/// A setting and seed that expose each mutant.
 const CAUGHT: [(Mutant, &str, u64); 6] = [
     (Mutant::TrustsItsIndex, "calm", 1),
     (Mutant::LooksOnlyOnce, "members-that-are-gone", 6),
@@ -69,5 +69,5 @@ const CAUGHT: [(Mutant, &str, u64); 6] = [
     (Mutant::ForgetsCondemnations, "lost-answers", 732),
     (Mutant::CollectsNothing, "calm", 1),
 ];
-/// Of each setting.
+/// Seeds per setting.
 const SEEDS: u64 = 25;

@@ -1,4 +1,4 @@
-//! Downloads from many: how long they take, by what the lines alone would take.
+//! Multi-source download times, relative to the time that link capacity allows.
 
 use testnet::sim::Scenario;
 
@@ -33,7 +33,7 @@ fn four_to_one(more: &str) -> Scenario {
     Scenario::parse("four-to-one", &text).expect("a scenario")
 }
 
-/// One holder, who sends with `up`, `latency` away from one who fetches.
+/// One holder with uplink `up`, and one fetcher `latency` away.
 fn one_to_one(up: &str, latency: &str, size: &str) -> Scenario {
     let text = format!(
         r#"

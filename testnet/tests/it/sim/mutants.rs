@@ -1,4 +1,4 @@
-//! Nodes that are broken on purpose: the oracle notices each, and says which claim does not hold.
+//! Deliberately broken nodes: the oracle catches each and names the violated claim.
 
 use std::collections::BTreeSet;
 
@@ -25,53 +25,53 @@ fn is_caught(mutant: Mutant, scenario: &str, claims: &[&str]) {
 }
 
 #[test]
-fn who_does_not_verify_chunks_is_caught() {
+fn skipping_chunk_verification_is_caught() {
     is_caught(Mutant::AcceptsWrongBytes, "byzantine-bytes", &["I4"]);
 }
 
 #[test]
-fn who_does_not_look_at_signatures_is_caught() {
+fn skipping_signature_checks_is_caught() {
     is_caught(Mutant::BelievesAnyRecord, "byzantine-records", &["I3"]);
 }
 
 #[test]
-fn who_forgets_removals_is_caught() {
+fn forgetting_removals_is_caught() {
     is_caught(Mutant::ForgetsRemovals, "crash-restart", &["I5"]);
 }
 
 #[test]
-fn who_relies_on_gossip_is_caught() {
+fn relying_on_gossip_alone_is_caught() {
     is_caught(Mutant::NeverCompares, "crash-restart", &["settled"]);
 }
 
 #[test]
-fn who_lets_anybody_in_is_caught() {
+fn admitting_any_node_is_caught() {
     is_caught(Mutant::AdmitsAnybody, "revoked", &["revoked"]);
 }
 
 #[test]
-fn who_writes_before_it_knows_its_log_is_caught() {
+fn writing_before_log_sync_is_caught() {
     is_caught(Mutant::WritesBeforeAsking, "restored-disk", &["honest"]);
 }
 
 #[test]
-fn who_goes_back_in_time_is_caught() {
+fn starting_from_an_old_view_is_caught() {
     is_caught(Mutant::StartsFromOldView, "crash-restart", &["I5"]);
 }
 
 #[test]
-fn who_forgets_nothing_is_caught() {
+fn unbounded_gossip_memory_is_caught() {
     is_caught(Mutant::RemembersAllGossip, "sleeping-laptop", &["bounds"]);
 }
 
 #[test]
-fn whose_state_depends_on_more_than_the_logs_is_caught() {
+fn folding_by_arrival_order_is_caught() {
     is_caught(Mutant::FoldsByArrival, "convergence", &["L2"]);
 }
 
 #[test]
 fn every_mutant_has_its_test() {
-    // What `is_caught` is called with above.
+    // Search this file for the `is_caught` calls.
     let source = include_str!("mutants.rs");
     for mutant in Mutant::ALL {
         let call = format!("is_caught(Mutant::{mutant:?},");

@@ -1,32 +1,32 @@
-//! One test for each scenario. What must come of it is said in its file.
+//! One test per scenario. The expectations are in the scenario files.
 
 use testnet::sim::{self, Scale, Scenario};
 
 use super::{holds, options};
 
 #[test]
-fn p11_what_is_pushed_is_shown_everywhere_within_two_seconds() {
+fn p11_a_push_is_visible_everywhere_within_two_seconds() {
     let outcomes = holds("convergence");
     assert!(super::most(&outcomes, "visible_max_ms") <= 2_000.0);
 }
 
 #[test]
-fn p15_what_is_removed_is_gone_within_five_seconds() {
+fn p15_a_removed_path_is_gone_within_five_seconds() {
     holds("removal");
 }
 
 #[test]
-fn p15_what_was_removed_stays_removed_when_a_part_comes_back() {
+fn p15_a_removal_survives_a_partition() {
     holds("removal-vs-partition");
 }
 
 #[test]
-fn c1_who_joins_late_knows_and_gets_everything() {
+fn c1_a_late_joiner_catches_up() {
     holds("late-joiner");
 }
 
 #[test]
-fn c1_who_was_taken_out_gets_nothing_and_is_not_heard() {
+fn c1_a_revoked_node_gets_nothing_and_is_ignored() {
     holds("revoked");
 }
 
@@ -41,7 +41,7 @@ fn c3_crashes_and_lost_power_lose_nothing_for_long() {
 }
 
 #[test]
-fn c3_a_full_disk_makes_nobody_say_what_is_not_so() {
+fn c3_a_full_disk_causes_no_false_announcements() {
     holds("disk-full");
 }
 
@@ -56,7 +56,7 @@ fn c3_wrong_clocks_decide_nothing_but_who_may_connect() {
 }
 
 #[test]
-fn c3_without_any_gossip_everybody_still_learns_everything() {
+fn c3_nodes_converge_without_gossip() {
     holds("gossip-silent");
 }
 
@@ -71,12 +71,12 @@ fn s10_nodes_read_from_the_bucket_once_and_trade() {
 }
 
 #[test]
-fn c4_who_holds_less_than_it_said_costs_no_download() {
+fn c4_stale_holdings_fail_no_download() {
     holds("stale-holdings");
 }
 
 #[test]
-fn c6_other_bytes_than_were_asked_for_are_never_taken() {
+fn c6_wrong_bytes_are_never_accepted() {
     holds("byzantine-bytes");
 }
 
@@ -91,17 +91,17 @@ fn c9_halves_of_an_office_go_on_and_agree_within_ten_seconds_of_their_reunion() 
 }
 
 #[test]
-fn c9_a_wall_that_stands_one_way_blocks_nobody_for_good() {
+fn c9_a_one_way_partition_blocks_no_node_permanently() {
     holds("one-way");
 }
 
 #[test]
-fn c9_copies_outlive_who_pushed() {
+fn c9_replicas_outlive_the_publisher() {
     holds("replicas");
 }
 
 #[test]
-fn i5_a_disk_that_was_set_back_makes_nobody_a_forger() {
+fn i5_a_restored_disk_is_not_treated_as_forgery() {
     holds("restored-disk");
 }
 

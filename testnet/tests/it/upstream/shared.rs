@@ -1,4 +1,4 @@
-//! Row S10: what an upstream has comes once into a cluster, however many of its nodes want it at once.
+//! Row S10: a cluster fetches an upstream NAR once, however many nodes request it concurrently.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -27,7 +27,7 @@ fn holding_the_first(upstream: &StaticCache) -> FaultProxy {
     })
 }
 
-/// The nodes in the order in which they are to ask upstreams for the NAR of a path.
+/// Node indices, ranked by which should fetch a path's NAR from upstreams.
 pub(crate) fn ranked(nodes: &[String], path: &str) -> Vec<usize> {
     let nar: NarHash = NixClient::host().nar_hashes(&[path])[0]
         .parse()
@@ -41,7 +41,7 @@ pub(crate) fn ranked(nodes: &[String], path: &str) -> Vec<usize> {
 }
 
 #[test]
-fn s10_what_twenty_nodes_want_at_once_is_fetched_once() {
+fn s10_twenty_nodes_share_one_upstream_fetch() {
     if !is_root("s10 twenty nodes") {
         return;
     }
@@ -72,7 +72,7 @@ fn s10_what_twenty_nodes_want_at_once_is_fetched_once() {
     assert!(nars[0].len() > 24 << 20);
     assert!(nars.iter().all(|nar| *nar == nars[0]));
     assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
-    // It is here as what is pushed is: the next one who asks gets it compressed, and it verifies.
+    // The path is now stored like a pushed one: later clients get it compressed, and it verifies.
     for node in [0, NODES - 1] {
         let nix = nix(&cluster[node], &[&upstream]);
         nix.run("nix-store", &["--realise", &path]).succeeds();
@@ -81,7 +81,7 @@ fn s10_what_twenty_nodes_want_at_once_is_fetched_once() {
     assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
 }
 
-/// Whoever fetches may die: whoever waits for it asks the upstream then, and no client sees it.
+/// If the fetching node dies, a waiting node fetches from the upstream without the client noticing.
 #[test]
 fn s10_when_the_node_that_fetches_dies_another_one_does() {
     if !is_root("s10 death") {
@@ -109,9 +109,9 @@ fn s10_when_the_node_that_fetches_dies_another_one_does() {
     proxy.release();
 }
 
-/// A download that is slow because the upstream is, is not made once more by those who wait for it.
+/// Waiting nodes do not duplicate a download when the upstream itself is slow.
 #[test]
-fn s10_what_comes_slowly_is_fetched_once() {
+fn s10_a_slow_upstream_fetch_is_not_repeated() {
     if !is_root("s10 slow") {
         return;
     }
@@ -133,7 +133,7 @@ fn s10_what_comes_slowly_is_fetched_once() {
         let clients: Vec<_> = { nodes.iter().zip(&targets) }
             .map(|(node, target)| scope.spawn(|| Request::get(target).send(node.address())))
             .collect();
-        // Whoever leaves another one does so after 20 s.
+        // A node that gives up on the fetcher would do so after 20 s.
         eventually("half a minute's bytes", Duration::from_secs(120), || {
             let nars = asked(&proxy, "/nar/");
             let passed: u64 = nars.iter().map(|exchange| exchange.answer_bytes).sum();
