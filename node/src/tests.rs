@@ -31,7 +31,7 @@ mod start;
 mod tokens;
 mod world;
 
-/// A client and others that all hold the same NAR.
+/// A client, and peers that all hold the same NAR.
 async fn holders(contents: &[u8], serving: Vec<Serving>) -> (Peer, Vec<Peer>, Wanted) {
     let client = Peer::start(1, Serving::Honestly).await;
     let mut holders = Vec::new();
@@ -75,7 +75,7 @@ async fn a_nar_of_equal_chunks_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_here_already_is_not_fetched() {
+async fn local_chunks_are_not_fetched() {
     let old = noise("shared", 8 << 20);
     let new = [&old[..], &noise("new", 1 << 20)].concat();
     let (client, holders, wanted) = holders(&new, vec![Serving::Honestly]).await;
@@ -86,10 +86,10 @@ async fn what_is_here_already_is_not_fetched() {
     assert!(arrived < 3 << 20, "{arrived}");
 }
 
-/// P12: where what is here may not be used for a NAR, all of it comes from peers, and nobody is given a chunk
-/// that no peer gave.
+/// P12: if local chunks may not be reused, the whole NAR is fetched, and only chunks received from
+/// peers are served.
 #[tokio::test(flavor = "multi_thread")]
-async fn p12_what_came_for_others_is_fetched_again() {
+async fn p12_chunks_that_may_not_be_reused_are_refetched() {
     let contents = noise("others", 4 << 20);
     let serving = vec![Serving::By(liars::withholds)];
     let (client, _holders, wanted) = holders(&contents, serving).await;
@@ -146,7 +146,7 @@ async fn a_source_that_dies_is_replaced() {
     assert!(fetched.unwrap() == holders[1].frames(&wanted));
 }
 
-/// S3: wherever in a response a provider dies, the response goes on with another and is right.
+/// S3: the response continues correctly from another provider.
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_a_provider_may_die_at_any_byte() {
     let deaths = std::env::var("ATTIC_NODE_TEST_KILLS");
@@ -174,7 +174,7 @@ async fn s3_a_provider_may_die_at_any_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_source_left_the_body_breaks_off_and_was_right_so_far() {
+async fn losing_the_last_source_aborts_after_a_correct_prefix() {
     let serving = vec![Serving::Slowly(8 << 20)];
     let (client, holders, wanted) = holders(&noise("last", 12 << 20), serving).await;
     let flight = client.follow(&wanted);
@@ -196,7 +196,7 @@ async fn without_a_source_left_the_body_breaks_off_and_was_right_so_far() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn liars_are_kept_out_and_the_bytes_are_right() {
+async fn dishonest_peers_are_banned_and_the_data_is_correct() {
     type Lie = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
     let lies: [(&str, Lie, BanCause); 5] = [
         ("flips", liars::flips, BanCause::WrongBytes),
@@ -228,7 +228,7 @@ async fn liars_are_kept_out_and_the_bytes_are_right() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_may_not_read_gets_nothing() {
+async fn a_peer_without_read_access_gets_nothing() {
     let (client, holders, wanted) =
         holders(&noise("secret", 1 << 20), vec![Serving::Honestly]).await;
     holders[0].doors.closed.store(true, Ordering::Relaxed);
@@ -243,7 +243,7 @@ async fn whoever_may_not_read_gets_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flight_that_nobody_follows_ends() {
+async fn a_flight_without_followers_ends() {
     let serving = vec![Serving::Slowly(1 << 20)];
     let (client, _holders, wanted) = holders(&noise("left", 24 << 20), serving).await;
     let flight = client.follow(&wanted);
@@ -303,7 +303,7 @@ async fn ranges_are_slices_of_the_whole() {
         size..u64::MAX,
     ];
     for range in ranges {
-        // The first flight, or, once it has landed, one that finds everything here.
+        // Joins the first flight or, once that is complete, starts a flight with all chunks local.
         let flight = client.follow(&wanted);
         flight.ready(soon()).await.unwrap();
         let part = read(FlightReader::frames(flight, range.clone()).unwrap()).await;
@@ -314,14 +314,14 @@ async fn ranges_are_slices_of_the_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_that_fetch_at_once_trade() {
+async fn concurrent_fetchers_exchange_chunks() {
     let contents = noise("trade", 16 << 20);
     let (one, holders, wanted) = holders(&contents, vec![Serving::Slowly(4 << 20)]).await;
     let two = Peer::start(9, Serving::Honestly).await;
     two.meet(&holders[0]).await;
     two.meet(&one).await;
     two.sources.add(&wanted, &holders[0]);
-    // Of each other they hear from the holder alone.
+    // The fetchers discover each other only through the holder.
     let (first, second) = join(one.fetch(&wanted), two.fetch(&wanted)).await;
     let expected = holders[0].frames(&wanted);
     assert!(first.unwrap() == expected && second.unwrap() == expected);
@@ -331,7 +331,7 @@ async fn two_that_fetch_at_once_trade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_contradicts_the_announcement_fails_before_anything_is_promised() {
+async fn a_mismatch_with_the_announcement_fails_before_ready() {
     let (client, _holders, wanted) =
         holders(&noise("announced", 1 << 20), vec![Serving::Honestly]).await;
     let (hash, size) = wanted.file.unwrap();

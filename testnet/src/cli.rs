@@ -14,7 +14,7 @@ use crate::program::{self, Outcome, Running};
 pub struct Cli {
     data_dir: PathBuf,
     config: PathBuf,
-    /// Where to reach the node, when not where it says itself.
+    /// Overrides the node's own address.
     endpoint: Option<String>,
     home: TempDir,
     place: Place,

@@ -24,7 +24,7 @@ mod sites;
 /// Nodes on one network, numbered from 0. Killed and cleaned up when dropped.
 #[derive(Debug)]
 pub struct Cluster {
-    // Dropped in this order: no process is left when its namespace goes.
+    // Drop order matters: processes must exit before their namespaces are removed.
     nodes: Vec<TestNode>,
     hosts: Hosts,
     config: String,
@@ -59,20 +59,20 @@ impl Cluster {
         Cluster::on(hosts, count, config)
     }
 
-    /// `count` nodes with this configuration file: the first in the open, every other in a site of
-    /// its own ([`Sites`]), ready, in no cluster yet. Needs root and `nft`.
+    /// `count` ready, unjoined nodes with this configuration: the first public, each other behind
+    /// its own NAT ([`Sites`]). Needs root and `nft`.
     #[track_caller]
     pub fn in_sites(count: usize, config: &str) -> Cluster {
         Cluster::on(Hosts::Sites(Sites::new()), count, config)
     }
 
-    /// `count` nodes on a network that is there, as [`with_config`](Cluster::with_config).
+    /// Like [`with_config`](Cluster::with_config), on an existing network.
     #[track_caller]
     pub fn on_network(network: Network, count: usize, config: &str) -> Cluster {
         Cluster::on(Hosts::Namespaces(network), count, config)
     }
 
-    /// `count` nodes on loopback addresses, whoever runs this.
+    /// `count` nodes on loopback addresses, even as root.
     #[track_caller]
     pub fn on_loopback(count: usize, config: &str) -> Cluster {
         Cluster::on(free_loopback(), count, config)
@@ -136,7 +136,7 @@ impl Cluster {
                 let listen = format!("{}:{MESH_PORT}", Ipv4Addr::new(127, *a, *b, part));
                 let env = [
                     ("ATTIC_NODE_MESH_LISTEN", &*listen),
-                    // Interfaces of this machine are not this node's.
+                    // The machine's interfaces do not belong to this node.
                     ("ATTIC_NODE_MESH_MDNS", "false"),
                 ];
                 TestNode::on_host(Place::machine(), &self.config, &env)
@@ -170,7 +170,7 @@ impl Cluster {
         self[node].cli().run(&["join", ticket])
     }
 
-    /// What a node knows of the others.
+    /// A node's peer list.
     #[track_caller]
     pub fn peers(&self, node: usize) -> Vec<PeerView> {
         self[node].ask("peers")
@@ -194,7 +194,7 @@ impl Cluster {
         ids
     }
 
-    /// Waits until each of `nodes` is connected to all others of them and to nobody else.
+    /// Waits until `nodes` are connected to each other and to no other node.
     #[track_caller]
     pub fn wait_connected(&self, nodes: &[usize]) {
         let ids: Vec<String> = nodes.iter().map(|node| self[*node].id()).collect();
@@ -208,7 +208,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until each of `nodes` is connected to all others of them, whoever else there is.
+    /// Waits until `nodes` are connected to each other, ignoring other connections.
     #[track_caller]
     pub fn wait_among(&self, nodes: &[usize]) {
         for node in nodes {
@@ -234,7 +234,7 @@ impl Cluster {
         });
     }
 
-    /// Where its nodes are, as a table for people, and how to talk to one.
+    /// A human-readable table of the nodes, with an example command.
     pub fn table(&self) -> String {
         let mut table = format!(
             "{:<5}{:<40}{:<30}{:<9}data directory\n",
@@ -297,10 +297,10 @@ impl IndexMut<usize> for Cluster {
     }
 }
 
-/// Loopback addresses on whose mesh port nobody listens now.
+/// A loopback range whose mesh port is currently free.
 #[track_caller]
 fn free_loopback() -> Hosts {
-    // Never the same twice in a process: one that was found free is not taken until a node is up.
+    // Never reuse a range within a process: it stays unbound until its node is up.
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let start = std::process::id();
     let mut ranges = (0..1000).map(|_| {

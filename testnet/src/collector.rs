@@ -1,4 +1,4 @@
-//! A collector of spans, as OpenTelemetry's protocol has it: JSON over HTTP.
+//! An OpenTelemetry span collector (JSON over HTTP).
 
 use std::io::{BufRead, BufReader, Read, Result, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -7,7 +7,7 @@ use std::thread;
 
 use serde_json::Value;
 
-/// Keeps what it is sent. Its server ends with the process.
+/// Stores received spans. The server runs until the process exits.
 #[derive(Debug)]
 pub struct SpanCollector {
     address: SocketAddr,
@@ -15,7 +15,7 @@ pub struct SpanCollector {
 }
 
 impl SpanCollector {
-    /// One that has nothing yet.
+    /// Starts an empty collector.
     #[track_caller]
     pub fn serve() -> SpanCollector {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("bind");
@@ -25,14 +25,14 @@ impl SpanCollector {
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let keeps = Arc::clone(&keeps);
-                // An error is a client that has gone.
+                // An error means the client disconnected.
                 thread::spawn(move || drop(take(stream, &keeps)));
             }
         });
         SpanCollector { address, received }
     }
 
-    /// Its URL, as nodes are told it.
+    /// The URL to configure on nodes.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }

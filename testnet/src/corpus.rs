@@ -7,9 +7,9 @@ use std::path::PathBuf;
 /// Store paths that belong together.
 #[derive(Clone, Debug)]
 pub struct Closure {
-    /// Refers to all the others, so that naming it names the whole closure.
+    /// The path that references all others in the closure.
     pub root: String,
-    /// The others.
+    /// All paths except the root.
     pub paths: Vec<String>,
 }
 
@@ -38,7 +38,8 @@ impl Closure {
     }
 }
 
-/// Where corpora lie: `ATTIC_NODE_CORPUS`, else `attic-node-corpus` in the user's cache directory.
+/// The corpus directory: `ATTIC_NODE_CORPUS`, else `attic-node-corpus` in the user's cache
+/// directory.
 pub fn directory() -> PathBuf {
     if let Some(dir) = env::var_os("ATTIC_NODE_CORPUS") {
         return PathBuf::from(dir);

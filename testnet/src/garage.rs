@@ -28,9 +28,9 @@ pub struct Garage {
 }
 
 impl Garage {
-    /// Starts one on a loopback address that nobody else uses, and waits until it is ready. `None`
-    /// where Garage is not installed: then it says that `what` is left out, or panics, as
-    /// [`WANTED`](crate::s3::WANTED) has it.
+    /// Starts Garage on a free loopback address and waits until it is ready. If Garage is not
+    /// installed, reports `what` as skipped and returns `None`, or panics, depending on
+    /// [`WANTED`](crate::s3::WANTED).
     #[track_caller]
     pub fn start(what: &str) -> Option<Garage> {
         Garage::start_on(Place::machine(), free_loopback(), what)
@@ -65,36 +65,36 @@ impl Garage {
         Some(garage)
     }
 
-    /// How its bucket is reached.
+    /// The bucket's endpoint and credentials.
     pub fn access(&self) -> &S3Access {
         &self.access
     }
 
-    /// Where its S3 API listens.
+    /// The address of the S3 API.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.address, S3_PORT)
     }
 
-    /// Runs a command of Garage's own on it.
+    /// Runs a `garage` subcommand against this server.
     #[track_caller]
     pub fn admin(&self, args: &[&str]) -> Outcome {
         let mut command = self.command(args);
         program::run(&mut command)
     }
 
-    /// Stops it in its tracks, as SIGSTOP does: connections stay, nothing answers.
+    /// Sends SIGSTOP: connections stay open but get no response.
     #[track_caller]
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
     }
 
-    /// Lets it go on after [`freeze`](Garage::freeze).
+    /// Resumes the server after [`freeze`](Garage::freeze).
     #[track_caller]
     pub fn thaw(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// Ends it at once, as `kill -9` does.
+    /// Sends SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill().expect("kill garage");
@@ -102,8 +102,7 @@ impl Garage {
         }
     }
 
-    /// Starts it after [`kill`](Garage::kill), with what it had and where it was, and waits until it
-    /// is ready.
+    /// Restarts after [`kill`](Garage::kill) with the same data and address, and waits until ready.
     #[track_caller]
     pub fn start_again(&mut self) {
         assert!(self.process.is_none(), "garage is running");
@@ -126,7 +125,7 @@ impl Garage {
         self.process = Some(command.spawn().expect("start garage"));
     }
 
-    /// Gives it all of its one disk, the bucket and the key.
+    /// Creates the layout, the bucket and the key.
     #[track_caller]
     fn set_up(&mut self) {
         let node = eventually("garage to know its name", PATIENCE, || {
@@ -189,17 +188,17 @@ impl Garage {
 impl Drop for Garage {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = process.kill();
             let _ = process.wait();
         }
     }
 }
 
-/// A loopback address on whose ports for S3 and for administration nobody listens now.
+/// A loopback address on which Garage's ports are currently free.
 #[track_caller]
 fn free_loopback() -> IpAddr {
-    // Never the same twice in a process: one that was found free is not taken until a Garage is up.
+    // Never reuse an address within a process: it stays unbound until Garage is up.
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let start = std::process::id();
     let mut addresses = (0..1000).map(|_| {
@@ -249,5 +248,5 @@ const BUCKET: &str = "attic";
 const S3_PORT: u16 = 3900;
 const RPC_PORT: u16 = 3901;
 const ADMIN_PORT: u16 = 3903;
-/// Longest that starting may take on a machine that does much else.
+/// Startup timeout, allowing for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 client that can also say what no proper client would.
+//! A small HTTP/1.1 client that can also send malformed requests.
 //!
 //! Blocking, one thread per connection, so that a test decides byte by byte what is sent and sees
 //! byte by byte what comes back. [`Response::complete`] tells a cut body from a whole one.
@@ -7,7 +7,7 @@ use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Longest silence of a server before a read fails.
+/// The read timeout.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// A request to be sent.
@@ -108,7 +108,7 @@ impl Request {
     }
 }
 
-/// What came back.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// The status code.
@@ -117,7 +117,7 @@ pub struct Response {
     pub headers: Vec<(String, String)>,
     /// The body, as far as it came, without transfer encoding.
     pub body: Vec<u8>,
-    /// Whether the whole body came. One that only the end of the connection delimits counts as cut.
+    /// Whether the whole body arrived. A close-delimited body counts as truncated.
     pub complete: bool,
 }
 
@@ -141,7 +141,7 @@ impl Response {
 pub struct Connection {
     stream: TcpStream,
     address: SocketAddr,
-    /// Came after what was read so far.
+    /// Received bytes not yet consumed.
     pending: Vec<u8>,
 }
 
@@ -171,8 +171,7 @@ impl Connection {
         answer.or_else(|error| sent.and(Err(error)))
     }
 
-    /// Sends a request with a body of unknown length, in chunks as it comes, and reads the answer.
-    /// Sends no more once that begins.
+    /// Sends a chunked request and reads the response. Stops sending once the response begins.
     ///
     /// **Errors**: the body cannot be read, which leaves the request unfinished; or there is no answer.
     pub fn send_streamed(&mut self, request: Request, body: &mut impl Read) -> Result<Response> {
@@ -193,7 +192,7 @@ impl Connection {
         answer.or_else(|error| sent.and(Err(error)))
     }
 
-    /// Whether the server has said anything, or has closed. Never blocks.
+    /// Whether the server has sent data or closed. Never blocks.
     fn is_answered(&self) -> Result<bool> {
         self.stream.set_nonblocking(true)?;
         let peeked = self.stream.peek(&mut [0]);
@@ -212,7 +211,7 @@ impl Connection {
 
     /// Closes the sending half.
     pub fn finish_sending(&self) {
-        // It may be closed already, which is as good.
+        // The socket may be closed already.
         let _ = self.stream.shutdown(Shutdown::Write);
     }
 
@@ -262,7 +261,7 @@ impl Connection {
         Ok(body)
     }
 
-    /// Reads `length` bytes of body and forgets them.
+    /// Reads and discards `length` body bytes.
     ///
     /// **Errors**: the connection ends before.
     pub fn skip_body(&mut self, length: usize) -> Result<()> {
@@ -278,9 +277,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a `GET` and forgets the body of its answer; says how long that body was.
+    /// Sends a `GET`, discards the body and returns its length.
     ///
-    /// **Errors**: no answer, none of 200 with a length, or a body cut short.
+    /// **Errors**: no response, a status other than 200, no length, or a truncated body.
     pub fn download(&mut self, target: &str) -> Result<usize> {
         let request = Request::get(target).to_bytes(self.address);
         self.stream.write_all(&request)?;
@@ -295,8 +294,7 @@ impl Connection {
         Ok(length)
     }
 
-    /// Sends a `GET`; says how long it took until the first byte of the body was here, and forgets
-    /// the rest with the connection.
+    /// Sends a `GET`, returns the time to the first body byte, and closes the connection.
     ///
     /// **Errors**: no answer, or none with a body.
     pub fn first_byte(mut self, target: &str) -> Result<Duration> {
@@ -308,7 +306,7 @@ impl Connection {
         Ok(started.elapsed())
     }
 
-    /// Moves up to `length` bytes of body to `into`, keeping what came when the rest does not.
+    /// Moves up to `length` body bytes to `into`, keeping partial data on error.
     fn read_exactly(&mut self, length: usize, into: &mut Vec<u8>) -> Result<()> {
         let mut left = length;
         loop {
@@ -364,9 +362,8 @@ impl Connection {
     }
 }
 
-/// Reads what there is, however often that is interrupted. A read with a time-out is, by any signal: also
-/// when a child of another thread ends just while that thread starts the next one, or when the process
-/// was stopped. That says nothing about the server.
+/// Reads, retrying on `EINTR`. Any signal interrupts a read with a timeout, e.g. when another
+/// thread's child exits during a spawn or the process was stopped.
 fn read_some(stream: &mut impl Read, buffer: &mut [u8]) -> Result<usize> {
     loop {
         match stream.read(buffer) {
@@ -413,7 +410,7 @@ fn invalid(what: &[u8]) -> Error {
 mod tests {
     use super::*;
 
-    /// Interrupted before every read but each third.
+    /// Interrupts two of every three reads.
     struct Interrupted<'a> {
         bytes: &'a [u8],
         turn: usize,
@@ -430,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_read_is_no_end() {
+    fn an_interrupted_read_is_retried() {
         let (bytes, turn) = (b"body".as_slice(), 0);
         let mut stream = Interrupted { bytes, turn };
         let mut buffer = [0; 3];

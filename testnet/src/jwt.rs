@@ -1,4 +1,4 @@
-//! Tokens as `atticadm make-token` makes them, and some that nobody should take.
+//! Tokens in the format of `atticadm make-token`, both valid and invalid.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,29 +14,29 @@ use tempfile::TempDir;
 use crate::program;
 use crate::seed::Seed;
 
-/// What a token says.
+/// The claims of a token.
 #[derive(Clone, Debug, Serialize)]
 pub struct Claims {
-    /// Seconds since 1970 at which it ends.
+    /// Expiry, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exp: Option<u64>,
-    /// Seconds since 1970 before which it does not count.
+    /// Start of validity, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbf: Option<u64>,
-    /// Who made it.
+    /// The issuer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iss: Option<String>,
-    /// Whose it is.
+    /// The subject.
     pub sub: String,
-    /// Whom it is for: a name or a list of names.
+    /// The audience: a name or a list of names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aud: Option<Value>,
-    /// What it allows.
+    /// The granted permissions.
     #[serde(rename = "https://jwt.attic.rs/v1")]
     pub access: Access,
 }
 
-/// What a token allows.
+/// The permissions of a token.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Access {
     /// Patterns of names, in order, and the rights in the caches that each matches: `r` (pull), `w`
@@ -47,7 +47,7 @@ pub struct Access {
 }
 
 impl Claims {
-    /// A token of `sub` that counts from now on for a month, and allows nothing yet.
+    /// Claims for `sub`, valid for a month from now, with no permissions.
     pub fn new(sub: &str) -> Claims {
         let now = now();
         Claims {
@@ -60,20 +60,19 @@ impl Claims {
         }
     }
 
-    /// One that allows everything everywhere.
+    /// Claims with all permissions on all caches.
     pub fn all(sub: &str) -> Claims {
         Claims::new(sub).allow("*", ALL)
     }
 
-    /// With these [`rights`](Access::caches) in the caches that `pattern` matches, after what is allowed
-    /// so far.
+    /// Appends [`rights`](Access::caches) for the caches matching `pattern`.
     pub fn allow(mut self, pattern: &str, rights: &str) -> Claims {
         let entry = (pattern.to_owned(), rights.to_owned());
         self.access.caches.push(entry);
         self
     }
 
-    /// The token that says this and is signed by nobody.
+    /// Encodes the claims as an unsigned token.
     pub fn unsigned(&self) -> String {
         let claims = serde_json::to_vec(self).expect("claims are JSON");
         let part = |json: &[u8]| BASE64URL_NOPAD.encode(json);
@@ -99,7 +98,7 @@ impl Serialize for Rights {
     }
 }
 
-/// A key that signs tokens, and the file by which a node knows it.
+/// A token signing key, and the key file for nodes.
 #[derive(Debug)]
 pub struct TokenKey {
     dir: TempDir,
@@ -107,12 +106,12 @@ pub struct TokenKey {
     key: EncodingKey,
 }
 
-/// What the file of an RSA key holds.
+/// The format of an RSA key file.
 #[derive(Clone, Copy, Debug)]
 pub enum RsaFile {
-    /// The key itself, as `openssl genrsa -traditional | base64` writes it: what attic is given.
+    /// The private key as attic takes it, from `openssl genrsa -traditional | base64`.
     Private,
-    /// The key itself, in the newer form and without base64.
+    /// The private key as PKCS #8 PEM.
     PrivatePem,
     /// The public half, in base64.
     Public,
@@ -157,12 +156,12 @@ impl TokenKey {
         }
     }
 
-    /// The file by which a node knows it.
+    /// The path of the key file for nodes.
     pub fn file(&self) -> String {
         self.dir.path().join("token-key").display().to_string()
     }
 
-    /// The token that says this.
+    /// Encodes `claims` as a signed token.
     #[track_caller]
     pub fn sign(&self, claims: &Claims) -> String {
         encode(&Header::new(self.algorithm), claims, &self.key).expect("claims are JSON")

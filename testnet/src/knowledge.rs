@@ -1,7 +1,6 @@
-//! What a node has got to know: what lies in its files and in its memory.
+//! Searches a test node's files and memory for leaked secrets.
 //!
-//! Memory holds what a process received, decrypted, and not overwritten since; so what is looked for
-//! is looked for soon after it may have come.
+//! Decrypted data stays in memory only until overwritten, so search soon after it may have arrived.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,16 +13,16 @@ use rustix::process::Pid;
 
 use crate::node::TestNode;
 
-/// Things that are kept secret, each in all the forms in which it would give itself away.
+/// Named secrets, each in every encoding that would reveal it.
 #[derive(Clone, Debug, Default)]
 pub struct Secrets {
     forms: Vec<(String, Vec<u8>)>,
-    /// For every two bytes that a form begins with, the forms.
+    /// Indices into `forms`, keyed by the first two bytes.
     starts: Vec<Vec<usize>>,
 }
 
 impl Secrets {
-    /// Nothing yet.
+    /// An empty set.
     pub fn new() -> Secrets {
         Secrets {
             forms: Vec::new(),
@@ -61,16 +60,16 @@ impl Secrets {
             .with(&nar, nar_hash.nix32().as_bytes())
             .with(&nar, nar_hash.hex().as_bytes())
             .with(&nar, BASE64.encode(raw).as_bytes())
-            // All of it, and what is said of who holds it.
+            // This prefix matches both the raw hash and the tag in holder announcements.
             .with(&nar, &raw[..8])
     }
 
-    /// What the secrets are called, each once.
+    /// The distinct secret names.
     pub fn names(&self) -> BTreeSet<String> {
         self.forms.iter().map(|(name, _)| name.clone()).collect()
     }
 
-    /// The secrets of which a form is in `bytes`.
+    /// The secrets found in `bytes`.
     pub fn in_bytes(&self, bytes: &[u8]) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
         for (at, pair) in bytes.windows(2).enumerate() {
@@ -84,7 +83,7 @@ impl Secrets {
         found
     }
 
-    /// The secrets of which a form is in a file below `dir`, or in the name of one.
+    /// The secrets found in file names or contents below `dir`.
     #[track_caller]
     pub fn in_files(&self, dir: &Path) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
@@ -104,7 +103,7 @@ impl Secrets {
         found
     }
 
-    /// The secrets of which a form is in the memory that a process can write to.
+    /// The secrets found in a process's writable memory.
     #[track_caller]
     pub fn in_memory(&self, pid: Pid) -> BTreeSet<String> {
         let of = |file: &str| format!("/proc/{}/{file}", pid.as_raw_nonzero());
@@ -138,7 +137,7 @@ impl Secrets {
     }
 }
 
-/// Where a mapping lies, if it can be read and written.
+/// The address range of a read-write mapping.
 fn writable(line: &str) -> Option<(u64, u64)> {
     let (range, rest) = line.split_once(' ')?;
     let (start, end) = range.split_once('-')?;

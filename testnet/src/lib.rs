@@ -10,18 +10,17 @@
 //!   can be cut;
 //! - a [`NixClient`](nix::NixClient) is Debian's Nix with a configuration, a cache of narinfos and,
 //!   unless it is the machine's own, a store of its own;
-//! - a [`FaultProxy`](proxy::FaultProxy) stands in front of a node, counts what passes and breaks
-//!   what it is told to break;
+//! - a [`FaultProxy`](proxy::FaultProxy) sits in front of a node, counts traffic and injects
+//!   faults;
 //! - a [`Garage`](garage::Garage) is a real S3 server, and [`Moto`](moto::Moto) another, where the
 //!   machine has them;
 //! - an [`Upload`](upload::Upload) is a store path made of bytes, for requests that no Nix would
 //!   send;
 //! - an [`Attic`](attic::Attic) is a user of attic's client, whose tokens a
 //!   [`TokenKey`](jwt::TokenKey) signs;
-//! - [`Secrets`](knowledge::Secrets) are what a node must not know, and are looked for in its files
-//!   and in its memory;
-//! - a [`Scenario`](sim::Scenario) is what happens to a simulated cluster;
-//! - a [`Setting`](collection::Setting) is what goes wrong while simulated keepers collect a bucket;
+//! - [`Secrets`](knowledge::Secrets) are values that must not appear in a node's files or memory;
+//! - a [`Scenario`](sim::Scenario) scripts a simulated cluster;
+//! - a [`Setting`](collection::Setting) selects the faults in a simulated bucket collection;
 //! - a [`Closure`](corpus::Closure) is a set of real store paths, made from Debian packages.
 //!
 //! ```no_run
@@ -36,8 +35,8 @@
 //! assert_eq!(nix.read(&path), b"hello");
 //! ```
 //!
-//! Nothing here sleeps to let something happen, uses a fixed port, or depends on order between
-//! tests. What is random comes from a printed [`Seed`](seed::Seed).
+//! Nothing here relies on sleeps, fixed ports or test order. All randomness comes from a printed
+//! [`Seed`](seed::Seed).
 
 pub mod attic;
 pub mod bench;

@@ -28,35 +28,35 @@ struct Args {
 enum Verb {
     /// Start a cluster of real nodes, show where they are, and keep it until ^C
     ///
-    /// As root each node is in a network namespace of its own, otherwise on a loopback address. What
-    /// the nodes hold is gone afterwards.
+    /// As root, each node gets a network namespace, otherwise a loopback address. All data is
+    /// deleted on exit.
     Up {
-        /// How many
+        /// Number of nodes
         #[arg(long, default_value = "4", value_parser = clap::value_parser!(u8).range(1..))]
         nodes: u8,
     },
-    /// Let a scenario happen to a simulated cluster, in virtual time
+    /// Run a scenario on a simulated cluster, in virtual time
     ///
-    /// Prints a table of what was measured. A run that breaks an invariant is named with the command
-    /// that repeats it, and the exit status is 1.
+    /// Prints a table of measurements. If a run violates an invariant, prints the command to
+    /// reproduce it and exits with 1.
     Sim(SimArgs),
-    /// Let simulated keepers collect a bucket while everything goes wrong, in virtual time
+    /// Simulate bucket collection under faults, in virtual time
     ///
-    /// Prints what happened how often. A schedule by which a durable record is lost, or after which garbage is
-    /// left, is named with the command that repeats it, and the exit status is 1.
+    /// Prints event counts. If a schedule loses a durable record or leaves garbage, prints the
+    /// command to reproduce it and exits with 1.
     Collection(CollectionArgs),
     /// Measure, print a Markdown table, and write the figures as JSON
     ///
     /// Needs root, nginx, wrk, iperf3, Nix and corpus S and L1: `testnet/scripts/prepare.sh bench` gets
     /// them. Each ratio is between two measurements of the same run, taken in turns.
     Bench {
-        /// What to measure
+        /// Benchmarks to run
         #[arg(value_enum, required = true)]
         subjects: Vec<Subject>,
         /// Repetitions of each measurement; the median counts
         #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..))]
         repeat: u32,
-        /// Where to write the figures
+        /// Output file for the results
         #[arg(long, value_name = "FILE", default_value = "bench.json")]
         json: PathBuf,
     },
@@ -66,10 +66,10 @@ enum Verb {
     /// A step of `bench locators`, in a process of its own
     #[command(hide = true)]
     Locators {
-        /// Which
+        /// Step to run
         #[arg(value_enum)]
         step: Step,
-        /// Where the table is
+        /// Directory of the table
         dir: PathBuf,
     },
 }
@@ -79,44 +79,44 @@ struct SimArgs {
     /// Name of a file in testnet/scenarios, path of another, or `all`
     #[arg(long)]
     scenario: String,
-    /// How many nodes, if not as many as the scenario says
+    /// Override the scenario's node count
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     nodes: Option<u16>,
-    /// Of everything that is left to chance; the first of several
+    /// First random seed
     #[arg(long, default_value = "1")]
     seed: u64,
-    /// How many seeds
+    /// Number of seeds
     #[arg(long, default_value = "1")]
     seeds: u64,
-    /// Which of the scenario's sizes
+    /// Scenario size
     #[arg(long, value_enum, default_value = "full")]
     size: Scale,
-    /// Break all nodes like this
+    /// Inject this bug into all nodes
     #[arg(long, value_enum)]
     mutant: Option<Mutant>,
-    /// Seeds at a time; as many as there are processors if not given
+    /// Seeds to run in parallel; defaults to the CPU count
     #[arg(long)]
     threads: Option<usize>,
-    /// Where to write JSON and HTML
+    /// Output directory for JSON and HTML
     #[arg(long, value_name = "DIR", default_value = "sim-report")]
     out: PathBuf,
 }
 
 #[derive(Debug, Parser)]
 struct CollectionArgs {
-    /// What goes wrong, or `all` in turn
+    /// Fault setting, or `all`
     #[arg(long, default_value = "all")]
     setting: String,
-    /// Of everything that is left to chance; the first of several
+    /// First random seed
     #[arg(long, default_value = "1")]
     seed: u64,
-    /// How many seeds of each setting
+    /// Number of seeds per setting
     #[arg(long, default_value = "1")]
     seeds: u64,
-    /// Break all keepers like this
+    /// Inject this bug into all keepers
     #[arg(long, value_enum)]
     mutant: Option<collection::Mutant>,
-    /// Seeds at a time; as many as there are processors if not given
+    /// Seeds to run in parallel; defaults to the CPU count
     #[arg(long)]
     threads: Option<usize>,
 }
@@ -169,7 +169,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints a line. Whoever reads it may have read enough.
+/// Prints a line, ignoring a closed pipe.
 fn say(line: impl Display) {
     let _ = writeln!(io::stdout().lock(), "{line}");
 }
@@ -213,7 +213,7 @@ fn misbehave(args: VillainArgs) -> ExitCode {
     }
 }
 
-/// Whether nothing was wrong.
+/// Returns whether all runs passed.
 fn simulate(args: &SimArgs) -> Result<bool, String> {
     let scenarios = match args.scenario.as_str() {
         "all" => Scenario::all()?,
@@ -238,7 +238,7 @@ fn simulate(args: &SimArgs) -> Result<bool, String> {
     Ok(good)
 }
 
-/// Whether nothing was wrong.
+/// Returns whether all runs passed.
 fn collect(args: &CollectionArgs) -> Result<bool, String> {
     let settings = match args.setting.as_str() {
         "all" => collection::SETTINGS.to_vec(),

@@ -1,5 +1,5 @@
-//! Moto: a second implementation of S3, so that nothing leans on the habits of one. It knows no
-//! credentials, and keeps everything in memory.
+//! Moto: a second S3 implementation, to avoid depending on one server's quirks. It ignores
+//! credentials and stores everything in memory.
 
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,8 +20,8 @@ pub struct Moto {
 }
 
 impl Moto {
-    /// Starts one on a free port and waits until it is ready. `None` where moto is not installed: then
-    /// it says that `what` is left out, or panics, as [`WANTED`](crate::s3::WANTED) has it.
+    /// Starts moto on a free port and waits until it is ready. If moto is not installed, reports
+    /// `what` as skipped and returns `None`, or panics, depending on [`WANTED`](crate::s3::WANTED).
     #[track_caller]
     pub fn start(what: &str) -> Option<Moto> {
         Moto::start_on(&Place::machine(), Ipv4Addr::LOCALHOST.into(), what)
@@ -71,7 +71,7 @@ impl Moto {
         Some(Moto { process, access })
     }
 
-    /// How its bucket is reached.
+    /// The bucket's endpoint and credentials.
     pub fn access(&self) -> &S3Access {
         &self.access
     }
@@ -79,12 +79,12 @@ impl Moto {
 
 impl Drop for Moto {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
 const BUCKET: &str = "attic";
-/// Longest that starting may take on a machine that does much else.
+/// Startup timeout, allowing for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! File systems that a test can fill, or that lack what others have.
+//! File systems with limited size or features.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -15,7 +15,7 @@ pub struct Tmpfs {
 }
 
 impl Tmpfs {
-    /// Mounts one that holds `size_bytes`.
+    /// Mounts a tmpfs of `size_bytes`.
     #[track_caller]
     pub fn new(size_bytes: u64) -> Tmpfs {
         let size = format!("size={size_bytes}");
@@ -24,7 +24,7 @@ impl Tmpfs {
         Tmpfs { mounted }
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         self.mounted.0.path()
     }
@@ -38,15 +38,15 @@ pub struct ImageDisk {
 }
 
 impl ImageDisk {
-    /// A btrfs, which writes to another place what replaces something. `None` as [`ImageDisk::exfat`].
+    /// A btrfs (copy-on-write) image. `None` as for [`ImageDisk::exfat`].
     #[track_caller]
     pub fn btrfs(size_bytes: u64, what: &str) -> Option<ImageDisk> {
         let make = ["mkfs.btrfs", "--quiet", "--mixed"];
         ImageDisk::new(size_bytes, &make, "btrfs", what)
     }
 
-    /// An exFAT, which has no permissions, links or sockets. `None` where the machine has no programs for it, or
-    /// mounts none: then it says that `what` is left out.
+    /// An exFAT image: no permissions, links or sockets. If the tools are missing or mounting
+    /// fails, reports `what` as skipped and returns `None`.
     #[track_caller]
     pub fn exfat(size_bytes: u64, what: &str) -> Option<ImageDisk> {
         ImageDisk::new(size_bytes, &["mkfs.exfat"], "exfat-fuse", what)
@@ -83,18 +83,17 @@ impl ImageDisk {
         }
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         self.mounted.0.path()
     }
 }
 
-/// A folder where something is mounted.
 #[derive(Debug)]
 struct Mounted(TempDir);
 
 impl Mounted {
-    /// **Errors**: what `mount` says.
+    /// **Errors**: the output of a failed `mount`.
     fn new(args: &[&str]) -> Result<Mounted, Outcome> {
         let dir = TempDir::new().expect("make a mount point");
         let outcome = program::run(Command::new("mount").args(args).arg(dir.path()));

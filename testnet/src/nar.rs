@@ -12,7 +12,7 @@ pub enum Node {
     },
     /// A symbolic link and its target.
     Symlink(Vec<u8>),
-    /// Names and what they name, in the order in which they are written.
+    /// Directory entries, in write order.
     Directory(Vec<(Vec<u8>, Node)>),
 }
 
@@ -31,7 +31,7 @@ impl Node {
         Node::Directory(members.into_iter().map(own).collect())
     }
 
-    /// The NAR of this.
+    /// Encodes this tree as a NAR.
     pub fn to_nar(&self) -> Vec<u8> {
         let mut nar = Vec::new();
         string(&mut nar, b"nix-archive-1");

@@ -1,4 +1,4 @@
-//! The node's own push of one path, request by request and without patience.
+//! A minimal native push of one path, without retries.
 
 use std::io::{Error, Result};
 use std::net::SocketAddr;
@@ -17,9 +17,9 @@ use serde::de::DeserializeOwned;
 use crate::http::Request;
 use crate::upload::Upload;
 
-/// Pushes a path to the cache `main`, every chunk in full; whether the node said that it is there.
+/// Pushes a path to `main`, sending every chunk. Returns whether the node reports it as stored.
 ///
-/// **Errors**: no answer, or one that is no success.
+/// **Errors**: no response, or an error response.
 pub fn push(address: SocketAddr, token: &str, upload: &Upload) -> Result<bool> {
     let chunks = chunks(&upload.nar);
     push_planned(
@@ -31,7 +31,7 @@ pub fn push(address: SocketAddr, token: &str, upload: &Upload) -> Result<bool> {
     )
 }
 
-/// As [`push`], by a client that does not say how large the NAR is.
+/// Like [`push`], without declaring the NAR size.
 ///
 /// **Errors**: as [`push`].
 pub fn push_unannounced(address: SocketAddr, token: &str, upload: &Upload) -> Result<bool> {
@@ -99,7 +99,7 @@ fn push_planned(
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let body = commit_body(&CommitRequest { paths: vec![path] }, &ids).expect("a body");
     let reply: CommitReply = answer(address, token, Request::post(&route("commit"), body))?;
-    // What the session holds is not collected until it ends.
+    // A session's chunks are not collected until it ends.
     let end = Request::new("DELETE", route("").trim_end_matches('/'));
     end.token(token).send(address)?;
     Ok(matches!(
@@ -150,5 +150,5 @@ fn records(chunks: &[Vec<u8>]) -> Vec<u8> {
     body
 }
 
-/// Bytes of chunks sent at a time, about.
+/// Approximate chunk bytes per request.
 const REQUEST_LEN: usize = 2 << 20;

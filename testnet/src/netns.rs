@@ -21,7 +21,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Makes one whose name ends in `role` and is no other's, of this process or another.
+    /// Creates a namespace with a machine-wide unique name ending in `role`.
     #[track_caller]
     pub fn new(role: &str) -> Namespace {
         static MADE: AtomicU64 = AtomicU64::new(0);
@@ -39,13 +39,13 @@ impl Namespace {
         &self.name
     }
 
-    /// Runs `ip args…` on what is in it.
+    /// Runs `ip args…` in the namespace.
     #[track_caller]
     pub fn ip(&self, args: &[&str]) {
         ip(&[&["-n", &self.name], args].concat());
     }
 
-    /// Runs `tc args…` on what is in it.
+    /// Runs `tc args…` in the namespace.
     #[track_caller]
     pub fn tc(&self, args: &[&str]) {
         let mut command = Command::new("tc");
@@ -64,12 +64,12 @@ impl Drop for Namespace {
     }
 }
 
-/// Where a program runs: on the machine as it is, or in a namespace. Clones share the namespace.
+/// The network a program runs in: the machine's or a namespace. Clones share the namespace.
 #[derive(Clone, Debug, Default)]
 pub struct Place(Option<Arc<Namespace>>);
 
 impl Place {
-    /// The machine as it is.
+    /// The machine's own network.
     pub fn machine() -> Place {
         Place(None)
     }
@@ -79,7 +79,7 @@ impl Place {
         Place(Some(Arc::clone(namespace)))
     }
 
-    /// The namespace, unless it is the machine as it is.
+    /// The namespace, if any.
     pub fn namespace(&self) -> Option<&Namespace> {
         self.0.as_deref()
     }
@@ -117,7 +117,7 @@ impl Place {
     }
 }
 
-/// Removes namespaces of processes that died without doing so, and ends what still runs in them.
+/// Removes namespaces left by dead processes and kills any processes in them.
 pub fn remove_leftovers() {
     for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -136,15 +136,15 @@ fn is_leftover(name: &str) -> bool {
     pid.parse::<u32>().is_ok() && start_time(pid).as_deref() != Some(start)
 }
 
-/// When a process began, in clock ticks since the machine's; `None` when it has ended.
+/// Process start time in clock ticks since boot; `None` after exit.
 fn start_time(pid: &str) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name before it may hold anything, so fields are counted from its end.
+    // The command name may contain anything, so count fields from its end.
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_whitespace().nth(19).map(str::to_owned)
 }
 
-/// Ends what runs in a namespace and removes it. Another process may be at it as well.
+/// Kills a namespace's processes and removes it. May race with another process.
 fn remove(name: &str) {
     let output = Command::new("ip").args(["netns", "pids", name]).output();
     let pids = output.map(|output| output.stdout).unwrap_or_default();
@@ -164,6 +164,6 @@ fn ip(args: &[&str]) {
     program::run(Command::new("ip").args(args)).succeeds();
 }
 
-/// Where `ip netns` keeps namespaces.
+/// The state directory of `ip netns`.
 const DIRECTORY: &str = "/run/netns";
 const PREFIX: &str = "attic-";

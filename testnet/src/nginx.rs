@@ -1,4 +1,4 @@
-//! Static nginx: what a node is measured against.
+//! Static nginx, the benchmark baseline.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -47,7 +47,7 @@ impl Nginx {
         }
     }
 
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

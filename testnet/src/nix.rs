@@ -11,8 +11,7 @@ use crate::netns::Place;
 use crate::node::TestNode;
 use crate::program::{self, Outcome, Running};
 
-/// A Nix with its own configuration, its own memory of what caches hold, and, unless it is the
-/// machine's, its own store.
+/// A Nix with its own configuration, narinfo cache and, except for the host's Nix, store.
 #[derive(Debug)]
 pub struct NixClient {
     dir: TempDir,
@@ -47,7 +46,7 @@ impl NixClient {
         self
     }
 
-    /// A Nix with an empty store that trusts nobody and asks nobody.
+    /// A Nix with an empty store, no trusted keys and no substituters.
     pub fn empty() -> NixClient {
         let dir = temp_dir();
         let root = dir.path().join("root");
@@ -160,7 +159,7 @@ impl NixClient {
         program::start(&mut self.command(program, args))
     }
 
-    /// Where `path` of its store lies in the file system.
+    /// The file system location of store path `path`.
     pub fn physical(&self, path: &str) -> PathBuf {
         match &self.root {
             None => PathBuf::from(path),

@@ -21,12 +21,12 @@ use crate::program::{self, Outcome, eventually};
 use crate::proxy::FaultProxy;
 use crate::served::{self, Served};
 
-/// Longest a node may take to begin or to end.
+/// Startup and shutdown timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A node with a data directory of its own, killed when dropped.
 ///
-/// What it logs is printed when the test that holds it fails.
+/// Its log is printed if the test fails.
 #[derive(Debug)]
 pub struct TestNode {
     dir: TempDir,
@@ -63,7 +63,7 @@ impl TestNode {
         node
     }
 
-    /// A node whose data lies in `data_dir`, ready.
+    /// A ready node using `data_dir`.
     #[track_caller]
     pub fn at(data_dir: &Path, config: &str) -> TestNode {
         let dir = TempDir::new().expect("make a directory");
@@ -102,7 +102,7 @@ impl TestNode {
     #[track_caller]
     pub fn start_again(&mut self) {
         assert!(self.process.is_none(), "the node is running");
-        // What a killed process left behind must not pass for the address of the new one.
+        // Do not mistake a killed process's address file for the new address.
         blank(&self.data_dir.join("address"));
         let log = File::options()
             .create(true)
@@ -141,12 +141,12 @@ impl TestNode {
         command
     }
 
-    /// Gives it another configuration file, which counts from its next start.
+    /// Replaces the configuration file, effective from the next start.
     pub fn configure(&self, config: &str) {
         fs::write(self.dir.path().join("config.toml"), config).expect("write a configuration");
     }
 
-    /// Ends it at once, as `kill -9` does.
+    /// Sends SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill().expect("kill the node");
@@ -154,7 +154,7 @@ impl TestNode {
         }
     }
 
-    /// Ends it with SIGTERM and says how it went.
+    /// Sends SIGTERM and returns the exit status.
     #[track_caller]
     pub fn stop(&mut self) -> ExitStatus {
         kill_process(self.pid(), Signal::TERM).expect("signal the node");
@@ -164,13 +164,13 @@ impl TestNode {
         })
     }
 
-    /// Stops it in its tracks, as SIGSTOP does: connections stay, nothing answers.
+    /// Sends SIGSTOP: connections stay open but get no response.
     #[track_caller]
     pub fn freeze(&self) {
         kill_process(self.pid(), Signal::STOP).expect("signal the node");
     }
 
-    /// Lets it go on after [`freeze`](TestNode::freeze).
+    /// Resumes the node after [`freeze`](TestNode::freeze).
     #[track_caller]
     pub fn thaw(&self) {
         kill_process(self.pid(), Signal::CONT).expect("signal the node");
@@ -182,7 +182,7 @@ impl TestNode {
         program::pid_of(self.process.as_ref().expect("the node is running"))
     }
 
-    /// Where it listens now.
+    /// The current listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -197,7 +197,7 @@ impl TestNode {
         format!("http://{}/{cache}", self.address)
     }
 
-    /// Where its data lies.
+    /// The data directory.
     pub fn data_dir(&self) -> &Path {
         &self.data_dir
     }
@@ -267,7 +267,7 @@ impl TestNode {
             .expect("the node answers")
     }
 
-    /// What a `GET` of its admin API answers. Panics unless that is 200.
+    /// Parses the response to an admin API `GET`. Panics unless the status is 200.
     #[track_caller]
     pub fn ask<T: serde::de::DeserializeOwned>(&self, target: &str) -> T {
         parse(&self.api(target, None))
@@ -287,13 +287,13 @@ impl TestNode {
         self.status().peer_id
     }
 
-    /// What it says about itself.
+    /// The node's status.
     #[track_caller]
     pub fn status(&self) -> Status {
         self.ask("status")
     }
 
-    /// What it stores.
+    /// The node's storage usage.
     #[track_caller]
     pub fn usage(&self) -> UsageReply {
         self.ask("usage")
@@ -327,7 +327,7 @@ impl TestNode {
         text.lines().find_map(value)
     }
 
-    /// Most memory it ever had resident, in bytes.
+    /// Peak resident memory in bytes.
     #[track_caller]
     pub fn rss_peak(&self) -> u64 {
         program::rss_peak(self.pid()).expect("the node is running")
@@ -401,7 +401,7 @@ fn parse<T: serde::de::DeserializeOwned>(response: &Response) -> T {
 }
 
 fn collect_files(dir: &Path, into: &mut Vec<PathBuf>) {
-    // A running node makes and deletes files meanwhile: what is gone is not counted.
+    // A running node may delete files concurrently. Skip them.
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => collect_files(&entry.path(), into),

@@ -1,4 +1,4 @@
-//! Store paths that hold what file systems and Nix allow and few programs expect.
+//! Store paths with valid but unusual contents.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ use crate::program::large;
 pub fn add(nix: &NixClient) -> Vec<String> {
     let dir = TempDir::new().expect("make a directory");
     let mut paths = nix.add(&sources(dir.path()));
-    // Refers to itself; refers to forty others; its name is as long as names may be.
+    // One self-referencing path, and one with forty references.
     paths.extend(nix.build("run \"odd-self\" ''echo $out > $out''"));
     paths.extend(nix.build(
         "let leaf = n: run \"odd-leaf-${toString n}\" ''echo ${toString n} > $out''; in \

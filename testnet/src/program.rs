@@ -1,5 +1,4 @@
-//! Running programs: everything they say is kept, nothing runs for ever, failures explain
-//! themselves.
+//! Runs programs with captured output, a timeout and descriptive failures.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::io::Read;
@@ -18,11 +17,11 @@ pub fn time_max() -> Duration {
     Duration::from_secs(if large() { 3600 } else { 300 })
 }
 
-/// What a program did.
+/// The result of running a program.
 #[derive(Debug)]
 pub struct Outcome {
     command: String,
-    /// How it ended.
+    /// The exit status.
     pub status: ExitStatus,
     /// Everything it wrote to its standard output.
     pub stdout: String,
@@ -31,28 +30,28 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Itself, if the program succeeded; otherwise panics with all it said.
+    /// Panics with the output unless the program succeeded.
     #[track_caller]
     pub fn succeeds(self) -> Outcome {
         assert!(self.status.success(), "{self}");
         self
     }
 
-    /// Itself, if the program ended with `code`; otherwise panics with all it said.
+    /// Panics with the output unless the program exited with `code`.
     #[track_caller]
     pub fn exits_with(self, code: i32) -> Outcome {
         assert_eq!(self.status.code(), Some(code), "{self}");
         self
     }
 
-    /// Itself, if the program failed by its own decision; otherwise panics with all it said.
+    /// Panics with the output unless the program exited with a nonzero code.
     #[track_caller]
     pub fn fails(self) -> Outcome {
         assert!(matches!(self.status.code(), Some(1..)), "{self}");
         self
     }
 
-    /// Itself, if the program wrote `text` somewhere; otherwise panics with all it said.
+    /// Panics with the output unless stdout or stderr contains `text`.
     #[track_caller]
     pub fn says(self, text: &str) -> Outcome {
         let said = self.stdout.contains(text) || self.stderr.contains(text);
@@ -81,13 +80,13 @@ impl Display for Outcome {
     }
 }
 
-/// A program under way.
+/// A running program.
 #[derive(Debug)]
 pub struct Running {
     command: String,
     pid: Pid,
     output: Receiver<Output>,
-    /// What it has written to standard error so far.
+    /// Standard error so far.
     stderr: Arc<Mutex<Vec<u8>>>,
     started: Instant,
 }
@@ -113,7 +112,7 @@ impl Running {
         );
     }
 
-    /// Waits for its end, and says how much memory it had resident at most, in bytes.
+    /// Waits for the exit and also returns peak resident memory in bytes.
     #[track_caller]
     pub fn wait_measuring_memory(self) -> (Outcome, u64) {
         let mut peak = 0;
@@ -124,9 +123,9 @@ impl Running {
         (self.wait(), peak)
     }
 
-    /// Ends the program at once, as `kill -9` does, and says what it had written by then.
+    /// Sends SIGKILL and returns the output so far.
     pub fn kill(self) -> Outcome {
-        // It may have ended by itself: then there is nothing to kill.
+        // The process may have exited already.
         let _ = kill_process(self.pid, Signal::KILL);
         self.wait()
     }
@@ -199,7 +198,6 @@ pub fn start_reading(command: &mut Command, stdin: Stdio) -> Running {
     }
 }
 
-/// Appends what comes out of `pipe` to `all`, until it ends.
 fn copy(mut pipe: ChildStderr, all: &Mutex<Vec<u8>>) {
     let mut buffer = [0; 4096];
     while let Ok(len @ 1..) = pipe.read(&mut buffer) {
@@ -253,7 +251,7 @@ pub fn eventually<T>(what: &str, limit: Duration, mut ready: impl FnMut() -> Opt
             return found;
         }
         assert!(started.elapsed() < limit, "waited {limit:?} for {what}");
-        // Frequent questions would take the processor from the process that is waited for.
+        // Frequent polling would take CPU from the awaited process.
         thread::sleep(
             (started.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(250)),
         );
@@ -263,8 +261,8 @@ pub fn eventually<T>(what: &str, limit: Duration, mut ready: impl FnMut() -> Opt
 /// The environment variable that, set to `1`, lets tests pass which cannot run without root.
 pub const SKIP_ROOT: &str = "ATTIC_NODE_TEST_SKIP_ROOT";
 
-/// True when the tests run as root. Otherwise panics, so that nothing passes that did not run; or
-/// says what is left out, when [`SKIP_ROOT`] asks for that.
+/// True when running as root. Otherwise panics, so that a test cannot pass without running, or
+/// reports `what` as skipped if [`SKIP_ROOT`] is `1`.
 #[track_caller]
 pub fn is_root(what: &str) -> bool {
     let root = rustix::process::geteuid().is_root();
@@ -290,7 +288,7 @@ pub fn rss_peak(pid: Pid) -> Option<u64> {
     Some(kib << 10)
 }
 
-/// What a command is, in words that a shell would take if none of them is special to it.
+/// Formats a command line, without shell quoting.
 pub fn describe(command: &Command) -> String {
     let words = [command.get_program()]
         .into_iter()
@@ -301,10 +299,10 @@ pub fn describe(command: &Command) -> String {
         .join(" ")
 }
 
-/// Whether the environment asks for what takes long.
+/// Whether slow tests are enabled.
 pub fn large() -> bool {
     env::var_os(LARGE).is_some()
 }
 
-/// The environment variable that adds what takes long: a NAR of more than 4 GiB.
+/// The environment variable that enables slow tests with a NAR over 4 GiB.
 pub const LARGE: &str = "ATTIC_NODE_TEST_LARGE";

@@ -1,8 +1,7 @@
-//! A proxy that breaks what passes through it, as told, and keeps the books.
+//! A proxy that injects faults and logs traffic.
 //!
-//! It forwards HTTP requests one by one, streaming both bodies. What is broken is decided per
-//! request by a function of its head, so a test says exactly what it needs; [`FaultProxy::seeded`]
-//! is the ready-made one that fails a share of all requests.
+//! It forwards HTTP requests one by one, streaming both bodies. A function of the request head
+//! picks each fault; [`FaultProxy::seeded`] fails a random share of requests.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,7 +33,7 @@ use crate::seed::Seed;
 /// How long a cut connection stays open after its last byte.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// What the proxy knows when it decides about a request.
+/// The request data available for choosing a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
     /// Position among all requests of this proxy, from 0.
@@ -47,7 +46,7 @@ pub struct Head {
     pub range: Option<String>,
 }
 
-/// What to do to a request.
+/// The fault to inject into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Nothing.
@@ -64,16 +63,16 @@ pub enum Fault {
     CutRequest(u64),
     /// Wait until [`FaultProxy::release`], then pass it on.
     Hold,
-    /// Pass on so many bytes a second of the answer's body until [`FaultProxy::release`].
+    /// Limit the response body to this many bytes per second until [`FaultProxy::release`].
     Slow(u64),
 }
 
-/// One request and what became of it.
+/// A request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exchange {
     /// The request.
     pub head: Head,
-    /// What the proxy did to it.
+    /// The injected fault.
     pub fault: Fault,
     /// Status the client saw, if it saw one.
     pub status: Option<u16>,
@@ -100,24 +99,24 @@ struct Shared {
     released: watch::Sender<bool>,
 }
 
-/// What holds for all requests.
+/// Limits for all requests.
 #[derive(Default)]
 struct Limits {
     body_len_max: Option<u64>,
     /// How long each request waits before it is passed on.
     delay: Duration,
-    /// What the bodies of requests go through.
+    /// Bandwidth limit shared by request bodies.
     uplink: Option<Arc<Uplink>>,
 }
 
-/// A link on which bytes wait for those before them.
+/// A rate-limited FIFO link.
 struct Uplink {
     per_second: u64,
     free_at: Mutex<Instant>,
 }
 
 impl Uplink {
-    /// When these bytes are through.
+    /// Queues `len` bytes and returns their completion time.
     fn pass(&self, len: usize) -> Instant {
         let cost = Duration::from_secs_f64(len as f64 / self.per_second as f64);
         let mut free_at = lock(&self.free_at);
@@ -133,7 +132,7 @@ type AnyError = Box<dyn std::error::Error + Send + Sync>;
 struct Record {
     head: Head,
     fault: Fault,
-    /// 0 while the client has seen none.
+    /// 0 until the client gets a status.
     status: AtomicU64,
     request_bytes: AtomicU64,
     answer_bytes: AtomicU64,
@@ -164,7 +163,7 @@ impl FaultProxy {
         })
     }
 
-    /// A proxy that breaks what `decide` says.
+    /// A proxy that injects the faults chosen by `decide`.
     pub fn new(
         upstream: SocketAddr,
         decide: impl Fn(&Head) -> Fault + Send + Sync + 'static,
@@ -182,7 +181,7 @@ impl FaultProxy {
         FaultProxy::build(upstream, Box::new(|_| Fault::None), limits)
     }
 
-    /// A proxy through which everything takes so much longer.
+    /// A proxy that delays every request.
     pub fn delaying(upstream: SocketAddr, delay: Duration) -> FaultProxy {
         let limits = Limits {
             delay,
@@ -191,7 +190,7 @@ impl FaultProxy {
         FaultProxy::build(upstream, Box::new(|_| Fault::None), limits)
     }
 
-    /// A proxy through which the bodies of all requests together pass at so many bytes a second.
+    /// A proxy that limits all request bodies together to `per_second` bytes per second.
     pub fn uplink(upstream: SocketAddr, per_second: u64) -> FaultProxy {
         let uplink = Uplink {
             per_second,
@@ -231,7 +230,7 @@ impl FaultProxy {
         }
     }
 
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -246,7 +245,7 @@ impl FaultProxy {
         *lock(&self.shared.upstream) = upstream;
     }
 
-    /// Lets all held requests go on, and those to come, and none is slow any more.
+    /// Stops holding and slowing current and future requests.
     pub fn release(&self) {
         self.shared.released.send_replace(true);
     }
@@ -337,7 +336,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
         let connection = server::conn::http1::Builder::new()
             .preserve_header_case(true)
             .serve_connection(TokioIo::new(stream), serve);
-        // It ends with an error whenever a fault closes it: that is the point.
+        // Injected faults make the connection fail, as intended.
         tokio::spawn(async move { drop(connection.await) });
     }
 }
@@ -466,7 +465,7 @@ impl Shared {
     }
 }
 
-/// A body that is counted on its way, and ends with an error where it is to be cut.
+/// A body that counts its bytes and fails at the cut point.
 struct Metered {
     inner: Incoming,
     record: Arc<Record>,
@@ -474,21 +473,19 @@ struct Metered {
     cut_after: Option<u64>,
     len_max: Option<u64>,
     passed: u64,
-    /// Set once something was held back: when it is over, the body ends with an error. hyper
-    /// sends what it was given meanwhile, and would forget it otherwise.
+    /// Delays the error after a cut, so that hyper flushes buffered data instead of dropping it.
     cut: Option<Pin<Box<Sleep>>>,
     slow: Option<Slow>,
     uplink: Option<Arc<Uplink>>,
-    /// What the last bytes cost.
+    /// Throttling delay for the last bytes sent.
     pause: Option<Pin<Box<Sleep>>>,
-    /// What came and did not pass yet.
+    /// Received but not yet forwarded.
     rest: Bytes,
 }
 
-/// What makes a body slow.
 struct Slow {
     per_second: u64,
-    /// True once it is not to be slow any more.
+    /// True once throttling is lifted.
     released: watch::Receiver<bool>,
 }
 
@@ -568,7 +565,7 @@ impl Body for Metered {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
-        // What is slow comes ten times a second.
+        // A throttled body sends ten pieces per second.
         let most = self
             .slow
             .as_ref()
@@ -598,7 +595,7 @@ fn plain(record: &Record, status: u16) -> Response<BoxBody<Bytes, AnyError>> {
     response
 }
 
-/// A target without what is particular to one path or session.
+/// A target without path hashes and session ids.
 fn route(target: &str) -> String {
     let particular = |part: &&str| !(part.len() >= 32 && part.is_ascii());
     target
@@ -608,7 +605,7 @@ fn route(target: &str) -> String {
         .join("/")
 }
 
-/// The value of a lock that a failed test may have left poisoned: the books stay readable.
+/// Ignores poisoning, so the log stays readable after a test panics.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

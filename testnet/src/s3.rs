@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
 
-/// How a bucket is reached.
+/// A bucket's endpoint and credentials.
 #[derive(Clone, Debug)]
 pub struct S3Access {
     /// URL of the server.
     pub endpoint: String,
-    /// Region that it wants signatures for.
+    /// The signing region.
     pub region: String,
     /// Name of the bucket.
     pub bucket: String,
@@ -24,7 +24,7 @@ pub struct S3Access {
 }
 
 impl S3Access {
-    /// What the node's own client is given for it: no prefix, pages of four.
+    /// Options for the node's S3 client: no prefix, four keys per page.
     pub fn options(&self) -> S3Options {
         S3Options {
             endpoint: Some(self.endpoint.clone()),
@@ -38,8 +38,8 @@ impl S3Access {
         }
     }
 
-    /// The configuration of a node that keeps to itself and is told of the bucket, at an endpoint that
-    /// may stand in front of the server. The key lies in files of `dir`.
+    /// Configures an isolated node to use the bucket via `endpoint`, which may be a proxy. Writes
+    /// the credentials to `dir`.
     #[track_caller]
     pub fn config(&self, endpoint: &str, dir: &Path) -> String {
         let secret = |name: &str, text: &str| {
@@ -70,8 +70,8 @@ impl S3Access {
 /// The environment variable that, set to `1`, lets tests fail for which an S3 server is missing.
 pub const WANTED: &str = "ATTIC_NODE_TEST_S3";
 
-/// The program `path` in the cache folder `folder`. Where it is not there, says that `what` is left
-/// out; or panics, when [`WANTED`] says that nothing may be.
+/// Finds the program `path` in the cache folder `folder`. If it is missing, reports `what` as
+/// skipped, or panics if [`WANTED`] is `1`.
 #[track_caller]
 pub(crate) fn program_in_cache(folder: &str, path: &str, what: &str) -> Option<PathBuf> {
     let cache = match (env::var_os("XDG_CACHE_HOME"), env::var_os("HOME")) {

@@ -1,4 +1,4 @@
-//! What a node serves for a path, checked against what it promises.
+//! Verifies a served NAR against its narinfo.
 
 use std::collections::BTreeMap;
 use std::io::Result;
@@ -8,10 +8,10 @@ use attic_store::hash::NarHash;
 
 use crate::http::Request;
 
-/// How a path was answered. Wrong bytes are not among the possibilities: they end the test.
+/// The result of reading a path. Wrong bytes panic instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Served {
-    /// Narinfo and NAR came, and the NAR is what the narinfo says.
+    /// The complete NAR, matching its narinfo.
     Whole(Vec<u8>),
     /// 404, for the narinfo or for the NAR.
     Absent,

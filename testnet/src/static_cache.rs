@@ -1,8 +1,7 @@
 //! A binary cache as `nix copy --to file://` writes it, served over HTTP.
 //!
-//! It does what any web server does with files, and nothing else: what goes wrong on the way is for
-//! the [`FaultProxy`](crate::proxy::FaultProxy) before it, and what is wrong in the files for whoever
-//! writes them.
+//! A plain file server. Inject network faults with a [`FaultProxy`](crate::proxy::FaultProxy), and
+//! content faults by editing the files.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Result, Write};
@@ -19,7 +18,7 @@ use crate::served::hash_part;
 #[derive(Debug)]
 pub struct StaticCache {
     dir: TempDir,
-    /// What its paths are signed with.
+    /// The signing key.
     pub key: KeyPair,
     address: SocketAddr,
 }
@@ -37,7 +36,7 @@ impl StaticCache {
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let root = root.clone();
-                // An error is a client that has gone.
+                // An error means the client disconnected.
                 thread::spawn(move || drop(answer(stream, &root)));
             }
         });
@@ -48,18 +47,17 @@ impl StaticCache {
         }
     }
 
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where its files are.
+    /// The cache directory.
     pub fn directory(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Writes paths of the machine's store into it, with all that they refer to, compressed like
-    /// this.
+    /// Copies the closure of `paths` from the machine's store into the cache.
     #[track_caller]
     pub fn add(&self, paths: &[&str], compression: &str) {
         let (dir, key) = (self.dir.path().display(), self.key.secret_file());

@@ -20,7 +20,7 @@ pub struct Upload {
     pub name: String,
     /// The NAR.
     pub nar: Vec<u8>,
-    /// What is sent as the NAR: here the NAR itself.
+    /// The upload body; by default the uncompressed NAR.
     pub file: Vec<u8>,
     /// File name extension, and the `Compression` it stands for.
     pub compression: &'static str,
@@ -72,12 +72,12 @@ impl Upload {
         format!("/nix/store/{}", self.base_name())
     }
 
-    /// What the NAR hashes to.
+    /// The hash of the NAR.
     pub fn nar_hash(&self) -> NarHash {
         NarHash::of(&self.nar)
     }
 
-    /// What the file hashes to.
+    /// The hash of the upload body.
     pub fn file_hash(&self) -> FileHash {
         FileHash::of(&self.file)
     }

@@ -1,8 +1,8 @@
 //! A member of a cluster that misbehaves: `testnet villain`.
 //!
-//! It joins with a real ticket, gets a real certificate, follows the logs like any node, and says
-//! that it holds whatever anybody has. Then it does what its [`Mode`] says, until it is killed. It is
-//! a process of its own that shares nothing with the nodes but the wire.
+//! It joins with a real ticket, gets a real certificate, follows the logs, and claims to hold every
+//! NAR. It then acts out its [`Mode`] until killed. It runs as a separate process and shares only
+//! the wire with the nodes.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -24,67 +24,67 @@ mod pull;
 mod raw;
 mod sync;
 
-/// What a villain needs.
+/// Arguments of `testnet villain`.
 #[derive(Args, Clone, Debug)]
 pub struct VillainArgs {
-    /// Lets it in
+    /// Ticket to join with
     #[arg(long)]
     pub ticket: String,
-    /// Decides its key, so that others know its id
+    /// Key seed, for a predictable node id
     #[arg(long)]
     pub seed: u8,
-    /// Where it listens
+    /// Listen address
     #[arg(long, default_value = "/ip4/0.0.0.0/tcp/7746")]
     pub listen: libp2p::Multiaddr,
-    /// What it does
+    /// Kind of misbehaviour
     #[arg(value_enum)]
     pub mode: Mode,
 }
 
-/// What a villain does.
+/// A kind of misbehaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// Sends other bytes than it was asked for, as many
+    /// Sends wrong bytes of the right length
     WrongBytes,
     /// Sends frames that are a byte too short
     WrongLengths,
     /// Sends one chunk for ever, credit or not
     Endless,
-    /// Sends what is no frame
+    /// Sends malformed frames
     GarbageFrames,
     /// Sends a manifest it made up
     WrongManifest,
-    /// Says it holds everything, and then that it does not
+    /// Advertises every NAR, then responds with not found
     NotFound,
-    /// Says it holds everything, and sends nothing
+    /// Advertises every NAR, then sends no chunks
     Silent,
-    /// Says it gets NARs of upstreams for others, and sends what is something else
+    /// Responds to upstream pulls with wrong data
     WrongPulls,
-    /// Gossips what is no segment
+    /// Gossips malformed segments
     GarbageGossip,
     /// Gossips segments in another member's name
     ForgedGossip,
-    /// Gossips the segments of somebody who is no member
+    /// Gossips segments of a non-member
     StrangerGossip,
     /// Gossips a second log of its own, from the beginning
     Rollback,
     /// Gossips a path that no key of the cache signed
     ForgedPath,
-    /// Answers questions about logs with what is no answer
+    /// Sends malformed log sync responses
     GarbageSync,
     /// Answers with segments that are too long
     OversizedSync,
-    /// Answers with the oldest segments it has, whatever is asked, and boasts of others it has not
+    /// Replays its oldest segments and advertises segments it lacks
     ReplaySync,
     /// Gossips segments without end
     FloodGossip,
-    /// Asks without end
+    /// Sends requests without end
     FloodRequests,
     /// Opens 1,000 streams, again and again
     Streams,
-    /// Begins everything and ends nothing
+    /// Starts connections and frames but never completes them
     SlowLoris,
-    /// Says by the rules that it holds NARs, and says more and more
+    /// Announces ever more NARs in valid records
     Chatter,
 }
 

@@ -1,4 +1,4 @@
-//! The command line: what is taken, what is refused.
+//! Command-line parsing.
 
 use attic_node_cli::args::{CacheVerb, Cli, PinVerb, Verb};
 use clap::{CommandFactory, Parser};
@@ -13,7 +13,7 @@ fn the_definition_is_consistent() {
 }
 
 #[test]
-fn lines_that_are_taken() {
+fn valid_command_lines_are_accepted() {
     for line in [
         "up",
         "up --listen 127.0.0.1:0 --data-dir /x",

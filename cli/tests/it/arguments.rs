@@ -1,4 +1,4 @@
-//! Which store path an argument means: the one that `nix path-info` takes it for.
+//! Arguments resolve to the same store path as in `nix path-info`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,7 +11,7 @@ const TOOL: &str = "psz32zc269jz40cx0spbf4rz4k0q39dj-tool";
 const PROFILE: &str = "0c5b8vw40d1178xlpddw65q9gf1h2186-user-environment";
 const LINK: &str = "29xhggy4l2pb6fyjjcap9v8g2fpa1k81-link";
 
-/// A home with a profile in it, which holds one package whole and the program of another by a link.
+/// Creates a home with a profile that links to another package's program.
 fn home(dir: &Path) {
     let store = dir.join("root/nix/store");
     for name in ["bin", "share"] {
@@ -30,7 +30,7 @@ fn home(dir: &Path) {
     let physical = |path: &str| store.join(path).display().to_string();
     link(&physical(PROFILE), &dir.join("profile-1-link"));
     link("profile-1-link", &dir.join("profile"));
-    // As a profile that holds one package links its folders.
+    // A single-package profile links whole directories.
     link(&physical(&format!("{TOOL}/bin")), &dir.join("bin"));
     link(&logical(TOOL), &dir.join("result"));
     link(&logical(LINK), &dir.join("result-link"));
@@ -64,7 +64,7 @@ fn a_program_in_a_profile_stands_for_its_own_package() {
     assert_eq!(resolved.to_string(), TOOL);
 }
 
-/// A folder that is called like a store path is none, and what `rm` is to remove is not guessed from it.
+/// A directory merely named like a store path must not determine the target of `rm`.
 #[test]
 fn the_folder_around_a_file_is_not_taken_for_a_store_path() {
     let dir = tempfile::tempdir().unwrap();
@@ -78,7 +78,7 @@ fn the_folder_around_a_file_is_not_taken_for_a_store_path() {
 }
 
 #[test]
-fn what_names_no_store_path_is_told_apart_from_what_is_elsewhere() {
+fn malformed_and_non_store_paths_get_different_errors() {
     let dir = tempfile::tempdir().unwrap();
     let store = LocalStore::named(dir.path()).unwrap();
     let said = |path: &str| store.resolve(Path::new(path)).unwrap_err().to_string();

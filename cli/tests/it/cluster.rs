@@ -1,4 +1,4 @@
-//! The verbs of clusters, as programs that talk to a node in memory.
+//! Cluster subcommands, run against an in-memory node.
 
 use std::process::{Command, Output, Stdio};
 
@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use crate::memory_cluster::{Cluster, NODES, shut_out};
 use crate::memory_node::{Faults, MemoryNode};
 
-/// A user and a node; what a line of the user's does is checked.
+/// A home directory and a node to run commands against.
 struct World {
     node: MemoryNode,
     home: tempfile::TempDir,
@@ -23,7 +23,8 @@ impl World {
         World { node, home }
     }
 
-    /// Runs, checks the exit code and each of what is `said` on stderr, and gives stdout.
+    /// Runs `line`, checks the exit code and that stderr contains all of `said`, and returns
+    /// stdout.
     async fn check(&self, line: &str, code: i32, said: &[&str]) -> String {
         let mut command = Command::new(env!("CARGO_BIN_EXE_attic-node"));
         command
@@ -49,7 +50,7 @@ impl World {
         String::from_utf8(stdout).unwrap()
     }
 
-    /// Runs with `--json`, and reads what is printed.
+    /// Runs with `--json` and parses stdout.
     async fn json(&self, line: &str) -> Value {
         let printed = self.check(&format!("{line} --json"), 0, &[]).await;
         serde_json::from_str(&printed).unwrap()
@@ -108,9 +109,10 @@ async fn info_shows_the_cluster_or_that_there_is_none() {
     assert_eq!(shown["caches"][0]["public_keys"], json!(["main:AAAA"]));
 }
 
-/// A word of another node is told as that, and only what the cluster's key signed as true.
+/// A peer's claim is attributed to that peer. Only a revocation signed by the cluster key is shown
+/// as fact.
 #[tokio::test]
-async fn info_says_how_it_knows_that_the_node_was_revoked() {
+async fn info_shows_the_source_of_a_revocation() {
     let world = World::new(Cluster::of_three()).await;
     let nameless = NODES[2];
     let others = "but desk says this node is revoked; no word of the cluster's key on that is here";
@@ -213,7 +215,7 @@ async fn join_warns_that_keys_may_be_missing() {
     world.check("join attic1slow", 0, &said).await;
 }
 
-/// Each way a ticket fails has its own message, from the node, and its own way on.
+/// Each ticket failure has its own error from the node, and a hint.
 #[tokio::test]
 async fn join_says_what_is_wrong_with_a_ticket() {
     let world = World::new(Cluster::default()).await;
@@ -262,7 +264,7 @@ async fn leave_asks_first() {
 }
 
 #[tokio::test]
-async fn peers_shows_how_each_stands() {
+async fn peers_shows_each_peers_state() {
     let world = World::new(Cluster::of_three()).await;
     let shown = world.check("peers", 0, &[]).await;
     let rows: Vec<Vec<_>> = shown
@@ -280,7 +282,7 @@ async fn peers_shows_how_each_stands() {
     assert_eq!(shown[1]["state"], "banned");
 }
 
-/// A slip of the hand revokes nobody.
+/// A typo must not revoke any node.
 #[tokio::test]
 async fn revoke_takes_an_id_a_name_or_the_beginning_of_an_id() {
     let world = World::new(Cluster::of_three()).await;

@@ -7,7 +7,7 @@ use attic_node_cli::dump::dump_and_check;
 
 /// Nix counts the root as the first of 64 levels.
 #[test]
-fn a_tree_that_nix_refuses_for_its_depth_is_told_apart() {
+fn a_tree_too_deep_for_nix_is_detected() {
     for (levels, wanted) in [(1, false), (63, false), (64, true), (80, true)] {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");

@@ -74,7 +74,7 @@ fn a_sparse_file_reads_as_zeros() {
 }
 
 #[test]
-fn what_no_nar_can_hold_is_refused_by_name() {
+fn unsupported_file_types_are_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let _socket = UnixListener::bind(dir.path().join("socket")).unwrap();
     let error = dumped(dir.path()).unwrap_err().to_string();
@@ -91,7 +91,7 @@ fn what_no_nar_can_hold_is_refused_by_name() {
     assert!(matches!(error, DumpError::Read { .. }));
 }
 
-/// The system says this file is empty, and it is not: as if it grew while it was read.
+/// procfs reports size 0 for this non-empty file, which simulates growth during the read.
 #[test]
 fn a_file_that_is_longer_than_it_was_is_an_error() {
     let error = dumped(Path::new("/proc/self/status")).unwrap_err();

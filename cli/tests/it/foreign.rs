@@ -1,4 +1,4 @@
-//! Answers that did not come from a node: of proxies, login pages, and whatever else listens there.
+//! Responses from proxies, login pages and other servers that are not nodes.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use crate::program::Home;
 
-/// The output of `status` when this is the answer.
+/// The stderr of `status` for this response.
 fn said_of(answer: &str) -> String {
     let home = Home::new();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -29,7 +29,7 @@ fn said_of(answer: &str) -> String {
 }
 
 #[test]
-fn who_answered_is_named_with_the_status_and_a_remedy() {
+fn error_names_the_server_the_status_and_a_remedy() {
     for (answer, wanted) in [
         (
             "413 Request Entity Too Large\nServer: nginx/1.22.1\nContent-Type: text/html",

@@ -1,5 +1,5 @@
-//! Tests of the command line that need no node of its own: formats, files, exit codes, and the push
-//! engine against a node made of nothing but memory and faults.
+//! CLI tests that need no real node: formats, files, exit codes, and the push engine against an
+//! in-memory node with fault injection.
 
 mod args;
 mod arguments;

@@ -1,7 +1,6 @@
-//! The cluster side of a node made of memory: the routes below `cluster` and `peers`.
+//! The `cluster` and `peers` routes of the in-memory node.
 //!
-//! It is in a cluster or not, makes tickets that say what was asked for, and takes those whose text
-//! says what is to become of them.
+//! Invite requests are recorded. The text of a ticket selects the outcome of a join.
 
 use attic_node_core::api::{
     ClusterCache, ClusterInit, ClusterMade, ClusterView, Direction, InviteReply, InviteRequest,
@@ -18,15 +17,15 @@ pub(crate) const NODES: [&str; 3] = [
     "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X",
 ];
 
-/// What it knows and has been asked.
+/// Cluster state and recorded requests.
 #[derive(Default)]
 pub(crate) struct Cluster {
-    /// Name of the cluster it is in.
+    /// `None` outside a cluster.
     pub(crate) name: Option<String>,
     pub(crate) invited: Vec<InviteRequest>,
     pub(crate) revoked: Vec<NodeId>,
     pub(crate) peers: Vec<PeerView>,
-    /// How it knows that it was revoked.
+    /// Evidence that this node was revoked.
     pub(crate) shut_out: Option<Revoked>,
 }
 
@@ -185,7 +184,7 @@ fn peer(number: usize, name: &str, state: PeerState) -> PeerView {
     }
 }
 
-/// Revoked, as these of its peers say.
+/// A revocation reported by the peers in `said_by`.
 pub(crate) fn shut_out(proven_at: Option<u64>, said_by: &[(usize, Option<&str>)]) -> Revoked {
     let teller = |(number, name): &(usize, Option<&str>)| Teller {
         node: node(*number),

@@ -1,8 +1,8 @@
-//! A node made of nothing but memory: the push API over HTTP/1.1, with faults on demand, and the
-//! routes of [`memory_cluster`](crate::memory_cluster).
+//! An in-memory node: the push API over HTTP/1.1 with fault injection, and the routes of
+//! [`memory_cluster`](crate::memory_cluster).
 //!
-//! It checks what a real node checks – chunk ids, possession proofs, NAR hashes – so that a push
-//! which ends well has really delivered.
+//! Like a real node, it verifies chunk ids, possession proofs and NAR hashes, so a successful push
+//! has delivered its data.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -31,16 +31,16 @@ pub(crate) struct MemoryNode {
     task: JoinHandle<()>,
 }
 
-/// All that it holds and has seen.
+/// Stored data and request statistics.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) chunks: HashMap<ChunkId, Vec<u8>>,
     pub(crate) paths: BTreeMap<StorePathHash, NarHash>,
     pub(crate) sessions: HashMap<String, Session>,
     sessions_opened: u64,
-    /// Told of each request whose session is gone.
+    /// Notified on each request for an unknown session.
     session_missed: Arc<Notify>,
-    /// Paths that were asked about, each time.
+    /// Paths in plan requests, counting repeats.
     pub(crate) asked: u64,
     /// Answered requests by the last segment of their path.
     pub(crate) requests: BTreeMap<String, u64>,
@@ -51,11 +51,11 @@ pub(crate) struct State {
     /// Bytes of the frames they arrived in.
     pub(crate) frame_bytes: u64,
     pub(crate) longest_body: usize,
-    /// Bytes of bodies with chunks that are not answered yet.
+    /// Bytes of chunk uploads in flight.
     unanswered: usize,
-    /// Most that ever were.
+    /// Peak of `unanswered`.
     pub(crate) unanswered_max: usize,
-    /// Names of paths that were published while something they refer to was not.
+    /// Paths published before one of their references.
     pub(crate) dangling: Vec<StorePath>,
     /// Bodies of the objects beside paths, by the path of their URL.
     pub(crate) objects: BTreeMap<String, Vec<u8>>,
@@ -69,7 +69,7 @@ pub(crate) struct Session {
     lists: HashMap<StorePathHash, Vec<ChunkId>>,
 }
 
-/// What goes wrong, and how often.
+/// Faults to inject.
 #[derive(Default)]
 pub(crate) struct Faults {
     /// Of 100 requests, how many fail: refused, cut off before or after they are carried out.
@@ -82,18 +82,18 @@ pub(crate) struct Faults {
     /// Paths that are never accepted.
     pub(crate) reject: HashSet<StorePathHash>,
     pub(crate) body_max: Option<u64>,
-    /// No chunks are taken: their session ends, and the answer that says why comes only after
-    /// another request found it gone.
+    /// A chunk upload fails and ends its session. The error is delayed until another request finds
+    /// the session gone.
     pub(crate) no_space: bool,
-    /// Plain bytes of chunks after which no more are taken; sessions go on.
+    /// Limit on uncompressed chunk bytes. Exceeding it does not end the session.
     pub(crate) room: Option<u64>,
-    /// Bytes of NAR below the quota of the cache.
+    /// Remaining cache quota in NAR bytes.
     pub(crate) quota_left: Option<u64>,
-    /// No object beside paths is taken.
+    /// Refuse uploads of auxiliary objects.
     pub(crate) refuse_objects: bool,
-    /// It says that it has every path with this NAR.
+    /// Report every path with this NAR hash as cached.
     pub(crate) claims: Option<NarHash>,
-    /// Paths that the cluster cannot be told of.
+    /// Paths that cannot be announced to the cluster.
     pub(crate) untold: HashSet<StorePathHash>,
 }
 
@@ -139,7 +139,7 @@ impl MemoryNode {
         }
     }
 
-    /// Closes its port, and says which address that was.
+    /// Closes the listener and returns its address.
     pub(crate) async fn stop(mut self) -> String {
         self.task.abort();
         let _ = (&mut self.task).await;

@@ -66,7 +66,7 @@ fn nix(dir: &Path, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn a_chroot_store_tells_what_a_path_is_and_where() {
+fn a_chroot_store_returns_path_info_and_location() {
     let fixture = Fixture::new();
     for extent in [Extent::Paths, Extent::Closure] {
         let closure = fixture
@@ -112,7 +112,7 @@ fn arguments_are_resolved_to_the_path_they_mean() {
 }
 
 #[test]
-fn what_is_not_a_store_path_is_refused() {
+fn non_store_paths_are_refused() {
     let fixture = Fixture::new();
     let dir = fixture.dir.path();
     symlink("loop", dir.join("loop")).unwrap();
@@ -142,7 +142,7 @@ fn what_is_not_a_store_path_is_refused() {
     ));
 }
 
-/// P5: what Nix does not know is named, not fetched, and keeps nothing else from being known.
+/// P5: invalid paths are reported, are not fetched, and do not affect the rest of the query.
 #[test]
 fn p5_paths_that_are_not_valid_are_set_apart() {
     let fixture = Fixture::new();
@@ -165,7 +165,7 @@ fn p5_paths_that_are_not_valid_are_set_apart() {
 }
 
 #[test]
-fn nothing_asked_is_nothing_answered() {
+fn an_empty_query_returns_no_paths() {
     let fixture = Fixture::new();
     let closure = fixture
         .store()

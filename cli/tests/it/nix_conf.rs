@@ -37,7 +37,7 @@ fn elsewhere(name: &str) -> Substituter {
     }
 }
 
-/// Files as people have them, with and without an end of line, and some that look like ours.
+/// Typical files, with and without a final newline, and some that imitate our markers.
 const ORIGINALS: &[Option<&str>] = &[
     None,
     Some(""),
@@ -122,7 +122,7 @@ fn a_new_key_replaces_the_old_one_in_place() {
 
 /// The second node's cache used to take the place of the first's.
 #[test]
-fn caches_of_one_name_at_two_nodes_come_and_go_by_themselves() {
+fn same_named_caches_on_two_nodes_are_independent() {
     let main = cache("main");
     for original in ORIGINALS {
         let used = add(*original, "main").unwrap();
@@ -154,7 +154,7 @@ fn caches_of_one_name_at_two_nodes_come_and_go_by_themselves() {
 }
 
 #[test]
-fn what_was_written_around_a_block_stays() {
+fn text_around_a_block_is_preserved() {
     let used = add(Some("x = 1"), "main").unwrap();
     let edited = format!("{used}y = 2\n");
     assert_eq!(remove(Some(&edited), "main").unwrap(), "x = 1\ny = 2\n");
@@ -163,7 +163,7 @@ fn what_was_written_around_a_block_stays() {
 }
 
 #[test]
-fn unusing_what_is_not_used_is_no_change() {
+fn unuse_of_an_unused_cache_changes_nothing() {
     let mut conf = NixConf::parse(Some("x = 1"));
     let url = &substituter("main").url;
     assert!(!conf.remove(&cache("main"), url));

@@ -1,5 +1,4 @@
-//! A local Nix made of a script and a few files: answers in a millisecond, and for as many paths as
-//! anybody likes.
+//! A fake Nix: a script that responds in a millisecond and supports any number of paths.
 
 use std::fs::{self, Permissions};
 use std::ops::ControlFlow;
@@ -41,7 +40,7 @@ impl PaperNix {
         self.0.path().join("info").join(path.to_string())
     }
 
-    /// Has `command` use it.
+    /// Points `command` at this fake Nix.
     pub(crate) fn used_by(&self, mut command: Command) -> Command {
         let path = std::env::var("PATH").unwrap();
         let bin = self.0.path().join("bin");
@@ -80,14 +79,14 @@ impl PaperNix {
         fs::remove_file(self.store().join(path.to_string())).unwrap();
     }
 
-    /// Has any other path be valid, with this NAR, which nobody can read.
+    /// Makes every other path valid, with this NAR hash but no readable contents.
     pub(crate) fn know_all(&self, nar: &NarHash) {
         let hash = HEXLOWER.encode(nar.as_bytes());
         let info = format!("\"narHash\":\"sha256:{hash}\",\"narSize\":1");
         fs::write(self.0.path().join("info/any"), info).unwrap();
     }
 
-    /// Lets go of the locks of paths, as if they had become valid.
+    /// Releases path locks, as if the paths had become valid.
     pub(crate) fn unlock(&self, numbers: std::ops::Range<u64>) {
         let file = self.0.path().join("lock");
         fs::write(&file, "").unwrap();
@@ -98,7 +97,7 @@ impl PaperNix {
         }
     }
 
-    /// Has it fail, as when its daemon is away, or work again.
+    /// Starts or ends a simulated daemon outage.
     pub(crate) fn set_away(&self, away: bool) {
         let sign = self.0.path().join("away");
         match away {
@@ -107,7 +106,7 @@ impl PaperNix {
         }
     }
 
-    /// How often it failed since it is away.
+    /// Failed calls since the outage began.
     pub(crate) fn failures(&self) -> usize {
         fs::read(self.0.path().join("away")).unwrap().len()
     }
@@ -117,14 +116,13 @@ impl PaperNix {
     }
 }
 
-/// The store path with this number.
 pub(crate) fn numbered(number: u64) -> StorePath {
     let mut hash = [0; 20];
     hash[..8].copy_from_slice(&number.to_le_bytes());
     StorePath::new(StorePathHash::from_bytes(hash), "path").unwrap()
 }
 
-/// As Nix names it.
+/// The path including the store directory.
 pub(crate) fn full(path: &StorePath) -> String {
     Path::new("/nix/store")
         .join(path.to_string())

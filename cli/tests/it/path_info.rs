@@ -1,4 +1,4 @@
-//! What `nix path-info --json` printed over the years.
+//! The output formats of `nix path-info --json` across Nix versions.
 
 use attic_node_cli::nix::path_info::{Answer, PathInfoError, parse};
 use attic_store::narinfo::PathInfo;
@@ -20,7 +20,7 @@ fn read(document: &Value) -> Answer {
     parse(document.to_string().as_bytes()).unwrap()
 }
 
-/// What every version says about `foo`, each in its own way.
+/// The expected result for `foo` in every format.
 fn foo() -> PathInfo {
     PathInfo {
         path: FOO.parse().unwrap(),
@@ -165,7 +165,7 @@ fn paths_that_are_named_twice_are_listed_once() {
 }
 
 #[test]
-fn what_cannot_be_understood_is_an_error_that_names_the_path() {
+fn parse_errors_name_the_path() {
     let check = |document: Value, wanted: &str| {
         let error = parse(document.to_string().as_bytes())
             .unwrap_err()

@@ -106,7 +106,7 @@ fn p7_only_a_signature_that_verifies_is_upstream() {
 
 /// Attic knows upstream keys by their names alone.
 #[test]
-fn p7_the_name_of_a_key_counts_where_nothing_else_is_known() {
+fn p7_upstream_key_names_match_without_a_public_key() {
     let named = SecretKey::generate("named", [1; 32]).unwrap();
     let session = PushSession {
         upstream_key_names: vec!["named".to_owned()],

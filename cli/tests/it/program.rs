@@ -28,13 +28,13 @@ impl Home {
             .env_clear()
             .env("HOME", self.path())
             .env("PATH", path);
-        // Nobody listens on the discard port of a loopback address.
+        // Nothing listens on the loopback discard port.
         command.env("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:9");
         command.args(line.split_whitespace()).stdin(Stdio::null());
         command
     }
 
-    /// Runs, checks the exit code and what is said on stderr, and gives stdout.
+    /// Runs `line`, checks the exit code and stderr, and returns stdout.
     fn check(&self, line: &str, code: i32, said: &str) -> String {
         let Output {
             status,
@@ -157,9 +157,9 @@ fn failure_is_1_with_a_hint() {
     );
 }
 
-/// Where no node runs, `join` starts one, which does not outlive a ticket that lets nobody in.
+/// `join` starts a node if none is running, but an invalid ticket must not leave a node behind.
 #[test]
-fn join_starts_no_node_for_what_is_no_ticket() {
+fn join_starts_no_node_for_a_malformed_ticket() {
     let home = Home::new();
     let mut command = home.command("join attic1nonsense");
     command.env("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:0");
@@ -185,7 +185,6 @@ fn a_token_that_others_can_read_is_refused() {
     home.check(&line, 1, "hint: start a node");
 }
 
-/// A data directory with a token in it.
 fn data_dir_with_token() -> Home {
     let home = Home::new();
     let token = home.path().join("admin-token");
@@ -194,10 +193,10 @@ fn data_dir_with_token() -> Home {
     home
 }
 
-/// A killed node leaves its address behind, and anybody may listen at that port or at the default
-/// one. The token was sent there.
+/// A killed node leaves its address file behind, and any process may bind that port or the default
+/// port.
 #[test]
-fn the_token_is_sent_to_nobody_while_no_node_runs() {
+fn the_token_is_not_sent_while_no_node_runs() {
     let home = data_dir_with_token();
     let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
     stranger.set_nonblocking(true).unwrap();
@@ -224,14 +223,14 @@ fn the_token_is_sent_to_nobody_while_no_node_runs() {
     let lock = File::create(home.path().join("lock")).unwrap();
     check(&verbs, &not_running);
     lock.lock().unwrap();
-    // Each waits for some seconds.
+    // Each command waits several seconds.
     check(&["status"], "is starting or stopping");
     lock.unlock().unwrap();
     fs::write(home.path().join("address"), &address).unwrap();
     check(&verbs, &not_running);
 }
 
-/// The other half: the owner of the lock gets it, and so does an endpoint that is named.
+/// The token does go to the lock holder and to an explicit endpoint.
 #[test]
 fn the_token_is_sent_to_the_node_and_to_a_named_endpoint() {
     let home = data_dir_with_token();
@@ -262,10 +261,10 @@ fn the_token_is_sent_to_the_node_and_to_a_named_endpoint() {
     check(format!("status --data-dir {dir}"));
 }
 
-/// A node that takes any free port is at another one when it was started again. Who was talking to
-/// it was told that what uses the directory does not serve there.
+/// A node on an ephemeral port moves when it restarts. The client's error must name the new
+/// address.
 #[test]
-fn a_node_that_was_started_at_another_port_is_said_to_be_there() {
+fn error_names_the_new_port_of_a_restarted_node() {
     let home = data_dir_with_token();
     let first = TcpListener::bind("127.0.0.1:0").unwrap();
     let second = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -277,7 +276,7 @@ fn a_node_that_was_started_at_another_port_is_said_to_be_there() {
     fs::write(&address, &before).unwrap();
     let mut command = home.command(&format!("status --data-dir {}", home.path().display()));
     let child = command.stderr(Stdio::piped()).spawn().unwrap();
-    // It is there for the first request, and gone before it answers.
+    // The node accepts the first request and exits before responding.
     let (stream, _) = first.accept().unwrap();
     fs::write(&address, &now).unwrap();
     drop(stream);
@@ -300,9 +299,9 @@ fn pushing_nothing_is_success() {
     home.check("push main --stdin", 0, "🤷 Nothing selected.");
 }
 
-/// A script that reads events finds those of any push: it used to find none.
+/// Scripts rely on events even from an empty push.
 #[test]
-fn pushing_nothing_is_told_in_json_as_any_push_is() {
+fn an_empty_push_emits_json_events() {
     let home = Home::new();
     let plan = "{\"event\":\"plan\",\"cache\":\"main\",\"send\":0,\"cached\":0,\"upstream\":0,\
                 \"too_large\":0}\n";

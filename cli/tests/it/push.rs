@@ -1,4 +1,4 @@
-//! The push engine against a node in memory, whole and faulty.
+//! The push engine against an in-memory node, with and without faults.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
@@ -33,7 +33,7 @@ impl Paths {
         }
     }
 
-    /// Makes a path with what `fill` writes, that refers to others by number, and gives its number.
+    /// Adds a path written by `fill` and returns its index. `references` are indices too.
     fn add(&mut self, references: &[usize], fill: impl FnOnce(&Path)) -> usize {
         let number = self.paths.len();
         let location = self.dir.path().join(number.to_string());
@@ -76,7 +76,7 @@ impl Paths {
         self.paths.iter().map(|path| path.info.nar_size).sum()
     }
 
-    /// Small ones in a chain, and large ones that share much with each other.
+    /// A chain of small paths, then large paths that share most of their data.
     fn mixed() -> Paths {
         let mut paths = Paths::new();
         paths.add(&[], odd_tree);
@@ -100,7 +100,7 @@ fn path(number: usize) -> StorePath {
     StorePath::new(StorePathHash::from_bytes(hash), "path").unwrap()
 }
 
-/// Remembers how each path ended, which objects failed, and which paths stay on the node.
+/// Records path outcomes, failed objects and unannounced paths.
 #[derive(Default)]
 struct Ends(
     Mutex<Vec<(StorePath, Result<u64, String>)>>,
@@ -142,7 +142,7 @@ async fn try_plan(node: &MemoryNode, paths: &Paths) -> Result<Plan, PushError> {
     Plan::make(&client, &cache, closure, upstream, held, purpose).await
 }
 
-/// Pushes, and gives the failures; every path of the plan must have ended exactly once.
+/// Pushes and returns the failures. Asserts exactly one outcome per planned path.
 async fn push(node: &MemoryNode, paths: &Paths) -> Vec<(StorePath, String)> {
     push_at_once(node, paths, 5).await
 }
@@ -210,10 +210,10 @@ async fn p2_p3_a_push_sends_each_chunk_once_and_a_repeat_sends_nothing() {
     );
 }
 
-/// A session that ended with a refusal is not lost: the refusal is the reason, and nothing is sent
-/// again, whichever request is answered first.
+/// A session ended by a refusal is not treated as lost: the refusal is reported and nothing is
+/// resent, in any response order.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_node_is_the_reason_even_when_its_session_is_found_gone_before() {
+async fn disk_full_takes_precedence_over_a_lost_session() {
     let node = MemoryNode::start(Faults {
         no_space: true,
         ..Faults::default()
@@ -233,10 +233,10 @@ async fn a_full_node_is_the_reason_even_when_its_session_is_found_gone_before() 
     );
 }
 
-/// P5: what has wholly arrived when the node has no space left is committed, references first, and
-/// the session is ended.
+/// P5: when the node fills up, complete paths are committed, references first, and the session is
+/// closed.
 #[tokio::test(flavor = "multi_thread")]
-async fn p5_what_arrived_before_the_node_was_full_is_committed() {
+async fn p5_complete_paths_are_committed_when_the_node_fills_up() {
     for jobs in [1, 5] {
         let mut paths = Paths::new();
         for n in 0..120 {
@@ -251,7 +251,7 @@ async fn p5_what_arrived_before_the_node_was_full_is_committed() {
         let failed = push_at_once(&node, &paths, jobs).await;
         let state = node.state();
         assert_eq!(state.paths.len() + failed.len(), 120, "{jobs} jobs");
-        // Of a body that was refused the beginning is there, and 73 paths have room.
+        // 73 paths fit, but the refused body is only partly stored.
         assert!(state.paths.len() >= 60, "{} paths", state.paths.len());
         assert_eq!(state.dangling, []);
         for (path, reason) in &failed {
@@ -267,7 +267,7 @@ async fn p5_what_arrived_before_the_node_was_full_is_committed() {
     }
 }
 
-/// G7: what would pass the quota of the cache is refused as a whole, and nothing is left at the node.
+/// G7: a push over the cache quota is refused entirely and leaves nothing on the node.
 #[tokio::test(flavor = "multi_thread")]
 async fn g7_nothing_is_sent_of_a_push_beyond_the_quota() {
     let mut paths = Paths::new();
@@ -294,7 +294,7 @@ async fn g7_nothing_is_sent_of_a_push_beyond_the_quota() {
     }
 }
 
-/// P4: what shrinks travels compressed, on one thread if so wished.
+/// P4: compressible chunks are sent compressed, optionally using a single thread.
 #[tokio::test(flavor = "multi_thread")]
 async fn p4_chunks_travel_compressed() {
     let node = MemoryNode::start(Faults::default()).await;
@@ -345,7 +345,7 @@ async fn p2_a_changed_file_sends_little_and_possession_is_proven() {
     );
 }
 
-/// P2, P12: all chunks are there, from elsewhere: nothing is sent, all is proven.
+/// P2, P12: the node already has every chunk, so the client only proves possession.
 #[tokio::test(flavor = "multi_thread")]
 async fn p2_p12_chunks_that_are_there_are_proven_instead_of_sent() {
     let (node, paths) = (MemoryNode::start(Faults::default()).await, Paths::mixed());
@@ -369,7 +369,7 @@ async fn p3_bodies_keep_to_the_nodes_limit() {
     assert_complete(&node, &paths);
     let state = node.state();
     assert!(state.longest_body <= 1 << 20);
-    // What is not answered when the client dies is sent again: one body's worth.
+    // If the client dies, data in flight must be resent: at most one body.
     let unanswered = state.unanswered_max;
     assert!(unanswered <= 1 << 20, "{unanswered} bytes at once");
 }
@@ -390,7 +390,7 @@ async fn p5_thirty_percent_faults_do_not_stop_a_push() {
     }
 }
 
-/// P3: what was sent before the node forgot the session is not sent again.
+/// P3: chunks sent before the session was lost are not resent.
 #[tokio::test(flavor = "multi_thread")]
 async fn p3_a_lost_session_is_resumed() {
     for commits in [0, 1, 3] {
@@ -582,7 +582,7 @@ fn one_path_plan(path: &LocalPath) -> PushPlan {
     PushPlan::new("main".parse().unwrap(), vec![planned])
 }
 
-/// A path whose deriver was built here, and which holds debug information; its references none.
+/// Two outputs of a local build, one with debug info, and a path built elsewhere.
 fn with_log_and_debug_info(dir: &Path) -> (Paths, BuildLogs) {
     let mut paths = Paths::new();
     let id = format!("lib/debug/.build-id/ab/{}.debug", "0".repeat(38));
@@ -616,9 +616,9 @@ async fn push_with(node: &MemoryNode, paths: &Paths, logs: Option<BuildLogs>) ->
     objects.clone()
 }
 
-/// A path that stays on its node is pushed, and that it stays there is said each time.
+/// An unannounceable path is pushed, and reported on every push.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_cluster_cannot_be_told_of_is_said_and_fails_nothing() {
+async fn unannounceable_paths_are_reported_without_failing() {
     let mut paths = Paths::new();
     paths.add_file(&[], b"told");
     let long = paths.add_file(&[], b"long");
@@ -644,9 +644,9 @@ async fn what_the_cluster_cannot_be_told_of_is_said_and_fails_nothing() {
     }
 }
 
-/// S12: one log per derivation goes along, compressed, and an index of debug information.
+/// S12: a push includes one compressed log per derivation and a debug info index.
 #[tokio::test(flavor = "multi_thread")]
-async fn s12_logs_and_debug_info_go_along() {
+async fn s12_logs_and_debug_info_are_pushed() {
     let dir = tempfile::tempdir().unwrap();
     let (paths, logs) = with_log_and_debug_info(dir.path());
     let debug_info = format!("/main/debuginfo/ab{}.debug", "0".repeat(38));
@@ -671,7 +671,7 @@ async fn s12_logs_and_debug_info_go_along() {
     }
 }
 
-/// S12: a log that the node does not take is said once, and costs no path.
+/// S12: a refused log is reported once.
 #[tokio::test(flavor = "multi_thread")]
 async fn s12_a_refused_log_fails_no_path() {
     let dir = tempfile::tempdir().unwrap();

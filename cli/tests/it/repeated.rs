@@ -8,7 +8,7 @@ const LOST: &str = "HTTP/1.1 504 Gateway Time-out\r\nContent-Length: 0\r\n";
 const ABSENT: &str = "HTTP/1.1 404 Not Found\r\nContent-Length: 57\r\n";
 const WHY: &str = r#"{"code":404,"error":"NotFound","message":"no such pin  "}"#;
 
-/// Deletes a pin at a node that answers like this, one request after the other.
+/// Deletes a pin on a mock node that sends `answers` in order.
 async fn delete_pin(answers: &[&str]) -> bool {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -32,7 +32,7 @@ async fn delete_pin(answers: &[&str]) -> bool {
 }
 
 #[tokio::test]
-async fn what_is_gone_at_the_second_attempt_was_deleted_by_the_first() {
+async fn a_404_on_a_retried_delete_is_success() {
     assert_eq!(WHY.len(), 57);
     assert!(delete_pin(&[LOST, ABSENT]).await);
     assert!(!delete_pin(&[ABSENT]).await);

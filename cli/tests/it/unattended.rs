@@ -1,4 +1,4 @@
-//! `watch-store`, `hook` and `queue`, from outside, with a Nix of paper and a node in memory.
+//! `watch-store`, `hook` and `queue` as processes, with a fake Nix and an in-memory node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,14 +18,13 @@ use crate::memory_node::{Faults, MemoryNode};
 use crate::paper_nix::{PaperNix, full, numbered};
 use crate::program::Home;
 
-/// A user who has a Nix and reaches a node.
 struct User {
     home: Home,
     nix: PaperNix,
     endpoint: String,
 }
 
-/// A verb that runs until it is stopped.
+/// A long-running subcommand.
 struct Worker(Child);
 
 impl User {
@@ -54,7 +53,7 @@ impl User {
         self.nix.used_by(self.command(line))
     }
 
-    /// Starts a worker, and waits until it says that it works.
+    /// Starts a worker and waits for its ready message.
     fn start(&self, line: &str) -> Worker {
         let mut command = self.pushing(line);
         let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
@@ -63,7 +62,7 @@ impl User {
         while !said.contains("👀") {
             assert!(stderr.read_line(&mut said).unwrap() > 0, "{line}: {said}");
         }
-        // It would die of a closed pipe, or stand still at a full one.
+        // A closed pipe would kill the worker and a full pipe would block it.
         std::thread::spawn(move || std::io::copy(&mut stderr, &mut std::io::stderr()));
         Worker(child)
     }
@@ -85,7 +84,7 @@ impl User {
 }
 
 impl Worker {
-    /// Memory that it has, in KiB.
+    /// Resident memory in KiB.
     fn resident(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -93,7 +92,7 @@ impl Worker {
         number.unwrap().parse().unwrap()
     }
 
-    /// Asks it to stop.
+    /// Sends SIGTERM and waits for the exit.
     fn terminate(mut self) -> ExitStatus {
         let killed = Command::new("kill").arg(self.0.id().to_string()).status();
         assert!(killed.unwrap().success());
@@ -108,7 +107,6 @@ impl Drop for Worker {
     }
 }
 
-/// Waits until the node is as it should be.
 async fn until(node: &MemoryNode, what: &str, holds: impl Fn(&MemoryNode) -> bool) {
     let start = Instant::now();
     while !holds(node) {
@@ -127,9 +125,9 @@ fn succeeded(output: Output) -> String {
     stderr
 }
 
-/// P8: what attic forgot (its defect A9): paths that could not be pushed, for whatever reason.
+/// P8: failed paths are retried whatever the cause. Attic drops them (its defect A9).
 #[tokio::test(flavor = "multi_thread")]
-async fn p8_new_paths_are_pushed_and_what_fails_is_tried_again() {
+async fn p8_new_paths_are_pushed_and_failures_retried() {
     let refused = numbered(2);
     let node = MemoryNode::start(Faults {
         reject: [*refused.hash()].into(),
@@ -160,7 +158,7 @@ async fn p8_new_paths_are_pushed_and_what_fails_is_tried_again() {
 
     let address = node.stop().await;
     let path = user.nix.build(5);
-    // In the node's place until the first push has failed.
+    // Stand in for the node until the first push has failed.
     let silent = TcpListener::bind(&address).await.unwrap();
     silent.accept().await.unwrap();
     drop(silent);
@@ -170,8 +168,8 @@ async fn p8_new_paths_are_pushed_and_what_fails_is_tried_again() {
     assert_eq!(worker.terminate().code(), Some(0));
 }
 
-/// P8: a million paths a day grow the watcher by 50 MiB at most. Nothing in it goes by the clock, so the day
-/// takes a minute, with `ATTIC_NODE_TEST_LARGE=1`, and else a fifth of it some seconds.
+/// P8: a million paths a day grow the watcher by at most 50 MiB. Nothing depends on the clock, so a
+/// day runs in a minute with `ATTIC_NODE_TEST_LARGE=1`. By default a fifth of a day runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn p8_a_million_paths_leave_no_trace_in_memory() {
     let large = std::env::var("ATTIC_NODE_TEST_LARGE").is_ok_and(|value| value == "1");
@@ -188,14 +186,15 @@ async fn p8_a_million_paths_leave_no_trace_in_memory() {
     let mut resident = Vec::new();
     for burst in 0..bursts {
         let first = burst * BURST;
-        // More would be lost by the kernel, and not be in the store when they are looked for.
+        // With a larger backlog the kernel drops events, and a rescan would not find these fake
+        // paths.
         let asked = first.saturating_sub(2 * BURST);
         until(&node, "paths are asked about", |node| {
             node.state().asked >= asked
         })
         .await;
         resident.push(worker.resident());
-        // One of them is really pushed.
+        // One path per burst is actually pushed.
         user.nix.build(first);
         user.nix.unlock(first + 1..first + BURST);
     }
@@ -214,14 +213,14 @@ async fn p8_a_million_paths_leave_no_trace_in_memory() {
     );
 }
 
-/// Paths that a large builder makes.
+/// Paths per day on a large builder.
 const DAY: u64 = 1_000_000;
-/// Three times as many are fewer than the events that the kernel keeps.
+/// Three bursts fit in the kernel's event queue.
 const BURST: u64 = 5_000;
 
-/// P8: while the node is away more comes than is remembered.
+/// P8: the watcher's backlog overflows while the node is down.
 #[tokio::test(flavor = "multi_thread")]
-async fn p8_what_is_not_remembered_is_found_in_the_store_again() {
+async fn p8_a_rescan_finds_paths_lost_to_overflow() {
     let known = NarHash::of(b"known");
     let node = MemoryNode::start(Faults::default()).await;
     let user = User::new(&node);
@@ -242,7 +241,7 @@ async fn p8_what_is_not_remembered_is_found_in_the_store_again() {
 
 /// P9: whatever is wrong, Nix goes on building.
 #[tokio::test(flavor = "multi_thread")]
-async fn p9_the_hook_always_ends_well_and_says_what_is_wrong() {
+async fn p9_the_hook_reports_errors_but_always_exits_0() {
     let node = MemoryNode::start(Faults::default()).await;
     let user = User::new(&node);
     let check = |mut command: Command, wanted: &str| {
@@ -283,7 +282,7 @@ async fn p9_the_hook_always_ends_well_and_says_what_is_wrong() {
 
 /// P9: `queue flush --wait` is the last step of a CI job.
 #[tokio::test(flavor = "multi_thread")]
-async fn p9_a_flush_pushes_what_is_queued_and_tells_what_it_could_not() {
+async fn p9_flush_pushes_the_queue_and_reports_failures() {
     let node = MemoryNode::start(Faults::default()).await;
     let user = User::new(&node);
     let flush = |line: &str| user.pushing(line).output().unwrap();
@@ -358,9 +357,9 @@ async fn p9_the_queue_survives_kills_of_hooks_and_workers() {
     assert!(user.queued().is_empty());
 }
 
-/// P9: the worker hears of what is queued while it waits, and two workers do not get into each other's way.
+/// P9: an idle worker picks up new entries, and two workers do not conflict.
 #[tokio::test(flavor = "multi_thread")]
-async fn p9_a_worker_pushes_what_comes() {
+async fn p9_a_worker_pushes_newly_queued_paths() {
     let node = MemoryNode::start(Faults::default()).await;
     let user = User::new(&node);
     let workers = [user.start("queue run main"), user.start("queue run main")];

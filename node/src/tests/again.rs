@@ -1,7 +1,7 @@
-//! What is pushed again while it is here, and removed elsewhere at the same time.
+//! Repeated pushes of a stored path that race with a removal on another node.
 //!
-//! A removal names the records that its author knew. So one that names those from before a push is the
-//! one that crossed the push, whenever it comes.
+//! A removal lists the records its author had seen. If it lists only records older than a push, it
+//! is concurrent with that push, whenever it arrives.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// With a path of the public cache `main`, or of a private one.
+    /// `name` is the public cache `main`, or a private cache to create.
     async fn holding(name: &'static str) -> Pair {
         let (one, two) = (Member::start().await, Member::start().await);
         one.post("/cluster/init", json!({})).await;
@@ -95,7 +95,7 @@ impl Pair {
         row.unwrap().unwrap()
     }
 
-    /// Asks a member what it lacks of the path, as a push does.
+    /// Sends a push plan for the path.
     async fn plan(&self, at: &Member, dry_run: bool) {
         let name = self.name.parse().unwrap();
         let path = PlanPath {
@@ -112,7 +112,7 @@ impl Pair {
         assert!(answer.missing.is_empty() && answer.session.is_none());
     }
 
-    /// Has `two` remove the first record and no other, and waits until both have heard of it.
+    /// Removes only the first record on `two` and waits until both members have the removal.
     async fn remove_first_at_two(&self) {
         let (dots, reason) = (self.first.clone(), DelReason::Removed);
         let removal = Record::Del(Del { dots, reason });
@@ -125,8 +125,8 @@ impl Pair {
         }
     }
 
-    /// Waits until exactly one record of the path is left on both, which is of `author` and new; and
-    /// looks that the path is there.
+    /// Waits until both members have only a new record by `author`, and checks that `author` stores
+    /// the path.
     async fn check_stays(&self, author: &Member) {
         let is_new = |dots: &[Dot]| match dots {
             [dot] => dot.node == author.mesh().me && !self.first.contains(dot),
@@ -157,7 +157,7 @@ impl Pair {
 }
 
 impl Member {
-    /// Keeps a path as one does that was fetched from another node, and says nothing of it.
+    /// Stores a path as if fetched from a peer, without announcing it.
     async fn publish_unsaid(&self, cache: &str, number: u8, contents: Vec<u8>) {
         self.publish_by(cache, number, contents, |services, cache, info| {
             let id = cache.settings.shared_as.unwrap();
@@ -175,7 +175,7 @@ impl Member {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_of_what_this_node_said_survives_a_removal_that_crosses_it() {
+async fn repush_of_own_path_survives_a_concurrent_removal() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         pair.plan(&pair.one, false).await;
@@ -187,7 +187,7 @@ async fn a_push_of_what_this_node_said_survives_a_removal_that_crosses_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_of_what_another_node_said_survives_a_removal_that_crosses_it() {
+async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         pair.plan(&pair.two, false).await;
@@ -198,17 +198,17 @@ async fn a_push_of_what_another_node_said_survives_a_removal_that_crosses_it() {
     }
 }
 
-/// The removal comes after the push was noted, which is before it is answered, and before it is said:
-/// so it is for a node that stops in between.
+/// The removal arrives after the push is noted (which precedes the response) but before it is
+/// announced, as when a node stops in between.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removal_that_comes_before_a_push_is_said_takes_nothing() {
+async fn a_push_survives_a_removal_before_its_announcement() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         let announcer = pair.one.mesh().announcer.clone();
         let (id, hash) = (pair.id, pair.hash);
         let note = move || {
             assert_eq!(announcer.note(id, &[hash]).unwrap(), [hash]);
-            // What was said before the push is not what was noted.
+            // The earlier record must not count as the noted push.
             announcer.path_changed(id, &hash);
         };
         spawn_blocking(note).await.unwrap();
@@ -224,9 +224,9 @@ async fn a_removal_that_comes_before_a_push_is_said_takes_nothing() {
     }
 }
 
-/// The commit of a path that is there already, and its narinfo sent again.
+/// Covers committing an existing path and re-uploading its narinfo.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_that_is_published_as_it_is_is_said_again() {
+async fn republishing_an_unchanged_path_announces_it_again() {
     let pair = Pair::holding("main").await;
     let contents = noise("main", 50_000);
     pair.one.publish("main", 1, contents).await;
@@ -237,7 +237,7 @@ async fn a_path_that_is_published_as_it_is_is_said_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removal_right_after_a_push_removes_what_the_push_says() {
+async fn a_removal_right_after_a_push_removes_the_new_record() {
     let pair = Pair::holding("main").await;
     for _ in 0..3 {
         pair.plan(&pair.two, false).await;
@@ -247,7 +247,7 @@ async fn a_removal_right_after_a_push_removes_what_the_push_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_and_a_push_to_who_may_not_write_say_nothing() {
+async fn dry_runs_and_read_only_members_announce_nothing() {
     let pair = Pair::holding("main").await;
     pair.plan(&pair.one, true).await;
     assert_eq!(pair.one.mesh().announcer.noted(), 0);
@@ -268,9 +268,9 @@ async fn a_dry_run_and_a_push_to_who_may_not_write_say_nothing() {
     assert_eq!(pair.dots(&reader), pair.first);
 }
 
-/// As after a partition that outlasted the key with which it was signed.
+/// Simulates a partition that outlasted the path's signing key.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_no_key_vouches_for_any_more_is_signed_when_it_is_pushed_again() {
+async fn repush_signs_a_path_without_a_valid_signature() {
     let pair = Pair::holding("main").await;
     let (services, hash) = (pair.two.services.clone(), pair.hash);
     let unsigned = spawn_blocking(move || {
@@ -291,7 +291,7 @@ async fn what_no_key_vouches_for_any_more_is_signed_when_it_is_pushed_again() {
 }
 
 impl Member {
-    /// Publishes a path that refers to so many others.
+    /// Publishes a path with `count` references.
     async fn publish_referring(
         &self,
         cache: &str,
@@ -320,10 +320,10 @@ impl Member {
     }
 }
 
-/// It stays on its node, which says so, does not try again and again, and does not take it for one that
-/// was removed elsewhere.
+/// The node keeps and reports the path. It neither retries forever nor treats the path as removed
+/// elsewhere.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_that_the_cluster_cannot_be_told_of_stays_here_and_is_counted() {
+async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         let (hash, _) = pair.one.publish_referring(name, 3000).await;
@@ -364,7 +364,7 @@ async fn a_path_that_the_cluster_cannot_be_told_of_stays_here_and_is_counted() {
     }
 }
 
-/// A directory of links to all of a system's packages refers to as many paths as that.
+/// A symlink farm of a system's packages has this many references.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_with_a_thousand_references_is_known_to_the_cluster() {
     let pair = Pair::holding("main").await;
@@ -376,10 +376,10 @@ async fn a_path_with_a_thousand_references_is_known_to_the_cluster() {
     .await;
 }
 
-/// A node that is given a key signs with it what it pushed with one that is given up, and nothing of
-/// others: the key may have been given up because of what they signed.
+/// A node that receives a new key re-signs only its own pushes: the old key may have been retired
+/// because of paths that other nodes signed.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_what_was_pushed_here_is_signed_with_the_next_key() {
+async fn only_local_pushes_are_signed_with_the_next_key() {
     let pair = Pair::holding("main").await;
     let services = pair.two.services.clone();
     let secret = || {
@@ -395,7 +395,7 @@ async fn only_what_was_pushed_here_is_signed_with_the_next_key() {
     let old = secret();
     let (own, _) = pair.two.publish("main", 2, noise("own", 1000)).await;
     let (changed, _) = pair.two.publish("main", 3, noise("changed", 1000)).await;
-    // Here, and not said by this node.
+    // Stored locally, but not announced by this node.
     let theirs = StorePathHash::from_bytes([9; 20]);
     let rotate = json!({ "keep_old_seconds": 0 });
     pair.one.post("/caches/main/key/rotate", rotate).await;
@@ -421,7 +421,7 @@ async fn only_what_was_pushed_here_is_signed_with_the_next_key() {
     }
     let said_at = || pair.two.mesh().view.said_at(pair.id, &own);
     let said_before = said_at();
-    // As if the old key had been there when these came, and the new one came now.
+    // Simulate these paths arriving under the old key, then the new key arriving.
     let (giving, before, after) = (services.clone(), old.clone(), new.clone());
     let give = move || {
         let name = "main".parse().unwrap();

@@ -1,5 +1,5 @@
-//! Rows C7 and P11: what is pushed is made durable, survives every node, and is fetched back. Whole
-//! nodes on loopback; the bucket is the one in memory, which fails as it is told to.
+//! Rows C7 and P11: pushed paths become durable and can be fetched after all nodes are lost. Uses
+//! full nodes on loopback and an in-memory bucket with fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -76,7 +76,7 @@ impl Keeper {
         self.member.publish("vault", 9, secret).await.1
     }
 
-    /// Lets in another keeper that shares the bucket. Both know of each other.
+    /// Admits another keeper on the same bucket and waits until both see each other.
     async fn admit_keeper(&self) -> Keeper {
         let other = Keeper::start(self.bucket.beside()).await;
         let terms = json!({
@@ -94,7 +94,7 @@ impl Keeper {
         other
     }
 
-    /// Has nothing to do with another any more.
+    /// Simulates a partition by banning `other`.
     async fn part_from(&self, other: &Keeper) {
         let (one, two) = (self.member.mesh(), other.member.mesh());
         let long = Duration::from_secs(600);
@@ -105,13 +105,13 @@ impl Keeper {
         .await;
     }
 
-    /// Makes the bucket one that passes the check before a collection: pages of listings are tried, too.
+    /// Lets the bucket pass the pre-collection check, which also tests paginated listing.
     fn allow_collection(&self) {
         self.bucket.clock(SystemTime::now());
         self.bucket.page_len(4);
     }
 
-    /// Deletes from the bucket what nothing needs, or says what that is, once this keeper knows its journal.
+    /// Runs a forced bucket collection once this keeper has loaded its journal.
     async fn collect(&self, dry_run: bool) -> Value {
         self.collect_as(json!({ "dry_run": dry_run, "force": true }))
             .await
@@ -145,7 +145,7 @@ impl Keeper {
         panic!("pack {pack} is still there");
     }
 
-    /// Says that a path is removed.
+    /// Announces the removal of a path.
     async fn remove(&self, path: &StorePathHash) {
         let (dots, reason) = (self.dots(path), DelReason::Removed);
         let removal = Record::Del(Del { dots, reason });
@@ -181,7 +181,7 @@ impl Keeper {
         panic!("not durable: {:?}", self.member.mesh().backlog.progress());
     }
 
-    /// What a client is answered that wants a NAR of `main`.
+    /// Requests a NAR from `main`.
     async fn nar(&self, wanted: &Wanted) -> Response<Body> {
         let services = &self.member.services;
         let file = NarFile::canonical(&wanted.nar);
@@ -212,7 +212,7 @@ impl Keeper {
         std::fs::read_to_string(path).unwrap()
     }
 
-    /// The part of the cluster in the bucket.
+    /// This cluster's objects in the bucket.
     pub(super) fn objects(&self) -> BTreeMap<String, Vec<u8>> {
         let prefix = format!("{}/", self.member.mesh().cluster);
         let objects = self.bucket.objects().into_iter();
@@ -262,7 +262,7 @@ impl Keeper {
     }
 }
 
-/// Fetches a NAR; returns its bytes as frames.
+/// Fetches a NAR and checks its hash.
 pub(super) async fn fetch(
     member: &Member,
     wanted: &Wanted,
@@ -327,13 +327,13 @@ async fn c7_a_cluster_is_rebuilt_from_its_bucket_alone() {
         assert_eq!(found.map(|record| record.info.nar_hash), Some(wanted.nar));
         fetch(&rebuilt.member, wanted).await.unwrap();
     }
-    // It goes on: what it has heard of is durable already, and nothing is written again.
+    // The recovered records are already durable, so nothing is rewritten.
     let counters = |keeper: &Keeper| keeper.bucket.counters().of(Operation::Put).bytes;
     assert!(counters(&rebuilt) < 100_000, "{}", counters(&rebuilt));
 }
 
-/// What a member pushes who may not read all that is in the bucket is taken from there only on a keeper's word. The
-/// last words are lost with the keeper, and with them the key of the private cache.
+/// A path pushed by a member with partial read access is fetched from the bucket only if a keeper
+/// vouches for it. The keeper's latest records are lost with it, including the private cache's key.
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_a_push_beside_a_private_cache_is_rebuilt_whoever_made_it() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -354,9 +354,9 @@ async fn c7_a_push_beside_a_private_cache_is_rebuilt_whoever_made_it() {
     fetch(&rebuilt.member, &wanted).await.unwrap();
 }
 
-/// Others would take it from the bucket on the keeper's word.
+/// Other members would trust the keeper and fetch the path from the bucket.
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_a_keeper_calls_no_path_durable_of_which_only_hashes_were_shown() {
+async fn c10_a_forged_path_is_not_marked_durable() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let secret = keeper.make_vault().await;
     let outsider = Member::start().await;
@@ -393,8 +393,7 @@ async fn c7_another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
     assert!(newcomer.member.services.mesh.get().is_none());
 }
 
-/// Each write of the first pushes meets each kind of loss in turn. What was pushed becomes durable all
-/// the same, and no pack is left that nobody needs.
+/// Injects each fault into each early write. The paths still become durable and no pack is leaked.
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_lost_requests_and_answers_lose_and_leak_nothing() {
     let loss = [Fault::RequestLost, Fault::AnswerLost, Fault::Busy];
@@ -428,7 +427,7 @@ async fn c7_lost_requests_and_answers_lose_and_leak_nothing() {
     }
 }
 
-/// What somebody condemned, and what is gone, is not relied on, however well it is known.
+/// Condemned or missing packs are not reused, even if they are indexed.
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -470,10 +469,10 @@ async fn c7_a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
     assert!(relied.is_subset(&keeper.packs()));
 }
 
-/// A keeper made a path durable while another was cut off from it, and died. The other collected nothing
-/// any more: the bucket had more of the log than it had heard.
+/// Regression: a keeper made a path durable during a partition and died. The other keeper stopped
+/// collecting because the bucket's log was ahead of its own.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_what_a_keeper_that_is_gone_said_is_heard_from_the_bucket() {
+async fn g5_a_dead_keepers_records_are_read_from_the_bucket() {
     let one = Keeper::founding(MemoryBucket::new()).await;
     let two = one.admit_keeper().await;
     two.part_from(&one).await;
@@ -487,9 +486,9 @@ async fn g5_what_a_keeper_that_is_gone_said_is_heard_from_the_bucket() {
     assert!(two.member.mesh().view.path(cache, &path).is_some());
 }
 
-/// What a keeper condemned that never came back stayed in the bucket for ever.
+/// Regression: packs condemned by a keeper that never returned were never deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_what_a_keeper_condemned_that_is_gone_is_deleted_by_another() {
+async fn g5_packs_condemned_by_a_dead_keeper_are_deleted() {
     let one = Keeper::founding(MemoryBucket::new()).await;
     let (path, _) = one.push(1, noise("one", 100_000)).await;
     one.until_durable(path).await;
@@ -509,10 +508,10 @@ async fn g5_what_a_keeper_condemned_that_is_gone_is_deleted_by_another() {
     assert!(one.packs().is_empty());
 }
 
-/// Of what only the bucket has a pin was taken though every keeper was out of reach: one of them could
-/// delete it before it heard of the pin.
+/// Regression: a bucket-only path could be pinned with no keeper reachable, so a keeper could
+/// delete it before receiving the pin.
 #[tokio::test(flavor = "multi_thread")]
-async fn g4_a_pin_of_what_only_the_bucket_has_needs_a_keeper_that_hears_of_it() {
+async fn g4_pinning_a_bucket_only_path_needs_a_reachable_keeper() {
     let one = Keeper::founding(MemoryBucket::new()).await;
     let (path, _) = one.push(1, noise("one", 100_000)).await;
     one.until_durable(path).await;
@@ -551,10 +550,9 @@ async fn g4_a_pin_of_what_only_the_bucket_has_needs_a_keeper_that_hears_of_it() 
     assert!(matches!(refused, Err(Unkept::NoKeeper(_))), "{refused:?}");
 }
 
-/// What became shorter in the bucket, or was read there and was wrong, is written anew by a keeper that has
-/// it; what is left of the old pack goes then.
+/// A keeper with a copy rewrites a truncated or corrupt pack. The old pack is then deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_damaged_packs_are_written_anew_and_go() {
+async fn g5_damaged_packs_are_rewritten_and_deleted() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let cluster = keeper.member.mesh().cluster;
     let shared = keeper.member.mesh().bucket.clone().unwrap();
@@ -572,7 +570,7 @@ async fn g5_damaged_packs_are_written_anew_and_go() {
                 let healed = keeper.collect(false).await;
                 assert_eq!(healed["healed"], 1, "{healed}");
             }
-            // Nobody has to ask for it.
+            // The repair starts automatically.
             false => {
                 flip(&keeper.bucket, &object, 100_000);
                 shared.suspect(pack);
@@ -585,10 +583,10 @@ async fn g5_damaged_packs_are_written_anew_and_go() {
     }
 }
 
-/// Row G8: what a member that may only read finds to be damaged in the bucket, a keeper writes anew; one that
-/// comes later does not take the damaged pack for the better one.
+/// Row G8: a keeper rewrites a pack that a read-only member finds damaged. A later keeper does not
+/// prefer the damaged pack.
 #[tokio::test(flavor = "multi_thread")]
-async fn g8_a_keeper_mends_what_a_reader_of_the_bucket_finds() {
+async fn g8_a_keeper_repairs_damage_found_by_a_reader() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (path, wanted) = keeper.push(1, noise("one", 500_000)).await;
     keeper.until_durable(path).await;
@@ -601,7 +599,7 @@ async fn g8_a_keeper_mends_what_a_reader_of_the_bucket_finds() {
     until("it knows the bucket", || shared.has(&wanted.manifest)).await;
     let place = shared.find(wanted.manifest.as_bytes()).unwrap().unwrap();
     let object = format!("{cluster}/{}", place.pack.object_key());
-    // By its date it is the last that was written.
+    // Give the damaged pack the newest timestamp.
     let later = SystemTime::now() + Duration::from_secs(30 * 60);
     keeper.bucket.clock(later);
     flip(&keeper.bucket, &object, place.offset as usize);
@@ -616,10 +614,9 @@ async fn g8_a_keeper_mends_what_a_reader_of_the_bucket_finds() {
     keeper.check_nothing_lost_or_leaked(&[path]);
 }
 
-/// Row G8: bytes that were wrong on their way hide a path of which the bucket has all for a moment, and have nothing
-/// removed.
+/// Row G8: corruption in transit hides an intact path only briefly and removes nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn g8_what_was_wrong_for_a_moment_is_there_again() {
+async fn g8_a_path_recovers_from_transient_corruption() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (path, wanted) = keeper.push(1, noise("one", 700_000)).await;
     keeper.until_durable(path).await;
@@ -643,16 +640,15 @@ async fn g8_what_was_wrong_for_a_moment_is_there_again() {
     };
     timeout(Duration::from_secs(60), fetching).await.unwrap();
 
-    // Even what a keeper believes is looked at again before anybody is told to push or remove something.
+    // A keeper rechecks recorded damage before advising a push or a removal.
     shared.note_damaged(pack);
     let told = rebuilt.collect(false).await;
     assert_eq!(told["stops"], json!([]), "{told}");
 }
 
-/// Row G8: what the bucket has lost and nobody else has is named, and keeps garbage in the bucket until it is
-/// removed.
+/// Row G8: a path with no remaining copy is reported, and blocks collection until it is removed.
 #[tokio::test(flavor = "multi_thread")]
-async fn g8_what_is_lost_for_good_is_named() {
+async fn g8_permanently_lost_paths_are_reported() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (path, _) = keeper.push(1, noise("one", 300_000)).await;
     keeper.until_durable(path).await;
@@ -676,7 +672,7 @@ async fn g8_what_is_lost_for_good_is_named() {
     assert_eq!(told["stops"], json!([]), "{told}");
 }
 
-/// While the bucket is away pushes go on, and what is here is served; then all of them are written.
+/// Pushes and local reads continue during an outage. The backlog is written afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_an_outage_of_the_bucket_queues_and_replays() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -716,8 +712,8 @@ async fn c7_an_outage_of_the_bucket_queues_and_replays() {
     keeper.check_nothing_lost_or_leaked(&during);
 }
 
-/// Rows C8 and G5: what is pushed in small paths is written in few requests, and said in few words: at most 250
-/// bytes of gossip for each path, in batches of 100.
+/// Rows C8 and G5: small paths need few requests and at most 250 bytes of gossip each, in batches
+/// of 100.
 #[tokio::test(flavor = "multi_thread")]
 async fn c8_many_small_paths_take_few_requests() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -750,7 +746,6 @@ async fn c8_many_small_paths_take_few_requests() {
     assert!((100..=100 * 250).contains(&len), "{len}");
 }
 
-/// Bytes of a pack that decayed in the bucket reach nobody.
 #[tokio::test(flavor = "multi_thread")]
 async fn c6_damaged_bytes_of_the_bucket_are_not_served() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -769,8 +764,7 @@ async fn c6_damaged_bytes_of_the_bucket_are_not_served() {
     until("the damage is known", || shared.damaged_count() == 1).await;
 }
 
-/// A NAR of which nothing can be sent because its first chunk decayed in the bucket is not there: the status
-/// line is not sent before that is known.
+/// The status line is not sent until the first chunk is verified.
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -788,7 +782,7 @@ async fn s3_a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
     let (rebuilt, _) = rebuild(&bucket, &key).await;
     let answer = rebuilt.nar(&wanted).await;
     assert_eq!(answer.status(), StatusCode::NOT_FOUND);
-    // From then on nobody is told that it is here.
+    // From now on the narinfo is a 404 too.
     let services = &rebuilt.member.services;
     let main = services.local.caches.find("main").unwrap();
     let head = Request::new(()).into_parts().0;
@@ -797,7 +791,7 @@ async fn s3_a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_from_the_bucket_is_counted_as_that() {
+async fn bucket_hits_are_counted_as_s3() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (path, wanted) = keeper.push(1, noise("one", 3_000_000)).await;
     keeper.until_durable(path).await;
@@ -821,7 +815,7 @@ async fn what_comes_from_the_bucket_is_counted_as_that() {
     assert_eq!(services.local.metrics.sent(Source::S3).get(), sent);
 }
 
-/// Row S10: nodes that want the same NAR at once, which only the bucket has, read it about once and trade.
+/// Row S10: nodes that fetch a bucket-only NAR concurrently read it about once and exchange chunks.
 #[tokio::test(flavor = "multi_thread")]
 async fn s10_nodes_share_the_reading_of_the_bucket() {
     const NODES: usize = 5;
@@ -881,8 +875,8 @@ async fn s10_nodes_share_the_reading_of_the_bucket() {
     );
 }
 
-/// Row S2: a path whose nodes are gone, and a bucket that does not answer, cost the deadline of a narinfo and
-/// no more. The look at the bucket goes on: a retry finds what it brought.
+/// Row S2: with no holder left and a stalled bucket, a lookup ends at the narinfo deadline. The
+/// bucket read continues, so a retry hits.
 #[tokio::test(flavor = "multi_thread")]
 async fn s2_a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -923,7 +917,7 @@ async fn s2_a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     assert_eq!(found.info.nar_hash, wanted.nar);
 }
 
-/// A bucket that answers nothing before it is let.
+/// A bucket that stalls until `answers` is set.
 struct Late {
     bucket: MemoryBucket,
     answers: watch::Sender<bool>,

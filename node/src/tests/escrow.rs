@@ -1,5 +1,5 @@
-//! Row C7: private caches outlive every node, for whoever has the cluster's key, and nobody is told so before
-//! it is true. Whole nodes on loopback; the bucket is the one in memory.
+//! Row C7: the cluster key recovers private caches after all nodes are lost, and paths are not
+//! reported durable until that holds. Uses full nodes on loopback and an in-memory bucket.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::tests::world::{noise, until};
 
 const VAULT: &str = "geheimfach-7q";
 
-/// Whether the node calls a path of the private cache durable, or why it never will.
+/// Whether a private path is durable, or why it cannot become durable.
 async fn is_durable(keeper: &Keeper, path: StorePathHash, seconds: u64) -> Result<bool, String> {
     let request = json!({
         "cache": VAULT, "paths": [path.to_string()], "timeout_seconds": seconds,
@@ -62,7 +62,7 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
         ("the hash of the path", hash.as_bytes()),
         ("what owns the cache", &seed),
         ("what reads it", reading.key().as_bytes()),
-        // The other half everybody may know.
+        // The other half is the public key.
         ("what signs for it", &signing.as_bytes()[..40]),
     ];
     for (key, object) in keeper.objects() {
@@ -81,7 +81,7 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
     assert_eq!(member.mesh().view.path(id, &path), said);
     fetch(member, &wanted).await.unwrap();
 
-    // It goes on, under the same key, for those who may read it.
+    // The cache keeps its key and its access control.
     let vault = member.services.local.caches.find(VAULT).unwrap();
     assert_eq!(vault.secret.as_ref().map(SecretKey::public), trusted);
     let (later, _) = member.publish(VAULT, 201, noise("later", 50_000)).await;
@@ -99,10 +99,10 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
     assert!(outsider.mesh().view.path(id, &path).is_none());
 }
 
-/// A cache that an older version made: the bucket has its paths, and nothing that opens them. That is said,
-/// until the node that made it has this version.
+/// For a cache created by an older version, the bucket has the paths but no key to decrypt them.
+/// This is reported until the creating node is upgraded.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_path_that_nobody_could_open_is_not_called_durable() {
+async fn c7_a_path_without_an_escrowed_key_is_not_durable() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (seed, services) = ([7; 32], Arc::clone(&keeper.member.services));
     let (owner, name) = (Identity::from_seed(seed), VAULT.parse().unwrap());
@@ -152,7 +152,7 @@ async fn c7_a_path_that_nobody_could_open_is_not_called_durable() {
         announcer.grant_to_all().unwrap();
     });
     started.await.unwrap();
-    // The journal carries it with what comes next.
+    // The key reaches the journal with the next write.
     let contents = noise("two", 1000);
     keeper.member.publish(VAULT, 2, contents).await;
     until_durable(&keeper, path).await;

@@ -19,33 +19,33 @@ pub(super) fn flips(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> 
     }))
 }
 
-/// Every chunk is another one of the NAR.
+/// Sends a different chunk of the same NAR.
 pub(super) fn swaps(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(lie(stream, store, |frames, chunk| {
         vec![frames[(chunk + 1) % frames.len()].clone()]
     }))
 }
 
-/// Every frame is cut.
+/// Truncates every frame.
 pub(super) fn cuts(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(lie(stream, store, |frames, chunk| {
         vec![frames[chunk].slice(..frames[chunk].len() - 1)]
     }))
 }
 
-/// Every chunk is sent, and sent, and sent.
+/// Sends every chunk 1,000 times.
 pub(super) fn floods(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(lie(stream, store, |frames, chunk| {
         vec![frames[chunk].clone(); 1_000]
     }))
 }
 
-/// Chunks are said to be there, and do not come.
+/// Advertises chunks but never sends them.
 pub(super) fn withholds(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(lie(stream, store, |_, _| Vec::new()))
 }
 
-/// The manifest is not the one that is asked for.
+/// Sends the wrong manifest.
 pub(super) fn invents(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
     Box::pin(async {
         let mut asker = Asker::greet(stream).await;

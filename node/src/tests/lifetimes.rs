@@ -1,4 +1,4 @@
-//! How long paths stay in a cluster: what expires, and what keeps it from that.
+//! Path retention and expiry in a cluster.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub(super) async fn pair() -> (Member, Member, CacheId) {
 }
 
 impl Member {
-    /// Runs `work` where it may wait for the disk.
+    /// Runs `work` on a blocking thread.
     pub(super) async fn work<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Services) -> T + Send + 'static,
@@ -73,7 +73,7 @@ impl Member {
         .await;
     }
 
-    /// Why nothing of the cache expires here, if so.
+    /// The reasons why expiry is suspended on this node, if any.
     async fn held_back(&self) -> Vec<String> {
         let order = Order {
             dry_run: true,
@@ -86,9 +86,9 @@ impl Member {
     }
 }
 
-/// Row G4: as with a node that was away so long that nobody remembers why a path is gone.
+/// Row G4: simulates a node that was offline until the removal records were dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn g4_what_nobody_says_any_more_stays_if_it_is_pinned_and_goes_if_not() {
+async fn g4_unannounced_paths_are_pruned_unless_pinned() {
     let (one, two, id) = pair().await;
     let row = {
         let (hash, _) = two.publish("main", 1, noise("said", 1000)).await;
@@ -129,9 +129,9 @@ async fn g4_what_nobody_says_any_more_stays_if_it_is_pinned_and_goes_if_not() {
     assert!(!one.mesh().view.is_announced(id, &unpinned));
 }
 
-/// Row G4: whether references stay is the cluster's setting, and every node defends them by that.
+/// Row G4: `keep_references` is a cluster setting that every node applies.
 #[tokio::test(flavor = "multi_thread")]
-async fn g4_references_are_defended_until_the_cache_does_without_them() {
+async fn g4_references_are_kept_until_the_setting_is_disabled() {
     let (one, two, id) = pair().await;
     one.set_period(100 * HOUR).await;
     let (root, _) = two.publish("main", 1, noise("root", 1000)).await;
@@ -183,9 +183,9 @@ async fn g4_references_are_defended_until_the_cache_does_without_them() {
     }
 }
 
-/// Row G3: a read of a copy counts although the copy is gone before anybody was told.
+/// Row G3: a read counts even if the copy is evicted before the read is announced.
 #[tokio::test(flavor = "multi_thread")]
-async fn g3_a_read_of_a_copy_that_was_evicted_is_told() {
+async fn g3_a_read_of_an_evicted_copy_is_announced() {
     let (one, two, id) = pair().await;
     let contents = noise("read", 1000);
     let (hash, _) = one.publish("main", 1, contents.clone()).await;
@@ -222,7 +222,7 @@ async fn g3_a_read_of_a_copy_that_was_evicted_is_told() {
     })
     .await;
     two.work(move |services| {
-        // It goes before it was told of.
+        // Evict the copy before the read is announced.
         note_use(&services.upkeep, &cache.name, &hash);
         services.local.store.remove(&cache.name, &[hash]).unwrap();
         assert_eq!(mesh.view.touched_at(id, &hash), UnixTime(0));
@@ -237,7 +237,8 @@ async fn g3_a_read_of_a_copy_that_was_evicted_is_told() {
     assert_eq!(evicted, 0);
 }
 
-/// Row G3: reads from before there was a period were not told. Nothing expires until they were.
+/// Row G3: reads are not announced without a retention period, so after setting one, expiry waits
+/// until they are.
 #[tokio::test(flavor = "multi_thread")]
 async fn g3_nothing_expires_by_a_period_that_is_new() {
     let (one, two, id) = pair().await;
@@ -260,16 +261,16 @@ async fn g3_nothing_expires_by_a_period_that_is_new() {
                 .unwrap()
         })
     };
-    // It has been known for long.
+    // Backdate when the period was first seen.
     meet(1, 5).await;
     assert_eq!(meet(100 * HOUR, 10).await, 10);
     assert_eq!(meet(100 * HOUR, 20).await, 10, "it was known");
     assert_eq!(one.held_back().await, [""; 0]);
-    // A clock that was ahead must not make it old for ever.
+    // A first-seen time from a clock that ran ahead must not persist.
     assert_eq!(meet(100 * HOUR, 9).await, 9);
 }
 
-/// A period beyond all reckoning is one for ever.
+/// A huge period means forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn g3_the_longest_period_there_is_keeps_everything() {
     let (one, _two, id) = pair().await;

@@ -1,4 +1,4 @@
-//! Which names caches of the cluster go by on a node that has caches of its own, or comes back.
+//! Local names of cluster caches on a node that has its own caches or rejoins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
 impl Member {
-    /// Lets another node in that may read and write everything; what that is told.
+    /// Admits a node with full read and write access.
     async fn let_in(&self, other: &Member) -> JoinReply {
         let terms = json!({
             "role": "member", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
@@ -32,7 +32,7 @@ impl Member {
         cache.settings.shared_as.unwrap()
     }
 
-    /// Its caches by name, each with what the cluster calls it.
+    /// Maps local cache names to cluster ids.
     fn names(&self) -> BTreeMap<String, Option<CacheId>> {
         let snapshot = self.services.local.caches.snapshot();
         let names = snapshot.values().map(|cache| {
@@ -111,7 +111,7 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
     let after = local.map(|(name, _)| two.services.local.caches.find(name).unwrap());
     assert!(after.iter().all(|cache| cache.settings.shared_as.is_none()));
     assert_eq!(after.map(|cache| cache.public_key()), before);
-    // As a restart finds it.
+    // Reload from disk, as a restart would.
     let on_disk = Caches::load(DataDir::new(two.services.local.data.root())).unwrap();
     for (name, _) in local {
         let cache = on_disk.find_shared(&one.id(name)).unwrap();
@@ -120,7 +120,7 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_let_in_is_told_of_all_caches_that_it_may_read() {
+async fn join_lists_all_readable_caches() {
     let (one, two) = (Member::start().await, Member::start().await);
     one.post("/cluster/init", json!({})).await;
     for (name, public) in [("a", true), ("b", true), ("vault", false)] {
@@ -132,9 +132,9 @@ async fn who_is_let_in_is_told_of_all_caches_that_it_may_read() {
     assert_eq!(told, ["a", "b", "main", "vault"].map(String::from).into());
 }
 
-/// Time and again: the same caches under the same names, with what was in them.
+/// Caches keep their names and contents across repeated rejoins.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_comes_back_finds_the_same_caches() {
+async fn a_rejoining_node_keeps_its_caches() {
     let (one, two) = (Member::start().await, Member::start().await);
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
@@ -204,9 +204,9 @@ async fn who_comes_back_finds_the_same_caches() {
     }
 }
 
-/// C10: nobody hears what was pushed to a cache that its owner made private meanwhile.
+/// C10: pushes to a cache that its owner made private in the meantime are not announced.
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_what_was_made_private_while_away_stays_at_home() {
+async fn c10_a_cache_made_private_before_rejoining_stays_local() {
     let (one, two) = (Member::start().await, Member::start().await);
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
@@ -232,7 +232,7 @@ async fn c10_what_was_made_private_while_away_stays_at_home() {
     assert_eq!(kept.public_key(), key);
     assert_eq!(two.id("own"), id);
     assert!(two.is_here("own-local", &secret) && !two.is_here("own", &secret));
-    // Something that it says after that has come.
+    // Use a later announcement as a barrier.
     two.may_sign(two.id("main")).await;
     let (open, _) = two.publish("main", 2, noise("open", 1000)).await;
     let main = two.id("main");
@@ -242,7 +242,7 @@ async fn c10_what_was_made_private_while_away_stays_at_home() {
     let names = two.names();
     two.post("/cluster/leave", json!({})).await;
     let reply = one.let_in(&two).await;
-    // The cluster's has nothing here and no key: it is dropped and taken on anew.
+    // The cluster's cache has no local paths or key, so it is dropped and adopted again.
     assert!(reply.renamed.is_empty(), "{reply:?}");
     assert_eq!(two.names(), names);
     assert_eq!(two.id("own"), id);

@@ -45,7 +45,7 @@ fn plain(holder: &Peer, wanted: &Wanted) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_passed_on_is_right_in_both_forms_and_nothing_is_stored() {
+async fn relayed_nars_are_correct_in_both_encodings_and_not_stored() {
     let twice = noise("twice", 3 << 20).repeat(2);
     for (name, contents) in [
         ("small", noise("small", 10)),
@@ -71,7 +71,7 @@ async fn what_is_passed_on_is_right_in_both_forms_and_nothing_is_stored() {
     }
 }
 
-/// Memory must not hold what a slow client has not taken.
+/// A slow client must not cause unbounded buffering.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_more_is_fetched_than_the_client_takes() {
     let (client, _holder, wanted) = parted(&noise("slow", 32 << 20)).await;
@@ -119,9 +119,9 @@ impl Member {
     }
 }
 
-/// A node without room answered 404 for all that only others had, and called itself ready.
+/// Regression: a full node reported ready but returned 404 for paths that only peers held.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_room_gives_what_others_have() {
+async fn a_full_node_relays_nars_from_peers() {
     let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
     let (one, two) = (Member::start().await, Member::with(&small).await);
     one.admit(&two, "*", &[]).await;

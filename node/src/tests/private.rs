@@ -1,4 +1,4 @@
-//! C10: what a member gets by asking for what it may not read. Whole nodes, on loopback.
+//! C10: requests from a member without read access. Uses full nodes on loopback.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl Member {
         Member::start_in(tempfile::tempdir().unwrap(), &[]).await
     }
 
-    /// One that is configured with more than the others.
+    /// Starts a member with extra settings.
     pub(super) async fn with(flags: &[(&'static str, &str)]) -> Member {
         Member::start_in(tempfile::tempdir().unwrap(), flags).await
     }
@@ -82,12 +82,12 @@ impl Member {
         }
     }
 
-    /// What its admin API answers to a `POST`.
+    /// Posts to the admin API and expects success.
     pub(super) async fn post(&self, route: &str, body: Value) -> Value {
         self.try_post(route, body).await.unwrap()
     }
 
-    /// What its admin API answers to a `POST`, or how it refuses it.
+    /// Posts to the admin API.
     pub(super) async fn try_post(&self, route: &str, body: Value) -> Result<Value, String> {
         let server = Server::new(&self.services);
         let routes = admin::routes(&server).with_state(server);
@@ -107,7 +107,6 @@ impl Member {
         }
     }
 
-    /// Lets another node in.
     pub(super) async fn admit(&self, other: &Member, read: &str, write: &[&str]) {
         let terms = json!({
             "role": "member", "read": [read], "write": write, "expires_seconds": 600, "uses": 1,
@@ -120,7 +119,7 @@ impl Member {
         self.services.mesh.get().unwrap()
     }
 
-    /// Publishes a file; returns where it is and what it takes to fetch it.
+    /// Publishes a file. Returns its path hash and fetch parameters.
     pub(super) async fn publish(
         &self,
         cache: &str,
@@ -198,7 +197,7 @@ impl Member {
             .unwrap()
     }
 
-    /// Fetches a NAR from another node as one would who knows all there is to know of it.
+    /// Tries to fetch a NAR directly from `other`, given all its metadata.
     pub(super) async fn can_fetch(&self, other: &Member, wanted: &Wanted) -> bool {
         let mesh = self.mesh();
         let before = mesh.exchange.traffic().all().received;
@@ -226,7 +225,7 @@ impl Member {
     }
 }
 
-/// One node that is said to have everything.
+/// Lists one node as the source of every NAR.
 struct Only(NodeId);
 
 impl Sources for Only {
@@ -243,12 +242,12 @@ impl Sources for Only {
     }
 }
 
-/// A founder with a private cache, a reader of it and a member that is none.
+/// A founder with a private cache, a reader, and an outsider without access.
 pub(super) async fn parted() -> ([Member; 3], CacheId) {
     parted_from(&[]).await
 }
 
-/// The same, where the member that is none may write caches of these names.
+/// Like `parted`, but the outsider may write the named caches.
 pub(super) async fn parted_from(write: &[&str]) -> ([Member; 3], CacheId) {
     let [founder, reader, outsider] = [
         Member::start().await,
@@ -276,7 +275,7 @@ pub(super) async fn parted_from(write: &[&str]) -> ([Member; 3], CacheId) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_a_question_of_an_outsider_is_answered_as_if_there_were_nothing() {
+async fn c10_private_paths_look_absent_to_outsiders() {
     let ([founder, reader, outsider], cache) = parted().await;
     let (present, _) = founder.publish("vault", 1, noise("secret", 50_000)).await;
     let absent = StorePathHash::from_bytes([9; 20]);
@@ -330,7 +329,7 @@ async fn c10_knowing_a_hash_opens_nothing() {
     };
     assert!(!outsider.can_fetch(&founder, &as_if_open).await);
     assert!(reader.can_fetch(&founder, &secret).await);
-    // Nor does who got it hand it on.
+    // The reader refuses the outsider too.
     let (local, nar) = (Arc::clone(&reader.services), secret.nar);
     assert!(
         spawn_blocking(move || local.local.store.nar(&nar).unwrap().is_some())
@@ -338,7 +337,7 @@ async fn c10_knowing_a_hash_opens_nothing() {
             .unwrap()
     );
     assert!(!outsider.can_fetch(&reader, &secret).await);
-    // What a public cache has too is no secret.
+    // A NAR that is also in a public cache is readable.
     let (_, told) = founder.publish("main", 3, noise("secret", 3 << 20)).await;
     assert_eq!(told, as_if_open);
     assert!(outsider.can_fetch(&founder, &told).await);

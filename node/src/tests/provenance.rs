@@ -1,4 +1,4 @@
-//! C10, P12: a member that may write some cache says there that it has what a private one has. Whole nodes, on
+//! C10, P12: a member announces a private cache's NAR in a cache it may write. Uses full nodes on
 //! loopback.
 
 use attic_p2p::ids::{CacheId, NodeId};
@@ -39,7 +39,7 @@ impl Member {
         id
     }
 
-    /// Says, and signs, that a cache has a NAR which this node never had.
+    /// Announces a signed record for a NAR that this node never had.
     pub(super) async fn forge(&self, name: &str, number: u8, nar: &Wanted) -> StorePathHash {
         let hash = StorePathHash::from_bytes([number; 20]);
         let mut info = PathInfo {
@@ -81,14 +81,13 @@ impl Member {
         .await;
     }
 
-    /// What a peer may read here.
     async fn access(&self, peer: &Member, wanted: &Wanted) -> Access {
         let (mesh, peer, object) = (self.mesh(), peer.node(), wanted.object());
         let access = spawn_blocking(move || mesh.provenance.access(peer, &object));
         access.await.unwrap()
     }
 
-    /// Whether what is here may become a part of a NAR.
+    /// Whether local chunks may be reused for this NAR.
     async fn may_reuse(&self, wanted: &Wanted) -> bool {
         let (mesh, wanted) = (self.mesh(), wanted.clone());
         let may_reuse = spawn_blocking(move || mesh.provenance.may_reuse(&wanted));
@@ -105,14 +104,14 @@ impl Member {
             .is_some()
     }
 
-    /// Has this node keep a path, as a pusher asks for it.
+    /// Replicates a path to this node, as if a pusher had requested it.
     async fn keep(&self, cache: CacheId, hash: StorePathHash) {
         let accepted = fetch_copies(&self.mesh(), cache, &[hash]).await;
         assert_eq!(accepted, 1);
         until("the path is kept", || self.has_path(cache, &hash)).await;
     }
 
-    /// What a client is answered that wants a NAR of a cache.
+    /// The status of a NAR request through `cache`.
     async fn status_of(&self, cache: CacheId, wanted: &Wanted) -> StatusCode {
         let file = NarFile::canonical(&wanted.nar);
         let (cache, head) = (
@@ -126,9 +125,8 @@ impl Member {
     }
 }
 
-/// A member knows all hashes of a private NAR, and says that its own cache has it. Who has the NAR gives it to
-/// nobody for that: not to the member, not to clients who read that cache, and not in two steps, by taking the
-/// path on first.
+/// A member with all the hashes of a private NAR announces it in its own cache. Holders must not
+/// serve it to that member or to that cache's clients, even after a request to replicate the path.
 #[tokio::test(flavor = "multi_thread")]
 async fn c10_a_forged_record_opens_no_private_nar() {
     let ([founder, reader, outsider], vault) = parted_from(&["den"]).await;
@@ -169,10 +167,10 @@ async fn c10_a_forged_record_opens_no_private_nar() {
     assert_eq!(founder.access(&reader, &secret).await, Access::Everything);
 }
 
-/// Who has the bytes, too, loses nothing: they are fetched from there, although they are here, and then they are
-/// the other cache's as well.
+/// If the member really has the bytes, they are fetched from it despite the local copy, and then
+/// belong to both caches.
 #[tokio::test(flavor = "multi_thread")]
-async fn p12_who_shows_the_bytes_may_have_them_in_another_cache() {
+async fn p12_supplying_the_bytes_allows_a_nar_in_another_cache() {
     let ([founder, _reader, outsider], _) = parted_from(&["den"]).await;
     founder.publish("vault", 1, noise("both", 3 << 20)).await;
     let den = outsider.make("den", &[&founder]).await;
@@ -187,10 +185,10 @@ async fn p12_who_shows_the_bytes_may_have_them_in_another_cache() {
     assert!(founder.may_reuse(&own).await, "to mend it");
 }
 
-/// What is here is used for what somebody says who could have read it here, cut as he says; and another manifest of
-/// the same NAR, which may name any chunks, is somebody else's word.
+/// Local chunks are reused only if the record's author could read them, and only for the announced
+/// manifest: another manifest of the same NAR could name any chunks.
 #[tokio::test(flavor = "multi_thread")]
-async fn p12_chunks_are_shared_between_caches_for_who_may_read_them() {
+async fn p12_chunk_reuse_across_caches_needs_read_access() {
     let ([founder, reader, outsider], _) = parted_from(&["den"]).await;
     let (_, secret) = founder.publish("vault", 1, noise("shared", 300_000)).await;
     let den = outsider.make("den", &[&founder, &reader]).await;
@@ -207,7 +205,7 @@ async fn p12_chunks_are_shared_between_caches_for_who_may_read_them() {
         cache: den,
         ..secret
     };
-    // The reader has the private cache, and nothing of what is in any yet.
+    // The reader has the private cache but stores no paths yet.
     for (what, wanted, expected) in [
         ("said by who reads everything", &open, true),
         ("said by who does not", &own, false),
@@ -216,6 +214,6 @@ async fn p12_chunks_are_shared_between_caches_for_who_may_read_them() {
     ] {
         assert_eq!(reader.may_reuse(wanted).await, expected, "{what}");
     }
-    // Where nothing is private, nothing is kept apart.
+    // A node without private caches may reuse any chunk.
     assert!(outsider.may_reuse(&other_chunks).await);
 }

@@ -1,4 +1,4 @@
-//! What a cache of the cluster may take of one node.
+//! Per-node quotas of cluster caches.
 
 use attic_store::PathInfo;
 
@@ -9,7 +9,8 @@ use crate::service::caches::patch_cache;
 use crate::tests::lifetimes::{main_cache, pair};
 use crate::tests::world::{noise, until};
 
-/// Row G7: each node has its own, whoever made the cache, for what is pushed there and not for copies.
+/// Row G7: each node sets its own quota, regardless of cache ownership. It limits pushes, not
+/// replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn g7_a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let (one, two, id) = pair().await;
@@ -58,7 +59,7 @@ async fn g7_a_quota_is_the_nodes_own_and_bounds_no_copies() {
                 matches!(outcomes[..], [Err(PublishError::Quota(_, 5000))]),
                 "{outcomes:?}"
             );
-            // Nor does what is refused make room for it, or what is said twice.
+            // Rejected or duplicate entries must not free up quota.
             let wrong = PathInfo {
                 nar_size: 1,
                 ..held.clone()

@@ -1,4 +1,4 @@
-//! C11: what is pushed to a node without the cache's key, and signed by another. Whole nodes, on loopback.
+//! C11: a peer signs paths pushed to a node without the cache key. Uses full nodes on loopback.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::service::signing::Publication;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
-/// One with the key of the cache `main`, one that may only read it, and somebody who may push there.
+/// A member with the key of `main`, a read-only member, and a caller allowed to push to the latter.
 async fn cluster() -> (Member, Member, Caller) {
     let (signer, reader) = (Member::start().await, Member::start().await);
     signer.admit(&reader, "*", &[]).await;
@@ -34,7 +34,7 @@ async fn cluster() -> (Member, Member, Caller) {
     (signer, reader, caller)
 }
 
-/// Pushes a file to `main`: where it will be, and what becomes of it.
+/// Pushes a file to `main`.
 async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publication) {
     let (services, caller) = (Arc::clone(&to.services), caller.clone());
     let (tell, told) = oneshot::channel();
@@ -48,10 +48,10 @@ async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publication) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_what_is_signed_for_a_client_that_has_gone_is_kept() {
+async fn c11_remote_signing_survives_a_client_disconnect() {
     let (_signer, reader, caller) = cluster().await;
     let (hash, publication) = push(&reader, &caller).await;
-    // It goes as soon as the other node is asked.
+    // The client disconnects as soon as the signing request is sent.
     let _ = timeout(Duration::ZERO, publication.results()).await;
     let main: CacheName = "main".parse().unwrap();
     until("the path is here", || {
@@ -66,9 +66,9 @@ async fn c11_what_is_signed_for_a_client_that_has_gone_is_kept() {
     .await;
 }
 
-/// It was answered as if the token did not allow to push.
+/// Regression: this was reported as a missing push permission.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_who_pushes_while_nobody_can_sign_is_to_come_again() {
+async fn c11_a_push_without_a_reachable_signer_gets_busy() {
     let (signer, reader, caller) = cluster().await;
     let (here, there) = (reader.mesh(), signer.mesh().me);
     let long = Duration::from_secs(600);
@@ -80,14 +80,15 @@ async fn c11_who_pushes_while_nobody_can_sign_is_to_come_again() {
     assert_eq!(failure.kind(), Kind::Busy, "{failure}");
 }
 
-/// Clients that trust the newest key alone were refused what a node had signed that was off since the key was changed.
+/// Regression: clients trusting only the newest key could not use paths signed by a node that had
+/// been offline since the rotation.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_who_signed_with_the_old_key_may_be_away() {
+async fn c11_the_original_signer_may_be_offline_after_rotation() {
     let (signer, reader, _) = cluster().await;
     let (hash, wanted) = signer.publish("main", 1, noise("c11", 50_000)).await;
     let said = |member: &Member| member.mesh().view.path(wanted.cache, &hash);
     until("the path is known", || said(&reader).is_some()).await;
-    // As it stays where nobody signs it again.
+    // The record without re-signing.
     let old = said(&reader).unwrap();
     assert_eq!(old.info.signatures.len(), 1);
     let services = Arc::clone(&signer.services);
@@ -118,7 +119,7 @@ async fn c11_who_signed_with_the_old_key_may_be_away() {
 
 /// Clients that trust the old key alone get new paths, too, as long as it is in force.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_what_is_pushed_after_a_rotation_bears_both_signatures() {
+async fn c11_pushes_after_rotation_get_both_signatures() {
     let member = Member::start().await;
     let services = Arc::clone(&member.services);
     let main: CacheName = "main".parse().unwrap();

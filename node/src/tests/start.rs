@@ -24,7 +24,8 @@ impl Member {
     }
 }
 
-/// For up to half a second after a start it was 404 while `/readyz` said 200, and Nix remembers a 404 for an hour.
+/// Regression: cluster paths were 404 for up to 500 ms after startup while `/readyz` returned 200.
+/// Nix caches a 404 for an hour.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
     let (one, two) = (Member::start().await, Member::start().await);
@@ -45,9 +46,9 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
     assert_eq!(two.status_of_path(&absent).await, StatusCode::NOT_FOUND);
 }
 
-/// A node serves what it has while its part of the cluster starts.
+/// A node serves local paths while its mesh starts.
 #[tokio::test(start_paused = true)]
-async fn who_asks_for_the_mesh_waits_until_it_is_known_whether_there_is_one() {
+async fn mesh_slot_waits_for_the_startup_outcome() {
     let slot = MeshSlot::new(AnnounceSlot::default());
     assert!(slot.is_ready() && slot.started().await.is_none());
     slot.await_start();

@@ -1,4 +1,4 @@
-//! Tokens that one node issued, on the others.
+//! Tokens issued by one node and used on others.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ impl Member {
     }
 }
 
-/// Who shows this token to a node.
+/// Authenticates `token` on a node.
 fn holder(services: &Arc<Services>, token: &str) -> Caller {
     let bearer = format!("Bearer {token}").parse().unwrap();
     caller(
@@ -54,7 +54,7 @@ fn rights(services: &Arc<Services>, token: &str, cache: &str) -> Rights {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c12_a_token_counts_on_all_nodes_for_what_its_issuer_may_until_it_is_revoked() {
+async fn c12_tokens_work_everywhere_within_issuer_rights_until_revoked() {
     let (owner, writer, reader) = (
         Member::start().await,
         Member::start().await,
@@ -88,7 +88,7 @@ async fn c12_a_token_counts_on_all_nodes_for_what_its_issuer_may_until_it_is_rev
     assert!(!rights(&owner.services, &of_writer, "absent").is_any());
     assert_eq!(rights(&reader.services, &of_reader, "absent"), Rights::ALL);
 
-    // A reader's word does not keep others' writers out.
+    // A reader cannot revoke other nodes' write tokens cluster-wide.
     reader.revoke("ci").await;
     owner.revoke("laptop").await;
     until("a revocation is heard of", || {
@@ -115,7 +115,7 @@ async fn c12_a_token_counts_on_all_nodes_for_what_its_issuer_may_until_it_is_rev
     );
 }
 
-/// What a node issued counts elsewhere as long as it is a member.
+/// Tokens are valid on other nodes only while their issuer is a member.
 #[tokio::test(flavor = "multi_thread")]
 async fn c12_tokens_of_a_node_that_left_count_no_more() {
     let (owner, leaver) = (Member::start().await, Member::start().await);
@@ -139,12 +139,12 @@ async fn c12_tokens_of_a_node_that_left_count_no_more() {
     );
 }
 
-/// A member that may not read the cache has nothing to tell of it, and was said not to tell.
+/// Regression: a member without read access was listed as not responding.
 #[tokio::test(flavor = "multi_thread")]
-async fn c12_those_that_may_read_a_cache_tell_who_pushed_what_to_it() {
+async fn c12_pushed_by_queries_the_readers_of_a_cache() {
     let ([founder, reader, _outsider], _) = parted().await;
     let token = founder.issue("ci").await;
-    // More than one answer has.
+    // More than fit in one reply.
     let count: u32 = 40_000;
     let services = Arc::clone(&reader.services);
     let note = move || {

@@ -44,12 +44,12 @@ pub(super) struct Peer {
     _dir: TempDir,
 }
 
-/// What streams of others are answered by.
+/// How a peer handles incoming streams.
 pub(super) enum Serving {
     Honestly,
-    /// At most so many bytes a second.
+    /// Rate limit in bytes per second.
     Slowly(u64),
-    /// By this.
+    /// A custom handler.
     By(fn(BulkStream, Store) -> BoxFuture<'static, ()>),
 }
 
@@ -116,7 +116,7 @@ impl Peer {
         other.sources.near.lock().insert(self.node);
     }
 
-    /// Stores the NAR of a file; returns what others want to fetch it.
+    /// Stores the NAR of a file and returns its fetch parameters.
     pub(super) fn import(&self, contents: &[u8]) -> Wanted {
         let mut nar = Vec::new();
         let mut writer = NarWriter::new(|bytes: &[u8]| nar.extend_from_slice(bytes));
@@ -169,7 +169,7 @@ impl Peer {
     }
 }
 
-/// All that a reader yields: the bytes until the end or the error, and all of them if there is none.
+/// Drains a reader. Returns the bytes read before any error, and the overall result.
 pub(super) async fn read(mut reader: FlightReader) -> (Vec<u8>, Result<Vec<u8>, FlightError>) {
     let mut out = Vec::new();
     loop {
@@ -181,19 +181,18 @@ pub(super) async fn read(mut reader: FlightReader) -> (Vec<u8>, Result<Vec<u8>, 
     }
 }
 
-/// Time enough for anything.
+/// A generous deadline.
 pub(super) fn soon() -> Instant {
     Instant::now() + Duration::from_secs(30)
 }
 
-/// Waits until something is so.
 pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let waiting = async {
         while !is_so() {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    // What gossip did not bring is asked for within 30 s. A revocation has a minute (row C12).
+    // Records missed by gossip are requested within 30 s. A revocation may take a minute (row C12).
     let waited = timeout(Duration::from_secs(60), waiting).await;
     assert!(waited.is_ok(), "{what}");
 }
@@ -255,13 +254,13 @@ impl Gate for AllIn {
     }
 }
 
-/// A directory that says what it was told.
+/// A manually populated directory.
 #[derive(Default)]
 pub(super) struct Listed {
     nodes: Mutex<BTreeMap<NarHash, Vec<(NodeId, Tier)>>>,
     changes: watch::Sender<()>,
     near: Mutex<BTreeSet<NodeId>>,
-    /// Whether what is here may not be used.
+    /// Forbids reuse of local chunks.
     pub(super) is_strict: AtomicBool,
 }
 

@@ -1,4 +1,4 @@
-//! Who may do what, and what strangers learn: nothing.
+//! Access control, and that denials leak nothing.
 
 use attic_node_core::api::{CacheView, RemoveReply};
 use hyper::Method;
@@ -14,7 +14,7 @@ async fn node_with_private(sample: &Sample) -> TestNode {
     node
 }
 
-/// Everything of an answer but its date.
+/// A response without its `Date` header.
 fn visible(reply: &Reply) -> (u16, Vec<(String, String)>, String) {
     let headers = reply
         .headers
@@ -60,7 +60,7 @@ async fn p12_denials_are_identical() {
         }
     }
     let narinfo = format!("/private/{}", sample.narinfo_name());
-    // Twice: remembered answers are for public caches alone.
+    // Twice, to check that private responses are not cached.
     for _ in 0..2 {
         let reply = node.request(Method::GET, &narinfo).admin().send().await;
         assert_eq!(reply.status, 200);
@@ -69,7 +69,7 @@ async fn p12_denials_are_identical() {
     }
 }
 
-/// P1: what is read from a public cache says that it is one, as attic's answers do.
+/// P1: responses from a public cache carry attic's visibility header.
 #[tokio::test]
 async fn p1_answers_say_that_a_cache_is_public() {
     let sample = Sample::file("sample", b"contents");
@@ -77,7 +77,7 @@ async fn p1_answers_say_that_a_cache_is_public() {
     node.publish("main", &sample).await;
     let nar = format!("nar/{}.nar.zst", sample.nar_hash().nix32());
     let narinfo = sample.narinfo_name();
-    // The narinfo twice: the second answer is a remembered one.
+    // The second narinfo response is cached.
     for object in ["nix-cache-info", &narinfo, &narinfo, &nar] {
         let ask = |cache: &str| node.request(Method::GET, &format!("/{cache}/{object}"));
         let replies = [
@@ -168,7 +168,7 @@ async fn p12_a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
     assert_eq!(statuses(&node, &gone).await, [200; 5]);
 }
 
-/// What the names of a NAR are answered through the cache `main`.
+/// The statuses for each URL of a NAR in `main`.
 async fn statuses(node: &TestNode, sample: &Sample) -> [u16; 5] {
     let digits = sample.nar_hash().nix32();
     let zstd = format!("/main/nar/{digits}.nar.zst");
@@ -185,8 +185,7 @@ async fn statuses(node: &TestNode, sample: &Sample) -> [u16; 5] {
     ]
 }
 
-/// S1: whoever comes with a token that is wrong, old or no token at all reads a public cache as
-/// anybody does.
+/// S1: a wrong, stale or malformed token reads a public cache like an anonymous client.
 #[tokio::test]
 async fn s1_a_bad_token_does_not_spoil_reading_a_public_cache() {
     let sample = Sample::file("sample", b"contents");
@@ -278,9 +277,8 @@ async fn the_admin_api_is_closed_to_strangers() {
     assert_eq!(status.status, 200);
 }
 
-/// Who looks at the root learns what this is, and nothing about what is in it.
 #[tokio::test]
-async fn the_root_says_what_the_node_is_and_names_no_cache() {
+async fn the_root_page_describes_the_node_and_names_no_cache() {
     let node = node_with_private(&Sample::file("sample", b"contents")).await;
     let reply = node.get("/").await;
     assert_eq!(reply.status, 200);

@@ -53,7 +53,7 @@ async fn g11_probes_and_metrics() {
 }
 
 #[tokio::test]
-async fn status_tells_where_and_what() {
+async fn status_reports_addresses_and_state() {
     let node = TestNode::start().await;
     let status: Status = node.api(Method::GET, "status").ok().await;
     assert!(status.ready);
@@ -114,9 +114,9 @@ async fn caches_come_and_go() {
     }
 }
 
-/// Every route of the node itself is no name for a cache, and the answer says why.
+/// The node's own routes are reserved, and the error explains why.
 #[tokio::test]
-async fn a_cache_is_not_called_as_a_route_of_the_node() {
+async fn route_names_are_refused_as_cache_names() {
     let node = TestNode::start().await;
     for name in ["healthz", "metrics", "readyz"] {
         assert_eq!(node.get(&format!("/{name}")).await.status, 200, "{name}");
@@ -327,9 +327,9 @@ async fn p15_paths_are_listed_and_removed_unless_pinned() {
     assert_eq!(reply.status, 404);
 }
 
-/// G6, P15: what was removed is gone, under the URL of its NAR too, and so are its bytes.
+/// G6, P15: a removed path's NAR URLs return 404 and its space is freed.
 #[tokio::test]
-async fn collection_gives_back_what_was_removed() {
+async fn gc_frees_the_space_of_removed_paths() {
     let mut node = TestNode::start().await;
     let (kept, doomed) = (
         Sample::noise("kept", 2_000_000),

@@ -1,4 +1,4 @@
-//! Answers that reach attic's client, and others that send before they listen.
+//! Responses to attic's client and other clients that finish sending before they read.
 
 use attic_node_core::api::CacheView;
 use hyper::Method;
@@ -29,7 +29,7 @@ async fn send_first(node: &TestNode, head: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_reason_for_a_refusal_reaches_who_is_still_sending() {
+async fn a_refusal_reaches_a_client_that_is_still_sending() {
     let node = TestNode::with(&[("store.nar-size-max", "1 KiB")]).await;
     let path = store_path("large");
     let info = json!({
@@ -82,7 +82,7 @@ async fn a_long_retention_fits_into_the_32_bits_that_the_client_reads() {
 }
 
 #[tokio::test]
-async fn a_missing_cache_is_told_from_a_missing_right() {
+async fn missing_cache_and_missing_permission_differ() {
     let node = TestNode::start().await;
     let created = node.issue(json!({"*": {"r": 1}})).await;
     let bearer = format!("Bearer {}", created.token);

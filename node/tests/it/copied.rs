@@ -8,7 +8,7 @@ use hyper::Method;
 use crate::harness::{Sample, TestNode};
 use crate::upstream::server::Server;
 
-/// As Nix does: the narinfo that it was given comes back with one more signature.
+/// Re-uploads the narinfo with an extra signature, as Nix does.
 async fn sign(node: &TestNode, sample: &Sample) {
     let mut narinfo = node.narinfo("main", sample).await;
     assert!(narinfo.url.contains('?'), "{}", narinfo.url);

@@ -1,4 +1,4 @@
-//! Where debug information lies, as dwarffs and nixseparatedebuginfod read it.
+//! The debug info index, as read by dwarffs and nixseparatedebuginfod.
 
 use attic_store::StoreDir;
 use attic_store::narinfo::Compression;

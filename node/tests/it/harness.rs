@@ -266,7 +266,6 @@ where
     }
 }
 
-/// An answer.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: StatusCode,
@@ -344,7 +343,7 @@ impl Sample {
         }
     }
 
-    /// Where Nix uploads the plain NAR.
+    /// Nix's upload URL for the uncompressed NAR.
     pub(crate) fn url(&self) -> String {
         upload_url(&self.nar, "")
     }
@@ -372,7 +371,7 @@ impl Sample {
     }
 }
 
-/// Where Nix uploads a file.
+/// Nix's upload URL for a file.
 pub(crate) fn upload_url(file: &[u8], suffix: &str) -> String {
     format!("nar/{}.nar{suffix}", FileHash::of(file).nix32())
 }

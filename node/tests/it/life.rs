@@ -1,4 +1,4 @@
-//! A node's start, its end, and what runs in between.
+//! Node startup and shutdown.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -80,8 +80,8 @@ async fn a_taken_port_is_named() {
     assert_eq!(error.to_string(), format!("listen on {address}"));
 }
 
-/// P13: the first start is the first that serves: one that found its port taken had made the cache,
-/// and no later one told of it.
+/// P13 regression: a start that failed to bind had created the cache, so no later start reported
+/// it.
 #[tokio::test]
 async fn p13_a_start_that_never_served_is_not_the_first() {
     let dir = tempfile::tempdir().unwrap();
@@ -131,7 +131,7 @@ async fn a_shutdown_finishes_downloads_and_closes_idle_connections() {
     );
 }
 
-/// An upload that was under way at the stop is taken in, and there after the next start.
+/// An upload in flight at shutdown completes and survives the restart.
 #[tokio::test]
 async fn a_shutdown_finishes_an_upload() {
     let mut node = TestNode::start().await;
@@ -153,7 +153,7 @@ async fn a_shutdown_finishes_an_upload() {
     assert_eq!(node.put(&narinfo, sample.narinfo()).await.status, 201);
 }
 
-/// So is a commit, whose chunks came before.
+/// The chunks are uploaded beforehand. Only the commit is in flight.
 #[tokio::test]
 async fn a_shutdown_finishes_a_commit() {
     let mut node = TestNode::start().await;
@@ -191,7 +191,7 @@ async fn half_sent(node: &TestNode, method: &str, target: &str, body: &[u8]) -> 
     stream
 }
 
-/// Stops the node meanwhile; returns once it takes no connections any more.
+/// Starts a shutdown and returns once the node refuses connections.
 async fn stopping(mut node: TestNode) -> tokio::task::JoinHandle<TestNode> {
     let address = node.address();
     let stopping = tokio::spawn(async move {
@@ -234,7 +234,7 @@ async fn the_unix_socket_serves_without_a_host() {
     assert_eq!(reply.status, 200);
 }
 
-/// What is left over by a node that was killed does not keep the next one from starting.
+/// A socket left by a killed node does not block the next start.
 #[tokio::test]
 async fn a_stale_socket_is_replaced() {
     let mut node = TestNode::start().await;

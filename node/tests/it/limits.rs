@@ -76,7 +76,7 @@ async fn a_stalled_body_is_answered_408() {
     );
 }
 
-/// A client that stops reading is dropped, and what it was sent is released.
+/// A client that stops reading is dropped and its response is released.
 #[tokio::test]
 async fn a_client_that_takes_no_bytes_is_dropped() {
     let node = TestNode::with(&[("http.send-idle-timeout", "300ms")]).await;
@@ -88,7 +88,7 @@ async fn a_client_that_takes_no_bytes_is_dropped() {
     stream.write_all(request.as_bytes()).await.unwrap();
     stream.peek(&mut [0]).await.unwrap();
     let dropped = async {
-        // The one connection is that of the question.
+        // The metrics request itself uses one connection.
         while node.metric("attic_node_connections").await > 1.0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -101,7 +101,6 @@ async fn a_client_that_takes_no_bytes_is_dropped() {
     assert!(received.is_err() || received.unwrap() < 40_000_000);
 }
 
-/// Parked connections make way for a client with something to ask.
 #[tokio::test]
 async fn at_the_limit_the_longest_idle_connection_makes_way() {
     let node = TestNode::with(&[("http.connections-max", "4")]).await;
@@ -208,7 +207,7 @@ async fn ambiguous_requests_are_refused() {
     }
 }
 
-/// Where two framings compete, nothing after the request is taken for another one.
+/// With conflicting framing headers, trailing bytes are not parsed as another request.
 #[tokio::test]
 async fn a_smuggled_request_is_not_answered() {
     let node = TestNode::start().await;
@@ -218,7 +217,7 @@ async fn a_smuggled_request_is_not_answered() {
         node.bearer()
     );
     let answers = node.raw(request.as_bytes()).await;
-    // None at all when the closing of the connection overtakes the one answer.
+    // The close may overtake the only response.
     assert!(answers.matches("HTTP/1.1").count() <= 1, "{answers}");
     assert!(
         answers.is_empty() || answers.contains("connection: close"),

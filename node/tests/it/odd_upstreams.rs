@@ -1,4 +1,4 @@
-//! Upstreams that compress what they say, or say something else.
+//! Upstreams that return compressed or invalid narinfos.
 
 use attic_node_core::api::Status;
 use attic_store::StoreDir;
@@ -31,7 +31,7 @@ async fn narinfos_with_a_content_encoding_are_read() {
 }
 
 #[tokio::test]
-async fn one_that_answers_web_pages_is_not_healthy() {
+async fn an_upstream_serving_html_is_unhealthy() {
     let upstream = Server::start("up-1").await;
     let node = TestNode::with_file(&upstream.config("priority = 1"), &[]).await;
     let (sample, good) = (Sample::file("sample", b"x"), Sample::file("good", b"x"));

@@ -1,4 +1,4 @@
-//! Row P10: builds whose service vouches for them get rights by what it says of them.
+//! Row P10: OIDC tokens from a build service are exchanged for rights based on their claims.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use crate::harness::{Reply, TestNode};
 struct Issuer {
     url: String,
     keys: Arc<Mutex<Vec<Jwk>>>,
-    /// How often it was asked for anything.
+    /// Requests received.
     asked: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
@@ -117,7 +117,7 @@ async fn exchange(node: &TestNode, token: &str) -> Reply {
 }
 
 #[tokio::test]
-async fn p10_what_an_identity_provider_says_is_exchanged_for_rights() {
+async fn p10_oidc_claims_are_exchanged_for_rights() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
     let file = format!(
@@ -145,7 +145,7 @@ async fn p10_what_an_identity_provider_says_is_exchanged_for_rights() {
     for change in wrong {
         let reply = exchange(&node, &issuer.token(1, change.clone())).await;
         assert_eq!(reply.status, StatusCode::UNAUTHORIZED, "{change}");
-        // Which of them it was is for the log.
+        // The specific cause is only logged.
         assert!(
             reply.text().contains("good for nothing here"),
             "{}",
@@ -156,7 +156,7 @@ async fn p10_what_an_identity_provider_says_is_exchanged_for_rights() {
     assert_eq!(exchange(&node, &forged).await.status, 401, "an unknown key");
 }
 
-/// A key that comes new is fetched with the first token it signed.
+/// A new key is fetched on the first token it signed.
 #[tokio::test]
 async fn p10_keys_of_a_provider_may_change() {
     let issuer = Issuer::start().await;
@@ -183,15 +183,15 @@ async fn p10_keys_of_a_provider_may_change() {
         exchanges += 1;
         sleep(Duration::from_millis(100)).await;
     }
-    // Nobody makes the node ask its provider more often than now and then: twice for its keys each time.
+    // Key refreshes are rate-limited. Each takes two requests.
     let times = 2 + begun.elapsed().as_secs() / 10;
     let asked = issuer.asked.load(Ordering::Relaxed);
     assert!(asked <= 2 * times, "{asked} for {exchanges} exchanges");
 }
 
-/// A build can exchange its token as often as it likes: it left no room for those of the admin.
+/// Regression: repeated exchanges filled the token list and left no room for the admin's tokens.
 #[tokio::test]
-async fn p10_what_is_exchanged_takes_no_room_in_the_book() {
+async fn p10_exchanged_tokens_are_not_stored() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
     let node = TestNode::with_file(&push_to_main(&issuer), &[]).await;
@@ -203,10 +203,10 @@ async fn p10_what_is_exchanged_takes_no_room_in_the_book() {
     assert!(tokens.is_empty(), "{tokens:?}");
 }
 
-/// Any member could end the exchange for any subject on all nodes. Now the word counts of who may write the
-/// cache, as for all tokens.
+/// Regression: any member could revoke any OIDC subject cluster-wide. As for other tokens, this
+/// needs write access to the cache.
 #[tokio::test(flavor = "multi_thread")]
-async fn c12_a_reader_has_no_say_in_whom_a_provider_vouches_for() {
+async fn c12_a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
     let mesh = [("mesh.listen", "127.0.0.1:0"), ("mesh.mdns", "false")];
@@ -232,7 +232,7 @@ async fn c12_a_reader_has_no_say_in_whom_a_provider_vouches_for() {
         let call = node.api(Method::POST, "tokens/revoke").json(&subject);
         assert_eq!(call.send().await.status, StatusCode::NO_CONTENT);
     };
-    // By a token of the reader's own it is seen when his word has arrived.
+    // A token issued by the reader shows when its revocation has arrived.
     let create = json!({
         "subject": "repo:acme/app", "validity_seconds": 600, "caches": {"main": {"r": 1}},
     });
@@ -250,7 +250,7 @@ async fn c12_a_reader_has_no_say_in_whom_a_provider_vouches_for() {
     }
 }
 
-/// The configuration of a node on which all may push whom a provider vouches for.
+/// A configuration that lets every subject of `issuer` push to `main`.
 fn push_to_main(issuer: &Issuer) -> String {
     let url = &issuer.url;
     format!(
@@ -258,8 +258,8 @@ fn push_to_main(issuer: &Issuer) -> String {
     )
 }
 
-/// How a node answers who asks with a token what `main` lacks: 200 if he may push there, 403 if he may do
-/// something else.
+/// The status of `get-missing-paths` for `main`: 200 if the token may push, 403 if it has only
+/// other rights.
 async fn ask_missing(node: &TestNode, token: &str) -> u16 {
     let call = node.request(Method::POST, "/_api/v1/get-missing-paths");
     let call = call.header("authorization", &format!("Bearer {token}"));

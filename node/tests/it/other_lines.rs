@@ -16,11 +16,12 @@ async fn served(node: &TestNode, sample: &Sample) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_nix_copy_sends_is_kept_over_a_restart() {
+async fn uploaded_unknown_lines_survive_a_restart() {
     let mut node = TestNode::start().await;
     let sample = Sample::file("sample", b"x");
     node.publish("main", &sample).await;
-    // A client that trusts the cache's key would take one of another kind under its name for damage.
+    // Clients that trust the cache key would treat another signature type under its name as
+    // corrupt.
     let signatures = node.narinfo("main", &sample).await.info.signatures;
     let known = format!("Sig: {}:AAAA", signatures[0].key_name());
     let narinfo = format!("{}{PROVENANCE}\n{ECDSA}\n{known}\n", sample.narinfo());
@@ -36,7 +37,7 @@ async fn what_nix_copy_sends_is_kept_over_a_restart() {
 }
 
 #[tokio::test]
-async fn what_an_upstream_says_is_passed_on() {
+async fn unknown_upstream_lines_are_passed_on() {
     let upstream = Server::start("up-1").await;
     let sample = Sample::file("sample", b"x");
     upstream.add(&sample, Compression::Xz);

@@ -1,4 +1,4 @@
-//! A client remembers for a month where a NAR was and how it was compressed: the URL keeps answering.
+//! Clients cache a NAR's URL and compression for a month, so the URL must keep working.
 
 use std::io::Read;
 
@@ -22,7 +22,7 @@ fn plain(reply: &Reply, compression: Compression) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_was_uploaded_is_read_under_the_name_it_came_with() {
+async fn a_nar_stays_readable_at_its_upload_url() {
     let mut node = TestNode::start().await;
     let samples = Compression::ALL.map(|it| (it, Sample::noise(it.as_str(), 700_000)));
     let mut targets = Vec::new();

@@ -1,4 +1,4 @@
-//! The push API, as the node's own client uses it and as a cheat would.
+//! The push API, with honest and dishonest clients.
 
 use attic_node_core::api::wire::{ChunkHeader, Possession, commit_body, ids_body, parse_bitmap};
 use attic_node_core::api::{
@@ -159,8 +159,8 @@ fn is_rejected(outcome: &CommitOutcome, because: &str) -> bool {
     matches!(outcome, CommitOutcome::Rejected { message } if message.contains(because))
 }
 
-/// P2, P11: only missing chunks travel, the paths are there when the answer is, and the next push
-/// of the same is one request.
+/// P2, P11: only missing chunks are sent, paths are readable once the commit returns, and a repeat
+/// push takes one request.
 #[tokio::test]
 async fn p2_only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
     let node = TestNode::start().await;
@@ -222,7 +222,7 @@ async fn p2_only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
     assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), changed.nar);
 }
 
-/// P12: knowing the ids of chunks, and the hash of their NAR, is not having them.
+/// P12: chunk ids and a NAR hash do not prove possession.
 #[tokio::test]
 async fn p12_chunks_that_were_not_sent_need_a_proof() {
     let node = TestNode::start().await;
@@ -256,7 +256,7 @@ async fn p12_chunks_that_were_not_sent_need_a_proof() {
     assert!(visible(&node, &twin).await);
 }
 
-/// P3: what was sent is there for a new session; a repeated request is harmless.
+/// P3: a new session reuses uploaded chunks, and requests are idempotent.
 #[tokio::test]
 async fn p3_an_interrupted_push_resumes() {
     let node = TestNode::start().await;
@@ -392,9 +392,9 @@ async fn p3_large_closures_and_chunk_lists_travel_in_parts() {
     assert_eq!(gap.send().await.status, 409);
 }
 
-/// G8: what has decayed unseen is found by a push that asks for it, and healed by that push.
+/// G8: a push with `recheck` detects and repairs silent corruption.
 #[tokio::test]
-async fn g8_a_push_that_rechecks_heals_what_nobody_has_read() {
+async fn g8_recheck_repairs_undetected_corruption() {
     let sample = Sample::noise("sample", 600_000);
     let mut node = TestNode::start().await;
     node.publish("main", &sample).await;
@@ -446,7 +446,7 @@ async fn g8_a_push_that_rechecks_heals_what_nobody_has_read() {
     assert!(session.missing.is_empty());
 }
 
-/// A session that has every chunk of a path: target and body of the commit that is still to come.
+/// Uploads every chunk of a path. Returns the target and body of the pending commit.
 pub(crate) async fn ready_to_commit(node: &TestNode, sample: &Sample) -> (String, Vec<u8>) {
     let cut = chunks(&sample.nar);
     let push = Push::begin(node, &[sample]).await;
@@ -491,9 +491,9 @@ async fn begin_one<'a>(node: &'a TestNode, sample: &Sample) -> Push<'a> {
     Push::begin(node, &[sample]).await
 }
 
-/// Sessions that are in use are not ended for the sake of others: those come again later.
+/// Active sessions are never evicted. New clients must retry later.
 #[tokio::test]
-async fn at_the_limit_of_sessions_others_are_told_to_come_again() {
+async fn the_session_limit_returns_503_with_retry_after() {
     let node = TestNode::with(&[("push.sessions-max", "2")]).await;
     let samples = [1, 2, 3].map(|n| Sample::noise(&format!("s{n}"), 100_000));
     let first = Push::begin(&node, &[&samples[0]]).await;
@@ -517,7 +517,7 @@ async fn at_the_limit_of_sessions_others_are_told_to_come_again() {
     Push::begin(&node, &[&samples[2]]).await;
 }
 
-/// What was sent and never published is garbage once its session has ended, whatever it was.
+/// Unpublished data becomes garbage when its session ends.
 #[tokio::test]
 async fn nothing_leaks_after_the_lease() {
     let node =
@@ -666,7 +666,7 @@ async fn p5_one_bad_path_does_not_spoil_the_others() {
 
 /// P5: no path becomes visible whose reference the same commit refuses.
 #[tokio::test]
-async fn p5_a_refused_path_takes_along_what_refers_to_it() {
+async fn p5_referrers_of_a_refused_path_are_refused() {
     let node = TestNode::start().await;
     let lying = Sample::noise("lying", 300_000);
     let referrer = Sample::file("referrer", b"1").referring_to(&[&lying]);
@@ -697,8 +697,8 @@ async fn p5_a_refused_path_takes_along_what_refers_to_it() {
     }
 }
 
-/// G7: a plan says what the quota leaves, and whoever sends more all the same does not get it in. What
-/// takes the place of other contents takes their room, too.
+/// G7: the plan reports the remaining quota and the commit enforces it. Replacing a path frees its
+/// old size.
 #[tokio::test]
 async fn g7_a_push_beyond_the_quota_is_foreseen_and_refused() {
     let node = TestNode::start().await;
@@ -726,7 +726,7 @@ async fn g7_a_push_beyond_the_quota_is_foreseen_and_refused() {
     for cut in &cuts {
         assert_eq!(push.send(cut).await.status, 200);
     }
-    // Together they do not fit, and neither comes in.
+    // Together they exceed the quota, so both are rejected.
     let both = push
         .commit(&[(&new, &cuts[0], None), (&more, &cuts[1], None)])
         .await;
@@ -741,7 +741,7 @@ async fn g7_a_push_beyond_the_quota_is_foreseen_and_refused() {
     assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
 }
 
-/// P5: what was sent before the size cap was reached can be committed after that.
+/// P5: chunks sent before the size cap was reached can still be committed.
 #[tokio::test]
 async fn p5_a_session_without_space_commits_what_it_has() {
     let node = TestNode::with(&[("store.size-cap", "16 MiB")]).await;
@@ -822,7 +822,7 @@ async fn sessions_end_by_themselves() {
     assert_eq!(push.send(&chunks(&sample.nar)).await.status, 404);
 }
 
-/// A push replaces a path whose contents differ: the pusher says so by pushing it.
+/// Pushing different contents replaces the path.
 #[tokio::test]
 async fn s5_a_push_of_other_contents_leaves_the_old_url_honest() {
     let node = TestNode::start().await;

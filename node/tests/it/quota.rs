@@ -1,4 +1,4 @@
-//! Row G7: a cache takes no more than it may have, and nothing goes for what it may not.
+//! Row G7: cache quotas are enforced, and a refused upload evicts nothing.
 
 use attic_node_core::api::{CacheView, RemoveReply, UsageReply};
 use attic_store::narinfo::Compression;
@@ -39,7 +39,7 @@ async fn g7_uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
         let answer = (reply.status.as_u16(), reply.text());
         assert_eq!(answer, (507, refusal.clone()));
     };
-    // What is too long by itself is not stored, however short it is on its way.
+    // The quota applies to the uncompressed size.
     let large = Sample::noise("large", 60_000);
     refused(put_nar(&node, &large).await);
     let zeros = Sample::file("zeros", &vec![0; 60_000]);
@@ -54,7 +54,7 @@ async fn g7_uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
     refused(put_narinfo(&node, &second).await);
     node.restart().await;
     refused(put_narinfo(&node, &second).await);
-    // Nothing has gone for it.
+    // Nothing was evicted.
     let usage: UsageReply = node.api(Method::GET, "usage").ok().await;
     let main = &usage.caches[0];
     assert_eq!((main.paths, main.quota), (2, Some(quota as u64)));
@@ -74,7 +74,7 @@ async fn g7_uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
     assert_eq!(node.put(&target, text).await.status, 201);
 }
 
-/// A quota is one cache's: another takes what this one may not, and does not count for it.
+/// Other caches are neither limited by the quota nor counted against it.
 #[tokio::test]
 async fn g7_a_quota_bounds_one_cache() {
     let node = TestNode::start().await;

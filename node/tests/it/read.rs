@@ -1,4 +1,4 @@
-//! What Nix reads: narinfo, NAR, listings, logs.
+//! The read API: narinfos, NARs, listings, logs.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ async fn node_with(sample: &Sample) -> TestNode {
 }
 
 #[tokio::test]
-async fn cache_info_says_what_a_client_must_know() {
+async fn cache_info_has_the_required_fields() {
     let node = TestNode::start().await;
     let reply = node.get("/main/nix-cache-info").await;
     assert_eq!(reply.status, 200);
@@ -56,8 +56,7 @@ async fn s6_narinfo_is_complete_and_signed() {
     assert!(key.verify(fingerprint.as_ref(), &narinfo.info.signatures[0]));
 }
 
-/// S6: what a path was pushed with comes back, each field once and well-formed, as the strictest
-/// reader wants it.
+/// S6: each pushed field is returned once, in a form the strictest parser accepts.
 #[tokio::test]
 async fn s6_every_field_comes_back_as_it_was_pushed() {
     let (other, third) = (Sample::file("other", b"x"), Sample::file("third", b"y"));
@@ -142,7 +141,7 @@ async fn the_plain_nar_is_offered_too() {
 
 /// S4: length, tag and ranges over the concatenated frames.
 #[tokio::test]
-async fn s4_ranges_are_exact_and_say_so() {
+async fn s4_ranges_have_exact_bodies_and_headers() {
     let sample = Sample::noise("sample", 5_000_000);
     let node = node_with(&sample).await;
     let target = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
@@ -178,7 +177,7 @@ async fn s4_ranges_are_exact_and_say_so() {
     }
 }
 
-/// S4: what is no single range is the whole, what is beyond the end is 416.
+/// S4: invalid or multiple ranges return the whole body. A range past the end returns 416.
 #[tokio::test]
 async fn s4_odd_ranges_are_harmless() {
     let sample = Sample::noise("sample", 10_000);
@@ -424,8 +423,8 @@ async fn s1_damaged_bytes_are_never_served_and_a_new_push_heals() {
     assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), sample.nar);
 }
 
-/// S3: a pack that is deleted or cut under a running node is noticed before the status line, in
-/// whatever pack of many it is, and a new upload brings back what it held.
+/// S3: any pack deleted or truncated at runtime is detected before the status line, and a new
+/// upload restores its data.
 #[tokio::test]
 async fn s3_a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
     let sample = Sample::noise("sample", 6_000_000);
@@ -485,7 +484,7 @@ async fn s1_misses_are_404() {
     assert!(node.metric("attic_node_narinfo_misses_total").await >= 1.0);
 }
 
-/// S9: many clients of one NAR get the same bytes, and one that leaves disturbs nobody.
+/// S9: concurrent clients get the same bytes, even if some disconnect.
 #[tokio::test]
 async fn s9_many_clients_at_once() {
     let sample = Sample::noise("sample", 4_000_000);

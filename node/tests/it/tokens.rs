@@ -1,4 +1,4 @@
-//! Tokens with rights: row G13, and what attic's API tells strangers.
+//! Scoped tokens (row G13), and unauthorized requests to attic's API.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl TestNode {
         call.header("authorization", &bearer).send().await
     }
 
-    /// Asks what is to be sent of a path.
+    /// Sends a push plan for one path.
     async fn plan(&self, bearer: &str, cache: &str, sample: &Sample) -> Reply {
         let path = PlanPath {
             hash: sample.hash(),
@@ -63,7 +63,7 @@ async fn g13_a_token_opens_what_it_names_until_it_is_revoked() {
     };
     assert_eq!(read(&node, "one").await, 200);
     assert_eq!(read(&node, "two").await, 404);
-    // What is not allowed is refused before it is looked for.
+    // Authorization precedes lookup.
     for cache in ["one", "two", "absent"] {
         let put = node.with_token(Method::PUT, &narinfo(cache), token).await;
         assert_eq!(put.status, StatusCode::FORBIDDEN, "{cache}");
@@ -108,9 +108,9 @@ async fn g13_a_token_lets_push_to_its_cache_alone() {
     assert_eq!(closed.status, StatusCode::NO_CONTENT);
 }
 
-/// One token could take all push sessions, and leave even the admin without.
+/// Regression: one token could take all push sessions and lock out even the admin.
 #[tokio::test]
-async fn g13_whoever_has_a_token_leaves_push_sessions_for_others() {
+async fn g13_a_token_holder_cannot_take_all_push_sessions() {
     let node = TestNode::with(&[("push.sessions-max", "8")]).await;
     let sample = Sample::file("sample", b"contents");
     let mut opened = 0;
@@ -125,10 +125,10 @@ async fn g13_whoever_has_a_token_leaves_push_sessions_for_others() {
     assert_eq!(planned.status, StatusCode::OK, "{}", planned.text());
 }
 
-/// Each wrong proof for a chunk that is here took time, and none for one that is not: many in one request
-/// told which it was.
+/// Regression: wrong proofs took time only for stored chunks, so repeating them in one request
+/// revealed whether a chunk existed.
 #[tokio::test]
-async fn p12_a_question_looks_at_a_chunk_once() {
+async fn p12_a_request_checks_each_chunk_once() {
     let node = TestNode::start().await;
     let sample = Sample::file("sample", b"contents");
     node.publish("main", &sample).await;
@@ -143,7 +143,7 @@ async fn p12_a_question_looks_at_a_chunk_once() {
     let grant = session.session.unwrap();
     let challenge = HEXLOWER.decode(grant.challenge.as_bytes()).unwrap();
     let challenge: [u8; 32] = challenge.try_into().unwrap();
-    // So short a NAR is one chunk.
+    // This NAR fits in one chunk.
     let id = ChunkId::of(&sample.nar);
     let proof = |plain: &[u8]| ChunkProof::new(&challenge, id, plain);
     let (right, wrong) = (proof(&sample.nar), proof(b"a guess"));
@@ -157,7 +157,7 @@ async fn p12_a_question_looks_at_a_chunk_once() {
     }
 }
 
-/// Row P1, on the wire: what is sent is there, and said to be.
+/// Row P1, wire format: an uploaded path is stored and reported as present.
 #[tokio::test]
 async fn p1_a_path_is_uploaded_as_attic_does() {
     let node = TestNode::start().await;
@@ -205,7 +205,7 @@ async fn p1_a_path_is_uploaded_as_attic_does() {
     assert_eq!(missing().await, json!({"missing_paths": []}));
     assert_eq!(node.get(&narinfo).await.status, 200);
 
-    // The same in front of the body, where it is too long for a header.
+    // Metadata too long for a header is sent as a body preamble.
     let call = node.request(Method::PUT, "/_api/v1/upload-path");
     let call = call.header("authorization", &bearer);
     let call = call.header("x-attic-nar-info-preamble-size", &good.len().to_string());
@@ -213,9 +213,9 @@ async fn p1_a_path_is_uploaded_as_attic_does() {
     assert_eq!(reply["kind"], "Deduplicated");
 }
 
-/// Anybody can make a key, call himself a node and issue tokens: he is refused before he sends anything.
+/// Anyone can generate a node key and issue tokens. These are refused before the body is read.
 #[tokio::test]
-async fn g13_a_token_of_a_node_that_is_no_member_opens_nothing() {
+async fn g13_tokens_from_non_members_are_refused() {
     let (node, other) = (TestNode::start().await, TestNode::start().await);
     let token = other.issue(json!({"*": {"r": 1, "w": 1}})).await.token;
     let rows = [
@@ -236,9 +236,9 @@ async fn g13_a_token_of_a_node_that_is_no_member_opens_nothing() {
     }
 }
 
-/// Whoever only begins to say what he sends held one of the few permits meanwhile.
+/// Regression: a client stalled in the preamble held an upload permit.
 #[tokio::test]
-async fn p1_a_slow_preamble_keeps_nobody_else_from_sending() {
+async fn p1_a_slow_preamble_does_not_block_other_uploads() {
     let node = TestNode::with(&[("push.uploads-max", "1")]).await;
     let token = node.issue(json!({"main": {"w": 1}})).await.token;
     let head = format!(
@@ -256,9 +256,9 @@ async fn p1_a_slow_preamble_keeps_nobody_else_from_sending() {
     published.expect("the other one is not waited for");
 }
 
-/// Row P12: who has no right to a name does not learn whether there is such a cache.
+/// Row P12: an unauthorized caller cannot detect whether a cache exists.
 #[tokio::test]
-async fn p12_attics_api_tells_strangers_nothing() {
+async fn p12_attics_api_hides_private_caches() {
     let node = TestNode::start().await;
     node.private_cache("private").await;
     let created = node.issue(json!({"other": {"r": 1}})).await;
@@ -295,5 +295,5 @@ async fn p12_attics_api_tells_strangers_nothing() {
     assert_eq!(node.get("/private/attic-cache-info").await.status, 401);
 }
 
-/// Shorter than a node waits for more of a body.
+/// Shorter than the node's body idle timeout.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! What plain `nix copy --to http://…` sends, well and badly.
+//! Valid and invalid uploads in the style of `nix copy --to http://…`.
 
 use std::io::{Read, Write};
 
@@ -74,7 +74,7 @@ async fn s15_every_compression_is_taken_and_served_as_zstd() {
             .put(&narinfo_target, narinfo.print(&StoreDir::default()))
             .await;
         assert_eq!(put.status, 201, "{compression}: {}", put.text());
-        // P11: whoever pushed reads it at once.
+        // P11: the path is readable immediately.
         let served = node.narinfo("main", &sample).await;
         let nar = node.get(&format!("/main/{}", served.url)).await;
         assert_eq!(
@@ -95,7 +95,7 @@ async fn s15_a_second_upload_is_idempotent() {
     node.publish("main", &sample).await;
     let after = node.get(&format!("/main/{}", sample.narinfo_name())).await;
     assert_eq!(before.body, after.body);
-    // As `nix store sign` does: what it read comes back.
+    // Re-upload the served narinfo, as `nix store sign` does.
     let put = node
         .put(
             &format!("/main/{}", sample.narinfo_name()),
@@ -142,7 +142,7 @@ async fn s15_a_narinfo_adds_signatures_and_changes_nothing_else() {
     );
 }
 
-/// S15: what does not fit together is refused and stays invisible.
+/// S15: an inconsistent narinfo is refused and not published.
 #[tokio::test]
 async fn s15_a_narinfo_that_lies_is_refused() {
     let node = TestNode::start().await;
@@ -382,7 +382,7 @@ async fn content_encodings_of_small_objects_are_undone() {
     assert_eq!(put.body("not gzip").send().await.status, 400);
 }
 
-/// Nix says so of what it does not compress.
+/// Nix sends this header for uncompressed uploads.
 #[tokio::test]
 async fn a_nar_may_say_that_it_has_no_content_encoding() {
     let node = TestNode::start().await;
@@ -410,7 +410,7 @@ async fn a_small_object_may_not_grow_beyond_its_limit() {
 }
 
 #[tokio::test]
-async fn listings_are_checked_and_never_believed() {
+async fn uploaded_listings_are_validated_but_not_used() {
     let node = TestNode::start().await;
     let sample = Sample::file("sample", b"0123456789");
     node.publish("main", &sample).await;
@@ -443,9 +443,9 @@ async fn cache_info_and_foreign_names_are_not_writable() {
     assert_eq!(node.put("/absent/nix-cache-info", "x").await.status, 404);
 }
 
-/// Who writes learns what is wrong with a name; who reads is answered 404 all the same.
+/// A PUT to a malformed name gets an explanation. A GET gets 404.
 #[tokio::test]
-async fn a_name_that_no_object_has_is_explained() {
+async fn malformed_object_names_are_explained() {
     let node = TestNode::start().await;
     let digits = "1".repeat(52);
     let rows = [
@@ -516,7 +516,7 @@ async fn expect_continue_is_answered_at_once() {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
     assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
-    // Whoever may not write is told so without sending.
+    // An unauthorized client is refused before it sends the body.
     assert!(
         node.raw(head("").as_bytes())
             .await
@@ -524,8 +524,7 @@ async fn expect_continue_is_answered_at_once() {
     );
 }
 
-/// A length beyond the limit is refused as announced, not when that much has come; a client that
-/// waits for leave to send never gets it.
+/// An oversized `Content-Length` is refused immediately, without `100 Continue`.
 #[tokio::test]
 async fn an_announced_length_beyond_the_limit_is_answered_413_at_once() {
     let node = TestNode::with(&[("store.nar-size-max", "1 MiB")]).await;
@@ -579,7 +578,6 @@ async fn bodies_may_be_chunked_but_not_endless() {
     );
 }
 
-/// A full disk fails the upload with 507; what is there is read on.
 #[tokio::test]
 async fn a_full_store_is_answered_507_and_reads_go_on() {
     let node = TestNode::with(&[("store.size-cap", "4 MiB")]).await;
@@ -592,7 +590,8 @@ async fn a_full_store_is_answered_507_and_reads_go_on() {
         .ok()
         .await;
     let large = Sample::noise("large", 8_000_000);
-    // Nix tries again with what it had not sent, which is no NAR, and shows the last answer.
+    // Nix retries with only the unsent remainder, which is not a valid NAR, and shows the last
+    // response.
     for sent in [0, 5_000_000] {
         let target = format!("/main/{}", large.url());
         let put = node.put(&target, large.nar[sent..].to_vec()).await;
@@ -613,8 +612,8 @@ async fn a_full_store_is_answered_507_and_reads_go_on() {
     assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), small.nar);
 }
 
-/// G7: whoever fills a cache path by path learns that what came first has been evicted since, and of
-/// what never was there nobody asks. `nix copy --to` of a closure larger than the cap used to succeed.
+/// G7: a path is refused if a reference was evicted. References that were never stored are ignored.
+/// `nix copy --to` of a closure larger than the cap used to succeed.
 #[tokio::test]
 async fn g7_a_path_is_not_taken_whose_references_were_evicted() {
     let node = TestNode::with(&[("store.size-cap", "16 MiB")]).await;
@@ -628,7 +627,8 @@ async fn g7_a_path_is_not_taken_whose_references_were_evicted() {
         let reply = node.get(&format!("/main/{}", sample.narinfo_name())).await;
         reply.status == 200
     };
-    // Steadily more than fits, and none is refused. Looking at a path would count as its use.
+    // Overfill the cache; every upload succeeds. Poll the listing, since reading a path counts as a
+    // use.
     let is_listed = async |sample: &Sample| {
         let page: PathPage = node.api(Method::GET, "caches/main/paths").ok().await;
         page.paths.iter().any(|row| row.info.path == sample.path)
@@ -660,7 +660,7 @@ async fn g7_a_path_is_not_taken_whose_references_were_evicted() {
     assert_eq!((refused.status.as_u16(), refused.text()), (507, expected));
     assert!(!is_there(&later).await);
 
-    // In order it goes, and what refers to itself is no case of it.
+    // Uploading in dependency order works, and a self-reference does not count as evicted.
     for sample in [&leaf, &base] {
         node.publish("main", sample).await;
     }

@@ -1,4 +1,4 @@
-//! Rows S1, S7, S8 and S9: what neither a node nor its cluster has comes from upstreams.
+//! Rows S1, S7, S8 and S9: paths missing from the cluster are fetched from upstreams.
 
 pub(crate) mod server;
 
@@ -28,7 +28,7 @@ fn narinfo_of(sample: &Sample) -> String {
     format!("/main/{}", sample.narinfo_name())
 }
 
-/// Where the plain NAR of a path is to be had.
+/// The URL of the uncompressed NAR.
 fn nar_of(sample: &Sample) -> String {
     format!("/main/nar/{}.nar", sample.nar_hash().nix32())
 }
@@ -45,7 +45,7 @@ async fn read(node: &TestNode, sample: &Sample) -> Reply {
     nar
 }
 
-/// Waits until a path is one of the node's own.
+/// Waits until the node has stored the path.
 async fn kept(node: &TestNode, sample: &Sample) -> NarInfo {
     loop {
         let narinfo = node.narinfo("main", sample).await;
@@ -110,13 +110,13 @@ async fn s7_a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
     assert_eq!((seen.priority, seen.narinfo_hits, seen.errors), (1, 6, 0));
 }
 
-/// S7: what no configured key signed is not there.
+/// S7: a path not signed by a configured key counts as missing.
 #[tokio::test]
-async fn s7_what_another_key_signed_is_refused_and_asked_of_the_next() {
+async fn s7_an_untrusted_signature_falls_back_to_the_next_upstream() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let (stranger, sample) = (Server::start("up-1x").await, Sample::noise("a", 1 << 20));
     let (forged, only) = (Sample::file("b", b"b"), Sample::file("c", b"c"));
-    // Both names, each with a signature of somebody else.
+    // Sign both paths with an untrusted key.
     for path in [&sample, &forged] {
         let narinfo = stranger.narinfo(path, &path.nar, Compression::None);
         let text = narinfo.print(&StoreDir::default());
@@ -138,9 +138,9 @@ async fn s7_what_another_key_signed_is_refused_and_asked_of_the_next() {
     assert_eq!(status.upstreams[0].narinfo_hits, 0);
 }
 
-/// S9: one download, whoever wants it and whoever leaves; and it is sent while it comes.
+/// S9: clients share one streamed download, even if some disconnect.
 #[tokio::test]
-async fn s9_many_clients_share_one_download_and_one_leaving_disturbs_nobody() {
+async fn s9_a_shared_download_survives_a_client_disconnect() {
     let upstream = Server::start("up-1").await;
     let sample = Sample::noise("a", 6 << 20);
     upstream.add(&sample, Compression::None);
@@ -154,12 +154,12 @@ async fn s9_many_clients_share_one_download_and_one_leaving_disturbs_nobody() {
     let request = format!("GET {nar} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     let mut leaving = TcpStream::connect(node.address()).await.unwrap();
     leaving.write_all(request.as_bytes()).await.unwrap();
-    // It is sent something though the upstream has sent half.
+    // The client receives data while the upstream is only halfway.
     let mut some = vec![0; 1 << 20];
     leaving.read_exact(&mut some).await.unwrap();
     drop(leaving);
     let opening = async {
-        // All have joined once they were sent something, which their heads tell.
+        // A client has joined the download once it receives the response head.
         let mut joined = Vec::new();
         for _ in 0..4 {
             let mut stream = TcpStream::connect(node.address()).await.unwrap();
@@ -182,7 +182,7 @@ async fn s9_many_clients_share_one_download_and_one_leaving_disturbs_nobody() {
     kept(&node, &sample).await;
 }
 
-/// S9: what a slow upstream has sent is passed on, be it a chunk.
+/// S9: even a single chunk from a slow upstream is forwarded.
 #[tokio::test]
 async fn s9_the_first_chunk_of_a_slow_download_is_not_held_back() {
     let upstream = Server::start("up-1").await;
@@ -265,7 +265,7 @@ async fn s1_a_download_that_is_cut_is_resumed_where_it_was() {
     }
 }
 
-/// S1: nor is one after which the rest is not to be had in the same way.
+/// S1: the client also sees no interruption when the download cannot be resumed by range.
 #[tokio::test]
 async fn s1_a_server_without_ranges_and_another_upstream_can_finish_a_download() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
@@ -290,9 +290,9 @@ async fn s1_a_server_without_ranges_and_another_upstream_can_finish_a_download()
     kept(&node, &sample).await;
 }
 
-/// S1: wrong bytes never look like a whole NAR, and whoever gave them is not believed again.
+/// S1: wrong bytes never form a complete response, and the NAR is not refetched from that upstream.
 #[tokio::test]
-async fn s1_a_wrong_nar_is_cut_and_kept_from_nobody_who_has_the_right_one() {
+async fn s1_a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let sample = Sample::noise("a", 4 << 20);
     let mut wrong = sample.nar.clone();
@@ -313,7 +313,7 @@ async fn s1_a_wrong_nar_is_cut_and_kept_from_nobody_who_has_the_right_one() {
     assert!(status.upstreams[0].last_error.is_some(), "{status:?}");
 }
 
-/// S1: of two that gave a part each of what is wrong, the one that gave the right part is believed.
+/// S1: if two upstreams each supplied part of a corrupt NAR, the correct upstream stays usable.
 #[tokio::test]
 async fn s1_an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
@@ -334,7 +334,7 @@ async fn s1_an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() 
     );
 }
 
-/// S1: what cannot be decompressed, is short, long, another file or none is not there.
+/// S1: undecodable, short, long, wrong or empty files count as missing.
 #[tokio::test]
 async fn s1_broken_files_are_not_there() {
     let good = Sample::noise("good", 2 << 20);
@@ -388,7 +388,7 @@ async fn s1_an_upstream_that_fails_is_a_404() {
         upstream.conduct("narinfo", &[conduct]);
         let node = node_behind(&[&upstream]).await;
         assert_eq!(status_of(&node, &sample).await, 404, "{conduct:?}");
-        // It comes to itself; the failure is not remembered as an answer.
+        // The upstream recovers. The failure is not cached as a miss.
         upstream.conduct("narinfo", &[Conduct::Serve]);
         upstream.conduct("nar/", &[conduct]);
         let other = Sample::noise("b", 1 << 20);
@@ -432,7 +432,7 @@ async fn s8_a_dead_upstream_is_asked_once_and_the_next_one_answers() {
         second.add(&sample, Compression::None);
         let reply = node.get(&narinfo_of(&sample)).await;
         assert_eq!(reply.status, 200, "{index}");
-        // The first question is heard to its end behind the client's back.
+        // The first request runs to completion in the background.
         while node.metric(&series(&dead, "errors_total")).await == 0.0 {}
     }
     assert_eq!(dead.asked("").len(), 1);
@@ -446,9 +446,9 @@ async fn s8_a_dead_upstream_is_asked_once_and_the_next_one_answers() {
     assert_eq!(dead.asked("").len(), 1);
 }
 
-/// S2: whoever waits is told 404 at the deadline, and what comes after it is there for the next.
+/// S2: the client gets 404 at the deadline, and a late upstream response serves the next request.
 #[tokio::test]
-async fn s2_an_answer_after_the_deadline_is_there_for_the_next_question() {
+async fn s2_a_late_response_serves_the_next_request() {
     let (upstream, sample) = (Server::start("up-1").await, Sample::noise("a", 1 << 20));
     upstream.add(&sample, Compression::Xz);
     upstream.conduct("narinfo", &[Conduct::DripAfter(0)]);
@@ -476,9 +476,9 @@ fn series(upstream: &Server, name: &str) -> String {
     format!("attic_node_upstream_{name}{{url=\"{url}\"}}")
 }
 
-/// What no upstream has is remembered, until it is pushed; what one could not say is not.
+/// A miss on all upstreams is cached until the path is pushed. Errors are not cached.
 #[tokio::test]
-async fn s7_that_a_path_is_nowhere_is_remembered_until_it_is_pushed() {
+async fn s7_a_miss_is_cached_until_the_path_is_pushed() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let node = node_behind(&[&first, &second]).await;
     let sample = Sample::noise("a", 1 << 20);
@@ -532,7 +532,7 @@ async fn s8_a_lower_priority_is_asked_first_and_equal_ones_race() {
         assert_eq!(status.upstreams[2].priority, 40, "until it says it");
     }
     assert_eq!(status_of(&node, &sample).await, 200);
-    // All were asked, also those that were outrun.
+    // The slower upstreams were queried too.
     while !servers
         .iter()
         .all(|server| server.asked("narinfo").len() == 1)
@@ -548,7 +548,7 @@ async fn s8_a_lower_priority_is_asked_first_and_equal_ones_race() {
     assert_eq!(other.asked("narinfo"), []);
 }
 
-/// The hash of the file is looked at; the NAR is what was signed, and counts.
+/// The file hash is checked, but only the signed NAR hash is decisive.
 #[tokio::test]
 async fn s7_a_wrong_file_hash_is_noted_and_the_right_nar_taken() {
     let (upstream, sample) = (Server::start("up-1").await, Sample::noise("a", 1 << 20));
@@ -601,7 +601,7 @@ async fn redirects_are_followed_and_bounded() {
     assert_eq!(upstream.asked(&other.hash().to_string()).len(), 6);
 }
 
-/// What is private is not asked for elsewhere, unless it is said so.
+/// Lookups in a private cache go upstream only if configured explicitly.
 #[tokio::test]
 async fn a_private_cache_is_not_asked_about_unless_it_is_named() {
     let (public, named) = (Server::start("up-1").await, Server::start("up-2").await);
@@ -636,9 +636,9 @@ async fn a_private_cache_is_not_asked_about_unless_it_is_named() {
     assert_eq!(reply.body, sample.nar);
 }
 
-/// A NAR that does not fit is passed on, and one that is larger than the node takes is not there.
+/// A NAR that does not fit is relayed. A NAR over `store.nar-size-max` is a 404.
 #[tokio::test]
-async fn s1_what_there_is_no_room_for_is_passed_on() {
+async fn s1_a_nar_that_does_not_fit_is_relayed() {
     let upstream = Server::start("up-1").await;
     let sample = Sample::noise("a", 3 << 20);
     upstream.add(&sample, Compression::None);
@@ -656,7 +656,6 @@ async fn s1_what_there_is_no_room_for_is_passed_on() {
     assert_eq!(status_of(&node, &sample).await, 404);
 }
 
-/// A node that is stopped in the middle of a download stops.
 #[tokio::test]
 async fn a_stop_ends_downloads() {
     let upstream = Server::start("up-1").await;

@@ -13,7 +13,7 @@ fn at(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A download of so many chunks, and its table.
+/// A download of `chunks` chunks, and its peer table.
 fn fetch(chunks: usize, read_ahead: u64) -> (Fetch, PeerTable) {
     let options = FetchOptions {
         me: node(200),
@@ -33,7 +33,7 @@ fn source(number: u8, tier: Tier) -> Event {
     }
 }
 
-/// Everything asked for: whom, which request, which chunks.
+/// The peer, id and chunks of each request.
 fn asked(actions: &[Action]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
     let asked = actions.iter().filter_map(|action| match action {
         Action::Request {
@@ -125,14 +125,14 @@ fn the_nearest_source_is_asked() {
     fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let later = fetch.handle(at(1), source(2, Tier::Wan), &mut peers);
     assert!(asked(&later).is_empty());
-    // When it goes, the next one takes over.
+    // When the nearest source leaves, the next takes over.
     let gone = fetch.handle(at(2), Event::Gone { node: node(1) }, &mut peers);
     assert!(asked(&gone).iter().all(|(whom, ..)| *whom == node(2)));
     assert!(!asked(&gone).is_empty());
 }
 
 #[test]
-fn a_lie_bans_once_and_its_author_is_never_asked_again() {
+fn a_bad_source_is_banned_once_and_never_used_again() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
     fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let bad = || Event::Bad { node: node(1) };
@@ -150,7 +150,7 @@ fn a_lie_bans_once_and_its_author_is_never_asked_again() {
 }
 
 #[test]
-fn a_busy_source_is_asked_again_when_it_said() {
+fn a_busy_source_is_retried_after_its_delay() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let (node, request, _) = asked(&actions).remove(0);
@@ -202,7 +202,7 @@ fn a_silent_source_is_retried_when_it_is_the_only_one_and_then_given_up() {
 }
 
 #[test]
-fn what_is_held_already_is_not_asked_for() {
+fn held_chunks_are_not_requested() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     fetch.hold(0..19);
     let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
@@ -247,8 +247,8 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    /// Whatever peers do and in whatever order: no panic, nothing asked of anyone that is held, all
-    /// that is owed adds up, and an honest source still completes the download.
+    /// For any event sequence: no panic, no empty request, outstanding bytes add up, and an honest
+    /// source still completes the download.
     #[test]
     fn no_events_can_break_it(events in prop::collection::vec((event(), 0u64..400), 0..200)) {
         let (mut fetch, mut peers) = fetch(200, u64::MAX);

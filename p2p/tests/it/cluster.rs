@@ -168,7 +168,7 @@ impl Cluster {
         Directory::new(self.genesis.clone(), Arc::new(NoKeys))
     }
 
-    /// How the cache is set up, for its readers only.
+    /// The cache's configuration, marked private.
     pub(crate) fn private_config(&self, version: u64) -> Record {
         let Record::Cache(open) = self.config(version) else {
             unreachable!("a configuration");
@@ -180,7 +180,7 @@ impl Cluster {
         Record::Cache(Signed::new(config, &self.owner))
     }
 
-    /// What the readers of the cache have in an epoch.
+    /// The readers' keyring for an epoch.
     pub(crate) fn keyring(&self, epoch: u32) -> Keyring {
         let mut keyring = Keyring::new(self.genesis.cluster_id());
         let key = EpochKey::derive(&[204; 32], epoch).unwrap();
@@ -197,7 +197,7 @@ impl Cluster {
         Record::Grant(grant.unwrap())
     }
 
-    /// That the cache is in escrow, as the owner with this seed says: 201 is the right one.
+    /// An escrow grant signed with seed `owner`. The real owner is 201.
     pub(crate) fn escrow(&self, owner: u8, epoch: u32) -> Record {
         let genesis = self.cache_genesis();
         let grant = put_into_escrow(&[owner; 32], &genesis, epoch, &self.genesis, [owner; 32]);
@@ -251,7 +251,7 @@ pub(crate) fn del(dots: Vec<Dot>) -> Record {
     Record::Del(Del { dots, reason })
 }
 
-/// Somebody who writes a log, honest or not.
+/// A log author, honest or not.
 #[derive(Clone)]
 pub(crate) struct Writer {
     pub(crate) identity: Identity,
@@ -264,7 +264,7 @@ impl Writer {
         self.identity.node_id()
     }
 
-    /// Where the first record of the next segment will be.
+    /// The dot of the next segment's first record.
     pub(crate) fn next_dot(&self) -> Dot {
         Dot {
             node: self.node(),
@@ -281,7 +281,7 @@ impl Writer {
         self.push(segment)
     }
 
-    /// Appends what only those see who have the keys of `keyring`.
+    /// Appends records encrypted with `keyring`.
     pub(crate) fn append_sealed(
         &mut self,
         keyring: &Keyring,

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 /// Far more than anything here takes.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Admits whoever says the same word.
+/// Admits peers that present the same word.
 pub(crate) struct Word(pub(crate) &'static str);
 
 impl Gate for Word {
@@ -53,7 +53,7 @@ impl Gate for Word {
     }
 }
 
-/// A gate that admits everybody as a listener, and nobody as a dialer.
+/// A gate that panics as a listener and refuses every peer as a dialer.
 struct Picky;
 
 impl Gate for Picky {
@@ -111,7 +111,7 @@ impl Node {
         }
     }
 
-    /// Connects two nodes; both have heard of it.
+    /// Connects two nodes and waits for `PeerUp` on both.
     async fn meet(&mut self, other: &mut Node) {
         let met = self.network.dial(other.address.clone()).await;
         assert_eq!(met, Ok(other.id));
@@ -152,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Publishes as soon as somebody is there to take it.
+    /// Publishes as soon as a peer has subscribed.
     async fn publish(&self, text: &'static str) {
         eventually(async || {
             let bytes = Bytes::from_static(text.as_bytes());
@@ -165,12 +165,10 @@ impl Node {
         .await;
     }
 
-    /// Answers requests with what was asked, for ever.
     fn echo(self) -> tokio::task::JoinHandle<()> {
         self.answer_by(|bytes| bytes)
     }
 
-    /// Answers all requests with the same, for ever.
     pub(crate) fn answer_all(self, answer: Bytes) -> tokio::task::JoinHandle<()> {
         self.answer_by(move |_| answer.clone())
     }
@@ -180,7 +178,7 @@ impl Node {
         answer: impl Fn(Bytes) -> Bytes + Send + 'static,
     ) -> tokio::task::JoinHandle<()> {
         tokio::spawn(async move {
-            // The whole of it: without its network it would end.
+            // Capture the whole node: dropping its network would stop it.
             let mut node = self;
             while let Some(event) = node.events.recv().await {
                 if let NetworkEvent::Request { bytes, reply, .. } = event {
@@ -201,15 +199,15 @@ fn long(number: u64) -> Bytes {
     bytes.into()
 }
 
-/// A member that speaks gossip alone, and does nothing by itself.
+/// A passive member that supports only gossip.
 struct Gossiper {
     id: NodeId,
-    /// As long as nobody polls it, what its connection reads piles up there.
+    /// Incoming data piles up while the swarm is not polled.
     swarm: Swarm<gossipsub::Behaviour>,
 }
 
 impl Gossiper {
-    /// One that is connected to `other`, and has heard what it has subscribed to.
+    /// Connects to `other` and waits for its subscription.
     async fn meet(seed: u8, other: &mut Node) -> Gossiper {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
@@ -248,7 +246,7 @@ impl Gossiper {
         gossip.publish(topic, bytes).unwrap();
     }
 
-    /// Takes what comes, for ever.
+    /// Polls the swarm forever.
     async fn run(mut self) {
         loop {
             self.swarm.select_next_some().await;
@@ -261,7 +259,7 @@ async fn next(events: &mut mpsc::Receiver<NetworkEvent>) -> NetworkEvent {
     event.expect("an event in time").expect("a running network")
 }
 
-/// Asks again and again until it is so.
+/// Polls until `is_so` holds.
 pub(crate) async fn eventually(mut is_so: impl AsyncFnMut() -> bool) {
     let asked = async {
         while !is_so().await {
@@ -295,8 +293,8 @@ async fn admitted_nodes_are_peers_of_each_other() {
     assert_eq!(a.network.dial(b.address).await, Err(DialError::Unavailable));
 }
 
-/// A way to `target` that breaks off without a word when it is told to: both ends stay open, as if the machine
-/// behind it had lost its power.
+/// A proxy to `target` that silently stops forwarding on demand. Both ends stay open, as after a
+/// power loss.
 async fn fragile_way_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -323,15 +321,15 @@ async fn fragile_way_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<()>) 
     (way, cut)
 }
 
-/// A node that died without a word, and is back before anybody missed it, got no gossip, and sent none,
-/// until all connections of its first life had timed out and somebody dialed again.
+/// Regression: a node that crashed and returned unnoticed exchanged no gossip until its old
+/// connections timed out and were redialed.
 #[tokio::test]
-async fn who_comes_back_before_it_was_missed_hears_and_is_heard() {
+async fn gossip_resumes_after_an_unnoticed_restart() {
     let (mut a, b) = (Node::start(1).await, Node::start(2).await);
     let (way, cut) = fragile_way_to(&a.address).await;
     assert_eq!(b.network.dial(way).await, Ok(a.id));
     a.up(b.id).await;
-    // It has to have said who it is.
+    // Wait for the peer to identify itself.
     eventually(async || a.network.peers().iter().any(|b| !b.agent.is_empty())).await;
     cut.send(()).unwrap();
     b.network.shutdown().await;
@@ -346,7 +344,7 @@ async fn who_comes_back_before_it_was_missed_hears_and_is_heard() {
 }
 
 #[tokio::test]
-async fn a_refused_dialer_learns_why_and_nobody_is_a_peer() {
+async fn a_refused_dialer_gets_the_reason_and_is_not_a_peer() {
     let mut a = Node::with(1, options(), Arc::new(Word("wort"))).await;
     let mut b = Node::start(2).await;
     let refusal = Refusal::new("they do not like our word");
@@ -381,7 +379,7 @@ async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn dialing_nobody_says_what_is_wrong() {
+async fn dial_errors_name_the_cause() {
     let (a, b) = (Node::start(1).await, Node::start(2).await);
     b.network.shutdown().await;
     let dialed = a.network.dial(b.address).await;
@@ -420,7 +418,7 @@ async fn host_names_are_resolved() {
 }
 
 #[tokio::test]
-async fn a_place_that_is_taken_is_an_error_of_the_start() {
+async fn an_address_in_use_fails_startup() {
     let a = Node::start(1).await;
     let mut listen = a.address.clone();
     listen.pop();
@@ -445,7 +443,7 @@ async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
     b.up(a.id).await;
     let _echo = b.echo();
     let question = Bytes::from_static(b"still there?");
-    // A request that is on its way over the connection that goes fails, and may be repeated.
+    // A request in flight on the closing connection fails and may be retried.
     eventually(async || a_network.request(b_id, question.clone()).await == Ok(question.clone()))
         .await;
     eventually(async || {
@@ -508,8 +506,8 @@ async fn gossip_has_bounds() {
     assert_eq!(again, Err(PublishError::Duplicate));
 }
 
-/// Where two long messages lay behind each other in a stream, the reader gave the stream up, and was deaf
-/// to that peer from then on: after a push to a busy cluster, nodes that had restarted heard nothing.
+/// Regression: two consecutive long messages made the reader drop the stream and all further gossip
+/// from that peer. This hit restarted nodes after a push to a busy cluster.
 #[tokio::test]
 async fn long_gossip_may_come_in_a_burst() {
     let mut a = Node::start(1).await;
@@ -529,15 +527,15 @@ async fn long_gossip_may_come_in_a_burst() {
 }
 
 #[tokio::test]
-async fn gossip_that_a_peer_does_not_take_is_counted_and_told() {
+async fn unsent_gossip_is_counted_and_reported() {
     let mut a = Node::start(1).await;
-    // It has subscribed, and takes nothing.
+    // This peer subscribes but never reads.
     let deaf = Gossiper::meet(2, &mut a).await;
     a.publish("first").await;
     let network = a.network.clone();
     let publisher = tokio::spawn(async move {
         for number in 0.. {
-            // Congested, in the end.
+            // Eventually fails with congestion.
             let _ = network.publish(&topic(), long(number)).await;
         }
     });
@@ -556,7 +554,7 @@ async fn a_flood_of_gossip_is_cut_off() {
     a.meet(&mut b).await;
     a.publish("first").await;
     b.gossip().await;
-    // More than a peer may send at once; the node takes everything it is given.
+    // Exceed the peer's burst limit while the receiver keeps draining events.
     let taken = tokio::spawn(async move {
         while b.network.status().counters.gossip_limited == 0 {
             b.gossip().await;
@@ -750,7 +748,7 @@ async fn a_banned_node_stays_out_until_its_time_is_over() {
     b.down(a.id).await;
     let bans = a.network.status().bans.clone();
     assert_eq!((bans[0].node, &*bans[0].why), (b.id, "lies"));
-    // Both let it through at first: one behaviour after the transport says no.
+    // The transport admits the connection on both sides. A behaviour then denies it.
     let _ = b.network.dial(a.address.clone()).await;
     assert!(a.network.peers().is_empty());
     assert_eq!(

@@ -1,5 +1,4 @@
-//! Nodes that meet through a relay: the gate holds for them, bulk stays out, and holes are punched.
-//! And nodes that find out where they can be reached.
+//! Relayed connections (gating, no bulk streams, hole punching) and reachability detection.
 
 use std::sync::Arc;
 
@@ -16,7 +15,7 @@ use libp2p::multiaddr::Protocol;
 
 use crate::network::{Node, Word, eventually, options};
 
-/// Admits everybody, and says to each what each wants to hear.
+/// Admits every peer and echoes its hello.
 struct Flatterer;
 
 impl Gate for Flatterer {
@@ -42,7 +41,7 @@ async fn relay() -> Node {
     Node::with(1, options, Arc::new(Flatterer)).await
 }
 
-/// A node that is reached through `relay`, and the address of that.
+/// A node behind `relay`, and its circuit address.
 async fn behind(relay: &Node, seed: u8, gate: impl Gate, punching: bool) -> (Node, Multiaddr) {
     let options = NetworkOptions {
         relays: vec![relay.address.clone()],
@@ -99,8 +98,7 @@ async fn nodes_meet_through_a_relay_and_bulk_stays_out() {
     assert_eq!(b.network.status().counters.punched, 0);
 }
 
-/// The relay lets a stranger in that the node behind it does not want: the stranger gets the node's
-/// refusal, from its gate, and is nobody's peer there.
+/// A node's gate still refuses a stranger that the relay admitted.
 #[tokio::test]
 async fn a_stranger_gets_no_further_through_a_relay_than_without() {
     let relay = relay().await;
@@ -119,7 +117,7 @@ async fn a_stranger_gets_no_further_through_a_relay_than_without() {
     }
 }
 
-/// Without routers in between the hole is there already; the way to it is the one that is tested.
+/// There is no NAT here, so this tests only the hole-punching protocol.
 #[tokio::test]
 async fn nodes_that_met_through_a_relay_do_without_it_when_they_can() {
     let relay = relay().await;
@@ -142,7 +140,7 @@ async fn nodes_that_met_through_a_relay_do_without_it_when_they_can() {
     .await;
 }
 
-/// A node that knows no relays does not try what it cannot do, and says so.
+/// A node without relays fails a circuit dial without attempting it.
 #[tokio::test]
 async fn circuits_are_off_unless_asked_for() {
     let relay = relay().await;
@@ -156,8 +154,8 @@ async fn circuits_are_off_unless_asked_for() {
     assert_eq!(relay.network.status().counters.circuits_carried, 0);
 }
 
-/// One asks the other, which dials back: that confirms the address and disturbs nobody. In both orders
-/// of names, which decide who closes what.
+/// The dial-back confirms the address without disconnecting the peer. Node id order decides which
+/// side closes a connection, so both orders are tested.
 #[tokio::test]
 async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
     let options = || NetworkOptions {
@@ -188,10 +186,10 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
     }
 }
 
-/// An attempt at somebody who is switched off counted like a connection, and an office has one address: after
-/// thirty of a node, or sixty of an office, the relay refused everything for minutes.
+/// Regression: dials to offline nodes counted as connections. After 30 per node or 60 per address
+/// (a whole office), the relay refused everything for minutes.
 #[tokio::test]
-async fn who_is_switched_off_uses_up_nobodys_relay() {
+async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
     let relay = relay().await;
     let (a, address) = behind(&relay, 2, Word("word"), false).await;
     let (b, _) = behind(&relay, 3, Word("word"), false).await;

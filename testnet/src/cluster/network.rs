@@ -1,4 +1,4 @@
-//! Hosts on one switch, which can be unplugged, parted and slowed down.
+//! Hosts on one switch, which can be unplugged, partitioned and throttled.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,7 +20,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A switch without hosts. Removes what dead processes left behind first.
+    /// An empty switch. First removes leftovers of dead processes.
     #[track_caller]
     pub fn new() -> Network {
         remove_leftovers();
@@ -77,7 +77,7 @@ impl Network {
         self.hosts.is_empty()
     }
 
-    /// Where programs of a host run.
+    /// The place for running a host's programs.
     pub fn place(&self, host: usize) -> Place {
         Place::inside(&self.hosts[host])
     }
@@ -123,15 +123,15 @@ impl Network {
         self.switch.ip(&["link", "set", &port(host), "down"]);
     }
 
-    /// Plugs a host in again, with everybody whom no [`partition`](Network::partition) took away.
+    /// Reconnects a host to the hosts outside any [`partition`](Network::partition) group.
     #[track_caller]
     pub fn heal(&self, host: usize) {
         self.switch
             .ip(&["link", "set", &port(host), "master", COMMON, "up"]);
     }
 
-    /// Parts the hosts: those of one group hear each other and nobody else; those in no group stay
-    /// together. Packets to others vanish without a word, as behind a dead switch.
+    /// Isolates each group. Hosts in no group stay together. Packets between groups are dropped
+    /// silently.
     #[track_caller]
     pub fn partition(&mut self, groups: &[&[usize]]) {
         self.ensure_bridges(groups.len() + 1);
@@ -149,8 +149,7 @@ impl Network {
         (0..self.len()).for_each(|host| self.heal(host));
     }
 
-    /// Limits what a host sends and what it receives to so many bytes a second each; `None` lifts
-    /// the limit.
+    /// Limits a host's bandwidth in each direction. `None` lifts the limit.
     #[track_caller]
     pub fn limit(&self, host: usize, bytes_per_second: Option<u64>) {
         let port = port(host);
@@ -222,7 +221,7 @@ fn has_ipv6() -> bool {
     Path::new("/proc/sys/net/ipv6").exists()
 }
 
-/// The bridge of those whom no partition took away.
+/// The bridge for hosts outside any partition group.
 const COMMON: &str = "lan0";
 const HOSTS_MAX: usize = 250;
 /// The largest packet that the kernel hands to an interface at once.

@@ -1,4 +1,4 @@
-//! Sites behind routers that translate addresses, and one host that all of them reach.
+//! Sites behind NAT routers, and one public host.
 
 use std::fs;
 use std::io::Write;
@@ -10,15 +10,15 @@ use tempfile::NamedTempFile;
 use crate::netns::{Namespace, Place};
 use crate::program;
 
-/// Host 0 is in the open at 10.88.0.1; every other one is alone behind a router of its own, at
-/// 192.168.1.2 there: the same address in each site, as it is in homes. Needs root and `nft`.
+/// Host 0 is public at 10.88.0.1. Every other host is at 192.168.1.2 behind its own router, as in
+/// home networks. Needs root and `nft`.
 ///
-/// A router lets out whatever a site sends, under its own address and where it can the same port, and
-/// lets in answers to that and nothing else. What it does not let in vanishes without a word.
+/// Routers masquerade outbound traffic, preserving ports if possible, and silently drop inbound
+/// traffic other than replies.
 #[derive(Debug)]
 pub struct Sites {
     hosts: Vec<Arc<Namespace>>,
-    /// Of host 1 and on.
+    /// `routers[i]` serves host `i + 1`.
     routers: Vec<Arc<Namespace>>,
     /// Holds the bridge that the routers and host 0 are plugged into.
     between: Namespace,
@@ -38,7 +38,7 @@ impl Sites {
         }
     }
 
-    /// Adds the host in the open, then one site with each call, and gives its number.
+    /// Adds a host and returns its number. The first is public; each later host gets a site.
     #[track_caller]
     pub fn add_host(&mut self) -> usize {
         let number = self.hosts.len();
@@ -60,12 +60,12 @@ impl Sites {
         number
     }
 
-    /// Where programs of a host run.
+    /// The place for running a host's programs.
     pub fn place(&self, host: usize) -> Place {
         Place::inside(&self.hosts[host])
     }
 
-    /// Has the router of a host let the port of the mesh in, and hand it on to the host.
+    /// Forwards the mesh port on a host's router.
     #[track_caller]
     pub fn forward(&self, host: usize) {
         set_rules(&self.routers[host - 1], FORWARDING);

@@ -1,4 +1,4 @@
-//! Streams on which chunks are asked for, and what a villain sends on them.
+//! The villain's side of bulk streams.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,7 +21,7 @@ pub(super) struct Server {
     network: Network,
     cluster: ClusterId,
     mode: Mode,
-    /// Manifests that honest nodes gave: who asks for chunks wants to see one first.
+    /// Manifests from honest nodes. Peers need the manifest before they request chunks.
     manifests: Mutex<BTreeMap<Object, Bytes>>,
 }
 
@@ -40,7 +40,7 @@ impl Server {
         let asker = stream.node();
         let (sender, receiver) = stream.split();
         let mut wire = Wire::new(sender, receiver);
-        // The asker may be gone, or have had enough.
+        // The requester may have closed the stream.
         let _ = self.converse(&mut wire, asker).await;
     }
 
@@ -146,7 +146,7 @@ impl Server {
         Layout::of(&manifest).ok()
     }
 
-    /// The manifest of an object, from somebody else than who asks for it.
+    /// Gets an object's manifest from a peer other than `asker`.
     async fn manifest(&self, object: Object, asker: NodeId) -> Option<Bytes> {
         let known = |object| {
             let manifests = self.manifests.lock().expect("no panic under this lock");
@@ -217,7 +217,7 @@ impl Wire {
         }
     }
 
-    /// The next frame; `None` at the end, also when what comes is no frame.
+    /// The next frame; `None` at the end or on malformed input.
     async fn next(&mut self) -> Result<Option<Frame>, BulkError> {
         loop {
             match self.decoder.next() {
@@ -242,6 +242,6 @@ impl Wire {
     }
 }
 
-/// As honest nodes cut them.
+/// The part size that honest nodes use.
 const MANIFEST_PART_LEN: usize = 64 << 10;
 const FETCH_TIME: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! How a villain gets in: as everybody does.
+//! The villain joins through normal admission.
 
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ use attic_p2p::signed::Signed;
 use futures::future::{BoxFuture, ready};
 use tokio::sync::Notify;
 
-/// Knows its certificate and nothing else.
+/// Gate state that tracks only the villain's certificate.
 #[derive(Clone)]
 pub(super) struct Door(Arc<Knowledge>);
 

@@ -1,4 +1,4 @@
-//! Segments that nobody should believe.
+//! Segments that nodes must not accept.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, ManifestId};
@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::Mode;
 
-/// Makes them, each a little different from the last.
+/// Generates distinct forged segments.
 pub(super) struct Forger {
     identity: Identity,
     cluster: ClusterId,
@@ -28,7 +28,7 @@ impl Forger {
         }
     }
 
-    /// A segment as the mode wants it, if it is about segments.
+    /// The next segment for `mode`, if that mode forges segments.
     pub(super) fn segment(&mut self, mode: Mode, replica: &Replica<MemoryLog>) -> Option<Bytes> {
         self.made += 1;
         match mode {
@@ -40,7 +40,7 @@ impl Forger {
         }
     }
 
-    /// Segments of its own that come too early, all well signed.
+    /// Validly signed segments with sequence numbers far ahead.
     pub(super) fn flood(&mut self, count: usize) -> Vec<Bytes> {
         let segment = |_| {
             self.made += 1;
@@ -50,7 +50,7 @@ impl Forger {
         (0..count).filter_map(segment).collect()
     }
 
-    /// That it holds NARs it never said to hold before.
+    /// A record that announces new, made-up NARs.
     pub(super) fn holding(&mut self) -> Record {
         let tag = |number: u64| NarTag::of(&NarHash::of(&number.to_be_bytes()));
         let from = self.made;
@@ -58,7 +58,7 @@ impl Forger {
         Record::Hold((from..self.made).map(tag).collect())
     }
 
-    /// A path that the cluster has, with other contents that nobody signed.
+    /// An existing path with different, unsigned contents.
     pub(super) fn path(&mut self, replica: &Replica<MemoryLog>) -> Option<Record> {
         self.made += 1;
         let directory = replica.directory();
@@ -121,5 +121,5 @@ impl Forger {
     }
 }
 
-/// NARs that one record says to hold: 4 KiB.
+/// NAR tags per record: 4 KiB.
 const HELD: u64 = 512;

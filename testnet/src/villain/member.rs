@@ -1,4 +1,4 @@
-//! The part of a villain that does what members do, so that it is taken for one.
+//! The villain's normal member behaviour.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -26,7 +26,6 @@ use super::forge::Forger;
 use super::pull;
 use super::sync;
 
-/// A member, up to a point.
 pub(super) struct Member {
     mode: Mode,
     identity: Identity,
@@ -39,7 +38,7 @@ pub(super) struct Member {
     asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
     next_id: u64,
     wake: Option<Instant>,
-    /// What to make of the gossip that is being handled.
+    /// The verdict on the current gossip message.
     verdict: Option<Verdict>,
     server: Arc<Server>,
     forger: Forger,
@@ -87,7 +86,7 @@ impl Member {
         &self.network
     }
 
-    /// Behaves until everybody may know that it is a member.
+    /// Behaves normally while its membership propagates.
     pub(super) async fn until_known(&mut self) -> Result<(), Box<dyn Error>> {
         self.introduce().await;
         // Whatever comes meanwhile is handled; nothing waits for this to be over.
@@ -95,7 +94,7 @@ impl Member {
         Ok(())
     }
 
-    /// Behaves, but for what its mode is.
+    /// Behaves normally except as its mode dictates.
     pub(super) async fn run(mut self) -> Result<(), Box<dyn Error>> {
         self.introduce().await;
         let mut attack = interval(ATTACK_EVERY);
@@ -147,7 +146,7 @@ impl Member {
                 from, bytes, token, ..
             } => {
                 self.handle(Event::Gossip { from, bytes }).await;
-                // Who passes on what others forge is kept out for it.
+                // Forwarding another node's forgeries would get this node banned.
                 let verdict = self.verdict.take().unwrap_or(Verdict::Ignore);
                 self.network.report(token, verdict).await;
             }
@@ -164,7 +163,7 @@ impl Member {
     }
 
     async fn request(&mut self, from: NodeId, bytes: &Bytes, reply: oneshot::Sender<Bytes>) {
-        // Most questions but those about logs get no answer.
+        // Most requests other than log sync are ignored.
         let Some(ask) = sync::unwrap(bytes) else {
             if self.mode == Mode::WrongPulls && pull::is_question(bytes) {
                 let _ = reply.send(pull::lie());
@@ -193,10 +192,10 @@ impl Member {
         }
     }
 
-    /// Does what the replica says; what to say besides.
+    /// Performs a replica action and returns any follow-up event.
     async fn act(&mut self, action: Action) -> Option<Event> {
         match action {
-            // Nobody may be there yet.
+            // There may be no peers yet.
             Action::Publish(bytes) => drop(self.network.publish(&self.topic, bytes).await),
             Action::Request { to, id, bytes } => self.ask(to, id, &bytes),
             Action::Respond { id, bytes } => {
@@ -215,7 +214,7 @@ impl Member {
         None
     }
 
-    /// Claims to hold whatever was heard of.
+    /// Claims to hold the NAR of every changed path.
     fn claim(&self, changes: &[Change]) -> Option<Event> {
         let tags = changes.iter().filter_map(|change| {
             let Change::Path { cache, hash } = change else {
@@ -243,7 +242,7 @@ impl Member {
         });
     }
 
-    /// Does what its mode says, once more.
+    /// Runs one round of the mode's misbehaviour.
     async fn attack(&mut self) {
         let others = self.network.peers();
         if others.is_empty() || self.replica.is_starting() {
@@ -268,7 +267,7 @@ impl Member {
                     }
                 }
             }
-            // Makes the others ask.
+            // Prompts peers to send sync requests.
             Mode::GarbageSync | Mode::OversizedSync | Mode::ReplaySync => {
                 for peer in others {
                     let query = sync::wrap(&sync::hello());
@@ -302,9 +301,9 @@ fn now() -> Millis {
 const ATTACK_EVERY: Duration = Duration::from_millis(100);
 const IDLE: Duration = Duration::from_secs(5);
 const KNOWN_AFTER: Duration = Duration::from_secs(5);
-/// Records of a chatterer, each time: about 160 KiB.
+/// Records per `Chatter` round: about 160 KiB.
 const CHATTER: usize = 40;
-/// Messages of a flood, each time.
+/// Messages per flood round.
 const FLOOD: usize = 1000;
-/// As many as one peer lets be asked at a time.
+/// The per-peer limit on requests in flight.
 const FLOOD_AT_ONCE: usize = 16;

@@ -1,16 +1,16 @@
-//! Questions after NARs of upstreams, and false answers.
+//! False responses to upstream pull requests.
 
 use attic_store::frame::FrameEncoder;
 use bytes::Bytes;
 
-/// Whether a question is after a NAR of an upstream.
+/// Whether a request is an upstream pull.
 ///
 /// **Shape**: postcard of an enum's sixth variant.
 pub(super) fn is_question(bytes: &[u8]) -> bool {
     bytes.first() == Some(&PULL)
 }
 
-/// One chunk, sound and of something else.
+/// A well-formed chunk with the wrong contents.
 pub(super) fn lie() -> Bytes {
     let chunk = [0x5a; 1 << 16];
     let frame = FrameEncoder::new().encode(&chunk).expect("a chunk");
@@ -19,7 +19,7 @@ pub(super) fn lie() -> Bytes {
     postcard::to_stdvec(&answer).expect("plain data").into()
 }
 
-/// The variant of question and answer.
+/// The enum tag of pull requests and responses.
 const PULL: u8 = 5;
-/// The variant of an answer that has something.
+/// The enum tag of a response with chunks.
 const CHUNKS: u8 = 1;

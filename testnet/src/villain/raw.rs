@@ -1,4 +1,4 @@
-//! Connections that keep to no limit of the protocols above them.
+//! Raw connections that ignore protocol limits.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Mode;
 
-/// Does it to the first of `addresses`, until killed.
+/// Runs `mode` against the first of `addresses` until killed.
 pub(super) async fn run(
     mode: Mode,
     identity: &Identity,
@@ -30,7 +30,7 @@ pub(super) async fn run(
     addresses: &[Multiaddr],
 ) -> Result<(), Box<dyn Error>> {
     let address = addresses.first().ok_or("no address")?;
-    // Half-open connections besides, by nobody in particular.
+    // Also hold anonymous half-open connections.
     let silent = match mode {
         Mode::SlowLoris => SILENT,
         _ => 0,
@@ -54,7 +54,7 @@ async fn assault(
                 hold(mode, muxer).await;
                 println!("cut off");
             }
-            // Refused, because it was noticed.
+            // The node detected the misbehaviour and refused.
             Ok(Err(_)) | Err(_) => sleep(RETRY_AFTER).await,
         }
     }
@@ -102,7 +102,7 @@ async fn hold(mode: Mode, mut muxer: StreamMuxerBox) {
                 return Poll::Pending;
             }
             drip.as_mut().reset(Instant::now() + DRIP_EVERY);
-            // Where the other side has given up on a frame, a new one is begun.
+            // Replace streams that the peer has closed.
             streams.retain_mut(|stream| {
                 let write = Pin::new(stream).poll_write(cx, &[0]);
                 !matches!(write, Poll::Ready(Err(_)))
@@ -118,7 +118,7 @@ fn opening(then: &[u8]) -> Vec<u8> {
     [&begin[..], then].concat()
 }
 
-/// Connects, and says nothing, for ever.
+/// Keeps reconnecting without sending anything.
 async fn stranger(address: Multiaddr) {
     let mut parts = address.iter();
     let (Some(Protocol::Ip4(ip)), Some(Protocol::Tcp(port))) = (parts.next(), parts.next()) else {
@@ -134,7 +134,7 @@ async fn stranger(address: Multiaddr) {
 }
 
 const STREAMS: usize = 1000;
-/// Fewer than a node takes in at a time: who is admitted shall be able to come in besides.
+/// Below the node's limit on pending connections, so that members can still connect.
 const SILENT: usize = 24;
 const SILENT_TIME: Duration = Duration::from_secs(60);
 const CONNECT_TIME: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Questions and answers about logs, and false answers.
+//! Log sync messages and false responses.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::log::{Log, MemoryLog};
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::Mode;
 
-/// A question or answer about logs, as nodes wrap them among others.
+/// Wraps a sync message in the nodes' message envelope.
 ///
 /// **Shape**: postcard of an enum's first variant with bytes in it.
 pub(super) fn wrap(bytes: &[u8]) -> Bytes {
@@ -16,7 +16,7 @@ pub(super) fn wrap(bytes: &[u8]) -> Bytes {
         .into()
 }
 
-/// What [`wrap`] wrapped; `None` for other messages.
+/// The inverse of [`wrap`]; `None` for other messages.
 pub(super) fn unwrap(bytes: &[u8]) -> Option<Bytes> {
     match postcard::from_bytes::<(u8, &[u8])>(bytes) {
         Ok((0, inner)) => Some(Bytes::copy_from_slice(inner)),
@@ -24,13 +24,13 @@ pub(super) fn unwrap(bytes: &[u8]) -> Option<Bytes> {
     }
 }
 
-/// Makes whoever gets it ask back.
+/// Prompts the receiver to send a sync request back.
 pub(super) fn hello() -> Bytes {
     let (summary, ask_back) = (0x0bad, true);
     Ask::Hello { summary, ask_back }.encode()
 }
 
-/// A false answer, if that is what the mode is about.
+/// A false response, if `mode` calls for it.
 pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Option<Bytes> {
     let ask = Ask::decode(ask).ok()?;
     match (mode, ask) {
@@ -38,7 +38,7 @@ pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Op
         (Mode::OversizedSync | Mode::ReplaySync, Ask::Hello { .. }) => Some(differs()),
         (Mode::OversizedSync | Mode::ReplaySync, Ask::Tips { .. }) => Some(boast(log, me)),
         (Mode::OversizedSync, Ask::Pull { .. }) => {
-            // The most that a length can say, and then bytes of a segment that is none.
+            // An invalid segment of the maximum encodable length.
             let long = Bytes::from(vec![7; usize::from(u16::MAX)]);
             Some(Answer::Segments(vec![long]).encode())
         }
@@ -58,7 +58,7 @@ fn differs() -> Bytes {
     Answer::Hello { yours: 0, buckets }.encode()
 }
 
-/// Every log goes further than it does.
+/// Advertises tips beyond the real end of other nodes' logs.
 fn boast(log: &MemoryLog, me: &Identity) -> Bytes {
     let others = log.nodes().into_iter().filter(|node| *node != me.node_id());
     let tips = others.map(|node| TipHint {

@@ -16,7 +16,7 @@ async fn view(node: &Keeper) -> BucketView {
         .expect("it has a bucket")
 }
 
-/// Waits until both say this of it.
+/// Waits until the bucket views of both nodes satisfy `is_so`.
 async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
     let saying = async {
         for node in nodes {
@@ -29,10 +29,10 @@ async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
     assert!(said.is_ok(), "{:?}", view(nodes[1]).await);
 }
 
-/// A node that only reads called the bucket reachable through an outage, and said that nothing waited; a keeper
-/// was in trouble long after it.
+/// Regression: during an outage a read-only node reported a reachable bucket and no backlog, and a
+/// keeper reported trouble long afterwards.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_all_nodes_say_how_the_bucket_is_now() {
+async fn c7_all_nodes_report_the_current_bucket_state() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let reader = Keeper::start(keeper.bucket.beside()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;

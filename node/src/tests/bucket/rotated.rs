@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::tests::bucket::Keeper;
 use crate::tests::world::{noise, until};
 
-/// A keeper with as many small packs as are worth being put together.
+/// A keeper with enough small packs to trigger merging.
 async fn with_small_packs() -> (Keeper, Vec<StorePathHash>) {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let mut paths = Vec::new();
@@ -23,7 +23,7 @@ async fn with_small_packs() -> (Keeper, Vec<StorePathHash>) {
     (keeper, paths)
 }
 
-/// Makes another key, as `key rotate --keep-old` does. Returns the records that there were.
+/// Rotates the key like `key rotate --keep-old`. Returns the previous records.
 async fn rotate(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
     let before = paths.iter().map(|path| keeper.dots(path)).collect();
     let keep = json!({ "keep_old_seconds": 3600 });
@@ -31,7 +31,7 @@ async fn rotate(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
     before
 }
 
-/// Waits until new records have taken the place of all these, and are durable.
+/// Waits until durable new records have replaced `before`.
 async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[Vec<Dot>]) {
     let (mesh, cache) = (keeper.member.mesh(), keeper.cache());
     until("all are signed again, and durable", || {
@@ -42,16 +42,17 @@ async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[
     .await;
 }
 
-/// Collects as it is done by itself: no more may go than is plausible.
+/// Collects like an automatic run, with the deletion limit in force.
 async fn collect(keeper: &Keeper) -> Value {
     let collected = keeper.collect_as(json!({})).await;
     assert_eq!(collected["stops"], json!([]), "{collected}");
     collected
 }
 
-/// More than 20 % were to go, as the records that named both the old packs and the new one were gone.
+/// Regression: the 20% deletion limit tripped because the records naming both the old packs and the
+/// merged pack were gone.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_packs_that_were_put_together_go_though_all_is_signed_again() {
+async fn g5_merged_packs_are_deleted_after_key_rotation() {
     let (keeper, paths) = with_small_packs().await;
     assert_eq!(collect(&keeper).await["rewritten"], 8);
     let before = rotate(&keeper, &paths).await;
@@ -60,15 +61,15 @@ async fn g5_packs_that_were_put_together_go_though_all_is_signed_again() {
     keeper.check_nothing_lost_or_leaked(&paths);
 }
 
-/// Until a keeper had seen to the new records nothing seemed to need any pack.
+/// Regression: all packs looked unreferenced until a keeper had processed the new records.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_nothing_goes_while_paths_are_signed_again() {
+async fn g5_nothing_is_deleted_while_paths_are_signed_again() {
     let (keeper, paths) = with_small_packs().await;
     let before = rotate(&keeper, &paths).await;
     let collected = collect(&keeper).await;
     assert_eq!(collected["going"]["count"], 0, "{collected}");
     until_signed_again(&keeper, &paths, &before).await;
-    // They are put together by this collection or the next, and go with the one after that.
+    // This collection or the next merges the packs, and the following collection deletes them.
     for _ in 0..2 {
         for path in &paths {
             keeper.until_durable(*path).await;

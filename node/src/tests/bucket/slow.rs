@@ -5,9 +5,9 @@ use attic_store::bucket::memory::MemoryBucket;
 use crate::tests::bucket::Keeper;
 use crate::tests::world::noise;
 
-/// Of a pack of 16 MiB an upload that failed had to send everything again.
+/// Regression: a failed upload had to resend a whole 16 MiB pack.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_packs_are_as_small_as_the_line_is_slow() {
+async fn c7_pack_size_follows_uplink_speed() {
     let mut packs = Vec::new();
     for speed in [None, Some(100_000), Some(10_000_000)] {
         let keeper = Keeper::founding(MemoryBucket::new()).await;

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::tests::bucket::{Keeper, fetch, rebuild};
 use crate::tests::world::noise;
 
-/// One pack that a life-cycle rule had moved hid the whole bucket from a node that was new to it.
+/// Regression: one pack archived by a lifecycle rule hid the whole bucket from a new node.
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_a_pack_in_cold_storage_hides_no_other() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;

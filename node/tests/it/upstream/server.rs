@@ -15,21 +15,19 @@ use tokio::task::JoinHandle;
 
 use crate::harness::Sample;
 
-/// What becomes of a request.
+/// How the server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conduct {
-    /// It is answered.
     Serve,
     Status(u16),
-    /// There is no answer.
     Hang,
-    /// The connection ends after so many bytes of the body.
+    /// Closes the connection after this many body bytes.
     CutAfter(usize),
-    /// After so many bytes, the others come a few at a time until [`Server::open`].
+    /// Sends this many bytes, then trickles the rest until [`Server::open`].
     DripAfter(usize),
     /// The file is sent whole whatever range is asked for.
     IgnoreRange,
-    /// The same file is said to be elsewhere: under its name with a query.
+    /// Redirects to the same URL with a query string.
     Redirect,
 }
 
@@ -44,16 +42,15 @@ pub(crate) struct Server {
 #[derive(Default)]
 struct Shared {
     files: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// The `Content-Encoding` of their answers.
+    /// `Content-Encoding` by file.
     codings: Mutex<BTreeMap<String, String>>,
-    /// What becomes of requests whose target contains a text, in the order of the requests; the last
-    /// one stays.
+    /// Scripted behaviour by target substring, one entry per request. The last entry repeats.
     conduct: Mutex<HashMap<&'static str, Vec<Conduct>>>,
     log: Mutex<Vec<Asked>>,
     open: watch::Sender<bool>,
 }
 
-/// A request that came.
+/// A logged request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Asked {
     pub(crate) target: String,
@@ -95,12 +92,11 @@ impl Server {
         format!("http://{}/c/", self.address)
     }
 
-    /// Holds a path from now on, compressed like this.
     pub(crate) fn add(&self, sample: &Sample, compression: Compression) {
         self.add_as(sample, &sample.nar, compression);
     }
 
-    /// Says that it holds a path, and holds another NAR in its place.
+    /// Adds a path but serves `nar` in place of its real NAR.
     pub(crate) fn add_as(&self, sample: &Sample, nar: &[u8], compression: Compression) {
         let file = compress(nar, compression);
         let narinfo = self.narinfo(sample, &file, compression);
@@ -109,7 +105,7 @@ impl Server {
         self.put(&sample.narinfo_name(), text.into_bytes());
     }
 
-    /// What it says of a path.
+    /// The signed narinfo for a path.
     pub(crate) fn narinfo(
         &self,
         sample: &Sample,
@@ -125,26 +121,25 @@ impl Server {
         narinfo
     }
 
-    /// Holds a file.
     pub(crate) fn put(&self, name: &str, contents: Vec<u8>) {
         let mut files = self.shared.files.lock().unwrap();
         files.insert(format!("/c/{name}"), contents);
     }
 
-    /// Holds a file that is encoded like this.
+    /// Adds a file with a `Content-Encoding`.
     pub(crate) fn put_encoded(&self, name: &str, contents: Vec<u8>, coding: &str) {
         self.put(name, contents);
         let mut codings = self.shared.codings.lock().unwrap();
         codings.insert(format!("/c/{name}"), coding.to_owned());
     }
 
-    /// From now on requests whose target contains `text` meet this, one after the other.
+    /// Scripts successive requests whose target contains `text`.
     pub(crate) fn conduct(&self, text: &'static str, conduct: &[Conduct]) {
         let mut all = self.shared.conduct.lock().unwrap();
         all.insert(text, conduct.iter().rev().copied().collect());
     }
 
-    /// Lets everything that drips flow.
+    /// Lets trickling responses finish at full speed.
     pub(crate) fn open(&self) {
         self.shared.open.send_replace(true);
     }
@@ -161,7 +156,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let shared = Arc::clone(&shared);
-        // An error is a client that has gone.
+        // An error means the client disconnected.
         tokio::spawn(async move { drop(answer(stream, &shared).await) });
     }
 }
@@ -239,7 +234,7 @@ async fn drip(
     let mut rest = body[at..].chunks(1);
     while !*open.borrow() {
         let Some(drop) = rest.next() else {
-            // It never ends before it is opened.
+            // Do not finish before `open` is called.
             let _ = open.subscribe().wait_for(|open| *open).await;
             break;
         };
