@@ -292,8 +292,11 @@ fn median(mut values: Vec<f64>) -> f64 {
 }
 
 /// Builds the node when run through cargo; otherwise the binary next to this executable is
-/// measured.
+/// measured. `ATTIC_NODE_BIN` names another one, to compare versions.
 fn build_release() {
+    if env::var_os("ATTIC_NODE_BIN").is_some() {
+        return;
+    }
     if cfg!(debug_assertions) {
         panic!("measure a release build: cargo run --release -p testnet");
     }

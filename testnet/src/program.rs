@@ -301,7 +301,7 @@ pub fn describe(command: &Command) -> String {
 
 /// Whether slow tests are enabled.
 pub fn large() -> bool {
-    env::var_os(LARGE).is_some()
+    env::var_os(LARGE).is_some_and(|value| value == "1")
 }
 
 /// The environment variable that enables slow tests with a NAR over 4 GiB.

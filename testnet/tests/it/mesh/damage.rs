@@ -133,7 +133,7 @@ fn g8_verify_repair_fetches_what_is_damaged_from_peers() {
     // This path is meant to have no copy on a peer.
     cluster[1]
         .cli()
-        .run(&["cache", "create", "alone", "--private"])
+        .run(&["cache", "create", "alone", "--private", "--local"])
         .succeeds();
     cluster[1].cli().run(&["push", "alone", &lost]).succeeds();
     for pack in cluster[1].packs() {
