@@ -29,7 +29,7 @@ pub(crate) fn remove_paths(
         asked.extend(references(services, cache)?.removable(&asked));
     }
     for hash in &asked {
-        let row = services.local.store.path(&cache.name, hash)?;
+        let row = services.local.store.listed_path(&cache.name, hash)?;
         let path = row.map(|row| row.info.path);
         match path.or_else(|| elsewhere(services, cache, hash)) {
             None => reply.absent.push(*hash),
@@ -112,7 +112,7 @@ fn pinned_paths(
                 continue;
             }
             pinned.insert(hash, pin.name.clone());
-            let row = services.local.store.path(&cache.name, &hash)?;
+            let row = services.local.store.listed_path(&cache.name, &hash)?;
             let info = row.map(|row| row.info).or_else(|| {
                 let (id, mesh) = shared.as_ref()?;
                 mesh.view.path(*id, &hash).map(|record| record.info)

@@ -97,8 +97,20 @@ impl Store {
         cache: &CacheName,
         hash: &StorePathHash,
     ) -> Result<Option<PathRow>, StoreError> {
-        let row = self.inner.index()?.path(cache, hash)?;
+        let row = self.listed_path(cache, hash)?;
         Ok(row.filter(|row| !self.inner.is_damaged(&row.info.nar_hash)))
+    }
+
+    /// Like [`Store::path`], but also finds a path whose NAR is damaged.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the index cannot be read.
+    pub fn listed_path(
+        &self,
+        cache: &CacheName,
+        hash: &StorePathHash,
+    ) -> Result<Option<PathRow>, StoreError> {
+        self.inner.index()?.path(cache, hash)
     }
 
     /// Up to `limit` paths of a cache, by hash, after `after`.
