@@ -3,7 +3,7 @@
 use attic_p2p::network::Status as NetworkStatus;
 
 use crate::cluster::Mesh;
-use crate::metrics::MESH_NUMBERS;
+use crate::metrics::mesh::MESH_NUMBERS;
 use crate::transfer::exchange::BanCause;
 use crate::transfer::offer::Offer;
 

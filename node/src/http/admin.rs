@@ -297,9 +297,8 @@ async fn paths_pushed_by(
 ) -> Result<Json<PushedByReply>, Failure> {
     let PushedByRequest { subject } = json_body(&server, request, JSON_LEN_MAX).await?;
     let cache = find_cache(&server.services, &parse_name(&name)?)?;
-    Ok(Json(
-        pushed_by::find(Arc::clone(&server.services), cache, subject).await?,
-    ))
+    let reply = pushed_by::find(Arc::clone(&server.services), cache, subject);
+    Ok(Json(reply.await?))
 }
 
 async fn pins(
@@ -318,9 +317,8 @@ async fn pin(
 ) -> Result<Json<PinView>, Failure> {
     let PinPut { path, keep } = json_body(&server, request, JSON_LEN_MAX).await?;
     let cache = find_cache(&server.services, &parse_name(&name)?)?;
-    Ok(Json(
-        pinning::pin(Arc::clone(&server.services), cache, pin, path, keep).await?,
-    ))
+    let reply = pinning::pin(Arc::clone(&server.services), cache, pin, path, keep);
+    Ok(Json(reply.await?))
 }
 
 async fn unpin(
@@ -338,9 +336,8 @@ async fn usage(State(server): State<Arc<Server>>) -> Result<Json<UsageReply>, Fa
 
 async fn gc(State(server): State<Arc<Server>>, request: Request) -> Result<Json<GcReply>, Failure> {
     let request: GcRequest = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok(Json(
-        maintenance::gc(Arc::clone(&server.services), request).await?,
-    ))
+    let reply = maintenance::gc(Arc::clone(&server.services), request);
+    Ok(Json(reply.await?))
 }
 
 async fn gc_status(State(server): State<Arc<Server>>) -> Json<GcStatus> {
@@ -354,9 +351,8 @@ async fn verify(
     request: Request,
 ) -> Result<Json<VerifyReply>, Failure> {
     let VerifyRequest { repair } = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok(Json(
-        maintenance::verify(Arc::clone(&server.services), repair).await?,
-    ))
+    let reply = maintenance::verify(Arc::clone(&server.services), repair);
+    Ok(Json(reply.await?))
 }
 
 fn parse_secret(key: &KeyImport) -> Result<SecretKey, Failure> {

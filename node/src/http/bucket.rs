@@ -50,9 +50,8 @@ async fn durable(
     request: Request,
 ) -> Result<Json<DurableReply>, Failure> {
     let request = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok(Json(
-        durability::wait(Arc::clone(&server.services), request).await?,
-    ))
+    let reply = durability::wait(Arc::clone(&server.services), request);
+    Ok(Json(reply.await?))
 }
 
 async fn rebuild(
@@ -60,7 +59,6 @@ async fn rebuild(
     request: Request,
 ) -> Result<Json<RebuildReply>, Failure> {
     let request = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok(Json(
-        recovery::rebuild(Arc::clone(&server.services), request).await?,
-    ))
+    let reply = recovery::rebuild(Arc::clone(&server.services), request);
+    Ok(Json(reply.await?))
 }

@@ -34,10 +34,8 @@ async fn init(
     request: Request,
 ) -> Result<(StatusCode, Json<ClusterMade>), Failure> {
     let ClusterInit { name } = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok((
-        StatusCode::CREATED,
-        Json(membership::init(Arc::clone(&server.services), name).await?),
-    ))
+    let reply = membership::init(Arc::clone(&server.services), name);
+    Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
 async fn invite(
@@ -45,10 +43,8 @@ async fn invite(
     request: Request,
 ) -> Result<(StatusCode, Json<InviteReply>), Failure> {
     let request: InviteRequest = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok((
-        StatusCode::CREATED,
-        Json(tickets::invite(Arc::clone(&server.services), request).await?),
-    ))
+    let reply = tickets::invite(Arc::clone(&server.services), request);
+    Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
 async fn join(
@@ -56,18 +52,16 @@ async fn join(
     request: Request,
 ) -> Result<Json<JoinReply>, Failure> {
     let JoinRequest { ticket } = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok(Json(
-        joining::join(Arc::clone(&server.services), &ticket).await?,
-    ))
+    let reply = joining::join(Arc::clone(&server.services), &ticket);
+    Ok(Json(reply.await?))
 }
 
 async fn leave(
     State(server): State<Arc<Server>>,
     Json(request): Json<LeaveRequest>,
 ) -> Result<Json<LeaveReply>, Failure> {
-    Ok(Json(
-        membership::leave(Arc::clone(&server.services), request).await?,
-    ))
+    let reply = membership::leave(Arc::clone(&server.services), request);
+    Ok(Json(reply.await?))
 }
 
 async fn show(State(server): State<Arc<Server>>) -> Result<Json<ClusterView>, Failure> {
@@ -78,9 +72,8 @@ async fn revoke(
     State(server): State<Arc<Server>>,
     Path(node): Path<String>,
 ) -> Result<Json<RevokeReply>, Failure> {
-    Ok(Json(
-        membership::revoke(Arc::clone(&server.services), &node).await?,
-    ))
+    let reply = membership::revoke(Arc::clone(&server.services), &node);
+    Ok(Json(reply.await?))
 }
 
 /// Lists the other nodes; empty in no cluster.

@@ -11,7 +11,7 @@ use hyper::header::CONTENT_TYPE;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::http::state::Server;
-use crate::metrics::MESH_NUMBERS;
+use crate::metrics::mesh::MESH_NUMBERS;
 use crate::service::overview::current;
 
 /// The routes, without a prefix.

@@ -1,0 +1,210 @@
+//! Changes to caches that a cluster causes: sharing, adopting, leaving, and granted keys.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::{CacheId, ClusterId};
+use attic_store::{CacheName, PublicKey, SecretKey};
+
+use crate::caches::settings::{KEYS_MAX, PeriodSeen, Settings};
+use crate::caches::{Cache, CacheError, Caches, Life, successor};
+use crate::sys::data_dir::remove_file;
+
+impl Caches {
+    /// Creates or updates the local side of a shared cache, leaving its key unchanged. A new cache
+    /// takes `name`, or the first free name in `others`. Other caches are untouched.
+    ///
+    /// **Errors**: [`CacheError::Exists`] when all names belong to other caches; file errors.
+    pub(crate) fn adopt(
+        &self,
+        id: CacheId,
+        (name, others): (&CacheName, impl IntoIterator<Item = CacheName>),
+        change: impl FnOnce(&CacheName, &mut Settings),
+    ) -> Result<Arc<Cache>, CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.find_shared(&id);
+        let name = match &old {
+            Some(cache) => cache.name.clone(),
+            None => {
+                let mut names = std::iter::once(name.clone()).chain(others);
+                let free = names.find(|name| self.is_free(name));
+                free.ok_or_else(|| CacheError::Exists(name.clone()))?
+            }
+        };
+        let mut settings = match &old {
+            Some(cache) => cache.settings.clone(),
+            None => Settings::default(),
+        };
+        settings.shared_as = Some(id);
+        change(&name, &mut settings);
+        let before = old
+            .as_ref()
+            .map_or_else(Vec::new, |old| old.old_secrets.clone());
+        let cache = match old {
+            Some(cache) if cache.settings == settings => return Ok(cache),
+            Some(cache) => successor(&cache, settings, cache.secret.clone()),
+            None => {
+                let secrets = (None, Vec::new());
+                Cache::new(self.new_id(), name.clone(), settings, secrets, Life::new())
+            }
+        };
+        self.write_settings(&name, &cache.settings)?;
+        self.write_old_secrets(&before, &cache)?;
+        Ok(self.insert(cache))
+    }
+
+    /// Whether neither a cache nor a key file has this name. After a restart, a leftover key would
+    /// be mistaken for the new cache's.
+    fn is_free(&self, name: &CacheName) -> bool {
+        self.find(name.as_str()).is_none() && !self.dir.cache_key(name).exists()
+    }
+
+    /// Re-shares a cache with the cluster this node had left, under its local name. The `left`
+    /// marker stays until [`Caches::finish_coming_back`].
+    ///
+    /// **Errors**: file errors; the cache then stays local.
+    pub(crate) fn come_back(
+        &self,
+        name: &CacheName,
+        change: impl FnOnce(&CacheName, &mut Settings),
+    ) -> Result<Arc<Cache>, CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        let mut settings = old.settings.clone();
+        settings.shared_as = settings.left.map(|left| left.cache);
+        change(name, &mut settings);
+        self.save(&old, settings)
+    }
+
+    /// Clears a re-shared cache's `left` marker, unless the node has left again.
+    ///
+    /// **Errors**: file errors; the marker then stays.
+    pub(crate) fn finish_coming_back(&self, name: &CacheName) -> Result<(), CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        if old.settings.shared_as.is_none() {
+            return Ok(());
+        }
+        let mut settings = old.settings.clone();
+        settings.left = None;
+        self.save(&old, settings)?;
+        Ok(())
+    }
+
+    /// Records a retention period of `seconds` as seen `at` (seconds since 1970), unless already
+    /// recorded. Returns when it was first seen.
+    ///
+    /// **Errors**: as [`Caches::patch`].
+    pub(crate) fn see_period(
+        &self,
+        name: &CacheName,
+        seconds: u64,
+        at: u64,
+    ) -> Result<u64, CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        let seen = old.settings.period_seen;
+        // A timestamp in the future came from a wrong clock.
+        if let Some(seen) = seen.filter(|seen| seen.seconds == seconds && seen.at <= at) {
+            return Ok(seen.at);
+        }
+        let mut settings = old.settings.clone();
+        settings.period_seen = Some(PeriodSeen { seconds, at });
+        self.save(&old, settings)?;
+        Ok(at)
+    }
+
+    /// Marks a local cache as the cluster's cache `id`.
+    ///
+    /// **Errors**: as [`Caches::patch`].
+    pub(crate) fn share_as(&self, name: &CacheName, id: CacheId) -> Result<Arc<Cache>, CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        let mut settings = old.settings.clone();
+        settings.shared_as = Some(id);
+        settings.founded_as = None;
+        settings.left = None;
+        self.save(&old, settings)
+    }
+
+    /// Makes a cache that this node owns in `cluster` local, retaining the key.
+    ///
+    /// **Errors**: as [`Caches::patch`].
+    pub(crate) fn unshare(
+        &self,
+        name: &CacheName,
+        cluster: ClusterId,
+    ) -> Result<Arc<Cache>, CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        let mut settings = old.settings.clone();
+        settings.leave(cluster);
+        self.save(&old, settings)
+    }
+
+    /// Makes a cache that another node owns in `cluster` local, deleting the secret key.
+    ///
+    /// **Errors**: file errors; the cache is the cluster's after a restart, and a second attempt
+    /// finishes the work.
+    pub(crate) fn unshare_without_key(
+        &self,
+        name: &CacheName,
+        cluster: ClusterId,
+    ) -> Result<Arc<Cache>, CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        let mut settings = old.settings.clone();
+        // Without a secret key the settings must name the public one, or the cache cannot be read.
+        if settings.public_key.is_none() {
+            settings.public_key = old.public_key();
+            self.write_settings(name, &settings)?;
+        }
+        // Delete the keys first, so a crash cannot leave an unshared cache that still has them.
+        remove_file(&self.dir.cache_old_keys(name))?;
+        remove_file(&self.dir.cache_key(name))?;
+        settings.leave(cluster);
+        self.write_settings(name, &settings)?;
+        Ok(self.insert(successor(&old, settings, None)))
+    }
+
+    /// Installs `secret`, whose public half the settings name, and records that existing paths may
+    /// need re-signing.
+    ///
+    /// **Errors**: file errors; the old key stays in use then.
+    pub(crate) fn give_key(
+        &self,
+        name: &CacheName,
+        secret: SecretKey,
+    ) -> Result<Arc<Cache>, CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        let mut settings = old.settings.clone();
+        let held = &mut settings.signing.get_or_insert_default().held_keys;
+        if let Some(before) = old.secret.as_ref().map(SecretKey::public) {
+            held.retain(|key| *key != before);
+            held.push(before);
+            let most = held.len().saturating_sub(KEYS_MAX);
+            held.drain(..most);
+        }
+        // Settings first: a crash in between only leaves a marker that is written again.
+        self.write_settings(name, &settings)?;
+        let next = successor(&old, settings, Some(secret.clone()));
+        self.write_old_secrets(&old.old_secrets, &next)?;
+        self.write_key(name, &secret)?;
+        Ok(self.insert(next))
+    }
+
+    /// Records that re-signing with `key` has finished. Does nothing if the key has changed since.
+    ///
+    /// **Errors**: file errors; the paths are then scanned again.
+    pub(crate) fn signed_with(&self, name: &CacheName, key: &PublicKey) -> Result<(), CacheError> {
+        let _writer = self.writer.lock();
+        let old = self.existing(name)?;
+        if old.secret.as_ref().map(SecretKey::public).as_ref() != Some(key) {
+            return Ok(());
+        }
+        let mut settings = old.settings.clone();
+        settings.signing = None;
+        self.save(&old, settings)?;
+        Ok(())
+    }
+}
