@@ -211,7 +211,7 @@ async fn join_shows_the_mesh_forming() {
 #[tokio::test]
 async fn join_warns_that_keys_may_be_missing() {
     let world = World::new(Cluster::default()).await;
-    let said = ["warning: not all that the cluster knows is here yet"];
+    let said = ["warning: still syncing with the cluster"];
     world.check("join attic1slow", 0, &said).await;
 }
 
@@ -227,7 +227,7 @@ async fn join_says_what_is_wrong_with_a_ticket() {
         (
             "attic1nobody",
             "NobodyReached",
-            "hint: see that a node of the cluster is up",
+            "hint: check that a node of the cluster is up",
         ),
         ("attic1goo", "BadTicket", "hint: copy the whole ticket"),
     ] {
@@ -310,8 +310,8 @@ async fn revoke_takes_an_id_a_name_or_the_beginning_of_an_id() {
         world.check(&line, 1, &["not confirmed", hint]).await;
         assert!(world.node.state().cluster.revoked.is_empty());
         let line = format!("{line} --no-confirm");
-        let tickets = "1 ticket by which it came";
-        let made = "warning: it made the cache \"tools\", and can sign for it still";
+        let tickets = "1 ticket that admitted this node";
+        let made = "warning: it made the cache \"tools\", and can still sign for it";
         let replace = "attic-node cache destroy tools, then attic-node cache create tools";
         let said = [&said, tickets, made, replace, rotate];
         world.check(&line, 0, &said).await;

@@ -388,7 +388,7 @@ async fn s1_an_upstream_that_fails_is_a_404() {
         upstream.conduct("narinfo", &[conduct]);
         let node = node_behind(&[&upstream]).await;
         assert_eq!(status_of(&node, &sample).await, 404, "{conduct:?}");
-        // The upstream recovers. The failure is not cached as a miss.
+        // The same fault on the NAR, with a node that has not seen the upstream fail.
         upstream.conduct("narinfo", &[Conduct::Serve]);
         upstream.conduct("nar/", &[conduct]);
         let other = Sample::noise("b", 1 << 20);

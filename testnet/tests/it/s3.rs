@@ -360,8 +360,10 @@ fn c7_killed_at_any_request_it_loses_and_leaks_nothing() {
         for at in 0.. {
             let seen = Arc::new(AtomicUsize::new(0));
             let counting = Arc::clone(&seen);
-            let proxy = FaultProxy::new(server.address(), move |_| {
-                match counting.fetch_add(1, Ordering::SeqCst) == at {
+            let proxy = FaultProxy::new(server.address(), move |head| {
+                // `status` probes the bucket; counting its requests would never end the loop.
+                let is_probe = head.target.contains("check/none");
+                match !is_probe && counting.fetch_add(1, Ordering::SeqCst) == at {
                     true => fault,
                     false => Fault::None,
                 }
@@ -383,9 +385,11 @@ fn c7_killed_at_any_request_it_loses_and_leaks_nothing() {
                 let status = keeper.node.status().bucket.expect("a bucket");
                 status.written > 0 && status.waiting == 0
             };
-            while !is_reached() && !is_durable() {
-                std::thread::yield_now();
-            }
+            eventually(
+                "the fault or the end of the push",
+                Duration::from_secs(60),
+                || (is_reached() || is_durable()).then_some(()),
+            );
             if !is_reached() {
                 // All of the push's requests are covered.
                 break;
@@ -774,7 +778,7 @@ fn g5_bucket_gc_deletes_only_unneeded_packs() {
     });
     // Deleting half of the bucket at once needs `--force`.
     let stopped = cli.run(&["s3", "gc"]).exits_with(1);
-    stopped.says("1 of 2 packs would go");
+    stopped.says("1 of 2 packs would be deleted");
     assert_eq!(packs(access, cluster).0, before);
     cli.run(&["s3", "gc", "--force", "--dry-run"]).succeeds();
     assert_eq!(packs(access, cluster).0, before);
@@ -839,8 +843,12 @@ fn g6_an_interrupted_gc_is_finished_by_the_next_run() {
             .succeeds();
         cli.run(&["rm", "main", &path]).succeeds();
         fuse.store(round, Ordering::SeqCst);
-        broken += usize::from(!cli.run(&["s3", "gc", "--force"]).status.success());
+        let is_broken = !cli.run(&["s3", "gc", "--force"]).status.success();
+        broken += usize::from(is_broken);
         fuse.store(usize::MAX, Ordering::SeqCst);
+        if !is_broken && packs(access, view.cluster).0 == live {
+            continue;
+        }
         // GC may not have seen the removal yet.
         eventually("the pack to be gone", Duration::from_secs(30), || {
             cli.run(&["s3", "gc", "--force"]).succeeds();

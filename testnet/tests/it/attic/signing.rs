@@ -146,5 +146,5 @@ fn c12_a_subjects_pushes_are_quarantined_everywhere() {
         }
     }
     let told = cluster[0].cli().run(&quarantine).exits_with(1);
-    told.says(&format!("lately: {}", cluster[0].id()));
+    told.says(&format!("recent pushes only: {}", cluster[0].id()));
 }

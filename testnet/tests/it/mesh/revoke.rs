@@ -97,7 +97,7 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     let id = cluster[2].id();
     let revoke = ["revoke", &id, "--no-confirm"];
     let revoked = cluster[0].cli().run(&revoke).succeeds();
-    revoked.says("1 ticket by which it came");
+    revoked.says("1 ticket that admitted this node");
     let said = shut_out(&cluster, 2, &[0, 1]);
     assert!(said["said_by"][0]["name"].is_string(), "{said}");
     let tells_it = |cluster: &Cluster| {

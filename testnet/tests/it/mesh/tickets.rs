@@ -54,7 +54,7 @@ fn c1_each_kind_of_bad_ticket_has_its_own_message() {
 
     let fresh = cluster.invite(0, &[]);
     cluster[0].kill();
-    let reach = "hint: see that a node of the cluster is up";
+    let reach = "hint: check that a node of the cluster is up";
     said.insert(refused(&cluster, &fresh, reach));
     assert_eq!(said.len(), 6, "one message for two reasons: {said:#?}");
 
