@@ -11,7 +11,7 @@
 #   ${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-moto/bin/moto_server   a second implementation, from PyPI
 # What is there already is kept. Then
 #
-#   ATTIC_NODE_TEST_S3=1 testnet/scripts/test.sh s3
+#   ATTIC_NODE_TEST_S3=1 testnet/scripts/long-tests.sh s3
 #
 # runs the tests that want them, and fails where one is missing; without the variable they say so.
 set -euo pipefail
