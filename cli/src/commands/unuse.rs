@@ -3,6 +3,7 @@
 use crate::args::UnuseArgs;
 use crate::context::{Context, user_nix_conf};
 use crate::exit::CliError;
+use crate::nix::effect::{is_substituter, system_conf_dir};
 use crate::nix_conf::edit;
 
 /// Removes the lines that `use` added to the user's `nix.conf`. Needs no running node. If the cache
@@ -37,7 +38,17 @@ pub(super) fn run(context: &Context, args: &UnuseArgs) -> Result<(), CliError> {
         source,
     })?;
     let (cache, path) = (&args.cache, path.display());
-    if removed {
+    let url = named.or_else(own);
+    if url.is_some_and(|url| is_substituter(&url)) {
+        let system = system_conf_dir().join("nix.conf");
+        context.ui.warn(format_args!(
+            "Nix still substitutes from \"{cache}\": a setting that `use` did not write names it"
+        ));
+        context.ui.hint(format_args!(
+            "remove its lines from {}, and restart nix-daemon",
+            system.display()
+        ));
+    } else if removed {
         context.ui.say(format_args!(
             "✅ Nix no longer substitutes from \"{cache}\" ({path})"
         ));

@@ -48,6 +48,11 @@ pub fn effect(substituter: &Substituter) -> Effect {
     }
 }
 
+/// Whether any of Nix's settings names this substituter.
+pub fn is_substituter(url: &str) -> bool {
+    Settings::ask(&[]).is_some_and(|settings| settings.has("substituters", url))
+}
+
 /// The system-wide Nix configuration directory.
 pub fn system_conf_dir() -> PathBuf {
     let set = env::var_os("NIX_CONF_DIR").filter(|dir| !dir.is_empty());

@@ -251,3 +251,14 @@ fn p13_a_private_cache_is_read_with_a_netrc() {
 
 /// Maximum delay between serving and logging it.
 const SAID_MAX: Duration = Duration::from_secs(10);
+
+#[test]
+fn unuse_warns_when_another_setting_names_the_cache() {
+    let node = TestNode::start();
+    node.cli().run(&["use", "main"]).succeeds();
+    let mut unuse = node.cli().command(&["unuse", "main"]);
+    unuse.env("NIX_CONFIG", format!("substituters = {}", node.url("main")));
+    testnet::program::run(&mut unuse)
+        .succeeds()
+        .says("Nix still substitutes");
+}
