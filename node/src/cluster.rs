@@ -48,6 +48,7 @@ use crate::transfer::offer::{Offer, Pace};
 pub(crate) mod addresses;
 pub(crate) mod announce;
 pub(crate) mod audience;
+mod blobs;
 pub(crate) mod downloads;
 pub(crate) mod escrow;
 pub(crate) mod farewell;

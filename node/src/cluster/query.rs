@@ -55,6 +55,8 @@ pub(crate) enum Query {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
+    /// Requests a build log or a realisation. Older versions do not answer.
+    Blob { cache: CacheId, key: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +87,8 @@ pub(crate) enum Reply {
     PushedLately(Vec<StorePathHash>),
     /// The packs will be verified, unless they were recently.
     Damaged,
+    /// `None` if the blob is absent, or too long for a reply.
+    Blob(Option<Bytes>),
 }
 
 /// A node's listen addresses, as reported by a peer.
@@ -148,6 +152,7 @@ impl Query {
             | Query::Sign(_)
             | Query::PushedBy(_)
             | Query::Damaged(_)
+            | Query::Blob { .. }
             | Query::Vouch { .. } => Some(query),
         }
     }
@@ -179,6 +184,7 @@ impl Reply {
             | Reply::Sign(_)
             | Reply::PushedBy(_)
             | Reply::PushedLately(_)
+            | Reply::Blob(_)
             | Reply::Damaged => false,
         };
         (!is_long).then_some(reply)

@@ -34,6 +34,15 @@ pub(crate) enum BlobFault {
 }
 
 impl BlobKey {
+    /// The key in the store. Debug info links are pointed at the plain NAR when served; those that
+    /// format version 1 stored under the bare key are served unchanged.
+    pub(crate) fn stored(&self) -> String {
+        match self.kind {
+            BlobKind::DebugInfo => format!("{}.debug", self.text),
+            BlobKind::Log | BlobKind::Realisation | BlobKind::BuildTrace => self.text.clone(),
+        }
+    }
+
     /// Checks an object that was sent under this name.
     ///
     /// **Errors**: the first thing that is wrong with it.

@@ -6,7 +6,7 @@ use attic_store::{Store, StoreError, StorePathHash};
 use bytes::Bytes;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Response, StatusCode};
+use hyper::{Method, Response, StatusCode};
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
@@ -54,14 +54,21 @@ pub(crate) async fn blob(
     head: &Parts,
 ) -> Response<Body> {
     let (store, of, kind) = (server.local.store.clone(), Arc::clone(&cache), key.kind);
-    let read = move || -> Result<_, StoreError> {
-        let text = store.blob(&of.name, &key.text)?;
-        match (text, kind) {
-            (Some(text), BlobKind::DebugInfo) => Ok(Some(with_plain_archive(&store, &of, text)?)),
-            (text, _) => Ok(text),
-        }
+    let name = key.text.clone();
+    let read = move || match (store.blob(&of.name, &key.stored())?, kind) {
+        (Some(text), BlobKind::DebugInfo) => with_plain_archive(&store, &of, text).map(Some),
+        (None, BlobKind::DebugInfo) => store.blob(&of.name, &key.text),
+        (text, _) => Ok(text),
     };
-    let found = blocking(read).await;
+    let mut found = blocking(read).await;
+    // HEAD stays local: `nix copy` asks it to find out what to upload.
+    if matches!(found, Ok(None))
+        && head.method == Method::GET
+        && kind != BlobKind::DebugInfo
+        && let Some((id, mesh)) = cache.settings.shared_as.zip(server.services.mesh.get())
+    {
+        found = Ok(mesh.find_blob(id, name).await);
+    }
     found_or_not(server, &cache, found, content_type(kind), head)
 }
 

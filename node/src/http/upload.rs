@@ -255,7 +255,7 @@ async fn put_blob(
         key.check(&bytes).map_err(Failure::bad_request)?;
         let put = cache
             .life
-            .while_alive(|| store.put_blob(&cache.name, &key.text, &bytes));
+            .while_alive(|| store.put_blob(&cache.name, &key.stored(), &bytes));
         Ok(put.ok_or_else(|| Failure::new(Kind::NoSuchCache, "no such cache"))??)
     };
     blocking(put).await

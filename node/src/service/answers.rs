@@ -74,6 +74,7 @@ pub(super) async fn answer(
             let given = mesh.promise(from, cache, &hashes);
             Some(Reply::Promise(given))
         }
+        Query::Blob { cache, key } => Some(Reply::Blob(mesh.blob_for(from, cache, &key))),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(Reply::Paths(mesh.vouch(from, cache, &hashes))),
         Query::Damaged(packs) => {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use tempfile::TempDir;
+use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, is_root};
@@ -16,7 +17,8 @@ fn outputs_of_content_addressed_derivations_are_not_built_again() {
     if !is_root("realisations") {
         return;
     }
-    let node = TestNode::start();
+    let cluster = Cluster::joined_with_config(2, "[mesh]\ndeadline = \"5s\"\n");
+    let node = &cluster[0];
     let expression = "derivation { name = \"ca\"; system = builtins.currentSystem; builder = \"/bin/sh\"; \
                       args = [ \"-c\" \"read -r x < /proc/sys/kernel/random/uuid; echo $x > $out\" ]; \
                       __contentAddressed = true; outputHashMode = \"recursive\"; outputHashAlgo = \"sha256\"; \
@@ -32,7 +34,8 @@ fn outputs_of_content_addressed_derivations_are_not_built_again() {
     };
     let path = build(NixClient::host());
     node.push(&[&path]).succeeds();
-    assert_eq!(build(NixClient::fresh(&node, "main")), path);
+    assert_eq!(build(cluster.nix(0, "main")), path);
+    assert_eq!(build(cluster.nix(1, "main")), path, "on another member");
 }
 
 /// Nix names paths by its store directory, and a cache is made for one such directory.

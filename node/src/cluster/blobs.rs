@@ -1,0 +1,51 @@
+//! Reads build logs and realisations from the member they were pushed to.
+//!
+//! They are not announced, and carry no signature of the cache. So only members that may write the
+//! cache are asked, and their answers are passed on without being stored.
+
+use attic_p2p::control::RESPONSE_LEN_MAX;
+use attic_p2p::ids::{CacheId, NodeId};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::timeout;
+
+use crate::cluster::query::{Query, Reply};
+use crate::cluster::{Mesh, log_failure};
+use crate::sys::task::blocking;
+
+impl Mesh {
+    /// The blob from the first writer that has it, within `mesh.deadline`.
+    pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
+        let (view, mut peers) = (self.view.clone(), self.finder.connected());
+        let writers = blocking(move || {
+            peers.retain(|node| view.may_write(*node, cache));
+            peers
+        });
+        let query = Query::Blob { cache, key }.encode();
+        let ask = |node| self.network.request(node, query.clone());
+        let mut answers: FuturesUnordered<_> = writers.await.into_iter().map(ask).collect();
+        let first = async {
+            while let Some(answer) = answers.next().await {
+                if let Some(Reply::Blob(Some(blob))) =
+                    answer.ok().and_then(|bytes| Reply::decode(&bytes))
+                {
+                    return Some(blob);
+                }
+            }
+            None
+        };
+        timeout(self.local.config.mesh.deadline, first).await.ok()?
+    }
+
+    /// A local blob, if the peer may read its cache. Blocks on the disk.
+    pub(crate) fn blob_for(&self, peer: NodeId, id: CacheId, key: &str) -> Option<Bytes> {
+        let cache = self.local.caches.find_shared(&id);
+        let cache = cache.filter(|_| self.view.may_read(peer, id))?;
+        let blob = log_failure(self.local.store.blob(&cache.name, key))?;
+        blob.filter(|blob| blob.len() <= BLOB_LEN_MAX)
+    }
+}
+
+const BLOB_LEN_MAX: usize = 1 << 20;
+const _: () = assert!(BLOB_LEN_MAX + 16 <= RESPONSE_LEN_MAX);
