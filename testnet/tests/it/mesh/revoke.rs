@@ -281,7 +281,12 @@ fn a_node_forked_by_a_restore_rejoins_under_a_new_id() {
     cluster[2].start_again();
     cluster.wait_connected(&[0, 1, 2]);
     cluster[2].push(&[&said]).succeeds();
-    all_answer(&cluster, &[0, 1], &said, 200);
+    // A 200 can come from a query. Without the record in their logs there would be no fork.
+    eventually("the others to have the record", SPREAD_MAX, || {
+        (0..2)
+            .all(|node| cluster.view(node).paths == 2)
+            .then_some(())
+    });
 
     cluster[2].stop();
     for entry in fs::read_dir(&data).expect("the data directory") {
