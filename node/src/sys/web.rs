@@ -4,7 +4,7 @@
 //! ```no_run
 //! use std::io::Read;
 //!
-//! use attic_node_core::web::Web;
+//! use attic_node_core::sys::web::Web;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let web = Web::new();
