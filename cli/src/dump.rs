@@ -5,7 +5,7 @@
 //! file's ancestor directories.
 
 use std::cell::Cell;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, FileType, Metadata};
 use std::io::{self, Read};
 use std::ops::ControlFlow;
@@ -121,7 +121,7 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
                 {
                     self.refused = Some(self.path.clone());
                 }
-                let begun = self.writer.entry(name.as_bytes());
+                let begun = self.writer.entry(archived(&name));
                 begun.map_err(|source| self.unwritable(source))?;
                 self.node()?;
             } else {
@@ -228,8 +228,15 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
 fn sorted_names(dir: &Path) -> io::Result<Vec<OsString>> {
     let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
-    names.sort_unstable_by(|a, b| a.as_bytes().cmp(b.as_bytes()));
+    names.sort_unstable_by(|a, b| archived(a).cmp(archived(b)));
     Ok(names)
+}
+
+/// On macOS, Nix adds a suffix to names that differ only in case, and leaves it out of the NAR.
+fn archived(name: &OsStr) -> &[u8] {
+    let text = name.to_str().filter(|_| cfg!(target_os = "macos"));
+    let stem = text.and_then(|text| text.split_once("~nix~case~hack~"));
+    stem.map_or(name.as_bytes(), |(stem, _)| stem.as_bytes())
 }
 
 fn is_executable(metadata: &Metadata) -> bool {

@@ -8,17 +8,19 @@
 
 use std::fs::{self, ReadDir};
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use attic_store::store_path::StorePath;
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
-use rustix::io::Errno;
-use tokio::io::unix::AsyncFd;
 
-use crate::ui::unix_now;
+#[cfg(target_os = "linux")]
+pub use self::inotify::DirWatch;
+#[cfg(not(target_os = "linux"))]
+pub use self::polling::DirWatch;
+
+#[cfg(target_os = "linux")]
+mod inotify;
+pub mod polling;
 
 /// The kind of file event to watch for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,14 +31,6 @@ pub enum Change {
     Removed,
 }
 
-/// An inotify watch on a directory.
-#[derive(Debug)]
-pub struct DirWatch {
-    inotify: AsyncFd<OwnedFd>,
-    /// The last time the event queue was seen empty.
-    quiet_at: u64,
-}
-
 /// Events since the previous read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
@@ -45,78 +39,6 @@ pub struct News {
     pub names: Vec<String>,
     /// After an overflow, the Unix time in seconds since which events may be lost.
     pub missed_since: Option<u64>,
-}
-
-impl DirWatch {
-    /// Watches `dir`. Needs a runtime.
-    ///
-    /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
-    pub fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
-        let what = match change {
-            Change::Written => WatchFlags::CLOSE_WRITE,
-            Change::Removed => WatchFlags::DELETE,
-        };
-        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        inotify::add_watch(&inotify, dir, what | WatchFlags::ONLYDIR)?;
-        #[allow(
-            deprecated,
-            reason = "sound for a descriptor that is owned and never replaced; what replaces it is unsafe"
-        )]
-        let inotify = AsyncFd::new(inotify)?;
-        Ok(DirWatch {
-            inotify,
-            quiet_at: unix_now(),
-        })
-    }
-
-    /// Waits for events. Cancel safe: no event is lost.
-    ///
-    /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
-    pub async fn next(&mut self) -> io::Result<News> {
-        loop {
-            let mut ready = self.inotify.readable().await?;
-            let Ok(events) = ready.try_io(|inotify| read(inotify.get_ref())) else {
-                self.quiet_at = unix_now();
-                continue;
-            };
-            let Events { names, overflow } = events?;
-            let missed_since = overflow.then_some(self.quiet_at);
-            return Ok(News {
-                names,
-                missed_since,
-            });
-        }
-    }
-}
-
-#[derive(Default)]
-struct Events {
-    names: Vec<String>,
-    overflow: bool,
-}
-
-/// Reads one buffer of events.
-///
-/// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
-fn read(inotify: &OwnedFd) -> io::Result<Events> {
-    let mut buffer = vec![MaybeUninit::uninit(); EVENTS_LEN];
-    let mut reader = Reader::new(inotify, &mut buffer);
-    let mut events = Events::default();
-    loop {
-        let event = match reader.next() {
-            Err(Errno::INTR) => continue,
-            event => event?,
-        };
-        if event.events().contains(ReadFlags::IGNORED) {
-            return Err(io::ErrorKind::NotFound.into());
-        }
-        events.overflow |= event.events().contains(ReadFlags::QUEUE_OVERFLOW);
-        let name = event.file_name().and_then(|name| name.to_str().ok());
-        events.names.extend(name.map(str::to_owned));
-        if reader.is_buffer_empty() {
-            return Ok(events);
-        }
-    }
 }
 
 /// The store path that may have become valid when the lock file `name` was removed. Skips
@@ -172,14 +94,13 @@ impl Sweep {
     }
 }
 
-/// Read buffer size in bytes, on the order of a thousand events.
-const EVENTS_LEN: usize = 64 << 10;
 /// Seconds from the last change to the files of a path until it is valid: Nix reads it all in between.
 const VALID_AFTER_MAX: u64 = 1800;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ui::unix_now;
 
     const HASH: &str = "psz32zc269jz40cx0spbf4rz4k0q39dj";
 

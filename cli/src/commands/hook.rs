@@ -11,7 +11,7 @@ use std::{env, fs, panic, process, thread};
 use attic_node_core::sys::data_dir::DataDir;
 use attic_store::store_path::StorePath;
 use clap::Parser;
-use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
 use thiserror::Error;
 
 use crate::args::{Cli, GlobalArgs, HookArgs, QueueDirArgs};
@@ -124,11 +124,30 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
 /// directory, where any name may be a symlink.
 ///
 /// **Errors**: the switch failed, possibly partway through.
+#[cfg(target_os = "linux")]
 fn become_user(user: u32, group: u32) -> io::Result<()> {
+    use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
     let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
     set_thread_groups(&[])?;
     set_thread_res_gid(group, group, group)?;
     Ok(set_thread_res_uid(user, user, user)?)
+}
+
+/// Other systems have no user per thread, so the program starts again as `user`.
+#[cfg(not(target_os = "linux"))]
+fn become_user(user: u32, group: u32) -> io::Result<()> {
+    use std::os::unix::process::CommandExt;
+
+    if user == 0 {
+        return Ok(());
+    }
+    let mut again = std::process::Command::new(env::current_exe()?);
+    Err(again
+        .args(env::args_os().skip(1))
+        .uid(user)
+        .gid(group)
+        .exec())
 }
 
 /// The paths that Nix reports as built.

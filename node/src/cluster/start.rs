@@ -240,7 +240,7 @@ fn network_options(
             listen.push(multiaddr(&format!("/ip4/0.0.0.0/tcp/{}", address.port()))?);
         }
         if address.is_ipv6() && address.ip().is_unspecified() {
-            if std::path::Path::new("/proc/net/if_inet6").exists() {
+            if cfg!(target_os = "macos") || Path::new("/proc/net/if_inet6").exists() {
                 listen.push(multiaddr(&format!("/ip6/::/tcp/{}", address.port()))?);
             }
         } else if !address.ip().is_unspecified() {

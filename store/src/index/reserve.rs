@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::statvfs;
 use rustix::io::Errno;
 
 use crate::error::StoreError;
@@ -62,12 +62,7 @@ impl Reserve {
         }
         let _alone = self.growing.lock().expect("no panic under this lock");
         let (end, _) = self.ahead()?;
-        match fallocate(
-            &self.file,
-            FallocateFlags::KEEP_SIZE,
-            0,
-            end + self.len + len,
-        ) {
+        match allocate(&self.file, end + self.len + len) {
             Ok(()) => Ok(()),
             // The file system cannot preallocate, so check the free space instead.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.ensure_free(len + beyond),
@@ -86,7 +81,7 @@ impl Reserve {
     fn take_on(&self, end: u64, enough: u64) -> bool {
         let mut len = self.len / 2;
         while len >= BEHIND_MIN {
-            if fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, end + len).is_ok() {
+            if allocate(&self.file, end + len).is_ok() {
                 return len >= enough;
             }
             len /= 2;
@@ -119,6 +114,18 @@ impl Reserve {
             source: None,
         })
     }
+}
+
+/// Allocates the first `len` bytes of `file` without changing its length.
+#[cfg(target_os = "linux")]
+fn allocate(file: &File, len: u64) -> Result<(), Errno> {
+    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, len)
+}
+
+/// APFS copies on write, so allocated space guarantees nothing: free space is checked instead.
+#[cfg(not(target_os = "linux"))]
+fn allocate(_: &File, _: u64) -> Result<(), Errno> {
+    Err(Errno::OPNOTSUPP)
 }
 
 /// Smallest worthwhile allocation.

@@ -8,6 +8,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -70,7 +71,7 @@ impl Timeline {
                 State::unknown()
             }),
         };
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let boot = boot_id().unwrap_or_default();
         let timeline = Timeline {
             file,
             boot,
@@ -223,7 +224,22 @@ impl Spans {
 
 /// Seconds since boot, including suspend. Cannot be set.
 fn uptime() -> u64 {
-    u64::try_from(clock_gettime(ClockId::Boottime).tv_sec).unwrap_or(0)
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::Boottime;
+    // On macOS this one goes on during sleep.
+    #[cfg(not(target_os = "linux"))]
+    let clock = ClockId::Monotonic;
+    u64::try_from(clock_gettime(clock).tv_sec).unwrap_or(0)
+}
+
+fn boot_id() -> Option<String> {
+    if cfg!(target_os = "macos") {
+        let asked = Command::new("/usr/sbin/sysctl")
+            .args(["-n", "kern.bootsessionuuid"])
+            .output();
+        return String::from_utf8(asked.ok()?.stdout).ok();
+    }
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
 fn encode(state: &State) -> String {

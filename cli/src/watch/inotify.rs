@@ -1,0 +1,96 @@
+//! Watches a directory with Linux's inotify.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
+use rustix::io::Errno;
+use tokio::io::unix::AsyncFd;
+
+use super::{Change, News};
+use crate::ui::unix_now;
+
+/// An inotify watch on a directory.
+#[derive(Debug)]
+pub struct DirWatch {
+    inotify: AsyncFd<OwnedFd>,
+    /// The last time the event queue was seen empty.
+    quiet_at: u64,
+}
+
+impl DirWatch {
+    /// Watches `dir`. Needs a runtime.
+    ///
+    /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
+    pub fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
+        let what = match change {
+            Change::Written => WatchFlags::CLOSE_WRITE,
+            Change::Removed => WatchFlags::DELETE,
+        };
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        inotify::add_watch(&inotify, dir, what | WatchFlags::ONLYDIR)?;
+        #[allow(
+            deprecated,
+            reason = "sound for a descriptor that is owned and never replaced; what replaces it is unsafe"
+        )]
+        let inotify = AsyncFd::new(inotify)?;
+        Ok(DirWatch {
+            inotify,
+            quiet_at: unix_now(),
+        })
+    }
+
+    /// Waits for events. Cancel safe: no event is lost.
+    ///
+    /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
+    pub async fn next(&mut self) -> io::Result<News> {
+        loop {
+            let mut ready = self.inotify.readable().await?;
+            let Ok(events) = ready.try_io(|inotify| read(inotify.get_ref())) else {
+                self.quiet_at = unix_now();
+                continue;
+            };
+            let Events { names, overflow } = events?;
+            let missed_since = overflow.then_some(self.quiet_at);
+            return Ok(News {
+                names,
+                missed_since,
+            });
+        }
+    }
+}
+
+#[derive(Default)]
+struct Events {
+    names: Vec<String>,
+    overflow: bool,
+}
+
+/// Reads one buffer of events.
+///
+/// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
+fn read(inotify: &OwnedFd) -> io::Result<Events> {
+    let mut buffer = vec![MaybeUninit::uninit(); EVENTS_LEN];
+    let mut reader = Reader::new(inotify, &mut buffer);
+    let mut events = Events::default();
+    loop {
+        let event = match reader.next() {
+            Err(Errno::INTR) => continue,
+            event => event?,
+        };
+        if event.events().contains(ReadFlags::IGNORED) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        events.overflow |= event.events().contains(ReadFlags::QUEUE_OVERFLOW);
+        let name = event.file_name().and_then(|name| name.to_str().ok());
+        events.names.extend(name.map(str::to_owned));
+        if reader.is_buffer_empty() {
+            return Ok(events);
+        }
+    }
+}
+
+/// Read buffer size in bytes, on the order of a thousand events.
+const EVENTS_LEN: usize = 64 << 10;

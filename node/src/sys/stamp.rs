@@ -1,0 +1,17 @@
+//! Notices that a file has changed, without reading it.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Differs after a file was written, replaced, created or removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stamp(Option<(u64, u64, i64, i64)>);
+
+impl Stamp {
+    /// The present stamp of `file`, or of the file that it links to.
+    pub fn of(file: &Path) -> Stamp {
+        // Nix sets all modification times to 1, so only the time of the inode's change tells.
+        let file = file.metadata().ok();
+        Stamp(file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())))
+    }
+}
