@@ -55,7 +55,7 @@ pub struct GlobalArgs {
     /// The node's data directory [env: ATTIC_NODE_DATA_DIR] [default: $XDG_DATA_HOME/attic-node]
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Address of the node, `http://host:port` or `unix:/path` [default: the node running on the
+    /// Address of the node, `http(s)://host:port` or `unix:/path` [default: the node running on the
     /// data directory]
     ///
     /// The admin token in the data directory is sent to any program listening at this address.
@@ -70,6 +70,9 @@ pub struct GlobalArgs {
     /// File with a token to use in place of the admin token [env: ATTIC_NODE_TOKEN, the token itself]
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// PEM file with certificate authorities to trust for https, beside those of the system
+    #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE")]
+    pub ca_file: Option<PathBuf>,
 }
 
 /// The subcommands.

@@ -20,6 +20,7 @@ pub use self::owner::Owner;
 pub(crate) use self::owner::reachable;
 use self::pace::{Paced, Pulse};
 pub use self::retry::Patience;
+use crate::client::tls::Authorities;
 
 mod address;
 mod error;
@@ -27,6 +28,7 @@ mod owner;
 mod pace;
 mod retry;
 pub mod routes;
+pub mod tls;
 
 /// A handle on one node; clones share its connections.
 #[derive(Clone, Debug)]
@@ -44,7 +46,18 @@ impl Client {
     ///
     /// **Errors**: [`ClientError::Setup`] when the system's proxy settings are unusable.
     pub fn new(endpoint: Endpoint, token: Option<Token>) -> Result<Client, ClientError> {
-        let mut builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT);
+        Client::trusting(Authorities::default(), endpoint, token)
+    }
+
+    /// Like [`Client::new`], for a node whose certificate `authorities` may have signed.
+    pub fn trusting(
+        authorities: Authorities,
+        endpoint: Endpoint,
+        token: Option<Token>,
+    ) -> Result<Client, ClientError> {
+        let mut builder = authorities
+            .builder_for(endpoint.base_url())
+            .connect_timeout(CONNECT_TIMEOUT);
         if endpoint.is_loopback() {
             builder = builder.no_proxy();
         }

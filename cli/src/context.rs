@@ -7,6 +7,7 @@ use attic_node_core::config::{Config, Sources};
 use attic_node_core::sys::data_dir::{DataDir, read_secret};
 
 use crate::args::GlobalArgs;
+use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, Token, reachable};
 use crate::exit::CliError;
 use crate::pasted;
@@ -21,6 +22,7 @@ pub struct Context {
     sources: Sources,
     endpoint: Option<String>,
     token_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
 }
 
 impl Context {
@@ -42,6 +44,7 @@ impl Context {
             sources,
             endpoint: args.endpoint.clone(),
             token_file: args.token_file.clone(),
+            ca_file: args.ca_file.clone(),
         }
     }
 
@@ -100,7 +103,7 @@ impl Context {
             None => read_token(&data.admin_token())?,
         };
         if let Some(endpoint) = named {
-            return Ok(Client::new(endpoint, token)?);
+            return Ok(Client::trusting(self.authorities()?, endpoint, token)?);
         }
         let owner = Owner::of(data, config.http.listen);
         let client = Client::new(endpoint_at(owner.address())?, token)?;
@@ -122,6 +125,13 @@ impl Context {
         };
         let file = std::path::absolute(&file).unwrap_or(file);
         Ok(format!("cat {}", quote(&file.display().to_string())))
+    }
+
+    fn authorities(&self) -> Result<Authorities, CliError> {
+        match &self.ca_file {
+            Some(file) => Authorities::read(file).map_err(CliError::file("read", file)),
+            None => Ok(Authorities::default()),
+        }
     }
 
     /// The token from `--token-file` or the environment.

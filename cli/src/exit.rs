@@ -169,6 +169,18 @@ pub enum CliError {
 }
 
 impl CliError {
+    /// Makes the error of a failed `action` on a file, for `map_err`.
+    pub(crate) fn file(
+        action: &'static str,
+        path: impl Into<PathBuf>,
+    ) -> impl FnOnce(io::Error) -> CliError {
+        move |source| CliError::File {
+            action,
+            path: path.into(),
+            source,
+        }
+    }
+
     /// The exit code for this error.
     pub fn exit(&self) -> Exit {
         match self {
@@ -244,6 +256,9 @@ impl CliError {
 
 fn client_hint(error: &ClientError) -> Option<String> {
     match error {
+        ClientError::Unreachable { source, .. } if source.to_string().contains("certificate") => {
+            Some(CERTIFICATE_HINT.to_owned())
+        }
         ClientError::Unreachable { .. } => Some(START_HINT.to_owned()),
         ClientError::NotRunning(_) => Some(format!(
             "{START_HINT}, or name the data directory of one that runs with --data-dir"
@@ -300,6 +315,7 @@ fn start_hint(error: &StartError) -> Option<String> {
         StartError::Listen { .. }
         | StartError::TokenKey { .. }
         | StartError::Tokens(_)
+        | StartError::Tls(_)
         | StartError::S3(_)
         | StartError::Mesh(_)
         | StartError::Identity(_)
@@ -372,6 +388,8 @@ fn file_hint(source: &io::Error) -> Option<String> {
 /// All ids share their first eight characters; a few more make an accidental match unlikely.
 pub(crate) const ID_PREFIX_LEN_MIN: usize = 12;
 
+const CERTIFICATE_HINT: &str =
+    "use the host name of the certificate; name a private certificate authority with --ca-file";
 const START_HINT: &str = "start a node with: attic-node up";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
                             print what belongs there";

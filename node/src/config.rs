@@ -130,6 +130,8 @@ pub struct HttpConfig {
     pub allowed_hosts: Vec<String>,
     /// Ends with a `/`.
     pub public_url: Option<Url>,
+    /// Set if a certificate is named.
+    pub tls: Option<TlsConfig>,
     /// At least 1.
     pub connections_max: usize,
     /// Not zero.
@@ -153,6 +155,17 @@ impl HttpConfig {
         let own = own.map(str::to_owned);
         self.allowed_hosts.iter().cloned().chain(own).collect()
     }
+}
+
+/// The `tls-` keys of section `[http]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// TCP address; port 0 takes a free one.
+    pub listen: SocketAddr,
+    /// PEM file with the chain.
+    pub certificate: PathBuf,
+    /// PEM file with the private key.
+    pub key: PathBuf,
 }
 
 /// Whether and where a unix socket is served.
@@ -277,50 +290,10 @@ pub struct S3Config {
     pub path_style: Option<bool>,
     /// Files of key id and secret.
     pub key_files: Option<(PathBuf, PathBuf)>,
-    /// Fallback source of credentials.
-    pub environment: AwsEnvironment,
     /// How long a dead pack is retained before deletion.
     pub grace: Duration,
     /// Time to scrub every pack once; zero disables scrubbing.
     pub scrub_period: Duration,
-}
-
-/// The environment variables AWS tools read for credentials. `Debug` omits the values.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct AwsEnvironment(BTreeMap<&'static str, String>);
-
-impl AwsEnvironment {
-    const NAMES: [&'static str; 6] = [
-        "AWS_ACCESS_KEY_ID",
-        "AWS_SECRET_ACCESS_KEY",
-        "AWS_SESSION_TOKEN",
-        "AWS_PROFILE",
-        "AWS_SHARED_CREDENTIALS_FILE",
-        "HOME",
-    ];
-
-    fn of(env: &BTreeMap<OsString, OsString>) -> AwsEnvironment {
-        let value = |name: &'static str| {
-            let value = env.get(OsStr::new(name))?.to_str()?;
-            (!value.is_empty()).then(|| (name, value.to_owned()))
-        };
-        AwsEnvironment(
-            AwsEnvironment::NAMES
-                .into_iter()
-                .filter_map(value)
-                .collect(),
-        )
-    }
-
-    pub(crate) fn get(&self, name: &str) -> Option<String> {
-        self.0.get(name).cloned()
-    }
-}
-
-impl std::fmt::Debug for AwsEnvironment {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.debug_set().entries(self.0.keys()).finish()
-    }
 }
 
 /// Section `[pull-through]`.
@@ -461,7 +434,6 @@ pub struct Layers {
     default_data_dir: Result<PathBuf, ConfigError>,
     /// The expansion of `~`.
     home: Option<PathBuf>,
-    aws: AwsEnvironment,
 }
 
 /// The source of a value.
@@ -558,7 +530,6 @@ impl Layers {
             file,
             default_data_dir: sources.default_data_dir(),
             home: sources.env_path("HOME"),
-            aws: AwsEnvironment::of(&sources.env),
         };
         Ok((layers, faults))
     }
@@ -575,7 +546,8 @@ impl Layers {
     pub fn config(&self) -> Result<Config, ConfigError> {
         let config = self.each_value()?;
         self.check_relaying(&config.mesh)?;
-        self.check_key_files()?;
+        self.check_pair(KEY_ID_FILE, SECRET_FILE)?;
+        self.check_pair("http.tls-certificate", "http.tls-key")?;
         Ok(config)
     }
 
@@ -590,27 +562,34 @@ impl Layers {
         Ok(())
     }
 
-    /// A key id is of no use without its secret.
-    fn check_key_files(&self) -> Result<(), ConfigError> {
-        let is_set = |name| self.set.contains_key(name);
-        let lacking = match (is_set(KEY_ID_FILE), is_set(SECRET_FILE)) {
-            (true, false) => (SECRET_FILE, KEY_ID_FILE),
-            (false, true) => (KEY_ID_FILE, SECRET_FILE),
+    /// Checks two files of which neither is of use without the other.
+    fn check_pair(&self, first: &'static str, second: &'static str) -> Result<(), ConfigError> {
+        let (lacking, other) = match (self.set.contains_key(first), self.set.contains_key(second)) {
+            (true, false) => (second, first),
+            (false, true) => (first, second),
             (true, true) | (false, false) => return Ok(()),
         };
-        let (lacking, other) = lacking;
         let wanted = format!("a file where {other} names one");
         Err(self.bad_value(lacking, "unset".to_owned(), wanted))
+    }
+
+    fn tls(&self) -> Result<Option<TlsConfig>, ConfigError> {
+        let listen = self.parse("http.tls-listen", value::address)?;
+        let file = |name| self.optional(name, |text| self.path(text));
+        let files = file("http.tls-certificate")?.zip(file("http.tls-key")?);
+        Ok(files.map(|(certificate, key)| TlsConfig {
+            listen,
+            certificate,
+            key,
+        }))
     }
 
     fn each_value(&self) -> Result<Config, ConfigError> {
         Ok(Config {
             data_dir: self.data_dir()?,
             http: HttpConfig {
-                listen: self.parse("http.listen", |text| {
-                    text.parse()
-                        .map_err(|_| "an address and port, \"127.0.0.1:7745\"".to_owned())
-                })?,
+                listen: self.parse("http.listen", value::address)?,
+                tls: self.tls()?,
                 unix_socket: self.unix_socket()?,
                 allowed_hosts: self.list("http.allowed-hosts", host_name)?,
                 public_url: self.optional("http.public-url", value::public_url)?,
@@ -678,7 +657,6 @@ impl Layers {
             file: None,
             default_data_dir: self.default_data_dir.clone(),
             home: self.home.clone(),
-            aws: AwsEnvironment::default(),
         }
     }
 
@@ -803,7 +781,6 @@ impl Layers {
             prefix: prefix.unwrap_or_default(),
             path_style,
             key_files,
-            environment: self.aws.clone(),
             grace: self.parse("s3.grace", value::duration)?,
             scrub_period: self.parse("s3.scrub-period", value::duration)?,
         };

@@ -23,6 +23,7 @@ use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::service::Service;
 use hyper::{Method, Request, Response, Version};
+use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 use tracing::field::Empty;
 use tracing::{Instrument, Span, debug_span};
@@ -64,6 +65,7 @@ pub(crate) mod request;
 pub(crate) mod serve;
 pub(crate) mod state;
 pub(crate) mod target;
+pub(crate) mod tls;
 pub(crate) mod tokens;
 pub(crate) mod upload;
 
@@ -74,6 +76,7 @@ pub(crate) struct Endpoint {
     /// Everything that is not an object of a cache.
     routes: Router,
     socket: Socket,
+    pub(crate) tls: Option<TlsAcceptor>,
 }
 
 /// The transport of a connection.
@@ -95,6 +98,14 @@ impl Endpoint {
             server: Arc::clone(server),
             routes,
             socket,
+            tls: None,
+        }
+    }
+
+    pub(crate) fn with_tls(self, tls: TlsAcceptor) -> Endpoint {
+        Endpoint {
+            tls: Some(tls),
+            ..self
         }
     }
 }
@@ -220,7 +231,13 @@ pub(crate) fn check_request<B>(
     Ok(())
 }
 
-async fn dispatch(endpoint: Endpoint, request: Request<Incoming>) -> (Route, Response<Body>) {
+async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route, Response<Body>) {
+    if endpoint.tls.is_some() {
+        // Handlers read the scheme in one place, whether a proxy or this node ended TLS.
+        request
+            .headers_mut()
+            .insert("x-forwarded-proto", HeaderValue::from_static("https"));
+    }
     let path = request.uri().path();
     let below = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     if let Some((cache, "attic-cache-info")) = below {

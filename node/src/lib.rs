@@ -58,3 +58,4 @@ pub use bucket::s3::S3Error;
 pub use caches::CacheError;
 pub use cluster::MeshError;
 pub use cluster::files::ClusterFileError;
+pub use http::tls::TlsError;

@@ -3,7 +3,6 @@
 //! Every series exists from the start, at 0, so that rates and alerts work on an idle node.
 //! Hot-path counters are found by index, without a lock.
 
-use std::fs;
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::encoding::text::encode;
@@ -532,12 +531,7 @@ fn counter<const N: usize>(family: &Family<Labels<N>, Counter>, labels: &Labels<
 
 /// Resident memory of this process; `None` if unavailable.
 pub(crate) fn rss_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib << 10)
+    memory_stats::memory_stats().map(|stats| stats.physical_mem as u64)
 }
 
 #[cfg(test)]

@@ -10,13 +10,14 @@ use std::{fs, io};
 
 use attic_p2p::identity::{Identity, IdentityError, keeps_modes};
 use attic_store::{CacheName, Options, Store, StoreError};
-use axum::serve::ListenerExt;
+use axum::serve::{Listener, ListenerExt};
 use futures::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
 use crate::api::CachePatch;
@@ -30,6 +31,7 @@ use crate::config::{AuthConfig, Config, HttpConfig, StoreConfig, UnixSocket};
 use crate::http::connection::Timeouts;
 use crate::http::serve::{ServeOptions, serve};
 use crate::http::state::Server;
+use crate::http::tls::{self, TlsError};
 use crate::http::{Endpoint, Socket};
 use crate::service::membership::resume;
 use crate::service::session_reaper::SessionReaper;
@@ -46,6 +48,7 @@ pub struct Node {
     services: Arc<Services>,
     data: DataDir,
     tcp: SocketAddr,
+    https: Option<SocketAddr>,
     unix: Option<PathBuf>,
     first_start: Option<FirstStart>,
     stop: watch::Sender<bool>,
@@ -100,18 +103,23 @@ impl Node {
         let services = Arc::new(Services::new(parts));
         services.upkeep.guard_eviction();
         if let Some(s3) = services.local.config.s3.clone() {
-            let opened = blocking(move || crate::bucket::s3::open(&s3)).await?;
+            let opened = crate::bucket::s3::open(&s3).await?;
             let _ = services.local.bucket.set(opened);
         }
-        let tcp = bind_tcp(http.listen).await?;
-        let tcp_address = tcp
-            .local_addr()
-            .map_err(|source| StartError::listen(http.listen, source))?;
+        let (tcp, tcp_address) = bind_tcp(http.listen).await?;
+        let (https, https_address) = match &http.tls {
+            Some(config) => {
+                let (listener, address) = bind_tcp(config.listen).await?;
+                (Some((listener, tls::acceptor(config)?)), Some(address))
+            }
+            None => (None, None),
+        };
         let unix = open_unix(&http.unix_socket, &data)?;
         let (stop, stopped) = watch::channel(false);
         let mut node = Node {
             data,
             tcp: tcp_address,
+            https: https_address,
             unix: unix.as_ref().map(|(path, _)| path.clone()),
             first_start,
             stop,
@@ -133,7 +141,7 @@ impl Node {
             ..http
         };
         node.services.mesh.await_start();
-        node.serve(tcp, unix.map(|(_, listener)| listener), &http);
+        node.serve(tcp, https, unix.map(|(_, listener)| listener), &http);
         node.work();
         node.services.upstreams.start();
         resume(&node.services).await?;
@@ -155,7 +163,12 @@ impl Node {
             .unix
             .iter()
             .map(|path| format!("unix:{}", path.display()));
-        [self.tcp.to_string()].into_iter().chain(unix).collect()
+        let https = self.https.map(|address| format!("https://{address}"));
+        [self.tcp.to_string()]
+            .into_iter()
+            .chain(https)
+            .chain(unix)
+            .collect()
     }
 
     /// The TCP address it listens on.
@@ -205,7 +218,13 @@ impl Node {
         Ok(())
     }
 
-    fn serve(&mut self, tcp: TcpListener, unix: Option<UnixListener>, http: &HttpConfig) {
+    fn serve(
+        &mut self,
+        tcp: TcpListener,
+        https: Option<(TcpListener, TlsAcceptor)>,
+        unix: Option<UnixListener>,
+        http: &HttpConfig,
+    ) {
         let options = ServeOptions {
             connections_max: http.connections_max,
             timeouts: Timeouts {
@@ -215,18 +234,19 @@ impl Node {
             },
             shutdown: http.shutdown_timeout,
         };
-        // Otherwise small responses on keep-alive connections wait for the client's ACK.
-        let tcp = tcp.tap_io(|stream| {
-            let _ = stream.set_nodelay(true);
-        });
         let server = Server::new(&self.services);
         let stopped = || self.stop.subscribe();
         self.servers.spawn(serve(
-            tcp,
+            undelayed(tcp),
             Endpoint::new(&server, Socket::Tcp),
             options,
             stopped(),
         ));
+        if let Some((tcp, tls)) = https {
+            let endpoint = Endpoint::new(&server, Socket::Tcp).with_tls(tls);
+            self.servers
+                .spawn(serve(undelayed(tcp), endpoint, options, stopped()));
+        }
         if let Some(unix) = unix {
             self.servers.spawn(serve(
                 unix,
@@ -361,10 +381,18 @@ pub(crate) fn store_options(config: &StoreConfig) -> Options {
     }
 }
 
-async fn bind_tcp(address: SocketAddr) -> Result<TcpListener, StartError> {
-    TcpListener::bind(address)
-        .await
-        .map_err(|source| StartError::listen(address, source))
+async fn bind_tcp(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
+    let failed = |source| StartError::listen(address, source);
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    let bound = listener.local_addr().map_err(failed)?;
+    Ok((listener, bound))
+}
+
+/// Nagle's algorithm would hold small answers back.
+fn undelayed(tcp: TcpListener) -> impl Listener {
+    tcp.tap_io(|stream| {
+        let _ = stream.set_nodelay(true);
+    })
 }
 
 /// Opens the unix socket, if enabled. The default socket may fail without error: exFAT and many
@@ -428,12 +456,14 @@ fn bind_unix(path: PathBuf) -> Result<(PathBuf, UnixListener), StartError> {
 /// Returns the resulting limit; `None` is unlimited.
 fn raise_open_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but refuses more than its OPEN_MAX.
+    let most = limit.maximum.or(Some(10_240));
     let raised = Rlimit {
-        current: limit.maximum,
+        current: most,
         maximum: limit.maximum,
     };
     match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit.maximum,
+        Ok(()) => most,
         Err(error) => {
             tracing::warn!(%error, "raise the limit on open files");
             limit.current
@@ -476,6 +506,9 @@ pub enum StartError {
     /// The bucket that is configured cannot be used.
     #[error(transparent)]
     S3(#[from] S3Error),
+    /// The certificate cannot be served.
+    #[error("set up https")]
+    Tls(#[from] TlsError),
     /// The node's part of its cluster cannot start.
     #[error("start the mesh")]
     Mesh(#[from] MeshError),
@@ -513,6 +546,6 @@ const FIRST_CACHE: &str = "main";
 /// Descriptors reserved for packs, the index and other files.
 const FILES_OF_THE_STORE: usize = 512;
 /// `sun_path` without its NUL.
-const SOCKET_PATH_LEN_MAX: usize = 107;
+const SOCKET_PATH_LEN_MAX: usize = if cfg!(target_os = "macos") { 103 } else { 107 };
 /// Time that background work gets to finish at shutdown.
 const WORK_PATIENCE: Duration = Duration::from_secs(60);

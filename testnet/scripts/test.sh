@@ -18,6 +18,9 @@ cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-
 # Most tests wait for the processes that they start: with one test per processor the machine is idle.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
 
+# A test without an access key must not ask the cloud that it runs in for one.
+export AWS_EC2_METADATA_DISABLED=true
+
 # In memory, no test waits for the fsync of another. Large runs need the disk.
 shm_fits() {
   findmnt --noheadings --raw --bytes --output AVAIL,OPTIONS /dev/shm |

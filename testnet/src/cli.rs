@@ -73,6 +73,8 @@ impl Cli {
             .env("ATTIC_NODE_CONFIG", &self.config)
             .env("ATTIC_NODE_DATA_DIR", &self.data_dir)
             .env("HOME", home)
+            // A test without a key must not ask the cloud that it runs in for one.
+            .env("AWS_EC2_METADATA_DISABLED", "true")
             .env("XDG_CONFIG_HOME", self.user_config())
             .env("XDG_DATA_HOME", home.join(".local/share"))
             .env("XDG_CACHE_HOME", home.join(".cache"))

@@ -77,20 +77,19 @@ impl FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Endpoint, EndpointError> {
         if let Some(path) = text.strip_prefix("unix:") {
             let absolute = path.starts_with('/').then(|| Place::Unix(path.into()));
-            return absolute.map(Endpoint).ok_or(EndpointError::Shape);
+            return absolute.map(Endpoint).ok_or(EndpointError);
         }
-        let url = Url::parse(text).map_err(|_| EndpointError::Shape)?;
+        let url = Url::parse(text).map_err(|_| EndpointError)?;
         match url.scheme() {
-            "http" => {}
-            "https" => return Err(EndpointError::Tls),
-            _ => return Err(EndpointError::Shape),
+            "http" | "https" => {}
+            _ => return Err(EndpointError),
         }
         let bare = url.username().is_empty() && url.password().is_none();
         let plain = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
         if bare && plain && url.has_host() {
             Ok(Endpoint(Place::Http(url)))
         } else {
-            Err(EndpointError::Shape)
+            Err(EndpointError)
         }
     }
 }
@@ -112,14 +111,8 @@ impl Debug for Endpoint {
 
 /// An error parsing an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum EndpointError {
-    /// Neither `http://host[:port]` nor `unix:/path`.
-    #[error("not of the form http://host:port or unix:/path")]
-    Shape,
-    /// TLS is not built in.
-    #[error("https is not supported; use http, or a tunnel")]
-    Tls,
-}
+#[error("not of the form http://host:port, https://host or unix:/path")]
+pub struct EndpointError;
 
 /// The node's admin token. `Debug` does not show it.
 #[derive(Clone)]

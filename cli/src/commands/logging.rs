@@ -3,14 +3,19 @@
 use attic_node_core::config::{Config, LogConfig};
 use attic_node_core::sys::log::TRACED;
 use opentelemetry::trace::TracerProvider;
-use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig};
+use opentelemetry_otlp::{
+    OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol, SpanExporter, WithExportConfig, WithHttpConfig,
+};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SdkTracerProvider;
-use tokio::task::spawn_blocking;
+use reqwest::blocking::Client;
+use tokio::task::{block_in_place, spawn_blocking};
 use tracing_subscriber::filter::{EnvFilter, LevelFilter, ParseError, filter_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::client::ClientError;
+use crate::client::tls::choose_cryptography;
 use crate::exit::CliError;
 use crate::ui::Ui;
 
@@ -59,8 +64,17 @@ impl Logging {
 
 /// Sends spans to a collector at this URL, from a thread of its own.
 fn sender(endpoint: &str) -> Result<SdkTracerProvider, CliError> {
+    choose_cryptography();
+    // A blocking client cannot be built on a thread of the runtime.
+    let client = block_in_place(|| {
+        Client::builder()
+            .tls_certs_only([])
+            .timeout(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT)
+            .build()
+    });
     let exporter = SpanExporter::builder()
         .with_http()
+        .with_http_client(client.map_err(ClientError::Setup)?)
         .with_protocol(Protocol::HttpJson)
         .with_endpoint(format!("{endpoint}/v1/traces"))
         .build();

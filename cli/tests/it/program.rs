@@ -86,7 +86,7 @@ fn wrong_usage_is_2() {
     home.check("", 2, "Usage: attic-node");
     home.check("pushh main x", 2, "'push'");
     home.check("push main", 2, "--stdin");
-    home.check("status --endpoint https://x", 2, "https is not supported");
+    home.check("status --endpoint ftp://x", 2, "not of the form");
     home.check("status --endpoint nonsense", 2, "http://host:port");
     home.check("cache configure main", 2, "nothing to change");
     home.check(

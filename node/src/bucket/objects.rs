@@ -41,7 +41,7 @@ pub enum ObjectsError {
     /// It is not `s3://` and a bucket, or has a parameter that is not known.
     #[error("{0:?} is not of the form s3://BUCKET?endpoint=URL&region=REGION")]
     Url(String),
-    /// The options are invalid, or there are no credentials.
+    /// The options are invalid.
     #[error(transparent)]
     Bucket(#[from] S3Error),
 }
@@ -59,14 +59,15 @@ impl Objects {
             "" => String::new(),
             path => format!("{path}/"),
         };
-        let credentials = Credentials::look_up(|name| std::env::var(name).ok());
+        let region = url.query_pairs().find(|(name, _)| name == "region");
+        let region = region.map_or("us-east-1".into(), |(_, region)| region);
         let mut options = S3Options {
             endpoint: None,
             region: None,
             bucket: host.ok_or_else(malformed)?.to_owned(),
             prefix,
             path_style: None,
-            credentials: credentials.map_err(S3Error::Credentials)?,
+            credentials: Credentials::chain(&region),
             page_len: None,
             policy: Policy::default(),
         };

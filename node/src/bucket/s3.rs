@@ -27,8 +27,10 @@ pub enum S3Error {
 /// Opens the bucket without sending a request. Blocks on the disk.
 ///
 /// **Errors**: any [`S3Error`].
-pub(crate) fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Error> {
-    let bucket = S3Bucket::new(options(config, credentials(config)?))?;
+pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Error> {
+    let credentials = credentials(config)?;
+    credentials.check().await?;
+    let bucket = S3Bucket::new(options(config, credentials))?;
     let name = format!("s3://{}/{}", config.bucket, config.prefix);
     Ok((Arc::new(bucket), name))
 }
@@ -47,7 +49,7 @@ pub(crate) fn open_for_check(config: &S3Config) -> Result<Arc<dyn Bucket>, S3Err
 fn credentials(config: &S3Config) -> Result<Credentials, S3Error> {
     Ok(match &config.key_files {
         Some((id, secret)) => Credentials::new(&read_secret(id)?, &read_secret(secret)?),
-        None => Credentials::look_up(|name| config.environment.get(name))?,
+        None => Credentials::chain(&config.region),
     })
 }
 

@@ -138,8 +138,27 @@ pub const KEYS: &[Key] = &[
         section: "http",
         name: "public-url",
         default: Default::Unset("https://cache.example.org"),
-        doc: "URL at which clients reach this node, as reported to attic's client. Unset means \
-              the URL of the client's request.",
+        doc: "URL at which clients reach this node, as named by `use --print` and to attic's \
+              client; tickets name its host. Unset means the URL of the client's request.",
+    },
+    Key {
+        section: "http",
+        name: "tls-certificate",
+        default: Default::Unset("/etc/attic-node/fullchain.pem"),
+        doc: "PEM file with a certificate and its chain; read again when it changes. Unset means \
+              no https.",
+    },
+    Key {
+        section: "http",
+        name: "tls-key",
+        default: Default::Unset("/etc/attic-node/key.pem"),
+        doc: "PEM file with the private key of the certificate.",
+    },
+    Key {
+        section: "http",
+        name: "tls-listen",
+        default: Default::Text("0.0.0.0:7747"),
+        doc: "Address and port to serve https on, beside plain HTTP on `listen`.",
     },
     Key {
         section: "http",
@@ -420,9 +439,8 @@ pub const KEYS: &[Key] = &[
         section: "s3",
         name: "access-key-id-file",
         default: Default::Unset("/run/secrets/s3-key-id"),
-        doc: "File with the id of the access key. Unset means AWS_ACCESS_KEY_ID with \
-              AWS_SECRET_ACCESS_KEY, else the profile AWS_PROFILE (default) in \
-              AWS_SHARED_CREDENTIALS_FILE (~/.aws/credentials).",
+        doc: "File with the id of the access key. Unset means the sources of the AWS SDK: \
+              environment, profile, web identity, container, instance.",
     },
     Key {
         section: "s3",

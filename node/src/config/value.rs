@@ -1,5 +1,6 @@
 //! Text forms of configuration values: durations, sizes, counts. Pure.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -158,6 +159,11 @@ pub(crate) fn socket(text: &str, home: Option<&Path>) -> Result<Option<PathBuf>,
 /// **Errors**: a phrase describing the expected format.
 pub(crate) fn switch(text: &str) -> Result<bool, String> {
     text.trim().parse().map_err(|_| "true or false".to_owned())
+}
+
+pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
+    text.parse()
+        .map_err(|_| "an address and port, \"127.0.0.1:7745\"".to_owned())
 }
 
 /// Reads the multiaddr of a node and keeps it as text.

@@ -103,8 +103,24 @@ impl Connections {
         }
         let activity = Arc::new(Activity::new(self.start));
         let service = ConnectionService::new(self.endpoint.clone(), &activity);
-        let io = TokioIo::new(Watched::new(stream, Arc::clone(&activity)));
-        let connection = self.graceful.watch(self.http.serve_connection(io, service));
+        // Beneath TLS, so that the time limit of a request's head covers the handshake.
+        let stream = Watched::new(stream, Arc::clone(&activity));
+        let (http, watcher) = (self.http.clone(), self.graceful.watcher());
+        let tls = self.endpoint.tls.clone();
+        let connection = async move {
+            let served = match tls {
+                None => {
+                    watcher
+                        .watch(http.serve_connection(TokioIo::new(stream), service))
+                        .await
+                }
+                Some(tls) => {
+                    let stream = TokioIo::new(Box::new(tls.accept(stream).await?));
+                    watcher.watch(http.serve_connection(stream, service)).await
+                }
+            };
+            served.map_err(std::io::Error::other)
+        };
         let handle = self.tasks.spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(cause = chain(&error), "connection ended");

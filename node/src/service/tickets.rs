@@ -11,6 +11,7 @@ use attic_p2p::membership::invite::Terms;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::network::{Direction as NetworkDirection, PeerInfo};
 use tokio::time::sleep;
+use url::Host;
 
 use crate::api::cluster::{InviteReply, InviteRequest, Role};
 use crate::api::failure::Failure;
@@ -54,13 +55,17 @@ pub(crate) async fn invite(
     };
     wait_for_addresses(&mesh, services.local.config.mesh.listen).await;
     let own = mesh.addresses(&services.local.config.mesh).into_iter();
-    let addresses = match request.uses {
+    let mut addresses: Vec<_> = match request.uses {
         Some(_) => own.map(|address| (mesh.me, address)).collect(),
         None => {
             wait_for_introductions(&mesh).await;
             mesh.addresses_of_all(&services.local.config.mesh)
         }
     };
+    if let Some(named) = public_address(&services, &mesh) {
+        // Not first: the name may belong to a proxy on another machine.
+        addresses.insert(addresses.len().min(1), (mesh.me, named));
+    }
     let addresses: Vec<Address> = addresses
         .iter()
         .filter_map(|(node, address)| Address::new(&address.to_string(), *node).ok())
@@ -101,6 +106,21 @@ async fn wait_for_introductions(mesh: &Mesh) {
         }
         sleep(ADDRESS_PAUSE).await;
     }
+}
+
+/// The host of `http.public-url`, with the port on which this node awaits members.
+fn public_address(services: &Services, mesh: &Mesh) -> Option<Multiaddr> {
+    let host = match services.local.config.http.public_url.as_ref()?.host()? {
+        Host::Domain(name) => format!("/dns/{name}"),
+        Host::Ipv4(ip) => format!("/ip4/{ip}"),
+        Host::Ipv6(ip) => format!("/ip6/{ip}"),
+    };
+    let listening = mesh.network.listen_addresses();
+    let port = listening
+        .iter()
+        .filter_map(|address| address.iter().last())
+        .find(|part| part.tag() == "tcp")?;
+    format!("{host}{port}").parse().ok()
 }
 
 fn scopes(request: &InviteRequest) -> Result<Scopes, Failure> {

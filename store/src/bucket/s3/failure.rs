@@ -5,10 +5,12 @@ use std::io;
 use std::iter::successors;
 use std::time::Duration;
 
+use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 
 use super::super::{BucketError, Operation};
+use super::credentials::NO_CREDENTIALS;
 
 /// Request context for errors.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +131,9 @@ where
     E: Error + ProvideErrorMetadata + 'static,
 {
     match &error {
+        _ if causes(&error).any(|cause| cause.is::<CredentialsError>()) => {
+            Failure::NotSent(format!("{NO_CREDENTIALS}: {}", innermost(&error)))
+        }
         SdkError::ConstructionFailure(_) => Failure::Said(other(asked, innermost(&error))),
         SdkError::TimeoutError(_) => Failure::TooLate("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {

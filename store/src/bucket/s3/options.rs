@@ -106,19 +106,12 @@ fn is_endpoint(text: &str) -> bool {
 
 pub(super) fn client(options: &S3Options, clock: &Arc<ServerClock>) -> Client {
     let region = options.region.clone().unwrap_or_else(|| REGION.to_owned());
-    let Credentials {
-        key_id,
-        secret,
-        session_token,
-    } = &options.credentials;
-    let token = session_token.as_ref().map(|token| token.to_string());
-    let credentials =
-        aws_sdk_s3::config::Credentials::new(key_id, secret.as_str(), token, None, "attic-node");
+
     let times = TimeoutConfig::builder().connect_timeout(options.policy.connect_time_max);
     let mut config = Builder::new()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(region))
-        .credentials_provider(credentials)
+        .credentials_provider(options.credentials.0.clone())
         .force_path_style(options.path_style.unwrap_or(options.endpoint.is_some()))
         .disable_s3_express_session_auth(true)
         .retry_config(RetryConfig::disabled())
