@@ -19,6 +19,7 @@ pub use self::cluster::{
 };
 pub use self::import::{DatabaseFile, ImportAtticArgs, ImportHow, ImportNixCacheArgs, ImportVerb};
 pub use self::names::{Expiry, PathName, PinName};
+pub use self::share::{ShareArgs, ShareVerb};
 pub use self::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 pub use self::unattended::{
     HookArgs, QueueDirArgs, QueueFlushArgs, QueueHookArgs, QueueRunArgs, QueueVerb, WatchArgs,
@@ -27,6 +28,7 @@ pub use self::unattended::{
 mod cluster;
 mod import;
 mod names;
+mod share;
 mod token;
 mod unattended;
 
@@ -168,6 +170,9 @@ pub enum Verb {
     /// Stored paths are kept, and cluster caches become local caches. Caches created by another
     /// node lose their signing key; use `key rotate` to generate a new one.
     Leave(LeaveArgs),
+    /// Let the cluster fetch paths from this machine's Nix store, without a push
+    #[command(subcommand)]
+    Share(ShareVerb),
     /// List the other nodes of the cluster and their state
     ///
     /// BEHIND counts log segments that the peer has and this node lacks, LACKS the reverse, both as
@@ -200,6 +205,9 @@ pub struct UpArgs {
     /// Address and port to serve on; port 0 takes a free one
     #[arg(long, value_name = "ADDRESS")]
     pub listen: Option<String>,
+    /// Sharing options.
+    #[command(flatten)]
+    pub share: ShareArgs,
 }
 
 /// A condition that a push can wait for.

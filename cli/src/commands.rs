@@ -27,6 +27,7 @@ mod revoke;
 mod rm;
 mod s3;
 mod sending;
+mod share;
 mod signals;
 mod status;
 mod system_conf;
@@ -68,6 +69,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<(), CliError> {
         Verb::Invite(args) => invite::run(&context, args).await,
         Verb::Join(args) => join::run(&context, &args).await,
         Verb::Leave(args) => leave::run(&context, &args).await,
+        Verb::Share(verb) => share::run(&context, verb).await,
         Verb::Peers(args) => peers::run(&context, args).await,
         Verb::Revoke(args) => revoke::run(&context, &args).await,
         Verb::Key(verb) => key::run(&context, verb).await,

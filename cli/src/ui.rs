@@ -158,17 +158,23 @@ impl Ui {
         }
     }
 
+    /// Whether a person can answer a question.
+    pub fn can_ask(&self) -> bool {
+        self.terminal && io::stdin().is_terminal() && is_in_foreground()
+    }
+
     /// Whether the user answers `yes`. Always false without a terminal.
-    fn ask(&self, question: impl Display) -> bool {
-        if !self.terminal || !io::stdin().is_terminal() {
+    pub(crate) fn ask(&self, question: impl Display) -> bool {
+        if !self.can_ask() {
             return false;
         }
-        let mut stderr = io::stderr().lock();
+        // Not locked, since a node in this process goes on logging.
+        let mut stderr = io::stderr();
         let asked = write!(stderr, "{question} [yes/no] ").and_then(|()| stderr.flush());
         let mut answer = String::new();
         asked.is_ok()
             && io::stdin().lock().read_line(&mut answer).is_ok()
-            && answer.trim().eq_ignore_ascii_case("yes")
+            && matches!(&*answer.trim().to_lowercase(), "y" | "yes")
     }
 
     fn paint(&self, colour: &str, text: &str) -> String {
@@ -254,6 +260,13 @@ const REVOKED_WAY_BACK: &str = "the cluster's key signed it; after `attic-node l
 pub fn unix_now() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap_or_default().as_secs()
+}
+
+/// A background job that reads from its terminal is stopped, as `attic-node up &` would be.
+fn is_in_foreground() -> bool {
+    rustix::termios::tcgetpgrp(io::stdin())
+        .ok()
+        .is_none_or(|group| group == rustix::process::getpgrp())
 }
 
 fn align<const N: usize>(row: &[String; N], widths: &[usize; N], right: &[bool; N]) -> String {

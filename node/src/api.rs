@@ -26,7 +26,7 @@
 //! POST   verify   VerifyRequest       -> VerifyReply
 //!
 //! POST   push                      PushPlan -> PushSession
-//! POST   push/{session}/missing    n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
+//! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
 //! POST   push/{session}/commit     commit body   -> CommitReply  see `wire`
@@ -56,6 +56,7 @@ pub mod cluster;
 pub(crate) mod failure;
 pub(crate) mod report;
 pub(crate) mod rights;
+pub mod sharing;
 pub(crate) mod text;
 pub mod token;
 pub mod wire;

@@ -73,6 +73,7 @@ pub(crate) mod runtime;
 pub(crate) mod signings;
 pub(crate) mod slot;
 mod start;
+pub(crate) mod store_query;
 pub(crate) mod substitute;
 pub(crate) mod view;
 pub(crate) mod vouching;

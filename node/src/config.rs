@@ -26,9 +26,11 @@ use crate::config::read::{
 };
 use crate::config::show::{render, toml_list};
 
+pub use self::nix_store::NixStoreConfig;
 pub use self::value::{duration, size};
 
 pub mod keys;
+mod nix_store;
 mod read;
 pub(crate) mod s3;
 mod show;
@@ -107,6 +109,8 @@ pub struct Config {
     pub gc: GcConfig,
     /// `[mesh]`
     pub mesh: MeshConfig,
+    /// `[nix-store]`
+    pub nix_store: NixStoreConfig,
     /// `[s3]`, where it names a bucket.
     pub s3: Option<S3Config>,
     /// `[pull-through]`
@@ -619,6 +623,7 @@ impl Layers {
                     .parse("gc.default-retention-period", value::duration)?,
             },
             mesh: self.mesh()?,
+            nix_store: self.nix_store()?,
             s3: self.s3()?,
             pull_through: PullThroughConfig {
                 deadline: self.parse("pull-through.deadline", nix_waits)?,
@@ -735,10 +740,7 @@ impl Layers {
                 let number = value::count(text, 0, PRIORITY_MAX)?;
                 i32::try_from(number).map_err(|_| "a smaller number".to_owned())
             })?,
-            caches: layer.list("upstream.caches", |text| {
-                let name = text.trim().parse();
-                name.map_err(|_| "the name of a cache".to_owned())
-            })?,
+            caches: layer.list("upstream.caches", value::cache_name)?,
             connect_timeout: layer.timeout("upstream.connect-timeout")?,
             timeout: layer.timeout("upstream.timeout")?,
         })
@@ -890,7 +892,7 @@ impl Layers {
         let items = match self.set.get(name) {
             Some((Setting::List(items), _)) => items.clone(),
             Some((Setting::Text(text), _)) => vec![text.clone()],
-            None => Vec::new(),
+            None => Vec::from_iter(self.text(name)),
         };
         let check = |item: String| {
             parse(&item).map_err(|wanted| self.bad_value(name, item.clone(), wanted))
@@ -909,7 +911,7 @@ impl Layers {
         }
         let key = Key::find(name).or_else(|| Key::find_listed(name));
         match key.map(|key| key.default) {
-            Some(Default::Text(text)) => Some(text.to_owned()),
+            Some(Default::Text(text) | Default::ListOf(text)) => Some(text.to_owned()),
             Some(Default::EmptyList | Default::Unset(_)) | None => None,
         }
     }

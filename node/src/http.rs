@@ -63,6 +63,7 @@ pub(crate) mod recompress;
 pub(crate) mod refused;
 pub(crate) mod request;
 pub(crate) mod serve;
+mod sharing;
 pub(crate) mod state;
 pub(crate) mod target;
 pub(crate) mod tls;

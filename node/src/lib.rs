@@ -14,8 +14,8 @@
 //! - the **admin token**, created at the first start, authorizes every operation.
 //!
 //! The modules stand on floors, and import only from their own floor and those below it. From the
-//! ground up: `sys`; `api`, `config`, `metrics`; `auth`, `bucket`, `caches`; `transfer`; `cluster`;
-//! `keeper`; `upstream`; `service`; `http`; `node`.
+//! ground up: `sys`; `api`, `config`, `metrics`; `auth`, `bucket`, `caches`, `nix_store`; `transfer`;
+//! `cluster`; `keeper`; `sharing`, `upstream`; `service`; `http`; `node`.
 //!
 //! ```
 //! use attic_node_core::config::{Config, Sources};
@@ -44,9 +44,11 @@ pub mod fuzz;
 mod http;
 mod keeper;
 mod metrics;
+pub mod nix_store;
 pub mod node;
 pub mod offline;
 mod service;
+mod sharing;
 pub mod sys;
 #[cfg(test)]
 mod tests;

@@ -11,9 +11,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::metrics::mesh::{MESH_NUMBERS, MeshMetrics, Number};
+use crate::metrics::mesh::MeshMetrics;
+use crate::metrics::table::{
+    BucketMetrics, GcMetrics, NixStoreMetrics, PushMetrics, StoreMetrics, registered,
+};
 
 pub(crate) mod mesh;
+mod table;
 
 /// All counters and gauges of a node.
 pub(crate) struct Metrics {
@@ -29,75 +33,12 @@ pub(crate) struct Metrics {
     pub(crate) store: StoreMetrics,
     pub(crate) bucket: BucketMetrics,
     pub(crate) mesh: MeshMetrics,
+    pub(crate) nix_store: NixStoreMetrics,
     /// Client connections open now.
     pub(crate) connections: Gauge,
     /// Connections closed because there were too many.
     pub(crate) connections_refused: Counter,
     rss: Gauge<u64, AtomicU64>,
-}
-
-#[derive(Clone, Default)]
-pub(crate) struct PushMetrics {
-    /// Bytes of NARs, chunks and small objects received.
-    pub(crate) received_bytes: Counter,
-    /// Chunk records received.
-    pub(crate) chunks: Counter,
-    /// Chunks a client asked about.
-    pub(crate) chunks_asked: Counter,
-    /// Chunks a client asked about and did not need to send.
-    pub(crate) chunks_known: Counter,
-    /// NAR bytes of paths published.
-    pub(crate) nar_bytes: Counter,
-    /// Frame bytes uploaded for them; the rest was deduplicated.
-    pub(crate) new_bytes: Counter,
-    /// Paths published.
-    pub(crate) paths: Counter,
-    /// Paths refused.
-    pub(crate) paths_refused: Counter,
-    /// Sessions open now.
-    pub(crate) sessions: Gauge,
-    /// Sessions ended because they were not used.
-    pub(crate) sessions_expired: Counter,
-}
-
-#[derive(Clone, Default)]
-pub(crate) struct GcMetrics {
-    pub(crate) runs: Counter,
-    pub(crate) failures: Counter,
-    pub(crate) expired_paths: Counter,
-    pub(crate) evicted_paths: Counter,
-    pub(crate) bucket_runs: Counter,
-    pub(crate) bucket_failures: Counter,
-    pub(crate) bucket_deleted_packs: Counter,
-    pub(crate) bucket_freed_bytes: Counter,
-    pub(crate) dropped_nars: Counter,
-    pub(crate) freed_bytes: Counter,
-}
-
-/// Set on scrape; 0 without a bucket.
-#[derive(Clone, Default)]
-pub(crate) struct BucketMetrics {
-    pub(crate) requests: Counter,
-    pub(crate) throttled: Counter,
-    pub(crate) sent_bytes: Counter,
-    pub(crate) received_bytes: Counter,
-    pub(crate) waiting_paths: Gauge<u64, AtomicU64>,
-    /// 1 while requests are suspended because the bucket does not respond.
-    pub(crate) unreachable: Gauge<u64, AtomicU64>,
-    pub(crate) damaged_packs: Gauge<u64, AtomicU64>,
-}
-
-/// Set on scrape.
-#[derive(Clone, Default)]
-pub(crate) struct StoreMetrics {
-    pub(crate) bytes: Gauge<u64, AtomicU64>,
-    pub(crate) packs: Gauge<u64, AtomicU64>,
-    pub(crate) chunks: Gauge<u64, AtomicU64>,
-    pub(crate) damaged_nars: Gauge<u64, AtomicU64>,
-    /// 1 while there is no room for anything new.
-    pub(crate) full: Gauge<u64, AtomicU64>,
-    /// Reads that found damage or failed.
-    pub(crate) read_errors: Counter,
 }
 
 #[derive(Clone, Default)]
@@ -204,16 +145,25 @@ pub(crate) enum Source {
     Peer,
     S3,
     Upstream,
+    /// A member's Nix store.
+    NixStore,
 }
 
 impl Source {
-    const ALL: [Source; 4] = [Source::Local, Source::Peer, Source::S3, Source::Upstream];
+    const ALL: [Source; 5] = [
+        Source::Local,
+        Source::Peer,
+        Source::S3,
+        Source::Upstream,
+        Source::NixStore,
+    ];
 
     fn name(self) -> &'static str {
         match self {
             Source::Local => "local",
             Source::Peer => "peer",
             Source::S3 => "s3",
+            Source::NixStore => "nix-store",
             Source::Upstream => "upstream",
         }
     }
@@ -229,7 +179,8 @@ impl Metrics {
         registry.register("http_requests", "Requests answered", requests.clone());
         let sent = sources(&mut registry, "sent_bytes", "Body bytes sent, by origin");
         let narinfo_hits = sources(&mut registry, "narinfo_hits", "Narinfos found, by origin");
-        let mut metrics = Metrics {
+        Metrics {
+            nix_store: NixStoreMetrics::new(&mut registry),
             requests: Route::ALL.map(|route| {
                 StatusClass::ALL.map(|status| {
                     counter(
@@ -240,20 +191,30 @@ impl Metrics {
             }),
             sent,
             narinfo_hits,
-            narinfo_misses: Counter::default(),
-            nar_sent: Counter::default(),
-            push: PushMetrics::default(),
-            gc: GcMetrics::default(),
-            store: StoreMetrics::default(),
-            bucket: BucketMetrics::default(),
-            mesh: MeshMetrics::new(),
-            connections: Gauge::default(),
-            connections_refused: Counter::default(),
-            rss: Gauge::default(),
+            narinfo_misses: registered(
+                &mut registry,
+                "narinfo_misses",
+                "Narinfos not found anywhere",
+            ),
+            nar_sent: registered(&mut registry, "nar_sent_bytes", "Bytes of NARs sent"),
+            push: PushMetrics::new(&mut registry),
+            gc: GcMetrics::new(&mut registry),
+            store: StoreMetrics::new(&mut registry),
+            bucket: BucketMetrics::new(&mut registry),
+            mesh: MeshMetrics::new(&mut registry),
+            connections: registered(&mut registry, "connections", "Open client connections"),
+            connections_refused: registered(
+                &mut registry,
+                "connections_refused",
+                "Connections closed at the limit",
+            ),
+            rss: registered(
+                &mut registry,
+                "process_resident_memory_bytes",
+                "Resident memory of the process",
+            ),
             registry,
-        };
-        metrics.register();
-        metrics
+        }
     }
 
     /// Counters for upstreams, by their URLs, in the same order.
@@ -319,181 +280,6 @@ impl Metrics {
         encode(&mut text, &self.registry).expect("a String takes everything");
         prometheus_text(&text)
     }
-
-    fn register(&mut self) {
-        let Metrics {
-            registry,
-            push,
-            gc,
-            store,
-            bucket,
-            mesh,
-            ..
-        } = self;
-        let mut add = |name: &str, help: &str, counter: &Counter| {
-            registry.register(name, help, counter.clone());
-        };
-        add(
-            "narinfo_misses",
-            "Narinfos not found anywhere",
-            &self.narinfo_misses,
-        );
-        add("nar_sent_bytes", "Bytes of NARs sent", &self.nar_sent);
-        add(
-            "connections_refused",
-            "Connections closed at the limit",
-            &self.connections_refused,
-        );
-        add(
-            "push_received_bytes",
-            "Bytes received from pushing clients",
-            &push.received_bytes,
-        );
-        add("push_chunks", "Chunks received", &push.chunks);
-        add(
-            "push_chunks_asked",
-            "Chunks that clients asked about",
-            &push.chunks_asked,
-        );
-        add(
-            "push_chunks_known",
-            "Queried chunks that were already stored",
-            &push.chunks_known,
-        );
-        add(
-            "push_nar_bytes",
-            "NAR bytes of published paths",
-            &push.nar_bytes,
-        );
-        add(
-            "push_new_bytes",
-            "Compressed bytes sent for published paths",
-            &push.new_bytes,
-        );
-        add("push_paths", "Paths published", &push.paths);
-        add("push_paths_refused", "Paths refused", &push.paths_refused);
-        add(
-            "push_sessions_expired",
-            "Push sessions ended unused",
-            &push.sessions_expired,
-        );
-        add("gc_runs", "Garbage collections finished", &gc.runs);
-        add("gc_failures", "Garbage collections failed", &gc.failures);
-        add(
-            "gc_evicted_paths",
-            "Paths evicted for the size cap",
-            &gc.evicted_paths,
-        );
-        add(
-            "gc_expired_paths",
-            "Paths removed after being unused for too long",
-            &gc.expired_paths,
-        );
-        add(
-            "bucket_gc_runs",
-            "Completed collections of the bucket",
-            &gc.bucket_runs,
-        );
-        add(
-            "bucket_gc_failures",
-            "Collections of the bucket that failed or were stopped",
-            &gc.bucket_failures,
-        );
-        add(
-            "bucket_gc_deleted_packs",
-            "Packs deleted from the bucket",
-            &gc.bucket_deleted_packs,
-        );
-        add(
-            "bucket_gc_freed_bytes",
-            "Bytes of packs deleted from the bucket",
-            &gc.bucket_freed_bytes,
-        );
-        add(
-            "bucket_requests",
-            "Requests to the bucket",
-            &bucket.requests,
-        );
-        add(
-            "bucket_throttled",
-            "Requests that the bucket's server throttled",
-            &bucket.throttled,
-        );
-        add(
-            "bucket_sent_bytes",
-            "Bytes written to the bucket",
-            &bucket.sent_bytes,
-        );
-        add(
-            "bucket_received_bytes",
-            "Bytes read from the bucket",
-            &bucket.received_bytes,
-        );
-        add("gc_dropped_nars", "NARs dropped", &gc.dropped_nars);
-        add("gc_freed_bytes", "Bytes of disk freed", &gc.freed_bytes);
-        add(
-            "store_read_errors",
-            "Reads that found damage or failed",
-            &store.read_errors,
-        );
-        for ((number, name, help), shown) in MESH_NUMBERS.iter().zip(&mesh.numbers) {
-            if *number == Number::Count {
-                add(&format!("mesh_{name}"), help, &shown.counter);
-            }
-        }
-        registry.register(
-            "connections",
-            "Open client connections",
-            self.connections.clone(),
-        );
-        registry.register("push_sessions", "Open push sessions", push.sessions.clone());
-        let mut add = |name: &str, help: &str, gauge: &Gauge<u64, AtomicU64>| {
-            registry.register(name, help, gauge.clone());
-        };
-        for ((_, name, help), shown) in MESH_NUMBERS.iter().zip(&mesh.numbers) {
-            add(&format!("mesh_{name}"), help, &shown.gauge);
-        }
-        add(
-            "bucket_waiting_paths",
-            "Paths that wait to be written to the bucket",
-            &bucket.waiting_paths,
-        );
-        add(
-            "bucket_unreachable",
-            "1 while the bucket does not answer",
-            &bucket.unreachable,
-        );
-        add(
-            "bucket_damaged_packs",
-            "Packs in the bucket known to be damaged",
-            &bucket.damaged_packs,
-        );
-        add("store_packs", "Pack files", &store.packs);
-        add(
-            "store_chunks",
-            "Approximate number of chunks stored",
-            &store.chunks,
-        );
-        add(
-            "store_damaged_nars",
-            "NARs not served because they are damaged",
-            &store.damaged_nars,
-        );
-        add(
-            "store_full",
-            "1 while there is no room for anything new",
-            &store.full,
-        );
-        let mut add = |name: &str, help: &str, gauge: &Gauge<u64, AtomicU64>| {
-            registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());
-        };
-        add("store", "Disk taken by the store", &store.bytes);
-        add(
-            "process_resident_memory",
-            "Resident memory of the process",
-            &self.rss,
-        );
-    }
 }
 
 /// Converts OpenMetrics to Prometheus' older text format, where a counter's name includes `_total`.
@@ -539,6 +325,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::metrics::mesh::{MESH_NUMBERS, Number};
 
     /// G11: the dashboard only queries existing series.
     #[test]

@@ -36,6 +36,7 @@ use crate::http::{Endpoint, Socket};
 use crate::service::membership::resume;
 use crate::service::session_reaper::SessionReaper;
 use crate::service::{Parts, Services};
+use crate::sharing::offer::StoreWatcher;
 use crate::sys::data_dir::{
     DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
 };
@@ -261,6 +262,8 @@ impl Node {
 
     fn work(&mut self) {
         self.services.upkeep.start_jobs(&mut self.workers);
+        self.workers
+            .spawn(StoreWatcher(Arc::clone(&self.services.local)));
         self.workers
             .spawn(SessionReaper::new(Arc::clone(&self.services)));
     }

@@ -10,6 +10,7 @@ use attic_p2p::identity::Identity;
 use attic_store::{Store, StorePathHash};
 use parking_lot::Mutex;
 
+use crate::api::sharing::SharingStatus;
 use crate::auth::Doorkeeper;
 use crate::auth::book::TokenBook;
 use crate::auth::oidc::Providers;
@@ -23,6 +24,7 @@ use crate::keeper::history::Collections;
 use crate::metrics::Metrics;
 use crate::service::fetch::Prefetches;
 use crate::service::sessions::Sessions;
+use crate::sharing::Sharing;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
 use crate::upstream::Upstreams;
@@ -35,6 +37,7 @@ pub(crate) mod durability;
 pub(crate) mod errors;
 pub(crate) mod fetch;
 pub(crate) mod joining;
+pub(crate) mod lookup;
 pub(crate) mod maintenance;
 pub(crate) mod membership;
 pub(crate) mod overview;
@@ -61,6 +64,7 @@ pub(crate) struct Services {
     /// The cluster, while this node is in one.
     pub(crate) mesh: Arc<MeshSlot>,
     pub(crate) upstreams: Upstreams,
+    pub(crate) sharing: Arc<Sharing>,
     /// Paths to prefetch from upstreams.
     pub(crate) wishes: Prefetches,
     pub(crate) sessions: Sessions,
@@ -106,6 +110,7 @@ impl Services {
             }),
             upstreams: Upstreams::new(config, publisher, Arc::clone(&mesh), upstream_metrics),
             wishes: Prefetches::default(),
+            sharing: Arc::new(Sharing::new()),
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
             doorkeeper: parts.doorkeeper,
             tokens: parts.tokens,
@@ -129,6 +134,10 @@ impl Services {
     pub(crate) fn is_ready(&self) -> bool {
         let is_up = self.addresses.get().is_some() && self.mesh.is_ready();
         is_up && !self.stopping.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn sharing_status(&self) -> SharingStatus {
+        self.sharing.status(&self.local, self.mesh.get().as_deref())
     }
 
     /// Makes `/readyz` fail from now on.

@@ -9,6 +9,7 @@ pub mod log;
 pub(crate) mod pipe;
 pub(crate) mod random;
 pub(crate) mod recent;
+pub mod sqlite;
 pub mod stamp;
 pub(crate) mod task;
 pub mod text;

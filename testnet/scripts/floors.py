@@ -20,11 +20,11 @@ CRATES = ["store", "p2p", "node", "cli", "testnet"]
 FLOORS = [
     ["sys"],
     ["api", "config", "metrics"],
-    ["auth", "bucket", "caches"],
+    ["auth", "bucket", "caches", "nix_store"],
     ["transfer"],
     ["cluster"],
     ["keeper"],
-    ["upstream"],
+    ["sharing", "upstream"],
     ["service"],
     ["http"],
     ["node", "offline", "fuzz"],

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{ConfirmArgs, Expiry, JsonArgs};
+use super::{ConfirmArgs, Expiry, JsonArgs, ShareArgs};
 
 /// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
@@ -133,6 +133,9 @@ pub struct JoinArgs {
     /// Quotation marks, line breaks and surrounding words are ignored.
     #[arg(required = true)]
     pub ticket: Vec<String>,
+    /// Sharing options.
+    #[command(flatten)]
+    pub share: ShareArgs,
     /// How to print
     #[command(flatten)]
     pub json: JsonArgs,

@@ -1,11 +1,13 @@
 //! The routes of the node's API as typed methods. Their meaning is in [`attic_node_core::api`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use attic_node_core::api::bucket::{
     BucketCheck, CollectReply, CollectRequest, DurableReply, DurableRequest,
 };
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
+use attic_node_core::api::sharing::{ShareChange, SharingStatus};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke, TokenView,
 };
@@ -232,6 +234,22 @@ impl Client {
             .await
     }
 
+    /// The state of Nix store sharing.
+    pub async fn sharing(&self) -> Result<SharingStatus, ClientError> {
+        self.json(Call::new(Method::GET, "nix-store")).await
+    }
+
+    /// Starts, stops or pauses the sharing of the node's Nix store.
+    pub async fn change_sharing(&self, change: ShareChange) -> Result<SharingStatus, ClientError> {
+        self.json(Call::new(Method::POST, "nix-store").payload(json(&change)?))
+            .await
+    }
+
+    /// The paths of the node's Nix store that are offered, or would be.
+    pub async fn offered_paths(&self) -> Result<BTreeSet<StorePath>, ClientError> {
+        self.json(Call::new(Method::GET, "nix-store/paths")).await
+    }
+
     /// `GET gc`
     pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {
         self.json(Call::new(Method::GET, "gc")).await
@@ -367,8 +385,13 @@ impl Client {
     }
 
     /// `POST push/{session}/missing`: for each id, whether the node wants its bytes.
-    pub async fn missing(&self, session: &str, ids: &[ChunkId]) -> Result<Vec<bool>, ClientError> {
-        self.bitmap(missing(session, ids_body(ids)), ids.len())
+    pub async fn missing(
+        &self,
+        session: &str,
+        hint: Option<&StorePath>,
+        ids: &[ChunkId],
+    ) -> Result<Vec<bool>, ClientError> {
+        self.bitmap(missing(session, hint, ids_body(ids)), ids.len())
             .await
     }
 
@@ -376,9 +399,10 @@ impl Client {
     pub async fn missing_or_unproven(
         &self,
         session: &str,
+        hint: Option<&StorePath>,
         proofs: &[ChunkProof],
     ) -> Result<Vec<bool>, ClientError> {
-        self.bitmap(missing(session, proofs_body(proofs)), proofs.len())
+        self.bitmap(missing(session, hint, proofs_body(proofs)), proofs.len())
             .await
     }
 
@@ -397,7 +421,7 @@ impl Client {
         let call = call.payload(Payload::Binary(records));
         // Probe whether the session still exists. The zeros parse as two ids or one proof, for
         // nonexistent chunks.
-        let question = missing(session, vec![0; CHUNK_PROOF_LEN]);
+        let question = missing(session, None, vec![0; CHUNK_PROOF_LEN]);
         self.json(call.asks_first(question)).await
     }
 
@@ -482,9 +506,15 @@ impl Client {
     }
 }
 
-fn missing(session: &str, body: Vec<u8>) -> Call {
-    Call::new(Method::POST, format!("push/{session}/missing"))
-        .payload(Payload::Binary(vec![body.into()]))
+/// With a `hint` the node looks for the chunks in its own Nix store.
+fn missing(session: &str, hint: Option<&StorePath>, body: Vec<u8>) -> Call {
+    let query =
+        hint.map(|path| format!("?path={}", segment(&path.to_string()).replace('+', "%2B")));
+    Call::new(
+        Method::POST,
+        format!("push/{session}/missing{}", query.unwrap_or_default()),
+    )
+    .payload(Payload::Binary(vec![body.into()]))
 }
 
 fn of_cache(name: &CacheName, rest: &str) -> String {

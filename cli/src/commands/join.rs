@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use crate::args::{JoinArgs, JsonArgs};
 use crate::client::{Client, ClientError};
 use crate::commands::cluster::show_port;
+use crate::commands::share;
 use crate::commands::up::Up;
 use crate::commands::use_cache::renew;
 use crate::context::Context;
@@ -27,12 +28,16 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliErr
     let request = JoinRequest {
         ticket: read_ticket(&args.ticket.join(" "))?,
     };
+    if args.share.dry_run {
+        ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
+        return share::preview(context, args.share);
+    }
     let client = context.client()?;
     match join(&client, &request).await {
         Err(CliError::Client(ClientError::NotRunning(_))) if !context.names_endpoint() => {
-            start_and_join(context, &request, args.json).await
+            start_and_join(context, &request, args).await
         }
-        joined => show(&context.ui, &client, &joined?, args.json).await,
+        joined => conclude(context, &client, &joined?, args).await,
     }
 }
 
@@ -85,7 +90,7 @@ async fn join(client: &Client, request: &JoinRequest) -> Result<Joined, CliError
 async fn start_and_join(
     context: &Context,
     request: &JoinRequest,
-    json: JsonArgs,
+    args: &JoinArgs,
 ) -> Result<(), CliError> {
     let ui = &context.ui;
     // Do not start a node for a mistyped ticket.
@@ -101,7 +106,7 @@ async fn start_and_join(
     };
     let shown = match joined {
         Ok(joined) => tokio::select! {
-            shown = show(ui, &client, &joined, json) => shown,
+            shown = conclude(context, &client, &joined, args) => shown,
             // The join succeeded, so this is a normal shutdown.
             () = up.signalled() => return up.stop_as_told(ui).await,
         },
@@ -116,6 +121,16 @@ async fn start_and_join(
             Err(error)
         }
     }
+}
+
+async fn conclude(
+    context: &Context,
+    client: &Client,
+    joined: &Joined,
+    args: &JoinArgs,
+) -> Result<(), CliError> {
+    show(&context.ui, client, joined, args.json).await?;
+    share::decide(context, args.share).await
 }
 
 /// Prints the join result, then briefly lists peers as they connect. JSON output omits the peers.

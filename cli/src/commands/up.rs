@@ -4,6 +4,7 @@ use attic_node_core::node::Node;
 
 use crate::args::UpArgs;
 use crate::commands::logging::Logging;
+use crate::commands::share;
 use crate::commands::signals::Signals;
 use crate::context::{Context, endpoint_at};
 use crate::exit::CliError;
@@ -16,9 +17,19 @@ pub(super) async fn run(context: Context, args: UpArgs) -> Result<(), CliError> 
         Some(listen) => context.with_flag("http.listen", listen),
         None => context,
     };
-    let up = Up::start(&context).await?;
+    if args.share.dry_run {
+        return share::preview(&context, args.share);
+    }
+    let mut up = Up::start(&context).await?;
     up.welcome(&context.ui)?;
     up.say_where(&context.ui);
+    tokio::select! {
+        decided = share::decide(&context, args.share) => if let Err(error) = decided {
+            up.stop().await?;
+            return Err(error);
+        },
+        () = up.signalled() => return up.stop_as_told(&context.ui).await,
+    }
     up.until_signalled(&context.ui).await
 }
 

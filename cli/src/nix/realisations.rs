@@ -7,11 +7,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::sqlite;
 use attic_store::store_path::StorePath;
 use rusqlite::{Connection, Row};
 use serde_json::{Value, json};
-
-use crate::sqlite;
 
 /// The realisations that a local store knows.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use attic_node_core::nix_store::dump::dump;
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
 use attic_store::hash::ChunkId;
 
 use super::plan::{Planned, Verdict};
-use crate::dump::dump;
 use crate::nix::LocalPath;
 
 /// Changes `NoRoom` to `Send` for paths that fit once compressed. Blocks while reading them.

@@ -212,7 +212,13 @@ impl Upload {
         let mut leaning = HashSet::new();
         while let Some(window) = windows.recv().await {
             let window = Arc::new(window?);
-            let (fates, claims) = self.decide(session, &window).await?;
+            // Bytes to a node on this machine cost less than its search for them.
+            let middle = window
+                .pieces
+                .get(window.pieces.len() / 2)
+                .filter(|_| !self.client.endpoint().is_loopback());
+            let hint = middle.map(|piece| &self.paths[todo[piece.path]].info.path);
+            let (fates, claims) = self.decide(session, hint, &window).await?;
             self.enter(session, todo, &window, &fates, drafts, &mut leaning);
             if sending.len() == SENDING_MAX {
                 join(sending).await?;
@@ -273,6 +279,7 @@ impl Upload {
     async fn decide(
         &self,
         session: &Session,
+        hint: Option<&StorePath>,
         window: &Window,
     ) -> Result<(Vec<Fate>, Claims), Trouble> {
         let ids = || window.pieces.iter().map(|piece| &piece.id);
@@ -284,9 +291,11 @@ impl Upload {
                 true => {
                     let proofs = prove(session, window, unknown);
                     let client = &self.client;
-                    client.missing_or_unproven(&session.id, &proofs).await?
+                    client
+                        .missing_or_unproven(&session.id, hint, &proofs)
+                        .await?
                 }
-                false => self.client.missing(&session.id, unknown).await?,
+                false => self.client.missing(&session.id, hint, unknown).await?,
             };
             let pairs = unknown.iter().zip(missing);
             wanted.extend(pairs.filter(|(_, missing)| *missing).map(|(id, _)| *id));

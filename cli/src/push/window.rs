@@ -8,6 +8,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use attic_node_core::nix_store::dump::{DumpError, dump_and_check};
 use attic_store::chunker::{CHUNK_LEN_MAX, Chunker, ChunkerParams};
 use attic_store::hash::ChunkId;
 use thiserror::Error;
@@ -16,7 +17,6 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{Event, Nars, Observer};
-use crate::dump::{DumpError, dump_and_check};
 use crate::import::ImportError;
 use crate::nix::LocalPath;
 

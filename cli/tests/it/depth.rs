@@ -3,7 +3,7 @@
 use std::fs;
 use std::ops::ControlFlow;
 
-use attic_node_cli::dump::dump_and_check;
+use attic_node_core::nix_store::dump::dump_and_check;
 
 /// Nix counts the root as the first of 64 levels.
 #[test]

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::Command;
 
-use attic_node_cli::dump::{DumpError, dump};
+use attic_node_core::nix_store::dump::{DumpError, dump};
 
 use crate::tree::{file, noise, odd_tree};
 

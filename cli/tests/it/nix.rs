@@ -7,8 +7,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use attic_node_cli::dump::dump;
 use attic_node_cli::nix::{Extent, LocalStore, NixError};
+use attic_node_core::nix_store::dump::dump;
 use attic_store::StorePath;
 use tempfile::TempDir;
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use attic_node_cli::dump::dump;
+use attic_node_core::nix_store::dump::dump;
 use attic_store::{NarHash, StorePath, StorePathHash};
 use data_encoding::HEXLOWER;
 use tempfile::TempDir;

@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use attic_node_cli::dump::dump;
 use attic_node_cli::nix::build_log::BuildLogs;
 use attic_node_cli::nix::{Closure, LocalPath};
 use attic_node_cli::push::{Event, Held, Observer, Options, Plan, Purpose, PushError, Upstream};
 use attic_node_core::api::{PlanPath, PushPlan};
+use attic_node_core::nix_store::dump::dump;
 use attic_store::store_path::StoreDir;
 use attic_store::{ChunkId, NarHash, PathInfo, StorePath, StorePathHash};
 use tempfile::TempDir;

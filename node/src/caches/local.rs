@@ -18,6 +18,7 @@ use crate::caches::publish::Publisher;
 use crate::caches::{Cache, Caches};
 use crate::config::Config;
 use crate::metrics::Metrics;
+use crate::nix_store::NixStore;
 use crate::sys::data_dir::DataDir;
 use crate::sys::log::chain;
 
@@ -28,6 +29,7 @@ pub(crate) struct Local {
     identity: RwLock<Identity>,
     pub(crate) store: Store,
     pub(crate) caches: Caches,
+    pub(crate) nix_store: NixStore,
     pub(crate) narinfos: Arc<NarinfoMemory>,
     pub(crate) publisher: Publisher,
     pub(crate) metrics: Metrics,
@@ -53,6 +55,7 @@ impl Local {
         };
         Local {
             data: DataDir::new(&config.data_dir),
+            nix_store: NixStore::new(&config),
             config,
             identity: RwLock::new(identity),
             store,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::{CachePatch, RetentionPeriod};
 use crate::caches::CacheError;
+use crate::config::keys::NIXOS_KEY;
 
 /// Settings as they are in `caches/<name>.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +153,7 @@ mod text_id {
 
 impl Default for Settings {
     fn default() -> Settings {
-        let upstream = UPSTREAM_KEY
+        let upstream = NIXOS_KEY
             .parse()
             .expect("the key of cache.nixos.org is well-formed");
         Settings {
@@ -180,7 +181,7 @@ impl Default for Settings {
 
 /// Lower than cache.nixos.org's 40, so Nix queries this node first.
 const PRIORITY: i32 = 30;
-const UPSTREAM_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
+
 /// Longer periods are clamped so time arithmetic cannot overflow.
 const RETENTION_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 /// Most keys in one list of settings.

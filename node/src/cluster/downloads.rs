@@ -8,12 +8,13 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_p2p::wire::{Object, Priority};
-use attic_store::{NarHash, PathInfo};
+use attic_store::{ChunkId, Lease, NarHash, PathInfo};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use crate::bucket::SharedBucket;
 use crate::caches::Cache;
+use crate::caches::local::Local;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::Mesh;
 use crate::cluster::provenance::Provenance;
@@ -149,6 +150,7 @@ pub(super) async fn land(mesh: Arc<Mesh>) {
 
 /// Provides flights with the holders of a NAR.
 pub(super) struct ClusterSources {
+    pub(super) local: Arc<Local>,
     pub(super) finder: Arc<Finder>,
     pub(super) view: DirectoryView,
     pub(super) provenance: Arc<Provenance>,
@@ -192,6 +194,15 @@ impl Sources for ClusterSources {
 
     fn came(&self, wanted: &Wanted) {
         self.provenance.note(wanted.object());
+    }
+
+    fn seed(&self, wanted: &Wanted, lease: &Lease, chunks: &[ChunkId]) {
+        if self.local.nix_store.is_on()
+            && let Some(cache) = self.local.caches.find_shared(&wanted.cache)
+            && let Some(record) = self.view.nar(wanted.cache, &wanted.nar)
+        {
+            self.local.seed(&cache, &record.info.path, lease, chunks);
+        }
     }
 
     fn changes(&self) -> watch::Receiver<()> {

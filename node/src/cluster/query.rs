@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
+use crate::cluster::store_query::{StoreQuery, StoreReply};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Query {
@@ -57,6 +58,8 @@ pub(crate) enum Query {
     },
     /// Requests a build log or a realisation. Older versions do not answer.
     Blob { cache: CacheId, key: String },
+    /// About the Nix store of a member.
+    Store(StoreQuery),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +92,7 @@ pub(crate) enum Reply {
     Damaged,
     /// `None` if the blob is absent, or too long for a reply.
     Blob(Option<Bytes>),
+    Store(StoreReply),
 }
 
 /// A node's listen addresses, as reported by a peer.
@@ -153,6 +157,7 @@ impl Query {
             | Query::PushedBy(_)
             | Query::Damaged(_)
             | Query::Blob { .. }
+            | Query::Store(_)
             | Query::Vouch { .. } => Some(query),
         }
     }
@@ -185,6 +190,7 @@ impl Reply {
             | Reply::PushedBy(_)
             | Reply::PushedLately(_)
             | Reply::Blob(_)
+            | Reply::Store(_)
             | Reply::Damaged => false,
         };
         (!is_long).then_some(reply)

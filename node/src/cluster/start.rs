@@ -152,6 +152,7 @@ impl Mesh {
         let provenance = Provenance::new(me, Arc::clone(local), view.clone());
         let provenance = Arc::new(provenance);
         let sources = Arc::new(ClusterSources {
+            local: Arc::clone(local),
             finder: Arc::clone(&finder),
             view: view.clone(),
             provenance: Arc::clone(&provenance),

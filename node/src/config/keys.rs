@@ -23,6 +23,8 @@ pub enum Default {
     Text(&'static str),
     /// An empty list.
     EmptyList,
+    /// A list of this one item.
+    ListOf(&'static str),
     /// No value; its doc says what that means. Holds an example.
     Unset(&'static str),
 }
@@ -48,7 +50,7 @@ impl Key {
     /// Whether the key accepts an unquoted number or boolean. Free-text keys do not.
     pub(super) fn may_be_bare(&self) -> bool {
         match self.default {
-            Default::EmptyList => false,
+            Default::EmptyList | Default::ListOf(_) => false,
             Default::Text(text) | Default::Unset(text) => {
                 matches!(text, "true" | "false") || text.starts_with(|c: char| c.is_ascii_digit())
             }
@@ -98,6 +100,9 @@ pub const LISTS: &[List] = &[
 pub(super) fn listed_keys() -> impl Iterator<Item = &'static Key> {
     LISTS.iter().flat_map(|list| list.keys)
 }
+
+/// The key of cache.nixos.org.
+pub(crate) const NIXOS_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
 
 /// The prefix of all environment variables.
 pub const ENV_PREFIX: &str = "ATTIC_NODE_";
@@ -401,6 +406,71 @@ pub const KEYS: &[Key] = &[
         name: "upload-rate-max",
         default: Default::Unset("20 MB"),
         doc: "Most bytes a second sent to other nodes. Unset means no limit.",
+    },
+    Key {
+        section: "nix-store",
+        name: "share",
+        default: Default::Unset("true"),
+        doc: "Whether to offer this machine's Nix store to the cluster, whose members can then \
+              find out which programs are installed here. Unset leaves it to `attic-node share`.",
+    },
+    Key {
+        section: "nix-store",
+        name: "take",
+        default: Default::Text("true"),
+        doc: "Whether to substitute from the Nix stores of other members.",
+    },
+    Key {
+        section: "nix-store",
+        name: "public-keys",
+        default: Default::ListOf(NIXOS_KEY),
+        doc: "Paths signed by one of these keys are offered to all members, and accepted from \
+              them. Name only keys of public caches.",
+    },
+    Key {
+        section: "nix-store",
+        name: "exclude",
+        default: Default::EmptyList,
+        doc: "Names of paths that are never offered, without the hash; * stands for any \
+              characters.",
+    },
+    Key {
+        section: "nix-store",
+        name: "share-sources",
+        default: Default::Text("false"),
+        doc: "Whether to offer source trees, archives, patches and other downloads too.",
+    },
+    Key {
+        section: "nix-store",
+        name: "share-local-builds",
+        default: Default::Text("false"),
+        doc: "Whether to sign and offer all paths that any user of this machine has built. The \
+              node must be a writer of local-builds-cache.",
+    },
+    Key {
+        section: "nix-store",
+        name: "local-builds-cache",
+        default: Default::Text("main"),
+        doc: "The cache that signs local builds, and whose readers may fetch them.",
+    },
+    Key {
+        section: "nix-store",
+        name: "keep-copies",
+        default: Default::Text("false"),
+        doc: "Whether paths from the stores of members are stored in this node's cache, like those \
+              from an upstream.",
+    },
+    Key {
+        section: "nix-store",
+        name: "pause-when",
+        default: Default::Unset("! systemd-ac-power"),
+        doc: "Shell command that runs every 10 seconds. Sharing pauses unless it exits with 1.",
+    },
+    Key {
+        section: "nix-store",
+        name: "root",
+        default: Default::Text("/"),
+        doc: "Directory that holds nix/store and nix/var, as for `nix --store`.",
     },
     Key {
         section: "s3",

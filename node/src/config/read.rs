@@ -243,7 +243,7 @@ fn ending_like(name: &str) -> Option<String> {
 
 /// Parses an untyped value. List items are separated by commas or spaces.
 pub(super) fn setting_from_text(key: &Key, text: &str) -> Setting {
-    if key.default != Default::EmptyList {
+    if !matches!(key.default, Default::EmptyList | Default::ListOf(_)) {
         return Setting::Text(text.to_owned());
     }
     let items = text.split([',', ' ']).filter(|item| !item.is_empty());

@@ -76,6 +76,7 @@ fn assignment(key: &Key, setting: Option<Setting>) -> String {
         (Some(Setting::Text(text)), _) => format!("{} = {}", key.name, toml_value(&text)),
         (Some(Setting::List(items)), _) => format!("{} = {}", key.name, toml_list(&items)),
         (None, Default::Text(text)) => format!("{} = {}", key.name, toml_value(text)),
+        (None, Default::ListOf(item)) => format!("{} = [{}]", key.name, toml_value(item)),
         (None, Default::EmptyList) => format!("{} = []", key.name),
         (None, Default::Unset(example)) => format!("# {} = {}", key.name, toml_value(example)),
     }

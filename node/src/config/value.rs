@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::Multiaddr;
 use attic_p2p::network::is_node_address;
-use attic_store::PublicKey;
+use attic_store::{CacheName, PublicKey};
 use url::{Host, Url};
 
 /// Reads a duration: a whole number and one of `ms s m h d w month y` or the name of a unit, with or without a
@@ -159,6 +159,12 @@ pub(crate) fn socket(text: &str, home: Option<&Path>) -> Result<Option<PathBuf>,
 /// **Errors**: a phrase describing the expected format.
 pub(crate) fn switch(text: &str) -> Result<bool, String> {
     text.trim().parse().map_err(|_| "true or false".to_owned())
+}
+
+pub(crate) fn cache_name(text: &str) -> Result<CacheName, String> {
+    text.trim()
+        .parse()
+        .map_err(|_| "the name of a cache".to_owned())
 }
 
 pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {

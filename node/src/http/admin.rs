@@ -28,7 +28,7 @@ use crate::caches::CacheError;
 use crate::http::ingest::has_body;
 use crate::http::request::{JSON_LEN_MAX, caller, json_body, parse_name};
 use crate::http::state::Server;
-use crate::http::{bucket, cluster, promised, push, tokens};
+use crate::http::{bucket, cluster, promised, push, sharing, tokens};
 use crate::service::caches::{
     create_cache, destroy_cache, find_cache, patch_cache, replace_key, shared_to_write,
 };
@@ -57,6 +57,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .merge(tokens::routes())
         .merge(cluster::routes())
         .merge(bucket::routes())
+        .merge(sharing::routes())
         .fallback(no_such_route)
         .method_not_allowed_fallback(no_such_method)
         .layer(from_fn_with_state(Arc::clone(server), admit))

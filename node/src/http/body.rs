@@ -17,6 +17,7 @@ use crate::http::connection::Busy;
 use crate::http::state::Server;
 use crate::metrics::Source;
 use crate::service::repair::{Block, Mender};
+use crate::sharing::download::{Download, PiecesError};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::transfer::flight::FlightError;
@@ -260,6 +261,7 @@ pub(crate) enum Reader {
     Peers(FlightReader),
     Upstream(PullReader),
     Passing(Passing),
+    NixStores(Box<Download>),
 }
 
 /// A received block and its source, with the reader handed back.
@@ -306,6 +308,10 @@ async fn landed(mut reader: Reader) -> Landed {
             let block = reader.next().await.map_err(NarBodyError::Pull);
             block.map(|block| block.map(|block| (Source::Upstream, block)))
         }
+        Reader::NixStores(download) => {
+            let block = download.next().await.map_err(NarBodyError::NixStores);
+            block.map(|block| block.map(|block| (Source::NixStore, block)))
+        }
         Reader::Passing(passing) => {
             let block = passing.next().await.map_err(NarBodyError::Pull);
             block.map(|block| block.map(|block| (Source::Upstream, block)))
@@ -324,6 +330,8 @@ pub(crate) enum NarBodyError {
     Flight(#[source] FlightError),
     #[error("fetch NAR from upstream")]
     Pull(#[source] PullError),
+    #[error(transparent)]
+    NixStores(PiecesError),
     /// The store yielded more or fewer bytes than it announced.
     #[error("NAR is not of its announced length")]
     Length,

@@ -37,6 +37,7 @@ use crate::service::fetch::{
     PULL_READY_MAX, begin_pull, is_held_elsewhere, pull_whole, unavailable,
 };
 use crate::service::repair::{Mender, ServedForm};
+use crate::sharing::Ask;
 use crate::sys::clock::unix_now;
 use crate::sys::log::{TRACED, chain};
 use crate::sys::task::blocking;
@@ -110,8 +111,48 @@ async fn fetch(
     if let Some(response) = from_peers.filter(|found| found.status() != StatusCode::NOT_FOUND) {
         return response;
     }
-    let pulled = pull(server, cache, wanted, head).await;
-    pulled.unwrap_or_else(not_found)
+    if let Some(response) = fetch_from_stores(server, cache, wanted, head, Ask::ByFilter).await {
+        return response;
+    }
+    if let Some(response) = pull(server, cache, wanted, head).await {
+        return response;
+    }
+    fetch_from_stores(server, cache, wanted, head, Ask::Everyone)
+        .await
+        .unwrap_or_else(not_found)
+}
+
+async fn fetch_from_stores(
+    server: &Arc<Server>,
+    cache: &Arc<Cache>,
+    wanted: Wanted,
+    head: &Parts,
+    ask: Ask,
+) -> Option<Response<Body>> {
+    let path = wanted
+        .path
+        .filter(|_| wanted.file.suffix == NarSuffix::Plain)?;
+    let (mesh, sharing) = (server.services.mesh.get()?, &server.services.sharing);
+    let nar = NarHash::from_bytes(wanted.file.hash);
+    let found = sharing.find(&mesh, cache, path, Some(nar), ask).await?;
+    let entry = plain_entry(nar, found.info.nar_size);
+    let selection = match wanted_part(cache, &entry, head) {
+        Ok(selection) => selection,
+        Err(response) => return Some(*response),
+    };
+    let range = selection.range(&entry);
+    let download = sharing
+        .download(&server.local, cache, &found, range.clone())
+        .await;
+    let download = download
+        .inspect_err(|error| tracing::info!(%path, "{error}"))
+        .ok()?;
+    let body = flying(
+        server,
+        Reader::NixStores(Box::new(download)),
+        range.end - range.start,
+    );
+    Some(selected(Response::new(body), cache, &entry, &selection))
 }
 
 /// Serves a missing NAR from the cluster; `None` or 404 if unavailable.
@@ -162,21 +203,11 @@ async fn pull(
         NarSuffix::Zstd => return pull_frames(server, cache, found, file, head).await,
         NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
     }
-    let (nar_hash, len) = (found.info.nar_hash, found.info.nar_size);
-    let entry = Entry {
-        nar_hash,
-        form: Form::Served(ServedForm::Plain),
-        len,
-        etag: etag(&nar_hash.nix32()),
-    };
-    let selection = match chosen(cache, &entry, head) {
+    let entry = plain_entry(found.info.nar_hash, found.info.nar_size);
+    let selection = match wanted_part(cache, &entry, head) {
         Ok(selection) => selection,
         Err(response) => return Some(*response),
     };
-    if head.method == Method::HEAD {
-        let response = Response::new(Body::empty());
-        return Some(selected(response, cache, &entry, &selection));
-    }
     if server.services.upstreams.adopt(cache, &found).await {
         return serve(server, cache, entry, ServedForm::Plain, head).await;
     }
@@ -255,13 +286,10 @@ async fn serve_flight(
         len,
         etag: etag(&digits),
     };
-    let selection = match chosen(cache, &entry, head) {
+    let selection = match wanted_part(cache, &entry, head) {
         Ok(selection) => selection,
         Err(response) => return *response,
     };
-    if head.method == Method::HEAD {
-        return selected(Response::new(Body::empty()), cache, &entry, &selection);
-    }
     let range = selection.range(&entry);
     let len = range.end - range.start;
     let reader = match form {
@@ -323,7 +351,7 @@ fn find(
     if let Some(row) = visible_nar(store, cache, &nar_hash)? {
         match file.suffix {
             NarSuffix::Zstd => return Ok(Some(frames_entry(nar_hash, &row))),
-            NarSuffix::Plain => return Ok(Some(plain_entry(nar_hash, &row))),
+            NarSuffix::Plain => return Ok(Some(plain_entry(nar_hash, row.nar_size))),
             NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => {}
         }
     }
@@ -338,7 +366,9 @@ fn find(
     };
     Ok(Some(match file.suffix {
         NarSuffix::Zstd => frames_entry(upload.nar_hash, &row),
-        NarSuffix::Plain if upload.body_len == row.nar_size => plain_entry(upload.nar_hash, &row),
+        NarSuffix::Plain if upload.body_len == row.nar_size => {
+            plain_entry(upload.nar_hash, row.nar_size)
+        }
         // A plain name over a shorter body was gzip.
         NarSuffix::Plain => recompressed_entry(&upload, Compression::Gzip),
         NarSuffix::Xz => recompressed_entry(&upload, Compression::Xz),
@@ -378,12 +408,12 @@ fn frames_entry(nar_hash: NarHash, row: &NarRow) -> Entry {
     }
 }
 
-fn plain_entry(nar_hash: NarHash, row: &NarRow) -> Entry {
+fn plain_entry(nar_hash: NarHash, len: u64) -> Entry {
     let (form, etag) = (Form::Served(ServedForm::Plain), etag(&nar_hash.nix32()));
     Entry {
         nar_hash,
         form,
-        len: row.nar_size,
+        len,
         etag,
     }
 }
@@ -439,6 +469,24 @@ fn chosen(cache: &Cache, entry: &Entry, head: &Parts) -> Result<Selection, Box<R
     match select(range, header(IF_RANGE), entry.etag.as_bytes(), entry.len) {
         Selection::Beyond => Err(Box::new(beyond(cache, entry))),
         selection => Ok(selection),
+    }
+}
+
+/// Like [`chosen`], and also answers a `HEAD` request.
+fn wanted_part(
+    cache: &Cache,
+    entry: &Entry,
+    head: &Parts,
+) -> Result<Selection, Box<Response<Body>>> {
+    let selection = chosen(cache, entry, head)?;
+    match head.method {
+        Method::HEAD => Err(Box::new(selected(
+            Response::new(Body::empty()),
+            cache,
+            entry,
+            &selection,
+        ))),
+        _ => Ok(selection),
     }
 }
 

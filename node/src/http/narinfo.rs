@@ -4,11 +4,8 @@
 //! parsing more than the target ([`remembered`]). Other requests take the slow path ([`get`]),
 //! which gives the same response.
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use attic_p2p::record::PathRecord;
 use attic_store::narinfo::Compression;
 use attic_store::record::PathRow;
 use attic_store::{FileHash, NarInfo, PathInfo, StoreError, StorePathHash};
@@ -17,7 +14,6 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
@@ -31,6 +27,7 @@ use crate::http::target::{Object, Target};
 use crate::http::{Socket, check_request};
 use crate::metrics::{Route, Source};
 use crate::service::fetch::{is_held_elsewhere, keep};
+use crate::service::lookup::{Located, locate};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -107,26 +104,8 @@ async fn elsewhere(
     hash: &StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let mut peers = pin!(peers(server, cache, hash));
-    let first = timeout(HEAD_START, &mut peers).await;
-    let (record, found) = match first {
-        Ok(Some(record)) => (Some(record), None),
-        Ok(None) => (None, server.services.upstreams.path(cache, *hash).await),
-        Err(_) => {
-            let mut found = pin!(server.services.upstreams.path(cache, *hash));
-            let answered = tokio::select! {
-                record = &mut peers => Ok(record),
-                found = &mut found => Err(found),
-            };
-            match answered {
-                Ok(Some(record)) => (Some(record), None),
-                Ok(None) => (None, found.await),
-                Err(found) => (peers.await, found),
-            }
-        }
-    };
-    let (narinfo, source) = match (record, found) {
-        (Some(record), _) => {
+    let (narinfo, source) = match locate(&server.services, cache, *hash).await {
+        Some(Located::Cluster(record)) => {
             let transport = offered(&record.file_hash, record.file_size);
             let source = match is_held_elsewhere(&server.services, cache, &record.info.nar_hash) {
                 true => Source::Peer,
@@ -142,14 +121,15 @@ async fn elsewhere(
             };
             (narinfo, source)
         }
-        (None, Some(found)) => {
+        Some(Located::NixStore(info)) => (plain_narinfo(*info), Source::NixStore),
+        Some(Located::Upstream(found)) => {
             let narinfo = plain_narinfo(found.info.clone());
             if may_push(server, cache, &head.headers) {
                 keep(&server.services, cache, found);
             }
             (narinfo, Source::Upstream)
         }
-        (None, None) => {
+        None => {
             server.local.metrics.narinfo_misses.inc();
             return not_found();
         }
@@ -165,19 +145,6 @@ fn may_push(server: &Server, cache: &Cache, headers: &HeaderMap) -> bool {
             .services
             .rights(&caller(server, headers), cache.name.as_str())
             .push
-}
-
-/// Looks up the path in the cluster.
-async fn peers(server: &Server, cache: &Cache, hash: &StorePathHash) -> Option<Arc<PathRecord>> {
-    let id = cache.settings.shared_as?;
-    server
-        .services
-        .mesh
-        .started()
-        .await?
-        .finder
-        .path(id, *hash)
-        .await
 }
 
 fn render_and_keep(
@@ -272,9 +239,6 @@ fn plain_narinfo(info: PathInfo) -> NarInfo {
         info,
     }
 }
-
-/// How long the cluster is asked before upstreams are asked as well.
-const HEAD_START: Duration = Duration::from_millis(20);
 
 /// The form in which a narinfo offers its NAR.
 struct Transport {

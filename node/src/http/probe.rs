@@ -43,6 +43,14 @@ async fn metrics(
     gauges.damaged_nars.set(usage.damaged_nars);
     gauges.full.set(u64::from(usage.full));
     // Writes near the size cap evict too, in the store.
+    gauges.free_bytes.set(usage.free_bytes.unwrap_or(0));
+    let (gauges, sharing) = (
+        &server.local.metrics.nix_store,
+        server.services.sharing_status(),
+    );
+    gauges.paths.set(sharing.offer.paths);
+    gauges.damaged_paths.set(sharing.offer.damaged.len() as u64);
+    gauges.filter_bytes.set(sharing.filter_bytes);
     let gc = &server.local.metrics.gc;
     raise(&gc.evicted_paths, server.local.store.evicted_paths());
     raise(&gc.freed_bytes, server.local.store.freed_bytes());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_store::chunker::ChunkerParams;
-use attic_store::{CacheName, StorePathHash};
+use attic_store::{CacheName, ChunkId, StorePath, StorePathHash};
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, Query, RawPathParams, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
@@ -183,23 +183,45 @@ async fn close(State(server): State<Arc<Server>>, pushing: Pushing) -> Result<St
     Ok(StatusCode::NO_CONTENT)
 }
 
+#[derive(Deserialize)]
+struct Hint {
+    /// The path that most of the chunks belong to.
+    path: Option<StorePath>,
+}
+
 async fn missing(
     State(server): State<Arc<Server>>,
     Pushing {
         caller, session, ..
     }: Pushing,
+    Query(Hint { path }): Query<Hint>,
     request: Request,
 ) -> Result<Vec<u8>, Failure> {
+    let (local, pushing) = (Arc::clone(&server.local), Arc::clone(&session));
+    let cache = local.caches.find(session.cache.as_str());
+    // A client that may not read the cache must not find out what the Nix store offers to its readers.
+    let cache = cache.filter(|cache| {
+        cache.settings.public || server.services.rights(&caller, cache.name.as_str()).pull
+    });
+    let seed = move |ids: &[ChunkId]| local.seed(&*cache?, &path?, &pushing.lease, ids);
     let missing = if must_prove(&caller) {
         let len_max = (IDS_MAX * CHUNK_PROOF_LEN) as u64;
         let proofs = parse_proofs(&small_body(request, limits(&server, len_max)).await?)?;
         let _permit = server.proofs.acquire().await.expect("it stays open");
         let store = server.local.store.clone();
-        try_blocking(move || Ok(missing_or_unproven(&store, &session, &proofs)?)).await?
+        try_blocking(move || {
+            seed(&Vec::from_iter(proofs.iter().map(|proof| proof.id)));
+            Ok(missing_or_unproven(&store, &session, &proofs)?)
+        })
+        .await?
     } else {
         let ids = parse_ids(&small_body(request, limits(&server, (IDS_MAX * 32) as u64)).await?)?;
         let store = server.local.store.clone();
-        try_blocking(move || Ok(store.missing(&session.lease, &ids)?)).await?
+        try_blocking(move || {
+            seed(&ids);
+            Ok(store.missing(&session.lease, &ids)?)
+        })
+        .await?
     };
     server
         .local

@@ -4,6 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use crate::metrics::table::registered;
 
 /// Set on scrape; 0 outside a cluster.
 pub(crate) struct MeshMetrics {
@@ -11,10 +14,18 @@ pub(crate) struct MeshMetrics {
 }
 
 impl MeshMetrics {
-    pub(super) fn new() -> MeshMetrics {
-        MeshMetrics {
-            numbers: MESH_NUMBERS.map(|_| MeshNumber::default()),
-        }
+    pub(super) fn new(registry: &mut Registry) -> MeshMetrics {
+        let numbers = MESH_NUMBERS.map(|(kind, name, help)| {
+            let name = format!("mesh_{name}");
+            MeshNumber {
+                gauge: registered(registry, &name, help),
+                counter: match kind {
+                    Number::Count => registered(registry, &name, help),
+                    Number::Now => Counter::default(),
+                },
+            }
+        });
+        MeshMetrics { numbers }
     }
 
     /// Sets all numbers, in the order of [`MESH_NUMBERS`].
@@ -27,7 +38,6 @@ impl MeshMetrics {
     }
 }
 
-#[derive(Default)]
 pub(super) struct MeshNumber {
     /// Earlier versions exported only gauges, so counters keep theirs for compatibility.
     pub(super) gauge: Gauge<u64, AtomicU64>,

@@ -40,6 +40,11 @@ pub(super) async fn answer(
         }
         return;
     }
+    if let Query::Store(query) = query {
+        let answer = services.sharing.answer(mesh, from, query).await;
+        let _ = reply.send(Reply::Store(answer).encode());
+        return;
+    }
     if let Query::Pull(pull) = query {
         let pulled = pulled(mesh, services, from, pull).await;
         let _ = reply.send(Reply::Pull(pulled).encode());
@@ -86,6 +91,7 @@ pub(super) async fn answer(
         | Query::PushedBy(_)
         | Query::Pull(_)
         | Query::Sign(_)
+        | Query::Store(_)
         | Query::Sync(_) => None,
     });
     if let Some(answer) = answered.await {

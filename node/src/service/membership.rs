@@ -240,6 +240,7 @@ async fn launch(
     let (mesh, news) = Mesh::start(&services.local, identity, files, charter, newcomer).await?;
     mesh.spawn(react(Arc::clone(services), Arc::clone(&mesh), news));
     services.upkeep.start_member_jobs(&mesh);
+    mesh.spawn(Arc::clone(&services.sharing).run(Arc::clone(&mesh)));
     Ok(mesh)
 }
 

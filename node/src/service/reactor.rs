@@ -27,6 +27,7 @@ pub(super) async fn react(
                 tracing::info!(%node, "connected");
                 mesh.sources_changed.send_replace(());
                 mesh.peer_came.notify_one();
+                services.sharing.changed.notify_one();
                 mesh.name_due.notify_one();
                 mesh.peers_changed.notify_one();
                 apply(&mesh, |mesh| mesh.announcer.grant_to_all()).await;

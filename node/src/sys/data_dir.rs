@@ -136,6 +136,11 @@ impl DataDir {
         self.root.join("served")
     }
 
+    /// The choice whether to share the Nix store, and a pause.
+    pub fn sharing(&self) -> PathBuf {
+        self.root.join("sharing.json")
+    }
+
     /// The unix socket, unless the configuration names another.
     pub fn socket(&self) -> PathBuf {
         self.root.join("node.sock")

@@ -24,7 +24,7 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_p2p::wire::{Object, Priority};
 use attic_store::manifest::Manifest;
-use attic_store::{ChunkId, FileHash, ImportError, Imported, NarHash, Store, StoreError};
+use attic_store::{ChunkId, FileHash, ImportError, Imported, Lease, NarHash, Store, StoreError};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
@@ -80,6 +80,9 @@ pub(crate) trait Sources: Send + Sync + 'static {
 
     /// Called when the NAR is stored, before any other notification.
     fn came(&self, _wanted: &Wanted) {}
+
+    /// Stores those of the chunks that this machine has outside the node. Blocks.
+    fn seed(&self, _wanted: &Wanted, _lease: &Lease, _chunks: &[ChunkId]) {}
 
     /// Marked whenever the result of `of` may have changed.
     fn changes(&self) -> watch::Receiver<()>;

@@ -9,13 +9,13 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
+use attic_node_core::sys::sqlite::{self, OpenError};
 use attic_store::hash::NarHash;
 use attic_store::store_path::StorePathHash;
 use rusqlite::{Connection, Row};
 
 use crate::import::ImportError;
 use crate::push::batch::references_first;
-use crate::sqlite::{self, OpenError};
 
 /// A read-only connection.
 #[derive(Debug)]

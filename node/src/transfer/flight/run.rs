@@ -279,7 +279,11 @@ impl Run {
             return Ok(Vec::new());
         }
         let (flight, plan) = (Arc::clone(&self.flight), Arc::clone(plan));
+        let sources = Arc::clone(&self.parts.sources);
         let find = move || -> Result<Vec<u32>, StoreError> {
+            if flight.window.is_none() {
+                sources.seed(&flight.wanted, &flight.lease, &plan.ids());
+            }
             let suspect = flight.store.is_damaged(&flight.wanted.nar);
             let missing = flight.store.missing(&flight.lease, &plan.ids())?;
             let mut here = Vec::new();

@@ -137,6 +137,13 @@ impl Pace {
         self.rate.map_or(u64::MAX, NonZeroU64::get)
     }
 
+    /// The time that the next call of [`Pace::wait`] would take.
+    pub(crate) fn backlog(&self) -> Duration {
+        self.free_at
+            .lock()
+            .saturating_duration_since(Instant::now())
+    }
+
     /// Waits until `bytes` may be sent. Cancelling wastes the slice.
     pub(crate) async fn wait(&self, bytes: u64) {
         if let Some(rate) = self.rate {

@@ -5,16 +5,17 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use reqwest::Url;
 use rusqlite::{Connection, OpenFlags};
 use thiserror::Error;
+use url::Url;
 
 /// Why a database cannot be opened.
 #[derive(Debug, Error)]
-pub(crate) enum OpenError {
+pub enum OpenError {
     /// The file cannot be read.
     #[error(transparent)]
     File(#[from] io::Error),
+    /// The file has another format.
     #[error("not an SQLite database")]
     NotSqlite,
     /// SQLite rejected the file.
@@ -22,6 +23,7 @@ pub(crate) enum OpenError {
     Open {
         /// Whether a write-ahead log exists next to the database.
         has_log: bool,
+        /// SQLite's error.
         source: rusqlite::Error,
     },
 }
@@ -33,7 +35,7 @@ pub(crate) enum OpenError {
 /// killed: the extra files already exist, and the log must be read.
 ///
 /// **Errors**: any [`OpenError`].
-pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
+pub fn open(path: &Path) -> Result<Connection, OpenError> {
     let path = std::path::absolute(path)?;
     let uses_log = uses_log(&path)?;
     let has_log = log_of(&path).try_exists()?;

@@ -78,7 +78,16 @@ pub fn dump(root: &Path, sink: impl FnMut(&[u8]) -> ControlFlow<()>) -> Result<u
 /// **Errors**: as [`dump`].
 pub fn dump_and_check(
     root: &Path,
+    sink: impl FnMut(&[u8]) -> ControlFlow<()>,
+) -> Result<Dumped, DumpError> {
+    dump_files(root, sink, &mut |_, _| {})
+}
+
+/// Like [`dump_and_check`], and calls `contents` with a file and its length just before its bytes.
+pub(super) fn dump_files(
+    root: &Path,
     mut sink: impl FnMut(&[u8]) -> ControlFlow<()>,
+    contents: &mut dyn FnMut(&Path, u64),
 ) -> Result<Dumped, DumpError> {
     let stopped = Cell::new(false);
     let writer = NarWriter::new(|bytes: &[u8]| {
@@ -94,6 +103,7 @@ pub fn dump_and_check(
         buffer,
         refused: None,
         stopped: &stopped,
+        contents,
     }
     .run()
 }
@@ -108,6 +118,7 @@ struct Walk<'a, S> {
     /// See [`Dumped::refused`].
     refused: Option<PathBuf>,
     stopped: &'a Cell<bool>,
+    contents: &'a mut dyn FnMut(&Path, u64),
 }
 
 impl<S: FnMut(&[u8])> Walk<'_, S> {
@@ -184,6 +195,9 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
             .regular(is_executable(&metadata), metadata.len());
         begun.map_err(|source| self.unwritable(source))?;
         let mut left = metadata.len();
+        if left > 0 {
+            (self.contents)(&self.path, left);
+        }
         loop {
             let len = file
                 .read(&mut self.buffer)

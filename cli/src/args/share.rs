@@ -1,0 +1,40 @@
+//! Options for sharing the Nix store.
+
+use clap::{Args, Subcommand};
+
+use super::{Expiry, JsonArgs};
+
+/// Subcommands of `share`.
+#[derive(Debug, Subcommand)]
+pub enum ShareVerb {
+    /// Offer this machine's Nix store to the cluster
+    ///
+    /// Members can then find out which programs are installed here.
+    On {
+        /// List the paths that would be offered, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Stop offering it; this machine still takes paths from the others
+    Off,
+    /// Stop offering it for a while, as on battery or a metered network
+    Pause {
+        /// Length of the pause, such as 2h [default: until `share resume`]
+        time: Option<Expiry>,
+    },
+    /// End a pause
+    Resume,
+    /// Show whether the store is shared, and the bytes that sharing has saved
+    Status(JsonArgs),
+}
+
+/// Options of the commands that ask whether to share the Nix store.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct ShareArgs {
+    /// Offer this machine's Nix store to the cluster [default: ask once, on a terminal]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub share_store: Option<bool>,
+    /// Change nothing; with --share-store, list the paths that would be offered
+    #[arg(long)]
+    pub dry_run: bool,
+}

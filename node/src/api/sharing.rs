@@ -1,0 +1,79 @@
+//! Sharing the machine's Nix store.
+//!
+//! ```text
+//! GET  nix-store                     -> SharingStatus
+//! POST nix-store        ShareChange  -> SharingStatus
+//! GET  nix-store/paths               -> [StorePath]    those that are offered, or would be
+//! ```
+
+use attic_store::StorePath;
+use serde::{Deserialize, Serialize};
+
+/// Both directions of sharing. Bytes are those of plain NARs, since the node's start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharingStatus {
+    /// This machine's store.
+    #[serde(flatten)]
+    pub offer: OfferStatus,
+    /// Connected members that offer paths to this node.
+    pub sources: u64,
+    /// Memory that their filters take.
+    pub filter_bytes: u64,
+    /// Sent to members from this machine's store.
+    pub served_bytes: u64,
+    /// Taken from the stores of members instead of the internet.
+    pub taken_bytes: u64,
+    /// Chunks of pushes and downloads that this machine's store supplied.
+    pub reused_bytes: u64,
+}
+
+/// The state of this machine's Nix store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfferStatus {
+    /// Whether it is shared.
+    #[serde(flatten)]
+    pub state: ShareState,
+    /// Paths that are offered now.
+    pub paths: u64,
+    /// Paths whose files do not have their NarHash.
+    pub damaged: Vec<StorePath>,
+    /// The reason why neither database nor daemon list its paths.
+    pub unreadable: Option<String>,
+    /// Whether the Nix daemon refuses the node's user.
+    pub shut_out: bool,
+}
+
+/// Whether a Nix store is shared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum ShareState {
+    /// Not shared, and the owner was not asked yet.
+    #[default]
+    Undecided,
+    /// Not shared.
+    Off,
+    /// Shared.
+    On,
+    /// Paused by `share pause`.
+    Paused {
+        /// `None` means until `share resume`.
+        until: Option<u64>,
+    },
+    /// Paused by `nix-store.pause-when`.
+    PausedByHook,
+}
+
+/// A change that outlasts restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ShareChange {
+    /// Turns sharing on or off.
+    Share(bool),
+    /// Stops sharing for a while.
+    Pause {
+        /// `None` means until it is resumed.
+        seconds: Option<u64>,
+    },
+    /// Ends a pause.
+    Resume,
+}

@@ -1,0 +1,176 @@
+//! This machine's own Nix store, as a source of NARs and chunks. Blocking, and only reads.
+//!
+//! The `catalog` lists valid paths, `rules` choose those to offer, and the `inventory` holds them as
+//! filters for the other members. Before a path is read, `checked` compares it with its NarHash.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use attic_store::{ChunkId, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
+use parking_lot::{Mutex, RwLock};
+
+use crate::api::sharing::{OfferStatus, ShareState};
+use crate::caches::signatures::{is_signed, may_show, sign};
+use crate::caches::{Cache, Caches};
+use crate::config::{Config, NixStoreConfig};
+use crate::nix_store::catalog::Catalog;
+use crate::nix_store::checked::{Checked, Checks, Outcome};
+use crate::nix_store::inventory::Inventory;
+use crate::nix_store::rules::{Rules, Scope};
+use crate::nix_store::scan::Scan;
+use crate::nix_store::switch::Switch;
+use crate::sys::data_dir::DataDir;
+
+pub(crate) mod archive;
+mod catalog;
+pub(crate) mod checked;
+mod daemon;
+mod database;
+pub mod dump;
+mod entry;
+pub(crate) mod filter;
+mod inventory;
+pub(crate) mod rules;
+mod scan;
+mod switch;
+
+pub(crate) struct NixStore {
+    pub(crate) switch: Switch,
+    config: NixStoreConfig,
+    public_keys: TrustedKeys,
+    catalog: Catalog,
+    checks: Checks,
+    inventory: RwLock<Arc<Inventory>>,
+    scan: Mutex<Scan>,
+    trouble: Mutex<Trouble>,
+}
+
+#[derive(Clone, Default)]
+struct Trouble {
+    unreadable: Option<String>,
+    shut_out: bool,
+}
+
+impl NixStore {
+    pub(crate) fn new(config: &Config) -> NixStore {
+        let (data, config) = (DataDir::new(&config.data_dir), config.nix_store.clone());
+        NixStore {
+            switch: Switch::open(data.sharing(), config.share),
+            public_keys: config.public_keys.iter().cloned().collect(),
+            catalog: Catalog::new(&config.root),
+            checks: Checks::default(),
+            inventory: RwLock::default(),
+            scan: Mutex::default(),
+            trouble: Mutex::default(),
+            config,
+        }
+    }
+
+    pub(crate) fn is_on(&self) -> bool {
+        self.switch.state() == ShareState::On
+    }
+
+    /// Empty unless the store is shared now.
+    pub(crate) fn inventory(&self) -> Arc<Inventory> {
+        match self.is_on() {
+            true => Arc::clone(&self.inventory.read()),
+            false => Arc::default(),
+        }
+    }
+
+    /// The narinfo of a path, if it is offered to the readers of `cache`.
+    pub(crate) fn offered(
+        &self,
+        caches: &Caches,
+        cache: &Cache,
+        hash: &StorePathHash,
+    ) -> Option<PathInfo> {
+        let rules = self.is_on().then(|| self.rules(caches))?;
+        let details = self.catalog.find(hash).ok()??;
+        let (path, scope) = rules.apply(&details.entry)?;
+        if !scope.covers(cache.settings.shared_as) || self.checks.is_damaged(&path) {
+            return None;
+        }
+        let mut info = details.parse()?;
+        if rules.local_builds == Some(scope) && rules.is_local_build(&details.entry) {
+            sign(cache, &mut info);
+        }
+        self.trusts(cache, &info).then_some(info)
+    }
+
+    /// Whether `cache` may serve a path from a Nix store. Both ends of a transfer check this.
+    pub(crate) fn trusts(&self, cache: &Cache, info: &PathInfo) -> bool {
+        let dir = StoreDir::default();
+        let is_public = self
+            .public_keys
+            .verify(&info.fingerprint(&dir), &info.signatures)
+            .is_some();
+        (is_public || is_signed(cache, info))
+            && cache.settings.store_dir == dir
+            && may_show(cache, info)
+    }
+
+    pub(crate) fn check(&self, info: &PathInfo) -> Outcome {
+        self.checks.check(&self.catalog, info)
+    }
+
+    pub(crate) fn piece(&self, checked: &Checked, number: u64) -> Option<Vec<u8>> {
+        self.checks.piece(&self.catalog, checked, number)
+    }
+
+    /// Finds chunks of `path` in another build of it. Only an offered path is used: a writer of
+    /// `cache` could otherwise read any file whose hash it knows.
+    pub(crate) fn chunks_like(
+        &self,
+        caches: &Caches,
+        cache: &Cache,
+        path: &StorePath,
+    ) -> Option<impl Fn(&ChunkId) -> Option<Vec<u8>> + use<>> {
+        let info = self.offered(caches, cache, &self.inventory().closest_to(path)?)?;
+        match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info))? {
+            Outcome::Good(checked) => Some(move |id: &ChunkId| checked.chunk(id)),
+            Outcome::Later | Outcome::Unusable => None,
+        }
+    }
+
+    /// The paths that are offered, or would be if sharing were on.
+    pub(crate) fn list(&self, caches: &Caches) -> io::Result<BTreeSet<StorePath>> {
+        list(&self.catalog, &self.rules(caches))
+    }
+
+    pub(crate) fn status(&self) -> OfferStatus {
+        let trouble = self.is_on().then(|| self.trouble.lock().clone());
+        let Trouble {
+            unreadable,
+            shut_out,
+        } = trouble.unwrap_or_default();
+        OfferStatus {
+            state: self.switch.state(),
+            paths: self.inventory().len() as u64,
+            damaged: self.checks.damaged(),
+            unreadable,
+            shut_out,
+        }
+    }
+
+    fn rules(&self, caches: &Caches) -> Rules {
+        Rules::new(&self.config, caches.snapshot().values())
+    }
+}
+
+/// The paths that a new node would offer. A running one adds those of its private caches.
+pub fn preview(config: &NixStoreConfig) -> io::Result<BTreeSet<StorePath>> {
+    let mut rules = Rules::new(config, []);
+    rules.local_builds = config.local_builds.is_some().then_some(Scope::AllMembers);
+    list(&Catalog::new(&config.root), &rules)
+}
+
+fn list(catalog: &Catalog, rules: &Rules) -> io::Result<BTreeSet<StorePath>> {
+    let mut paths = BTreeSet::new();
+    catalog.each(&mut |entry| paths.extend(rules.apply(entry).map(|(path, _)| path)))?;
+    Ok(paths)
+}
+
+/// A client waits while a path is searched for chunks.
+const SEARCHED_LEN_MAX: u64 = 1 << 30;

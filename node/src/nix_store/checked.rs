@@ -1,0 +1,175 @@
+//! Checks store paths against their NarHash, and remembers the outcome while they are read. Blocking.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
+use parking_lot::Mutex;
+
+use crate::nix_store::archive::Archive;
+use crate::nix_store::catalog::{Catalog, TempRoots};
+use crate::nix_store::dump::DumpError;
+use crate::sys::stamp::Stamp;
+
+/// A path whose files had the right hash.
+pub(crate) struct Checked {
+    pub(crate) info: PathInfo,
+    archive: Archive,
+    chunks: OnceLock<HashMap<ChunkId, Range<u64>>>,
+    _roots: Option<Arc<TempRoots>>,
+}
+
+impl Checked {
+    /// The first call cuts the whole NAR into chunks.
+    pub(super) fn chunk(&self, id: &ChunkId) -> Option<Vec<u8>> {
+        let place = self.chunks.get_or_init(|| self.cut()).get(id)?;
+        self.archive
+            .read(place.clone())
+            .ok()
+            .filter(|bytes| ChunkId::of(bytes) == *id)
+    }
+
+    fn cut(&self) -> HashMap<ChunkId, Range<u64>> {
+        let (mut places, mut at) = (HashMap::new(), 0);
+        let mut note = |chunk: &[u8]| {
+            let start = at;
+            at += chunk.len() as u64;
+            places.insert(ChunkId::of(chunk), start..at);
+        };
+        let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+        for piece in self
+            .archive
+            .pieces()
+            .map_while(|number| self.archive.piece(number))
+        {
+            chunker.push(&piece, &mut note);
+        }
+        chunker.finish(&mut note);
+        places
+    }
+}
+
+pub(crate) enum Outcome {
+    Good(Arc<Checked>),
+    /// Another thread checks this path, or too many others.
+    Later,
+    /// The path is damaged, gone or unreadable.
+    Unusable,
+}
+
+#[derive(Default)]
+pub(super) struct Checks(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    running: Vec<StorePathHash>,
+    /// With the time of the last use.
+    good: HashMap<StorePathHash, (Arc<Checked>, Instant)>,
+    /// A repair replaces the path, which changes its stamp.
+    damaged: BTreeMap<StorePath, Stamp>,
+}
+
+impl Checks {
+    pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo) -> Outcome {
+        let hash = *info.path.hash();
+        let mut state = self.0.lock();
+        if let Some((checked, used)) = state.good.get_mut(&hash)
+            && checked.info.nar_hash == info.nar_hash
+        {
+            *used = Instant::now();
+            return Outcome::Good(Arc::clone(checked));
+        }
+        if state.damaged.contains_key(&info.path) {
+            return Outcome::Unusable;
+        }
+        if state.running.contains(&hash) || state.running.len() == RUNNING_MAX {
+            return Outcome::Later;
+        }
+        state.running.push(hash);
+        drop(state);
+
+        let checked = self.scan(catalog, info).map(Arc::new);
+        let mut state = self.0.lock();
+        state.running.retain(|running| *running != hash);
+        if state.good.len() >= GOOD_MAX {
+            let oldest = state.good.values().map(|(_, used)| *used).min();
+            state.good.retain(|_, (_, used)| Some(*used) != oldest);
+        }
+        state.good.extend(
+            checked
+                .clone()
+                .map(|checked| (hash, (checked, Instant::now()))),
+        );
+        checked.map_or(Outcome::Unusable, Outcome::Good)
+    }
+
+    fn scan(&self, catalog: &Catalog, info: &PathInfo) -> Option<Checked> {
+        let (path, location) = (&info.path, catalog.location(&info.path));
+        let _roots = catalog.protect(path);
+        match Archive::scan(&location) {
+            Ok((archive, hash)) if hash == info.nar_hash => {
+                return Some(Checked {
+                    info: info.clone(),
+                    archive,
+                    chunks: OnceLock::new(),
+                    _roots,
+                });
+            }
+            Err(DumpError::Read { source, .. }) if source.kind() != ErrorKind::NotFound => {
+                tracing::warn!(%path, %source, "read a path of the Nix store");
+            }
+            // Nix makes a path invalid before it deletes the files.
+            _ if catalog.find(path.hash()).ok()??.parse()?.nar_hash != info.nar_hash => {}
+            _ => {
+                tracing::error!(
+                    "the Nix store is damaged: run `sudo nix-store --repair-path /nix/store/{path}`"
+                );
+                self.0
+                    .lock()
+                    .damaged
+                    .insert(path.clone(), Stamp::of(&location));
+            }
+        }
+        None
+    }
+
+    /// A piece that fails its checksum has the whole path checked again.
+    pub(super) fn piece(
+        &self,
+        catalog: &Catalog,
+        checked: &Checked,
+        number: u64,
+    ) -> Option<Vec<u8>> {
+        let piece = checked.archive.piece(number);
+        if piece.is_none() && checked.archive.pieces().contains(&number) {
+            self.0.lock().good.remove(checked.info.path.hash());
+            self.check(catalog, &checked.info);
+        }
+        piece
+    }
+
+    pub(super) fn is_damaged(&self, path: &StorePath) -> bool {
+        self.0.lock().damaged.contains_key(path)
+    }
+
+    pub(super) fn damaged(&self) -> Vec<StorePath> {
+        self.0.lock().damaged.keys().cloned().collect()
+    }
+
+    /// Releases idle paths to Nix's collector, and forgets damage that was repaired.
+    pub(super) fn tidy(&self, catalog: &Catalog) {
+        let mut state = self.0.lock();
+        state.good.retain(|_, (_, used)| used.elapsed() < IDLE_MAX);
+        state
+            .damaged
+            .retain(|path, stamp| Stamp::of(&catalog.location(path)) == *stamp);
+    }
+}
+
+const RUNNING_MAX: usize = 8;
+const GOOD_MAX: usize = 256;
+const IDLE_MAX: Duration = Duration::from_secs(30);

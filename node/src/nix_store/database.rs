@@ -1,0 +1,53 @@
+//! Queries of Nix's database. **Source**: `schema.sql` of Nix.
+
+use attic_store::StorePathHash;
+use rusqlite::{Connection, OptionalExtension, Result, Row};
+
+use crate::nix_store::entry::{Details, Entry};
+
+/// Some thousand paths with their row ids, in order. Derivations are never offered, and are left out.
+pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, Entry)>> {
+    let query = format!(
+        "SELECT {ENTRY} FROM ValidPaths WHERE id > ? AND substr(path, -4) <> '.drv' ORDER BY id LIMIT 4096"
+    );
+    database
+        .prepare(&query)?
+        .query_map([after], entry)?
+        .collect()
+}
+
+pub(super) fn find(database: &Connection, hash: &StorePathHash) -> Result<Option<Details>> {
+    // A range uses the index of `path`; "." follows "-".
+    let query = format!(
+        "SELECT {ENTRY}, hash, ifnull(narSize, 0), ifnull(deriver, '') FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
+    );
+    let mut references = database
+        .prepare("SELECT path FROM Refs JOIN ValidPaths ON reference = id WHERE referrer = ?")?;
+    let details = |row: &Row| {
+        let (id, entry) = entry(row)?;
+        Ok(Details {
+            entry,
+            nar_hash: row.get(5)?,
+            nar_size: row.get::<_, i64>(6)?.unsigned_abs(),
+            deriver: row.get(7)?,
+            references: references
+                .query_map([id], |row| row.get(0))?
+                .collect::<Result<_>>()?,
+        })
+    };
+    database
+        .query_row(&query, [format!("/nix/store/{hash}")], details)
+        .optional()
+}
+
+fn entry(row: &Row) -> Result<(i64, Entry)> {
+    let entry = Entry {
+        path: row.get(1)?,
+        built_here: row.get(2)?,
+        signatures: row.get(3)?,
+        content_address: row.get(4)?,
+    };
+    Ok((row.get(0)?, entry))
+}
+
+const ENTRY: &str = "id, path, ifnull(ultimate, 0), ifnull(sigs, ''), ifnull(ca, '')";

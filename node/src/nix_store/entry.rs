@@ -1,0 +1,47 @@
+//! Nix's record of a valid path, as text. An empty text means that Nix has no value.
+
+use attic_store::{PathInfo, StoreDir, StorePath};
+
+/// The fields that decide whether a path is offered.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Entry {
+    pub(super) path: String,
+    /// Nix's `ultimate`.
+    pub(super) built_here: bool,
+    /// Separated by spaces.
+    pub(super) signatures: String,
+    pub(super) content_address: String,
+}
+
+/// All fields of a narinfo.
+pub(super) struct Details {
+    pub(super) entry: Entry,
+    pub(super) nar_hash: String,
+    pub(super) nar_size: u64,
+    pub(super) deriver: String,
+    pub(super) references: Vec<String>,
+}
+
+impl Details {
+    pub(super) fn parse(&self) -> Option<PathInfo> {
+        let signatures = self.entry.signatures.split(' ');
+        Some(PathInfo {
+            path: store_path(&self.entry.path)?,
+            nar_hash: self.nar_hash.parse().ok()?,
+            nar_size: self.nar_size,
+            references: self
+                .references
+                .iter()
+                .map(|path| store_path(path))
+                .collect::<Option<_>>()?,
+            deriver: store_path(&self.deriver),
+            ca: self.entry.content_address.parse().ok(),
+            signatures: signatures.filter_map(|text| text.parse().ok()).collect(),
+            other_lines: Default::default(),
+        })
+    }
+}
+
+pub(super) fn store_path(full: &str) -> Option<StorePath> {
+    StorePath::parse_full(&StoreDir::default(), full).ok()
+}

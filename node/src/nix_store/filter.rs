@@ -1,0 +1,145 @@
+//! A compact set of store paths: a binary fuse filter of about 9 bits a path, and the changes since
+//! it was built. One absent path in 256 is taken for present. Pure.
+
+use attic_store::StorePathHash;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef};
+
+/// The hash part is a cryptographic hash, so its first bytes stand for it.
+pub(crate) fn key(hash: &StorePathHash) -> u64 {
+    u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("8 of 20 bytes"))
+}
+
+/// Names a filter and the keys in which a set differs from it. The lists are sorted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    pub(crate) filter: [u8; 32],
+    pub(crate) filter_len: u32,
+    added: Vec<u64>,
+    removed: Vec<u64>,
+}
+
+#[derive(Clone)]
+pub(crate) struct PathSet {
+    summary: Summary,
+    /// **Shape**: a seed of 8 bytes; the length of a segment, its mask, and the length of all
+    /// segments but two, 4 bytes each; a byte for each slot. Little-endian.
+    filter: Bytes,
+}
+
+impl PathSet {
+    /// `keys` is sorted and without repetitions.
+    pub(super) fn new(keys: &[u64]) -> Option<PathSet> {
+        let built = BinaryFuse8::try_from(keys).ok()?;
+        let mut filter = [&[0; HEAD_LEN], built.dma_fingerprints()].concat();
+        built.dma_copy_descriptor_to(&mut filter);
+        let summary = Summary {
+            filter: blake3::hash(&filter).into(),
+            filter_len: filter.len().try_into().ok()?,
+            added: Vec::new(),
+            removed: Vec::new(),
+        };
+        Some(PathSet {
+            summary,
+            filter: filter.into(),
+        })
+    }
+
+    /// The set of `keys` with this filter, which was built from `base`. `None` if a new filter is due.
+    pub(super) fn amended(&self, base: &[u64], keys: &[u64]) -> Option<PathSet> {
+        let only_in = |one: &[u64], other: &[u64]| {
+            let only = one
+                .iter()
+                .copied()
+                .filter(|key| other.binary_search(key).is_err());
+            Some(Vec::from_iter(only)).filter(|only| only.len() <= CHANGES_MAX)
+        };
+        let summary = Summary {
+            added: only_in(keys, base)?,
+            removed: only_in(base, keys)?,
+            ..self.summary
+        };
+        Some(PathSet {
+            summary,
+            filter: self.filter.clone(),
+        })
+    }
+
+    /// A set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
+    pub(crate) fn checked(summary: Summary, filter: Bytes) -> Option<PathSet> {
+        let number = |at: usize| {
+            Some(u64::from(u32::from_le_bytes(
+                *filter.get(at..)?.first_chunk()?,
+            )))
+        };
+        let (segment, mask, starts) = (number(8)?, number(12)?, number(16)?);
+        let fits = segment.is_power_of_two()
+            && mask == segment - 1
+            && starts > 0
+            && starts.is_multiple_of(segment)
+            && starts + 2 * segment == (filter.len() - HEAD_LEN) as u64;
+        fits.then_some(PathSet { summary, filter })
+    }
+
+    pub(crate) fn summary(&self) -> &Summary {
+        &self.summary
+    }
+
+    /// The filter, if it is the one that `name` means.
+    pub(crate) fn filter(&self, name: &[u8; 32]) -> Option<Bytes> {
+        (self.summary.filter == *name).then(|| self.filter.clone())
+    }
+
+    pub(crate) fn may_contain(&self, key: u64) -> bool {
+        let (head, slots) = self.filter.split_at(HEAD_LEN);
+        self.summary.added.binary_search(&key).is_ok()
+            || BinaryFuse8Ref::from_dma(head, slots).contains(&key)
+                && self.summary.removed.binary_search(&key).is_err()
+    }
+}
+
+const HEAD_LEN: usize = BinaryFuse8::DESCRIPTOR_LEN;
+const CHANGES_MAX: usize = 512;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn twenty_stores_of_100_000_paths_take_less_than_4_mb() {
+        let set = PathSet::new(&Vec::from_iter(0..100_000)).unwrap();
+        assert!(20 * set.filter.len() < 4_000_000);
+        assert!((0..100_000).all(|key| set.may_contain(key)));
+        assert!(
+            (100_000..200_000)
+                .filter(|key| set.may_contain(*key))
+                .count()
+                < 500
+        );
+    }
+
+    #[test]
+    fn few_changes_need_no_new_filter() {
+        let base = Vec::from_iter(0..1000);
+        let set = PathSet::new(&base).unwrap();
+        let next = set.amended(&base, &Vec::from_iter(100..1100)).unwrap();
+        assert!((0..1100).all(|key| next.may_contain(key) == (key >= 100)));
+        assert!(set.amended(&base, &Vec::from_iter(0..2000)).is_none());
+    }
+
+    #[test]
+    fn only_filters_with_fitting_lengths_are_accepted() {
+        for len in 1..200 {
+            let PathSet { summary, filter } = PathSet::new(&Vec::from_iter(0..len)).unwrap();
+            let accepts = |filter| PathSet::checked(summary.clone(), filter).is_some();
+            assert!(accepts(filter.clone()));
+            assert!((0..filter.len()).all(|end| !accepts(filter.slice(..end))));
+            for bit in 64..8 * HEAD_LEN {
+                let mut wrong = filter.to_vec();
+                wrong[bit / 8] ^= 1 << (bit % 8);
+                assert!(!accepts(wrong.into()), "{len} keys, bit {bit}");
+            }
+        }
+    }
+}

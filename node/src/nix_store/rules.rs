@@ -1,0 +1,88 @@
+//! Decides which paths of the Nix store are offered, and to which members. Pure.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::membership::scopes::glob;
+use attic_store::{PublicKey, StorePath};
+use serde::{Deserialize, Serialize};
+
+use crate::caches::Cache;
+use crate::config::NixStoreConfig;
+use crate::nix_store::entry::{Entry, store_path};
+
+/// The members that may fetch a path and know of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Scope {
+    AllMembers,
+    ReadersOf(CacheId),
+}
+
+impl Scope {
+    pub(crate) fn covers(self, cache: Option<CacheId>) -> bool {
+        self == Scope::AllMembers || cache.map(Scope::ReadersOf) == Some(self)
+    }
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Rules {
+    config: NixStoreConfig,
+    /// The scope is `None` for a cache that the cluster does not have.
+    private_keys: Vec<(PublicKey, Option<Scope>)>,
+    pub(super) local_builds: Option<Scope>,
+}
+
+impl Rules {
+    pub(super) fn new<'a>(
+        config: &NixStoreConfig,
+        caches: impl IntoIterator<Item = &'a Arc<Cache>>,
+    ) -> Rules {
+        let mut rules = Rules {
+            config: config.clone(),
+            private_keys: Vec::new(),
+            local_builds: None,
+        };
+        for cache in caches {
+            let scope = cache.settings.shared_as.map(Scope::ReadersOf);
+            if !cache.settings.public {
+                rules
+                    .private_keys
+                    .extend(cache.own_keys.keys().iter().map(|key| (key.clone(), scope)));
+            }
+            if config.local_builds.as_ref() == Some(&cache.name) && cache.secret.is_some() {
+                rules.local_builds = scope;
+            }
+        }
+        rules
+    }
+
+    /// Goes by the names of keys. Signatures are checked when a member asks for the path, since
+    /// checking those of a whole store would take minutes.
+    pub(super) fn apply(&self, entry: &Entry) -> Option<(StorePath, Scope)> {
+        let signers = entry
+            .signatures
+            .split(' ')
+            .filter_map(|text| text.split_once(':'));
+        let has_signed = |key: &PublicKey| signers.clone().any(|(name, _)| name == key.name());
+        let scope = match self.private_keys.iter().find(|(key, _)| has_signed(key)) {
+            Some((_, scope)) => (*scope)?,
+            None if self.config.public_keys.iter().any(has_signed) => Scope::AllMembers,
+            None => self.local_builds.filter(|_| self.is_local_build(entry))?,
+        };
+        let path = store_path(&entry.path)?;
+        let is_named = |pattern: &str| glob(pattern.as_bytes(), path.name().as_bytes());
+        let is_excluded = is_named("*.drv")
+            || self.config.exclude.iter().any(|pattern| is_named(pattern))
+            || !self.config.share_sources && SOURCES.into_iter().any(is_named);
+        (!is_excluded).then_some((path, scope))
+    }
+
+    /// A download, also of a private repository, is "built here" too, and has a content address.
+    pub(super) fn is_local_build(&self, entry: &Entry) -> bool {
+        entry.built_here && (entry.content_address.is_empty() || self.config.share_sources)
+    }
+}
+
+const SOURCES: [&str; 7] = [
+    "source", "*-source", "*.tar", "*.tar.*", "*.tgz", "*.zip", "*.patch",
+];

@@ -1,0 +1,115 @@
+//! Whether the Nix store is shared now: the owner's choice, a pause, and the hook. Blocking.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::api::failure::{Failure, Kind};
+use crate::api::sharing::{ShareChange, ShareState};
+use crate::sys::clock::unix_now;
+use crate::sys::data_dir::{Secrecy, read_file, replace_file};
+
+pub(crate) struct Switch {
+    file: PathBuf,
+    /// `nix-store.share`, which overrides the saved choice.
+    configured: Option<bool>,
+    saved: Mutex<Saved>,
+    paused_by_hook: AtomicBool,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct Saved {
+    share: Option<bool>,
+    paused: bool,
+    until: Option<u64>,
+}
+
+impl Switch {
+    /// A damaged file counts as no choice, which shares nothing.
+    pub(super) fn open(file: PathBuf, configured: Option<bool>) -> Switch {
+        let saved = read_file(&file)
+            .ok()
+            .and_then(|text| serde_json::from_str(&text).ok());
+        Switch {
+            file,
+            configured,
+            saved: Mutex::new(saved.unwrap_or_default()),
+            paused_by_hook: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn state(&self) -> ShareState {
+        let Saved {
+            share,
+            paused,
+            until,
+        } = *self.saved.lock();
+        match self.configured.or(share) {
+            None => ShareState::Undecided,
+            Some(false) => ShareState::Off,
+            Some(true) if paused && until.is_none_or(|until| unix_now() < until) => {
+                ShareState::Paused { until }
+            }
+            Some(true) if self.paused_by_hook.load(Ordering::Relaxed) => ShareState::PausedByHook,
+            Some(true) => ShareState::On,
+        }
+    }
+
+    pub(crate) fn change(&self, change: ShareChange) -> Result<(), Failure> {
+        let mut saved = self.saved.lock();
+        let next = match change {
+            ShareChange::Share(share) if self.configured == Some(!share) => {
+                let message = format!(
+                    "the configuration sets nix-store.share = {}: change it there",
+                    !share
+                );
+                return Err(Failure::new(Kind::Conflict, message));
+            }
+            ShareChange::Share(share) => Saved {
+                share: Some(share),
+                ..*saved
+            },
+            ShareChange::Pause { seconds } => Saved {
+                paused: true,
+                until: seconds.map(|seconds| unix_now().saturating_add(seconds)),
+                ..*saved
+            },
+            ShareChange::Resume => Saved {
+                paused: false,
+                ..*saved
+            },
+        };
+        let text = serde_json::to_string(&next).map_err(Failure::internal)?;
+        replace_file(&self.file, &text, Secrecy::Public).map_err(Failure::internal)?;
+        *saved = next;
+        Ok(())
+    }
+
+    /// Runs `nix-store.pause-when`. Only the exit code 1 lets sharing go on, so a broken command
+    /// does not drain a battery unnoticed.
+    pub(super) fn run_hook(&self, command: &str) {
+        self.paused_by_hook
+            .store(exit_code(command) != Some(1), Ordering::Relaxed);
+    }
+}
+
+fn exit_code(command: &str) -> Option<i32> {
+    let mut child = Command::new("/bin/sh")
+        .args(["-c", command])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .spawn()
+        .ok()?;
+    let started = Instant::now();
+    while matches!(child.try_wait(), Ok(None)) && started.elapsed() < HOOK_TIME_MAX {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let _ = child.kill();
+    child.wait().ok()?.code()
+}
+
+const HOOK_TIME_MAX: Duration = Duration::from_secs(5);

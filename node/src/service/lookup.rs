@@ -1,0 +1,73 @@
+//! Looks up a path that this node does not store: in the cluster's caches, in the Nix stores of its
+//! members, and upstream, with that precedence.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::record::PathRecord;
+use attic_store::{PathInfo, StorePathHash};
+use tokio::time::timeout;
+
+use crate::caches::Cache;
+use crate::service::Services;
+use crate::sharing::Ask;
+use crate::upstream::Found;
+
+pub(crate) enum Located {
+    Cluster(Arc<PathRecord>),
+    NixStore(Box<PathInfo>),
+    Upstream(Arc<Found>),
+}
+
+pub(crate) async fn locate(
+    services: &Services,
+    cache: &Arc<Cache>,
+    hash: StorePathHash,
+) -> Option<Located> {
+    let mut near = pin!(among_members(services, cache, hash));
+    let far = async {
+        services
+            .upstreams
+            .path(cache, hash)
+            .await
+            .map(Located::Upstream)
+    };
+    match timeout(HEAD_START, &mut near).await {
+        Ok(Some(located)) => Some(located),
+        Ok(None) => far.await,
+        Err(_) => prefer(near, far).await,
+    }
+}
+
+async fn among_members(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<Located> {
+    let id = cache.settings.shared_as?;
+    let mesh = services.mesh.started().await?;
+    let in_store = async {
+        let found = services
+            .sharing
+            .find(&mesh, cache, hash, None, Ask::ByFilter)
+            .await?;
+        Some(Located::NixStore(Box::new(found.info)))
+    };
+    prefer(
+        async { mesh.finder.path(id, hash).await.map(Located::Cluster) },
+        in_store,
+    )
+    .await
+}
+
+/// Runs both, and takes the result of `second` only if `first` has none.
+async fn prefer<T>(
+    first: impl Future<Output = Option<T>>,
+    second: impl Future<Output = Option<T>>,
+) -> Option<T> {
+    let (mut first, mut second) = (pin!(first), pin!(second));
+    tokio::select! {
+        found = &mut first => if found.is_some() { found } else { second.await },
+        found = &mut second => first.await.or(found),
+    }
+}
+
+/// Members answer within this time, so upstreams are not asked for the cluster's own paths.
+const HEAD_START: Duration = Duration::from_millis(20);
