@@ -33,7 +33,7 @@
 //! DELETE push/{session}            -> 204; releases what the session held
 //! ```
 //!
-//! The routes below `cluster` and `peers` are in [`cluster`].
+//! The routes below `cluster` and `peers` are in [`cluster`]; see also [`insight`] and [`sharing`].
 //!
 //! All times are seconds since the Unix epoch, all sizes bytes.
 
@@ -54,6 +54,7 @@ pub use self::cluster::{
 pub mod bucket;
 pub mod cluster;
 pub(crate) mod failure;
+pub mod insight;
 pub(crate) mod report;
 pub(crate) mod rights;
 pub mod sharing;
@@ -102,6 +103,18 @@ pub struct Status {
     /// The upstreams, in configuration order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstreams: Vec<UpstreamStatus>,
+    /// Everything that is wrong now, worst first.
+    #[serde(default)]
+    pub problems: Vec<insight::Problem>,
+    /// Bytes sent to clients, by origin.
+    #[serde(default)]
+    pub sent: insight::SentBytes,
+    /// Sharing of Nix stores.
+    #[serde(default)]
+    pub nix_store: sharing::SharingStatus,
+    /// The time of the next garbage collection.
+    #[serde(default)]
+    pub next_collection_at: u64,
 }
 
 /// Health of an upstream as seen by this node. Counts are since startup.

@@ -247,7 +247,7 @@ impl SharedBucket {
     /// Marks a pack as damaged so that keepers do not rely on it.
     pub(crate) fn note_damaged(&self, pack: PackId) {
         if self.damage().note(pack) {
-            tracing::error!(%pack, "a pack in the bucket is damaged");
+            tracing::warn!(%pack, "a pack in the bucket is damaged");
             self.damage_news.notify_one();
         }
     }

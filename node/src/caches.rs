@@ -38,6 +38,7 @@ pub(crate) mod publish;
 pub(crate) mod publish_error;
 pub(crate) mod quota;
 pub(crate) mod rows;
+pub(crate) mod samples;
 mod seed;
 pub(crate) mod settings;
 mod settings_files;

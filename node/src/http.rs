@@ -52,10 +52,12 @@ pub(crate) mod error;
 pub(crate) mod headers;
 pub(crate) mod host;
 pub(crate) mod ingest;
+mod insight;
 pub(crate) mod linger;
 pub(crate) mod nar;
 pub(crate) mod narinfo;
 pub(crate) mod object;
+mod page;
 pub(crate) mod probe;
 pub(crate) mod promised;
 pub(crate) mod push;
@@ -233,6 +235,9 @@ pub(crate) fn check_request<B>(
 }
 
 async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route, Response<Body>) {
+    if let Some(page) = page::answer(&endpoint.server.local.caches, &request) {
+        return (Route::Probe, page);
+    }
     if endpoint.tls.is_some() {
         // Handlers read the scheme in one place, whether a proxy or this node ended TLS.
         request

@@ -17,25 +17,31 @@ use crate::auth::oidc::Providers;
 use crate::auth::pushers::Pushers;
 use crate::caches::Caches;
 use crate::caches::local::Local;
+use crate::caches::samples::Samples;
 use crate::cluster::slot::MeshSlot;
 use crate::config::Config;
 use crate::keeper::Upkeep;
 use crate::keeper::history::Collections;
 use crate::metrics::Metrics;
+use crate::service::browse::RecentPushes;
 use crate::service::fetch::Prefetches;
+use crate::service::progress::ProgressBoard;
 use crate::service::sessions::Sessions;
 use crate::sharing::Sharing;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
 use crate::upstream::Upstreams;
 
+pub(crate) mod about;
 pub(crate) mod access;
 pub(crate) mod answers;
+pub(crate) mod browse;
 pub(crate) mod caches;
 pub(crate) mod commit;
 pub(crate) mod durability;
 pub(crate) mod errors;
 pub(crate) mod fetch;
+mod health;
 pub(crate) mod joining;
 pub(crate) mod lookup;
 pub(crate) mod maintenance;
@@ -43,6 +49,7 @@ pub(crate) mod membership;
 pub(crate) mod overview;
 pub(crate) mod peers;
 pub(crate) mod pinning;
+mod progress;
 pub(crate) mod pull_for_peer;
 pub(crate) mod push;
 pub(crate) mod pushed_by;
@@ -65,6 +72,11 @@ pub(crate) struct Services {
     pub(crate) mesh: Arc<MeshSlot>,
     pub(crate) upstreams: Upstreams,
     pub(crate) sharing: Arc<Sharing>,
+    pub(crate) samples: Samples,
+    pub(crate) progress: ProgressBoard,
+    recent_pushes: RecentPushes,
+    /// Held during a dry run for `status` or the web page.
+    foreseeing: Arc<tokio::sync::Mutex<()>>,
     /// Paths to prefetch from upstreams.
     pub(crate) wishes: Prefetches,
     pub(crate) sessions: Sessions,
@@ -110,6 +122,10 @@ impl Services {
             }),
             upstreams: Upstreams::new(config, publisher, Arc::clone(&mesh), upstream_metrics),
             wishes: Prefetches::default(),
+            samples: Samples::default(),
+            progress: ProgressBoard::default(),
+            recent_pushes: RecentPushes::default(),
+            foreseeing: Arc::default(),
             sharing: Arc::new(Sharing::new()),
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
             doorkeeper: parts.doorkeeper,

@@ -234,7 +234,7 @@ impl<'a> Task<'a> {
                 listener_id,
                 address,
             } => {
-                tracing::info!(%address, "listening");
+                tracing::debug!(%address, "listening");
                 self.tell_as_relay(&address);
                 self.durable.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
@@ -255,7 +255,7 @@ impl<'a> Task<'a> {
             SwarmEvent::ListenerClosed {
                 reason, addresses, ..
             } => {
-                tracing::error!(?addresses, ?reason, "listener closed");
+                tracing::warn!(?addresses, ?reason, "listener closed");
                 return Some(End::Broken);
             }
             SwarmEvent::ListenerError { error, .. } => tracing::warn!(%error, "listener"),
@@ -347,7 +347,7 @@ impl<'a> Task<'a> {
             self.durable.may(node, Act::Connection);
         }
         if self.peers.opened(node, connection) {
-            tracing::info!(%node, %address, "peer up");
+            tracing::debug!(%node, %address, "peer up");
             self.durable.outbox.tell(NetworkEvent::PeerUp {
                 node,
                 address: address.clone(),
@@ -372,7 +372,7 @@ impl<'a> Task<'a> {
 
     fn on_closed(&mut self, node: NodeId, id: ConnectionId) {
         if self.peers.closed(node, id) {
-            tracing::info!(%node, "peer down");
+            tracing::debug!(%node, "peer down");
             self.durable.outbox.tell(NetworkEvent::PeerDown { node });
             self.durable.dialer.disconnected(Instant::now(), node);
             self.show();
@@ -385,7 +385,7 @@ impl<'a> Task<'a> {
             return;
         };
         if self.peers.runs_as(node, &info.protocol_version) {
-            tracing::info!(%node, "peer restarted, reconnecting");
+            tracing::debug!(%node, "peer restarted, reconnecting");
             if let Some(peer) = node.peer_id() {
                 // Both sides dial again.
                 let _ = self.swarm.disconnect_peer_id(peer);

@@ -26,6 +26,9 @@ pub struct BucketView {
     pub waiting: u64,
     /// Records of paths that this node made durable since the start.
     pub written: u64,
+    /// The recent rate of such writes, in paths; `None` unless this node is writing now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_per_hour: Option<u64>,
     /// Why the last attempt failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,

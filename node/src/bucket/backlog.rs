@@ -1,6 +1,6 @@
 //! The paths that a keeper has not made durable yet, and the state of its writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -75,6 +75,7 @@ impl Backlog {
         let state = self.state.lock();
         Progress {
             written: state.written,
+            written_per_hour: state.written_per_hour(),
             trouble: state.trouble.clone(),
         }
     }
@@ -91,6 +92,11 @@ impl Backlog {
             .map(|(key, waiting)| (*key, waiting.failures))
             .take(most)
             .collect();
+        if !due.is_empty() {
+            let written = state.written;
+            state.batches.truncate(BATCHES_MAX - 1);
+            state.batches.push_front((now, written));
+        }
         for (key, _) in &due {
             state.waiting.remove(key);
         }
@@ -164,10 +170,23 @@ struct State {
     waiting: BTreeMap<Key, Waiting>,
     /// Whether paths may be missing from `waiting`.
     overflowed: bool,
+    /// The times of the last batches, each with `written` before it.
+    batches: VecDeque<(Instant, u64)>,
     /// Records made durable since startup.
     written: u64,
     /// Why the last attempt failed.
     trouble: Option<String>,
+}
+
+impl State {
+    fn written_per_hour(&self) -> Option<u64> {
+        let (since, before) = self
+            .batches
+            .iter()
+            .rfind(|(at, _)| at.elapsed() < RATE_SPAN)?;
+        let rate = (self.written - before) * 3600 / since.elapsed().as_secs().max(1);
+        (rate > 0 && self.trouble.is_none()).then_some(rate)
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -180,6 +199,7 @@ struct Waiting {
 pub(crate) struct Progress {
     /// Records made durable since startup.
     pub(crate) written: u64,
+    pub(crate) written_per_hour: Option<u64>,
     /// Why the last attempt failed.
     pub(crate) trouble: Option<String>,
 }
@@ -214,3 +234,6 @@ pub(crate) const RETRY_MAX: Duration = Duration::from_secs(60);
 const WAITING_MAX: usize = 200_000;
 /// How long shutdown waits for the journal.
 const LAST_MAX: Duration = Duration::from_secs(3);
+/// The rate is measured over this many batches, and over this time at most.
+const BATCHES_MAX: usize = 8;
+const RATE_SPAN: Duration = Duration::from_secs(600);

@@ -118,7 +118,12 @@ fn with_references(kind: &str, info: &PathInfo, store_dir: &StoreDir) -> String 
     text
 }
 
-fn store_path_hash(kind: &str, digest: &str, store_dir: &StoreDir, name: &str) -> StorePathHash {
+pub(super) fn store_path_hash(
+    kind: &str,
+    digest: &str,
+    store_dir: &StoreDir,
+    name: &str,
+) -> StorePathHash {
     let whole = Sha256::digest(format!("{kind}:{digest}:{store_dir}:{name}"));
     let mut folded = [0; 20];
     for (index, byte) in whole.iter().enumerate() {

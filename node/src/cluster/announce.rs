@@ -277,7 +277,7 @@ impl Announcer {
                     // Already deleted: nothing to announce.
                     Ok(None) => self.cross_out(cache, &[*hash]),
                     Err(error) => {
-                        tracing::error!(cause = chain(&error), "a path cannot be announced yet");
+                        tracing::warn!(cause = chain(&error), "a path cannot be announced yet");
                     }
                 }
             }

@@ -128,7 +128,7 @@ impl PrivateKeys {
             };
             let own = self.members.certificate();
             if own.is_some_and(|own| may_know(&own.value().scopes, &genesis.name)) {
-                tracing::info!(cache = %genesis.name, "received the key to read a private cache");
+                tracing::debug!(cache = %genesis.name, "received the key to read a private cache");
                 changes.extend(self.take(genesis.cache_id(), key)?);
             }
         }

@@ -249,7 +249,7 @@ impl Runtime {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Flood, &what.to_string());
             }
-            NetworkEvent::Listening(address) => tracing::info!(%address, "listening for nodes"),
+            NetworkEvent::Listening(address) => tracing::debug!(%address, "listening for nodes"),
         }
     }
 
@@ -295,7 +295,7 @@ impl Runtime {
     fn tell_repairs(&mut self, repairs: Repairs) {
         let before = std::mem::replace(&mut self.repairs, repairs);
         if repairs.damaged > before.damaged {
-            tracing::error!(
+            tracing::warn!(
                 segments = repairs.damaged,
                 "parts of the cluster's logs are corrupt"
             );
@@ -304,7 +304,7 @@ impl Runtime {
             tracing::warn!(left = repairs.damaged, "restored a corrupt segment");
         }
         if repairs.healed > before.healed {
-            tracing::error!("the directory did not match the logs and was rebuilt");
+            tracing::warn!("the directory did not match the logs and was rebuilt");
         }
         if repairs.contradicted > before.contradicted {
             tracing::warn!("a peer's state does not follow from the logs");

@@ -28,7 +28,7 @@ use crate::caches::CacheError;
 use crate::http::ingest::has_body;
 use crate::http::request::{JSON_LEN_MAX, caller, json_body, parse_name};
 use crate::http::state::Server;
-use crate::http::{bucket, cluster, promised, push, sharing, tokens};
+use crate::http::{bucket, cluster, insight, promised, push, sharing, tokens};
 use crate::service::caches::{
     create_cache, destroy_cache, find_cache, patch_cache, replace_key, shared_to_write,
 };
@@ -57,6 +57,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .merge(tokens::routes())
         .merge(cluster::routes())
         .merge(bucket::routes())
+        .merge(insight::routes())
         .merge(sharing::routes())
         .fallback(no_such_route)
         .method_not_allowed_fallback(no_such_method)
@@ -79,6 +80,10 @@ async fn admit(State(server): State<Arc<Server>>, mut request: Request, next: Ne
 
 /// Whether a non-admin caller's rights on the cache allow this request.
 fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> bool {
+    // These show each caller only what it may see.
+    if matches!(path, "/about" | "/pushes") {
+        return true;
+    }
     if path == "/caches" {
         // The cache's name is in the body, so the handler checks the right.
         return method == Method::POST && matches!(caller, Caller::Holder(_));
@@ -90,8 +95,9 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
     let rights = server.services.rights(caller, name);
     match (method.as_str(), what) {
         // Anyone who may read a cache may see its settings.
-        ("GET", "") => rights.pull || is_public(server, name),
-        ("GET", "paths") => rights.pull,
+        ("GET", "") | ("POST", "sample") => rights.pull || is_public(server, name),
+        ("GET", "paths" | "search") => rights.pull,
+        ("GET", _) if what.starts_with("paths/") => rights.pull,
         ("POST", "remove") => rights.delete,
         ("PATCH", "") => rights.configure || rights.configure_retention,
         ("DELETE", "") => rights.destroy,

@@ -107,6 +107,13 @@ async fn fetch(
     wanted: Wanted,
     head: &Parts,
 ) -> Response<Body> {
+    let sample = wanted
+        .path
+        .and_then(|path| server.services.samples.find(cache, &path));
+    if let Some((_, nar)) = sample.filter(|(info, _)| *info.nar_hash.as_bytes() == wanted.file.hash)
+    {
+        return Response::new(Body::full(nar));
+    }
     let from_peers = fetch_from_peers(server, cache, wanted.file, head).await;
     if let Some(response) = from_peers.filter(|found| found.status() != StatusCode::NOT_FOUND) {
         return response;

@@ -121,6 +121,7 @@ async fn elsewhere(
             };
             (narinfo, source)
         }
+        Some(Located::Sample(info)) => (plain_narinfo(*info), Source::Local),
         Some(Located::NixStore(info)) => (plain_narinfo(*info), Source::NixStore),
         Some(Located::Upstream(found)) => {
             let narinfo = plain_narinfo(found.info.clone());

@@ -7,12 +7,12 @@ use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
 use hyper::StatusCode;
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::http::state::Server;
 use crate::metrics::mesh::MESH_NUMBERS;
-use crate::service::overview::current;
+use crate::service::overview::{brief, current};
 
 /// The routes, without a prefix.
 pub(crate) fn routes() -> Router<Arc<Server>> {
@@ -34,6 +34,7 @@ async fn ready(State(server): State<Arc<Server>>) -> (StatusCode, &'static str) 
 
 async fn metrics(
     State(server): State<Arc<Server>>,
+    headers: HeaderMap,
 ) -> ([(hyper::header::HeaderName, &'static str); 1], String) {
     let usage = server.local.usage();
     let gauges = &server.local.metrics.store;
@@ -67,14 +68,42 @@ async fn metrics(
     }
     let sessions = i64::try_from(server.services.sessions.len()).unwrap_or(i64::MAX);
     server.local.metrics.push.sessions.set(sessions);
+    let away = brief(&server.services)
+        .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1));
+    server.local.metrics.members_away.set(away.unwrap_or(0));
     let mesh = server.services.mesh.get();
     let numbers = mesh.map_or([0; MESH_NUMBERS.len()], |mesh| mesh.numbers());
     server.local.metrics.mesh.set(numbers);
     server.services.upstreams.measure();
-    (
-        [(CONTENT_TYPE, CONTENT_TYPE_TEXT)],
-        server.local.metrics.text(),
-    )
+    let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+    match accepted.is_some_and(prefers_open_metrics) {
+        true => (
+            [(CONTENT_TYPE, OPEN_METRICS)],
+            server.local.metrics.open_metrics(),
+        ),
+        false => (
+            [(CONTENT_TYPE, CONTENT_TYPE_TEXT)],
+            server.local.metrics.text(),
+        ),
+    }
+}
+
+fn prefers_open_metrics(accepted: &str) -> bool {
+    let quality = |kind: &str| {
+        let ranges = accepted
+            .split(',')
+            .filter(|range| range.trim().starts_with(kind));
+        let weight = |range: &str| {
+            range
+                .split(';')
+                .find_map(|part| part.trim().strip_prefix("q=")?.parse().ok())
+        };
+        ranges
+            .map(|range| weight(range).unwrap_or(1.0))
+            .fold(0.0, f32::max)
+    };
+    let open = quality("application/openmetrics-text");
+    open > 0.0 && open >= quality("text/plain")
 }
 
 const READY_BUT_FULL: &str = "\
@@ -94,6 +123,7 @@ fn raise(counter: &Counter, total: u64) {
 
 /// The text format of Prometheus.
 const CONTENT_TYPE_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 #[cfg(test)]
 mod tests {

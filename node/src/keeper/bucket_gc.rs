@@ -526,7 +526,7 @@ impl Run<'_> {
                 break;
             }
         }
-        tracing::error!(
+        tracing::warn!(
             written,
             left = left.len(),
             "the bucket has lost data; paths were written again"

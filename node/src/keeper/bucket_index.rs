@@ -24,7 +24,7 @@ pub(crate) async fn tend(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
         }
     }
     shared.outage.is_over(&shared.name, Asked::ToRead);
-    tracing::info!(
+    tracing::debug!(
         bucket = shared.name,
         objects = shared.index.len(),
         "indexed the bucket"

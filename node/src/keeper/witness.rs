@@ -12,28 +12,33 @@ use crate::sys::clock::unix_now;
 /// How far the local clock is ahead of the bucket's (on a keeper), or else of the median of a
 /// few peers. `None` if there is no reply.
 pub(crate) async fn clock_ahead(mesh: &Mesh) -> Option<Duration> {
-    let ahead = |theirs: u64| unix_now().saturating_sub(theirs);
     let bucket = mesh.bucket.as_ref().filter(|_| mesh.is_writing_behind());
     if let Some(shared) = bucket
         && let Ok(Ok(server)) = timeout(WITNESS_PATIENCE, server_time(shared)).await
     {
-        return Some(Duration::from_secs(ahead(server.0)));
+        return Some(Duration::from_secs(unix_now().saturating_sub(server.0)));
     }
+    let ahead = ahead_of_members(mesh).await?;
+    Some(Duration::from_secs(ahead.try_into().unwrap_or(0)))
+}
+
+/// Seconds by which this node's clock is ahead of the median of some members; negative if behind.
+pub(crate) async fn ahead_of_members(mesh: &Mesh) -> Option<i64> {
     let ask = |node| async move {
         let answer = mesh.network.request(node, Query::Clock.encode()).await;
         match Reply::decode(&answer.ok()?)? {
-            Reply::Clock(theirs) => Some(ahead(theirs)),
+            Reply::Clock(theirs) => Some(unix_now().cast_signed().saturating_sub_unsigned(theirs)),
             _ => None,
         }
     };
     let peers = mesh.network.peers().into_iter().take(WITNESSES_MAX);
     let asked = peers.map(|peer| timeout(WITNESS_PATIENCE, ask(peer.node)));
     let answers = futures::future::join_all(asked).await.into_iter();
-    let mut all: Vec<u64> = answers.filter_map(|answer| answer.ok().flatten()).collect();
+    let mut all: Vec<i64> = answers.filter_map(|answer| answer.ok().flatten()).collect();
     all.sort_unstable();
     // Take the lower median: a peer with a slow clock makes this node look ahead.
     let middle = all.get(all.len().checked_sub(1)? / 2);
-    middle.copied().map(Duration::from_secs)
+    middle.copied()
 }
 
 /// Maximum number of peers asked for the time.

@@ -17,6 +17,7 @@ use crate::upstream::Found;
 pub(crate) enum Located {
     Cluster(Arc<PathRecord>),
     NixStore(Box<PathInfo>),
+    Sample(Box<PathInfo>),
     Upstream(Arc<Found>),
 }
 
@@ -25,6 +26,9 @@ pub(crate) async fn locate(
     cache: &Arc<Cache>,
     hash: StorePathHash,
 ) -> Option<Located> {
+    if let Some((info, _)) = services.samples.find(cache, &hash) {
+        return Some(Located::Sample(Box::new(info)));
+    }
     let mut near = pin!(among_members(services, cache, hash));
     let far = async {
         services

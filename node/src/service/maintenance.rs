@@ -1,12 +1,13 @@
 //! Collects garbage and verifies the store on request.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use attic_store::{CollectOptions, NarHash, VerifyOptions, VerifyReport};
+use tokio::time::timeout;
 
 use crate::api::bucket::CollectRequest;
-use crate::api::failure::Failure;
+use crate::api::failure::{Failure, Kind};
 use crate::api::report::verify_reply;
 use crate::api::{GcReply, GcRequest, VerifyReply};
 use crate::keeper::bucket_run::{collect_bucket, does_collect_bucket, foresee_bucket};
@@ -14,6 +15,7 @@ use crate::keeper::collect;
 use crate::service::Services;
 use crate::service::errors::try_blocking;
 use crate::service::repair::fetch_all;
+use crate::sys::task::joined;
 
 /// Collects the store, and on a keeper the bucket.
 pub(crate) async fn gc(services: Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
@@ -43,6 +45,30 @@ pub(crate) async fn gc(services: Arc<Services>, request: GcRequest) -> Result<Gc
     Ok(reply)
 }
 
+/// A dry run on this node's disk. Only one runs at a time, also when its client has given up.
+pub(crate) async fn foresee(services: Arc<Services>) -> Result<GcReply, Failure> {
+    let busy = |_| Failure::new(Kind::Busy, "the next collection is still being worked out");
+    let turn = timeout(
+        FORESEEN_WITHIN,
+        Arc::clone(&services.foreseeing).lock_owned(),
+    )
+    .await
+    .map_err(busy)?;
+    let run = tokio::spawn(async move {
+        let _turn = turn;
+        collect::run(
+            &services.upkeep,
+            CollectOptions {
+                dry_run: true,
+                full: false,
+            },
+            false,
+        )
+        .await
+    });
+    Ok(joined(run.await)?.0)
+}
+
 /// Verifies the store. With `repair`, fetches damaged NARs from the cluster.
 pub(crate) async fn verify(services: Arc<Services>, repair: bool) -> Result<VerifyReply, Failure> {
     let start = Instant::now();
@@ -61,12 +87,17 @@ pub(crate) async fn verify(services: Arc<Services>, repair: bool) -> Result<Veri
 async fn verify_store(services: &Arc<Services>, repair: bool) -> Result<VerifyReport, Failure> {
     let services = Arc::clone(services);
     try_blocking(move || {
+        let step = services.progress.begin("Checking packs and NARs");
         let report = services
             .local
             .store
-            .verify(&VerifyOptions { repair }, &mut |_| {})?;
+            .verify(&VerifyOptions { repair }, &mut |at| {
+                step.reached(at.done, at.total)
+            })?;
         services.local.narinfos.clear();
         Ok(report)
     })
     .await
 }
+
+const FORESEEN_WITHIN: Duration = Duration::from_secs(10);

@@ -10,24 +10,35 @@ use tokio::time::timeout;
 
 use crate::api::bucket::{BucketRequests, BucketView};
 use crate::api::cluster::{
-    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Revoked, Role, Teller,
+    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Revoked, Teller,
 };
 use crate::api::failure::Failure;
+use crate::api::insight::SentBytes;
 use crate::api::{CacheUsage, PATHS_PAGE_MAX, Status, UsageReply};
 use crate::caches::Cache;
 use crate::cluster::Mesh;
 use crate::cluster::slot::mesh_of;
-use crate::metrics::rss_bytes;
-use crate::service::Services;
+use crate::metrics::{Source, rss_bytes};
 use crate::service::errors::try_blocking;
+use crate::service::peers::{role, views};
+use crate::service::{Services, health};
+use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 /// The state of this node.
 pub(crate) async fn node(services: Arc<Services>) -> Status {
     let metrics = &services.local.metrics;
     let asked = Arc::clone(&services);
-    let cluster = blocking(move || brief(&asked)).await;
-    Status {
+    let (cluster, peers) = blocking(move || {
+        (
+            brief(&asked),
+            asked.mesh.get().map(|mesh| views(&asked, &mesh)),
+        )
+    })
+    .await;
+    let gc = services.upkeep.collections.status();
+    let sent = |source| metrics.sent(source).get();
+    let mut status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         peer_id: services.local.identity().peer_id().to_string(),
         data_dir: services.local.config.data_dir.display().to_string(),
@@ -44,7 +55,19 @@ pub(crate) async fn node(services: Arc<Services>) -> Status {
         cluster,
         bucket: current(&services).await,
         upstreams: services.upstreams.status(&services.local.caches),
-    }
+        problems: Vec::new(),
+        sent: SentBytes {
+            local: sent(Source::Local),
+            peers: sent(Source::Peer),
+            nix_stores: sent(Source::NixStore),
+            bucket: sent(Source::S3),
+            upstreams: sent(Source::Upstream),
+        },
+        nix_store: services.sharing_status(),
+        next_collection_at: gc.next_at,
+    };
+    status.problems = health::problems(&status, &peers.unwrap_or_default(), &gc, unix_now());
+    status
 }
 
 /// The cluster as this node sees it.
@@ -92,14 +115,6 @@ pub(crate) async fn cluster(services: Arc<Services>) -> Result<ClusterView, Fail
         log: LogUsage { segments, bytes },
         bucket: current(&services).await,
     })
-}
-
-pub(super) fn role(is_keeper: bool) -> Role {
-    if is_keeper {
-        Role::Keeper
-    } else {
-        Role::Member
-    }
 }
 
 /// A cluster summary; `None` outside a cluster.
@@ -202,6 +217,7 @@ fn known(services: &Services) -> Option<BucketView> {
             .map_or(0, |shared| shared.damaged_count() as u64),
         waiting,
         written: progress.written,
+        written_per_hour: progress.written_per_hour,
         trouble: progress.trouble,
         uncollected: services.upkeep.collections.why_uncollected(),
         requests: BucketRequests {

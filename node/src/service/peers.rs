@@ -10,12 +10,11 @@ use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
 
-use crate::api::cluster::{Direction, PeerState, PeerView};
+use crate::api::cluster::{Direction, PeerState, PeerView, Role};
 use crate::cluster::Mesh;
 use crate::cluster::members::{Met, now};
 use crate::cluster::names::Card;
 use crate::service::Services;
-use crate::service::overview::role;
 use crate::sys::clock::unix_now;
 
 pub(crate) fn views(services: &Services, mesh: &Mesh) -> Vec<PeerView> {
@@ -158,6 +157,14 @@ impl PeerViewer<'_> {
             None if certificate_end < now() => Some(its_expired(certificate_end)),
             None => None,
         }
+    }
+}
+
+pub(super) fn role(is_keeper: bool) -> Role {
+    if is_keeper {
+        Role::Keeper
+    } else {
+        Role::Member
     }
 }
 

@@ -22,9 +22,12 @@ pub(super) async fn react(
 ) {
     while let Some(next) = news.recv().await {
         match next {
-            News::Changed(changes) => changed(&mesh, changes).await,
+            News::Changed(changes) => {
+                note_pushes(&services, &changes);
+                changed(&mesh, changes).await;
+            }
             News::PeerUp(node) => {
-                tracing::info!(%node, "connected");
+                tracing::debug!(%node, "connected");
                 mesh.sources_changed.send_replace(());
                 mesh.peer_came.notify_one();
                 services.sharing.changed.notify_one();
@@ -33,7 +36,7 @@ pub(super) async fn react(
                 apply(&mesh, |mesh| mesh.announcer.grant_to_all()).await;
             }
             News::PeerDown(node) => {
-                tracing::info!(%node, "disconnected");
+                tracing::debug!(%node, "disconnected");
                 mesh.sources_changed.send_replace(());
             }
             News::Reached(node, address) => mesh.remember(node, address),
@@ -149,4 +152,14 @@ async fn changed(mesh: &Arc<Mesh>, changes: Vec<Change>) {
         Ok::<_, ShareError>(())
     })
     .await;
+}
+
+fn note_pushes(services: &Services, changes: &[Change]) {
+    for change in changes {
+        if let Change::Path { cache, hash } = change
+            && let Some(cache) = services.local.caches.find_shared(cache)
+        {
+            services.recent_pushes.note(&cache, *hash);
+        }
+    }
 }

@@ -22,6 +22,7 @@ use crate::service::Services;
 use crate::service::errors::try_blocking;
 use crate::service::joining::{local_caches, settle};
 use crate::service::membership::start;
+use crate::service::progress::Step;
 use crate::sys::task::blocking;
 use crate::transfer::flight::Wanted;
 
@@ -47,7 +48,11 @@ pub(crate) async fn rebuild(
     let genesis = find_genesis(&*remote, &name, &key, cluster.as_deref()).await?;
     let id = genesis.cluster_id();
     let part = Prefixed::new(remote, format!("{id}/"));
-    let (restore, written, damaged) = read_journals(&part, id).await?;
+    let (restore, written, damaged) =
+        read_journals(&part, id, services.progress.begin("Reading the journals")).await?;
+    let _step = services
+        .progress
+        .begin("Restoring the logs and indexing the packs");
     let files = ClusterFiles::new(&services.local.data);
     let identity = services.local.identity();
     let charter = founder(&identity, genesis, key.clone());
@@ -139,10 +144,14 @@ async fn find_genesis(
 async fn read_journals(
     part: &Prefixed,
     cluster: ClusterId,
+    step: Step<'_>,
 ) -> Result<(Restore, Vec<Dot>, u64), Failure> {
     let mut restore = Restore::new(cluster);
     let (mut written, mut damaged) = (Vec::new(), 0);
-    for key in list(part, JOURNALS).await? {
+    let keys = list(part, JOURNALS).await?;
+    let total = keys.len() as u64;
+    for (done, key) in (0..).zip(keys) {
+        step.reached(done, total);
         let Some((keeper, _)) = read_entry_key(&key) else {
             continue;
         };

@@ -80,6 +80,9 @@ impl Services {
         if let Err(error) = noted {
             return Publication::Over(infos.iter().map(|_| Err(error.clone())).collect());
         }
+        for info in &infos {
+            self.recent_pushes.note(cache, *info.path.hash());
+        }
         let shared = cache.settings.shared_as.zip(self.mesh.get());
         match (caller, shared) {
             (Caller::Holder(token), Some((id, mesh))) if cache.secret.is_none() => {

@@ -73,7 +73,7 @@ async fn run<W: Worker>(mut worker: W, mut stop: watch::Receiver<bool>) {
             Err(error) => {
                 failures += 1;
                 let rest = backoff(failures);
-                tracing::error!(
+                tracing::warn!(
                     worker = W::NAME,
                     cause = chain(&error),
                     ?rest,

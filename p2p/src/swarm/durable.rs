@@ -76,7 +76,7 @@ impl Durable {
 
     /// The swarm is gone, with all connections.
     pub(crate) fn on_restart(&mut self) {
-        tracing::error!("network task panicked or lost its listener, restarting");
+        tracing::warn!("network task panicked or lost its listener, restarting");
         self.counters.restarts += 1;
         let gone = Arc::clone(&self.status.borrow());
         for peer in &gone.peers {

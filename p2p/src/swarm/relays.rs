@@ -150,7 +150,7 @@ impl Task<'_> {
         if !self.external_addresses.contains(&address)
             && self.external_addresses.len() < EXTERNAL_MAX
         {
-            tracing::info!(%address, "reachable");
+            tracing::debug!(%address, "reachable");
             self.external_addresses.push(address);
             self.show();
         }

@@ -185,7 +185,7 @@ fn seal(
     if contents.sealed {
         return store.index()?.mark_applied(pack, range);
     }
-    tracing::info!(%pack, records = contents.entries.len(), "sealing a pack left open");
+    tracing::debug!(%pack, records = contents.entries.len(), "sealing a pack left open");
     match store.seal_recovered(
         PackWriter::resume(store.packs.root(), pack, contents)?,
         range,

@@ -123,7 +123,7 @@ impl Announcer {
                         .is_none_or(|old| old.public() != secret.public()) =>
                 {
                     self.local.caches.give_key(&cache.name, secret)?;
-                    tracing::info!(cache = %cache.name, "received a cache's signing key");
+                    tracing::debug!(cache = %cache.name, "received a cache's signing key");
                 }
                 Some(_) | None => {}
             }

@@ -92,7 +92,7 @@ impl LogFile {
                 None => self.note_decayed_end(at, end)?,
             }
             let lost = self.len - at;
-            tracing::error!(file = %self.path.display(), at, lost, "a part of a log is corrupt");
+            tracing::warn!(file = %self.path.display(), at, lost, "a part of a log is corrupt");
         }
         Ok(())
     }

@@ -1,0 +1,152 @@
+//! The node as people see it: in the web page, `status` and `doctor`.
+//!
+//! ```text
+//! GET  about?clock=<bool>             -> About         needs no token
+//! POST caches/{name}/sample           -> StorePath     for readers of the cache
+//! GET  caches/{name}/search?q=<text>  -> Matches       needs the right to pull
+//! GET  caches/{name}/paths/{hash}     -> PathReport    needs the right to pull
+//! GET  pushes                         -> [RecentPush]  of the caches that the token may pull
+//! GET  gc/next                        -> GcReply       a dry run on this node's disk
+//! GET  progress                       -> Progress      of `verify` or `cluster/rebuild`
+//! ```
+
+use attic_store::{CacheName, StorePath};
+use serde::{Deserialize, Serialize};
+
+use crate::api::CacheView;
+use crate::api::rights::Rights;
+
+/// The node, as far as the caller may know it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct About {
+    /// The version of the program.
+    pub version: String,
+    /// The node's clock.
+    pub now: u64,
+    /// `http.public-url`, which ends in `/`.
+    pub public_url: Option<String>,
+    /// Whether the caller has the admin token.
+    pub admin: bool,
+    /// The caches that the caller may read.
+    pub caches: Vec<ReadableCache>,
+    /// The worst comes first. Only the admin gets details.
+    pub problems: Vec<Problem>,
+}
+
+/// A cache, with the rights of the caller's token.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReadableCache {
+    /// The cache.
+    #[serde(flatten)]
+    pub view: CacheView,
+    /// The retention period in force; `None` is for ever.
+    pub retention_seconds: Option<u64>,
+    /// Empty without a token.
+    pub rights: Rights,
+}
+
+/// Something that is wrong now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// How bad it is.
+    pub severity: Severity,
+    /// A sentence without its full stop. The node puts nothing private into it.
+    pub title: String,
+    /// Names and causes; may be empty.
+    pub detail: String,
+    /// The next step, with commands in backticks.
+    pub remedy: String,
+}
+
+/// How bad a problem is, worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Something fails until a person acts.
+    Error,
+    /// The cache works with less than it should have.
+    Warning,
+    /// Part of everyday life, like a closed laptop.
+    Notice,
+}
+
+impl Severity {
+    /// A problem of this severity.
+    pub fn of(
+        self,
+        title: impl Into<String>,
+        detail: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Problem {
+        Problem {
+            severity: self,
+            title: title.into(),
+            detail: detail.into(),
+            remedy: remedy.into(),
+        }
+    }
+}
+
+/// Bytes sent to clients since the node's start, by their origin.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SentBytes {
+    /// This node's disk.
+    pub local: u64,
+    /// The caches of other members.
+    pub peers: u64,
+    /// The Nix stores of other members.
+    pub nix_stores: u64,
+    /// The shared bucket.
+    pub bucket: u64,
+    /// Other binary caches.
+    pub upstreams: u64,
+}
+
+/// The state of long work.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// The present step; empty while nothing runs.
+    pub step: String,
+    /// Items that this step has finished.
+    pub done: u64,
+    /// Items of this step; 0 if unknown.
+    pub total: u64,
+}
+
+#[derive(Serialize)]
+pub(crate) struct SizedPath {
+    pub(crate) path: StorePath,
+    pub(crate) nar_size: u64,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Matches {
+    pub(crate) paths: Vec<SizedPath>,
+    pub(crate) more: bool,
+}
+
+#[derive(Serialize)]
+pub(crate) struct PathReport {
+    #[serde(flatten)]
+    pub(crate) path: SizedPath,
+    /// The largest paths of the closure.
+    pub(crate) closure: Vec<SizedPath>,
+    pub(crate) closure_paths: usize,
+    pub(crate) closure_bytes: u64,
+    /// References that the cache does not have.
+    pub(crate) closure_missing: usize,
+    pub(crate) here: bool,
+    pub(crate) durable: bool,
+    /// Names of the other members that store it.
+    pub(crate) holders: Vec<String>,
+    pub(crate) pins: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct RecentPush {
+    #[serde(flatten)]
+    pub(crate) path: SizedPath,
+    pub(crate) cache: CacheName,
+    /// When the path, or the news of it, reached this node.
+    pub(crate) at: u64,
+}

@@ -1,0 +1,73 @@
+//! Tiny new paths that live in memory. If Nix can substitute one, it provably uses this node.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use attic_store::nar::NarWriter;
+use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use parking_lot::Mutex;
+
+use crate::caches::Cache;
+use crate::caches::content_path::store_path_hash;
+use crate::caches::signatures::sign;
+use crate::sys::random::random;
+
+/// Each with the id of its cache and its NAR.
+#[derive(Default)]
+pub(crate) struct Samples(Mutex<VecDeque<(u32, PathInfo, Bytes)>>);
+
+impl Samples {
+    /// The caller chooses nothing about the path, so any reader may have one signed.
+    pub(crate) fn make(&self, cache: &Cache) -> StorePath {
+        let nar = nar_of_file(HEXLOWER.encode(&random::<16>()).as_bytes());
+        let nar_hash = NarHash::of(&nar);
+        let hash = store_path_hash(
+            "source",
+            &format!("sha256:{}", nar_hash.hex()),
+            &cache.settings.store_dir,
+            NAME,
+        );
+        let path = StorePath::new(hash, NAME).expect("the name is well-formed");
+        let address = format!("fixed:r:sha256:{}", nar_hash.nix32());
+        let mut info = PathInfo {
+            path: path.clone(),
+            nar_hash,
+            nar_size: nar.len() as u64,
+            references: BTreeSet::new(),
+            deriver: None,
+            // With a content address Nix wants no signature, and its trust in the key goes untested.
+            ca: address.parse().ok().filter(|_| cache.secret.is_none()),
+            signatures: Vec::new(),
+            other_lines: Default::default(),
+        };
+        sign(cache, &mut info);
+        let mut samples = self.0.lock();
+        samples.truncate(SAMPLES_MAX - 1);
+        samples.push_front((cache.id, info, nar.into()));
+        path
+    }
+
+    pub(crate) fn find(&self, cache: &Cache, hash: &StorePathHash) -> Option<(PathInfo, Bytes)> {
+        let samples = self.0.lock();
+        let (_, info, nar) = samples
+            .iter()
+            .find(|(id, info, _)| *id == cache.id && info.path.hash() == hash)?;
+        Some((info.clone(), nar.clone()))
+    }
+}
+
+fn nar_of_file(contents: &[u8]) -> Vec<u8> {
+    let mut nar = Vec::new();
+    let mut writer = NarWriter::new(|bytes: &[u8]| nar.extend_from_slice(bytes));
+    let written = writer
+        .regular(false, contents.len() as u64)
+        .and_then(|()| writer.contents(contents));
+    written
+        .and_then(|()| writer.finish())
+        .expect("the calls are in order");
+    nar
+}
+
+const NAME: &str = "attic-node-check";
+const SAMPLES_MAX: usize = 32;

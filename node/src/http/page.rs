@@ -1,0 +1,87 @@
+//! The web page: fixed files that fill themselves from the API, so no user's text enters markup.
+
+use hyper::header::{
+    ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, LOCATION, VARY,
+    X_CONTENT_TYPE_OPTIONS,
+};
+use hyper::{Method, Request, Response, StatusCode};
+
+use crate::caches::{Caches, RESERVED};
+use crate::http::body::Body;
+use crate::http::request::parse_name;
+
+/// `None` unless a browser asks for the page or one of its files.
+pub(super) fn answer<B>(caches: &Caches, request: &Request<B>) -> Option<Response<Body>> {
+    let path = request
+        .uri()
+        .path()
+        .strip_prefix('/')
+        .filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))?;
+    if let Some(name) = path.strip_prefix("_node/page/") {
+        let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
+        let kind = match name.rsplit('.').next()? {
+            "css" => "text/css",
+            "svg" => "image/svg+xml",
+            _ => "text/javascript",
+        };
+        return file(StatusCode::OK, kind, text);
+    }
+    if !request
+        .headers()
+        .get(ACCEPT)?
+        .to_str()
+        .ok()?
+        .contains("text/html")
+        || RESERVED.contains(&path)
+    {
+        return None;
+    }
+    if let Some(cache) = path.strip_suffix('/') {
+        // The page finds its files by relative URLs, which also work below a proxy's prefix.
+        let moved = Response::builder()
+            .status(StatusCode::FOUND)
+            .header(LOCATION, format!("../{}", parse_name(cache).ok()?));
+        return moved.body(Body::empty()).ok();
+    }
+    // A private cache looks like one that does not exist.
+    let is_known = path.is_empty()
+        || caches
+            .find(parse_name(path).ok()?.as_str())
+            .is_some_and(|cache| cache.settings.public);
+    let status = if is_known {
+        StatusCode::OK
+    } else {
+        StatusCode::NOT_FOUND
+    };
+    file(status, "text/html", include_str!("page/index.html"))
+}
+
+fn file(status: StatusCode, kind: &str, text: &'static str) -> Option<Response<Body>> {
+    Response::builder()
+        .status(status)
+        .header(CONTENT_TYPE, format!("{kind}; charset=utf-8"))
+        .header(CONTENT_SECURITY_POLICY, POLICY)
+        .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
+        .header(CACHE_CONTROL, "no-cache")
+        .header(VARY, "Accept")
+        .body(Body::full(text))
+        .ok()
+}
+
+/// The browser refuses other hosts, inline scripts, and any text that is assigned as markup.
+const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'";
+
+const FILES: [(&str, &str); 11] = [
+    ("api.js", include_str!("page/api.js")),
+    ("app.js", include_str!("page/app.js")),
+    ("dom.js", include_str!("page/dom.js")),
+    ("icon.svg", include_str!("page/icon.svg")),
+    ("machines.js", include_str!("page/machines.js")),
+    ("overview.js", include_str!("page/overview.js")),
+    ("paths.js", include_str!("page/paths.js")),
+    ("setup.js", include_str!("page/setup.js")),
+    ("style.css", include_str!("page/style.css")),
+    ("tokens.js", include_str!("page/tokens.js")),
+    ("words.js", include_str!("page/words.js")),
+];

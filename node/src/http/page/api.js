@@ -1,0 +1,44 @@
+// Requests to the node, and the token, which lives in this tab alone.
+
+const KEY = "attic-node-token";
+
+/** The node answered, but with an error. */
+export class Refusal extends Error {
+  /** @param {number} status @param {string} message */
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+export const isSignedIn = () => sessionStorage.getItem(KEY) !== null;
+export const signOut = () => sessionStorage.removeItem(KEY);
+
+/** @param {string} pasted */
+export async function signIn(pasted) {
+  const token = pasted.replace(/^\W*Bearer\s|[^!-~]|["'`]/gi, "");
+  await call("GET about", [], undefined, token);
+  sessionStorage.setItem(KEY, token);
+}
+
+/**
+ * @template {keyof Answers} Route
+ * @param {Route} route
+ * @param {string[]} parts one for each `*` of the route
+ * @param {object} [body]
+ * @returns {Promise<Answers[Route]>}
+ */
+export async function call(route, parts = [], body, token = sessionStorage.getItem(KEY)) {
+  let next = 0;
+  const [method, path] = route.replace(/\*/g, () => encodeURIComponent(parts[next++])).split(" ");
+  const response = await fetch(`_node/v1/${path}`, {
+    method,
+    body: JSON.stringify(body),
+    cache: "no-store",
+    headers: { "Content-Type": "application/json", ...(token !== null && { Authorization: `Bearer ${token}` }) },
+    signal: AbortSignal.timeout(route === "GET about" ? 10_000 : 120_000),
+  });
+  if (response.ok) return JSON.parse((await response.text()) || "null");
+  const error = await response.json().catch(() => ({ message: `the answer was ${response.status}` }));
+  throw new Refusal(response.status, error.message);
+}

@@ -1,0 +1,96 @@
+// The frame of the page: navigation, signing in, and the node's health.
+
+import { Refusal, call, isSignedIn, signIn, signOut } from "./api.js";
+import { announce, banner, button, byId, card, field, form, h, note, prose, snippet, title, update } from "./dom.js";
+import { machines } from "./machines.js";
+import { overview } from "./overview.js";
+import { paths } from "./paths.js";
+import { setup } from "./setup.js";
+import { tokens } from "./tokens.js";
+
+/** @typedef {(about: About, parts: string[]) => Child[]} View */
+
+/** @type {About | undefined} */
+let about;
+
+function render() {
+  if (!about) return;
+  /** @type {Record<string, View>} */
+  const views = {
+    Use: setup,
+    ...(isSignedIn() && { Overview: overview, Paths: paths }),
+    ...(about.admin && { Machines: machines, Tokens: tokens }),
+  };
+  const [wanted, ...parts] = (location.hash.slice(1) || "use").split("/");
+  const current = Object.keys(views).find((name) => name.toLowerCase() === wanted);
+  const links = Object.keys(views).map((name) =>
+    h("a", { href: `#${name.toLowerCase()}`, "aria-current": name === current ? "page" : "false" }, name));
+  update(byId("views"), ...(isSignedIn() ? links : []));
+  update(byId("account"), isSignedIn() ? button("Sign out", leave) : h("a", { href: "#overview" }, "Sign in"));
+  update(byId("version"), `attic-node ${about.version} at ${location.host}`);
+  byId("view").replaceChildren(h("div", {}, ...(current ? views[current](about, parts) : signInView())));
+  document.title = `${current ?? "Sign in"} · attic-node`;
+}
+
+function navigate() {
+  render();
+  document.querySelector("h1")?.focus();
+}
+
+function leave() {
+  signOut();
+  location.replace(location.pathname);
+}
+
+function signInView() {
+  const token = h("input", { type: "password", required: "", autocomplete: "off" });
+  const submit = async () => {
+    await signIn(token.value);
+    await checkHealth();
+    navigate();
+  };
+  return [
+    title("Sign in"),
+    card("Paste a token", form([field("Token", token)], "Sign in", submit),
+      note("It stays in this tab, and its rights apply. Machines, tokens and pins need the admin token.")),
+    card("Find the admin token",
+      prose("On the node's machine:"), snippet("sudo cat /var/lib/attic-node/admin-token"),
+      prose("If you started the node with `attic-node up`:"), snippet("cat ~/.local/share/attic-node/admin-token")),
+  ];
+}
+
+/** @param {Problem[]} problems */
+function showHealth(problems) {
+  const isWell = problems.every(({ severity }) => severity === "notice");
+  update(byId("health"),
+    isWell && banner("good", "This node is well."),
+    ...problems.map(({ severity, title, detail, remedy }) =>
+      banner(severity, `${title}.`, detail && note(detail), prose(remedy))));
+}
+
+/** @returns {Promise<void>} */
+async function checkHealth() {
+  try {
+    const isFirst = !about;
+    about = await call("GET about");
+    showHealth(about.problems);
+    if (isFirst) render();
+  } catch (error) {
+    if (error instanceof Refusal && error.status === 403 && isSignedIn()) {
+      signOut();
+      announce(`You were signed out: ${error.message}.`, "error");
+      about = undefined;
+      return checkHealth();
+    }
+    const remedy = "Run `attic-node doctor` on its machine. This page keeps trying.";
+    showHealth([{ severity: "error", title: "The node does not answer", detail: "", remedy }]);
+  }
+}
+
+async function watchHealth() {
+  if (!document.hidden || !about) await checkHealth();
+  setTimeout(watchHealth, 3000);
+}
+
+addEventListener("hashchange", navigate);
+watchHealth();

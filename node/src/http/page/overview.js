@@ -1,0 +1,69 @@
+// The node at a glance: savings, caches, recent pushes and the next collection.
+
+import { call } from "./api.js";
+import { card, figures, h, live, note, prose, table, title } from "./dom.js";
+import { pathLink } from "./paths.js";
+import { bytes, count, date, span } from "./words.js";
+
+async function numbers() {
+  const { sent, store, cluster, bucket, nix_store: shared, started_at } = await call("GET status");
+  return [
+    card(`Served since ${date(started_at)}`, figures({
+      "From this node": bytes(sent.local),
+      "From peers": bytes(sent.peers),
+      "From their Nix stores": bytes(sent.nix_stores),
+      "From the bucket": bytes(sent.bucket),
+      "From upstreams": bytes(sent.upstreams),
+    })),
+    card("Now", figures({
+      "Machines online": cluster ? `${cluster.connected + 1} of ${cluster.members}` : "1 of 1",
+      "Cache on disk": bytes(store.disk_bytes),
+      "Free disk": bytes(store.free_bytes ?? 0),
+      "Waiting for the bucket": bucket ? count(bucket.waiting, "path") : "no bucket",
+      "Nix store shared": shared.state === "on" ? count(shared.paths, "path") : shared.state.startsWith("paused") ? "paused" : "no",
+    })),
+  ];
+}
+
+/** @param {About} about */
+async function caches(about) {
+  const usage = about.admin ? (await call("GET usage")).caches : [];
+  const rows = about.caches.map((cache) => {
+    const size = usage.find(({ name }) => name === cache.name);
+    return {
+      Cache: h("a", { href: `#paths/${cache.name}` }, cache.name),
+      Access: cache.public ? "public" : "private",
+      ...(about.admin && { "On this node": size && `${count(size.paths, "path")}, ${bytes(size.file_bytes)}` }),
+      Retention: cache.retention_seconds ? span(cache.retention_seconds) : "for ever",
+      Keys: h("code", {}, [cache.public_key, ...cache.old_public_keys].join(" ")),
+    };
+  });
+  return [table(rows, "This token may read no cache.")];
+}
+
+async function pushes() {
+  const rows = (await call("GET pushes")).slice(0, 10).map(({ cache, path, nar_size, at }) =>
+    ({ Path: pathLink(cache, path), Cache: cache, Size: bytes(nar_size), Arrived: date(at) }));
+  return [table(rows, "Nothing was pushed since the node started.")];
+}
+
+async function collection() {
+  const [status, next] = await Promise.all([call("GET status"), call("GET gc/next")]);
+  const paths = next.expired.reduce((sum, { paths }) => sum + paths, next.evicted_paths);
+  const rows = next.expired.flatMap(({ cache, named = [] }) =>
+    named.slice(0, 10).map((path) => ({ Path: pathLink(cache, path), Cache: cache })));
+  return [
+    prose(`Due ${date(status.next_collection_at)}. As of now it would remove ${count(paths, "path")} and free ${bytes(next.freed_bytes)}.`),
+    rows.length > 0 && table(rows, ""),
+    paths > rows.length && prose("`attic-node gc --dry-run` shows more."),
+  ];
+}
+
+/** @param {About} about */
+export const overview = (about) => [
+  title("Overview"),
+  about.admin ? live(3, numbers) : note("The admin token also shows traffic, sizes, machines and tokens."),
+  card("Caches", live(30, () => caches(about))),
+  card("Recent pushes", live(2, pushes)),
+  about.admin && card("Next garbage collection", live(300, collection)),
+];

@@ -1,0 +1,97 @@
+// Searching a cache, and one path with its closure, holders and pins.
+
+import { call } from "./api.js";
+import { announce, button, card, dangerous, field, figures, form, h, live, note, select, snippet, table, title } from "./dom.js";
+import { bytes, count } from "./words.js";
+
+const HASH_LENGTH = 32;
+
+/** @param {string} cache @param {string} path */
+export const pathLink = (cache, path) =>
+  h("a", { href: `#paths/${cache}/${path}` }, path.slice(HASH_LENGTH + 1), " ", h("code", { class: "soft" }, path.slice(0, 7)));
+
+/** @param {string} cache @param {SizedPath[]} paths */
+const pathTable = (cache, paths) =>
+  table(paths.map(({ path, nar_size }) => ({ Path: pathLink(cache, path), Size: bytes(nar_size) })), "No path matches.");
+
+/** Outlasts a visit to one of the results. */
+let lastQuery = "";
+
+/** @param {CacheView[]} caches @param {CacheView} chosen */
+function search(caches, chosen) {
+  const query = h("input", { type: "search", value: lastQuery, autocapitalize: "off", spellcheck: "false" });
+  const cache = select(caches.map(({ name }) => name));
+  cache.value = chosen.name;
+  const summary = h("p", { class: "soft", role: "status" });
+  const results = live(0, async () => {
+    const name = cache.value;
+    lastQuery = query.value;
+    const { paths, more } = await call("GET caches/*/search?q=*", [name, lastQuery]);
+    summary.textContent = `${count(paths.length, "path")} shown${more ? "; there are more, so narrow the search" : ""}.`;
+    return [pathTable(name, paths)];
+  });
+  cache.onchange = () => {
+    history.replaceState(null, "", `#paths/${cache.value}`);
+    results.reload();
+  };
+  const fields = [field("Name, hash or store path", query), field("Cache", cache)];
+  return [title("Paths"), card("Find a path", form(fields, "Search", results.reload), results, summary)];
+}
+
+/** @param {string} cache @param {PathReport} report @param {() => Promise<void>} reload */
+function pins(cache, { path, pins }, reload) {
+  // A pin with the name of another one would replace it, so the hash is part of the proposal.
+  const proposal = `${path.slice(HASH_LENGTH + 1, 132).replace(/^\.|[?=]/g, "_")}-${path.slice(0, 7)}`;
+  const name = h("input", { required: "", value: proposal });
+  const pin = async () => {
+    await call("PUT caches/*/pins/*", [cache, name.value.trim()], { path });
+    await reload();
+    announce("Pinned.");
+  };
+  /** @param {string} pin */
+  const unpin = (pin) => button("Unpin", async () => {
+    await call("DELETE caches/*/pins/*", [cache, pin]);
+    await reload();
+    announce("Unpinned.");
+  }, { "aria-label": `Unpin ${pin}` });
+  return card("Pins",
+    table(pins.map((pin) => ({ Pin: pin, Action: unpin(pin) })), "A pin protects this path and its closure from removal."),
+    pins.length === 0 && form([field("Name of the pin", name)], "Pin", pin));
+}
+
+/** @param {About} about @param {CacheView} cache @param {string} path */
+function details(about, cache, path) {
+  const [hash, name] = [path.slice(0, HASH_LENGTH), path.slice(HASH_LENGTH + 1)];
+  const remove = async () => {
+    const { pinned } = await call("POST caches/*/remove", [cache.name], { paths: [hash] });
+    if (pinned.length > 0) throw new Error(`the pin “${pinned[0].pin}” needs this path: unpin it first`);
+    location.hash = `paths/${cache.name}`;
+    announce("Deleted.");
+  };
+  /** @type {ReturnType<typeof live>} */
+  const region = live(0, async () => {
+    const report = await call("GET caches/*/paths/*", [cache.name, hash]);
+    const holders = [report.here && "this node", ...report.holders, report.durable && "the bucket"].filter(Boolean);
+    return [
+      card(`In “${cache.name}”`,
+        snippet(`${cache.store_dir}/${report.path}`),
+        figures({ Size: bytes(report.nar_size), Closure: count(report.closure_paths, "path"), "Size of the closure": bytes(report.closure_bytes) }),
+        h("p", {}, `Stored by: ${holders.join(", ") || "no known machine"}.`),
+        Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push brings it back.", remove)),
+      about.admin && pins(cache.name, report, () => region.reload()),
+      card("Closure, largest first",
+        pathTable(cache.name, report.closure),
+        report.closure_paths > report.closure.length && note(`And ${count(report.closure_paths - report.closure.length, "smaller path")}.`),
+        report.closure_missing > 0 && note(`It also needs ${count(report.closure_missing, "path")} from other caches.`)),
+    ];
+  });
+  return [title(name), region];
+}
+
+/** @param {About} about @param {string[]} parts */
+export function paths(about, [name, path]) {
+  const caches = about.caches.filter((cache) => cache.rights.r);
+  const cache = caches.find((cache) => !name || cache.name === name);
+  if (!cache) return [title("Paths"), note("This needs a token that may pull from the cache.")];
+  return path ? details(about, cache, path) : search(caches, cache);
+}

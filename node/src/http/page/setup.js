@@ -1,0 +1,64 @@
+// The lines that make Nix use a cache, with the address at which this visitor reached the node.
+
+import { button, card, h, note, prose, snippet, title } from "./dom.js";
+
+/** The name of a key may hold any visible character. @param {string} text */
+const nixString = (text) => `"${text.replace(/["\\$]/g, "\\$&")}"`;
+
+/** @param {string} url @param {string[]} keys @returns {Record<string, Child[]>} */
+function platforms(url, keys) {
+  const lines = `extra-substituters = ${url}\nextra-trusted-public-keys = ${keys.join(" ")}\nfallback = true`;
+  /** @param {string} restart */
+  const shell = (restart) => [
+    prose("Run this in a terminal. With Determinate Nix, the file is `/etc/nix/nix.custom.conf`."),
+    snippet(`sudo tee -a /etc/nix/nix.conf <<'END'\n\n${lines}\nEND\nsudo ${restart}`),
+  ];
+  /** @param {string} name */
+  const attributes = (name) => snippet(
+    `${name} = {\n  extra-substituters = [ ${nixString(url)} ];\n` +
+    `  extra-trusted-public-keys = [ ${keys.map(nixString).join(" ")} ];\n  fallback = true;\n};`);
+  return {
+    Linux: shell("systemctl restart nix-daemon"),
+    macOS: shell("launchctl kickstart -k system/org.nixos.nix-daemon"),
+    "NixOS, nix-darwin": [prose("Add this to the system's configuration, and rebuild."), attributes("nix.settings")],
+    Flake: [prose("Add this to `flake.nix`. Nix follows it only for its `trusted-users`."), attributes("nixConfig")],
+  };
+}
+
+/** @param {CacheView} cache */
+function instructions(cache) {
+  const url = new URL(cache.name, location.href);
+  const panel = h("div");
+  /** @type {HTMLButtonElement[]} */
+  const choices = [];
+  for (const [name, content] of Object.entries(platforms(url.href, [cache.public_key, ...cache.old_public_keys]))) {
+    const choose = () => {
+      for (const choice of choices) choice.ariaPressed = String(choice.textContent === name);
+      panel.replaceChildren(h("div", {}, ...content));
+    };
+    choices.push(button(name, choose, { "aria-pressed": "false" }));
+    if (name === (navigator.userAgent.includes("Macintosh") ? "macOS" : "Linux")) choose();
+  }
+  return card(`Fetch from “${cache.name}”`,
+    h("div", { class: "row", role: "group", "aria-label": "Platform" }, ...choices),
+    panel,
+    !cache.public && prose("This cache is private, so Nix also needs your token in `/etc/nix/netrc`:"),
+    !cache.public && snippet(`machine ${url.hostname} login x password TOKEN`));
+}
+
+/** @param {About} about */
+export function setup(about) {
+  const named = decodeURIComponent(location.pathname.split("/").at(-1) ?? "");
+  const caches = about.caches.filter((cache) => !named || cache.name === named);
+  if (caches.length === 0) {
+    return [title(named ? `No public cache is called “${named}”` : "This node has no public cache"), note("Sign in to see private caches.")];
+  }
+  return [
+    title("Use this Nix cache"),
+    note("Nix downloads from here what your colleagues have built already."),
+    ...caches.map(instructions),
+    card("Push your builds",
+      prose("Ask the person who runs this node for a token. Then:"),
+      snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${caches[0].name} ./result`)),
+  ];
+}

@@ -1,0 +1,50 @@
+// The tokens that this node has issued: listing, issuing and revoking.
+
+import { call } from "./api.js";
+import { announce, card, dangerous, field, form, h, live, prose, select, snippet, table, title, update } from "./dom.js";
+import { date } from "./words.js";
+
+/** @type {Record<string, string>} */
+const RIGHTS = { r: "pull", w: "push", d: "delete", cc: "create", cr: "configure", cq: "set retention", cd: "destroy" };
+const CHOICES = [{ r: 1 }, { r: 1, w: 1 }, { r: 1, w: 1, d: 1 }];
+
+/** @param {Rights} rights */
+const inWords = (rights) => Object.keys(rights).map((right) => RIGHTS[right]).join(", ");
+
+/** @param {About} about @param {() => Promise<void>} reload */
+function issuing(about, reload) {
+  const subject = h("input", { required: "" });
+  const [cache, rights] = [select(about.caches.map(({ name }) => name)), select(CHOICES.map(inWords))];
+  const days = h("input", { type: "number", min: "1", max: "36500", value: "90", required: "" });
+  const result = h("div", { role: "status" });
+  const issue = async () => {
+    const { token } = await call("POST tokens", [], {
+      subject: subject.value.trim(),
+      validity_seconds: days.valueAsNumber * 86400,
+      caches: { [cache.value]: CHOICES[rights.selectedIndex] },
+    });
+    update(result, prose("Copy it now: it is not shown again."), snippet(token));
+    await reload();
+  };
+  const fields = [field("Person or job", subject), field("Cache", cache), field("Rights", rights), field("Days", days)];
+  return card("Issue a token", form(fields, "Issue", issue), result);
+}
+
+/** @param {About} about */
+export function tokens(about) {
+  /** @param {Token} token */
+  const revoke = async ({ id }) => {
+    await call("POST tokens/revoke", [], { id });
+    await list.reload();
+    announce("Revoked.");
+  };
+  /** @param {Token} token */
+  const row = (token) => ({
+    For: h("span", {}, token.subject, " ", h("code", { class: "soft" }, token.id.slice(0, 7))),
+    Rights: Object.entries(token.caches).map(([cache, rights]) => `${cache}: ${inWords(rights)}`).join("; "),
+    "Valid until": token.revoked_at ? "revoked" : date(token.expires_at),
+    Action: !token.revoked_at && dangerous("Revoke", `the token of ${token.subject}`, "It stops working on all machines.", () => revoke(token)),
+  });
+  const list = live(0, async () => [table((await call("GET tokens")).map(row), "This node has issued no token.")]);
+  return [title("Tokens"), issuing(about, list.reload), card("Issued by this node", list)];
+}

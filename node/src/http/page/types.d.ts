@@ -1,0 +1,82 @@
+// The parts of the node's API that the page uses. node/src/api defines them.
+
+type Child = Node | string | false | null | undefined;
+type Rights = Record<string, number | undefined>;
+type Problem = { severity: string; title: string; detail: string; remedy: string };
+type SizedPath = { path: string; nar_size: number };
+
+interface CacheView {
+  name: string;
+  public: boolean;
+  store_dir: string;
+  public_key: string;
+  old_public_keys: string[];
+  retention_seconds: number | null;
+  rights: Rights;
+}
+
+interface About {
+  version: string;
+  admin: boolean;
+  caches: CacheView[];
+  problems: Problem[];
+}
+
+interface Status {
+  started_at: number;
+  sent: Record<"local" | "peers" | "nix_stores" | "bucket" | "upstreams", number>;
+  store: { disk_bytes: number; free_bytes?: number };
+  nix_store: { state: string; paths: number; served_bytes: number };
+  cluster?: { name: string; members: number; connected: number };
+  bucket?: { waiting: number };
+  next_collection_at: number;
+}
+
+interface PathReport extends SizedPath {
+  closure: SizedPath[];
+  closure_paths: number;
+  closure_bytes: number;
+  closure_missing: number;
+  here: boolean;
+  durable: boolean;
+  holders: string[];
+  pins: string[];
+}
+
+interface Peer {
+  node: string;
+  name?: string;
+  version?: string;
+  state: string;
+  reason?: string;
+  role: string;
+  sent_bytes: number;
+  received_bytes: number;
+}
+
+interface Token {
+  id: string;
+  subject: string;
+  expires_at: number;
+  revoked_at?: number;
+  caches: Record<string, Rights>;
+}
+
+interface Answers {
+  "GET about": About;
+  "GET status": Status;
+  "GET usage": { caches: { name: string; paths: number; file_bytes: number }[] };
+  "GET pushes": (SizedPath & { cache: string; at: number })[];
+  "GET gc/next": { freed_bytes: number; evicted_paths: number; expired: { cache: string; paths: number; named?: string[] }[] };
+  "GET peers": Peer[];
+  "POST peers/*/revoke": { caches?: string[] };
+  "POST cluster/invites": { ticket: string };
+  "GET tokens": Token[];
+  "POST tokens": { token: string };
+  "POST tokens/revoke": null;
+  "GET caches/*/search?q=*": { paths: SizedPath[]; more: boolean };
+  "GET caches/*/paths/*": PathReport;
+  "PUT caches/*/pins/*": unknown;
+  "DELETE caches/*/pins/*": null;
+  "POST caches/*/remove": { pinned: { pin: string }[] };
+}

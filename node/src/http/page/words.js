@@ -1,0 +1,27 @@
+// Numbers, times and errors as people read them.
+
+/** @param {number} number @param {string} noun */
+export const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
+
+/** @param {number} size */
+export function bytes(size) {
+  const power = Math.min(4, Math.floor(Math.log2(size || 1) / 10));
+  return `${(size / 1024 ** power).toFixed(power && 1)}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** @param {number} seconds */
+export function span(seconds) {
+  const units = Object.entries({ day: 86400, hour: 3600, minute: 60 });
+  const [noun, length] = units.find(([, length]) => seconds >= 2 * length) ?? ["second", 1];
+  return count(Math.round(seconds / length), noun);
+}
+
+/** @param {number} unixSeconds */
+export const date = (unixSeconds) =>
+  new Date(unixSeconds * 1000).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
+
+/** @param {unknown} error */
+export function sentence(error) {
+  const text = error instanceof Error ? error.message : String(error);
+  return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+}

@@ -1,0 +1,189 @@
+//! Finds and describes the paths of a cache, on this node and in its cluster. Blocking.
+
+use std::cmp::Reverse;
+use std::collections::{HashSet, VecDeque};
+
+use attic_store::{PathInfo, StoreError, StorePathHash};
+use parking_lot::Mutex;
+
+use crate::api::failure::{Failure, Kind};
+use crate::api::insight::{Matches, PathReport, RecentPush, SizedPath};
+use crate::auth::Caller;
+use crate::caches::Cache;
+use crate::service::Services;
+use crate::sys::clock::unix_now;
+
+/// `query` is a store path, its hash, or words that the name must contain.
+pub(crate) fn search(
+    services: &Services,
+    cache: &Cache,
+    query: &str,
+) -> Result<Matches, StoreError> {
+    let hash = query
+        .split(|c: char| !c.is_ascii_alphanumeric())
+        .find_map(|word| word.parse().ok());
+    let mut paths = match hash {
+        Some(hash) => Vec::from_iter(info(services, cache, &hash)?.map(sized)),
+        None => named(services, cache, &query.to_lowercase())?,
+    };
+    let more = paths.len() > LISTED_MAX;
+    paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
+    paths.truncate(LISTED_MAX);
+    Ok(Matches { paths, more })
+}
+
+/// Stops as soon as there are more matches than are listed.
+fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPath>, StoreError> {
+    let matches = |info: &PathInfo| {
+        let name = info.path.name().to_ascii_lowercase();
+        words.split_whitespace().all(|word| name.contains(word))
+    };
+    let (mut found, mut here, mut after) = (Vec::new(), HashSet::new(), None);
+    while found.len() <= LISTED_MAX {
+        let rows = services.local.store.paths(&cache.name, after, PAGE)?;
+        let Some(last) = rows.last() else { break };
+        after = Some(*last.info.path.hash());
+        here.extend(rows.iter().map(|row| *row.info.path.hash()));
+        found.extend(
+            rows.into_iter()
+                .map(|row| row.info)
+                .filter(matches)
+                .map(sized),
+        );
+    }
+    let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) else {
+        return Ok(found);
+    };
+    let mut after = None;
+    while found.len() <= LISTED_MAX {
+        let hashes = mesh
+            .view
+            .with_directory(|directory| directory.paths(id, after, PAGE));
+        let Some(last) = hashes.last() else { break };
+        after = Some(*last);
+        let records = hashes
+            .iter()
+            .filter(|hash| !here.contains(hash))
+            .filter_map(|hash| mesh.view.path(id, hash));
+        found.extend(records.map(|record| record.info).filter(matches).map(sized));
+    }
+    Ok(found)
+}
+
+pub(crate) fn report(
+    services: &Services,
+    cache: &Cache,
+    hash: StorePathHash,
+) -> Result<PathReport, Failure> {
+    let root = info(services, cache, &hash)?
+        .ok_or_else(|| Failure::new(Kind::NotFound, "the cache has no such path"))?;
+    let (mut closure, mut seen, mut todo) = (Vec::new(), HashSet::from([hash]), vec![hash]);
+    while let Some(next) = todo.pop() {
+        if let Some(info) = info(services, cache, &next)? {
+            todo.extend(
+                info.references
+                    .iter()
+                    .map(|path| *path.hash())
+                    .filter(|hash| seen.insert(*hash)),
+            );
+            closure.push(sized(info));
+        }
+    }
+    closure.sort_by_key(|path| Reverse(path.nar_size));
+    let (store, shared) = (
+        &services.local.store,
+        cache.settings.shared_as.zip(services.mesh.get()),
+    );
+    let holders = shared.iter().flat_map(|(_, mesh)| {
+        let nodes = mesh.view.holders(&root.nar_hash).into_iter();
+        nodes.map(|node| {
+            mesh.names
+                .of(&node, None)
+                .name
+                .unwrap_or_else(|| node.to_string())
+        })
+    });
+    let pins = store
+        .pins(&cache.name)?
+        .into_iter()
+        .filter(|pin| pin.path == root.path);
+    Ok(PathReport {
+        closure_paths: closure.len(),
+        closure_bytes: closure
+            .iter()
+            .map(|path| path.nar_size)
+            .fold(0, u64::saturating_add),
+        closure_missing: seen.len() - closure.len(),
+        closure: closure.into_iter().take(LISTED_MAX).collect(),
+        here: store.path(&cache.name, &hash)?.is_some(),
+        holders: holders.collect(),
+        durable: shared.is_some_and(|(id, mesh)| mesh.view.is_durable(id, hash)),
+        pins: pins.map(|pin| pin.name).collect(),
+        path: sized(root),
+    })
+}
+
+/// The paths that last arrived, newest first: cache id, path and time.
+#[derive(Default)]
+pub(crate) struct RecentPushes(Mutex<VecDeque<(u32, StorePathHash, u64)>>);
+
+impl RecentPushes {
+    pub(super) fn note(&self, cache: &Cache, hash: StorePathHash) {
+        let mut pushes = self.0.lock();
+        pushes.retain(|(id, known, _)| (*id, *known) != (cache.id, hash));
+        pushes.truncate(LISTED_MAX - 1);
+        pushes.push_front((cache.id, hash, unix_now()));
+    }
+}
+
+/// Leaves out the paths that were refused, or removed since.
+pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentPush> {
+    let (pushes, caches) = (
+        services.recent_pushes.0.lock().clone(),
+        services.local.caches.snapshot(),
+    );
+    let visible = pushes.into_iter().filter_map(|(id, hash, at)| {
+        let cache = caches
+            .values()
+            .find(|cache| cache.id == id && services.rights(caller, cache.name.as_str()).pull)?;
+        Some(RecentPush {
+            path: sized(info(services, cache, &hash).ok()??),
+            cache: cache.name.clone(),
+            at,
+        })
+    });
+    visible.collect()
+}
+
+fn info(
+    services: &Services,
+    cache: &Cache,
+    hash: &StorePathHash,
+) -> Result<Option<PathInfo>, StoreError> {
+    let elsewhere = || {
+        Some(
+            services
+                .mesh
+                .get()?
+                .view
+                .path(cache.settings.shared_as?, hash)?
+                .info,
+        )
+    };
+    Ok(services
+        .local
+        .store
+        .path(&cache.name, hash)?
+        .map(|row| row.info)
+        .or_else(elsewhere))
+}
+
+fn sized(info: PathInfo) -> SizedPath {
+    SizedPath {
+        path: info.path,
+        nar_size: info.nar_size,
+    }
+}
+
+const LISTED_MAX: usize = 50;
+const PAGE: usize = 1024;

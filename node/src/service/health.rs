@@ -1,0 +1,208 @@
+//! Finds the problems in a node's status, each with its remedy. Pure.
+
+use crate::api::bucket::BucketView;
+use crate::api::insight::Problem;
+use crate::api::insight::Severity::{Error, Notice, Warning};
+use crate::api::sharing::OfferStatus;
+use crate::api::{
+    ClusterStatus, GcStatus, PeerState, PeerView, Status, StoreUsage, UpstreamStatus,
+};
+
+/// The worst comes first.
+pub(super) fn problems(
+    status: &Status,
+    peers: &[PeerView],
+    gc: &GcStatus,
+    now: u64,
+) -> Vec<Problem> {
+    let single = [
+        disk(&status.store),
+        damage(&status.store),
+        status
+            .cluster
+            .as_ref()
+            .and_then(|cluster| membership(cluster, now)),
+        status.bucket.as_ref().and_then(bucket),
+        absent_members(peers),
+        nix_store(&status.nix_store.offer),
+        collection(gc, status.bucket.as_ref()),
+    ];
+    let mut problems: Vec<_> = single
+        .into_iter()
+        .flatten()
+        .chain(status.upstreams.iter().filter_map(upstream))
+        .collect();
+    problems.sort_by_key(|problem| problem.severity);
+    problems
+}
+
+fn disk(store: &StoreUsage) -> Option<Problem> {
+    let free = store.free_bytes.unwrap_or(u64::MAX);
+    let detail = format!("{} MiB are free", free >> 20);
+    let remedy = "Free some space on the node's disk, or run `attic-node gc`. `store.size-cap` limits the cache.";
+    let is_capped = store
+        .size_cap
+        .is_some_and(|cap| cap.saturating_sub(store.disk_bytes) < free);
+    Some(match store.full {
+        true if is_capped => Error.of(
+            "The cache is at its size cap, and pushes are refused",
+            "",
+            "Raise `store.size-cap`, or remove pins.",
+        ),
+        true => Error.of("The disk is full, and pushes are refused", detail, remedy),
+        false if !is_capped && free < FREE_MIN.max(store.disk_bytes / 20) => {
+            Warning.of("The disk is nearly full", detail, remedy)
+        }
+        false => return None,
+    })
+}
+
+fn damage(store: &StoreUsage) -> Option<Problem> {
+    let detail = format!("{} NARs", store.damaged_nars);
+    (store.damaged_nars > 0).then(|| {
+        Warning.of(
+            "Some stored paths are damaged and not served",
+            detail,
+            "Run `attic-node verify --repair`.",
+        )
+    })
+}
+
+fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
+    let rejoin = "Run `attic-node leave`, and join with a new ticket.";
+    Some(match &cluster.revoked {
+        _ if cluster.forked => Error.of(
+            "The cluster ignores this node, because a copy of its data was started",
+            "",
+            rejoin,
+        ),
+        Some(revoked) if revoked.proven_at.is_some() => {
+            Error.of("This node was removed from its cluster", "", rejoin)
+        }
+        Some(_) => Warning.of("A member reports that this node was revoked", "", rejoin),
+        None if cluster.certificate_expires < now => Error.of(
+            "This node's membership has expired",
+            "",
+            "Check this machine's clock, and start the node that made the cluster.",
+        ),
+        None => return None,
+    })
+}
+
+fn absent_members(peers: &[PeerView]) -> Option<Problem> {
+    let absent = peers.iter().filter_map(|peer| {
+        let name = peer.name.clone().unwrap_or_else(|| peer.node.to_string());
+        match &peer.state {
+            PeerState::Away { reason: None } => Some(name),
+            PeerState::Away {
+                reason: Some(reason),
+            }
+            | PeerState::Banned { reason, .. } => Some(format!("{name} ({reason})")),
+            PeerState::Connected | PeerState::Left { .. } => None,
+        }
+    });
+    let absent: Vec<String> = absent.collect();
+    let (severity, title) = match absent.len() {
+        0 => return None,
+        _ if peers.iter().all(|peer| peer.state != PeerState::Connected) => {
+            (Warning, "No other member can be reached".to_owned())
+        }
+        1 => (Notice, "One member is away".to_owned()),
+        several => (Notice, format!("{several} members are away")),
+    };
+    let remedy = "If such a machine is on, check that its node runs and that firewalls pass TCP port 7746 (`mesh.listen`).";
+    Some(severity.of(title, absent.join(", "), remedy))
+}
+
+fn bucket(bucket: &BucketView) -> Option<Problem> {
+    let cause = bucket
+        .trouble
+        .as_ref()
+        .or(bucket.last_error.as_ref())
+        .cloned()
+        .unwrap_or_default();
+    let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
+    if !bucket.reachable {
+        Some(Warning.of("The bucket cannot be reached", cause, check))
+    } else if bucket.trouble.is_some() || bucket.failing_since.is_some() {
+        Some(Warning.of("Requests to the bucket fail", cause, check))
+    } else {
+        (bucket.damaged > 0).then(|| {
+            Warning.of(
+                "Packs in the bucket are damaged",
+                "",
+                "Run `attic-node s3 gc` on a keeper.",
+            )
+        })
+    }
+}
+
+fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
+    let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
+    let remedy = "Check its URL and this machine's network. The node keeps trying.";
+    Some(Warning.of(
+        "An upstream cache fails",
+        format!("{}: {cause}", upstream.url),
+        remedy,
+    ))
+}
+
+fn nix_store(offer: &OfferStatus) -> Option<Problem> {
+    let admit =
+        "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
+    let damaged = Vec::from_iter(
+        offer
+            .damaged
+            .iter()
+            .map(|path| format!("/nix/store/{path}")),
+    )
+    .join(" ");
+    Some(match &offer.unreadable {
+        _ if !damaged.is_empty() => Warning.of(
+            "This machine's Nix store has damaged paths",
+            damaged,
+            "Run `sudo nix-store --repair-path PATH` for each.",
+        ),
+        cause if offer.shut_out => Warning.of(
+            "The Nix daemon does not let the node in",
+            cause.clone().unwrap_or_default(),
+            admit,
+        ),
+        Some(cause) => Warning.of(
+            "The Nix store cannot be shared",
+            cause,
+            "Install Nix, correct `nix-store.root`, or run `attic-node share off`.",
+        ),
+        None => return None,
+    })
+}
+
+fn collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Problem> {
+    let cause = gc
+        .failed
+        .as_ref()
+        .map(|failed| &failed.why)
+        .or_else(|| bucket?.uncollected.as_ref())?;
+    Some(Warning.of(
+        "The last garbage collection did not finish",
+        cause,
+        "See `attic-node gc status`.",
+    ))
+}
+
+/// `ahead` is the number of seconds by which this node's clock is ahead of the members'.
+pub(super) fn clock(ahead: i64) -> Option<Problem> {
+    let title = format!(
+        "The node's clock differs from those of the members by {} minutes",
+        ahead.unsigned_abs() / 60
+    );
+    (ahead.unsigned_abs() >= 120).then(|| {
+        Warning.of(
+            title,
+            "",
+            "Run `sudo timedatectl set-ntp true` on the machine that is wrong.",
+        )
+    })
+}
+
+const FREE_MIN: u64 = 1 << 30;
