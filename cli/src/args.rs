@@ -19,6 +19,7 @@ pub use self::cluster::{
 };
 pub use self::import::{DatabaseFile, ImportAtticArgs, ImportHow, ImportNixCacheArgs, ImportVerb};
 pub use self::names::{Expiry, PathName, PinName};
+pub use self::setup::{DoctorArgs, InstallArgs, UninstallArgs};
 pub use self::share::{ShareArgs, ShareVerb};
 pub use self::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 pub use self::unattended::{
@@ -28,13 +29,14 @@ pub use self::unattended::{
 mod cluster;
 mod import;
 mod names;
+mod setup;
 mod share;
 mod token;
 mod unattended;
 
 /// Peer-to-peer replicated Nix binary cache
 ///
-/// `up` runs a node; the other commands are its clients.
+/// `install` sets a machine up, and `up` runs a node by hand; the other commands are its clients.
 #[derive(Debug, Parser)]
 #[command(name = "attic-node", version, max_term_width = 100, after_help = AFTER_HELP)]
 pub struct Cli {
@@ -80,6 +82,20 @@ pub struct GlobalArgs {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
+    /// Make this machine use the cache (run with sudo)
+    ///
+    /// Starts the node as a service, joins the cluster of the ticket, adds the public caches to the
+    /// system's nix.conf, and checks that Nix substitutes from them. Running builds are not
+    /// interrupted. Can be repeated. On NixOS and nix-darwin it prints a module instead.
+    Install(InstallArgs),
+    /// Undo `install` (run with sudo)
+    ///
+    /// Takes the lines out of the system's nix.conf, leaves the cluster and stops the service.
+    Uninstall(UninstallArgs),
+    /// Find out why Nix does not use the cache, and how to mend it
+    ///
+    /// Exits with 1 if something needs mending.
+    Doctor(DoctorArgs),
     /// Run a node in the foreground
     ///
     /// The first start creates the data directory, the node's keys and a public cache `main`, and
@@ -148,8 +164,8 @@ pub enum Verb {
     /// Exits with 1 if anything is damaged. Damaged paths are not served; push them again to repair
     /// them. Also works without a running node.
     Verify(VerifyArgs),
-    /// Show the node's status
-    Status(JsonArgs),
+    /// Show the node's health and activity
+    Status(StatusArgs),
     /// Create a cluster, show this node's cluster, or rebuild a cluster from its bucket
     #[command(subcommand)]
     Cluster(ClusterVerb),
@@ -196,6 +212,11 @@ pub enum Verb {
     Completions {
         /// Target shell
         shell: Shell,
+    },
+    /// Write the man pages into a directory
+    Man {
+        /// The directory
+        dir: PathBuf,
     },
 }
 
@@ -285,6 +306,12 @@ pub struct UseArgs {
     /// Print a NixOS module and change nothing
     #[arg(long)]
     pub nixos: bool,
+    /// Set it for all users in the system's nix.conf, and restart the Nix daemon (run with sudo)
+    #[arg(long, conflicts_with_all = ["print", "nixos"])]
+    pub system: bool,
+    /// Print the changes instead of making them
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// Options of `unuse`.
@@ -292,6 +319,20 @@ pub struct UseArgs {
 pub struct UnuseArgs {
     /// Cache to stop using
     pub cache: CacheName,
+    /// Undo `use --system` (run with sudo)
+    #[arg(long)]
+    pub system: bool,
+}
+
+/// Options of `status`.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct StatusArgs {
+    /// Show it again every two seconds, until Ctrl-C
+    #[arg(long)]
+    pub watch: bool,
+    /// Print JSON; with --watch, one object per line
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Subcommands of `cache`.

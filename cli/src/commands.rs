@@ -9,10 +9,12 @@ mod cache;
 mod cluster;
 mod completions;
 mod config;
+mod doctor;
 mod du;
 mod gc;
 pub(crate) mod hook;
 mod import;
+mod install;
 mod invite;
 mod join;
 mod key;
@@ -30,8 +32,8 @@ mod sending;
 mod share;
 mod signals;
 mod status;
-mod system_conf;
 mod token;
+mod uninstall;
 mod unuse;
 mod up;
 mod use_cache;
@@ -43,6 +45,10 @@ mod watch_store;
 /// **Errors**: the reason the command did not complete. Details may already have been printed.
 pub(crate) async fn run(context: Context, verb: Verb) -> Result<(), CliError> {
     match verb {
+        Verb::Install(args) => install::run(&context, &args).await,
+        Verb::Uninstall(args) => uninstall::run(&context, &args).await,
+        Verb::Doctor(args) => doctor::run(&context, &args).await,
+        Verb::Man { dir } => completions::man(&dir),
         Verb::Up(args) => up::run(context, args).await,
         Verb::Push(args) => push::run(&context, args).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,

@@ -1,9 +1,10 @@
 //! State shared by all commands: configuration, data directory and node client.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::config::{Config, Sources};
+use attic_node_core::config::{Config, Layers, Sources};
 use attic_node_core::sys::data_dir::{DataDir, read_secret};
 
 use crate::args::GlobalArgs;
@@ -12,6 +13,7 @@ use crate::client::{Client, Endpoint, Owner, Token, reachable};
 use crate::exit::CliError;
 use crate::pasted;
 use crate::shell::quote;
+use crate::system::service;
 use crate::ui::Ui;
 
 /// The context of one invocation.
@@ -23,6 +25,7 @@ pub struct Context {
     endpoint: Option<String>,
     token_file: Option<PathBuf>,
     ca_file: Option<PathBuf>,
+    is_service: bool,
 }
 
 impl Context {
@@ -45,6 +48,7 @@ impl Context {
             endpoint: args.endpoint.clone(),
             token_file: args.token_file.clone(),
             ca_file: args.ca_file.clone(),
+            is_service: false,
         }
     }
 
@@ -57,6 +61,30 @@ impl Context {
     /// The configuration sources.
     pub fn sources(&self) -> &Sources {
         &self.sources
+    }
+
+    /// The settings of the system's service, which sees neither this user's files nor variables.
+    pub(crate) fn of_service(&self) -> Result<Context, CliError> {
+        if self.sources.file.is_some() || !self.sources.flags.is_empty() {
+            return Err(CliError::Usage(format!(
+                "the service takes its settings from {}: put them there",
+                service::CONFIG
+            )));
+        }
+        // systemd sets HOME like this, which counts if the file names no data directory.
+        let env = [("HOME".into(), service::DATA_DIR.into())].into();
+        let sources = Sources {
+            env,
+            ..Sources::default()
+        };
+        Ok(Context {
+            ui: self.ui.clone(),
+            sources,
+            endpoint: None,
+            token_file: None,
+            ca_file: None,
+            is_service: true,
+        })
     }
 
     /// Whether an endpoint was given, in which case the node may be remote.
@@ -95,11 +123,22 @@ impl Context {
     /// **Errors**: [`CliError::Config`], [`CliError::Endpoint`]; [`CliError::DataFile`] and
     /// [`CliError::Token`] when there is a token that cannot be used.
     pub fn client(&self) -> Result<Client, CliError> {
-        let named = self.named_endpoint()?;
+        let mut named = self.named_endpoint()?;
         let config = self.config()?;
         let data = DataDir::new(config.data_dir);
+        // Other users of the machine reach its service like clients from elsewhere.
+        let is_closed = data
+            .root()
+            .read_dir()
+            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        let is_guest =
+            is_closed && Layers::read(&self.sources)?.file() == Some(Path::new(service::CONFIG));
+        if is_guest && named.is_none() {
+            named = Some(endpoint_at(config.http.listen)?);
+        }
         let token = match self.named_token()? {
             Some(token) => Some(token),
+            None if is_guest => None,
             None => read_token(&data.admin_token())?,
         };
         if let Some(endpoint) = named {
@@ -140,7 +179,7 @@ impl Context {
             let text = pasted::token(&pasted::read_private(file)?);
             return parse_token(&text, file).map(Some);
         }
-        let text = token_in_environment();
+        let text = token_in_environment().filter(|_| !self.is_service);
         let parse = |text: String| parse_token(&pasted::token(&text), Path::new(TOKEN_VARIABLE));
         text.map(parse).transpose()
     }

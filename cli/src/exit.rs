@@ -260,6 +260,9 @@ fn client_hint(error: &ClientError) -> Option<String> {
             Some(CERTIFICATE_HINT.to_owned())
         }
         ClientError::Unreachable { .. } => Some(START_HINT.to_owned()),
+        ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => {
+            Some("start the service with: sudo attic-node install".to_owned())
+        }
         ClientError::NotRunning(_) => Some(format!(
             "{START_HINT}, or name the data directory of one that runs with --data-dir"
         )),
@@ -411,7 +414,7 @@ const QUOTA_HINT: &str =
     "remove paths, or have the quota raised: attic-node cache configure CACHE --quota SIZE";
 const SPACE_HINT: &str = "make room with: attic-node gc; if gc has no working space, delete something else on that \
      disk";
-const TOKEN_HINT: &str = "on the node's machine, name its data directory with --data-dir; \
+const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data directory with --data-dir; \
                           elsewhere pass a token with --token-file or ATTIC_NODE_TOKEN";
 const TICKET_HINT: &str = "ask for a new ticket: attic-node invite, on a node of the cluster";
 const REACH_HINT: &str =

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
@@ -17,12 +17,14 @@ use self::build_log::BuildLogs;
 use self::path_info::{Answer, PathInfoError};
 use self::place::Place;
 use self::realisations::Realisations;
+use crate::nix::program::nix_command;
 
 pub(crate) mod argument;
 pub mod build_log;
 pub mod effect;
 pub mod path_info;
 mod place;
+pub(crate) mod program;
 pub mod realisations;
 
 /// A valid path of the local store, and where its files are.
@@ -149,7 +151,7 @@ impl LocalStore {
 
     /// Runs Nix to resolve an installable.
     fn evaluate(&self, installable: &Path) -> Result<Vec<StorePath>, NixError> {
-        let mut command = Command::new("nix");
+        let mut command = nix_command("nix");
         command
             .args(["--extra-experimental-features", "nix-command flakes"])
             .arg("path-info")
@@ -245,11 +247,10 @@ impl LocalStore {
         let paths: Vec<_> = paths.iter().collect();
         let mut invalid = BTreeSet::new();
         for group in paths.chunks(ARGUMENTS_MAX) {
-            let output = Command::new("nix-store")
+            let output = nix_command("nix-store")
                 .args(["--check-validity", "--print-invalid"])
                 .args(self.store_option())
                 .args(group.iter().map(|path| path.full(self.store_dir())))
-                .stdin(Stdio::null())
                 .output()
                 .ok()
                 .filter(|output| output.status.success())?;
@@ -293,7 +294,7 @@ impl LocalStore {
         extent: Extent,
         format: &[&str],
     ) -> Result<Answer, NixError> {
-        let mut command = Command::new("nix");
+        let mut command = nix_command("nix");
         command.args([
             "--extra-experimental-features",
             "nix-command",
@@ -346,7 +347,7 @@ fn not_in_store(path: &Path, store_dir: &StoreDir, is_below: bool) -> String {
 ///
 /// **Errors**: [`NixError::Run`], [`NixError::Failed`].
 fn printed_by(command: &mut Command) -> Result<Vec<u8>, NixError> {
-    let output = command.stdin(Stdio::null()).output();
+    let output = command.output();
     let output = output.map_err(NixError::Run)?;
     match output.status.success() {
         true => Ok(output.stdout),

@@ -106,10 +106,34 @@ impl NixConf {
     /// Sets the block for `cache` at the substituter's URL. Updates in place, or appends if the
     /// block is new or a later line would override it. Returns whether the file changed.
     pub fn add(&mut self, cache: &CacheName, substituter: &Substituter) -> bool {
-        let wanted = substituter.nix_conf_lines();
-        let at = self.position(cache, &substituter.url);
+        self.put(
+            cache.as_str(),
+            &substituter.url,
+            substituter.nix_conf_lines(),
+        )
+    }
+
+    /// Sets or removes the block of settings that belong to no single cache.
+    pub(crate) fn set_settings(&mut self, lines: Option<&str>) {
+        match lines {
+            Some(lines) => self.put(SETTINGS, "", lines.to_owned()),
+            None => self.take(SETTINGS, ""),
+        };
+    }
+
+    /// The name and URL of each cache that has a block.
+    pub(crate) fn caches(&self) -> Vec<(CacheName, String)> {
+        let of = |part: &Part| match part {
+            Part::Block { cache, body, .. } => Some((cache.parse().ok()?, url_of(body).to_owned())),
+            Part::Other(_) => None,
+        };
+        self.parts.iter().filter_map(of).collect()
+    }
+
+    fn put(&mut self, cache: &str, url: &str, wanted: String) -> bool {
+        let at = self.position(cache, url);
         if at.is_some_and(|at| self.parts[at..].iter().any(Part::replaces_lists)) {
-            self.remove(cache, &substituter.url);
+            self.take(cache, url);
         } else if let Some(Part::Block { body, .. }) = at.map(|at| &mut self.parts[at]) {
             let changed = *body != wanted;
             *body = wanted;
@@ -130,17 +154,20 @@ impl NixConf {
 
     /// URLs of the blocks of `cache`, in the order of the file.
     pub fn urls(&self, cache: &CacheName) -> Vec<String> {
-        let of = |part: &Part| match part {
-            Part::Block { body, .. } if part.is_of(cache) => Some(url_of(body).to_owned()),
-            Part::Block { .. } | Part::Other(_) => None,
-        };
-        self.parts.iter().filter_map(of).collect()
+        self.caches()
+            .into_iter()
+            .filter_map(|(name, url)| (name == *cache).then_some(url))
+            .collect()
     }
 
     /// Removes the block of `cache` at `url`. Returns whether it existed.
     ///
     /// An added line break or created file is reverted too, or recorded in the following block.
     pub fn remove(&mut self, cache: &CacheName, url: &str) -> bool {
+        self.take(cache.as_str(), url)
+    }
+
+    fn take(&mut self, cache: &str, url: &str) -> bool {
         let Some(at) = self.position(cache, url) else {
             return false;
         };
@@ -172,7 +199,7 @@ impl NixConf {
         Some(text)
     }
 
-    fn position(&self, cache: &CacheName, url: &str) -> Option<usize> {
+    fn position(&self, cache: &str, url: &str) -> Option<usize> {
         let is_wanted = |part: &Part| {
             part.is_of(cache) && matches!(part, Part::Block { body, .. } if url_of(body) == url)
         };
@@ -181,8 +208,8 @@ impl NixConf {
 }
 
 impl Part {
-    fn is_of(&self, wanted: &CacheName) -> bool {
-        matches!(self, Part::Block { cache, .. } if cache == wanted.as_str())
+    fn is_of(&self, wanted: &str) -> bool {
+        matches!(self, Part::Block { cache, .. } if cache == wanted)
     }
 
     /// Whether this part overrides the lists that blocks extend, or includes a file that might.
@@ -368,4 +395,6 @@ const REPLACING: [&str; 6] = [
     "!include",
 ];
 const URL_LINE: &str = "extra-substituters = ";
-const MARKER: &str = "# attic-node use ";
+pub(crate) const MARKER: &str = "# attic-node use ";
+/// Stands for the cache in the markers of the settings; no cache can have this name.
+const SETTINGS: &str = "--system";

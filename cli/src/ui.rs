@@ -4,17 +4,20 @@
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_node_core::api::Revoked;
-use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
 use crate::args::ConfirmArgs;
 use crate::exit::CliError;
 use crate::words::{chain, date};
 
+pub use self::waiting::Waiting;
+
 pub mod progress;
+mod waiting;
 
 /// A handle on the program's output. Clones share the progress bars.
 #[derive(Clone, Debug)]
@@ -59,15 +62,7 @@ impl Ui {
 
     /// On a terminal, shows a spinner with `what` and the elapsed time until the guard is dropped.
     pub fn wait(&self, what: &'static str) -> Waiting {
-        let bar = self.bars.add(
-            ProgressBar::new_spinner().with_style(
-                ProgressStyle::with_template("{spinner} {msg} ({elapsed})")
-                    .expect("the template is well-formed"),
-            ),
-        );
-        bar.set_message(what);
-        bar.enable_steady_tick(TICK);
-        Waiting(bar)
+        Waiting::new(&self.bars, what)
     }
 
     /// Writes one line of data to stdout.
@@ -186,23 +181,6 @@ impl Ui {
     }
 }
 
-/// A spinner that is cleared on drop.
-#[derive(Debug)]
-pub struct Waiting(ProgressBar);
-
-impl Waiting {
-    /// Replaces the message.
-    pub fn say(&self, what: String) {
-        self.0.set_message(what);
-    }
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        self.0.finish_and_clear();
-    }
-}
-
 impl Default for Ui {
     fn default() -> Ui {
         Ui::new()
@@ -287,7 +265,7 @@ fn align<const N: usize>(row: &[String; N], widths: &[usize; N], right: &[bool; 
 }
 
 const RED: &str = "31";
-const TICK: Duration = Duration::from_millis(100);
+
 const YELLOW: &str = "33";
 const CYAN: &str = "36";
 

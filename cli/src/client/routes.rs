@@ -7,6 +7,7 @@ use attic_node_core::api::bucket::{
     BucketCheck, CollectReply, CollectRequest, DurableReply, DurableRequest,
 };
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
+use attic_node_core::api::insight::{About, Progress};
 use attic_node_core::api::sharing::{ShareChange, SharingStatus};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke, TokenView,
@@ -232,6 +233,37 @@ impl Client {
     pub async fn usage(&self) -> Result<UsageReply, ClientError> {
         self.json(Call::new(Method::GET, "usage").silence_max(None))
             .await
+    }
+
+    /// The node's health and caches, as far as this client may see them.
+    pub async fn about(&self) -> Result<About, ClientError> {
+        self.json(Call::new(Method::GET, "about")).await
+    }
+
+    /// Like [`Client::about`], after the node has compared its clock with those of its peers.
+    pub async fn about_with_clocks(&self) -> Result<About, ClientError> {
+        self.json(
+            Call::new(Method::GET, "about?clock=true")
+                .once()
+                .silence_max(Some(Duration::from_secs(15))),
+        )
+        .await
+    }
+
+    /// Has the node make a tiny new path that Nix can substitute.
+    pub async fn sample(&self, cache: &CacheName) -> Result<StorePath, ClientError> {
+        self.json(Call::new(Method::POST, of_cache(cache, "/sample")).payload(json(&Nothing {})?))
+            .await
+    }
+
+    /// A dry run of the next collection of the node's disk.
+    pub async fn next_collection(&self) -> Result<GcReply, ClientError> {
+        self.json(Call::new(Method::GET, "gc/next")).await
+    }
+
+    /// The progress of a verification or rebuild; `None` if the node does not report it.
+    pub async fn progress(&self) -> Option<Progress> {
+        self.json(Call::new(Method::GET, "progress")).await.ok()
     }
 
     /// The state of Nix store sharing.

@@ -69,7 +69,15 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<(), CliError> {
         cluster_key: pasted::word(&key),
         cluster: args.cluster,
     };
-    let rebuilt = context.client()?.rebuild_cluster(&request).await?;
+    let (client, waiting) = (
+        context.client()?,
+        context.ui.wait("Looking for the cluster in the bucket"),
+    );
+    let rebuilt = waiting
+        .follow(client.rebuild_cluster(&request), async || {
+            client.progress().await
+        })
+        .await?;
     if args.json.json {
         return context.ui.json(&rebuilt);
     }

@@ -1,4 +1,7 @@
-//! `completions`
+//! `completions` and `man`
+
+use std::fs;
+use std::path::Path;
 
 use clap::CommandFactory;
 use clap_complete::{Shell, generate};
@@ -12,4 +15,10 @@ pub(super) fn run(context: &Context, shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
     generate(shell, &mut Cli::command(), "attic-node", &mut script);
     context.ui.text(&String::from_utf8_lossy(&script))
+}
+
+pub(super) fn man(dir: &Path) -> Result<(), CliError> {
+    let written =
+        fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(Cli::command(), dir));
+    written.map_err(CliError::file("write into", dir))
 }

@@ -1,17 +1,13 @@
 //! `gc`, `gc status`
 
-use std::pin::pin;
-use std::time::Duration;
-
+use attic_node_core::api::insight::Progress;
 use attic_node_core::api::{GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
-use tokio::time::sleep;
 
 use crate::args::{GcArgs, GcVerb, JsonArgs};
-use crate::client::{Client, ClientError};
 use crate::commands::s3::print_collected;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::ui::{Ui, Waiting};
+use crate::ui::Ui;
 use crate::words::{bytes, count, date, span};
 
 pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<(), CliError> {
@@ -33,12 +29,8 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<(), CliError> {
         "Scanning for live data, then deleting and rewriting packs"
     });
     let client = context.client()?;
-    let reply = match context.ui.is_terminal() && !args.dry_run {
-        true => watched(&client, &request, &waiting).await,
-        false => client.gc(&request).await,
-    };
-    drop(waiting);
-    let reply = reply?;
+    let ask = async || progress(&client.gc_status().await.ok()?.progress);
+    let reply = waiting.follow(client.gc(&request), ask).await?;
     if args.json {
         context.ui.json(&reply)?;
     } else {
@@ -55,34 +47,16 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<(), CliError> {
     }
 }
 
-/// Runs a collection while showing its progress.
-async fn watched(
-    client: &Client,
-    request: &GcRequest,
-    waiting: &Waiting,
-) -> Result<GcReply, ClientError> {
-    let mut reply = pin!(client.gc(request));
-    loop {
-        let look = async {
-            sleep(LOOK_INTERVAL).await;
-            client.gc_status().await
-        };
-        tokio::select! {
-            reply = &mut reply => return reply,
-            status = look => {
-                if let Some(line) = status.ok().and_then(|status| progress(&status.progress)) {
-                    waiting.say(line);
-                }
-            }
-        }
-    }
-}
-
-/// `None` while no packs are chosen, or all are done.
-fn progress(at: &GcProgress) -> Option<String> {
-    let (done, freed) = (at.packs_done, bytes(at.freed_bytes));
-    let packs = count(at.packs, "pack");
-    (done < at.packs).then(|| format!("Deleting and rewriting: {done} of {packs}, {freed} freed"))
+fn progress(at: &GcProgress) -> Option<Progress> {
+    let step = format!(
+        "Deleting and rewriting packs, {} freed",
+        bytes(at.freed_bytes)
+    );
+    (at.packs_done < at.packs).then_some(Progress {
+        step,
+        done: at.packs_done,
+        total: at.packs,
+    })
 }
 
 fn print(ui: &Ui, reply: &GcReply) -> Result<(), CliError> {
@@ -184,9 +158,6 @@ fn print_failure(ui: &Ui, failed: Option<&GcFailure>) -> Result<(), CliError> {
     }
 }
 
-/// Progress polling interval.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -199,8 +170,9 @@ mod tests {
                 packs,
                 freed_bytes: 3 << 20,
             })
+            .map(|at| format!("{} {}/{}", at.step, at.done, at.total))
         };
-        let line = "Deleting and rewriting: 2 of 7 packs, 3.00 MiB freed";
+        let line = "Deleting and rewriting packs, 3.00 MiB freed 2/7";
         assert_eq!(told(2, 7).as_deref(), Some(line));
         assert_eq!((told(0, 0), told(7, 7)), (None, None));
     }

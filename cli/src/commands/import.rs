@@ -22,6 +22,7 @@ use crate::nix::{Closure, LocalPath};
 use crate::push::plan::{Planned, Verdict};
 use crate::push::{Event, Held, Nars, Observer, Options, Plan, Purpose, Upstream};
 use crate::ui::Ui;
+use crate::ui::progress::Counted;
 use crate::words::{bytes, chain, count};
 
 mod attic;
@@ -205,7 +206,11 @@ impl<'a> Import<'a> {
             logs: None,
         };
         let plan = plan.importing(Arc::clone(&to.nars));
-        let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
+        let bar = self.ui.wait("Importing");
+        bar.show("Importing", 0, wanted);
+        let failed = plan
+            .push(&options, Arc::new(Counted(Arc::clone(&self.observer), bar)))
+            .await?;
         self.imported += wanted - failed.len() as u64;
         let failed = failed.into_iter();
         self.failed

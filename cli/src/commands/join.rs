@@ -20,8 +20,9 @@ use crate::commands::use_cache::renew;
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::nix_conf::Substituter;
-use crate::pasted;
+use crate::system::substituters;
 use crate::ui::Ui;
+use crate::{doctor, pasted};
 
 /// Joins with the running node, or starts a node in the foreground and joins with that.
 pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliError> {
@@ -45,7 +46,7 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliErr
 /// validates the ticket.
 ///
 /// **Errors**: [`CliError::File`]; [`CliError::Ticket`] if there are several tickets.
-fn read_ticket(given: &str) -> Result<String, CliError> {
+pub(super) fn read_ticket(given: &str) -> Result<String, CliError> {
     let file = Path::new(given);
     let text = match given == "-" || file.is_file() {
         true => pasted::read(file).map_err(|source| CliError::File {
@@ -130,7 +131,29 @@ async fn conclude(
     args: &JoinArgs,
 ) -> Result<(), CliError> {
     show(&context.ui, client, joined, args.json).await?;
+    let renamed = match joined {
+        Joined::Now(reply) => &reply.renamed[..],
+        Joined::Before(_) => &[],
+    };
+    substituters::follow(&context.ui, client, renamed).await?;
+    doctor::brief(&context.ui, client, |_| false).await;
     share::decide(context, args.share).await
+}
+
+/// Joins for `install`, which sets Nix up itself.
+pub(super) async fn enter(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<(), CliError> {
+    match join(client, request).await? {
+        Joined::Now(reply) => show_joined(ui, &reply),
+        Joined::Before(cluster) => show_member(ui, &cluster),
+    }
+    watch_peers(ui, client).await
+}
+
+fn show_member(ui: &Ui, cluster: &ClusterView) {
+    ui.say(format_args!(
+        "✅ This node is in cluster \"{}\" already",
+        cluster.name
+    ));
 }
 
 /// Prints the join result, then briefly lists peers as they connect. JSON output omits the peers.
@@ -148,10 +171,7 @@ async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Resu
             }));
         }
         Joined::Now(reply) => show_joined(ui, reply),
-        Joined::Before(cluster) => ui.say(format_args!(
-            "✅ This node is in cluster \"{}\" already",
-            cluster.name
-        )),
+        Joined::Before(cluster) => show_member(ui, cluster),
     }
     show_port(ui, client).await;
     watch_peers(ui, client).await?;

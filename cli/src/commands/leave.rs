@@ -1,11 +1,14 @@
 //! `leave`
 
-use attic_node_core::api::LeaveRequest;
+use attic_node_core::api::{LeaveReply, LeaveRequest};
 
 use crate::args::LeaveArgs;
-use crate::context::Context;
+use crate::context::{Context, user_nix_conf};
 use crate::exit::CliError;
-use crate::words::count;
+use crate::system::changes::Changes;
+use crate::system::substituters::{correct, follow};
+use crate::ui::Ui;
+use crate::words::{chain, count};
 
 /// Leaves the cluster after confirmation.
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<(), CliError> {
@@ -21,18 +24,33 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<(), CliEr
         delete_cluster_key: args.delete_cluster_key,
     };
     let reply = client.leave(request).await?;
-    if args.json.json {
-        return context.ui.json(&reply);
+    match args.json.json {
+        true => context.ui.json(&reply)?,
+        false => show(&context.ui, &name, &reply),
     }
-    context.ui.say(format_args!(
+    if let (Ok(file), Ok(caches)) = (user_nix_conf(), client.caches().await) {
+        let changes = Changes {
+            ui: &context.ui,
+            dry_run: false,
+        };
+        if let Err(error) =
+            changes.edit(&file, |conf| correct(conf, client.endpoint(), &caches, &[]))
+        {
+            context.ui.warn(chain(&error));
+        }
+    }
+    follow(&context.ui, &client, &[]).await
+}
+
+pub(super) fn show(ui: &Ui, name: &str, reply: &LeaveReply) {
+    ui.say(format_args!(
         "✅ Left cluster \"{name}\" ({} handed over to other nodes)",
         count(reply.handed_off, "NAR")
     ));
     if reply.only_here > 0 {
-        context.ui.warn(format_args!(
+        ui.warn(format_args!(
             "{} on no other node: no longer available to the cluster",
             count(reply.only_here, "NAR")
         ));
     }
-    Ok(())
 }

@@ -1,21 +1,147 @@
 //! `status`
 
-use attic_node_core::api::{ClusterStatus, Status, UpstreamStatus};
+use std::io::{IsTerminal, stdout};
+use std::time::{Duration, Instant};
 
-use crate::args::JsonArgs;
+use attic_node_core::api::bucket::BucketView;
+use attic_node_core::api::insight::Severity;
+use attic_node_core::api::{ClusterStatus, GcReply, Status, UpstreamStatus};
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+
+use crate::args::StatusArgs;
 use crate::commands::cluster::bucket_line;
-use crate::commands::du;
+use crate::commands::signals::Signals;
+use crate::commands::{du, share};
 use crate::context::Context;
+use crate::doctor::describe;
 use crate::exit::CliError;
 use crate::ui::{Ui, standing, unix_now};
 use crate::words::{bytes, count};
 
-pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<(), CliError> {
-    let status = context.client()?.status().await?;
-    if args.json {
-        return context.ui.json(&status);
+pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<(), CliError> {
+    let ui = &context.ui;
+    if !args.watch {
+        return Snapshot::take(context, None).await?.show(ui, args);
     }
-    print(&context.ui, &status)
+    let mut signals = Signals::new();
+    tokio::select! {
+        failed = watch(context, args) => failed,
+        () = signals.next() => Ok(()),
+    }
+}
+
+/// Goes on while the node is down.
+async fn watch(context: &Context, args: StatusArgs) -> Result<(), CliError> {
+    let (ui, mut before) = (&context.ui, None);
+    loop {
+        let taken = Snapshot::take(context, before.take()).await;
+        if !args.json {
+            ui.text(if ui.is_terminal() && stdout().is_terminal() {
+                CLEAR_SCREEN
+            } else {
+                "\n"
+            })?;
+        }
+        match taken {
+            Ok(snapshot) => before.insert(snapshot).show(ui, args)?,
+            Err(error @ CliError::Client(_)) => ui.fail(&error),
+            Err(error) => return Err(error),
+        }
+        sleep(WATCH_INTERVAL).await;
+    }
+}
+
+#[derive(Serialize)]
+struct Snapshot {
+    #[serde(flatten)]
+    status: Status,
+    /// `None` if the dry run took too long.
+    next_collection: Option<GcReply>,
+    #[serde(skip)]
+    foreseen_at: Instant,
+}
+
+impl Snapshot {
+    async fn take(context: &Context, before: Option<Snapshot>) -> Result<Snapshot, CliError> {
+        let client = context.client()?;
+        let status = client.status().await?;
+        // A dry run reads the whole index, so it is not repeated each time.
+        if let Some(before) =
+            before.filter(|before| before.foreseen_at.elapsed() < 30 * WATCH_INTERVAL)
+        {
+            return Ok(Snapshot { status, ..before });
+        }
+        let foreseen = timeout(WATCH_INTERVAL, client.next_collection()).await;
+        Ok(Snapshot {
+            status,
+            next_collection: foreseen.ok().and_then(Result::ok),
+            foreseen_at: Instant::now(),
+        })
+    }
+
+    fn show(&self, ui: &Ui, args: StatusArgs) -> Result<(), CliError> {
+        if args.json {
+            return ui.json(self);
+        }
+        let status = &self.status;
+        // A node of an older version reports neither problems nor collections.
+        if status.next_collection_at == 0 {
+            return print(ui, status);
+        }
+        if status
+            .problems
+            .iter()
+            .all(|problem| problem.severity == Severity::Notice)
+        {
+            ui.data("✅ This node is well")?;
+        }
+        status
+            .problems
+            .iter()
+            .try_for_each(|problem| ui.data(describe(problem)))?;
+        print(ui, status)?;
+        share::print(ui, &status.nix_store)?;
+        let due = span(status.next_collection_at.saturating_sub(unix_now()));
+        let effect = self
+            .next_collection
+            .as_ref()
+            .map_or_else(|| "see `attic-node gc --dry-run`".to_owned(), removal);
+        ui.data(format_args!("Next collection: in {due}; {effect}"))
+    }
+}
+
+fn removal(next: &GcReply) -> String {
+    let paths = next.evicted_paths
+        + next
+            .expired
+            .iter()
+            .map(|expired| expired.paths)
+            .sum::<u64>();
+    format!(
+        "as of now it would remove {} and free {}",
+        count(paths, "path"),
+        bytes(next.freed_bytes)
+    )
+}
+
+fn backlog_line(bucket: &BucketView) -> String {
+    let outlook = match bucket.written_per_hour {
+        _ if !bucket.reachable || bucket.trouble.is_some() => {
+            "stalled until the bucket works again".to_owned()
+        }
+        Some(rate @ 1..) => format!(
+            "{:.1} a minute, done in about {}",
+            rate as f64 / 60.0,
+            span((bucket.waiting * 3600).div_ceil(rate))
+        ),
+        _ if bucket.writes => "no rate is known yet".to_owned(),
+        _ => "`status` on a keeper shows the rate".to_owned(),
+    };
+    format!(
+        "Not yet durable: {}; {outlook}",
+        count(bucket.waiting, "path")
+    )
 }
 
 fn print(ui: &Ui, status: &Status) -> Result<(), CliError> {
@@ -57,6 +183,9 @@ fn print(ui: &Ui, status: &Status) -> Result<(), CliError> {
             bucket.name
         ))?,
         (None, _) => {}
+    }
+    if let Some(bucket) = status.bucket.as_ref().filter(|bucket| bucket.waiting > 0) {
+        ui.data(backlog_line(bucket))?;
     }
     for upstream in &status.upstreams {
         ui.data(format_args!("Upstream: {}", upstream_line(upstream, now)))?;
@@ -126,6 +255,9 @@ fn span(seconds: u64) -> String {
         _ => format!("{days} d {hours} h"),
     }
 }
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 #[cfg(test)]
 mod tests {

@@ -5,10 +5,16 @@ use crate::context::{Context, user_nix_conf};
 use crate::exit::CliError;
 use crate::nix::effect::{is_substituter, system_conf_dir};
 use crate::nix_conf::edit;
+use crate::system::changes::Changes;
+use crate::system::conf::SystemConf;
+use crate::system::substituters;
 
 /// Removes the lines that `use` added to the user's `nix.conf`. Needs no running node. If the cache
 /// is used from several nodes, the endpoint or else the data directory selects one.
 pub(super) fn run(context: &Context, args: &UnuseArgs) -> Result<(), CliError> {
+    if args.system {
+        return for_all_users(context, args);
+    }
     let path = user_nix_conf()?;
     let endpoint = context.named_endpoint()?;
     let named = endpoint.and_then(|endpoint| endpoint.cache_url(&args.cache));
@@ -58,4 +64,20 @@ pub(super) fn run(context: &Context, args: &UnuseArgs) -> Result<(), CliError> {
             .say(format_args!("\"{cache}\" was not in use ({path})"));
     }
     Ok(())
+}
+
+fn for_all_users(context: &Context, args: &UnuseArgs) -> Result<(), CliError> {
+    let SystemConf::File(file) = SystemConf::find() else {
+        return Err(CliError::Incomplete(
+            "nix.conf is built from the system's configuration: change that".to_owned(),
+        ));
+    };
+    let named = context
+        .named_endpoint()?
+        .and_then(|endpoint| endpoint.cache_url(&args.cache));
+    substituters::edit(&Changes::as_root(&context.ui, false)?, &file, |conf| {
+        for url in named.map_or_else(|| conf.urls(&args.cache), |url| vec![url]) {
+            conf.remove(&args.cache, &url);
+        }
+    })
 }

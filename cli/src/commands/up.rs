@@ -1,6 +1,7 @@
 //! `up`
 
 use attic_node_core::node::Node;
+use sd_notify::NotifyState;
 
 use crate::args::UpArgs;
 use crate::commands::logging::Logging;
@@ -9,6 +10,7 @@ use crate::commands::signals::Signals;
 use crate::context::{Context, endpoint_at};
 use crate::exit::CliError;
 use crate::nix_conf::Substituter;
+use crate::system::service::refuse_root_in;
 use crate::ui::Ui;
 
 /// Runs a node until a signal arrives. A second signal aborts requests in flight.
@@ -46,10 +48,13 @@ impl Up {
     pub(super) async fn start(context: &Context) -> Result<Up, CliError> {
         let ui = &context.ui;
         let config = context.config()?;
+        refuse_root_in(&config.data_dir)?;
         let logging = Logging::start(ui, &config)?;
         let signals = Signals::new();
         let data_dir = config.data_dir.display().to_string();
         let node = Node::start(config).await?;
+        // Does nothing unless systemd waits for it.
+        let _ = sd_notify::notify(false, &[NotifyState::Ready]);
         Ok(Up {
             node,
             data_dir,

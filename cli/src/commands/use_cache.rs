@@ -3,18 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use attic_node_core::api::{CacheView, RenamedCache};
+use attic_node_core::api::RenamedCache;
 use attic_store::cache_name::CacheName;
 use tokio::task::spawn_blocking;
 
 use crate::args::UseArgs;
 use crate::client::Client;
-use crate::commands::system_conf::{SystemConf, restart_command, sudo, sudo_user};
 use crate::context::{Context, user_nix_conf};
+use crate::doctor;
 use crate::exit::CliError;
 use crate::nix::effect::{Effect, effect, system_conf_dir};
-use crate::nix_conf::{Substituter, edit};
+use crate::nix_conf::{NixConf, Substituter, edit};
 use crate::shell::quote;
+use crate::system::changes::Changes;
+use crate::system::conf::{SystemConf, restart_command, sudo, sudo_user};
+use crate::system::daemon;
+use crate::system::substituters::{self, substituter};
 use crate::ui::Ui;
 
 /// Adds a cache to the user's `nix.conf`, or prints what to add elsewhere.
@@ -23,38 +27,44 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<(), CliErro
     let client = context.client()?;
     let cache = client.cache(&args.cache).await?;
     let public = cache.public;
-    let substituter = substituter(&client, cache).ok_or_else(|| {
+    let mut substituter = substituter(client.endpoint(), &cache).ok_or_else(|| {
         let endpoint = client.endpoint();
         CliError::Usage(format!(
             "Nix cannot substitute over {endpoint}; give an http:// endpoint"
         ))
     })?;
-    if args.print {
-        return ui.text(&substituter.nix_conf_lines());
+    if args.print || args.nixos {
+        if let Some(public_url) = client.about().await.ok().and_then(|about| about.public_url) {
+            substituter.url = format!("{public_url}{}", args.cache);
+        }
+        return ui.text(&if args.print {
+            substituter.nix_conf_lines()
+        } else {
+            substituter.nixos_module()
+        });
     }
-    if args.nixos {
-        return ui.text(&substituter.nixos_module());
-    }
-    let path = user_nix_conf()?;
-    let mut others = Vec::new();
-    let changed = edit(&path, |conf| {
-        others = conf.urls(&args.cache);
-        conf.add(&args.cache, &substituter)
-    });
-    changed.map_err(|source| CliError::File {
-        action: "edit",
-        path: path.clone(),
-        source,
-    })?;
-    let cache = &args.cache;
-    show_effect(ui, cache, &substituter, &path).await?;
-    others.retain(|url| *url != substituter.url);
-    if !others.is_empty() {
-        let urls = others.join(" and ");
-        ui.say(format_args!("\"{cache}\" is in use from {urls} as well;"));
-        ui.say(format_args!(
-            "`attic-node unuse {cache} --endpoint URL-OF-THE-NODE` ends that."
-        ));
+    let add = |conf: &mut NixConf| {
+        conf.add(&args.cache, &substituter);
+    };
+    match SystemConf::find() {
+        SystemConf::Managed if args.system => {
+            ui.say("This system is built from a configuration, so nothing was changed. Add this module:");
+            return ui.text(&substituter.nixos_module());
+        }
+        SystemConf::File(file) if args.system => {
+            substituters::edit(&Changes::as_root(ui, args.dry_run)?, &file, add)?;
+            if !args.dry_run {
+                show_effect(ui, &args.cache, &substituter, file.path()).await?;
+            }
+        }
+        // A copy of the system's lines would only make the daemon warn of an untrusted user.
+        SystemConf::File(file) if !substituters::read(&file).add(&args.cache, &substituter) => {
+            show_effect(ui, &args.cache, &substituter, file.path()).await?
+        }
+        _ if args.dry_run => {
+            Changes { ui, dry_run: true }.edit(&user_nix_conf()?, add)?;
+        }
+        _ => add_for_user(ui, args, &substituter).await?,
     }
     if !public {
         ui.warn("the cache is private: Nix needs the node's token in its netrc-file");
@@ -68,6 +78,32 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<(), CliErro
                 quote(&append)
             ));
         }
+    }
+    doctor::brief(ui, &client, |cache| cache.name == args.cache).await;
+    Ok(())
+}
+
+async fn add_for_user(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<(), CliError> {
+    let path = user_nix_conf()?;
+    let mut others = Vec::new();
+    let changed = edit(&path, |conf| {
+        others = conf.urls(&args.cache);
+        conf.add(&args.cache, substituter)
+    });
+    changed.map_err(|source| CliError::File {
+        action: "edit",
+        path: path.clone(),
+        source,
+    })?;
+    let cache = &args.cache;
+    show_effect(ui, cache, substituter, &path).await?;
+    others.retain(|url| *url != substituter.url);
+    if !others.is_empty() {
+        let urls = others.join(" and ");
+        ui.say(format_args!("\"{cache}\" is in use from {urls} as well;"));
+        ui.say(format_args!(
+            "`attic-node unuse {cache} --endpoint URL-OF-THE-NODE` ends that."
+        ));
     }
     Ok(())
 }
@@ -89,7 +125,7 @@ pub(super) async fn renew(
         let Ok(view) = client.cache(to).await else {
             continue;
         };
-        own.extend(substituter(client, view).map(|cache| (from, to, cache)));
+        own.extend(substituter(client.endpoint(), &view).map(|cache| (from, to, cache)));
     }
     let mut in_use = BTreeMap::new();
     let edited = edit(&path, |conf| {
@@ -129,14 +165,6 @@ pub(super) async fn renew(
     Ok(in_use.into_keys().collect())
 }
 
-/// A cache's substituter URL and keys; `None` if Nix cannot connect to the node.
-fn substituter(client: &Client, view: CacheView) -> Option<Substituter> {
-    let mut public_keys = vec![view.public_key];
-    public_keys.extend(view.old_public_keys);
-    let url = client.endpoint().cache_url(&view.name)?;
-    Some(Substituter { url, public_keys })
-}
-
 /// Reports whether Nix uses a cache listed in the `nix.conf` at `path`, with a remedy if not.
 pub(super) async fn show_effect(
     ui: &Ui,
@@ -146,11 +174,16 @@ pub(super) async fn show_effect(
 ) -> Result<(), CliError> {
     let asked = substituter.clone();
     let effect = spawn_blocking(move || effect(&asked)).await;
+    let is_for_all = path.starts_with(system_conf_dir());
+    let effect = match effect.map_err(|_| CliError::Interrupted)? {
+        Effect::Used if is_for_all && daemon::predates(path) => Effect::Outdated,
+        effect => effect,
+    };
     let path = path.display();
-    match effect.map_err(|_| CliError::Interrupted)? {
+    match effect {
         Effect::Used => {
             ui.say(format_args!("✅ Nix substitutes from \"{cache}\" ({path})"));
-            if let Some(user) = sudo_user() {
+            if let Some(user) = sudo_user().filter(|_| !is_for_all) {
                 ui.warn(format_args!(
                     "that is for root alone; {user} needs the same command without sudo"
                 ));

@@ -3,13 +3,13 @@
 use attic_node_core::api::{VerifyReply, VerifyRequest};
 use attic_node_core::config::Config;
 use attic_node_core::offline::Offline;
-use indicatif::ProgressBar;
 use tokio::task::spawn_blocking;
 
 use crate::args::VerifyArgs;
 use crate::client::ClientError;
 use crate::context::Context;
 use crate::exit::CliError;
+use crate::system::service::refuse_root_in;
 use crate::ui::Ui;
 use crate::words::{bytes, count};
 
@@ -47,8 +47,10 @@ async fn ask_node(context: &Context, args: &VerifyArgs) -> Result<Option<VerifyR
         repair: args.repair,
     };
     let waiting = context.ui.wait("The node reads everything it stores");
-    let asked = context.client()?.verify(&request).await;
-    drop(waiting);
+    let client = context.client()?;
+    let asked = waiting
+        .follow(client.verify(&request), async || client.progress().await)
+        .await;
     match asked {
         Err(ClientError::NotRunning(_)) => Ok(None),
         asked => Ok(Some(asked?)),
@@ -61,18 +63,16 @@ fn verify_offline(
     repair: bool,
     rebuild_index: bool,
 ) -> Result<VerifyReply, CliError> {
+    refuse_root_in(&config.data_dir)?;
+    let waiting = ui.wait("Reading the packs into the index");
     let offline = if rebuild_index {
         Offline::rebuild_index(config)?
     } else {
         Offline::open(config)?
     };
-    let bar = ui.bars().add(ProgressBar::new(0));
-    let reply = offline.verify(repair, &mut |progress| {
-        bar.set_length(progress.total);
-        bar.set_position(progress.done);
-    });
-    bar.finish_and_clear();
-    let reply = reply?;
+    let reply = offline.verify(repair, &mut |at| {
+        waiting.show("Checking packs and NARs", at.done, at.total)
+    })?;
     offline.close()?;
     Ok(reply)
 }

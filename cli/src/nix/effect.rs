@@ -5,9 +5,9 @@
 
 use std::env;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
 use super::LocalStore;
+use crate::nix::program::nix_command;
 use crate::nix_conf::Substituter;
 
 /// The effect of a substituter that was written into a `nix.conf` of the user.
@@ -67,15 +67,14 @@ pub fn setting(name: &str) -> Option<String> {
 }
 
 /// The settings as Nix prints them.
-struct Settings(String);
+pub(crate) struct Settings(String);
 
 impl Settings {
-    fn ask(environment: &[(&str, &str)]) -> Option<Settings> {
-        let output = Command::new("nix")
+    pub(crate) fn ask(environment: &[(&str, &str)]) -> Option<Settings> {
+        let output = nix_command("nix")
             .args(["--extra-experimental-features", "nix-command"])
             .arg("show-config")
             .envs(environment.iter().copied())
-            .stdin(Stdio::null())
             .output();
         let output = output.ok().filter(|output| output.status.success())?;
         Some(Settings(
@@ -83,12 +82,12 @@ impl Settings {
         ))
     }
 
-    fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let mut lines = self.0.lines().filter_map(|line| line.split_once(" = "));
         lines.find_map(|(found, value)| (found == name).then_some(value))
     }
 
-    fn has(&self, name: &str, wanted: &str) -> bool {
+    pub(crate) fn has(&self, name: &str, wanted: &str) -> bool {
         let mut words = self.get(name).unwrap_or_default().split(' ');
         words.any(|word| bare(word) == bare(wanted))
     }
@@ -110,11 +109,10 @@ impl Settings {
 /// settings.
 fn refused_settings() -> Option<String> {
     let store_dir = LocalStore::system().store_dir().clone();
-    let output = Command::new("nix-store")
+    let output = nix_command("nix-store")
         // Before 2.24, messages about keys are logged at debug level.
         .args(["-vvv", "--check-validity", "--print-invalid"])
         .arg(format!("{store_dir}/{}-x", "0".repeat(32)))
-        .stdin(Stdio::null())
         .output();
     let output = output.ok().filter(|output| output.status.success())?;
     let text = String::from_utf8_lossy(&output.stderr);

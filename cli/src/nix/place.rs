@@ -4,10 +4,12 @@ use std::env;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use attic_store::store_path::StoreDir;
 use reqwest::Url;
+
+use crate::nix::program::nix_command;
 
 /// A store, as `--store` names it, and its directories.
 #[derive(Clone, Debug)]
@@ -121,10 +123,9 @@ fn parameters(url: &str) -> Vec<(String, String)> {
 /// Asks Nix for its store directory, which depends on its build and configuration. Falls back to
 /// the environment, then the default.
 fn ask_store_dir(named: Option<&OsString>) -> StoreDir {
-    let output = Command::new("nix-instantiate")
+    let output = nix_command("nix-instantiate")
         .args(option(named))
         .args(["--eval", "--expr", "builtins.storeDir"])
-        .stdin(Stdio::null())
         .stderr(Stdio::null())
         .output();
     let printed = output.ok().filter(|output| output.status.success());

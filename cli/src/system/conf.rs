@@ -8,9 +8,10 @@ use rustix::process::geteuid;
 
 use crate::nix::effect::system_conf_dir;
 use crate::shell::quote;
+use crate::system::daemon;
 
 /// Location of the system-wide settings.
-pub(super) enum SystemConf {
+pub(crate) enum SystemConf {
     /// Generated from a system configuration, as on NixOS.
     Managed,
     /// In a file.
@@ -18,28 +19,43 @@ pub(super) enum SystemConf {
 }
 
 /// A file of settings that the daemon reads when it starts.
-pub(super) struct ConfFile(PathBuf);
+pub(crate) struct ConfFile(PathBuf);
 
 impl SystemConf {
-    pub(super) fn find() -> SystemConf {
+    pub(crate) fn find() -> SystemConf {
         let dir = system_conf_dir();
         let file = dir.join("nix.conf");
-        let real = file.canonicalize().unwrap_or_else(|_| file.clone());
-        if real.starts_with("/nix/store") {
+        let is_generated = |file: &Path| {
+            file.canonicalize()
+                .is_ok_and(|real| real.starts_with("/nix/store"))
+        };
+        if is_generated(&file) || Path::new("/etc/NIXOS").exists() {
             return SystemConf::Managed;
         }
         // Some installers overwrite `nix.conf`, and have it include a file for the owner's settings.
         let text = fs::read_to_string(&file).unwrap_or_default();
-        SystemConf::File(ConfFile(match text.contains(CUSTOM_FILE) {
-            true => dir.join(CUSTOM_FILE),
-            false => file,
-        }))
+        let includes_custom = |line: &str| {
+            line.trim_start_matches([' ', '!']).starts_with("include") && line.contains(CUSTOM_FILE)
+        };
+        let file = if text.lines().any(includes_custom) {
+            dir.join(CUSTOM_FILE)
+        } else {
+            file
+        };
+        match is_generated(&file) {
+            true => SystemConf::Managed,
+            false => SystemConf::File(ConfFile(file)),
+        }
     }
 }
 
 impl ConfFile {
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
     /// The command that appends these lines and restarts the daemon, if there is one.
-    pub(super) fn command(&self, lines: &str) -> String {
+    pub(crate) fn command(&self, lines: &str) -> String {
         let lines: Vec<String> = lines.lines().map(quote).collect();
         let add = format!(
             "printf '%s\\n' '' {} | {}tee -a {}",
@@ -47,7 +63,7 @@ impl ConfFile {
             sudo(),
             quote(&self.0.display().to_string())
         );
-        match (is_daemon_there(), restart_command()) {
+        match (daemon::is_there(), restart_command()) {
             (false, _) => add,
             (true, Some(restart)) => format!("{add} && {restart}"),
             (true, None) => format!("{add}; then stop nix-daemon and start it again"),
@@ -56,27 +72,12 @@ impl ConfFile {
 }
 
 /// The command that restarts the daemon; `None` without a known service manager.
-pub(super) fn restart_command() -> Option<String> {
-    let sudo = sudo();
-    match cfg!(target_os = "macos") {
-        true => Some(format!(
-            "{sudo}launchctl kickstart -k system/org.nixos.nix-daemon"
-        )),
-        false if Path::new("/run/systemd/system").is_dir() => {
-            Some(format!("{sudo}systemctl restart nix-daemon"))
-        }
-        false => None,
-    }
-}
-
-fn is_daemon_there() -> bool {
-    let socket = env::var_os("NIX_DAEMON_SOCKET_PATH").filter(|path| !path.is_empty());
-    let socket = socket.map_or_else(|| SOCKET.into(), PathBuf::from);
-    socket.exists()
+pub(crate) fn restart_command() -> Option<String> {
+    daemon::restart_command().map(|command| format!("{}{}", sudo(), command.join(" ")))
 }
 
 /// The prefix this user needs to run a command as root.
-pub(super) fn sudo() -> &'static str {
+pub(crate) fn sudo() -> &'static str {
     match geteuid().is_root() {
         true => "",
         false => "sudo ",
@@ -84,10 +85,9 @@ pub(super) fn sudo() -> &'static str {
 }
 
 /// The invoking user, when running as root through `sudo`.
-pub(super) fn sudo_user() -> Option<String> {
+pub(crate) fn sudo_user() -> Option<String> {
     let user = env::var("SUDO_USER").ok()?;
     (geteuid().is_root() && user != "root").then_some(user)
 }
 
 const CUSTOM_FILE: &str = "nix.custom.conf";
-const SOCKET: &str = "/nix/var/nix/daemon-socket/socket";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use attic_store::store_path::StorePath;
@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use serde_json::json;
 
 use crate::push::{Event, Observer};
-use crate::ui::Ui;
+use crate::ui::{Ui, Waiting};
 use crate::words::bytes;
 
 /// Lines on stderr, and bars above them on a terminal.
@@ -165,6 +165,19 @@ impl Observer for JsonLines {
             }),
         };
         let _ = self.0.json(&object);
+    }
+}
+
+/// Adds a bar that counts finished paths to another observer.
+pub struct Counted(pub Arc<dyn Observer>, pub Waiting);
+
+impl Observer for Counted {
+    fn event(&self, event: &Event<'_>) {
+        let Counted(inner, bar) = self;
+        inner.event(event);
+        if matches!(event, Event::Pushed { .. } | Event::Failed { .. }) {
+            bar.advance();
+        }
     }
 }
 

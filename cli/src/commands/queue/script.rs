@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use crate::args::QueueHookArgs;
 use crate::commands::hook::queue_dir;
-use crate::commands::system_conf::{SystemConf, sudo_user};
 use crate::context::Context;
 use crate::exit::CliError;
 use crate::nix::effect::setting;
 use crate::queue::Queue;
 use crate::shell::quote;
+use crate::system::conf::{SystemConf, sudo_user};
 
 /// Writes the script and shows how to configure Nix to call it.
 pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<(), CliError> {

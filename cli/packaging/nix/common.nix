@@ -1,0 +1,66 @@
+# The options of the NixOS and nix-darwin modules, and the settings that both make.
+{ config, lib, pkgs, ... }:
+let
+  inherit (lib) mkOption types;
+  cfg = config.services.attic-node;
+  toml = pkgs.formats.toml { };
+  address = lib.replaceStrings [ "//0.0.0.0:" "//[::]:" ] [ "//127.0.0.1:" "//[::1]:" ] "http://${cfg.settings.http.listen}";
+  isPublicKey = key: builtins.match "[^: ]+:[A-Za-z0-9+/]{43}=" key != null;
+  secrets = [ (cfg.settings.http.tls-key or "") (cfg.settings.s3.secret-access-key-file or "") ];
+in
+{
+  options.services.attic-node = {
+    enable = lib.mkEnableOption "attic-node, a peer-to-peer Nix binary cache";
+
+    package = mkOption {
+      type = types.package;
+      default = pkgs.callPackage ./package.nix { };
+      defaultText = lib.literalMD "the package of this flake";
+      description = "The program to run.";
+    };
+
+    settings = mkOption {
+      inherit (toml) type;
+      default = { };
+      example = { store.size-cap = "50 GiB"; nix-store.share = true; };
+      description = "The configuration file. `attic-node config show --defaults` lists its keys.";
+    };
+
+    caches = mkOption {
+      type = types.attrsOf types.str;
+      default = { };
+      description = "Caches that Nix substitutes from, each with the key that `attic-node use CACHE --print` shows.";
+    };
+  };
+
+  config = lib.mkIf cfg.enable {
+    assertions = [
+      {
+        assertion = lib.all isPublicKey (lib.attrValues cfg.caches);
+        message = "services.attic-node.caches takes public keys, as `attic-node use CACHE --print` shows them.";
+      }
+      {
+        assertion = !lib.any (file: builtins.isPath file || lib.hasPrefix builtins.storeDir file) secrets;
+        message = "services.attic-node.settings puts a secret into the Nix store: name its file in quotes.";
+      }
+    ];
+
+    services.attic-node.settings = {
+      data-dir = lib.mkDefault "/var/lib/attic-node";
+      http.listen = lib.mkDefault "127.0.0.1:7745";
+    };
+
+    environment.systemPackages = [ cfg.package ];
+    environment.etc."attic-node/config.toml".source = toml.generate "attic-node.toml" cfg.settings;
+
+    # The same settings as `attic-node install` makes; docs/install.md gives the reasons.
+    nix.settings = lib.mkIf (cfg.caches != { }) {
+      extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
+      extra-trusted-public-keys = lib.attrValues cfg.caches;
+      narinfo-cache-negative-ttl = lib.mkDefault 0;
+      fallback = lib.mkDefault true;
+      download-attempts = lib.mkDefault 2;
+      connect-timeout = lib.mkDefault 3;
+    };
+  };
+}

@@ -1,0 +1,24 @@
+{ config, lib, ... }:
+let
+  cfg = config.services.attic-node;
+  dataDir = cfg.settings.data-dir;
+in
+{
+  imports = [ ./common.nix ];
+
+  config = lib.mkIf cfg.enable {
+    system.activationScripts.preActivation.text = ''
+      install -d -m 700 -o daemon ${lib.escapeShellArg dataDir}
+    '';
+
+    launchd.daemons.attic-node = {
+      # Naming the file in the store makes a change of the settings restart the node.
+      command = "${cfg.package}/bin/attic-node up --config ${config.environment.etc."attic-node/config.toml".source}";
+      serviceConfig = {
+        UserName = "daemon";
+        KeepAlive = true;
+        StandardErrorPath = "${dataDir}/log";
+      };
+    };
+  };
+}

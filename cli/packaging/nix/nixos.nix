@@ -1,0 +1,72 @@
+{ config, lib, ... }:
+let
+  cfg = config.services.attic-node;
+  dataDir = cfg.settings.data-dir;
+  isMoved = dataDir != "/var/lib/attic-node";
+  mesh = cfg.settings.mesh.listen or "[::]:7746";
+in
+{
+  imports = [ ./common.nix ];
+
+  options.services.attic-node.openFirewall = lib.mkEnableOption "the ports on which members find and reach this node";
+
+  config = lib.mkIf cfg.enable {
+    users.groups.attic-node = { };
+    users.users.attic-node = {
+      isSystemUser = true;
+      group = "attic-node";
+      home = dataDir;
+      createHome = isMoved;
+    };
+
+    networking.firewall = lib.mkIf (cfg.openFirewall && mesh != "off") {
+      allowedTCPPorts = [ (lib.toInt (lib.last (lib.splitString ":" mesh))) ];
+      allowedUDPPorts = [ 5353 ];
+    };
+
+    # test.nix compares this with ../attic-node.service.
+    systemd.services.attic-node = {
+      description = "Peer-to-peer Nix binary cache";
+      after = [ "network.target" ];
+      wantedBy = [ "multi-user.target" ];
+      startLimitIntervalSec = 0;
+      restartTriggers = [ config.environment.etc."attic-node/config.toml".source ];
+      serviceConfig = lib.optionalAttrs isMoved { ReadWritePaths = dataDir; } // {
+        Type = "notify";
+        ExecStart = "${cfg.package}/bin/attic-node up --config /etc/attic-node/config.toml";
+        Restart = "on-failure";
+        RestartSec = 2;
+        RestartPreventExitStatus = 2;
+        TimeoutStartSec = "infinity";
+        User = "attic-node";
+        Group = "attic-node";
+        StateDirectory = "attic-node";
+        StateDirectoryMode = "0700";
+        UMask = "0077";
+        CapabilityBoundingSet = "";
+        LockPersonality = true;
+        MemoryDenyWriteExecute = true;
+        NoNewPrivileges = true;
+        PrivateDevices = true;
+        PrivateTmp = true;
+        ProtectClock = true;
+        ProtectControlGroups = true;
+        ProtectHome = true;
+        ProtectHostname = true;
+        ProtectKernelLogs = true;
+        ProtectKernelModules = true;
+        ProtectKernelTunables = true;
+        ProtectProc = "invisible";
+        ProtectSystem = "strict";
+        RemoveIPC = true;
+        RestrictAddressFamilies = "AF_INET AF_INET6 AF_NETLINK AF_UNIX";
+        RestrictNamespaces = true;
+        RestrictRealtime = true;
+        RestrictSUIDSGID = true;
+        SystemCallArchitectures = "native";
+        SystemCallErrorNumber = "EPERM";
+        SystemCallFilter = "@system-service";
+      };
+    };
+  };
+}

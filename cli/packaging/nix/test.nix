@@ -1,0 +1,67 @@
+# Evaluates the flake with the library of nixpkgs alone, and returns the tests that fail.
+{ lib }:
+let
+  pkgs = {
+    inherit lib;
+    callPackage = lib.callPackageWith pkgs;
+    formats.toml = _: { type = lib.types.anything; generate = name: value: { outPath = "/${name}"; inherit value; }; };
+    rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = "/usr"; };
+    stdenv = { hostPlatform = null; buildPlatform.canExecute = _: true; };
+    installShellFiles = null;
+  };
+  flake = (import ../../../flake.nix).outputs {
+    self = flake;
+    nixpkgs = { inherit lib; legacyPackages.aarch64-darwin = pkgs; };
+  };
+
+  # `sections` stands in for the options that the system declares.
+  evaluate = module: sections: options: (lib.evalModules {
+    specialArgs = { inherit pkgs; };
+    modules = [
+      module
+      { services.attic-node = { enable = true; } // options; }
+      { options.assertions = lib.mkOption { type = lib.types.listOf lib.types.raw; }; }
+      { options = lib.genAttrs ([ "environment" "nix" ] ++ sections) (_: lib.mkOption { type = lib.types.attrsOf lib.types.anything; default = { }; }); }
+    ];
+  }).config;
+  nixos = evaluate flake.nixosModules.default [ "networking" "systemd" "users" ];
+  darwin = evaluate flake.darwinModules.default [ "launchd" "system" ];
+
+  is = expr: expected: { inherit expr expected; };
+  refusals = config: lib.count (check: !check.assertion) config.assertions;
+  key = "main-1:${lib.fixedWidthString 43 "A" ""}=";
+  settingsOf = file: lib.pipe (builtins.readFile file) [
+    (lib.splitString "\n")
+    (map (builtins.match "([A-Za-z-]+) ?= ?(.*)"))
+    (lib.remove null)
+    (map (pair: lib.nameValuePair (lib.head pair) (lib.last pair)))
+    lib.listToAttrs
+  ];
+  texts = lib.mapAttrs (_: value: if lib.isBool value then lib.boolToString value else toString value);
+  unit = (nixos { }).systemd.services.attic-node;
+in
+lib.runTests {
+  testUnitEqualsDebians = is
+    (texts (unit.serviceConfig // {
+      Description = unit.description;
+      After = unit.after;
+      WantedBy = unit.wantedBy;
+      StartLimitIntervalSec = unit.startLimitIntervalSec;
+    }))
+    (settingsOf ../attic-node.service);
+  testNixSettingsEqualThoseOfInstall = is
+    (texts (darwin { caches.main = key; settings.http.listen = "0.0.0.0:80"; }).nix.settings)
+    (settingsOf ../nix.conf // { extra-substituters = "http://127.0.0.1:80/main"; extra-trusted-public-keys = key; });
+  testSettingsReachTheFile = is
+    (nixos { settings.store.size-cap = "1 GiB"; }).environment.etc."attic-node/config.toml".source.value
+    { data-dir = "/var/lib/attic-node"; http.listen = "127.0.0.1:7745"; store.size-cap = "1 GiB"; };
+  testDisabled = is [ (nixos { enable = false; }).systemd (darwin { enable = false; }).launchd ] [ { } { } ];
+  testFirewallIsClosed = is (nixos { }).networking { };
+  testFirewallOpens = is (nixos { openFirewall = true; settings.mesh.listen = "[::]:9"; }).networking.firewall.allowedTCPPorts [ 9 ];
+  testMovedData = is (nixos { settings.data-dir = "/srv/a"; }).systemd.services.attic-node.serviceConfig.ReadWritePaths "/srv/a";
+  testGoodOptions = is (refusals (nixos { caches.main = key; settings.http.tls-key = "/run/key"; })) 0;
+  testBadKey = is (refusals (nixos { caches.main = "main"; })) 1;
+  testSecretInStore = is (refusals (darwin { settings.http.tls-key = ./test.nix; })) 1;
+  testLaunchd = is (darwin { }).launchd.daemons.attic-node.command "/usr/bin/attic-node up --config /attic-node.toml";
+  testPackageFindsItsLock = is (builtins.pathExists flake.packages.aarch64-darwin.default.cargoLock.lockFile) true;
+}

@@ -1,0 +1,127 @@
+//! `install`
+
+use attic_node_core::api::cluster::ticket_cluster;
+use attic_node_core::api::{CacheView, JoinRequest};
+
+use crate::args::InstallArgs;
+use crate::client::{Client, Patience};
+use crate::commands::doctor::Report;
+use crate::commands::{join, share};
+use crate::context::Context;
+use crate::exit::CliError;
+use crate::nix::program::nix_command;
+use crate::nix::{LocalStore, NixError};
+use crate::nix_conf::{NixConf, Substituter};
+use crate::system::changes::Changes;
+use crate::system::conf::SystemConf;
+use crate::system::service::Manager;
+use crate::system::substituters::{self, correct, substituter};
+use crate::ui::Ui;
+
+pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<(), CliError> {
+    let ui = &context.ui;
+    let ticket = (!args.ticket.is_empty())
+        .then(|| join::read_ticket(&args.ticket.join(" ")))
+        .transpose()?;
+    let cluster = ticket
+        .as_deref()
+        .map(ticket_cluster)
+        .transpose()
+        .map_err(CliError::Ticket)?;
+    let SystemConf::File(file) = SystemConf::find() else {
+        return print_module(ui);
+    };
+    let service = context.of_service()?;
+    let changes = Changes::as_root(ui, args.share.dry_run)?;
+    let manager = Manager::find().ok_or_else(|| CliError::Incomplete(NO_MANAGER.to_owned()))?;
+    nix_command("nix-store")
+        .arg("--version")
+        .output()
+        .map_err(NixError::Run)?;
+    service.config()?;
+
+    manager.install(&changes)?;
+    let client = service.client()?;
+    if !changes.dry_run {
+        // launchd does not wait until the node is ready.
+        client
+            .with_patience(Patience {
+                attempts_max: 8,
+                connects_max: 8,
+            })
+            .about()
+            .await?;
+    }
+    if let Some((ticket, cluster)) = ticket.zip(cluster)
+        && changes.step(format_args!("join cluster {cluster}"))
+    {
+        join::enter(ui, &client, &JoinRequest { ticket }).await?;
+    }
+    let caches = match client.about().await {
+        Err(_) if changes.dry_run => None,
+        about => Some(Vec::from_iter(
+            about?.caches.into_iter().map(|cache| cache.view),
+        )),
+    };
+    substituters::edit(&changes, &file, |conf| match &caches {
+        Some(caches) => add_caches(conf, &client, caches),
+        None => add_placeholder(conf, &client),
+    })?;
+    if changes.dry_run {
+        return share::preview(&service, args.share);
+    }
+    share::decide(&service, args.share).await?;
+    let report = Report::make(&client, None, false).await;
+    report.print(ui)?;
+    report.outcome()
+}
+
+/// Private caches are left to `use --system`, since they would open to all users of the machine.
+fn add_caches(conf: &mut NixConf, client: &Client, caches: &[CacheView]) {
+    correct(conf, client.endpoint(), caches, &[]);
+    let store = LocalStore::system();
+    for cache in caches
+        .iter()
+        .filter(|cache| cache.public && cache.store_dir == store.store_dir().as_str())
+    {
+        if let Some(substituter) = substituter(client.endpoint(), cache) {
+            conf.add(&cache.name, &substituter);
+        }
+    }
+}
+
+/// For a dry run before the node has made its key.
+fn add_placeholder(conf: &mut NixConf, client: &Client) {
+    let main = "main".parse().expect("the name is well-formed");
+    let url = format!("{}/{main}", client.endpoint());
+    conf.add(
+        &main,
+        &Substituter {
+            url,
+            public_keys: vec!["(the key of the cache)".to_owned()],
+        },
+    );
+}
+
+fn print_module(ui: &Ui) -> Result<(), CliError> {
+    ui.say("This system is built from a configuration, so nothing was changed. Add this module, and rebuild:");
+    let (system, firewall) = match cfg!(target_os = "macos") {
+        true => ("darwin", ""),
+        false => ("nixos", "\n    openFirewall = true;"),
+    };
+    ui.data(format_args!(
+        r#"# In flake.nix: inputs.attic-node.url = "github:attic-node/attic-node";
+{{ inputs, ... }}: {{
+  imports = [ inputs.attic-node.{system}Modules.default ];
+  services.attic-node = {{
+    enable = true;{firewall}
+    # caches.main = "KEY";
+  }};
+}}"#
+    ))?;
+    ui.say("Then run `sudo attic-node join TICKET` if you have one, fill in the key that `attic-node use main --print` shows, and rebuild again.");
+    Ok(())
+}
+
+const NO_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
+    then run `attic-node use main --system`";

@@ -1,0 +1,79 @@
+//! `uninstall`
+
+use std::path::Path;
+
+use attic_node_core::api::LeaveRequest;
+
+use crate::args::UninstallArgs;
+use crate::commands::leave;
+use crate::context::Context;
+use crate::exit::CliError;
+use crate::system::changes::Changes;
+use crate::system::conf::SystemConf;
+use crate::system::service::{self, DATA_DIR, Manager};
+use crate::system::substituters;
+
+pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<(), CliError> {
+    let ui = &context.ui;
+    let SystemConf::File(file) = SystemConf::find() else {
+        ui.say("This system is built from a configuration: remove services.attic-node there, and rebuild.");
+        return Ok(());
+    };
+    let service = context.of_service()?;
+    let changes = Changes::as_root(ui, args.dry_run)?;
+    if args.purge && !args.dry_run {
+        ui.confirm(
+            args.confirm,
+            format_args!("Delete {DATA_DIR}, with all paths and keys of this node?"),
+        )?;
+    }
+    // Nix stops asking the node before the node stops answering.
+    substituters::edit(&changes, &file, |conf| {
+        for (cache, url) in conf.caches() {
+            conf.remove(&cache, &url);
+        }
+    })?;
+    if args.keep_node {
+        return Ok(());
+    }
+    leave_cluster(&service, &changes, args.purge).await?;
+    if let Some(manager) = Manager::find() {
+        manager.uninstall(&changes)?;
+    }
+    if args.purge {
+        service::purge(&changes)?;
+    } else if Path::new(DATA_DIR).exists() {
+        ui.say(format_args!(
+            "Paths and keys stay in {DATA_DIR}; --purge deletes them."
+        ));
+    }
+    ui.say(if args.dry_run {
+        "Nothing was changed."
+    } else {
+        "✅ This machine no longer uses attic-node"
+    });
+    Ok(())
+}
+
+async fn leave_cluster(
+    service: &Context,
+    changes: &Changes<'_>,
+    delete_cluster_key: bool,
+) -> Result<(), CliError> {
+    let Ok(client) = service.client() else {
+        return Ok(());
+    };
+    let Ok(cluster) = client.cluster().await else {
+        return Ok(());
+    };
+    if cluster.issuer && !delete_cluster_key {
+        changes.ui.warn("this node holds the cluster's key: without it no member is invited, revoked or renewed");
+    } else if changes.step(format_args!("leave cluster \"{}\"", cluster.name)) {
+        leave::show(
+            changes.ui,
+            &cluster.name,
+            &client.leave(LeaveRequest { delete_cluster_key }).await?,
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! Finds out why Nix does not use a cache.
+
+use attic_node_core::api::CacheView;
+use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
+use attic_node_core::api::insight::{About, Problem};
+
+use crate::client::{Client, ClientError};
+use crate::exit::CliError;
+use crate::nix::effect::Settings;
+use crate::system::substituters::substituter;
+use crate::ui::{Ui, unix_now};
+use crate::words::chain;
+
+mod machine;
+mod nix;
+
+/// The problems of the node and this machine, and those of `caches` in Nix's settings.
+pub(crate) fn examine(client: &Client, about: &About, caches: &[&CacheView]) -> Vec<Problem> {
+    let mut problems = about.problems.clone();
+    problems.extend(
+        [
+            clock(about),
+            version(about),
+            machine::proxy(client.endpoint()),
+            machine::store_disk(),
+        ]
+        .into_iter()
+        .flatten(),
+    );
+    if !caches.is_empty() {
+        problems.extend(nix::version());
+    }
+    problems.extend(
+        caches.iter().filter_map(|cache| {
+            nix::settings(&cache.name, &substituter(client.endpoint(), cache)?)
+        }),
+    );
+    problems.sort_by_key(|problem| problem.severity);
+    problems
+}
+
+/// Has Nix substitute a new path from `cache`, and returns that path.
+pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, Problem> {
+    let path = client
+        .sample(&cache.name)
+        .await
+        .map_err(|error| unreachable(client, error))?;
+    let path = format!("{}/{path}", cache.store_dir);
+    nix::substitute(cache, &path).map(|()| path)
+}
+
+pub(crate) fn remembered_misses() -> Option<Problem> {
+    let seconds = Settings::ask(&[])?
+        .get("narinfo-cache-negative-ttl")?
+        .to_owned();
+    let remedy =
+        "Set `narinfo-cache-negative-ttl = 0`, as `sudo attic-node use CACHE --system` does.";
+    (seconds != "0").then(|| Notice.of(format!("Nix remembers a miss for {seconds} s, and does not see a path that was pushed since"), "", remedy))
+}
+
+/// The caches that Nix is set to use.
+pub(crate) fn in_use<'a>(client: &Client, about: &'a About) -> Vec<&'a CacheView> {
+    let settings = Settings::ask(&[]);
+    let is_named = |cache: &&CacheView| {
+        settings
+            .as_ref()
+            .zip(client.endpoint().cache_url(&cache.name))
+            .is_some_and(|(settings, url)| settings.has("substituters", &url))
+    };
+    about
+        .caches
+        .iter()
+        .map(|cache| &cache.view)
+        .filter(is_named)
+        .collect()
+}
+
+/// The short form, with which other commands end. It prints nothing if all is well.
+pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
+    // A node of an older version has no such route.
+    if let Ok(about) = client.about().await {
+        let mut caches = in_use(client, &about);
+        caches.retain(|cache| !is_reported(cache));
+        for problem in examine(client, &about, &caches)
+            .iter()
+            .filter(|problem| problem.severity != Notice)
+        {
+            ui.say(describe(problem));
+        }
+    }
+}
+
+pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
+    let detail = chain(&error);
+    let is_down = matches!(
+        error,
+        ClientError::NotRunning(_) | ClientError::Unreachable { .. }
+    ) && !detail.contains("certificate");
+    if is_down && client.endpoint().is_loopback() {
+        Error.of("The node is not running", detail, "Start the service with `sudo attic-node install`, or a node of your own with `attic-node up`.")
+    } else if is_down {
+        Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
+    } else {
+        let hint = CliError::from(error).hint();
+        Error.of(
+            "The node gives no usable answer",
+            detail,
+            hint.as_deref()
+                .unwrap_or("Check the address and any proxy, and upgrade an older node."),
+        )
+    }
+}
+
+pub(crate) fn describe(
+    Problem {
+        severity,
+        title,
+        detail,
+        remedy,
+    }: &Problem,
+) -> String {
+    let mark = match severity {
+        Error => "❌",
+        Warning => "⚠️",
+        Notice => "ℹ️",
+    };
+    let colon = if detail.is_empty() { "" } else { ": " };
+    format!("{mark} {title}{colon}{detail}\n   {remedy}")
+}
+
+fn clock(about: &About) -> Option<Problem> {
+    let minutes = about.now.abs_diff(unix_now()) / 60;
+    let remedy =
+        "Tokens and certificates need the right time: run `sudo timedatectl set-ntp true`.";
+    (minutes >= 2).then(|| {
+        Warning.of(
+            format!("This machine's clock differs from the node's by {minutes} minutes"),
+            "",
+            remedy,
+        )
+    })
+}
+
+fn version(about: &About) -> Option<Problem> {
+    let own = env!("CARGO_PKG_VERSION");
+    let title = format!(
+        "This program is version {own}, and the node {}",
+        about.version
+    );
+    (own != about.version)
+        .then(|| Notice.of(title, "", "Upgrade the older one, and restart the node."))
+}

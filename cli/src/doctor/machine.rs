@@ -1,0 +1,62 @@
+//! Checks of this machine: proxy variables, and room in the Nix store.
+
+use std::collections::BTreeMap;
+use std::env;
+
+use attic_node_core::api::insight::Problem;
+use attic_node_core::api::insight::Severity::Warning;
+
+use crate::client::Endpoint;
+use crate::system::daemon;
+use crate::words::bytes;
+
+/// Nix downloads with curl, which sends even requests for localhost to a proxy.
+pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
+    let host = endpoint.host().filter(|_| endpoint.is_loopback())?;
+    let of_daemon = daemon::is_there()
+        .then(|| daemon::property("Environment"))
+        .flatten();
+    let set: Option<BTreeMap<_, _>> = of_daemon.as_ref().map(|text| {
+        text.split(' ')
+            .filter_map(|pair| pair.split_once('='))
+            .collect()
+    });
+    let variable = |name: &str| match &set {
+        Some(set) => set.get(name).map(|value| (*value).to_owned()),
+        None => env::var(name).ok(),
+    };
+    let name = ["http_proxy", "all_proxy", "ALL_PROXY"]
+        .into_iter()
+        .find(|name| variable(name).is_some_and(|url| !url.is_empty()))?;
+    let exempt = variable("no_proxy")
+        .or_else(|| variable("NO_PROXY"))
+        .unwrap_or_default();
+    let is_exempt = exempt
+        .split([',', ' '])
+        .any(|exempt| [host, "*", "127.0.0.0/8"].contains(&exempt));
+    let place = if set.is_some() {
+        "with `sudo systemctl edit nix-daemon`"
+    } else {
+        "in your shell"
+    };
+    let remedy = format!("Add {host} to `no_proxy` {place}.");
+    (!is_exempt).then(|| {
+        Warning.of(
+            "Nix sends its requests for the node to a proxy",
+            format!("{name} is set"),
+            remedy,
+        )
+    })
+}
+
+pub(super) fn store_disk() -> Option<Problem> {
+    let disk = rustix::fs::statvfs("/nix/store").ok()?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    (free < 256 << 20).then(|| {
+        Warning.of(
+            "The disk of /nix/store is nearly full",
+            format!("{} are free", bytes(free)),
+            "Run `nix-collect-garbage`.",
+        )
+    })
+}

@@ -1,0 +1,107 @@
+//! The Nix daemon, which reads its configuration only when it starts.
+
+use std::env;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::exit::CliError;
+use crate::system::changes::{Changes, output_of};
+use crate::system::service::Manager;
+
+pub(crate) fn is_there() -> bool {
+    let socket = env::var_os("NIX_DAEMON_SOCKET_PATH").filter(|path| !path.is_empty());
+    // An error means that this user may not enter the socket's directory.
+    socket
+        .map_or_else(|| SOCKET.into(), PathBuf::from)
+        .try_exists()
+        .unwrap_or(true)
+}
+
+/// A property of the daemon's systemd unit.
+pub(crate) fn property(name: &str) -> Option<String> {
+    Manager::find().filter(|manager| *manager == Manager::Systemd)?;
+    output_of(&[
+        "systemctl",
+        "show",
+        "--value",
+        "--property",
+        name,
+        "nix-daemon.service",
+    ])
+}
+
+/// Whether the daemon is known to have started before `conf` was last changed.
+pub(crate) fn predates(conf: &Path) -> bool {
+    let compare = || {
+        property("ActiveState").filter(|state| state == "active")?;
+        let started =
+            Duration::from_micros(property("ExecMainStartTimestampMonotonic")?.parse().ok()?);
+        let age = Duration::try_from(clock_gettime(ClockId::Monotonic))
+            .ok()?
+            .checked_sub(started)?;
+        Some(conf.metadata().ok()?.modified().ok()?.elapsed().ok()? < age)
+    };
+    compare() == Some(true)
+}
+
+pub(crate) fn restart_command() -> Option<&'static [&'static str]> {
+    let is_determinate =
+        Path::new("/Library/LaunchDaemons/systems.determinate.nix-daemon.plist").exists();
+    Some(match Manager::find()? {
+        Manager::Systemd => &["systemctl", "restart", "nix-daemon"],
+        Manager::Launchd if is_determinate => &[
+            "launchctl",
+            "kickstart",
+            "-k",
+            "system/systems.determinate.nix-daemon",
+        ],
+        Manager::Launchd => &[
+            "launchctl",
+            "kickstart",
+            "-k",
+            "system/org.nixos.nix-daemon",
+        ],
+    })
+}
+
+/// Restarts a running daemon, after the builds that this would end.
+pub(crate) fn restart(changes: &Changes) -> Result<(), CliError> {
+    let has_unit = property("LoadState").is_none_or(|state| state == "loaded");
+    if !is_there() || has_unit && property("ActiveState").is_some_and(|state| state != "active") {
+        return Ok(());
+    }
+    let Some(command) = restart_command().filter(|_| has_unit) else {
+        changes
+            .ui
+            .warn("stop nix-daemon and start it again, so that it reads its configuration");
+        return Ok(());
+    };
+    // In this mode, which Nix's own unit has, builds outlive the daemon.
+    let spares_builds = property("KillMode").as_deref() == Some("process");
+    if !spares_builds
+        && is_building()
+        && changes.step("wait for the running Nix builds, which a restart of the daemon would end")
+    {
+        // Two quiet looks in a row, since one build may follow another.
+        let mut quiet = 0;
+        while quiet < 2 {
+            std::thread::sleep(Duration::from_secs(1));
+            quiet = if is_building() { 0 } else { quiet + 1 };
+        }
+    }
+    changes.run(command)
+}
+
+/// Nix locks `PATH.lock` while it builds or fetches a path. **Source**: `pathlocks.cc` of Nix.
+fn is_building() -> bool {
+    let entries = fs::read_dir("/nix/store").into_iter().flatten().flatten();
+    let mut locks = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|end| end == "lock"));
+    locks.any(|lock| File::open(lock).is_ok_and(|lock| lock.try_lock_shared().is_err()))
+}
+
+const SOCKET: &str = "/nix/var/nix/daemon-socket/socket";

@@ -1,0 +1,193 @@
+//! The node as a service of systemd or launchd.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::{env, fs};
+
+use rustix::process::geteuid;
+
+use crate::exit::CliError;
+use crate::system::changes::{Changes, output_of};
+
+pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
+pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Manager {
+    Systemd,
+    Launchd,
+}
+
+impl Manager {
+    pub(crate) fn find() -> Option<Manager> {
+        match cfg!(target_os = "macos") {
+            true => Some(Manager::Launchd),
+            false => exists("/run/systemd/system").then_some(Manager::Systemd),
+        }
+    }
+
+    /// Sets up whatever the package has not, and starts the node.
+    pub(crate) fn install(self, changes: &Changes) -> Result<(), CliError> {
+        if !exists(CONFIG) {
+            changes.write(CONFIG, CONFIG_TEXT.as_bytes(), 0o644)?;
+        }
+        // The service cannot run a program in a home directory.
+        let mut is_changed = false;
+        if !exists(PACKAGED_UNIT) {
+            let program = env::current_exe()
+                .and_then(fs::read)
+                .map_err(CliError::file("read", NAME))?;
+            is_changed = changes.write(PROGRAM, &program, 0o755)?;
+        }
+        match self {
+            Manager::Systemd => install_unit(changes, is_changed),
+            Manager::Launchd => install_job(changes, is_changed),
+        }
+    }
+
+    /// Stops the node, and removes the files that [`Manager::install`] wrote and nobody changed.
+    pub(crate) fn uninstall(self, changes: &Changes) -> Result<(), CliError> {
+        match self {
+            Manager::Systemd if unit_is("is-enabled") || unit_is("is-active") => {
+                changes.run(&["systemctl", "disable", "--quiet", "--now", NAME])?
+            }
+            Manager::Launchd if is_job_loaded() => changes.run(&["launchctl", "bootout", JOB])?,
+            Manager::Systemd | Manager::Launchd => {}
+        }
+        let (file, our_mark) = match self {
+            Manager::Systemd => (UNIT, HEADER),
+            Manager::Launchd => (PLIST, PROGRAM),
+        };
+        if fs::read_to_string(file).is_ok_and(|text| text.contains(our_mark)) {
+            changes.remove(file)?;
+            changes.remove(PROGRAM)?;
+            if self == Manager::Systemd {
+                changes.run(&["systemctl", "daemon-reload"])?;
+            }
+        }
+        if !exists(PACKAGED_UNIT)
+            && fs::read_to_string(CONFIG).is_ok_and(|text| text == CONFIG_TEXT)
+        {
+            changes.remove(CONFIG)?;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the data, and the user who owned it unless the package needs that one.
+pub(crate) fn purge(changes: &Changes) -> Result<(), CliError> {
+    changes.remove(DATA_DIR)?;
+    if !exists(PACKAGED_UNIT) && output_of(&["id", NAME]).is_some() {
+        changes.run(&["userdel", NAME])?;
+    }
+    Ok(())
+}
+
+pub(crate) fn owns(data_dir: &Path) -> bool {
+    data_dir == Path::new(DATA_DIR)
+        && exists(CONFIG)
+        && [PACKAGED_UNIT, UNIT, PLIST].into_iter().any(exists)
+}
+
+/// Files that root creates in the service's directory would keep the service from starting.
+pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<(), CliError> {
+    let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
+    match geteuid().is_root() && owns(data_dir) && !is_roots {
+        true => Err(CliError::Incomplete(format!(
+            "{DATA_DIR} belongs to the service: start it with `attic-node install`, or use `sudo -u {NAME}`"
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<(), CliError> {
+    let groups = output_of(&["id", "-Gn", NAME]);
+    if groups.is_none() {
+        changes.run(&[
+            "useradd",
+            "--system",
+            "--user-group",
+            "--home-dir",
+            DATA_DIR,
+            "--shell",
+            "/bin/false",
+            NAME,
+        ])?;
+    }
+    let is_nix_user =
+        groups.is_some_and(|groups| groups.split(' ').any(|group| group == NIX_GROUP));
+    if !is_nix_user && output_of(&["getent", "group", NIX_GROUP]).is_some() {
+        changes.run(&["usermod", "--append", "--groups", NIX_GROUP, NAME])?;
+        is_changed = true;
+    }
+    let unit = UNIT_TEXT.replace("/usr/bin/attic-node", PROGRAM);
+    // A unit that the administrator wrote stays.
+    let is_foreign = fs::read_to_string(UNIT).is_ok_and(|text| !text.starts_with(HEADER));
+    if !exists(PACKAGED_UNIT)
+        && !is_foreign
+        && changes.write(UNIT, [HEADER, &unit].concat().as_bytes(), 0o644)?
+    {
+        changes.run(&["systemctl", "daemon-reload"])?;
+        is_changed = true;
+    }
+    if !unit_is("is-enabled") {
+        changes.run(&["systemctl", "enable", "--quiet", NAME])?;
+    }
+    if is_changed || !unit_is("is-active") {
+        changes
+            .run(&["systemctl", "restart", NAME])
+            .inspect_err(|_| {
+                let log = output_of(&[
+                    "journalctl",
+                    "--identifier",
+                    NAME,
+                    "--lines=2",
+                    "--output=cat",
+                ]);
+                changes.ui.say(log.unwrap_or_default());
+            })?;
+    }
+    Ok(())
+}
+
+fn install_job(changes: &Changes, is_changed: bool) -> Result<(), CliError> {
+    if !exists(DATA_DIR) {
+        changes.run(&["install", "-d", "-m", "700", "-o", "daemon", DATA_DIR])?;
+    }
+    changes.write(
+        PLIST,
+        include_bytes!("../../packaging/attic-node.plist"),
+        0o644,
+    )?;
+    match (is_job_loaded(), is_changed) {
+        (false, _) => changes.run(&["launchctl", "bootstrap", "system", PLIST]),
+        (true, true) => changes.run(&["launchctl", "kickstart", "-k", JOB]),
+        (true, false) => Ok(()),
+    }
+}
+
+fn unit_is(question: &str) -> bool {
+    output_of(&["systemctl", question, NAME]).is_some()
+}
+
+fn is_job_loaded() -> bool {
+    output_of(&["launchctl", "print", JOB]).is_some()
+}
+
+fn exists(path: &str) -> bool {
+    Path::new(path).exists()
+}
+
+/// The name of the unit and of its user.
+const NAME: &str = "attic-node";
+const JOB: &str = "system/attic-node";
+/// On Debian only this group reaches the Nix daemon.
+const NIX_GROUP: &str = "nix-users";
+const PROGRAM: &str = "/usr/local/bin/attic-node";
+const PACKAGED_UNIT: &str = "/lib/systemd/system/attic-node.service";
+const UNIT: &str = "/etc/systemd/system/attic-node.service";
+const PLIST: &str = "/Library/LaunchDaemons/attic-node.plist";
+const HEADER: &str =
+    "# Written by `attic-node install`. Change it with `systemctl edit attic-node`.\n";
+const UNIT_TEXT: &str = include_str!("../../packaging/attic-node.service");
+const CONFIG_TEXT: &str = include_str!("../../packaging/config.toml");

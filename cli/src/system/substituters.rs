@@ -1,0 +1,93 @@
+//! Keeps this node's caches in the nix.conf of the Nix daemon.
+
+use std::fs;
+
+use attic_node_core::api::{CacheView, RenamedCache};
+use attic_store::cache_name::CacheName;
+use rustix::process::geteuid;
+
+use crate::client::{Client, Endpoint};
+use crate::exit::CliError;
+use crate::nix_conf::{NixConf, Substituter};
+use crate::system::changes::Changes;
+use crate::system::conf::{ConfFile, SystemConf};
+use crate::system::daemon;
+use crate::ui::Ui;
+
+/// `None` for a unix socket, which Nix cannot use.
+pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Substituter> {
+    let keys = [&cache.public_key]
+        .into_iter()
+        .chain(&cache.old_public_keys);
+    Some(Substituter {
+        url: endpoint.cache_url(&cache.name)?,
+        public_keys: keys.cloned().collect(),
+    })
+}
+
+/// Edits the file, and has the daemon read it. The general settings stay for as long as a cache does.
+pub(crate) fn edit(
+    changes: &Changes,
+    file: &ConfFile,
+    change: impl FnOnce(&mut NixConf),
+) -> Result<(), CliError> {
+    let mut has_caches = false;
+    let is_changed = changes.edit(file.path(), |conf| {
+        change(conf);
+        has_caches = !conf.caches().is_empty();
+        conf.set_settings(has_caches.then_some(include_str!("../../packaging/nix.conf")));
+    })?;
+    match is_changed || has_caches && daemon::predates(file.path()) {
+        true => daemon::restart(changes),
+        false => Ok(()),
+    }
+}
+
+/// Brings the lines for the node at `endpoint` in line with its `caches`.
+pub(crate) fn correct(
+    conf: &mut NixConf,
+    endpoint: &Endpoint,
+    caches: &[CacheView],
+    renamed: &[RenamedCache],
+) {
+    let current =
+        |name: &CacheName| substituter(endpoint, caches.iter().find(|cache| cache.name == *name)?);
+    for (name, url) in conf.caches() {
+        if endpoint.cache_url(&name).as_ref() != Some(&url) {
+            continue;
+        }
+        let new_names = renamed
+            .iter()
+            .filter(|cache| cache.from == name)
+            .map(|cache| &cache.to);
+        for name in new_names.chain([&name]) {
+            match current(name) {
+                Some(cache) => conf.add(name, &cache),
+                None => conf.remove(name, &url),
+            };
+        }
+    }
+}
+
+/// Corrects the lines that joining or leaving has outdated. For a user other than root, `doctor`
+/// names the command instead.
+pub(crate) async fn follow(
+    ui: &Ui,
+    client: &Client,
+    renamed: &[RenamedCache],
+) -> Result<(), CliError> {
+    let SystemConf::File(file) = SystemConf::find() else {
+        return Ok(());
+    };
+    if !geteuid().is_root() || read(&file).caches().is_empty() {
+        return Ok(());
+    }
+    let caches = client.caches().await?;
+    edit(&Changes { ui, dry_run: false }, &file, |conf| {
+        correct(conf, client.endpoint(), &caches, renamed)
+    })
+}
+
+pub(crate) fn read(file: &ConfFile) -> NixConf {
+    NixConf::parse(fs::read_to_string(file.path()).ok().as_deref())
+}

@@ -1,0 +1,67 @@
+//! A spinner for long work, which becomes a bar once the amount of work is known.
+
+use std::time::Duration;
+
+use attic_node_core::api::insight::Progress;
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use tokio::time::sleep;
+
+/// Disappears when it is dropped, and shows only on a terminal.
+#[derive(Debug)]
+pub struct Waiting(ProgressBar);
+
+impl Waiting {
+    pub(super) fn new(bars: &MultiProgress, step: &str) -> Waiting {
+        let waiting = Waiting(bars.add(ProgressBar::new_spinner()));
+        waiting.show(step, 0, 0);
+        waiting.0.enable_steady_tick(TICK);
+        waiting
+    }
+
+    /// A `total` of 0 means that it is unknown.
+    pub fn show(&self, step: &str, done: u64, total: u64) {
+        let template = match total {
+            0 => "{spinner} {msg} ({elapsed})",
+            _ => "{spinner} {msg} {wide_bar:.green/blue} {human_pos}/{human_len} ({eta} left)",
+        };
+        self.0.set_style(
+            ProgressStyle::with_template(template).expect("the template is well-formed"),
+        );
+        self.0.set_length(total);
+        self.0.set_position(done);
+        self.0.set_message(step.to_owned());
+    }
+
+    /// Counts one more item as done.
+    pub fn advance(&self) {
+        self.0.inc(1);
+    }
+
+    /// Awaits `work` on the node, and meanwhile shows the progress that `ask` reports.
+    pub async fn follow<T>(
+        self,
+        work: impl Future<Output = T>,
+        ask: impl AsyncFn() -> Option<Progress>,
+    ) -> T {
+        let watch = async {
+            loop {
+                sleep(3 * TICK).await;
+                if let Some(at) = ask().await.filter(|at| !at.step.is_empty()) {
+                    self.show(&at.step, at.done, at.total);
+                }
+            }
+        };
+        tokio::select! {
+            outcome = work => outcome,
+            never = watch, if !self.0.is_hidden() => never,
+        }
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
+}
+
+const TICK: Duration = Duration::from_millis(100);
