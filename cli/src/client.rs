@@ -128,7 +128,9 @@ impl Client {
             failed += 1;
             answer_lost |= match &error {
                 ClientError::Broken { .. } | ClientError::Silent { .. } => true,
-                ClientError::Refused { status, .. } => matches!(status.as_u16(), 500 | 502 | 504),
+                ClientError::Refused { status, .. } => {
+                    matches!(status.as_u16(), 408 | 500 | 502 | 504)
+                }
                 _ => false,
             };
             if failed >= self.attempts(call, &error) {

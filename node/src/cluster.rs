@@ -16,6 +16,8 @@ use attic_p2p::Multiaddr;
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::{Network, StartError};
 use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, OnceCell, Semaphore, mpsc, oneshot, watch};
@@ -34,6 +36,7 @@ use crate::cluster::meeting::Meeting;
 use crate::cluster::members::Members;
 use crate::cluster::names::Names;
 use crate::cluster::provenance::Provenance;
+use crate::cluster::query::{Query, Reply};
 use crate::cluster::replicas::Replicas;
 use crate::cluster::runtime::{Counters, Found};
 use crate::cluster::signings::Signings;
@@ -170,6 +173,26 @@ impl Mesh {
     pub(crate) fn abort(&self) {
         let mut tasks = self.tasks.lock();
         tasks.abort_all();
+    }
+
+    /// Asks all `nodes` at once, and returns the first reply that `accept` takes.
+    async fn first_answer<T>(
+        &self,
+        nodes: Vec<NodeId>,
+        query: Query,
+        accept: impl Fn(Reply) -> Option<T>,
+    ) -> Option<T> {
+        let query = query.encode();
+        let mut answers: FuturesUnordered<_> = nodes
+            .into_iter()
+            .map(|node| self.network.request(node, query.clone()))
+            .collect();
+        while let Some(answer) = answers.next().await {
+            if let Some(accepted) = answer.ok().and_then(|bytes| accept(Reply::decode(&bytes)?)) {
+                return Some(accepted);
+            }
+        }
+        None
     }
 
     pub(crate) fn certificate_expires(&self) -> u64 {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs what the end-to-end tests need on a Debian machine, and makes their closure S.
+# Installs what the end-to-end tests need on a Debian machine, and makes their closure S and machine.
 #
-#   testnet/scripts/prepare.sh [bench]      "bench" adds nginx, wrk, iperf3 and corpus L1
+#   testnet/scripts/prepare.sh [bench]      "bench" adds wrk, iperf3 and corpus L1
 #
 # Does nothing that is done already, so it costs a second the next time. Needs root (or sudo) for
 # the packages and for /nix/store.
@@ -12,10 +12,11 @@ as_root() {
   if [ "$(id -u)" = 0 ]; then "$@"; else sudo -- "$@"; fi
 }
 
-packages=(nix-bin python3 python3-venv util-linux curl iproute2 nftables openssl btrfs-progs exfatprogs exfat-fuse)
+packages=(nix-bin python3 python3-venv util-linux curl iproute2 nftables openssl btrfs-progs exfatprogs exfat-fuse
+  caddy chromium-driver faketime mmdebstrap nginx-light procps prometheus systemd-container)
 corpora=(S)
 if [ "${1:-}" = bench ]; then
-  packages+=(nginx-light wrk iperf3)
+  packages+=(wrk iperf3)
   corpora+=(L1)
 fi
 
@@ -34,9 +35,11 @@ if [ ${#missing[@]} -gt 0 ]; then
 fi
 
 # A service that a package starts by itself would hold ports and a store lock.
-if [[ " ${missing[*]-} " == *" nginx-light "* ]] && [ -d /run/systemd/system ]; then
-  as_root systemctl disable --now nginx.service >/dev/null 2>&1 || true
-fi
+for package in caddy nginx-light prometheus; do
+  if [[ " ${missing[*]-} " == *" $package "* ]] && [ -d /run/systemd/system ]; then
+    as_root systemctl disable --now "${package%-light}.service" >/dev/null 2>&1 || true
+  fi
+done
 
 # Made here, as the user: what root makes below is root's, and so would be ~/.cache of a new account.
 corpus=${ATTIC_NODE_CORPUS:-${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-corpus}
@@ -48,3 +51,9 @@ for name in "${corpora[@]}"; do
   as_root apt-get -qq update
   as_root env ATTIC_NODE_CORPUS="$corpus" ./make-corpus.sh "$name" >&2
 done
+
+machine=${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-machine
+if [ ! -d "$machine" ]; then
+  echo "prepare: making a Debian machine in $machine" >&2
+  as_root ./machine-image.sh "$machine"
+fi

@@ -62,6 +62,8 @@ pub enum Subject {
     Locators,
     /// Cluster transfers and replication, in network namespaces
     Mesh,
+    /// Substituting from the Nix stores of members.
+    Sharing,
     /// L1 to a bucket and back; needs Garage (`testnet/scripts/garage.sh`); not among `all`
     S3,
     /// L1 from an upstream by way of a node, and without one; not among `all`
@@ -162,6 +164,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         Subject::Collection,
         Subject::Plan,
         Subject::S3,
+        Subject::Sharing,
         Subject::Upstream,
     ];
     for subject in others {
@@ -202,6 +205,7 @@ impl Subject {
             Subject::Collection => collection::collection(),
             Subject::Plan => plan::plan(),
             Subject::Mesh => mesh::mesh(repeat),
+            Subject::Sharing => mesh::sharing::sharing(repeat),
             Subject::S3 => s3::s3(),
             Subject::Upstream => upstream::upstream(repeat),
             Subject::All | Subject::Chunking => Vec::new(),

@@ -4,6 +4,8 @@ use std::env;
 use std::fs;
 use std::path::PathBuf;
 
+use crate::program::user_cache;
+
 /// Store paths that belong together.
 #[derive(Clone, Debug)]
 pub struct Closure {
@@ -44,11 +46,5 @@ pub fn directory() -> PathBuf {
     if let Some(dir) = env::var_os("ATTIC_NODE_CORPUS") {
         return PathBuf::from(dir);
     }
-    let cache = env::var_os("XDG_CACHE_HOME")
-        .map(PathBuf::from)
-        .unwrap_or_else(|| {
-            PathBuf::from(env::var_os("HOME").expect("HOME or ATTIC_NODE_CORPUS is set"))
-                .join(".cache")
-        });
-    cache.join("attic-node-corpus")
+    user_cache().join("attic-node-corpus")
 }

@@ -40,6 +40,7 @@
 
 pub mod attic;
 pub mod bench;
+pub mod browser;
 pub mod cli;
 pub mod cluster;
 pub mod collection;
@@ -49,6 +50,7 @@ pub mod garage;
 pub mod http;
 pub mod jwt;
 pub mod knowledge;
+pub mod machine;
 pub mod moto;
 pub mod mount;
 pub mod nar;
@@ -58,6 +60,7 @@ pub mod nginx;
 pub mod nix;
 pub mod node;
 pub mod odd_paths;
+pub mod office;
 pub mod program;
 pub mod proxy;
 pub mod s3;

@@ -1,7 +1,7 @@
 //! Static nginx, the benchmark baseline.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -25,8 +25,14 @@ impl Nginx {
     /// for static files.
     #[track_caller]
     pub fn serve(root: &Path) -> Nginx {
+        Nginx::serve_at([127, 0, 0, 1].into(), root)
+    }
+
+    /// Like [`Nginx::serve`], on an address of this thread's network.
+    #[track_caller]
+    pub fn serve_at(ip: IpAddr, root: &Path) -> Nginx {
         let dir = TempDir::new().expect("make a directory");
-        let address = free_address();
+        let address = free_address(ip);
         let config = dir.path().join("nginx.conf");
         fs::write(&config, configuration(dir.path(), address, root)).expect("write nginx.conf");
         let process = Command::new("nginx")
@@ -72,8 +78,8 @@ impl Drop for Nginx {
 }
 
 /// A port that was free a moment ago: nginx cannot say which port 0 became. Benchmarks only.
-fn free_address() -> SocketAddr {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("bind a free port");
+fn free_address(ip: IpAddr) -> SocketAddr {
+    let listener = TcpListener::bind((ip, 0)).expect("bind a free port");
     listener
         .local_addr()
         .expect("a bound socket has an address")

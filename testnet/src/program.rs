@@ -4,7 +4,7 @@ use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::io::Read;
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, ExitStatus, Output, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{env, fs, mem, thread};
@@ -151,10 +151,19 @@ impl Running {
             }
         };
         Outcome {
-            command: self.command,
+            command: self.command.clone(),
             status: output.status,
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
+    }
+}
+
+/// A failed test leaves no process behind.
+impl Drop for Running {
+    fn drop(&mut self) {
+        if thread::panicking() && matches!(self.output.try_recv(), Err(TryRecvError::Empty)) {
+            let _ = kill_process(self.pid, Signal::KILL);
         }
     }
 }
@@ -256,6 +265,18 @@ pub fn eventually<T>(what: &str, limit: Duration, mut ready: impl FnMut() -> Opt
             (started.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(250)),
         );
     }
+}
+
+/// Like [`eventually`], for something that takes seconds on an idle machine.
+#[track_caller]
+pub fn soon<T>(what: &str, ready: impl FnMut() -> Option<T>) -> T {
+    eventually(what, Duration::from_secs(90), ready)
+}
+
+/// The directory in which the scripts put test data and programs.
+pub fn user_cache() -> PathBuf {
+    let home = || PathBuf::from(env::var_os("HOME").expect("HOME is set")).join(".cache");
+    env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from)
 }
 
 /// The environment variable that, set to `1`, lets tests pass which cannot run without root.

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
 
+use crate::program::user_cache;
+
 /// A bucket's endpoint and credentials.
 #[derive(Clone, Debug)]
 pub struct S3Access {
@@ -74,12 +76,7 @@ pub const WANTED: &str = "ATTIC_NODE_TEST_S3";
 /// skipped, or panics if [`WANTED`] is `1`.
 #[track_caller]
 pub(crate) fn program_in_cache(folder: &str, path: &str, what: &str) -> Option<PathBuf> {
-    let cache = match (env::var_os("XDG_CACHE_HOME"), env::var_os("HOME")) {
-        (Some(cache), _) => PathBuf::from(cache),
-        (None, Some(home)) => PathBuf::from(home).join(".cache"),
-        (None, None) => panic!("neither XDG_CACHE_HOME nor HOME is set"),
-    };
-    let program = cache.join(folder).join(path);
+    let program = user_cache().join(folder).join(path);
     if program.is_file() {
         return Some(program);
     }

@@ -22,6 +22,7 @@ mod forge;
 mod member;
 mod pull;
 mod raw;
+mod store;
 mod sync;
 
 /// Arguments of `testnet villain`.
@@ -86,14 +87,13 @@ pub enum Mode {
     SlowLoris,
     /// Announces ever more NARs in valid records
     Chatter,
+    /// Offers a Nix store whose NARs have wrong bytes.
+    WrongStore,
+    /// Publishes a filter of paths that it does not have.
+    EmptyStore,
 }
 
 impl Mode {
-    /// Every mode.
-    pub fn all() -> &'static [Mode] {
-        Mode::value_variants()
-    }
-
     /// Its name on the command line.
     pub fn word(self) -> String {
         let value = self.to_possible_value();

@@ -60,7 +60,7 @@ in
       narinfo-cache-negative-ttl = lib.mkDefault 0;
       fallback = lib.mkDefault true;
       download-attempts = lib.mkDefault 2;
-      connect-timeout = lib.mkDefault 3;
+      connect-timeout = lib.mkDefault 5;
     };
   };
 }

@@ -111,7 +111,7 @@ impl Debug for Endpoint {
 
 /// An error parsing an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("not of the form http://host:port, https://host or unix:/path")]
+#[error("not of the form http://host:port or unix:/path (https works too)")]
 pub struct EndpointError;
 
 /// The node's admin token. `Debug` does not show it.

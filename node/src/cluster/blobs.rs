@@ -6,8 +6,6 @@
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use crate::cluster::query::{Query, Reply};
@@ -22,19 +20,11 @@ impl Mesh {
             peers.retain(|node| view.may_write(*node, cache));
             peers
         });
-        let query = Query::Blob { cache, key }.encode();
-        let ask = |node| self.network.request(node, query.clone());
-        let mut answers: FuturesUnordered<_> = writers.await.into_iter().map(ask).collect();
-        let first = async {
-            while let Some(answer) = answers.next().await {
-                if let Some(Reply::Blob(Some(blob))) =
-                    answer.ok().and_then(|bytes| Reply::decode(&bytes))
-                {
-                    return Some(blob);
-                }
-            }
-            None
+        let accept = |reply| match reply {
+            Reply::Blob(blob) => blob,
+            _ => None,
         };
+        let first = self.first_answer(writers.await, Query::Blob { cache, key }, accept);
         timeout(self.local.config.mesh.deadline, first).await.ok()?
     }
 

@@ -13,7 +13,6 @@ use attic_p2p::placement::rank;
 use attic_p2p::record::{PathRecord, Record};
 use attic_store::{PathInfo, Signature, StorePathHash, TrustedKeys};
 use bytes::Bytes;
-use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::timeout;
 
 use crate::caches::Cache;
@@ -25,59 +24,46 @@ use crate::sys::task::blocking;
 impl Mesh {
     /// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
     pub(crate) async fn vouched(&self, cache: &Cache, record: &PathRecord) -> PathInfo {
-        let info = vouched(cache, record.info.clone());
-        let fingerprint = info.fingerprint(&cache.settings.store_dir);
+        let fingerprint = record.info.fingerprint(&cache.settings.store_dir);
         let newest = TrustedKeys::new(cache.public_key());
-        if newest.verify(&fingerprint, &info.signatures).is_some() {
+        let is_current = |info: &PathInfo| newest.verify(&fingerprint, &info.signatures).is_some();
+        let info = vouched(cache, record.info.clone());
+        if is_current(&info) {
             return info;
         }
-        let asked = self.ask_to_vouch((record.cache, *info.path.hash()), &newest, &info, cache);
-        let answer = timeout(PATIENCE, asked).await.ok().flatten();
-        answer.unwrap_or(info)
-    }
-
-    /// Adds the signatures from the first reply that includes the `newest` key.
-    async fn ask_to_vouch(
-        &self,
-        (id, hash): (CacheId, StorePathHash),
-        newest: &TrustedKeys,
-        info: &PathInfo,
-        cache: &Cache,
-    ) -> Option<PathInfo> {
-        let fingerprint = info.fingerprint(&cache.settings.store_dir);
-        let question = Query::Vouch {
-            cache: id,
-            hashes: vec![hash],
+        let is_good = |signature: &Signature| {
+            cache
+                .own_keys
+                .verify(&fingerprint, slice::from_ref(signature))
+                .is_some()
         };
-        let question = question.encode();
-        let ask = |node| self.network.request(node, question.clone());
-        let signers = self.signers(id, hash).await;
-        let mut answers: FuturesUnordered<_> = signers.into_iter().map(ask).collect();
-        while let Some(answer) = answers.next().await {
-            let Some(Reply::Paths(paths)) = answer.ok().and_then(|bytes| Reply::decode(&bytes))
-            else {
-                continue;
+        let accept = |reply| {
+            let Reply::Paths(paths) = reply else {
+                return None;
             };
-            let Some(Ok(Record::Path(said))) = paths
-                .into_iter()
-                .next()
-                .flatten()
-                .map(|path| Record::decode(&path))
-            else {
-                continue;
+            let Record::Path(theirs) = Record::decode(paths.first()?.as_ref()?).ok()? else {
+                return None;
             };
             let mut signed = info.clone();
-            let is_good = |signature: &Signature| {
-                let signatures = slice::from_ref(signature);
-                cache.own_keys.verify(&fingerprint, signatures).is_some()
-            };
-            let good = said.info.signatures.into_iter().filter(is_good);
-            good.for_each(|signature| signed.add_signature(signature));
-            if newest.verify(&fingerprint, &signed.signatures).is_some() {
-                return Some(signed);
-            }
-        }
-        None
+            theirs
+                .info
+                .signatures
+                .into_iter()
+                .filter(is_good)
+                .for_each(|signature| signed.add_signature(signature));
+            Some(signed).filter(is_current)
+        };
+        let (cache, hash) = (record.cache, *info.path.hash());
+        let asked = self.first_answer(
+            self.signers(cache, hash).await,
+            Query::Vouch {
+                cache,
+                hashes: vec![hash],
+            },
+            accept,
+        );
+        let answer = timeout(PATIENCE, asked).await.ok().flatten();
+        answer.unwrap_or(info)
     }
 
     /// Connected members that may have the key of a cache and may be asked for a path of it.

@@ -59,6 +59,9 @@ fn every_key_is_in_the_defaults_text_and_in_the_environment() {
             "auth.token-keys",
             "auth.token-issuer",
             "auth.token-audiences",
+            "nix-store.exclude",
+            "nix-store.pause-when",
+            "nix-store.root",
         ];
         let taken = config.is_ok_and(|config| format!("{config:?}").contains("\\u{1}"));
         assert_eq!(

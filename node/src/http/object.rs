@@ -65,7 +65,10 @@ pub(crate) async fn blob(
     if matches!(found, Ok(None))
         && head.method == Method::GET
         && kind != BlobKind::DebugInfo
-        && let Some((id, mesh)) = cache.settings.shared_as.zip(server.services.mesh.get())
+        && let Some((id, mesh)) = cache
+            .settings
+            .shared_as
+            .zip(server.services.mesh.started().await)
     {
         found = Ok(mesh.find_blob(id, name).await);
     }

@@ -16,6 +16,7 @@ use crate::served::{hash_part, narinfo_fields};
 use super::{Against, Bound, Figure, Row, cpu, median, percentile_99, say};
 
 mod faults;
+pub(super) mod sharing;
 mod speed;
 mod spread;
 

@@ -20,11 +20,11 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
-use super::Mode;
 use super::bulk::Server;
 use super::forge::Forger;
 use super::pull;
 use super::sync;
+use super::{Mode, store};
 
 pub(super) struct Member {
     mode: Mode,
@@ -167,6 +167,9 @@ impl Member {
         let Some(ask) = sync::unwrap(bytes) else {
             if self.mode == Mode::WrongPulls && pull::is_question(bytes) {
                 let _ = reply.send(pull::lie());
+            } else if matches!(self.mode, Mode::WrongStore | Mode::EmptyStore) {
+                let relayed = store::relay(self.network.clone(), self.mode, from, bytes.clone());
+                tokio::spawn(async { relayed.await.map(|bytes| reply.send(bytes)) });
             }
             return;
         };
@@ -249,6 +252,14 @@ impl Member {
             return;
         }
         match self.mode {
+            Mode::WrongStore | Mode::EmptyStore => {
+                for peer in others {
+                    let _ = self
+                        .network
+                        .request(peer.node, Bytes::from_static(&store::CHANGED))
+                        .await;
+                }
+            }
             Mode::FloodGossip => {
                 for bytes in self.forger.flood(FLOOD) {
                     let _ = self.network.publish(&self.topic, bytes).await;

@@ -32,7 +32,7 @@ impl Newer {
         if !is_root(what) {
             return Vec::new();
         }
-        let folder = folder();
+        let folder = program::user_cache().join("attic-node-nix");
         let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
         let mut found: Vec<Newer> = entries
             .filter_map(|entry| entry.file_name().into_string().ok())
@@ -323,11 +323,4 @@ fn newer_nix_that_trusts_no_key_takes_nothing() {
 
 fn with<'a>(words: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
     words.iter().chain(more).copied().collect()
-}
-
-/// The install directory of `newer-nix.sh`.
-fn folder() -> PathBuf {
-    let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let cache = cache.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")));
-    cache.expect("HOME is set").join("attic-node-nix")
 }

@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::{PeerState, PeerView};
 use testnet::cluster::Cluster;
+use testnet::office::Office;
 use testnet::program::{self, Running, eventually, is_root};
 use testnet::proxy::FaultProxy;
+use testnet::seed::Seed;
 use testnet::static_cache::StaticCache;
 use testnet::villain::{self, Mode};
 
@@ -16,6 +18,7 @@ use crate::upstream;
 use crate::upstream::shared::ranked;
 
 use super::{SPREAD_MAX, all_answer, path, realise, status};
+use crate::sharing::{PATIENT, whole};
 
 /// A member that misbehaves, on a host of its own. Killed when dropped.
 struct Villain {
@@ -116,6 +119,27 @@ fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
     let name = format!("attic_node_mesh_{name}");
     let value = cluster[node].metric(&name);
     value.unwrap_or_else(|| panic!("no metric {name}"))
+}
+
+#[test]
+fn a_lying_nix_store_harms_no_download() {
+    for mode in [Mode::WrongStore, Mode::EmptyStore] {
+        let mut office = Office::new(&[PATIENT; 2]);
+        let _villain = Villain::unleash(&mut office.nodes, mode);
+        let mut number = 0;
+        // The order of sources differs from path to path.
+        program::soon("the liar to be used", || {
+            number += 1;
+            let path = office.install(&[0], "tool", &Seed::new(number).bytes(2 << 20));
+            office.await_offer(1, 2, &path);
+            whole(&office, 1, &path);
+            (mode == Mode::EmptyStore || office.status(1).sources == 1).then_some(())
+        });
+        assert_eq!(
+            office.nodes[1].log().contains("sent a wrong NAR"),
+            mode == Mode::WrongStore
+        );
+    }
 }
 
 /// A member fetching upstream NARs for peers sends wrong data. The peer detects that before any

@@ -1,0 +1,114 @@
+//! Substituting from the Nix stores of members.
+
+use std::time::Instant;
+
+use tempfile::TempDir;
+
+use super::{Bound, GIGABIT, Nar, Row, against, download, median, say};
+use crate::http::{Connection, Request};
+use crate::nginx::Nginx;
+use crate::nix::NixClient;
+use crate::office::Office;
+use crate::seed::Seed;
+
+pub(in crate::bench) fn sharing(repeat: u32) -> Vec<Row> {
+    vec![copy(repeat), sleep(repeat), miss(repeat)]
+}
+
+fn copy(repeat: u32) -> Row {
+    say("a path of 1 GB that does not compress");
+    let mut office = Office::new(&["", ""]);
+    let path = office.install(&[0], "large", &Seed::new(1).bytes(1_000_000_000));
+    let files = TempDir::new().expect("make a directory");
+    let to = format!("file://{}?compression=none", files.path().display());
+    office.stores[0]
+        .run("nix", &["copy", "--to", &to, &path])
+        .succeeds();
+    let network = office.nodes.network();
+    (0..2).for_each(|host| network.limit(host, Some(GIGABIT)));
+    let address = network.address(0);
+    let nginx = network
+        .place(0)
+        .enter(|| Nginx::serve_at(address, files.path()));
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for _ in 0..repeat {
+        // The owner's check of the NAR is part of each run.
+        office.nodes[0].stop();
+        office.nodes[0].start_again();
+        office.await_offer(1, 1, &path);
+        for (times, url) in [
+            (&mut ours, office.nodes[1].url("main")),
+            (&mut theirs, nginx.url()),
+        ] {
+            let (nix, started) = (
+                NixClient::empty().on_host_of(&office.nodes[1]),
+                Instant::now(),
+            );
+            nix.run("nix", &["copy", "--from", &url, &path]).succeeds();
+            times.push(started.elapsed().as_secs_f64());
+        }
+    }
+    let row = Row::alone(
+        "nix copy of 1 GB from a member's store, 1 Gbit/s",
+        median(ours),
+        "s",
+        None,
+    );
+    against("nginx", median(theirs), Bound::AtMost(1.3), row)
+}
+
+fn sleep(repeat: u32) -> Row {
+    const LEN: usize = 128 << 20;
+    let mut office = Office::new(&["", "", ""]);
+    let path = office.install(&[0, 1], "large", &Seed::new(2).bytes(LEN));
+    office.nodes.network().limit(2, Some(GIGABIT));
+    let nar = Nar {
+        target: office.await_offer(2, 2, &path),
+        len: LEN as u64,
+    };
+    let nodes = &office.nodes;
+    download(nodes, 2, &nar, || ());
+    let cost = |_| {
+        let asleep = download(nodes, 2, &nar, || nodes[0].freeze());
+        nodes[0].thaw();
+        asleep - download(nodes, 2, &nar, || ())
+    };
+    Row::alone(
+        "delay when one of two sources sleeps halfway",
+        median((0..repeat).map(cost).collect()),
+        "s",
+        Some(Bound::AtMost(1.0)),
+    )
+}
+
+/// Two nodes of one cluster take turns, of which only the first uses filters.
+fn miss(repeat: u32) -> Row {
+    let office = Office::new(&["", "", "take = false"]);
+    office.await_offer(1, 1, &office.install(&[0], "small", b"small"));
+    let mut clients = [1, 2].map(|node| {
+        let address = office.nodes[node].address();
+        (
+            office.nodes[node]
+                .place()
+                .enter(|| Connection::open(address).expect("connect")),
+            Vec::new(),
+        )
+    });
+    for number in 0..400 * repeat {
+        for (client, times) in &mut clients {
+            let (request, started) = (
+                Request::get(&format!("/main/{number:032}.narinfo")),
+                Instant::now(),
+            );
+            assert_eq!(client.send(&request).expect("an answer").status, 404);
+            times.push(started.elapsed().as_secs_f64() * 1e6);
+        }
+    }
+    let [with, without] = clients.map(|(_, times)| median(times));
+    against(
+        "without filters",
+        without,
+        Bound::AtMost(1.05),
+        Row::alone("a miss", with, "µs", None),
+    )
+}

@@ -1,0 +1,194 @@
+//! A real Chromium, driven through chromedriver by the labels that a person sees.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use data_encoding::BASE64;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::http::Request;
+use crate::netns::Place;
+use crate::program::soon;
+
+/// One tab. Chromium ends when this is dropped.
+pub struct Browser {
+    driver: Child,
+    place: Place,
+    address: SocketAddr,
+    session: String,
+    _home: TempDir,
+}
+
+impl Browser {
+    /// Starts Chromium on a host of a test network, from which it reaches nothing else.
+    pub fn start(place: &Place) -> Browser {
+        let home = TempDir::new().expect("make a directory");
+        let log = home.path().join("log");
+        let mut command = place.command("chromedriver");
+        command
+            .arg("--port=0")
+            .env("HOME", home.path())
+            .env("TMPDIR", home.path());
+        let driver = command
+            .stdin(Stdio::null())
+            .stdout(fs::File::create(&log).expect("create"))
+            .spawn()
+            .expect("run chromedriver");
+        let port = soon("chromedriver to listen", || {
+            let text = fs::read_to_string(&log).ok()?;
+            text.split_once("successfully on port ")?
+                .1
+                .split_once('.')?
+                .0
+                .parse::<u16>()
+                .ok()
+        });
+        let mut browser = Browser {
+            driver,
+            place: place.clone(),
+            address: ([127, 0, 0, 1], port).into(),
+            session: "/session".to_owned(),
+            _home: home,
+        };
+        let mut args = vec![
+            "--headless",
+            "--disable-gpu",
+            "--disable-component-update",
+            "--hide-scrollbars",
+        ];
+        args.extend(
+            rustix::process::geteuid()
+                .is_root()
+                .then_some("--no-sandbox"),
+        );
+        let wanted = json!({ "goog:chromeOptions": { "args": args } });
+        let session = browser.must("", json!({ "capabilities": { "alwaysMatch": wanted } }));
+        browser.session = format!("/session/{}", session["sessionId"].as_str().expect("an id"));
+        browser
+    }
+
+    /// Loads a page.
+    pub fn open(&self, url: &str) {
+        self.must("/url", json!({ "url": url }));
+    }
+
+    /// The value of a JavaScript expression.
+    pub fn value(&self, expression: &str) -> Value {
+        self.must(
+            "/execute/sync",
+            json!({ "script": format!("return {expression}"), "args": [] }),
+        )
+    }
+
+    /// Waits until the page shows `text`, and returns all its text.
+    #[track_caller]
+    pub fn shows(&self, text: &str) -> String {
+        soon(&format!("the page to show {text:?}"), || {
+            let all = self.value("document.body.innerText").as_str()?.to_owned();
+            all.contains(text).then_some(all)
+        })
+    }
+
+    /// Activates a link or button with the keyboard.
+    #[track_caller]
+    pub fn press(&self, label: &str) {
+        self.type_into(
+            &format!("//*[self::a or self::button][starts-with(., '{label}')]"),
+            "",
+        );
+    }
+
+    /// Types into a field, and submits its form.
+    #[track_caller]
+    pub fn submit(&self, label: &str, text: &str) {
+        self.type_into(
+            &format!("//label[starts-with(., '{label}')]/input"),
+            &format!("{SELECT_ALL}{text}"),
+        );
+    }
+
+    /// Saves the page as a dark phone and a light desktop show it. Neither may scroll sideways.
+    #[track_caller]
+    pub fn pictures(&self, dir: &Path, name: &str) {
+        let devtools = |cmd: &str, params| {
+            self.must("/goog/cdp/execute", json!({ "cmd": cmd, "params": params }))
+        };
+        fs::create_dir_all(dir).expect("make a directory");
+        for (width, scheme) in [(375, "dark"), (1200, "light")] {
+            let screen =
+                json!({ "width": width, "height": 700, "deviceScaleFactor": 1, "mobile": false });
+            devtools("Emulation.setDeviceMetricsOverride", screen);
+            let feature = json!({ "name": "prefers-color-scheme", "value": scheme });
+            devtools(
+                "Emulation.setEmulatedMedia",
+                json!({ "features": [feature] }),
+            );
+            assert_eq!(
+                self.value("document.documentElement.scrollWidth"),
+                width,
+                "{name}"
+            );
+            let shot = devtools(
+                "Page.captureScreenshot",
+                json!({ "captureBeyondViewport": true }),
+            );
+            let png = BASE64
+                .decode(shot["data"].as_str().expect("a picture").as_bytes())
+                .expect("base64");
+            fs::write(dir.join(format!("{name}-{scheme}.png")), png).expect("save a picture");
+        }
+    }
+
+    #[track_caller]
+    fn type_into(&self, xpath: &str, text: &str) {
+        // The element may not be there yet, or be replaced between the two requests.
+        soon(xpath, || {
+            let found = self
+                .ask("/element", json!({ "using": "xpath", "value": xpath }))
+                .ok()?;
+            let id = found.as_object()?.values().next()?.as_str()?;
+            self.ask(
+                &format!("/element/{id}/value"),
+                json!({ "text": format!("{text}{ENTER}") }),
+            )
+            .ok()
+        });
+    }
+
+    #[track_caller]
+    fn must(&self, route: &str, body: Value) -> Value {
+        self.ask(route, body).expect(route)
+    }
+
+    fn ask(&self, route: &str, body: Value) -> Result<Value, Box<dyn std::error::Error>> {
+        let (request, address) = (
+            Request::post(&format!("{}{route}", self.session), body.to_string()),
+            self.address,
+        );
+        let response = self.place.enter(|| request.send(address))?;
+        match response.status {
+            200 => Ok(serde_json::from_slice::<Value>(&response.body)?["value"].take()),
+            _ => Err(response.text().into()),
+        }
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let text = json!({ "script": "return document.body.innerText", "args": [] });
+            eprintln!("the page shows {:?}", self.ask("/execute/sync", text));
+        }
+        let (request, address) = (Request::new("DELETE", &self.session), self.address);
+        let _ = self.place.enter(|| request.send(address));
+        let _ = self.driver.kill();
+        let _ = self.driver.wait();
+    }
+}
+
+/// WebDriver's codes for Ctrl-A, and for the Enter key.
+const SELECT_ALL: &str = "\u{e009}a\u{e000}";
+const ENTER: char = '\u{e007}';

@@ -1,0 +1,184 @@
+//! A Debian machine with systemd and a multi-user Nix, in a container on a test network. Needs root.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use crate::cluster::Network;
+use crate::netns::Place;
+use crate::program::{self, Outcome, soon, user_cache};
+
+/// A booted machine whose changes lie on top of a shared image.
+pub struct Machine {
+    dir: TempDir,
+    name: String,
+    place: Place,
+    container: Option<Child>,
+    /// Without a control group of its own, one machine's systemd stops the services of another.
+    cgroups: Vec<PathBuf>,
+}
+
+impl Machine {
+    /// Boots a new machine. It sees the host's directory `shared` as `/mnt`, and its name server
+    /// never answers, as when the internet is down.
+    pub fn boot(network: &mut Network, shared: &Path) -> Machine {
+        let (host, dir) = (
+            network.add_host(),
+            TempDir::new().expect("make a directory"),
+        );
+        let name = format!("m{}-{host}", std::process::id());
+        for part in ["changes/etc", "work", "root"] {
+            fs::create_dir_all(dir.path().join(part)).expect("make a directory");
+        }
+        let resolver = format!("nameserver {}\n", network.address(100));
+        fs::write(dir.path().join("changes/etc/resolv.conf"), resolver).expect("write");
+        std::os::unix::fs::symlink(shared, dir.path().join("shared")).expect("link");
+        let mut machine = Machine {
+            dir,
+            place: network.place(host),
+            container: None,
+            cgroups: cgroups(&name),
+            name,
+        };
+        machine.start();
+        machine
+    }
+
+    /// Shuts down in order, and boots again.
+    pub fn reboot(&mut self) {
+        self.root("systemctl poweroff");
+        let container = self.container.as_mut().expect("it runs");
+        soon("the machine to halt", || {
+            container.try_wait().expect("wait")
+        });
+        self.start();
+    }
+
+    /// A shell script for `user`, which stops at its first failure.
+    pub fn command(&self, user: &str, script: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args([
+            "--all",
+            "--target",
+            &self.init().expect("it runs").to_string(),
+        ]);
+        command.args([
+            "setpriv",
+            "--reset-env",
+            "--init-groups",
+            "--reuid",
+            user,
+            "--regid",
+            user,
+        ]);
+        command.args(["sh", "-ec", &format!("cd; {script}")]);
+        command
+    }
+
+    /// Runs a script as root.
+    #[track_caller]
+    pub fn root(&self, script: &str) -> Outcome {
+        program::run(&mut self.command("root", script))
+    }
+
+    /// Runs a script as an ordinary user, whom the Nix daemon does not trust.
+    #[track_caller]
+    pub fn user(&self, script: &str) -> Outcome {
+        program::run(&mut self.command("alice", script))
+    }
+
+    fn start(&mut self) {
+        self.remove_cgroups();
+        let mut command = Command::new("unshare");
+        command
+            .args(["--mount", "sh", "-ec", BOOT, "boot"])
+            .args(&self.cgroups)
+            .current_dir(self.dir.path());
+        command
+            .env("IMAGE", user_cache().join("attic-node-machine"))
+            .env("NAME", &self.name);
+        command.env("NETWORK", self.place.namespace().expect("a host").name());
+        self.container = Some(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .spawn()
+                .expect("run unshare"),
+        );
+        soon("the machine to boot", || {
+            let ended = self.container.as_mut()?.try_wait().expect("wait");
+            assert_eq!(ended, None, "systemd-nspawn ended");
+            self.init()?;
+            let state = self.root("systemctl is-system-running --wait").stdout;
+            matches!(state.trim(), "running" | "degraded").then_some(())
+        });
+    }
+
+    fn init(&self) -> Option<Pid> {
+        let parent = self.container.as_ref()?.id().to_string();
+        let found =
+            program::run(Command::new("pgrep").args(["--parent", &parent, "--exact", "systemd"]));
+        Pid::from_raw(found.stdout.trim().parse().ok()?)
+    }
+
+    fn remove_cgroups(&self) {
+        for cgroup in &self.cgroups {
+            program::run(
+                Command::new("find")
+                    .arg(cgroup)
+                    .args(["-type", "d", "-delete"]),
+            );
+        }
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        let init = self.init();
+        if init.is_some() && std::thread::panicking() {
+            eprintln!(
+                "{}",
+                self.root("journalctl --lines=30 --unit=attic-node --unit=nix-daemon")
+                    .stdout
+            );
+        }
+        if let Some(container) = &mut self.container {
+            let _ = init.map_or_else(
+                || container.kill(),
+                |init| Ok(kill_process(init, Signal::KILL)?),
+            );
+            let _ = container.wait();
+        }
+        self.remove_cgroups();
+    }
+}
+
+/// Groups below those of this process, in the hierarchies by which systemd tracks processes.
+fn cgroups(name: &str) -> Vec<PathBuf> {
+    let own = fs::read_to_string("/proc/self/cgroup").expect("read the control groups");
+    let hierarchies = [
+        ("", "0::"),
+        ("unified", "0::"),
+        ("systemd", "name=systemd:"),
+    ];
+    let groups = hierarchies.into_iter().filter_map(|(mount, mark)| {
+        let (_, group) = own.lines().find_map(|line| line.split_once(mark))?;
+        let group = PathBuf::from(format!("/sys/fs/cgroup/{mount}{group}"));
+        group
+            .join("cgroup.procs")
+            .exists()
+            .then(|| group.join(name))
+    });
+    groups.collect()
+}
+
+const BOOT: &str = r#"
+for group; do mkdir "$group"; echo $$ > "$group/cgroup.procs"; done
+mount -t overlay -o "lowerdir=$IMAGE,upperdir=changes,workdir=work" overlay root
+exec systemd-nspawn --quiet --boot --directory root --machine "$NAME" --register=no --keep-unit \
+  --resolv-conf=off --console=read-only --network-namespace-path="/run/netns/$NETWORK" \
+  --bind-ro="$(readlink shared):/mnt" --bind-ro="${IMAGE%/*}/attic-node-nix:/opt"
+"#;

@@ -1,0 +1,105 @@
+//! A cluster whose members each share a Nix store of their own.
+
+use attic_node_core::api::sharing::SharingStatus;
+
+use crate::cluster::Cluster;
+use crate::nix::{KeyPair, NixClient};
+use crate::program::soon;
+use crate::served::{hash_part, narinfo_fields};
+
+/// Nodes and their stores, by number.
+pub struct Office {
+    /// The nodes.
+    pub nodes: Cluster,
+    /// Each substitutes from its node.
+    pub stores: Vec<NixClient>,
+    /// Stands for the key of cache.nixos.org.
+    pub key: KeyPair,
+}
+
+impl Office {
+    /// One member for each of `configs`, which continue the section `[nix-store]`.
+    pub fn new(configs: &[&str]) -> Office {
+        let mut office = Office::apart(configs);
+        office.nodes = office.nodes.join_all();
+        office
+    }
+
+    /// Like [`Office::new`], before the nodes have joined.
+    pub fn apart(configs: &[&str]) -> Office {
+        let (mut nodes, key) = (Cluster::new(configs.len()), KeyPair::generate("public-1"));
+        let mut stores = Vec::new();
+        for (number, config) in configs.iter().enumerate() {
+            let (node, store) = (&mut nodes[number], NixClient::empty());
+            store.run("nix-store", &["--init"]).succeeds();
+            node.stop();
+            node.configure(&format!(
+                "[nix-store]\nroot = {:?}\npublic-keys = [{:?}]\n{config}",
+                store.physical("/"),
+                key.public
+            ));
+            node.start_again();
+            node.cli().run(&["share", "on"]).succeeds();
+            stores.push(
+                store
+                    .substituter(&node.url("main"))
+                    .trusting(&key.public)
+                    .on_host_of(node),
+            );
+        }
+        Office { nodes, stores, key }
+    }
+
+    /// Puts a signed path into the stores of `owners`.
+    pub fn install(&self, owners: &[usize], name: &str, contents: &[u8]) -> String {
+        let mut path = String::new();
+        for &owner in owners {
+            path = self.stores[owner].add_file(name, contents);
+            self.sign(owner, &path, &self.key);
+        }
+        path
+    }
+
+    /// Adds a signature in one store.
+    pub fn sign(&self, owner: usize, path: &str, key: &KeyPair) {
+        self.stores[owner]
+            .run(
+                "nix",
+                &["store", "sign", "--key-file", &key.secret_file(), path],
+            )
+            .succeeds();
+    }
+
+    /// The target of a path's NAR, if a node finds the path in `cache`.
+    pub fn look_up(&self, node: usize, cache: &str, path: &str) -> Option<String> {
+        let request = crate::http::Request::get(&format!("/{cache}/{}.narinfo", hash_part(path)));
+        let answer = self.nodes[node]
+            .send(request.token(&self.nodes[node].token()))
+            .expect("an answer");
+        narinfo_fields(&answer.text())
+            .get("URL")
+            .map(|url| format!("/{cache}/{url}"))
+    }
+
+    /// Waits until a node has the filters of `sources` members and finds `path` in `main`.
+    #[track_caller]
+    pub fn await_offer(&self, node: usize, sources: u64, path: &str) -> String {
+        self.await_status(node, |status| status.sources == sources);
+        soon("the path to be offered", || {
+            self.look_up(node, "main", path)
+        })
+    }
+
+    /// Waits until the sharing status of a node is as wanted.
+    #[track_caller]
+    pub fn await_status(&self, node: usize, wanted: impl Fn(&SharingStatus) -> bool) {
+        soon("a status of sharing", || {
+            wanted(&self.status(node)).then_some(())
+        });
+    }
+
+    /// The sharing status of a node.
+    pub fn status(&self, node: usize) -> SharingStatus {
+        self.nodes[node].ask("nix-store")
+    }
+}

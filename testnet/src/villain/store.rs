@@ -1,0 +1,36 @@
+//! Passes another member's Nix store off as its own, and spoils the answers.
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::Network;
+use bytes::Bytes;
+
+use super::Mode;
+
+/// The query that has a member fetch the sender's filters.
+pub(super) const CHANGED: [u8; 2] = [STORE, 0];
+
+/// Works in a cluster with two other members: the one that does not ask is the owner.
+pub(super) async fn relay(
+    network: Network,
+    mode: Mode,
+    from: NodeId,
+    query: Bytes,
+) -> Option<Bytes> {
+    let kind = *query.strip_prefix(&[STORE])?.first()?;
+    if mode == Mode::EmptyStore && kind >= PATH {
+        return Some(Bytes::from_static(&[STORE, NOTHING]));
+    }
+    let owner = network.peers().into_iter().find(|peer| peer.node != from)?;
+    let mut reply = network.request(owner.node, query).await.ok()?.to_vec();
+    // zstd stores random bytes as they are, so the frame stays valid.
+    if let Some(byte) = reply.get_mut(1000).filter(|_| kind == NAR) {
+        *byte ^= 1;
+    }
+    Some(reply.into())
+}
+
+/// The numbers of variants on the wire.
+const STORE: u8 = 13;
+const PATH: u8 = 3;
+const NAR: u8 = 4;
+const NOTHING: u8 = 0;

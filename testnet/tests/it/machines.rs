@@ -1,0 +1,91 @@
+//! The Debian package, `install` and `doctor`, on machines with systemd and a multi-user Nix.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use tempfile::TempDir;
+use testnet::cluster::Network;
+use testnet::machine::Machine;
+use testnet::program::{self, Outcome};
+
+use crate::docs::repository;
+
+mod doctor;
+mod install;
+mod packages;
+mod sharing;
+
+/// A network without internet, whose machines find the program and its package in `/mnt`.
+struct Lab {
+    network: Network,
+    files: TempDir,
+}
+
+impl Lab {
+    fn new() -> Lab {
+        let files = TempDir::new().unwrap();
+        fs::set_permissions(&files, Permissions::from_mode(0o755)).unwrap();
+        let pack = r#"strip -o attic-node "$1"; "$0" ./attic-node "$(dpkg --print-architecture)" attic-node.deb"#;
+        let mut command = Command::new("sh");
+        command
+            .args(["-ec", pack])
+            .arg(repository("cli/packaging/deb.sh"))
+            .arg(program::attic_node());
+        program::run(
+            command
+                .current_dir(&files)
+                .env("DPKG_DEB_COMPRESSOR_TYPE", "none"),
+        )
+        .succeeds();
+        Lab {
+            network: Network::new(),
+            files,
+        }
+    }
+
+    fn bare_machine(&mut self) -> Machine {
+        Machine::boot(&mut self.network, self.files.path())
+    }
+
+    fn machine(&mut self) -> Machine {
+        let machine = self.bare_machine();
+        machine.root("dpkg -i /mnt/attic-node.deb").succeeds();
+        machine
+    }
+}
+
+fn derivation(name: &str, script: &str) -> String {
+    format!(
+        r#"derivation {{ name = "{name}"; system = builtins.currentSystem; builder = "/bin/sh"; args = [ "-c" "{script}" ]; }}"#
+    )
+}
+
+fn build(machine: &Machine, name: &str) -> String {
+    printed(machine.user(&format!(
+        "nix-build --no-substitute -E '{}'",
+        derivation(name, "echo > $out")
+    )))
+}
+
+#[track_caller]
+fn printed(outcome: Outcome) -> String {
+    outcome.succeeds().stdout.trim().to_owned()
+}
+
+#[track_caller]
+fn shows(outcome: Outcome, text: &str) -> Outcome {
+    assert!(outcome.stdout.contains(text), "no {text:?} in {outcome}");
+    outcome
+}
+
+/// Waits until a machine's node knows a path, without involving its Nix daemon.
+#[track_caller]
+fn await_path(machine: &Machine, path: &str) {
+    let ask = format!("nix-store --store http://127.0.0.1:7745/main --check-validity {path}");
+    program::soon("the path to spread", || {
+        machine.user(&ask).status.success().then_some(())
+    });
+}
+
+const PROVEN: &str = "✅ Nix substitutes from \"main\": it fetched";

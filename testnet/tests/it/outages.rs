@@ -1,0 +1,206 @@
+//! `status`, the web page and the alert rules agree on outages, with a real Prometheus.
+
+use std::fs;
+
+use serde_json::Value;
+use testnet::browser::Browser;
+use testnet::cluster::Network;
+use testnet::garage::Garage;
+use testnet::http::Request;
+use testnet::mount::Tmpfs;
+use testnet::nix::NixClient;
+use testnet::node::TestNode;
+use testnet::program::{self, soon, time_max};
+
+use crate::docs::repository;
+use crate::page::picture;
+
+#[test]
+fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
+    let mut network = Network::new();
+    let host = network.add_host();
+    let (place, dir, disk) = (
+        network.place(host),
+        tempfile::tempdir().unwrap(),
+        Tmpfs::new(2 << 30),
+    );
+    let Some(mut garage) = Garage::start_on(place.clone(), network.address(host), "outages") else {
+        return;
+    };
+    let config = garage
+        .access()
+        .config(&garage.access().endpoint, dir.path())
+        + "[http]\nlisten = \"127.0.0.1:0\"\n";
+    let mut member = TestNode::on_host(place.clone(), &config, &[]);
+    let upstream = format!(
+        "[[upstream]]\nurl = {:?}\npublic-keys = [{:?}]",
+        member.url("main"),
+        member.public_key("main")
+    );
+    let mut node = TestNode::on_host(place.clone(), &(config + &upstream), &[]);
+    node.stop();
+    fs::remove_dir_all(node.data_dir()).unwrap();
+    std::os::unix::fs::symlink(disk.path(), node.data_dir()).unwrap();
+    node.start_again();
+    member
+        .cli()
+        .run(&["join", &node.cli().run(&["invite"]).stdout])
+        .succeeds();
+
+    // The shipped rules, evaluated by a Prometheus that scrapes the node.
+    let rules = repository("cli/packaging/monitoring/alerts.yml");
+    let scrape = format!(
+        "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: [{rules:?}]\n\
+        scrape_configs: [{{ job_name: attic-node, static_configs: [{{ targets: ['{}'] }}] }}]",
+        node.address()
+    );
+    fs::write(dir.path().join("prometheus.yml"), scrape).unwrap();
+    let promtool =
+        |args: &[&str]| program::run(place.command("promtool").args(args).current_dir(&dir));
+    promtool(&["check", "config", "prometheus.yml"]).succeeds();
+    let prometheus = program::start(
+        place
+            .command("prometheus")
+            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
+            .current_dir(&dir),
+    );
+    let has_series = |query: &str| {
+        soon(query, || {
+            promtool(&["query", "instant", "http://127.0.0.1:9090", query])
+                .stdout
+                .contains("=>")
+                .then_some(())
+        })
+    };
+    queries().iter().for_each(|query| has_series(query));
+
+    let browser = Browser::start(&place);
+    browser.open(&format!("http://{}", node.address()));
+    let is_shown = |title: &str, alert: &str| {
+        browser.shows(title);
+        has_series(alert);
+        soon(title, || {
+            Some(node.cli().run(&["status"]).stdout).filter(|text| text.contains(title))
+        })
+    };
+    is_shown(
+        "This node is well",
+        "absent(ALERTS{alertname!='AtticNodeDiskFills'})",
+    );
+
+    garage.kill();
+    node.push(&[NixClient::host().add_file("during-an-outage", b"x")])
+        .succeeds();
+    let status = is_shown(
+        "The bucket cannot be reached",
+        "ALERTS{alertname='AtticNodeBucketUnreachable'}",
+    );
+    assert!(
+        status.contains("Not yet durable: 1 path; stalled"),
+        "{status}"
+    );
+    assert!(
+        !browser
+            .shows("s3 check")
+            .contains(&garage.access().endpoint)
+    );
+    garage.start_again();
+    is_shown("This node is well", "attic_node_bucket_waiting_paths == 0");
+
+    member.kill();
+    is_shown(
+        "No other member can be reached",
+        "ALERTS{alertname='AtticNodeIsolated'}",
+    );
+    node.get(&format!("/main/{:032}.narinfo", 0)).unwrap();
+    is_shown(
+        "An upstream cache fails",
+        "ALERTS{alertname='AtticNodeUpstreamFails'}",
+    );
+
+    program::run(
+        std::process::Command::new("mount")
+            .args(["-o", "remount,size=32m"])
+            .arg(disk.path()),
+    )
+    .succeeds();
+    is_shown(
+        "The disk is nearly full",
+        "attic_node_store_free_bytes < 1e8",
+    );
+    fs::write(disk.path().join("filler"), vec![0; 32 << 20]).unwrap_err();
+    is_shown("The disk is full", "ALERTS{alertname='AtticNodeFull'}");
+    picture(&browser, "outages");
+    assert!(!node.log().contains("ERROR"), "{}", node.log());
+
+    node.kill();
+    browser.shows("The node does not answer");
+    has_series("ALERTS{alertname='AtticNodeDown'}");
+    prometheus.kill();
+}
+
+/// The queries of the dashboard, and the metrics that the alert rules name.
+fn queries() -> Vec<String> {
+    let read =
+        |file| fs::read_to_string(repository("cli/packaging/monitoring").join(file)).unwrap();
+    let dashboard = read("dashboard.json")
+        .replace("$node", ".*")
+        .replace("$__rate_interval", "1m");
+    let (dashboard, alerts): (Value, _) = (
+        serde_json::from_str(&dashboard).unwrap(),
+        read("alerts.yml"),
+    );
+    let targets = dashboard["panels"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|panel| panel["targets"].as_array())
+        .flatten();
+    let alerted = alerts
+        .split([' ', '(', '['])
+        .filter(|word| word.starts_with("attic_node_"));
+    let queries: Vec<_> = targets
+        .map(|target| target["expr"].as_str().unwrap())
+        .chain(alerted)
+        .map(str::to_owned)
+        .collect();
+    assert!(queries.len() > 30);
+    queries
+}
+
+#[test]
+fn metrics_come_in_the_format_that_is_asked_for() {
+    let node = TestNode::start();
+    let open = "application/openmetrics-text";
+    for (accept, kind) in [
+        ("*/*", "text/plain"),
+        (open, open),
+        (&format!("{open};q=0.5,text/plain"), "text/plain"),
+    ] {
+        let answer = node
+            .send(Request::get("/metrics").header("Accept", accept))
+            .unwrap();
+        assert!(answer.header("content-type").unwrap().starts_with(kind));
+        assert_eq!(answer.text().ends_with("# EOF\n"), kind == open);
+    }
+    let lint = format!(
+        "curl -sf --noproxy '*' {}/metrics | promtool check metrics",
+        node.address()
+    );
+    program::run(std::process::Command::new("bash").args(["-o", "pipefail", "-c", &lint]))
+        .succeeds();
+}
+
+#[test]
+fn a_watching_status_outlasts_the_node() {
+    let mut node = TestNode::start();
+    assert!(node.log().lines().count() <= 5, "{}", node.log());
+    assert_eq!(
+        node.cli().json(&["status"])["problems"],
+        serde_json::json!([])
+    );
+    let watch = node.cli().start(&["status", "--watch"]);
+    node.stop();
+    watch.wait_until_it_says("no node runs", time_max());
+    watch.terminate().succeeds();
+}

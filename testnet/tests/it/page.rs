@@ -1,0 +1,166 @@
+//! The web page in Chromium. Pictures of each view are left in `target/tmp/page`.
+
+use std::path::Path;
+
+use serde_json::Value;
+use testnet::browser::Browser;
+use testnet::cluster::Cluster;
+use testnet::http::Request;
+use testnet::nix::NixClient;
+use testnet::node::TestNode;
+use testnet::served::hash_part;
+
+pub(crate) fn picture(browser: &Browser, name: &str) {
+    browser.pictures(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
+}
+
+#[test]
+fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
+    let nodes = Cluster::new(2);
+    let (node, browser) = (&nodes[0], Browser::start(nodes[0].place()));
+    node.cli()
+        .run(&["cache", "create", "hidden", "--private"])
+        .succeeds();
+    let press = |labels: [&str; 2]| labels.iter().for_each(|label| browser.press(label));
+    let site = format!("http://localhost:{}", node.address().port());
+    browser.open(&format!("{site}/hidden"));
+    browser.shows("No public cache is called");
+    for page in ["/main/", "/"] {
+        browser.open(&format!("{site}{page}"));
+        let text = browser.shows(&format!("extra-substituters = {site}/main\n"));
+        assert!(
+            text.contains(&node.public_key("main"))
+                && text.contains("This node is well")
+                && !text.contains("hidden")
+        );
+    }
+    picture(&browser, "use");
+    browser.press("NixOS");
+    browser.shows("nix.settings");
+
+    browser.press("Sign in");
+    browser.submit("Token", "wrong");
+    browser.shows("not the admin token");
+    picture(&browser, "sign-in");
+    browser.submit("Token", &format!(" \"{}\" ", node.token()));
+    browser.shows("Nothing was pushed");
+    assert_eq!(
+        browser.value("localStorage.length + document.cookie.length"),
+        0
+    );
+    let path = NixClient::host()
+        .build(r#"run "editor-9.1" "echo ${run "libtext-2.4" "seq 99999 > $out"} > $out""#)
+        .remove(0);
+    node.push(&[&path]).succeeds();
+    browser.shows("editor-9.1");
+    browser.shows("would remove 0 paths");
+    picture(&browser, "overview");
+
+    browser.press("Paths");
+    browser.submit("Name, hash", "EDIT 9");
+    assert!(!browser.shows("1 path shown").contains("libtext"));
+    picture(&browser, "paths");
+    browser.press("editor");
+    assert!(browser.shows("Stored by: this node").contains("libtext"));
+    browser.submit("Name of the pin", "release");
+    browser.shows("Unpin");
+    assert_eq!(
+        node.cli().json(&["pin", "list", "main"])[0]["name"],
+        "release"
+    );
+    picture(&browser, "path");
+    press(["Delete", "Yes"]);
+    browser.shows("unpin it first");
+    browser.press("Unpin");
+    browser.shows("A pin protects");
+    press(["Delete", "Yes"]);
+    browser.shows("No path matches");
+
+    press(["Machines", "Make a ticket"]);
+    browser.shows("sudo attic-node install attic1");
+    nodes
+        .join(
+            1,
+            browser
+                .value("document.querySelector('pre').textContent")
+                .as_str()
+                .unwrap(),
+        )
+        .succeeds();
+    browser.shows("connected");
+    picture(&browser, "machines");
+    press(["Revoke", "Yes"]);
+    browser.shows("This is the only machine");
+
+    let markup = "<img src=x onerror=alert(1)>";
+    browser.press("Tokens");
+    browser.submit("Person or job", markup);
+    browser.shows(markup);
+    picture(&browser, "tokens");
+    assert_eq!(
+        browser.value(
+            "performance.getEntriesByType('resource').every((file) => file.name.startsWith(origin))"
+        ),
+        true
+    );
+    press(["Revoke", "Yes"]);
+    browser.shows("revoked");
+
+    press(["Sign out", "Sign in"]);
+    browser.submit("Token", &node.issue_token("reader", &["--pull", "main"]));
+    browser.press("libtext");
+    let text = browser.shows("Stored by");
+    assert!(
+        ["Delete", "Pins", "Machines"]
+            .iter()
+            .all(|word| !text.contains(word)),
+        "{text}"
+    );
+}
+
+#[test]
+fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
+    let node = TestNode::start();
+    node.cli()
+        .run(&["cache", "create", "hidden", "--private"])
+        .succeeds();
+    let path = NixClient::host().add_file("hidden-plan", b"x");
+    node.cli().run(&["push", "hidden", &path]).succeeds();
+    let [outsider, reader] =
+        ["main", "hidden"].map(|cache| node.issue_token(cache, &["--pull", cache]));
+    for route in [
+        "about",
+        "pushes",
+        "caches/hidden/search?q=plan",
+        &format!("caches/hidden/paths/{}", hash_part(&path)),
+    ] {
+        let request = || Request::get(&format!("/_node/v1/{route}"));
+        let answers = [
+            request(),
+            request().token(&outsider),
+            request().token(&reader),
+        ];
+        assert_eq!(
+            answers.map(|request| node.send(request).unwrap().text().contains("hidden")),
+            [false, false, true],
+            "{route}"
+        );
+    }
+    assert_eq!(
+        node.send(Request::post("/_node/v1/caches/hidden/sample", ""))
+            .unwrap()
+            .status,
+        401
+    );
+    for route in ["gc/next", "progress", "nix-store", "nix-store/paths"] {
+        assert_eq!(
+            node.send(Request::get(&format!("/_node/v1/{route}")).token(&reader))
+                .unwrap()
+                .status,
+            403
+        );
+    }
+    let by_file: Value = node.ask(&format!("caches/hidden/search?q={path}/bin/x"));
+    assert_eq!(by_file["paths"].as_array().unwrap().len(), 1);
+    assert_eq!(node.get("/main").unwrap().text(), "not found\n");
+}
