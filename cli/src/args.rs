@@ -96,6 +96,9 @@ pub enum Verb {
     ///
     /// Exits with 1 if something needs mending.
     Doctor(DoctorArgs),
+    /// Make Nix skip the stopped node (run by systemd)
+    #[command(hide = true)]
+    Stopped,
     /// Run a node in the foreground
     ///
     /// The first start creates the data directory, the node's keys and a public cache `main`, and

@@ -32,6 +32,7 @@ mod sending;
 mod share;
 mod signals;
 mod status;
+mod stopped;
 mod token;
 mod uninstall;
 mod unuse;
@@ -49,6 +50,10 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<(), CliError> {
         Verb::Uninstall(args) => uninstall::run(&context, &args).await,
         Verb::Doctor(args) => doctor::run(&context, &args).await,
         Verb::Man { dir } => completions::man(&dir),
+        Verb::Stopped => {
+            stopped::run();
+            Ok(())
+        }
         Verb::Up(args) => up::run(context, args).await,
         Verb::Push(args) => push::run(&context, args).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,

@@ -121,6 +121,25 @@ impl NixConf {
         };
     }
 
+    /// Sets or removes the block at the top, whose settings any other line overrides.
+    pub(crate) fn set_defaults(&mut self, lines: Option<&str>) {
+        self.take(DEFAULTS, "");
+        let Some(lines) = lines else { return };
+        let seam = match self.parts.first_mut() {
+            Some(Part::Block { seam, .. }) => std::mem::replace(seam, Seam::Clean),
+            None if !self.exists => Seam::File,
+            Some(Part::Other(_)) | None => Seam::Clean,
+        };
+        self.parts.insert(
+            0,
+            Part::Block {
+                cache: DEFAULTS.to_owned(),
+                seam,
+                body: lines.to_owned(),
+            },
+        );
+    }
+
     /// The name and URL of each cache that has a block.
     pub(crate) fn caches(&self) -> Vec<(CacheName, String)> {
         let of = |part: &Part| match part {
@@ -398,3 +417,4 @@ const URL_LINE: &str = "extra-substituters = ";
 pub(crate) const MARKER: &str = "# attic-node use ";
 /// Stands for the cache in the markers of the settings; no cache can have this name.
 const SETTINGS: &str = "--system";
+const DEFAULTS: &str = "--system (defaults)";

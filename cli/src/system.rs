@@ -3,6 +3,6 @@
 pub(crate) mod changes;
 pub(crate) mod conf;
 pub(crate) mod daemon;
-mod offline;
+pub(crate) mod offline;
 pub(crate) mod service;
 pub(crate) mod substituters;

@@ -22,8 +22,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots a new machine. It sees the host's directory `shared` as `/mnt`, and its name server
-    /// never answers, as when the internet is down.
+    /// Boots a new machine. It sees the host's directory `shared` as `/mnt`, and has no name server.
     pub fn boot(network: &mut Network, shared: &Path) -> Machine {
         let (host, dir) = (
             network.add_host(),
@@ -33,8 +32,8 @@ impl Machine {
         for part in ["changes/etc", "work", "root"] {
             fs::create_dir_all(dir.path().join(part)).expect("make a directory");
         }
-        let resolver = format!("nameserver {}\n", network.address(100));
-        fs::write(dir.path().join("changes/etc/resolv.conf"), resolver).expect("write");
+
+        fs::write(dir.path().join("changes/etc/resolv.conf"), "").expect("write");
         std::os::unix::fs::symlink(shared, dir.path().join("shared")).expect("link");
         let mut machine = Machine {
             dir,

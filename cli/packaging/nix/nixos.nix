@@ -34,6 +34,7 @@ in
       serviceConfig = lib.optionalAttrs isMoved { ReadWritePaths = dataDir; } // {
         Type = "notify";
         ExecStart = "${cfg.package}/bin/attic-node up --config /etc/attic-node/config.toml";
+        ExecStopPost = "-+${cfg.package}/bin/attic-node stopped";
         Restart = "on-failure";
         RestartSec = 2;
         RestartPreventExitStatus = 2;

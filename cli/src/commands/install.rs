@@ -14,6 +14,7 @@ use crate::nix::{LocalStore, NixError};
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
+use crate::system::offline;
 use crate::system::service::Manager;
 use crate::system::substituters::{self, correct, substituter};
 use crate::ui::Ui;
@@ -40,7 +41,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<(), Cli
         .map_err(NixError::Run)?;
     service.config()?;
 
-    manager.install(&changes)?;
+    let is_offline = offline::is_offline(&substituters::read(&file));
+    manager.install(&changes, is_offline)?;
     let client = service.client()?;
     if !changes.dry_run {
         // launchd does not wait until the node is ready.
@@ -63,9 +65,12 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<(), Cli
             about?.caches.into_iter().map(|cache| cache.view),
         )),
     };
-    substituters::edit(&changes, &file, |conf| match &caches {
-        Some(caches) => add_caches(conf, &client, caches),
-        None => add_placeholder(conf, &client),
+    substituters::edit(&changes, &file, |conf| {
+        conf.set_defaults(is_offline.then_some(offline::NIX_LINES));
+        match &caches {
+            Some(caches) => add_caches(conf, &client, caches),
+            None => add_placeholder(conf, &client),
+        }
     })?;
     if changes.dry_run {
         return share::preview(&service, args.share);

@@ -50,7 +50,9 @@ fn explain(ui: &Ui, request: &InviteRequest) {
         patterns(&request.write)
     ));
     ui.say("Anyone can use this ticket: treat it like a password. On the other machine:");
-    ui.say("attic-node join TICKET");
+    ui.say(
+        "sudo attic-node install TICKET, or for a node in the foreground: attic-node join TICKET",
+    );
 }
 
 fn patterns(patterns: &[String]) -> String {

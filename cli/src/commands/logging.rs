@@ -92,7 +92,13 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider, CliError> {
 /// **Errors**: `level` is not a valid filter.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
     // The last directive for a target wins.
-    EnvFilter::try_new(format!("{QUIET},{level}"))
+    // These libraries report routine work at the level `info`.
+    let routine = if level.split(',').any(|part| part.trim() == "info") {
+        "libp2p=warn,aws_=warn,"
+    } else {
+        ""
+    };
+    EnvFilter::try_new(format!("{routine}{QUIET},{level}"))
 }
 
 /// Gossipsub logs a warning with the full message for every message a slow peer does not accept.

@@ -8,6 +8,7 @@ use rustix::process::geteuid;
 
 use crate::exit::CliError;
 use crate::system::changes::{Changes, output_of};
+use crate::system::offline::node_config;
 
 pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
@@ -27,17 +28,15 @@ impl Manager {
     }
 
     /// Sets up whatever the package has not, and starts the node.
-    pub(crate) fn install(self, changes: &Changes) -> Result<(), CliError> {
-        if !exists(CONFIG) {
-            changes.write(CONFIG, CONFIG_TEXT.as_bytes(), 0o644)?;
-        }
+    pub(crate) fn install(self, changes: &Changes, is_offline: bool) -> Result<(), CliError> {
+        let mut is_changed = write_config(changes, is_offline)?;
         // The service cannot run a program in a home directory.
-        let mut is_changed = false;
+
         if !exists(PACKAGED_UNIT) {
             let program = env::current_exe()
                 .and_then(fs::read)
                 .map_err(CliError::file("read", NAME))?;
-            is_changed = changes.write(PROGRAM, &program, 0o755)?;
+            is_changed |= changes.write(PROGRAM, &program, 0o755)?;
         }
         match self {
             Manager::Systemd => install_unit(changes, is_changed),
@@ -66,9 +65,11 @@ impl Manager {
             }
         }
         if !exists(PACKAGED_UNIT)
-            && fs::read_to_string(CONFIG).is_ok_and(|text| text == CONFIG_TEXT)
+            && fs::read_to_string(CONFIG).is_ok_and(|text| node_config(&text, false) == CONFIG_TEXT)
         {
             changes.remove(CONFIG)?;
+        } else if exists(CONFIG) {
+            write_config(changes, false)?;
         }
         Ok(())
     }
@@ -98,6 +99,14 @@ pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<(), CliError> {
         ))),
         false => Ok(()),
     }
+}
+
+fn write_config(changes: &Changes, is_offline: bool) -> Result<bool, CliError> {
+    let text = match exists(CONFIG) {
+        true => fs::read_to_string(CONFIG).map_err(CliError::file("read", CONFIG))?,
+        false => CONFIG_TEXT.to_owned(),
+    };
+    changes.write(CONFIG, node_config(&text, is_offline).as_bytes(), 0o644)
 }
 
 fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<(), CliError> {

@@ -11,7 +11,7 @@ use crate::exit::CliError;
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::{ConfFile, SystemConf};
-use crate::system::{daemon, offline};
+use crate::system::daemon;
 use crate::ui::Ui;
 
 /// `None` for a unix socket, which Nix cannot use.
@@ -31,21 +31,16 @@ pub(crate) fn edit(
     file: &ConfFile,
     change: impl FnOnce(&mut NixConf),
 ) -> Result<(), CliError> {
-    let mut url = None;
+    let mut has_caches = false;
     let is_changed = changes.edit(file.path(), |conf| {
         change(conf);
-        url = conf.caches().pop().map(|(_, url)| url);
-        conf.set_settings(
-            url.is_some()
-                .then_some(include_str!("../../packaging/nix.conf")),
-        );
+        has_caches = !conf.caches().is_empty();
+        if !has_caches {
+            conf.set_defaults(None);
+        }
+        conf.set_settings(has_caches.then_some(include_str!("../../packaging/nix.conf")));
     })?;
-    match &url {
-        Some(url) => offline::remember_default_cache(changes, url),
-        None if changes.dry_run => {}
-        None => offline::forget_default_cache(),
-    }
-    match is_changed || url.is_some() && daemon::predates(file.path()) {
+    match is_changed || has_caches && daemon::predates(file.path()) {
         true => daemon::restart(changes),
         false => Ok(()),
     }

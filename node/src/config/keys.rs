@@ -102,7 +102,7 @@ pub(super) fn listed_keys() -> impl Iterator<Item = &'static Key> {
 }
 
 /// The key of cache.nixos.org.
-pub(crate) const NIXOS_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
+pub const NIXOS_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
 
 /// The prefix of all environment variables.
 pub const ENV_PREFIX: &str = "ATTIC_NODE_";

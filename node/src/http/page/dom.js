@@ -29,22 +29,23 @@ export function update(parent, ...children) {
 }
 
 /**
- * A region that loads its content, and again every few `seconds` while it is shown.
+ * A region that loads its content, and again every few `seconds` while it is shown; less often if that is slow.
  * @param {number} seconds 0 for never @param {() => Promise<Child[]>} load
  */
 export function live(seconds, load) {
   const region = h("div", {}, note("Loading…"));
-  let newest = 0;
+  let [newest, took] = [0, 0];
   const reload = async () => {
-    const turn = ++newest;
+    const [turn, started] = [++newest, performance.now()];
     const children = await load().catch((error) => [note(sentence(error))]);
+    took = performance.now() - started;
     if (turn === newest) update(region, ...children);
   };
   const later = () => seconds && setTimeout(async () => {
     if (!region.isConnected) return;
     if (!document.hidden) await reload();
     later();
-  }, seconds * 1000);
+  }, Math.max(seconds * 1000, Math.min(20 * took, 60_000)));
   reload().then(later);
   return Object.assign(region, { reload });
 }

@@ -63,7 +63,7 @@ async function collection() {
 export const overview = (about) => [
   title("Overview"),
   about.admin ? live(3, numbers) : note("The admin token also shows traffic, sizes, machines and tokens."),
-  card("Caches", live(30, () => caches(about))),
+  card("Caches", live(2, () => caches(about))),
   card("Recent pushes", live(2, pushes)),
   about.admin && card("Next garbage collection", live(300, collection)),
 ];

@@ -10,32 +10,28 @@ const HASH_LENGTH = 32;
 export const pathLink = (cache, path) =>
   h("a", { href: `#paths/${cache}/${path}` }, path.slice(HASH_LENGTH + 1), " ", h("code", { class: "soft" }, path.slice(0, 7)));
 
-/** @param {string} cache @param {SizedPath[]} paths */
-const pathTable = (cache, paths) =>
-  table(paths.map(({ path, nar_size }) => ({ Path: pathLink(cache, path), Size: bytes(nar_size) })), "No path matches.");
-
 /** Outlasts a visit to one of the results. */
 let lastQuery = "";
 
-/** @param {CacheView[]} caches @param {CacheView} chosen */
-function search(caches, chosen) {
-  const query = h("input", { type: "search", value: lastQuery, autocapitalize: "off", spellcheck: "false" });
-  const cache = select(caches.map(({ name }) => name));
-  cache.value = chosen.name;
+/** @param {string[]} names @param {string} [chosen] */
+function search(names, chosen) {
+  const query = h("input", { type: "search", value: chosen ? "" : lastQuery, autocapitalize: "off", spellcheck: "false" });
+  const cache = select(["all caches", ...names]);
+  if (chosen) cache.value = chosen;
   const summary = h("p", { class: "soft", role: "status" });
   const results = live(0, async () => {
-    const name = cache.value;
+    const searched = cache.selectedIndex ? [cache.value] : names;
     lastQuery = query.value;
-    const { paths, more } = await call("GET caches/*/search?q=*", [name, lastQuery]);
-    summary.textContent = `${count(paths.length, "path")} shown${more ? "; there are more, so narrow the search" : ""}.`;
-    return [pathTable(name, paths)];
+    const found = await Promise.all(searched.map((name) => call("GET caches/*/search?q=*", [name, lastQuery])));
+    const rows = searched.flatMap((name, at) =>
+      found[at].paths.map(({ path, nar_size }) => ({ Path: pathLink(name, path), Cache: name, Size: bytes(nar_size) })));
+    const more = found.some(({ more }) => more) ? "; there are more, so narrow the search" : "";
+    summary.textContent = rows.length > 0 ? `${count(rows.length, "path")} shown${more}.` : "No path matches.";
+    return [rows.length > 0 && table(rows, "")];
   });
-  cache.onchange = () => {
-    history.replaceState(null, "", `#paths/${cache.value}`);
-    results.reload();
-  };
+  cache.onchange = results.reload;
   const fields = [field("Name, hash or store path", query), field("Cache", cache)];
-  return [title("Paths"), card("Find a path", form(fields, "Search", results.reload), results, summary)];
+  return [title("Paths"), card("Find a path", form(fields, "Search", results.reload), summary, results)];
 }
 
 /** @param {string} cache @param {PathReport} report @param {() => Promise<void>} reload */
@@ -65,7 +61,7 @@ function details(about, cache, path) {
   const remove = async () => {
     const { pinned } = await call("POST caches/*/remove", [cache.name], { paths: [hash] });
     if (pinned.length > 0) throw new Error(`the pin “${pinned[0].pin}” needs this path: unpin it first`);
-    location.hash = `paths/${cache.name}`;
+    location.hash = "paths";
     announce("Deleted.");
   };
   /** @type {ReturnType<typeof live>} */
@@ -80,7 +76,7 @@ function details(about, cache, path) {
         Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push brings it back.", remove)),
       about.admin && pins(cache.name, report, () => region.reload()),
       card("Closure, largest first",
-        pathTable(cache.name, report.closure),
+        table(report.closure.map(({ path, nar_size }) => ({ Path: pathLink(cache.name, path), Size: bytes(nar_size) })), ""),
         report.closure_paths > report.closure.length && note(`And ${count(report.closure_paths - report.closure.length, "smaller path")}.`),
         report.closure_missing > 0 && note(`It also needs ${count(report.closure_missing, "path")} from other caches.`)),
     ];
@@ -93,5 +89,5 @@ export function paths(about, [name, path]) {
   const caches = about.caches.filter((cache) => cache.rights.r);
   const cache = caches.find((cache) => !name || cache.name === name);
   if (!cache) return [title("Paths"), note("This needs a token that may pull from the cache.")];
-  return path ? details(about, cache, path) : search(caches, cache);
+  return path ? details(about, cache, path) : search(caches.map(({ name }) => name), name);
 }

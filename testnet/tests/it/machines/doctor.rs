@@ -19,9 +19,7 @@ fn each_fault_is_named_and_mended() {
         .root("attic-node up")
         .fails()
         .says("belongs to the service");
-    machine
-        .root(": > /etc/resolv.conf; systemctl start attic-node")
-        .succeeds();
+    machine.root("systemctl start attic-node").succeeds();
     shows(
         finds("Nix is not set to use").exits_with(1),
         "Nix remembers a miss",

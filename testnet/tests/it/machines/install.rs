@@ -9,6 +9,13 @@ use crate::docs::example;
 fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
     let mut lab = Lab::new();
     let [mut first, mut second] = [lab.machine(), lab.machine()];
+    // A name server that never answers, as when the internet is down.
+    second
+        .root(&format!(
+            "echo nameserver {} > /etc/resolv.conf",
+            lab.network.address(100)
+        ))
+        .succeeds();
     shows(first.root("attic-node install").succeeds(), PROVEN)
         .says("+ narinfo-cache-negative-ttl = 0");
     let ticket = printed(first.root("attic-node invite"));
@@ -141,8 +148,6 @@ fn a_stopped_crashed_or_removed_node_fails_no_build() {
     let mut lab = Lab::new();
     for newest in [false, true] {
         let machine = lab.machine();
-        // Without a name server, cache.nixos.org fails at once.
-        machine.root(": > /etc/resolv.conf").succeeds();
         if newest {
             let upgrade = "cp -s /opt/sid/bin/* /usr/local/bin; \
                 sed -i 's|^ExecStart=.*|ExecStart=/opt/sid/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
@@ -180,7 +185,6 @@ fn the_recipes_for_ci_services_run_as_written() {
         office.root("attic-node token create --sub ci --validity 90d --pull main --push main"),
     );
     let endpoint = format!("http://{}:7745", lab.network.address(0));
-    runner.root(": > /etc/resolv.conf").succeeds();
     for (heading, name, secrets) in [
         ("GitHub Actions", "of-github", format!("TICKET={ticket}")),
         (
