@@ -85,7 +85,7 @@ pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheV
             .iter()
             .filter(|problem| problem.severity != Notice)
         {
-            ui.say(describe(problem));
+            ui.note(describe(problem));
         }
     }
 }

@@ -115,7 +115,7 @@ impl Ui {
     }
 
     /// Prints a message to stderr, ignoring write errors.
-    pub fn say(&self, line: impl Display) {
+    pub fn note(&self, line: impl Display) {
         self.bars.suspend(|| {
             let _ = writeln!(io::stderr().lock(), "{line}");
         });
@@ -123,12 +123,12 @@ impl Ui {
 
     /// Prints a warning.
     pub fn warn(&self, line: impl Display) {
-        self.say(format_args!("{} {line}", self.paint(YELLOW, "warning:")));
+        self.note(format_args!("{} {line}", self.paint(YELLOW, "warning:")));
     }
 
     /// Prints an error with its causes and its hint, if any.
     pub fn fail(&self, error: &CliError) {
-        self.say(format_args!(
+        self.note(format_args!(
             "{} {}",
             self.paint(RED, "error:"),
             chain(error)
@@ -140,7 +140,7 @@ impl Ui {
 
     /// Prints a hint.
     pub fn hint(&self, line: impl Display) {
-        self.say(format_args!("{} {line}", self.paint(CYAN, "hint:")));
+        self.note(format_args!("{} {line}", self.paint(CYAN, "hint:")));
     }
 
     /// Asks the user to confirm with `yes`, unless `--no-confirm` was given.

@@ -1,21 +1,7 @@
 //! Formats sizes, counts, times and errors for people.
 
+pub use attic_node_core::sys::log::chain;
 use indicatif::BinaryBytes;
-
-/// An error and its causes in one line, without repetitions.
-pub fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let message = error.to_string();
-        if !text.contains(&message) {
-            text.push_str(": ");
-            text.push_str(&message);
-        }
-        cause = error.source();
-    }
-    text
-}
 
 /// Formats a byte count: `29.69 MiB`.
 pub fn bytes(bytes: u64) -> String {

@@ -47,8 +47,8 @@ use serde::{Deserialize, Serialize};
 pub use self::cluster::{
     ClusterCache, ClusterId, ClusterInit, ClusterMade, ClusterStatus, ClusterView, Direction,
     InviteReply, InviteRequest, JoinReply, JoinRequest, JoinedCache, LeaveReply, LeaveRequest,
-    LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache, RevokeReply,
-    Revoked, Role, Teller, ticket_cluster,
+    LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache, Reporter,
+    RevokeReply, Revoked, Role, ticket_cluster,
 };
 
 pub mod bucket;

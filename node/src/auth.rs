@@ -49,7 +49,7 @@ pub(crate) enum Caller {
 impl Doorkeeper {
     /// Authenticates an `Authorization` header: `Bearer <token>`, or `Basic` with the token as
     /// password.
-    pub(crate) fn judge(&self, authorization: Option<&[u8]>) -> Caller {
+    pub(crate) fn authenticate(&self, authorization: Option<&[u8]>) -> Caller {
         let Some(value) = authorization else {
             return Caller::Anonymous;
         };
@@ -199,16 +199,20 @@ mod tests {
             (String::new(), stranger),
         ];
         for (value, caller) in rows {
-            assert_eq!(doorkeeper.judge(Some(value.as_bytes())), caller, "{value}");
+            assert_eq!(
+                doorkeeper.authenticate(Some(value.as_bytes())),
+                caller,
+                "{value}"
+            );
         }
-        assert_eq!(doorkeeper.judge(None), Caller::Anonymous);
+        assert_eq!(doorkeeper.authenticate(None), Caller::Anonymous);
     }
 
     #[test]
     fn an_empty_admin_token_never_matches() {
         let doorkeeper = doorkeeper("");
         for value in ["Bearer ", "Basic Og==", ""] {
-            let caller = doorkeeper.judge(Some(value.as_bytes()));
+            let caller = doorkeeper.authenticate(Some(value.as_bytes()));
             assert_eq!(caller, Caller::Stranger(TokenError::Malformed));
         }
     }

@@ -133,7 +133,7 @@ pub(crate) struct Mesh {
     pub(crate) peers_changed: Notify,
     addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
     /// Notified when a node is reached at a new address.
-    pub(crate) address_learnt: Notify,
+    pub(crate) address_added: Notify,
     tasks: Mutex<JoinSet<()>>,
 }
 

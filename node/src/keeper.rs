@@ -2,6 +2,9 @@
 //! replication, writing to the bucket, scrubbing, expiry, collection, and signing again.
 
 use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use crate::caches::local::Local;
 use crate::cluster::Mesh;
@@ -43,6 +46,8 @@ pub(crate) struct Upkeep {
     pub(crate) mesh: Arc<MeshSlot>,
     /// Results of the last collections.
     pub(crate) collections: Collections,
+    /// When the bucket last passed the check that precedes a collection.
+    pub(crate) bucket_checked_at: Mutex<Option<Instant>>,
 }
 
 impl Upkeep {

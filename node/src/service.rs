@@ -119,6 +119,7 @@ impl Services {
                 local: Arc::clone(&local),
                 mesh: Arc::clone(&mesh),
                 collections: Collections::default(),
+                bucket_checked_at: Mutex::default(),
             }),
             upstreams: Upstreams::new(config, publisher, Arc::clone(&mesh), upstream_metrics),
             wishes: Prefetches::default(),
@@ -134,8 +135,8 @@ impl Services {
             pushers: Pushers::new(local.data.pushers()),
             recently_announced: Mutex::new(Recent::new(Bounds {
                 ttl: ANNOUNCED_FOR,
-                len_max: TOLD_MAX,
-                weight_max: TOLD_MAX,
+                len_max: ANNOUNCED_MAX,
+                weight_max: ANNOUNCED_MAX,
             })),
             membership: tokio::sync::Mutex::new(()),
             started_at: unix_now(),
@@ -174,4 +175,4 @@ pub(crate) struct Parts {
 
 /// Minimum time between announcements of an individually uploaded path.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(10 * 60);
-const TOLD_MAX: usize = 1 << 16;
+const ANNOUNCED_MAX: usize = 1 << 16;

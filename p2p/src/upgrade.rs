@@ -62,6 +62,7 @@ const PROBE_AFTER: Duration = Duration::from_secs(10);
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
 /// A connection is dropped after this long without acknowledgements or with a full receive window.
+#[cfg(target_os = "linux")]
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
 /// Builds a node's transport. Every connection passes `gate`. Relays require `circuits`.

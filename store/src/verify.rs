@@ -108,7 +108,7 @@ impl Store {
             progress(at);
         }
         report.damaged_nars = store.name_damage(&bad)?;
-        store.judge_damage(&found, &mut report)?;
+        store.assess_damage(&found, &mut report)?;
         if options.repair {
             store.drop_damage(&found)?;
         }
@@ -187,7 +187,7 @@ impl Inner {
     ///
     /// A damaged row cannot be identified, so all damaged rows count as needed while the index has
     /// a row that no pack holds.
-    fn judge_damage(&self, found: &Found, report: &mut VerifyReport) -> Result<(), StoreError> {
+    fn assess_damage(&self, found: &Found, report: &mut VerifyReport) -> Result<(), StoreError> {
         if found.damaged.is_empty() {
             return Ok(());
         }

@@ -50,7 +50,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<(), CliError
     }
     context
         .ui
-        .say(format_args!("✅ Created cache \"{}\"", view.name));
+        .note(format_args!("✅ Created cache \"{}\"", view.name));
     if let Some(why) = &view.unshared_because {
         context.ui.warn(format_args!(
             "the cache is on this node only, because {why}"
@@ -78,7 +78,7 @@ async fn list(context: &Context, json: JsonArgs) -> Result<(), CliError> {
         let founded = view.founded_as.as_ref()?;
         Some(format!("{} is the cluster's \"{founded}\"", view.name))
     });
-    renamed.for_each(|line| context.ui.say(line));
+    renamed.for_each(|line| context.ui.note(line));
     Ok(())
 }
 
@@ -110,7 +110,7 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<(), C
     }
     context
         .ui
-        .say(format_args!("✅ Configured cache \"{}\"", view.name));
+        .note(format_args!("✅ Configured cache \"{}\"", view.name));
     show(&context.ui, &view)
 }
 
@@ -130,7 +130,7 @@ async fn destroy(
     }
     context
         .ui
-        .say(format_args!("✅ Destroyed cache \"{cache}\""));
+        .note(format_args!("✅ Destroyed cache \"{cache}\""));
     Ok(())
 }
 

@@ -30,9 +30,11 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
     }
     context
         .ui
-        .say(format_args!("✅ Made cluster \"{}\"", made.name));
+        .note(format_args!("✅ Made cluster \"{}\"", made.name));
     show_port(&context.ui, &client).await;
-    context.ui.say("Run `attic-node invite` to add other nodes");
+    context
+        .ui
+        .note("Run `attic-node invite` to add other nodes");
     context.ui.data(made.cluster)
 }
 
@@ -48,7 +50,7 @@ pub(super) async fn show_port(ui: &Ui, client: &Client) {
     };
     let ports: BTreeSet<String> = cluster.addresses.iter().filter_map(port).collect();
     if !ports.is_empty() {
-        ui.say(format_args!(
+        ui.note(format_args!(
             "Other nodes connect to TCP port {} of this machine, which is open now (mesh.listen sets another)",
             Vec::from_iter(ports).join(", ")
         ));
@@ -82,7 +84,7 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<(), CliError> {
         return context.ui.json(&rebuilt);
     }
     let ui = &context.ui;
-    ui.say(format_args!(
+    ui.note(format_args!(
         "✅ Rebuilt cluster \"{}\" on this node",
         rebuilt.name
     ));
@@ -94,37 +96,37 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<(), CliError> {
             }
         };
         let paths = count(cache.paths, "path");
-        ui.say(format_args!("{}: {paths}{lost}", cache.name));
-        ui.say(format_args!("extra-substituters = {}", cache.substituter));
-        ui.say(format_args!(
+        ui.note(format_args!("{}: {paths}{lost}", cache.name));
+        ui.note(format_args!("extra-substituters = {}", cache.substituter));
+        ui.note(format_args!(
             "extra-trusted-public-keys = {}",
             cache.public_key
         ));
     }
     if rebuilt.refused > 0 {
         let refused = count(rebuilt.refused, "object");
-        ui.say(format_args!(
+        ui.note(format_args!(
             "warning: {refused} in the bucket could not be read"
         ));
     }
     if rebuilt.unopened > 0 {
         let unopened = count(rebuilt.unopened, "private cache");
-        ui.say(format_args!(
+        ui.note(format_args!(
             "warning: {unopened} cannot be opened without copies of `cluster/owners` and `cluster/readers` of \
              the node that made it"
         ));
     }
     for RenamedCache { from, to } in &rebuilt.renamed {
-        ui.say(format_args!(
+        ui.note(format_args!(
             "this node's own cache {from} is called {to} now"
         ));
     }
     for name in &rebuilt.dropped {
-        ui.say(format_args!(
+        ui.note(format_args!(
             "this node's own cache {name}, which had no paths, is gone"
         ));
     }
-    ui.say("Run `attic-node invite` to add other nodes");
+    ui.note("Run `attic-node invite` to add other nodes");
     ui.data(rebuilt.cluster)?;
     match rebuilt.refused + rebuilt.left_out {
         0 => Ok(()),

@@ -29,10 +29,10 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<(), CliError> 
             match layers.file() {
                 Some(file) => context
                     .ui
-                    .say(format_args!("✅ {} is valid", file.display())),
+                    .note(format_args!("✅ {} is valid", file.display())),
                 None => context
                     .ui
-                    .say("✅ no configuration file; the defaults are valid"),
+                    .note("✅ no configuration file; the defaults are valid"),
             }
             Ok(())
         }

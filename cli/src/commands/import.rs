@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 
 use crate::args::{ImportHow, ImportNixCacheArgs, ImportVerb};
 use crate::client::Client;
-use crate::commands::push::tell_skipped;
+use crate::commands::push::report_skipped;
 use crate::commands::sending::{observer, too_large};
 use crate::commands::signals::Signals;
 use crate::context::Context;
@@ -128,7 +128,7 @@ impl<'a> Import<'a> {
             }));
         }
         let (paths, verb) = (count(paths, "path"), self.verb());
-        self.ui.say(format_args!(
+        self.ui.note(format_args!(
             "⚙️ {verb} {paths} to \"{cache}\" ({status})..."
         ));
         Ok(())
@@ -181,7 +181,7 @@ impl<'a> Import<'a> {
         let cached = plan.paths().iter().filter(is_cached).count() as u64;
         let refused = too_large(plan.paths());
         for planned in plan.paths() {
-            tell_skipped(&*self.observer, planned);
+            report_skipped(&*self.observer, planned);
         }
         for (path, reason) in &refused {
             self.observer.event(&Event::Failed { path, reason });
@@ -267,7 +267,7 @@ impl<'a> Import<'a> {
             }))?;
         }
         for (name, reason) in &failed {
-            ui.say(format_args!("not imported: {name}: {reason}"));
+            ui.note(format_args!("not imported: {name}: {reason}"));
         }
         if !failed.is_empty() {
             let wanted = imported + cached + failed.len() as u64;
@@ -276,11 +276,11 @@ impl<'a> Import<'a> {
         }
         match how {
             ImportHow { json: true, .. } => {}
-            ImportHow { dry_run: true, .. } => ui.say(format_args!(
+            ImportHow { dry_run: true, .. } => ui.note(format_args!(
                 "{} to import, {cached} already there; nothing was imported",
                 count(imported, "path")
             )),
-            ImportHow { .. } => ui.say(format_args!(
+            ImportHow { .. } => ui.note(format_args!(
                 "✅ All done! ({imported} imported, {cached} already there)"
             )),
         }

@@ -109,7 +109,7 @@ fn add_placeholder(conf: &mut NixConf, client: &Client) {
 }
 
 fn print_module(ui: &Ui) -> Result<(), CliError> {
-    ui.say("This system is built from a configuration, so nothing was changed. Add this module, and rebuild:");
+    ui.note("This system is built from a configuration, so nothing was changed. Add this module, and rebuild:");
     let (system, firewall) = match cfg!(target_os = "macos") {
         true => ("darwin", ""),
         false => ("nixos", "\n    openFirewall = true;"),
@@ -124,7 +124,7 @@ fn print_module(ui: &Ui) -> Result<(), CliError> {
   }};
 }}"#
     ))?;
-    ui.say("Then run `sudo attic-node join TICKET` if you have one, fill in the key that `attic-node use main --print` shows, and rebuild again.");
+    ui.note("Then run `sudo attic-node join TICKET` if you have one, fill in the key that `attic-node use main --print` shows, and rebuild again.");
     Ok(())
 }
 

@@ -41,16 +41,16 @@ fn explain(ui: &Ui, request: &InviteRequest) {
         None => format!("any number of {}s", request.role),
     };
     let until = date(now.saturating_add(request.expires_seconds));
-    ui.say(format_args!(
+    ui.note(format_args!(
         "✅ Made a ticket for {whom}, good until {until}"
     ));
-    ui.say(format_args!(
+    ui.note(format_args!(
         "Reads: {}; writes: {}",
         patterns(&request.read),
         patterns(&request.write)
     ));
-    ui.say("Anyone can use this ticket: treat it like a password. On the other machine:");
-    ui.say(
+    ui.note("Anyone can use this ticket: treat it like a password. On the other machine:");
+    ui.note(
         "sudo attic-node install TICKET, or for a node in the foreground: attic-node join TICKET",
     );
 }

@@ -49,11 +49,7 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliErr
 pub(super) fn read_ticket(given: &str) -> Result<String, CliError> {
     let file = Path::new(given);
     let text = match given == "-" || file.is_file() {
-        true => pasted::read(file).map_err(|source| CliError::File {
-            action: "read ticket",
-            path: given.into(),
-            source,
-        })?,
+        true => pasted::read(file).map_err(CliError::file("read ticket", given))?,
         false => given.to_owned(),
     };
     let several = |count| CliError::Ticket(format!("{count} tickets, where one is wanted"));
@@ -99,7 +95,7 @@ async fn start_and_join(
     // The key of the cache created on first start is only valid until the cluster's cache replaces
     // it.
     let mut up = Up::start(context).await?;
-    up.say_where(ui);
+    up.print_addresses(ui);
     let client = context.client()?;
     let joined = tokio::select! {
         joined = join(&client, request) => joined,
@@ -109,7 +105,7 @@ async fn start_and_join(
         Ok(joined) => tokio::select! {
             shown = conclude(context, &client, &joined, args) => shown,
             // The join succeeded, so this is a normal shutdown.
-            () = up.signalled() => return up.stop_as_told(ui).await,
+            () = up.signalled() => return up.stop_on_signal(ui).await,
         },
         Err(error) => Err(error),
     };
@@ -150,7 +146,7 @@ pub(super) async fn enter(ui: &Ui, client: &Client, request: &JoinRequest) -> Re
 }
 
 fn show_member(ui: &Ui, cluster: &ClusterView) {
-    ui.say(format_args!(
+    ui.note(format_args!(
         "✅ This node is in cluster \"{}\" already",
         cluster.name
     ));
@@ -182,7 +178,7 @@ async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Resu
         );
     }
     if caches.is_empty() {
-        ui.say("The cluster has no cache that this node may read");
+        ui.note("The cluster has no cache that this node may read");
         return Ok(());
     }
     let substituters = caches.into_iter().map(substituter).collect();
@@ -190,7 +186,7 @@ async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Resu
     let unused = substituters.keys().filter(|name| !in_use.contains(name));
     let unused: Vec<&str> = unused.map(CacheName::as_str).collect();
     if let Some(first) = unused.first() {
-        ui.say(format_args!(
+        ui.note(format_args!(
             "Nix uses {} with these lines in its nix.conf; `attic-node use {first}` adds them to yours:",
             unused.join(", ")
         ));
@@ -207,15 +203,15 @@ async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Resu
 }
 
 fn show_joined(ui: &Ui, reply: &JoinReply) {
-    ui.say(format_args!(
+    ui.note(format_args!(
         "✅ Joined cluster \"{}\", admitted by {}",
         reply.name, reply.admitted_by
     ));
     if reply.new_identity {
-        ui.say("This node was revoked permanently: it has another id now");
+        ui.note("This node was revoked permanently: it has another id now");
     }
     for cache in &reply.dropped {
-        ui.say(format_args!(
+        ui.note(format_args!(
             "Cache \"{cache}\" had no paths; the cluster's cache replaces it, with another key"
         ));
     }
@@ -270,7 +266,7 @@ async fn watch_peers(ui: &Ui, client: &Client) -> Result<(), CliError> {
             if connected.insert(peer.node) {
                 newest = Instant::now();
                 let address = peer.address.as_deref().unwrap_or("unknown address");
-                ui.say(format_args!("🔗 {} at {address}", called(peer)));
+                ui.note(format_args!("🔗 {} at {address}", called(peer)));
             }
         }
         let all = !peers.is_empty() && peers.iter().all(is_connected);
@@ -278,7 +274,7 @@ async fn watch_peers(ui: &Ui, client: &Client) -> Result<(), CliError> {
         if settled || started.elapsed() >= WATCH_MAX {
             let away = peers.iter().filter(|peer| !is_connected(peer)).count();
             if away > 0 || peers.is_empty() {
-                ui.say(format_args!(
+                ui.note(format_args!(
                     "{} connected, {away} away; `attic-node peers` shows them",
                     connected.len()
                 ));

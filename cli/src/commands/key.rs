@@ -57,14 +57,14 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError
             Some(retiring) => format!("until {}", date(retiring.until)),
             None => "for ever, as it was replaced without --keep-old".to_owned(),
         };
-        context.ui.say(format_args!("{name} stays good {until}"));
+        context.ui.note(format_args!("{name} stays good {until}"));
     }
     if changed {
         let cache = &view.name;
-        context.ui.say(format_args!(
+        context.ui.note(format_args!(
             "✅ Paths in \"{cache}\" are signed with a new key"
         ));
-        context.ui.say(format_args!(
+        context.ui.note(format_args!(
             "Let its users trust it: attic-node use {cache}"
         ));
     }
@@ -81,11 +81,7 @@ pub(super) fn read_secret_key(path: &Path) -> Result<KeyImport, CliError> {
     };
     let secret_key = pasted::read(path).and_then(find);
     Ok(KeyImport {
-        secret_key: secret_key.map_err(|source| CliError::File {
-            action: "read key",
-            path: path.to_owned(),
-            source,
-        })?,
+        secret_key: secret_key.map_err(CliError::file("read key", path))?,
         keep_old_seconds: None,
     })
 }

@@ -43,7 +43,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<(), CliEr
 }
 
 pub(super) fn show(ui: &Ui, name: &str, reply: &LeaveReply) {
-    ui.say(format_args!(
+    ui.note(format_args!(
         "✅ Left cluster \"{name}\" ({} handed over to other nodes)",
         count(reply.handed_off, "NAR")
     ));

@@ -29,7 +29,7 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<(), CliError
             }
             context
                 .ui
-                .say(format_args!("✅ Pinned {} as \"{}\"", pin.path, pin.name));
+                .note(format_args!("✅ Pinned {} as \"{}\"", pin.path, pin.name));
             Ok(())
         }
         PinVerb::List { cache, json } => {
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<(), CliError
             }
             context
                 .ui
-                .say(format_args!("✅ Removed pin \"{}\"", name.as_str()));
+                .note(format_args!("✅ Removed pin \"{}\"", name.as_str()));
             Ok(())
         }
     }

@@ -46,7 +46,7 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
     let realisations = store.realisations();
     let Selection { closure, unusable } = select(&args, store).await?;
     if closure.paths.is_empty() && unusable.reasons.is_empty() {
-        ui.say("🤷 Nothing selected.");
+        ui.note("🤷 Nothing selected.");
         // With `--json`, emit the usual events even for an empty push.
         if !args.json {
             return Ok(());
@@ -81,7 +81,7 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
         observer.event(&Event::Unusable { argument, reason });
     }
     for planned in planned {
-        tell_skipped(&*observer, planned);
+        report_skipped(&*observer, planned);
     }
     for (path, reason) in &too_large {
         observer.event(&Event::Failed { path, reason });
@@ -121,7 +121,7 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
         0 => Ok(()),
         left => {
             for path in not_durable {
-                ui.say(format_args!("not durable: {path}"));
+                ui.note(format_args!("not durable: {path}"));
             }
             Err(CliError::Incomplete(format!(
                 "{} pushed, and not durable within the time given",
@@ -158,7 +158,7 @@ async fn wait_until_durable(
             }
         }
         if let Some(why) = reply.trouble.as_ref().filter(|_| reply.trouble != trouble) {
-            ui.say(format_args!("warning: not durable yet: {why}"));
+            ui.note(format_args!("warning: not durable yet: {why}"));
         }
         trouble = reply.trouble;
         if seconds == 0 {
@@ -294,7 +294,7 @@ fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Resu
     if send > 0 {
         let (paths, cache) = (count(send, "path"), &args.cache);
         let node = endpoint.display_name();
-        ui.say(format_args!(
+        ui.note(format_args!(
             "⚙️ Pushing {paths} to \"{cache}\" on \"{node}\" \
              ({cached} already cached, {upstream} in upstream)..."
         ));
@@ -358,7 +358,7 @@ fn explain(
         too_large: _,
     } = tally;
     let skipped = cached + upstream;
-    ui.say(format_args!(
+    ui.note(format_args!(
         "{} to push, {skipped} to skip; nothing was pushed",
         count(send, "path")
     ));
@@ -394,7 +394,7 @@ fn describe(verdict: &Verdict, cache: &CacheName) -> (&'static str, String) {
 }
 
 /// Reports a path that is skipped as cached or upstream.
-pub(super) fn tell_skipped(observer: &dyn Observer, planned: &Planned) {
+pub(super) fn report_skipped(observer: &dyn Observer, planned: &Planned) {
     let (path, nar_size) = (&planned.path.info.path, planned.path.info.nar_size);
     match &planned.verdict {
         Verdict::Cached => observer.event(&Event::Cached { path, nar_size }),
@@ -430,17 +430,17 @@ fn conclude(
     }
     if missed == 0 {
         if !args.json {
-            ui.say(format_args!(
+            ui.note(format_args!(
                 "✅ All done! ({cached} already cached, {upstream} in upstream)"
             ));
         }
         return Ok(());
     }
     for (argument, reason) in &unusable.reasons {
-        ui.say(format_args!("not pushed: {argument}: {reason}"));
+        ui.note(format_args!("not pushed: {argument}: {reason}"));
     }
     for (path, reason) in failed {
-        ui.say(format_args!("not pushed: {path}: {reason}"));
+        ui.note(format_args!("not pushed: {path}: {reason}"));
     }
     Err(CliError::NotPushed {
         failed: missed,

@@ -46,7 +46,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<(), CliError> {
     let mut watch = watch.map_err(|source| watch_error(&queue, source))?;
     let mut courier = Courier::new(context, &args.cache, &args.send, args.json)?;
     courier.introduce_patiently().await?;
-    context.ui.say(format_args!(
+    context.ui.note(format_args!(
         "👀 Pushing what is queued in {} to \"{}\"",
         queue.dir().display(),
         args.cache
@@ -97,7 +97,7 @@ async fn push_next(
     let batch = turn.backlog.take(unix_now(), courier.batch_max());
     if !batch.is_empty() {
         let outcome = courier.push(&batch).await;
-        tell_gone(&context.ui, &outcome);
+        report_gone(&context.ui, &outcome);
         courier.settle(&mut turn.backlog, batch, outcome);
     }
     let now = unix_now();
@@ -154,7 +154,7 @@ async fn push_queued(
             sleep(OTHERS_TURN).await;
         } else {
             let outcome = courier.push(&batch).await;
-            gone += tell_gone(&context.ui, &outcome);
+            gone += report_gone(&context.ui, &outcome);
             if let Outcome::Delivered { failed, .. } = &outcome {
                 // References that failed are now queued too.
                 wanted.extend(failed.iter().map(|(path, _)| path.clone()));
@@ -203,11 +203,11 @@ fn conclude(
         ui.json(&json!({ "event": "done", "pushed": pushed, "failed": missed, "gone": gone }))?;
     }
     for (path, reason) in failed {
-        ui.say(format_args!("not pushed, still queued: {path}: {reason}"));
+        ui.note(format_args!("not pushed, still queued: {path}: {reason}"));
     }
     match (wanted, missed) {
-        (0, _) => ui.say("🤷 Nothing is queued."),
-        (_, 0) => ui.say(format_args!(
+        (0, _) => ui.note("🤷 Nothing is queued."),
+        (_, 0) => ui.note(format_args!(
             "✅ All done! ({} queued)",
             count(wanted, "path")
         )),
@@ -223,12 +223,12 @@ fn conclude(
 }
 
 /// Prints the dropped paths and returns their count.
-fn tell_gone(ui: &Ui, outcome: &Outcome) -> u64 {
+fn report_gone(ui: &Ui, outcome: &Outcome) -> u64 {
     let Outcome::Delivered { gone, .. } = outcome else {
         return 0;
     };
     for path in gone {
-        ui.say(format_args!(
+        ui.note(format_args!(
             "dropped, no longer in the local store: {path}"
         ));
     }
@@ -251,7 +251,7 @@ fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<(), CliErr
         return ui.json(&entries.into_iter().map(object).collect::<Vec<_>>());
     }
     if entries.is_empty() {
-        ui.say("🤷 Nothing is queued.");
+        ui.note("🤷 Nothing is queued.");
         return Ok(());
     }
     let row = |(path, entry): (&StorePath, &Entry)| {

@@ -24,11 +24,11 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<(), CliE
         });
         return context.ui.json(&said);
     }
-    context.ui.say(format_args!(
+    context.ui.note(format_args!(
         "✅ Revoked {node}; no node of the cluster talks to it any more"
     ));
     if reply.tickets_withdrawn > 0 {
-        context.ui.say(format_args!(
+        context.ui.note(format_args!(
             "{} that admitted this node and could admit others: withdrawn",
             count(reply.tickets_withdrawn, "ticket")
         ));

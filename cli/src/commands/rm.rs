@@ -56,11 +56,11 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         .run(context, pushed.paths.into_iter().collect())
         .await;
     for node in &pushed.silent {
-        context.ui.say(format_args!("did not tell: {node}"));
+        context.ui.note(format_args!("did not tell: {node}"));
     }
     for node in &pushed.cut {
         let what = "has records of recent pushes only";
-        context.ui.say(format_args!("{what}: {node}"));
+        context.ui.note(format_args!("{what}: {node}"));
     }
     removed?;
     let (nodes, advice) = match (pushed.silent.len(), pushed.cut.len()) {
@@ -102,7 +102,7 @@ impl Removal<'_> {
         } else {
             "removed"
         };
-        context.ui.say(format_args!(
+        context.ui.note(format_args!(
             "{} {done}",
             count(reply.removed.len() as u64, "path")
         ));

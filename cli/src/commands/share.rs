@@ -50,9 +50,9 @@ pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<(), Cli
 pub(super) fn preview(context: &Context, args: ShareArgs) -> Result<(), CliError> {
     let config = context.config()?.nix_store;
     if args.share_store.or(config.share) != Some(true) {
-        context
-            .ui
-            .say("Nothing was changed. Add --share-store to list the paths that would be offered.");
+        context.ui.note(
+            "Nothing was changed. Add --share-store to list the paths that would be offered.",
+        );
         return Ok(());
     }
     let paths =
@@ -64,7 +64,7 @@ async fn apply(context: &Context, change: ShareChange) -> Result<(), CliError> {
     let status = context.client()?.change_sharing(change).await?;
     context
         .ui
-        .say(format_args!("The Nix store is {}", state(&status)));
+        .note(format_args!("The Nix store is {}", state(&status)));
     Ok(())
 }
 
@@ -72,7 +72,7 @@ fn list(ui: &Ui, paths: &BTreeSet<StorePath>) -> Result<(), CliError> {
     paths
         .iter()
         .try_for_each(|path| ui.data(format_args!("/nix/store/{path}")))?;
-    ui.say(format_args!(
+    ui.note(format_args!(
         "{} would be offered; nothing was changed",
         count(paths.len() as u64, "path")
     ));

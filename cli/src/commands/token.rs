@@ -47,7 +47,7 @@ fn print(context: &Context, created: &TokenCreated, json: bool) -> Result<(), Cl
         return context.ui.json(created);
     }
     let view = &created.view;
-    context.ui.say(format_args!(
+    context.ui.note(format_args!(
         "✅ Token {} for {}, good until {}",
         view.id,
         view.subject,
@@ -126,7 +126,7 @@ async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<(), CliError
     let question = format_args!("Revoke {whom} for good?");
     context.ui.confirm(args.confirm, question)?;
     client.revoke_token(&what).await?;
-    context.ui.say(format_args!("✅ Revoked {whom}"));
+    context.ui.note(format_args!("✅ Revoked {whom}"));
     Ok(())
 }
 

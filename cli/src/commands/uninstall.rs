@@ -16,7 +16,7 @@ use crate::system::substituters;
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<(), CliError> {
     let ui = &context.ui;
     let SystemConf::File(file) = SystemConf::find() else {
-        ui.say("This system is built from a configuration: remove services.attic-node there, and rebuild.");
+        ui.note("This system is built from a configuration: remove services.attic-node there, and rebuild.");
         return Ok(());
     };
     let service = context.of_service()?;
@@ -43,11 +43,11 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<(), C
     if args.purge {
         service::purge(&changes)?;
     } else if Path::new(DATA_DIR).exists() {
-        ui.say(format_args!(
+        ui.note(format_args!(
             "Paths and keys stay in {DATA_DIR}; --purge deletes them."
         ));
     }
-    ui.say(if args.dry_run {
+    ui.note(if args.dry_run {
         "Nothing was changed."
     } else {
         "✅ This machine no longer uses attic-node"

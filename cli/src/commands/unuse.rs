@@ -38,11 +38,7 @@ pub(super) fn run(context: &Context, args: &UnuseArgs) -> Result<(), CliError> {
             "\"{cache}\" is in use from {urls}; name its node with --endpoint or --data-dir"
         )));
     }
-    let removed = removed.map_err(|source| CliError::File {
-        action: "edit",
-        path: path.clone(),
-        source,
-    })?;
+    let removed = removed.map_err(CliError::file("edit", &path))?;
     let (cache, path) = (&args.cache, path.display());
     let url = named.or_else(own);
     if url.is_some_and(|url| is_substituter(&url)) {
@@ -55,13 +51,13 @@ pub(super) fn run(context: &Context, args: &UnuseArgs) -> Result<(), CliError> {
             system.display()
         ));
     } else if removed {
-        context.ui.say(format_args!(
+        context.ui.note(format_args!(
             "✅ Nix no longer substitutes from \"{cache}\" ({path})"
         ));
     } else {
         context
             .ui
-            .say(format_args!("\"{cache}\" was not in use ({path})"));
+            .note(format_args!("\"{cache}\" was not in use ({path})"));
     }
     Ok(())
 }

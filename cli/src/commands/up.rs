@@ -24,13 +24,13 @@ pub(super) async fn run(context: Context, args: UpArgs) -> Result<(), CliError> 
     }
     let mut up = Up::start(&context).await?;
     up.welcome(&context.ui)?;
-    up.say_where(&context.ui);
+    up.print_addresses(&context.ui);
     tokio::select! {
         decided = share::decide(&context, args.share) => if let Err(error) = decided {
             up.stop().await?;
             return Err(error);
         },
-        () = up.signalled() => return up.stop_as_told(&context.ui).await,
+        () = up.signalled() => return up.stop_on_signal(&context.ui).await,
     }
     up.until_signalled(&context.ui).await
 }
@@ -77,17 +77,17 @@ impl Up {
             public_keys: vec![first.public_key.clone()],
         };
         let data_dir = &self.data_dir;
-        ui.say(format_args!("✅ Made a cache \"{cache}\" in {data_dir}"));
-        ui.say(format_args!(
+        ui.note(format_args!("✅ Made a cache \"{cache}\" in {data_dir}"));
+        ui.note(format_args!(
             "Nix uses it with these lines in its nix.conf; `attic-node use {cache}` adds them to yours:"
         ));
         ui.text(&substituter.nix_conf_lines())
     }
 
     /// Prints the listening addresses.
-    pub(super) fn say_where(&self, ui: &Ui) {
+    pub(super) fn print_addresses(&self, ui: &Ui) {
         let addresses = self.node.addresses().join(", ");
-        ui.say(format_args!(
+        ui.note(format_args!(
             "✅ Serving on {addresses} ({})",
             self.data_dir
         ));
@@ -101,12 +101,12 @@ impl Up {
     /// Serves until a signal comes, then stops.
     pub(super) async fn until_signalled(mut self, ui: &Ui) -> Result<(), CliError> {
         self.signalled().await;
-        self.stop_as_told(ui).await
+        self.stop_on_signal(ui).await
     }
 
     /// Stops because a signal came.
-    pub(super) async fn stop_as_told(self, ui: &Ui) -> Result<(), CliError> {
-        ui.say("Stopping; a second signal stops at once");
+    pub(super) async fn stop_on_signal(self, ui: &Ui) -> Result<(), CliError> {
+        ui.note("Stopping; a second signal stops at once");
         self.stop().await
     }
 

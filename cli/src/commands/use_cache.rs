@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<(), CliErro
     };
     match SystemConf::find() {
         SystemConf::Managed if args.system => {
-            ui.say("This system is built from a configuration, so nothing was changed. Add this module:");
+            ui.note("This system is built from a configuration, so nothing was changed. Add this module:");
             return ui.text(&substituter.nixos_module());
         }
         SystemConf::File(file) if args.system => {
@@ -90,18 +90,14 @@ async fn add_for_user(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Res
         others = conf.urls(&args.cache);
         conf.add(&args.cache, substituter)
     });
-    changed.map_err(|source| CliError::File {
-        action: "edit",
-        path: path.clone(),
-        source,
-    })?;
+    changed.map_err(CliError::file("edit", &path))?;
     let cache = &args.cache;
     show_effect(ui, cache, substituter, &path).await?;
     others.retain(|url| *url != substituter.url);
     if !others.is_empty() {
         let urls = others.join(" and ");
-        ui.say(format_args!("\"{cache}\" is in use from {urls} as well;"));
-        ui.say(format_args!(
+        ui.note(format_args!("\"{cache}\" is in use from {urls} as well;"));
+        ui.note(format_args!(
             "`attic-node unuse {cache} --endpoint URL-OF-THE-NODE` ends that."
         ));
     }
@@ -182,7 +178,7 @@ pub(super) async fn show_effect(
     let path = path.display();
     match effect {
         Effect::Used => {
-            ui.say(format_args!("✅ Nix substitutes from \"{cache}\" ({path})"));
+            ui.note(format_args!("✅ Nix substitutes from \"{cache}\" ({path})"));
             if let Some(user) = sudo_user().filter(|_| !is_for_all) {
                 ui.warn(format_args!(
                     "that is for root alone; {user} needs the same command without sudo"
@@ -190,7 +186,7 @@ pub(super) async fn show_effect(
             }
         }
         Effect::Unknown => {
-            ui.say(format_args!("\"{cache}\" is in {path}"));
+            ui.note(format_args!("\"{cache}\" is in {path}"));
             ui.warn("Nix cannot be asked whether it substitutes from there: is it on PATH?");
         }
         Effect::Overruled => {

@@ -48,7 +48,7 @@ async fn push_all(
     arrivals: &mut Arrivals,
 ) -> Result<(), CliError> {
     courier.introduce_patiently().await?;
-    context.ui.say(format_args!(
+    context.ui.note(format_args!(
         "👀 Pushing new store paths to \"{}\"",
         args.cache
     ));

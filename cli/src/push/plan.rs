@@ -72,7 +72,7 @@ impl Filter {
 
     /// The verdict for a missing path. Signatures must verify, unless their key is known only by
     /// name.
-    fn judge(&self, path: &LocalPath, store_dir: &StoreDir) -> Verdict {
+    fn verdict(&self, path: &LocalPath, store_dir: &StoreDir) -> Verdict {
         let signatures = &path.info.signatures;
         match self
             .upstream
@@ -125,11 +125,11 @@ pub fn decide(
 ) -> Vec<Planned> {
     let missing: BTreeSet<_> = session.missing.iter().collect();
     let (nar_size_max, room) = (session.nar_size_max, session.room.unwrap_or(u64::MAX));
-    let judge = |path: &LocalPath| {
+    let verdict = |path: &LocalPath| {
         if !missing.contains(path.info.path.hash()) {
             return Verdict::Cached;
         }
-        match filter.judge(path, store_dir) {
+        match filter.verdict(path, store_dir) {
             Verdict::Send { .. } if path.info.nar_size > nar_size_max => {
                 Verdict::TooLarge { nar_size_max }
             }
@@ -138,7 +138,7 @@ pub fn decide(
         }
     };
     let plan = |mut path: LocalPath| {
-        let verdict = judge(&path);
+        let verdict = verdict(&path);
         filter.strip(&mut path.info, store_dir);
         Planned { path, verdict }
     };

@@ -39,7 +39,7 @@ impl Changes<'_> {
 
     /// Prints a step, and returns whether to take it.
     pub(crate) fn step(&self, step: impl Display) -> bool {
-        self.ui.say(format_args!(
+        self.ui.note(format_args!(
             "{} {step}",
             if self.dry_run { "would" } else { "⚙️" }
         ));

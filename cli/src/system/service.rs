@@ -153,7 +153,7 @@ fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<(), CliError>
                     "--lines=2",
                     "--output=cat",
                 ]);
-                changes.ui.say(log.unwrap_or_default());
+                changes.ui.note(log.unwrap_or_default());
             })?;
     }
     Ok(())

@@ -66,7 +66,7 @@ impl Bars {
 
     fn fail(&self, name: &str, reason: &str) {
         if !self.lists_failures {
-            self.ui.say(format_args!("❌ {name}: {reason}"));
+            self.ui.note(format_args!("❌ {name}: {reason}"));
         }
     }
 
@@ -97,7 +97,7 @@ impl Observer for Bars {
             } => {
                 self.end(path);
                 let line = pushed_line(path, nar_size, sent_bytes, elapsed);
-                self.ui.say(line);
+                self.ui.note(line);
             }
             // Counted in the summary line.
             Event::Cached { .. } | Event::Upstream { .. } => {}

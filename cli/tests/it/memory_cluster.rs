@@ -5,7 +5,7 @@
 use attic_node_core::api::{
     ClusterCache, ClusterInit, ClusterMade, ClusterView, Direction, InviteReply, InviteRequest,
     JoinReply, JoinRequest, JoinedCache, LeaveReply, LeaveRequest, LogUsage, NodeId, Nothing,
-    PeerState, PeerView, RenamedCache, RevokeReply, Revoked, Role, Teller,
+    PeerState, PeerView, RenamedCache, Reporter, RevokeReply, Revoked, Role,
 };
 
 use crate::memory_node::{Answer, json};
@@ -186,7 +186,7 @@ fn peer(number: usize, name: &str, state: PeerState) -> PeerView {
 
 /// A revocation reported by the peers in `said_by`.
 pub(crate) fn shut_out(proven_at: Option<u64>, said_by: &[(usize, Option<&str>)]) -> Revoked {
-    let teller = |(number, name): &(usize, Option<&str>)| Teller {
+    let teller = |(number, name): &(usize, Option<&str>)| Reporter {
         node: node(*number),
         name: name.map(str::to_owned),
     };

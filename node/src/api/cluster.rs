@@ -299,12 +299,12 @@ pub struct Revoked {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proven_at: Option<u64>,
     /// Dialled members that refused this node as revoked, ordered by id.
-    pub said_by: Vec<Teller>,
+    pub said_by: Vec<Reporter>,
 }
 
 /// A member that reported this node as revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Teller {
+pub struct Reporter {
     /// The member's id.
     #[serde(with = "text")]
     pub node: NodeId,

@@ -83,14 +83,14 @@ impl Providers {
     /// cancels the check.
     ///
     /// **Errors**: the refusal from the last table tried.
-    pub(crate) async fn judge(&self, token: &str) -> Result<Standing, OidcError> {
+    pub(crate) async fn verify(&self, token: &str) -> Result<Standing, OidcError> {
         let issuer = issuer_of(token).ok_or(TokenError::Malformed)?;
         let mut refused = OidcError::Issuer;
         for provider in &self.providers {
             if provider.config.issuer != issuer {
                 continue;
             }
-            match provider.judge(token, self.client().await).await {
+            match provider.verify(token, self.client().await).await {
                 Ok(standing) => return Ok(standing),
                 Err(error) => refused = error,
             }
@@ -106,7 +106,7 @@ impl Providers {
 }
 
 impl Provider {
-    async fn judge(&self, token: &str, client: &Client) -> Result<Standing, OidcError> {
+    async fn verify(&self, token: &str, client: &Client) -> Result<Standing, OidcError> {
         let header = decode_header(token).map_err(|_| TokenError::Malformed)?;
         let algorithm = header.alg;
         if !ALGORITHMS.contains(&algorithm) {

@@ -42,7 +42,7 @@ impl SharedBucket {
             }
         };
         each_object(&*self.remote, PACKS, None, look).await?;
-        self.learn(unknown).await?;
+        self.index_packs(unknown).await?;
         // Packs added during the listing are not in `before`, so they stay.
         let gone: Vec<&PackId> = before.difference(&listed).collect();
         gone.iter().for_each(|pack| self.index.forget(**pack));
@@ -89,7 +89,7 @@ impl SharedBucket {
                             unknown.push((*pack, len));
                         }
                     }
-                    self.learn(unknown).await?;
+                    self.index_packs(unknown).await?;
                     self.read_up_to().insert(keeper, object.key.clone());
                 }
                 if page.is_last || page.objects.is_empty() {
@@ -116,7 +116,7 @@ impl SharedBucket {
     /// until the next listing.
     ///
     /// **Errors**: the bucket does not respond; progress is kept.
-    async fn learn(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
+    async fn index_packs(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
         let unread = self.read_ends(packs).await;
         let (mut left_out, failed): (Vec<_>, Vec<_>) =
             { unread.into_iter() }.partition(|unread| unread.error.is_of_object());

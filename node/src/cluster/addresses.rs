@@ -39,7 +39,7 @@ impl Mesh {
         let mut addresses = self.addresses.lock();
         let has_room = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
         if has_room && addresses.insert(node, address.clone()) != Some(address) {
-            self.address_learnt.notify_one();
+            self.address_added.notify_one();
         }
     }
 

@@ -456,7 +456,7 @@ impl Announcer {
     /// Whether the path is in the outbox and has not been logged since it was added.
     fn is_unannounced(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let noted_at = self.outbox.lock().noted_at(cache, hash);
-        noted_at.is_some_and(|end| self.view.said_at(cache, hash) <= Some(end))
+        noted_at.is_some_and(|end| self.view.announced_at(cache, hash) <= Some(end))
     }
 
     /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.

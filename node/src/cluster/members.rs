@@ -11,7 +11,7 @@ use attic_p2p::membership::Role;
 use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use attic_p2p::membership::gate::{
-    GateState, GateView, RefusedBy, Standing, judge_renewal, judge_renewed,
+    GateState, GateView, RefusedBy, Standing, check_renewal, judge_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::Refusal;
@@ -195,7 +195,7 @@ impl Members {
         member: NodeId,
         certificate: &Signed<Certificate>,
     ) -> Option<Signed<Certificate>> {
-        let holder = judge_renewal(&self.view(), now(), member, certificate);
+        let holder = check_renewal(&self.view(), now(), member, certificate);
         self.certify(holder.ok().flatten()?)
     }
 

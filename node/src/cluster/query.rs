@@ -87,7 +87,7 @@ pub(crate) enum Reply {
     /// A sorted page of paths.
     PushedBy(Vec<StorePathHash>),
     /// Like `PushedBy`, but the oldest pushes are no longer on record.
-    PushedLately(Vec<StorePathHash>),
+    PushedRecently(Vec<StorePathHash>),
     /// The packs will be verified, unless they were recently.
     Damaged,
     /// `None` if the blob is absent, or too long for a reply.
@@ -188,7 +188,7 @@ impl Reply {
             | Reply::Promise(_)
             | Reply::Sign(_)
             | Reply::PushedBy(_)
-            | Reply::PushedLately(_)
+            | Reply::PushedRecently(_)
             | Reply::Blob(_)
             | Reply::Store(_)
             | Reply::Damaged => false,
@@ -431,7 +431,7 @@ mod tests {
                 format!("0901{two}"),
             ),
             (
-                Reply::PushedLately(vec![StorePathHash::from_bytes([2; 20])]),
+                Reply::PushedRecently(vec![StorePathHash::from_bytes([2; 20])]),
                 format!("0a01{two}"),
             ),
             (Reply::Damaged, "0b".to_owned()),

@@ -73,7 +73,7 @@ pub(crate) struct Runtime {
     records: mpsc::Receiver<Vec<Record>>,
     found: mpsc::Receiver<Found>,
     news: mpsc::Sender<News>,
-    untold: Untold,
+    pending: Pending,
     answers: (mpsc::Sender<Answer>, mpsc::Receiver<Answer>),
     /// Reply channels of requests that the replica has not answered yet.
     asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
@@ -90,13 +90,13 @@ pub(crate) struct Runtime {
 ///
 /// The runtime never waits for the reactor, which may itself be waiting to submit records.
 #[derive(Default)]
-struct Untold {
+struct Pending {
     queue: VecDeque<News>,
 }
 
-impl Untold {
+impl Pending {
     fn push(&mut self, news: News) {
-        let is_full = self.queue.len() >= UNTOLD_MAX;
+        let is_full = self.queue.len() >= PENDING_MAX;
         match (self.queue.back_mut(), news) {
             (Some(News::Changed(last)), News::Changed(next)) => {
                 if last.len() + next.len() > CHANGES_MAX {
@@ -166,7 +166,7 @@ impl Runtime {
             records: setup.records,
             found: setup.found,
             news: setup.news,
-            untold: Untold::default(),
+            pending: Pending::default(),
             answers: mpsc::channel(ANSWERS_MAX),
             asked: BTreeMap::new(),
             next_id: 0,
@@ -205,9 +205,9 @@ impl Runtime {
                     self.handle(Event::Response { from, id, bytes }, None).await;
                 }
                 Some(_) = self.asking.join_next() => {}
-                room = self.news.clone().reserve_owned(), if !self.untold.is_empty() => match room {
+                room = self.news.clone().reserve_owned(), if !self.pending.is_empty() => match room {
                     Ok(room) => {
-                        if let Some(news) = self.untold.pop() {
+                        if let Some(news) = self.pending.pop() {
                             room.send(news);
                         }
                     }
@@ -226,14 +226,14 @@ impl Runtime {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
                 self.handle(Event::PeerUp(node), None).await;
-                self.tell(News::PeerUp(node));
+                self.queue(News::PeerUp(node));
             }
             NetworkEvent::PeerDown { node } => {
                 self.handle(Event::PeerDown(node), None).await;
-                self.tell(News::PeerDown(node));
+                self.queue(News::PeerDown(node));
             }
             NetworkEvent::Reached { node, address } => {
-                self.tell(News::Reached(node, address));
+                self.queue(News::Reached(node, address));
             }
             NetworkEvent::Gossip {
                 from, bytes, token, ..
@@ -244,7 +244,7 @@ impl Runtime {
             }
             NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node), None).await,
             NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
-            NetworkEvent::Bulk { stream, .. } => self.tell(News::Bulk(stream)),
+            NetworkEvent::Bulk { stream, .. } => self.queue(News::Bulk(stream)),
             NetworkEvent::Misbehaved { node, what } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Flood, &what.to_string());
@@ -261,7 +261,7 @@ impl Runtime {
                 self.asked.insert(id, reply);
                 self.handle(Event::Request { from, id, bytes }, None).await;
             }
-            Some(query) => self.tell(News::Asked { from, query, reply }),
+            Some(query) => self.queue(News::Asked { from, query, reply }),
             // Dropping `reply` fails the request.
             None => tracing::debug!(%from, "unknown request"),
         }
@@ -277,7 +277,7 @@ impl Runtime {
             (actions, replica.is_starting(), replica.repairs())
         });
         let (actions, is_starting, repairs) = handled.await;
-        self.tell_repairs(repairs);
+        self.log_repairs(repairs);
         let mut token = token;
         for action in actions {
             self.act(action, &mut token).await;
@@ -287,12 +287,12 @@ impl Runtime {
         }
         if self.was_starting && !is_starting {
             self.was_starting = false;
-            self.tell(News::Writable);
+            self.queue(News::Writable);
         }
     }
 
     /// Logs new damage and repairs.
-    fn tell_repairs(&mut self, repairs: Repairs) {
+    fn log_repairs(&mut self, repairs: Repairs) {
         let before = std::mem::replace(&mut self.repairs, repairs);
         if repairs.damaged > before.damaged {
             tracing::warn!(
@@ -314,7 +314,7 @@ impl Runtime {
     async fn act(&mut self, action: Action, token: &mut Option<GossipToken>) {
         match action {
             Action::Publish(bytes) => self.publish(bytes).await,
-            Action::Judge(verdict) => self.judge(verdict, token.take()).await,
+            Action::Judge(verdict) => self.report_verdict(verdict, token.take()).await,
             Action::Request { to, id, bytes } => self.ask(to, id, bytes),
             Action::Respond { id, bytes } => {
                 if let Some(reply) = self.asked.remove(&id) {
@@ -324,7 +324,7 @@ impl Runtime {
                     let _ = reply.send(Reply::Sync(bytes).encode());
                 }
             }
-            Action::Changed(changes) => self.tell(News::Changed(changes)),
+            Action::Changed(changes) => self.queue(News::Changed(changes)),
             Action::Misbehaved { node, why } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Records, &why);
@@ -357,7 +357,7 @@ impl Runtime {
         }
     }
 
-    async fn judge(&mut self, verdict: Verdict, token: Option<GossipToken>) {
+    async fn report_verdict(&mut self, verdict: Verdict, token: Option<GossipToken>) {
         if verdict == Verdict::Reject {
             self.count(|counters| counters.gossip_rejected += 1);
         }
@@ -386,8 +386,8 @@ impl Runtime {
         });
     }
 
-    fn tell(&mut self, news: News) {
-        self.untold.push(news);
+    fn queue(&mut self, news: News) {
+        self.pending.push(news);
     }
 
     fn new_id(&mut self) -> u64 {
@@ -429,7 +429,7 @@ impl Clock {
 /// Maximum queued changes before they collapse into `Change::Everything`.
 const CHANGES_MAX: usize = 4096;
 /// Queue length at which new requests and streams are dropped.
-const UNTOLD_MAX: usize = 1024;
+const PENDING_MAX: usize = 1024;
 /// Well above the number of replica requests in flight.
 const ANSWERS_MAX: usize = 64;
 /// Tick interval when the replica has requested no wake-up.
@@ -451,14 +451,14 @@ mod tests {
             hash: StorePathHash::from_bytes([number; 20]),
         };
         let node = NodeId::from_bytes([7; 32]);
-        let mut untold = Untold::default();
-        untold.push(News::Changed(vec![change(1)]));
-        untold.push(News::Changed(vec![change(2)]));
-        untold.push(News::PeerUp(node));
+        let mut pending = Pending::default();
+        pending.push(News::Changed(vec![change(1)]));
+        pending.push(News::Changed(vec![change(2)]));
+        pending.push(News::PeerUp(node));
         for _ in 0..2 * CHANGES_MAX {
-            untold.push(News::Changed(vec![change(3)]));
+            pending.push(News::Changed(vec![change(3)]));
         }
-        let told: Vec<News> = std::iter::from_fn(|| untold.pop()).collect();
+        let told: Vec<News> = std::iter::from_fn(|| pending.pop()).collect();
         let [News::Changed(first), News::PeerUp(_), News::Changed(last)] = &told[..] else {
             panic!("{told:?}");
         };

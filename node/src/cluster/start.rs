@@ -195,7 +195,7 @@ impl Mesh {
             name_due: Notify::new(),
             peers_changed: Notify::new(),
             addresses: Mutex::default(),
-            address_learnt: Notify::new(),
+            address_added: Notify::new(),
             tasks: Mutex::default(),
         });
         *mesh.offer.lock().await = Some(Offer::start(OfferParts {

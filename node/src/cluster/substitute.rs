@@ -135,7 +135,7 @@ impl Finder {
             return Some(Arc::clone(record));
         }
         if let Some(record) =
-            self.heard(|record| record.cache == cache && *record.info.path.hash() == hash)
+            self.recent_answer(|record| record.cache == cache && *record.info.path.hash() == hash)
             && self.is_offered(&record.info.nar_hash)
         {
             return Some(record);
@@ -181,7 +181,7 @@ impl Finder {
         let view = self.parts.view.clone();
         let known = blocking(move || view.nar(cache, &nar)).await;
         let heard = |record: &PathRecord| record.cache == cache && record.info.nar_hash == nar;
-        let record = known.map(Arc::new).or_else(|| self.heard(heard))?;
+        let record = known.map(Arc::new).or_else(|| self.recent_answer(heard))?;
         let key = (cache, *record.info.path.hash());
         (!self.state.lock().is_removed(&key)).then_some(record)
     }
@@ -240,7 +240,7 @@ impl Finder {
 
     /// Whether a peer recently returned this record. The directory may not have it yet.
     pub(crate) fn was_found_by_query(&self, record: &PathRecord) -> bool {
-        self.heard(|heard| heard == record).is_some()
+        self.recent_answer(|heard| heard == record).is_some()
     }
 
     /// Drops cached replies for a path once the directory has an update for it.
@@ -275,10 +275,10 @@ impl Finder {
         cache: CacheId,
         hash: &StorePathHash,
     ) -> Option<Arc<PathRecord>> {
-        self.heard(|record| record.cache == cache && record.info.path.hash() == hash)
+        self.recent_answer(|record| record.cache == cache && record.info.path.hash() == hash)
     }
 
-    fn heard(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
+    fn recent_answer(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
         let state = self.state.lock();
         let fresh = |heard: &&Heard| heard.at.elapsed() < HEARD_FOR;
         let mut latest = state.heard.iter().rev().filter(fresh);

@@ -216,9 +216,9 @@ impl DirectoryView {
     }
 
     /// The segment in which this node last announced a path, even if it was removed since.
-    pub(crate) fn said_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
+    pub(crate) fn announced_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         let replica = lock(&self.replica);
-        replica.directory().said_at(self.me, cache, *hash)
+        replica.directory().announced_at(self.me, cache, *hash)
     }
 
     /// The keepers that have not left, possibly including this node.

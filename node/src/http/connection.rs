@@ -84,7 +84,7 @@ impl Activity {
     }
 
     /// The connection's state at `now`.
-    pub(crate) fn judge(&self, now: Instant, timeouts: &Timeouts) -> Verdict {
+    pub(crate) fn verdict(&self, now: Instant, timeouts: &Timeouts) -> Verdict {
         let now = mark(self.start, now);
         let expired = |since: u64, limit: Duration| {
             since != 0 && u128::from(now.saturating_sub(since)) > limit.as_millis()
@@ -251,8 +251,8 @@ mod tests {
     };
 
     /// The connection's state `seconds` after its server started.
-    fn judge(activity: &Activity, seconds: u64) -> Verdict {
-        activity.judge(activity.start + Duration::from_secs(seconds), &TIMEOUTS)
+    fn verdict(activity: &Activity, seconds: u64) -> Verdict {
+        activity.verdict(activity.start + Duration::from_secs(seconds), &TIMEOUTS)
     }
 
     fn connection() -> Arc<Activity> {
@@ -262,9 +262,9 @@ mod tests {
     #[test]
     fn a_client_that_sends_no_head_is_closed() {
         let activity = connection();
-        assert!(matches!(judge(&activity, 9), Verdict::Head(_)));
+        assert!(matches!(verdict(&activity, 9), Verdict::Head(_)));
         assert_eq!(
-            judge(&activity, 12),
+            verdict(&activity, 12),
             Verdict::Close("request head takes too long")
         );
     }
@@ -273,12 +273,12 @@ mod tests {
     fn slow_bytes_do_not_extend_the_time_for_a_head() {
         let activity = connection();
         drop(activity.begin());
-        assert!(matches!(judge(&activity, 1), Verdict::Idle(_)));
+        assert!(matches!(verdict(&activity, 1), Verdict::Idle(_)));
         activity.read_some();
         activity.read_some();
-        assert!(matches!(judge(&activity, 9), Verdict::Head(_)));
+        assert!(matches!(verdict(&activity, 9), Verdict::Head(_)));
         assert_eq!(
-            judge(&activity, 12),
+            verdict(&activity, 12),
             Verdict::Close("request head takes too long")
         );
     }
@@ -287,17 +287,17 @@ mod tests {
     fn a_request_may_take_long_but_a_client_that_stops_reading_may_not() {
         let activity = connection();
         let busy = activity.begin();
-        assert_eq!(judge(&activity, 100_000), Verdict::Busy);
+        assert_eq!(verdict(&activity, 100_000), Verdict::Busy);
         activity.blocked();
-        assert_eq!(judge(&activity, 599), Verdict::Busy);
+        assert_eq!(verdict(&activity, 599), Verdict::Busy);
         assert_eq!(
-            judge(&activity, 602),
+            verdict(&activity, 602),
             Verdict::Close("client takes no more bytes")
         );
         activity.wrote_some();
-        assert_eq!(judge(&activity, 100_000), Verdict::Busy);
+        assert_eq!(verdict(&activity, 100_000), Verdict::Busy);
         drop(busy);
-        assert!(matches!(judge(&activity, 89), Verdict::Idle(_)));
-        assert_eq!(judge(&activity, 92), Verdict::Close("idle"));
+        assert!(matches!(verdict(&activity, 89), Verdict::Idle(_)));
+        assert_eq!(verdict(&activity, 92), Verdict::Close("idle"));
     }
 }

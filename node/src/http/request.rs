@@ -43,7 +43,7 @@ pub(crate) fn caller(server: &Server, headers: &HeaderMap) -> Caller {
         server
             .services
             .doorkeeper
-            .judge(presented.map(HeaderValue::as_bytes)),
+            .authenticate(presented.map(HeaderValue::as_bytes)),
     )
 }
 

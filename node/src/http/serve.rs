@@ -157,7 +157,7 @@ impl Connections {
     fn sweep(&mut self) {
         let now = Instant::now();
         for (activity, handle) in self.table.values() {
-            if let Verdict::Close(reason) = activity.judge(now, &self.options.timeouts) {
+            if let Verdict::Close(reason) = activity.verdict(now, &self.options.timeouts) {
                 tracing::debug!(reason, "connection closed");
                 handle.abort();
             }
@@ -169,7 +169,7 @@ impl Connections {
     fn close_longest_waiting(&mut self) -> bool {
         let now = Instant::now();
         let waiting = self.table.iter().filter_map(|(id, (activity, _))| {
-            match activity.judge(now, &self.options.timeouts) {
+            match activity.verdict(now, &self.options.timeouts) {
                 Verdict::Close(_) => Some((0, 0, *id)),
                 Verdict::Idle(since) => Some((1, since, *id)),
                 Verdict::Head(since) => Some((2, since, *id)),

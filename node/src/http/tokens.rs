@@ -93,7 +93,7 @@ async fn exchange(
         tracing::info!(cause, "a token of an identity provider was refused");
         Failure::new(Kind::Unauthorized, "this token is good for nothing here")
     };
-    let standing = server.services.providers.judge(token.trim()).await;
+    let standing = server.services.providers.verify(token.trim()).await;
     let Standing {
         subject,
         issued_at,

@@ -100,7 +100,11 @@ async fn collect_once(
         return Err(Failure::new(Kind::NobodyReached, message));
     }
     // Without the server's guarantees, collection could delete live data.
-    if !dry_run {
+    let is_checked = upkeep
+        .bucket_checked_at
+        .lock()
+        .is_some_and(|at| at.elapsed() < CHECK_HOLDS_FOR);
+    if !dry_run && !is_checked {
         let check = checked(upkeep).await?;
         if let Some(step) = check.steps.iter().find(|step| !step.holds) {
             if !check.answered {
@@ -169,6 +173,7 @@ pub(crate) async fn checked(upkeep: &Upkeep) -> Result<BucketCheck, Failure> {
         clients = opened.await.map_err(Failure::internal)?;
     }
     let report = check(&clients, CHECK_ROUNDS).await;
+    *upkeep.bucket_checked_at.lock() = report.holds().then(Instant::now);
     let steps = report.steps.iter().map(|step| BucketCheckStep {
         guarantee: step.guarantee.to_string(),
         tries: step.tries,
@@ -223,3 +228,5 @@ const CHECK_ROUNDS: u32 = 5;
 const LOST_NAMED_MAX: usize = 8;
 /// How long a collection waits for the bucket before it begins.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// A check takes hundreds of requests, so collections that follow each other share one.
+const CHECK_HOLDS_FOR: Duration = Duration::from_secs(60);

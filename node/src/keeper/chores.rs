@@ -17,7 +17,7 @@ pub(super) async fn keep(mesh: Arc<Mesh>) {
         let news = async {
             tokio::select! {
                 () = mesh.members.learnt_news.notified() => {}
-                () = mesh.address_learnt.notified() => {}
+                () = mesh.address_added.notified() => {}
             }
         };
         let _ = timeout(KEEP_EVERY, news).await;

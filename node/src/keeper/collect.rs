@@ -71,7 +71,7 @@ async fn run_steps(
     let expiring = Arc::clone(upkeep);
     let expired = blocking(move || {
         if !order.dry_run {
-            tell(&expiring)?;
+            announce_uses(&expiring)?;
         }
         expire(&expiring, order, witness)
     });
@@ -117,7 +117,7 @@ async fn until_gone(upkeep: &Arc<Upkeep>, mut paths: Paths) {
 }
 
 /// Publishes retention periods and path accesses to the cluster.
-fn tell(upkeep: &Upkeep) -> Result<(), ExpireError> {
+fn announce_uses(upkeep: &Upkeep) -> Result<(), ExpireError> {
     let Some(mesh) = upkeep.mesh.get() else {
         return Ok(());
     };
@@ -203,7 +203,7 @@ impl Worker for Toucher {
         let (upkeep, telling) = (Arc::clone(&self.upkeep), Arc::clone(&self.telling));
         let told = blocking(move || {
             let mut telling = telling.lock();
-            telling.tell(&upkeep)
+            telling.announce_uses(&upkeep)
         });
         told.await
     }

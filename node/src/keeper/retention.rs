@@ -199,7 +199,7 @@ impl TouchSchedule {
     /// Publishes the records that are due, and returns how long to sleep. Blocks.
     ///
     /// **Errors**: store or log errors.
-    pub(crate) fn tell(&mut self, upkeep: &Upkeep) -> Result<Duration, ExpireError> {
+    pub(crate) fn announce_uses(&mut self, upkeep: &Upkeep) -> Result<Duration, ExpireError> {
         let Some(mesh) = upkeep.mesh.get() else {
             return Ok(HOUR);
         };

@@ -109,6 +109,7 @@ mod tests {
     #[test]
     fn twenty_stores_of_100_000_paths_take_less_than_4_mb() {
         let set = PathSet::new(&Vec::from_iter(0..100_000)).unwrap();
+        println!("twenty filters take {} bytes", 20 * set.filter.len());
         assert!(20 * set.filter.len() < 4_000_000);
         assert!((0..100_000).all(|key| set.may_contain(key)));
         assert!(

@@ -44,7 +44,7 @@ pub(crate) fn assemble_all(
         let mut references = path.info.references.iter();
         let outcome = match references.find(|reference| refused.contains(*reference)) {
             Some(reference) => rejected(format!("it refers to {reference}, which was not taken")),
-            None => judge(services, session, caller, &path, chunks)?,
+            None => check_path(services, session, caller, &path, chunks)?,
         };
         if is_rejected(&outcome) {
             refused.insert(path.info.path.clone());
@@ -146,7 +146,7 @@ pub(crate) fn conclude(
 /// The outcome for one path, as far as its NAR decides that.
 ///
 /// **Errors**: store errors other than lack of space.
-fn judge(
+fn check_path(
     services: &Services,
     session: &Session,
     caller: &Caller,

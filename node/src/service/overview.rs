@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::api::bucket::{BucketRequests, BucketView};
 use crate::api::cluster::{
-    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Revoked, Teller,
+    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Reporter, Revoked,
 };
 use crate::api::failure::Failure;
 use crate::api::insight::SentBytes;
@@ -157,11 +157,11 @@ fn revoked(mesh: &Mesh) -> Option<Revoked> {
     let proven_at = mesh.members.own_revocation().map(|own| own.at.0);
     let said_by = mesh.members.shut_out_by().into_iter();
     let said_by = said_by.filter(|node| mesh.view.member(*node).is_some());
-    let said_by = said_by.map(|node| Teller {
+    let said_by = said_by.map(|node| Reporter {
         node,
         name: mesh.names.of(&node, None).name,
     });
-    let said_by: Vec<Teller> = said_by.collect();
+    let said_by: Vec<Reporter> = said_by.collect();
     (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
 }
 

@@ -136,7 +136,7 @@ async fn pushed_to(mesh: &Mesh, node: NodeId, cache: CacheId, subject: &str) -> 
         let answer = mesh.network.request(node, question.encode()).await.ok()?;
         let page = match Reply::decode(&answer)? {
             Reply::PushedBy(page) => page,
-            Reply::PushedLately(page) => {
+            Reply::PushedRecently(page) => {
                 pushed.is_cut = true;
                 page
             }
@@ -192,7 +192,7 @@ pub(crate) async fn answer_pushed_by(
         *told = Some((subject, cache.name.clone(), pushed));
     }
     Some(match is_cut {
-        true => Reply::PushedLately(page),
+        true => Reply::PushedRecently(page),
         false => Reply::PushedBy(page),
     })
 }

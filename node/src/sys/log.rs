@@ -1,15 +1,18 @@
 //! Helpers for log lines and spans.
 
 use std::error::Error;
-use std::fmt::Write;
 
-/// An error with its causes, on one line.
-pub(crate) fn chain(error: &(dyn Error + 'static)) -> String {
+/// An error and its causes in one line, without repetitions.
+pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        let _ = write!(text, ": {error}");
-        source = error.source();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let message = error.to_string();
+        if !text.contains(&message) {
+            text.push_str(": ");
+            text.push_str(&message);
+        }
+        cause = error.source();
     }
     text
 }

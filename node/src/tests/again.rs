@@ -68,7 +68,7 @@ impl Pair {
         until("the path is said", || !pair.dots(&pair.one).is_empty()).await;
         pair.first = pair.dots(&pair.one);
         until("both know of it", || pair.dots(&pair.two) == pair.first).await;
-        pair.two.publish_unsaid(name, 1, noise(name, 50_000)).await;
+        pair.two.publish_pending(name, 1, noise(name, 50_000)).await;
         assert!(pair.is_here(&pair.two));
         pair
     }
@@ -158,7 +158,7 @@ impl Pair {
 
 impl Member {
     /// Stores a path as if fetched from a peer, without announcing it.
-    async fn publish_unsaid(&self, cache: &str, number: u8, contents: Vec<u8>) {
+    async fn publish_pending(&self, cache: &str, number: u8, contents: Vec<u8>) {
         self.publish_by(cache, number, contents, |services, cache, info| {
             let id = cache.settings.shared_as.unwrap();
             let said = services.mesh.get().unwrap().view.path(id, info.path.hash());
@@ -261,7 +261,7 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
     })
     .await;
     reader
-        .publish_unsaid("main", 1, noise("main", 50_000))
+        .publish_pending("main", 1, noise("main", 50_000))
         .await;
     pair.plan(&reader, false).await;
     assert_eq!(reader.mesh().announcer.noted(), 0);
@@ -419,8 +419,8 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         })
         .await;
     }
-    let said_at = || pair.two.mesh().view.said_at(pair.id, &own);
-    let said_before = said_at();
+    let announced_at = || pair.two.mesh().view.announced_at(pair.id, &own);
+    let said_before = announced_at();
     // Simulate these paths arriving under the old key, then the new key arriving.
     let (giving, before, after) = (services.clone(), old.clone(), new.clone());
     let give = move || {
@@ -459,5 +459,5 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
     assert_eq!(signed_by(&own), [new.name()]);
     assert_eq!(signed_by(&changed), [old.name()]);
     assert_eq!(signed_by(&theirs), [old.name()]);
-    until("it is said anew", || said_at() > said_before).await;
+    until("it is said anew", || announced_at() > said_before).await;
 }

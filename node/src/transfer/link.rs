@@ -443,30 +443,12 @@ impl Link {
     }
 
     /// Takes answers until the stream fails.
-    async fn read(&self, mut receiver: BulkReceiver, parts: &LinkParts) -> Result<(), LinkError> {
-        let mut decoder = Decoder::new();
-        let mut greeted = false;
-        let mut received = 0;
-        loop {
-            let bytes = if greeted {
-                receiver.receive().await?
-            } else {
-                let greeting = timeout(HELLO_DEADLINE, receiver.receive()).await;
-                greeting.map_err(|_| LinkError::Stuck)??
-            };
-            decoder.feed(&bytes.ok_or(LinkError::Ended)?);
-            while let Some(frame) = decoder.next().map_err(Misdeed::Wire)? {
-                if let Frame::Hello(hello) = frame {
-                    check_greeting(&hello, parts.cluster, greeted)?;
-                    greeted = true;
-                    continue;
-                }
-                if !greeted {
-                    return Err(Misdeed::Greeting.into());
-                }
-                self.take(frame, &mut received, parts).await?;
-            }
+    async fn read(&self, receiver: BulkReceiver, parts: &LinkParts) -> Result<(), LinkError> {
+        let (mut frames, mut received) = (FrameReader::new(receiver, parts.cluster), 0);
+        while let Some(frame) = frames.next().await? {
+            self.take(frame, &mut received, parts).await?;
         }
+        Err(LinkError::Ended)
     }
 
     /// Routes an answer to its caller.
@@ -700,20 +682,50 @@ pub(crate) fn greeting(cluster: ClusterId) -> Frame {
     })
 }
 
-/// Validates a greeting.
-///
-/// **Errors**: the greeting is repeated, or has the wrong cluster or an unsupported protocol.
-pub(crate) fn check_greeting(
-    hello: &Hello,
+/// The frames of a stream after its greeting, which must come first, in time, and only once.
+pub(super) struct FrameReader {
+    receiver: BulkReceiver,
+    decoder: Decoder,
     cluster: ClusterId,
     greeted: bool,
-) -> Result<(), Misdeed> {
-    if greeted || hello.protocol < PROTOCOL {
-        return Err(Misdeed::Greeting);
+}
+
+impl FrameReader {
+    pub(super) fn new(receiver: BulkReceiver, cluster: ClusterId) -> FrameReader {
+        FrameReader {
+            receiver,
+            decoder: Decoder::new(),
+            cluster,
+            greeted: false,
+        }
     }
-    match hello.cluster == cluster {
-        true => Ok(()),
-        false => Err(Misdeed::Cluster),
+
+    pub(super) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
+        loop {
+            match (self.decoder.next().map_err(Misdeed::Wire)?, self.greeted) {
+                (Some(Frame::Hello(hello)), false) if hello.protocol >= PROTOCOL => {
+                    if hello.cluster != self.cluster {
+                        return Err(Misdeed::Cluster.into());
+                    }
+                    self.greeted = true;
+                }
+                (Some(Frame::Hello(_)), _) | (Some(_), false) => {
+                    return Err(Misdeed::Greeting.into());
+                }
+                (Some(frame), true) => return Ok(Some(frame)),
+                (None, greeted) => {
+                    let more = self.receiver.receive();
+                    let more = match greeted {
+                        true => more.await,
+                        false => timeout(HELLO_DEADLINE, more)
+                            .await
+                            .map_err(|_| LinkError::Stuck)?,
+                    };
+                    let Some(bytes) = more? else { return Ok(None) };
+                    self.decoder.feed(&bytes);
+                }
+            }
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::{Certificate, Delegation, Holder, Issuer};
-use attic_p2p::membership::gate::{GateView, Judgement, Standing, judge_hello, judge_reply};
+use attic_p2p::membership::gate::{GateView, Judgement, Standing, check_hello, check_reply};
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Hello, Reply};
 use attic_p2p::membership::revocation::{Revocation, Revocations};
@@ -43,13 +43,13 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(reply) = Reply::decode(bytes) {
         assert_eq!(Reply::decode(&reply.encode()).as_ref(), Ok(&reply));
-        assert!(judge_reply(&view, NOW, stranger, reply).is_err());
+        assert!(check_reply(&view, NOW, stranger, reply).is_err());
     }
 });
 
 fn admits_nobody(view: &GateView, stranger: NodeId, hello: &Hello) {
     // `Redeem` is decided by the ticket table, which is empty here.
-    let judged = judge_hello(view, NOW, stranger, hello);
+    let judged = check_hello(view, NOW, stranger, hello);
     assert!(
         matches!(judged, Err(_) | Ok(Judgement::Redeem { .. })),
         "{judged:?}"

@@ -235,7 +235,7 @@ impl Directory {
 
     /// The segment in which `node` last published a path, even if it was removed since. `None` if
     /// the path is not in its log.
-    pub fn said_at(&self, node: NodeId, cache: CacheId, hash: StorePathHash) -> Option<u64> {
+    pub fn announced_at(&self, node: NodeId, cache: CacheId, hash: StorePathHash) -> Option<u64> {
         let (author, cache) = (
             self.nodes.number(&node)?,
             self.cache_numbers.number(&cache)?,

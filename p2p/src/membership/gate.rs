@@ -1,12 +1,12 @@
 //! Admits members and joining nodes.
 //!
-//! The checks are pure: [`judge_hello`] and [`judge_reply`] decide from a [`GateView`], a snapshot
+//! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateView`], a snapshot
 //! of the node's state. [`MemberGate`] connects them to the transport and does the I/O: it consults
 //! the issuer's on-disk invitation table and passes on received revocations and certificates.
 //!
 //! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime gets a
 //! new certificate, with the same terms, in the reply. A connected member requests one under the
-//! same rules: [`judge_renewal`]. An issuer also connects to and renews an expired member, up to
+//! same rules: [`check_renewal`]. An issuer also connects to and renews an expired member, up to
 //! [`RENEWAL_GRACE`]: a laptop may sleep longer than 30 days, its key still authenticates it, and
 //! issuers receive revocations first. All other nodes refuse expired certificates.
 //!
@@ -87,19 +87,19 @@ pub enum Judgement {
 /// Checks the hello of `remote`, which the handshake has authenticated.
 ///
 /// **Errors**: the reason for refusal.
-pub fn judge_hello(
+pub fn check_hello(
     view: &GateView,
     now: UnixTime,
     remote: NodeId,
     hello: &Hello,
 ) -> Result<Judgement, Refusal> {
     match &hello.credential {
-        Credential::Member(certificate) => judge_member(view, now, remote, certificate),
-        Credential::Join(join) => judge_join(view, remote, join),
+        Credential::Member(certificate) => check_member(view, now, remote, certificate),
+        Credential::Join(join) => check_join(view, remote, join),
     }
 }
 
-fn judge_member(
+fn check_member(
     view: &GateView,
     now: UnixTime,
     remote: NodeId,
@@ -129,13 +129,13 @@ fn judge_member(
 /// this node is not an issuer.
 ///
 /// **Errors**: the reason for refusal.
-pub fn judge_renewal(
+pub fn check_renewal(
     view: &GateView,
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
 ) -> Result<Option<Holder>, Refusal> {
-    match judge_member(view, now, remote, certificate)? {
+    match check_member(view, now, remote, certificate)? {
         Judgement::Renew { holder, .. } => Ok(Some(holder)),
         Judgement::Admit | Judgement::Redeem { .. } => Ok(None),
     }
@@ -156,7 +156,7 @@ pub fn judge_renewed<'a>(
     }
 }
 
-fn judge_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Judgement, Refusal> {
+fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Judgement, Refusal> {
     let proof = join.proof.verify(&join.invite);
     let proof = proof.map_err(|_| Refusal::BadProof)?;
     if proof.cluster != view.genesis.cluster_id() {
@@ -197,7 +197,7 @@ pub struct Accepted {
 /// Checks the reply of `remote`, which the handshake has authenticated.
 ///
 /// **Errors**: why either side refused the other.
-pub fn judge_reply(
+pub fn check_reply(
     view: &GateView,
     now: UnixTime,
     remote: NodeId,
@@ -338,7 +338,7 @@ impl<S: GateState> MemberGate<S> {
             Credential::Member(shown) => Some(shown),
             Credential::Join(_) => None,
         };
-        let granted = match judge_hello(&view, self.state.now(), remote, &hello)? {
+        let granted = match check_hello(&view, self.state.now(), remote, &hello)? {
             Judgement::Admit => None,
             Judgement::Renew { holder, otherwise } => {
                 let renewed = self.state.renew(holder).await;
@@ -377,7 +377,7 @@ impl<S: GateState> MemberGate<S> {
     }
 
     /// Stores a valid revocation attached to a refusal, regardless of the sender.
-    fn learn_from_refusal(&self, reply: &[u8]) {
+    fn receive_refusal(&self, reply: &[u8]) {
         let Some(revocation) = Reply::revocation_in(reply) else {
             return;
         };
@@ -387,7 +387,7 @@ impl<S: GateState> MemberGate<S> {
     }
 
     fn take(&self, remote: NodeId, reply: Reply) -> Result<(), Refusal> {
-        let accepted = judge_reply(&self.state.view(), self.state.now(), remote, reply)?;
+        let accepted = check_reply(&self.state.view(), self.state.now(), remote, reply)?;
         self.state.met(accepted.certificate.value());
         if !accepted.revocations.is_empty() {
             self.state.learn(accepted.revocations);
@@ -451,7 +451,7 @@ impl<S: GateState> Gate for MemberGate<S> {
         };
         let taken = said.and_then(|said| self.take(remote, said));
         taken.map_err(|refusal| {
-            self.learn_from_refusal(reply);
+            self.receive_refusal(reply);
             self.state.refused(remote, &refusal, by);
             gate::Refusal::new(refusal)
         })

@@ -259,7 +259,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// Replaces damaged segments with a peer's copies.
-    pub(super) fn learn_mended(
+    pub(super) fn receive_mended(
         &mut self,
         from: NodeId,
         segments: Vec<Bytes>,

@@ -402,7 +402,7 @@ impl<L: Log> Replica<L> {
         };
         match (session.step, Answer::decode(&bytes)) {
             (Step::Hello, Ok(Answer::Hello { yours, buckets })) => {
-                self.learn_hello(now, from, session, (yours, buckets), actions);
+                self.receive_hello(now, from, session, (yours, buckets), actions);
             }
             (Step::Tips { buckets }, Ok(Answer::Tips { tips, left })) => {
                 // Only buckets that were requested and not deferred are complete.
@@ -413,17 +413,17 @@ impl<L: Log> Replica<L> {
                 } else {
                     buckets & left
                 };
-                self.learn_tips(now, from, session, (tips, left), actions);
+                self.receive_tips(now, from, session, (tips, left), actions);
             }
             (Step::Pull { first_next }, Ok(Answer::Segments(segments))) => {
-                self.learn_segments(now, from, session, (first_next, segments), actions);
+                self.receive_segments(now, from, session, (first_next, segments), actions);
             }
             (Step::Shards { summary, first }, Ok(Answer::Shards(theirs))) => {
                 let step = (summary, first);
-                self.learn_shards(now, from, session, step, theirs, actions);
+                self.receive_shards(now, from, session, step, theirs, actions);
             }
             (Step::Mend, Ok(Answer::Segments(segments))) => {
-                self.learn_mended(from, segments, actions);
+                self.receive_mended(from, segments, actions);
             }
             (_, Ok(_)) => {
                 let why = "answer to another question".to_owned();
@@ -436,7 +436,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn learn_hello(
+    fn receive_hello(
         &mut self,
         now: Millis,
         from: NodeId,
@@ -444,7 +444,7 @@ impl<L: Log> Replica<L> {
         (yours, buckets): (u64, Option<Vec<u64>>),
         actions: &mut Vec<Action>,
     ) {
-        self.hear_of_own_log(now, yours);
+        self.receive_own_log(now, yours);
         self.sync.has_asked = true;
         self.lags.compared(from);
         let Some(theirs) = buckets else {
@@ -463,7 +463,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn learn_tips(
+    fn receive_tips(
         &mut self,
         now: Millis,
         from: NodeId,
@@ -533,7 +533,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn learn_segments(
+    fn receive_segments(
         &mut self,
         now: Millis,
         from: NodeId,

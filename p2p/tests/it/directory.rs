@@ -451,13 +451,14 @@ fn removal_spares_a_concurrent_push() {
             let cache = cluster.cache();
             assert!(fold.has(&cluster, 7));
             assert_eq!(fold.directory.dots(cache, path_hash(7)), [new]);
-            let said_at = |fold: &Fold| fold.directory.said_at(new.node, cache, path_hash(7));
-            assert_eq!(said_at(&fold), Some(new.seq));
+            let announced_at =
+                |fold: &Fold| fold.directory.announced_at(new.node, cache, path_hash(7));
+            assert_eq!(announced_at(&fold), Some(new.seq));
             // A node that has the new record can remove it.
             let mut knowing = three.clone();
             fold.take(&knowing.append(&[del(vec![new])])).unwrap();
             assert!(!fold.has(&cluster, 7));
-            assert_eq!(said_at(&fold), Some(new.seq), "removed since or not");
+            assert_eq!(announced_at(&fold), Some(new.seq), "removed since or not");
         }
     }
 }

@@ -8,7 +8,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use attic_p2p::membership::gate::{
-    GateState, GateView, MemberGate, RENEWAL_GRACE, RefusedBy, Standing, judge_renewal,
+    GateState, GateView, MemberGate, RENEWAL_GRACE, RefusedBy, Standing, check_renewal,
     judge_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
@@ -577,7 +577,7 @@ fn a_connected_member_is_renewed_by_the_rules_of_the_gate() {
     let view = |handle: &Handle| handle.0.view.lock().unwrap().clone();
     let issuer = view(&Handle::issuer(1));
     let ask = |issuer: &GateView, now, remote, certificate: &Signed<Certificate>| {
-        judge_renewal(issuer, now, node(remote), certificate)
+        check_renewal(issuer, now, node(remote), certificate)
     };
     let certificate = by_cluster(holder(MEMBER), NOW);
     let renewed = Ok(Some(holder(MEMBER)));

@@ -153,7 +153,9 @@ fn c10_removal_spares_a_republished_sealed_path() {
     let outsider = Node::new(&cluster).take_all(&[&one, &two]);
     assert_eq!(outsider.directory.digest(), reader.directory.digest());
     assert_eq!(
-        outsider.directory.said_at(new.node, cache, path_hash(7)),
+        outsider
+            .directory
+            .announced_at(new.node, cache, path_hash(7)),
         None
     );
 }

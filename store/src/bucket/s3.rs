@@ -139,7 +139,7 @@ impl S3Bucket {
         let outcome = self
             .attempt(asked.operation, bytes, deadline, request)
             .await;
-        self.heard(
+        self.note_outcome(
             asked,
             outcome.map_err(|failure| {
                 let may_be_done = failure.may_be_done();
@@ -166,7 +166,7 @@ impl S3Bucket {
                 .attempt(asked.operation, bytes, deadline, request())
                 .await;
             let failure = match outcome {
-                Ok(value) => return self.heard(asked, Ok(value)),
+                Ok(value) => return self.note_outcome(asked, Ok(value)),
                 Err(failure) => failure,
             };
             may_be_done |= failure.may_be_done();
@@ -175,7 +175,7 @@ impl S3Bucket {
                 || !failure.is_worth_repeating()
                 || Instant::now() + pause >= deadline;
             if is_last {
-                return self.heard(asked, Err(failure.error(asked, may_be_done)));
+                return self.note_outcome(asked, Err(failure.error(asked, may_be_done)));
             }
             sleep(pause).await;
             self.state().counters.of_mut(asked.operation).retries += 1;
@@ -261,7 +261,7 @@ impl S3Bucket {
     }
 
     /// Records an operation's outcome.
-    fn heard<T>(
+    fn note_outcome<T>(
         &self,
         asked: Asked<'_>,
         outcome: Result<T, BucketError>,
@@ -334,7 +334,7 @@ impl S3Bucket {
         let header = format!("bytes={}-{}", range.start, range.end - 1);
         let sent = self.in_time(get.range(header).send()).await?;
         let output = sent.map_err(|error| beyond(self.failure(asked, error), range))?;
-        held_against(asked, range, &output).map_err(Failure::Said)?;
+        held_against(asked, range, &output).map_err(Failure::Answered)?;
         let len = range.end - range.start;
         let body = collect(asked, output.body, len, self.policy.attempt_time_max).await?;
         self.count_bytes(Operation::Get, body.len());
@@ -351,10 +351,14 @@ impl S3Bucket {
         let sent = self.in_time(get.send()).await?;
         let output = sent.map_err(|error| self.failure(asked, error))?;
         let len = content_length(output.content_length())
-            .ok_or_else(|| Failure::Said(lied(asked, "the response has no content length")))?;
+            .ok_or_else(|| Failure::Answered(lied(asked, "the response has no content length")))?;
         if len > len_max {
             let key = key.to_owned();
-            return Err(Failure::Said(BucketError::TooLong { key, len, len_max }));
+            return Err(Failure::Answered(BucketError::TooLong {
+                key,
+                len,
+                len_max,
+            }));
         }
         let body = collect(asked, output.body, len, self.policy.attempt_time_max).await?;
         self.count_bytes(Operation::Get, body.len());
@@ -375,12 +379,12 @@ impl S3Bucket {
         {
             Ok(output) => match content_length(output.content_length()) {
                 Some(len) => Ok(Some(len)),
-                None => Err(Failure::Said(lied(
+                None => Err(Failure::Answered(lied(
                     asked,
                     "the response has no content length",
                 ))),
             },
-            Err(Failure::Said(BucketError::NotFound { .. })) => Ok(None),
+            Err(Failure::Answered(BucketError::NotFound { .. })) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
@@ -409,20 +413,20 @@ impl S3Bucket {
         let page = self
             .page(&output, &full)
             .map_err(|reason| lied(asked, reason));
-        let page = page.map_err(Failure::Said)?;
+        let page = page.map_err(Failure::Answered)?;
         let keys = after
             .into_iter()
             .chain(page.objects.iter().map(|object| object.key.as_str()));
         if !keys.is_sorted_by(|a, b| a < b) {
             let reason = "the listing is out of order or does not start after the requested key";
-            return Err(Failure::Said(lied(asked, reason)));
+            return Err(Failure::Answered(lied(asked, reason)));
         }
         if !page.objects.is_empty() || page.is_last {
             return Ok(Listed::Page(page));
         }
         let continuation = output.next_continuation_token.ok_or_else(|| {
             let reason = "an empty page of a truncated listing has no continuation token";
-            Failure::Said(lied(asked, reason))
+            Failure::Answered(lied(asked, reason))
         })?;
         Ok(Listed::Nothing { continuation })
     }
@@ -466,7 +470,7 @@ impl S3Bucket {
                 self.state().keeps_versions = is_marked && output.version_id() != Some("null");
                 Ok(())
             }
-            Err(Failure::Said(BucketError::NotFound { .. })) => Ok(()),
+            Err(Failure::Answered(BucketError::NotFound { .. })) => Ok(()),
             Err(failure) => Err(failure),
         }
     }
@@ -534,7 +538,7 @@ impl Bucket for S3Bucket {
                 }
             }
             let reason = "the listing has too many empty pages";
-            self.heard(asked, Err(lied(asked, reason)))
+            self.note_outcome(asked, Err(lied(asked, reason)))
         })
     }
 

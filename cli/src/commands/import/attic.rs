@@ -128,7 +128,7 @@ impl Import<'_> {
     async fn prepare(&self, cache: &AtticCache, known: &[PublicKey]) -> Result<Target, CliError> {
         let target = match self.client.cache(&cache.name).await {
             Err(error) if error.is_no_such_cache() => Target::New,
-            view => self.judge(cache, &view?).await?,
+            view => self.choose_target(cache, &view?).await?,
         };
         if self.how.dry_run || target == Target::There {
             return Ok(target);
@@ -182,7 +182,11 @@ impl Import<'_> {
     /// Classifies the node's existing cache of the same name.
     ///
     /// **Errors**: [`CliError::Incomplete`] if attic's signatures would be refused there.
-    async fn judge(&self, cache: &AtticCache, view: &CacheView) -> Result<Target, CliError> {
+    async fn choose_target(
+        &self,
+        cache: &AtticCache,
+        view: &CacheView,
+    ) -> Result<Target, CliError> {
         let ours = cache.key.public().to_string();
         if view.public_key == ours {
             return Ok(Target::There);

@@ -48,13 +48,9 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<(), CliEr
                 command: format!("sudo {program} queue hook --queue {dir} {file}"),
             });
         }
-        installed => installed.map_err(|source| CliError::File {
-            action: "write",
-            path: file.clone(),
-            source,
-        })?,
+        installed => installed.map_err(CliError::file("write", &file))?,
     }
-    ui.say(format_args!(
+    ui.note(format_args!(
         "✅ Wrote {}, which queues what Nix builds in {}",
         file.display(),
         dir.display()
@@ -71,7 +67,7 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<(), CliEr
         };
         ui.hint(format_args!("Nix does not call it yet: {remedy}"));
     }
-    ui.say("Push queued paths continuously with: attic-node queue run CACHE");
+    ui.note("Push queued paths continuously with: attic-node queue run CACHE");
     Ok(())
 }
 
@@ -119,17 +115,9 @@ fn install(file: &Path, script: &str) -> io::Result<()> {
 fn make_parent(dir: &Path) -> Result<(), CliError> {
     let parent = dir.parent().unwrap_or(dir);
     let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-    made.map_err(|source| CliError::File {
-        action: "create",
-        path: parent.to_owned(),
-        source,
-    })
+    made.map_err(CliError::file("create", parent))
 }
 
 fn absolute(path: &Path) -> Result<PathBuf, CliError> {
-    std::path::absolute(path).map_err(|source| CliError::File {
-        action: "find",
-        path: path.to_owned(),
-        source,
-    })
+    std::path::absolute(path).map_err(CliError::file("find", path))
 }

@@ -6,16 +6,14 @@ use std::time::Duration;
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::ClusterId;
-use attic_p2p::wire::{Decoder, Frame};
+use attic_p2p::wire::Frame;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::sys::log::chain;
 use crate::transfer::exchange::{BanCause, Exchange};
-use crate::transfer::link::{
-    HELLO_DEADLINE, LinkError, Misdeed, SEND_DEADLINE, check_greeting, greeting,
-};
+use crate::transfer::link::{FrameReader, LinkError, SEND_DEADLINE, greeting};
 use crate::transfer::offer::{Incoming, StreamId};
 
 /// The dependencies of a stream.
@@ -51,36 +49,19 @@ pub(super) async fn serve_stream(
     let _ = parts.inbox.send(Incoming::Over(parts.id)).await;
 }
 
-/// Forwards requests to the provider until the stream ends.
-async fn read(mut receiver: BulkReceiver, parts: &StreamParts) -> Result<(), LinkError> {
-    let mut decoder = Decoder::new();
-    let mut greeted = false;
-    loop {
-        let bytes = if greeted {
-            receiver.receive().await?
-        } else {
-            let greeting = timeout(HELLO_DEADLINE, receiver.receive()).await;
-            greeting.map_err(|_| LinkError::Stuck)??
-        };
-        let Some(bytes) = bytes else {
-            return Ok(());
-        };
-        decoder.feed(&bytes);
-        while let Some(frame) = decoder.next().map_err(Misdeed::Wire)? {
-            if let Frame::Hello(hello) = frame {
-                check_greeting(&hello, parts.cluster, greeted)?;
-                greeted = true;
-                continue;
-            }
-            if !greeted {
-                return Err(Misdeed::Greeting.into());
-            }
-            let told = parts.inbox.send(Incoming::Frame(parts.id, frame)).await;
-            if told.is_err() {
-                return Ok(());
-            }
+async fn read(receiver: BulkReceiver, parts: &StreamParts) -> Result<(), LinkError> {
+    let mut frames = FrameReader::new(receiver, parts.cluster);
+    while let Some(frame) = frames.next().await? {
+        if parts
+            .inbox
+            .send(Incoming::Frame(parts.id, frame))
+            .await
+            .is_err()
+        {
+            break;
         }
     }
+    Ok(())
 }
 
 /// Sends the provider's frames until the channel closes.

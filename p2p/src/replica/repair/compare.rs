@@ -57,7 +57,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// Compares a peer's digests, then requests the next shards or investigates a mismatch.
-    pub(in crate::replica) fn learn_shards(
+    pub(in crate::replica) fn receive_shards(
         &mut self,
         now: Millis,
         from: NodeId,

@@ -283,7 +283,7 @@ fn repair_accepts_only_the_original_segment() {
     world.nodes[1].repair.suspect(place.0, place.1);
     let mut actions = Vec::new();
     for bytes in [other, rotten.clone()] {
-        world.nodes[1].learn_mended(node(1), vec![bytes], &mut actions);
+        world.nodes[1].receive_mended(node(1), vec![bytes], &mut actions);
         let there = world.nodes[1].log.read(place.0, place.1).unwrap();
         assert_eq!(there, Some(rotten.clone()));
     }

@@ -14,9 +14,9 @@ use super::failure::{Asked, Failure, innermost, lied, too_late};
 /// Adds the requested range to the error for a read past the end of an object.
 pub(super) fn beyond(failure: Failure, range: &Range<u64>) -> Failure {
     match failure {
-        Failure::Said(BucketError::Truncated { key, len, .. }) => {
+        Failure::Answered(BucketError::Truncated { key, len, .. }) => {
             let (len, wanted) = (len.min(range.start), range.end);
-            Failure::Said(BucketError::Truncated { key, len, wanted })
+            Failure::Answered(BucketError::Truncated { key, len, wanted })
         }
         failure => failure,
     }
@@ -94,7 +94,7 @@ pub(super) async fn collect(
         };
         let piece = piece.map_err(|error| cut(read.len(), &format!(": {}", innermost(&error))))?;
         if (read.len() + piece.len()) as u64 > len {
-            return Err(Failure::Said(lied(
+            return Err(Failure::Answered(lied(
                 asked,
                 "it sends more than it announced",
             )));

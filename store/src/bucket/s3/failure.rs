@@ -45,7 +45,7 @@ pub(super) enum Failure {
     /// The body was shorter than its declared length.
     Cut(String),
     /// An error that a retry cannot fix.
-    Said(BucketError),
+    Answered(BucketError),
 }
 
 impl Failure {
@@ -57,7 +57,7 @@ impl Failure {
             | Failure::Broken(_)
             | Failure::Busy { .. }
             | Failure::Cut(_) => true,
-            Failure::BreakerOpen(_) | Failure::Said(_) => false,
+            Failure::BreakerOpen(_) | Failure::Answered(_) => false,
         }
     }
 
@@ -66,9 +66,10 @@ impl Failure {
         match self {
             Failure::Silent(_) | Failure::TooLate(_) | Failure::Broken(_) => true,
             Failure::Busy { is_certain, .. } => !is_certain,
-            Failure::BreakerOpen(_) | Failure::NotSent(_) | Failure::Cut(_) | Failure::Said(_) => {
-                false
-            }
+            Failure::BreakerOpen(_)
+            | Failure::NotSent(_)
+            | Failure::Cut(_)
+            | Failure::Answered(_) => false,
         }
     }
 
@@ -80,7 +81,7 @@ impl Failure {
             | Failure::TooLate(reason)
             | Failure::Broken(reason)
             | Failure::Cut(reason) => Some(reason),
-            Failure::BreakerOpen(_) | Failure::Busy { .. } | Failure::Said(_) => None,
+            Failure::BreakerOpen(_) | Failure::Busy { .. } | Failure::Answered(_) => None,
         }
     }
 
@@ -98,7 +99,7 @@ impl Failure {
         let writes = matches!(asked.operation, Operation::Put | Operation::Delete);
         let bucket = asked.bucket.to_owned();
         let reason = match self {
-            Failure::Said(error) => return error,
+            Failure::Answered(error) => return error,
             Failure::Cut(reason) => return lied(asked, &reason),
             Failure::Busy { .. } if !(writes && may_be_done) => {
                 return BucketError::Busy { bucket };
@@ -134,7 +135,7 @@ where
         _ if causes(&error).any(|cause| cause.is::<CredentialsError>()) => {
             Failure::NotSent(format!("{NO_CREDENTIALS}: {}", innermost(&error)))
         }
-        SdkError::ConstructionFailure(_) => Failure::Said(other(asked, innermost(&error))),
+        SdkError::ConstructionFailure(_) => Failure::Answered(other(asked, innermost(&error))),
         SdkError::TimeoutError(_) => Failure::TooLate("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {
             // The connect timeout is the only SDK timeout enabled.
@@ -146,7 +147,7 @@ where
             Failure::Silent(innermost(&error))
         }
         _ => match error.raw_response() {
-            Some(response) => said(asked, ahead, &Said::of(response, &error)),
+            Some(response) => classify(asked, ahead, &Answered::of(response, &error)),
             None => Failure::Silent(innermost(&error)),
         },
     }
@@ -154,7 +155,7 @@ where
 
 /// An error response.
 #[derive(Clone, Debug, Default)]
-struct Said {
+struct Answered {
     status: u16,
     code: String,
     message: String,
@@ -162,11 +163,11 @@ struct Said {
     content_range: Option<String>,
 }
 
-impl Said {
-    fn of<E: ProvideErrorMetadata>(response: &HttpResponse, error: &E) -> Said {
+impl Answered {
+    fn of<E: ProvideErrorMetadata>(response: &HttpResponse, error: &E) -> Answered {
         let header = |name| response.headers().get(name).map(str::to_owned);
         let seconds = header("retry-after").and_then(|text| text.trim().parse().ok());
-        Said {
+        Answered {
             status: response.status().as_u16(),
             code: plain(error.code().unwrap_or_default()),
             message: plain(error.message().unwrap_or_default()),
@@ -185,7 +186,7 @@ impl Said {
 }
 
 /// Classifies an error response.
-fn said(asked: Asked<'_>, ahead: Option<i64>, said: &Said) -> Failure {
+fn classify(asked: Asked<'_>, ahead: Option<i64>, said: &Answered) -> Failure {
     let (bucket, key) = (asked.bucket.to_owned(), asked.key.to_owned());
     let is_object = !matches!(asked.operation, Operation::Put | Operation::List);
     let is_one_of = |codes: &[&str]| codes.contains(&said.code.as_str());
@@ -207,7 +208,7 @@ fn said(asked: Asked<'_>, ahead: Option<i64>, said: &Said) -> Failure {
     }
     let is_skewed = ahead.is_some_and(|ahead| ahead.unsigned_abs() > SKEW_SECONDS_MAX);
     let is_denied = matches!(said.status, 401 | 403) || is_one_of(&CODES_OF_DENIED);
-    Failure::Said(match said.status {
+    Failure::Answered(match said.status {
         _ if said.code == "NoSuchBucket" => BucketError::NoBucket { bucket },
         _ if said.code == "InvalidObjectState" => BucketError::Archived { key },
         _ if said.code == "RequestTimeTooSkewed" || (is_denied && is_skewed) => {
@@ -338,14 +339,14 @@ mod tests {
 
     /// The caller's error when a single attempt gets this response.
     fn heard(operation: Operation, status: u16, code: &str, retry_after: Option<u64>) -> String {
-        let words = Said {
+        let words = Answered {
             status,
             code: code.to_owned(),
             message: "as I say".to_owned(),
             retry_after: retry_after.map(Duration::from_secs),
             content_range: None,
         };
-        let failure = said(asked(operation), Some(3), &words);
+        let failure = classify(asked(operation), Some(3), &words);
         let repeats = if failure.is_worth_repeating() {
             "again, "
         } else {
@@ -399,12 +400,12 @@ mod tests {
 
     #[test]
     fn denial_with_a_large_clock_offset_is_clock_skew() {
-        let words = Said {
+        let words = Answered {
             status: 403,
             code: "AccessDenied".to_owned(),
-            ..Said::default()
+            ..Answered::default()
         };
-        let heard = |ahead| said(asked(Operation::Put), ahead, &words);
+        let heard = |ahead| classify(asked(Operation::Put), ahead, &words);
         let text = |ahead| heard(ahead).error(asked(Operation::Put), false).to_string();
         assert!(text(Some(3600)).contains("which is 3600 s behind the server's"));
         assert!(text(Some(-3600)).contains("which is 3600 s ahead of the server's"));
