@@ -259,6 +259,10 @@ fn client_hint(error: &ClientError) -> Option<String> {
         ClientError::Unreachable { source, .. } if source.to_string().contains("certificate") => {
             Some(CERTIFICATE_HINT.to_owned())
         }
+        ClientError::Unreachable { source, .. } if source.to_string().contains("tunnel") => Some(
+            "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
+                .to_owned(),
+        ),
         ClientError::Unreachable { .. } => Some(START_HINT.to_owned()),
         ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => {
             Some("start the service with: sudo attic-node install".to_owned())
@@ -285,6 +289,9 @@ fn client_hint(error: &ClientError) -> Option<String> {
             (_, "HoldsClusterKey") => Some(
                 "delete it with the membership: attic-node leave --delete-cluster-key".to_owned(),
             ),
+            (404, _) if error.message == "no such route" => {
+                Some("the node is older than this program: upgrade it".to_owned())
+            }
             (_, "NoSuchPeer") => Some(PEERS_HINT.to_owned()),
             (_, "Unauthorized" | "WrongToken") => Some(TOKEN_HINT.to_owned()),
             (_, "NoSuchCache") => Some("see the caches with: attic-node cache list".to_owned()),
@@ -309,6 +316,11 @@ fn which_peer(text: &str, meant: &[String]) -> String {
 
 fn start_hint(error: &StartError) -> Option<String> {
     match error {
+        StartError::File(FileError::Io { path, source, .. })
+            if path.starts_with("/var/lib") && source.kind() == io::ErrorKind::PermissionDenied =>
+        {
+            Some(SERVICE_HINT.to_owned())
+        }
         StartError::File(error) => data_file_hint(error),
         StartError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
             Some(PORT_HINT.to_owned())
@@ -393,6 +405,8 @@ pub(crate) const ID_PREFIX_LEN_MIN: usize = 12;
 
 const CERTIFICATE_HINT: &str =
     "use the host name of the certificate; name a private certificate authority with --ca-file";
+const SERVICE_HINT: &str = "this is the directory of the service, which `sudo attic-node install` starts; \
+    for a node of your own, create an empty ~/.config/attic-node/config.toml";
 const START_HINT: &str = "start a node with: attic-node up";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
                             print what belongs there";

@@ -4,12 +4,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_p2p::identity::Identity;
 use attic_store::{Store, StorePathHash};
 use parking_lot::Mutex;
 
+use crate::api::GcReply;
 use crate::api::sharing::SharingStatus;
 use crate::auth::Doorkeeper;
 use crate::auth::book::TokenBook;
@@ -75,8 +76,8 @@ pub(crate) struct Services {
     pub(crate) samples: Samples,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
-    /// Held during a dry run for `status` or the web page.
-    foreseeing: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a dry run for `status` or the web page; keeps a result until the given time.
+    foreseeing: Arc<tokio::sync::Mutex<Option<(Instant, GcReply)>>>,
     /// Paths to prefetch from upstreams.
     pub(crate) wishes: Prefetches,
     pub(crate) sessions: Sessions,

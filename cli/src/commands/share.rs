@@ -87,7 +87,7 @@ pub(super) fn print(ui: &Ui, status: &SharingStatus) -> Result<(), CliError> {
         state(status)
     ))?;
     ui.data(format_args!(
-        "Stores of members: {} on offer; {taken} taken instead of downloaded",
+        "Members that share theirs: {}; {taken} came from them instead of the internet",
         status.sources
     ))
 }

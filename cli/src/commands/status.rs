@@ -67,9 +67,9 @@ impl Snapshot {
         let client = context.client()?;
         let status = client.status().await?;
         // A dry run reads the whole index, so it is not repeated each time.
-        if let Some(before) =
-            before.filter(|before| before.foreseen_at.elapsed() < 30 * WATCH_INTERVAL)
-        {
+        if let Some(before) = before.filter(|before| {
+            before.next_collection.is_some() && before.foreseen_at.elapsed() < 30 * WATCH_INTERVAL
+        }) {
             return Ok(Snapshot { status, ..before });
         }
         let foreseen = timeout(WATCH_INTERVAL, client.next_collection()).await;
@@ -103,10 +103,10 @@ impl Snapshot {
         print(ui, status)?;
         share::print(ui, &status.nix_store)?;
         let due = span(status.next_collection_at.saturating_sub(unix_now()));
-        let effect = self
-            .next_collection
-            .as_ref()
-            .map_or_else(|| "see `attic-node gc --dry-run`".to_owned(), removal);
+        let effect = self.next_collection.as_ref().map_or_else(
+            || "its effect is being worked out: ask again".to_owned(),
+            removal,
+        );
         ui.data(format_args!("Next collection: in {due}; {effect}"))
     }
 }
@@ -133,7 +133,7 @@ fn backlog_line(bucket: &BucketView) -> String {
         Some(rate @ 1..) => format!(
             "{:.1} a minute, done in about {}",
             rate as f64 / 60.0,
-            span((bucket.waiting * 3600).div_ceil(rate))
+            span((bucket.waiting.saturating_sub(bucket.uploaded).max(1) * 3600).div_ceil(rate))
         ),
         _ if bucket.writes => "no rate is known yet".to_owned(),
         _ => "`status` on a keeper shows the rate".to_owned(),

@@ -4,6 +4,7 @@ use attic_node_core::node::Node;
 use sd_notify::NotifyState;
 
 use crate::args::UpArgs;
+use crate::client::reachable;
 use crate::commands::logging::Logging;
 use crate::commands::share;
 use crate::commands::signals::Signals;
@@ -88,8 +89,9 @@ impl Up {
     pub(super) fn print_addresses(&self, ui: &Ui) {
         let addresses = self.node.addresses().join(", ");
         ui.note(format_args!(
-            "✅ Serving on {addresses} ({})",
-            self.data_dir
+            "✅ Serving on {addresses} ({}); web page: http://{}/",
+            self.data_dir,
+            reachable(self.node.tcp_address())
         ));
     }
 

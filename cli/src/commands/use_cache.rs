@@ -17,8 +17,8 @@ use crate::nix_conf::{NixConf, Substituter, edit};
 use crate::shell::quote;
 use crate::system::changes::Changes;
 use crate::system::conf::{SystemConf, restart_command, sudo, sudo_user};
-use crate::system::daemon;
 use crate::system::substituters::{self, substituter};
+use crate::system::{daemon, service};
 use crate::ui::Ui;
 
 /// Adds a cache to the user's `nix.conf`, or prints what to add elsewhere.
@@ -241,6 +241,9 @@ fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
         SystemConf::Managed => format!(
             "attic-node use {cache} --nixos prints a module for the configuration of this machine"
         ),
+        SystemConf::File(_) if Path::new(service::CONFIG).exists() => {
+            format!("{}attic-node use {cache} --system", sudo())
+        }
         SystemConf::File(conf) => conf.command(&substituter.nix_conf_lines()),
     }
 }

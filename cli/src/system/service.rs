@@ -53,6 +53,9 @@ impl Manager {
             Manager::Launchd if is_job_loaded() => changes.run(&["launchctl", "bootout", JOB])?,
             Manager::Systemd | Manager::Launchd => {}
         }
+        if is_nix_user() {
+            changes.run(&["gpasswd", "--delete", NAME, NIX_GROUP])?;
+        }
         let (file, our_mark) = match self {
             Manager::Systemd => (UNIT, HEADER),
             Manager::Launchd => (PLIST, PROGRAM),
@@ -106,12 +109,15 @@ fn write_config(changes: &Changes, is_offline: bool) -> Result<bool, CliError> {
         true => fs::read_to_string(CONFIG).map_err(CliError::file("read", CONFIG))?,
         false => CONFIG_TEXT.to_owned(),
     };
-    changes.write(CONFIG, node_config(&text, is_offline).as_bytes(), 0o644)
+    let wanted = node_config(&text, is_offline);
+    if is_offline && wanted != text {
+        changes.step("make cache.nixos.org, which Nix cannot reach, an upstream of the node");
+    }
+    changes.write(CONFIG, wanted.as_bytes(), 0o644)
 }
 
 fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<(), CliError> {
-    let groups = output_of(&["id", "-Gn", NAME]);
-    if groups.is_none() {
+    if output_of(&["id", NAME]).is_none() {
         changes.run(&[
             "useradd",
             "--system",
@@ -123,9 +129,7 @@ fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<(), CliError>
             NAME,
         ])?;
     }
-    let is_nix_user =
-        groups.is_some_and(|groups| groups.split(' ').any(|group| group == NIX_GROUP));
-    if !is_nix_user && output_of(&["getent", "group", NIX_GROUP]).is_some() {
+    if !is_nix_user() && output_of(&["getent", "group", NIX_GROUP]).is_some() {
         changes.run(&["usermod", "--append", "--groups", NIX_GROUP, NAME])?;
         is_changed = true;
     }
@@ -173,6 +177,11 @@ fn install_job(changes: &Changes, is_changed: bool) -> Result<(), CliError> {
         (true, true) => changes.run(&["launchctl", "kickstart", "-k", JOB]),
         (true, false) => Ok(()),
     }
+}
+
+fn is_nix_user() -> bool {
+    output_of(&["id", "-Gn", NAME])
+        .is_some_and(|groups| groups.split(' ').any(|group| group == NIX_GROUP))
 }
 
 fn unit_is(question: &str) -> bool {

@@ -11,7 +11,7 @@ use crate::exit::CliError;
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::{ConfFile, SystemConf};
-use crate::system::daemon;
+use crate::system::{daemon, offline, service};
 use crate::ui::Ui;
 
 /// `None` for a unix socket, which Nix cannot use.
@@ -33,6 +33,11 @@ pub(crate) fn edit(
 ) -> Result<(), CliError> {
     let mut has_caches = false;
     let is_changed = changes.edit(file.path(), |conf| {
+        if fs::read_to_string(service::CONFIG)
+            .is_ok_and(|text| offline::node_config(&text, false) != text)
+        {
+            conf.set_defaults(Some(offline::NIX_LINES));
+        }
         change(conf);
         has_caches = !conf.caches().is_empty();
         if !has_caches {

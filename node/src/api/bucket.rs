@@ -29,6 +29,9 @@ pub struct BucketView {
     /// The recent rate of such writes, in paths; `None` unless this node is writing now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written_per_hour: Option<u64>,
+    /// Waiting paths that are uploaded, and become durable with the rest of their batch.
+    #[serde(default)]
+    pub uploaded: u64,
     /// Why the last attempt failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,

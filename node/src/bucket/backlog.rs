@@ -71,10 +71,15 @@ impl Backlog {
         }
     }
 
+    pub(crate) fn packed_one(&self) {
+        self.state.lock().packed += 1;
+    }
+
     pub(crate) fn progress(&self) -> Progress {
         let state = self.state.lock();
         Progress {
             written: state.written,
+            packed: state.packed,
             written_per_hour: state.written_per_hour(),
             trouble: state.trouble.clone(),
         }
@@ -92,7 +97,11 @@ impl Backlog {
             .map(|(key, waiting)| (*key, waiting.failures))
             .take(most)
             .collect();
-        if !due.is_empty() {
+        state.packed = 0;
+        // An idle time is no part of the rate.
+        if due.is_empty() {
+            state.batches.clear();
+        } else {
             let written = state.written;
             state.batches.truncate(BATCHES_MAX - 1);
             state.batches.push_front((now, written));
@@ -137,6 +146,7 @@ impl Backlog {
     /// Records a successful write.
     pub(crate) fn went_well(&self, shared: &SharedBucket, written: usize) {
         self.state.lock().written += written as u64;
+        self.state.lock().packed = 0;
         let was_in_trouble = self.state.lock().trouble.take().is_some();
         if was_in_trouble {
             shared.outage.is_over(&shared.name, Asked::ToWrite);
@@ -172,6 +182,8 @@ struct State {
     overflowed: bool,
     /// The times of the last batches, each with `written` before it.
     batches: VecDeque<(Instant, u64)>,
+    /// Paths of the present batch that are uploaded, or about to be.
+    packed: u64,
     /// Records made durable since startup.
     written: u64,
     /// Why the last attempt failed.
@@ -184,7 +196,7 @@ impl State {
             .batches
             .iter()
             .rfind(|(at, _)| at.elapsed() < RATE_SPAN)?;
-        let rate = (self.written - before) * 3600 / since.elapsed().as_secs().max(1);
+        let rate = (self.written + self.packed - before) * 3600 / since.elapsed().as_secs().max(1);
         (rate > 0 && self.trouble.is_none()).then_some(rate)
     }
 }
@@ -199,6 +211,7 @@ struct Waiting {
 pub(crate) struct Progress {
     /// Records made durable since startup.
     pub(crate) written: u64,
+    pub(crate) packed: u64,
     pub(crate) written_per_hour: Option<u64>,
     /// Why the last attempt failed.
     pub(crate) trouble: Option<String>,

@@ -269,6 +269,11 @@ impl Finder {
         }
     }
 
+    /// Whether a path was just removed here, and the directory may still have it.
+    pub(crate) fn is_hidden(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.state.lock().is_removed(&(cache, *hash))
+    }
+
     /// Finds a path in recent peer replies.
     pub(crate) fn found_by_query(
         &self,

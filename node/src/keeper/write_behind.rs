@@ -271,6 +271,7 @@ async fn write(
                 Err(WriteError::Store(StoreError::Chunk(_))) => conflicts.push(item.key),
                 Err(error) => return Err(error),
             }
+            mesh.backlog.packed_one();
             if packing.is_batch() {
                 break;
             }

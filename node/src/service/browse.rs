@@ -63,7 +63,7 @@ fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPat
         after = Some(*last);
         let records = hashes
             .iter()
-            .filter(|hash| !here.contains(hash))
+            .filter(|hash| !here.contains(hash) && !mesh.finder.is_hidden(id, hash))
             .filter_map(|hash| mesh.view.path(id, hash));
         found.extend(records.map(|record| record.info).filter(matches).map(sized));
     }

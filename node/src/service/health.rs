@@ -15,15 +15,26 @@ pub(super) fn problems(
     gc: &GcStatus,
     now: u64,
 ) -> Vec<Problem> {
+    let shut_out = status
+        .cluster
+        .as_ref()
+        .and_then(|cluster| membership(cluster, now));
     let single = [
         disk(&status.store),
         damage(&status.store),
         status
-            .cluster
+            .bucket
             .as_ref()
-            .and_then(|cluster| membership(cluster, now)),
-        status.bucket.as_ref().and_then(bucket),
-        absent_members(peers),
+            .and_then(|view| match status.cluster {
+                Some(_) => bucket(view),
+                None => Some(Warning.of(
+                    "The bucket is not used, because this node is in no cluster",
+                    "",
+                    "Run `attic-node cluster init`, or join one.",
+                )),
+            }),
+        absent_members(peers).filter(|_| shut_out.is_none()),
+        shut_out,
         nix_store(&status.nix_store.offer),
         collection(gc, status.bucket.as_ref()),
     ];
@@ -39,7 +50,7 @@ pub(super) fn problems(
 fn disk(store: &StoreUsage) -> Option<Problem> {
     let free = store.free_bytes.unwrap_or(u64::MAX);
     let detail = format!("{} MiB are free", free >> 20);
-    let remedy = "Free some space on the node's disk, or run `attic-node gc`. `store.size-cap` limits the cache.";
+    let remedy = "Downloads go on. Free some space on the node's disk, or limit the cache with `store.size-cap`.";
     let is_capped = store
         .size_cap
         .is_some_and(|cap| cap.saturating_sub(store.disk_bytes) < free);
@@ -50,6 +61,11 @@ fn disk(store: &StoreUsage) -> Option<Problem> {
             "Raise `store.size-cap`, or remove pins.",
         ),
         true => Error.of("The disk is full, and pushes are refused", detail, remedy),
+        false if !is_capped && free < PUSH_NEEDS => Error.of(
+            "The disk is full, and larger pushes are refused",
+            detail,
+            remedy,
+        ),
         false if !is_capped && free < FREE_MIN.max(store.disk_bytes / 20) => {
             Warning.of("The disk is nearly full", detail, remedy)
         }
@@ -110,7 +126,7 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
         1 => (Notice, "One member is away".to_owned()),
         several => (Notice, format!("{several} members are away")),
     };
-    let remedy = "If such a machine is on, check that its node runs and that firewalls pass TCP port 7746 (`mesh.listen`).";
+    let remedy = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746.";
     Some(severity.of(title, absent.join(", "), remedy))
 }
 
@@ -139,7 +155,8 @@ fn bucket(bucket: &BucketView) -> Option<Problem> {
 
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
-    let remedy = "Check its URL and this machine's network. The node keeps trying.";
+    let remedy =
+        "Check the node's network; `attic-node status` shows the cause. The node keeps trying.";
     Some(Warning.of(
         "An upstream cache fails",
         format!("{}: {cause}", upstream.url),
@@ -206,3 +223,5 @@ pub(super) fn clock(ahead: i64) -> Option<Problem> {
 }
 
 const FREE_MIN: u64 = 1 << 30;
+/// About one request of a push.
+const PUSH_NEEDS: u64 = 32 << 20;

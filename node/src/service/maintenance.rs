@@ -48,15 +48,17 @@ pub(crate) async fn gc(services: Arc<Services>, request: GcRequest) -> Result<Gc
 /// A dry run on this node's disk. Only one runs at a time, also when its client has given up.
 pub(crate) async fn foresee(services: Arc<Services>) -> Result<GcReply, Failure> {
     let busy = |_| Failure::new(Kind::Busy, "the next collection is still being worked out");
-    let turn = timeout(
+    let mut last = timeout(
         FORESEEN_WITHIN,
         Arc::clone(&services.foreseeing).lock_owned(),
     )
     .await
     .map_err(busy)?;
+    if let Some((_, reply)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
+        return Ok(reply.clone());
+    }
     let run = tokio::spawn(async move {
-        let _turn = turn;
-        collect::run(
+        let (reply, _) = collect::run(
             &services.upkeep,
             CollectOptions {
                 dry_run: true,
@@ -64,9 +66,13 @@ pub(crate) async fn foresee(services: Arc<Services>) -> Result<GcReply, Failure>
             },
             false,
         )
-        .await
+        .await?;
+        // A slow run is reused, so that watchers take at most a thirtieth of a processor.
+        let until = Instant::now() + 30 * Duration::from_millis(reply.millis);
+        *last = (reply.millis >= 1000).then(|| (until, reply.clone()));
+        Ok(reply)
     });
-    Ok(joined(run.await)?.0)
+    joined(run.await)
 }
 
 /// Verifies the store. With `repair`, fetches damaged NARs from the cluster.

@@ -217,6 +217,7 @@ fn known(services: &Services) -> Option<BucketView> {
             .map_or(0, |shared| shared.damaged_count() as u64),
         waiting,
         written: progress.written,
+        uploaded: progress.packed,
         written_per_hour: progress.written_per_hour,
         trouble: progress.trouble,
         uncollected: services.upkeep.collections.why_uncollected(),

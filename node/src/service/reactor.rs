@@ -36,7 +36,7 @@ pub(super) async fn react(
                 apply(&mesh, |mesh| mesh.announcer.grant_to_all()).await;
             }
             News::PeerDown(node) => {
-                tracing::debug!(%node, "disconnected");
+                tracing::info!(%node, "a member disconnected");
                 mesh.sources_changed.send_replace(());
             }
             News::Reached(node, address) => mesh.remember(node, address),

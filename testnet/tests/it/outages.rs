@@ -42,6 +42,11 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
     fs::remove_dir_all(node.data_dir()).unwrap();
     std::os::unix::fs::symlink(disk.path(), node.data_dir()).unwrap();
     node.start_again();
+    assert!(
+        node.status().problems[0]
+            .title
+            .contains("bucket is not used")
+    );
     member
         .cli()
         .run(&["join", &node.cli().run(&["invite"]).stdout])
@@ -120,7 +125,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
 
     program::run(
         std::process::Command::new("mount")
-            .args(["-o", "remount,size=32m"])
+            .args(["-o", "remount,size=64m"])
             .arg(disk.path()),
     )
     .succeeds();
@@ -128,7 +133,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
         "The disk is nearly full",
         "attic_node_store_free_bytes < 1e8",
     );
-    fs::write(disk.path().join("filler"), vec![0; 32 << 20]).unwrap_err();
+    fs::write(disk.path().join("filler"), vec![0; 64 << 20]).unwrap_err();
     is_shown("The disk is full", "ALERTS{alertname='AtticNodeFull'}");
     picture(&browser, "outages");
     assert!(!node.log().contains("ERROR"), "{}", node.log());

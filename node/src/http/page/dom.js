@@ -104,6 +104,8 @@ async function attempt(control, action) {
     announce(sentence(error), "error");
   }
   control.ariaBusy = null;
+  // The action may have removed the control that had the focus.
+  if (document.activeElement === document.body) document.querySelector("h1")?.focus({ preventScroll: true });
 }
 
 /** @param {string} label @param {() => unknown} action @param {Record<string, string>} attributes */

@@ -17,9 +17,9 @@ async function numbers() {
     })),
     card("Now", figures({
       "Machines online": cluster ? `${cluster.connected + 1} of ${cluster.members}` : "1 of 1",
-      "Cache on disk": bytes(store.disk_bytes),
+      "On disk, with index": bytes(store.disk_bytes),
       "Free disk": bytes(store.free_bytes ?? 0),
-      "Waiting for the bucket": bucket ? count(bucket.waiting, "path") : "no bucket",
+      "Waiting for the bucket": bucket && cluster ? count(bucket.waiting, "path") : "not in use",
       "Nix store shared": shared.state === "on" ? count(shared.paths, "path") : shared.state.startsWith("paused") ? "paused" : "no",
     })),
   ];

@@ -25,6 +25,9 @@ fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
             .succeeds(),
         PROVEN,
     );
+    second
+        .root("attic-node unuse main --system; attic-node use main --system")
+        .succeeds();
     for name in ["before", "after"] {
         if name == "after" {
             first.reboot();
@@ -148,6 +151,9 @@ fn a_stopped_crashed_or_removed_node_fails_no_build() {
     let mut lab = Lab::new();
     for newest in [false, true] {
         let machine = lab.machine();
+        if newest && !machine.root("test -d /opt/sid").status.success() {
+            return eprintln!("SKIPPED: no newer Nix (testnet/scripts/newer-nix.sh gets it)");
+        }
         if newest {
             let upgrade = "cp -s /opt/sid/bin/* /usr/local/bin; \
                 sed -i 's|^ExecStart=.*|ExecStart=/opt/sid/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
