@@ -3,6 +3,7 @@
 pub(crate) mod changes;
 pub(crate) mod conf;
 pub(crate) mod daemon;
+pub(crate) mod manager;
 pub(crate) mod offline;
 pub(crate) mod service;
 pub(crate) mod substituters;

@@ -14,8 +14,8 @@ use crate::nix::{LocalStore, NixError};
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
+use crate::system::manager::Manager;
 use crate::system::offline;
-use crate::system::service::Manager;
 use crate::system::substituters::{self, correct, substituter};
 use crate::ui::Ui;
 

@@ -10,7 +10,8 @@ use crate::context::Context;
 use crate::exit::CliError;
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
-use crate::system::service::{self, DATA_DIR, Manager};
+use crate::system::manager::Manager;
+use crate::system::service::{self, DATA_DIR};
 use crate::system::substituters;
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<(), CliError> {

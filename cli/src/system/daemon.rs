@@ -9,7 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::exit::CliError;
 use crate::system::changes::{Changes, output_of};
-use crate::system::service::Manager;
+use crate::system::manager::Manager;
 
 pub(crate) fn is_there() -> bool {
     let socket = env::var_os("NIX_DAEMON_SOCKET_PATH").filter(|path| !path.is_empty());

@@ -8,25 +8,13 @@ use rustix::process::geteuid;
 
 use crate::exit::CliError;
 use crate::system::changes::{Changes, output_of};
+use crate::system::manager::Manager;
 use crate::system::offline::node_config;
 
 pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Manager {
-    Systemd,
-    Launchd,
-}
-
 impl Manager {
-    pub(crate) fn find() -> Option<Manager> {
-        match cfg!(target_os = "macos") {
-            true => Some(Manager::Launchd),
-            false => exists("/run/systemd/system").then_some(Manager::Systemd),
-        }
-    }
-
     /// Sets up whatever the package has not, and starts the node.
     pub(crate) fn install(self, changes: &Changes, is_offline: bool) -> Result<(), CliError> {
         let mut is_changed = write_config(changes, is_offline)?;
