@@ -13,6 +13,8 @@ use testnet::node::TestNode;
 use testnet::program::{self, attic_node, eventually, is_root};
 use testnet::served::Served;
 
+use crate::docs::example;
+
 /// Status of the narinfo of a path.
 fn narinfo(node: &TestNode, path: &str) -> u16 {
     let hash = &path.trim_start_matches("/nix/store/")[..32];
@@ -67,8 +69,7 @@ fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
         return;
     }
     let page = include_str!("../../../docs/build-machines.md");
-    let (_, recipe) = page.split_once("  run: |\n").expect("a recipe");
-    let (recipe, _) = recipe.split_once("```").expect("an end");
+    let recipe = example("build-machines.md", "Without root");
     let script = format!("{recipe}kill $!; wait\n");
     let (_, invite) = page
         .split_once("\nattic-node invite ")
