@@ -1,5 +1,6 @@
 //! C10: requests from a member without read access. Uses full nodes on loopback.
 
+use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +58,14 @@ impl Member {
         } = self;
         drop(services);
         node.shutdown().await.unwrap();
+        // Blocking work of an aborted task may hold the store a moment longer.
+        let is_free = || {
+            File::open(dir.path().join("data/store/lock"))
+                .unwrap()
+                .try_lock()
+                .is_ok()
+        };
+        until("the store is released", is_free).await;
         Member::start_in(dir, &[]).await
     }
 
