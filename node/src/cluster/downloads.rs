@@ -199,7 +199,10 @@ impl Sources for ClusterSources {
     fn seed(&self, wanted: &Wanted, lease: &Lease, chunks: &[ChunkId]) {
         if self.local.nix_store.is_on()
             && let Some(cache) = self.local.caches.find_shared(&wanted.cache)
-            && let Some(record) = self.view.nar(wanted.cache, &wanted.nar)
+            && let Some(record) = self
+                .finder
+                .nar_found_by_query(wanted.cache, wanted.nar)
+                .or_else(|| self.view.nar(wanted.cache, &wanted.nar).map(Arc::new))
         {
             self.local.seed(&cache, &record.info.path, lease, chunks);
         }

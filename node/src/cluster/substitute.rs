@@ -180,8 +180,9 @@ impl Finder {
     async fn known_nar(&self, cache: CacheId, nar: NarHash) -> Option<Arc<PathRecord>> {
         let view = self.parts.view.clone();
         let known = blocking(move || view.nar(cache, &nar)).await;
-        let heard = |record: &PathRecord| record.cache == cache && record.info.nar_hash == nar;
-        let record = known.map(Arc::new).or_else(|| self.recent_answer(heard))?;
+        let record = known
+            .map(Arc::new)
+            .or_else(|| self.nar_found_by_query(cache, nar))?;
         let key = (cache, *record.info.path.hash());
         (!self.state.lock().is_removed(&key)).then_some(record)
     }
@@ -281,6 +282,15 @@ impl Finder {
         hash: &StorePathHash,
     ) -> Option<Arc<PathRecord>> {
         self.recent_answer(|record| record.cache == cache && record.info.path.hash() == hash)
+    }
+
+    /// A path with this NAR that a peer returned recently, perhaps ahead of its announcement.
+    pub(crate) fn nar_found_by_query(
+        &self,
+        cache: CacheId,
+        nar: NarHash,
+    ) -> Option<Arc<PathRecord>> {
+        self.recent_answer(|record| record.cache == cache && record.info.nar_hash == nar)
     }
 
     fn recent_answer(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
