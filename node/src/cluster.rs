@@ -20,7 +20,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::sync::{Notify, OnceCell, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, OnceCell, RwLock, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
@@ -135,6 +135,8 @@ pub(crate) struct Mesh {
     /// Notified when a node is reached at a new address.
     pub(crate) address_added: Notify,
     tasks: Mutex<JoinSet<()>>,
+    /// Read-locked by each [`apply`], whose blocking work outlives its cancelled task.
+    applying: Arc<RwLock<()>>,
 }
 
 impl Mesh {
@@ -160,6 +162,12 @@ impl Mesh {
             std::mem::take(&mut *tasks)
         };
         tasks.shutdown().await;
+    }
+
+    /// Stops, and waits until no change of the cluster can reach the local caches any more.
+    pub(crate) async fn stop_and_drain(&self) {
+        self.stop().await;
+        drop(self.applying.write().await);
     }
 
     /// Spawns a task that is cancelled when the mesh stops.
@@ -232,7 +240,9 @@ where
 {
     let mesh = Arc::clone(mesh);
     let runtime = tokio::runtime::Handle::current();
+    let applying = Arc::clone(&mesh.applying).read_owned().await;
     let done = blocking(move || {
+        let _applying = applying;
         let _entered = runtime.enter();
         work(&mesh)
     });

@@ -197,6 +197,7 @@ impl Mesh {
             addresses: Mutex::default(),
             address_added: Notify::new(),
             tasks: Mutex::default(),
+            applying: Arc::default(),
         });
         *mesh.offer.lock().await = Some(Offer::start(OfferParts {
             cluster,

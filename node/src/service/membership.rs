@@ -55,7 +55,7 @@ pub(crate) async fn leave(
     let handed_over = hand_over(&mesh).await;
     mesh.depart().await;
     services.mesh.set(None);
-    mesh.stop().await;
+    mesh.stop_and_drain().await;
     let files = ClusterFiles::new(&services.local.data);
     let leaving = Arc::clone(&services);
     let done = try_blocking(move || {
