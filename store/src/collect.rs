@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
 
 use crate::cache_name::CacheName;
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::NarRow;
 use crate::liveness::{Candidate, Candidates, LastUse, eviction_order};
@@ -108,12 +108,8 @@ impl Store {
     /// Collects garbage, concurrently with uploads, publishes and downloads.
     ///
     /// **Errors**: [`StoreError`]. Work completed before the error remains valid.
-    pub fn collect(&self, options: &CollectOptions) -> Result<CollectReport, StoreError> {
-        let _turn = self
-            .inner
-            .housekeeping
-            .lock()
-            .expect("no panic under this lock");
+    pub fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
+        let _turn = self.inner.housekeeping.lock();
         if options.dry_run {
             return self.inner.foresee(options, &HashSet::new());
         }
@@ -121,23 +117,20 @@ impl Store {
     }
 
     /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
-    ///
-    /// # Errors
-    /// Any [`StoreError`].
     pub fn foresee(
         &self,
         options: &CollectOptions,
         without: &HashSet<(CacheName, StorePathHash)>,
-    ) -> Result<CollectReport, StoreError> {
+    ) -> Result<CollectReport> {
         let housekeeping = &self.inner.housekeeping;
-        let _turn = housekeeping.lock().expect("no panic under this lock");
+        let _turn = housekeeping.lock();
         self.inner.foresee(options, without)
     }
 
     /// Progress of the running or most recent collection. Does not wait for it.
     pub fn collect_progress(&self) -> CollectProgress {
         let progress = &self.inner.collect_progress;
-        *progress.lock().expect("no panic under this lock")
+        *progress.lock()
     }
 }
 
@@ -153,21 +146,18 @@ impl Store {
 
     /// The least recently used paths accepted by `may` whose files add up to `bytes`, with their
     /// NARs. Ignores the eviction guard.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
     pub fn evictable(
         &self,
         bytes: u64,
         may: impl FnMut(&CacheName, &StorePathHash, &NarHash) -> bool,
-    ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>, StoreError> {
+    ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>> {
         self.inner.evictable(bytes, may)
     }
 
     /// Runs `work` with eviction and expiry blocked.
     pub fn while_nothing_is_evicted<T>(&self, work: impl FnOnce() -> T) -> T {
         let publishing = &self.inner.publishing;
-        let _shared = publishing.read().expect("no panic under this lock");
+        let _shared = publishing.read();
         work()
     }
 }
@@ -175,8 +165,8 @@ impl Store {
 impl Inner {
     /// Brings the store below the pressure's target, as far as pins and leases allow, so that `len`
     /// bytes fit.
-    pub(crate) fn relieve(&self, pressure: Pressure, len: u64) -> Result<(), StoreError> {
-        let _turn = self.housekeeping.lock().expect("no panic under this lock");
+    pub(crate) fn relieve(&self, pressure: Pressure, len: u64) -> Result<()> {
+        let _turn = self.housekeeping.lock();
         self.size.measure(self);
         if self.size.total() <= pressure.target {
             return Ok(());
@@ -200,11 +190,7 @@ impl Inner {
     }
 
     /// Predicts [`Inner::collect`] without these paths. Estimates only the first eviction round.
-    fn foresee(
-        &self,
-        options: &CollectOptions,
-        without: &Doomed,
-    ) -> Result<CollectReport, StoreError> {
+    fn foresee(&self, options: &CollectOptions, without: &Doomed) -> Result<CollectReport> {
         let bytes_before = self.packs.size_bytes();
         let new_report = |dropped: &BTreeSet<NarHash>| CollectReport {
             bytes_before,
@@ -243,7 +229,7 @@ impl Inner {
         Some(Pressure::below(cap, pack_len))
     }
 
-    fn collect(&self, options: &CollectOptions) -> Result<CollectReport, StoreError> {
+    fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
         self.flush_touches()?;
         self.size.measure(self);
         let bytes_before = self.packs.size_bytes();
@@ -273,7 +259,7 @@ impl Inner {
         options: &CollectOptions,
         dropped: &BTreeSet<NarHash>,
         report: &mut CollectReport,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let rounds = if options.full { FULL_ROUNDS_MAX } else { 1 };
         for _ in 0..rounds {
             self.seal_for_collection()?;
@@ -289,7 +275,7 @@ impl Inner {
     }
 
     /// Seals idle packs. A pack that cannot be sealed for lack of space is skipped this time.
-    fn seal_for_collection(&self) -> Result<(), StoreError> {
+    fn seal_for_collection(&self) -> Result<()> {
         match self.seal_idle() {
             Err(StoreError::NoSpace { what, .. }) => {
                 tracing::warn!(what, "no space to seal a pack");
@@ -304,12 +290,7 @@ impl Inner {
     /// Garbage in packs being written or read counts as freed, so the store may temporarily exceed
     /// the target by that much. This applies only up to a quarter of the way from `start` to the
     /// cap; disk usage never exceeds the cap.
-    fn make_way(
-        &self,
-        pressure: Pressure,
-        len: u64,
-        report: &mut CollectReport,
-    ) -> Result<(), StoreError> {
+    fn make_way(&self, pressure: Pressure, len: u64, report: &mut CollectReport) -> Result<()> {
         let mut cleared = self.clear_away(pressure, report)?;
         for _ in 0..EVICTION_ROUNDS_MAX {
             let wanted = pressure.wanted(self.size.total(), len, cleared.held_back);
@@ -327,11 +308,7 @@ impl Inner {
     }
 
     /// Drops and rewrites until the target is reached or no garbage is left that can be freed now.
-    fn clear_away(
-        &self,
-        pressure: Pressure,
-        report: &mut CollectReport,
-    ) -> Result<Cleared, StoreError> {
+    fn clear_away(&self, pressure: Pressure, report: &mut CollectReport) -> Result<Cleared> {
         let dropped = self.drop_nars()?;
         report.dropped_nars += dropped.len() as u64;
         self.seal_for_collection()?;
@@ -349,9 +326,9 @@ impl Inner {
     }
 
     /// Removes the least recently used paths whose files add up to `excess` bytes.
-    fn evict(&self, excess: u64) -> Result<u64, StoreError> {
+    fn evict(&self, excess: u64) -> Result<u64> {
         // Block publishing and pinning, so a stale plan cannot evict their paths.
-        let _alone = self.publishing.write().expect("no panic under this lock");
+        let _alone = self.publishing.write();
         let mut gone: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
         for (cache, hash) in self.eviction_plan(excess)? {
             gone.entry(cache).or_default().push(hash);
@@ -377,7 +354,7 @@ impl Inner {
     }
 
     /// The least recently used unprotected paths whose files add up to `excess` bytes.
-    fn eviction_plan(&self, excess: u64) -> Result<Doomed, StoreError> {
+    fn eviction_plan(&self, excess: u64) -> Result<Doomed> {
         let order = self.evictable(excess, |cache, hash, _| !self.must_keep(cache, hash))?;
         let paths = order.into_iter().map(|(cache, hash, _)| (cache, hash));
         Ok(paths.collect())
@@ -390,7 +367,7 @@ impl Inner {
         &self,
         excess: u64,
         mut may: impl FnMut(&CacheName, &StorePathHash, &NarHash) -> bool,
-    ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>, StoreError> {
+    ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>> {
         let mut sum = 0;
         let mut order = Vec::new();
         let mut counted = HashSet::new();
@@ -420,7 +397,7 @@ impl Inner {
     fn eviction_order(
         &self,
         held: impl Fn(&NarHash) -> bool,
-    ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>, StoreError> {
+    ) -> Result<Vec<(CacheName, StorePathHash, NarHash)>> {
         let mut caches: BTreeMap<CacheName, Candidates> = BTreeMap::new();
         let mut nars = BTreeMap::new();
         let mut held_paths: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
@@ -464,7 +441,7 @@ impl Inner {
     }
 
     /// Bytes of NARs protected by pins or the eviction guard.
-    pub(crate) fn pinned_bytes(&self) -> Result<u64, StoreError> {
+    pub(crate) fn pinned_bytes(&self) -> Result<u64> {
         let evictable = self.eviction_order(|_| false)?.into_iter();
         let evictable = evictable.filter(|(cache, hash, _)| !self.must_keep(cache, hash));
         let evictable: Doomed = evictable.map(|(cache, hash, _)| (cache, hash)).collect();
@@ -482,7 +459,7 @@ impl Inner {
     }
 
     /// Unleased NARs past their grace period that no path outside `doomed` refers to.
-    fn unreferenced_nars(&self, doomed: &Doomed) -> Result<BTreeSet<NarHash>, StoreError> {
+    fn unreferenced_nars(&self, doomed: &Doomed) -> Result<BTreeSet<NarHash>> {
         let mut referenced = HashSet::new();
         let index = self.index()?;
         for row in index.all_paths() {
@@ -504,11 +481,11 @@ impl Inner {
     }
 
     /// Drops unreferenced NARs. Publishing is blocked during the final scan.
-    fn drop_nars(&self) -> Result<BTreeSet<NarHash>, StoreError> {
+    fn drop_nars(&self) -> Result<BTreeSet<NarHash>> {
         if self.unreferenced_nars(&HashSet::new())?.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let _alone = self.publishing.write().expect("no panic under this lock");
+        let _alone = self.publishing.write();
         let unreferenced = self.unreferenced_nars(&HashSet::new())?;
         let index = self.writable_index()?;
         for (number, hash) in unreferenced.iter().enumerate() {
@@ -517,17 +494,14 @@ impl Inner {
             }
             index.remove_nar(hash)?;
             self.nars.forget(hash);
-            self.damaged
-                .write()
-                .expect("no panic under this lock")
-                .remove(hash);
+            self.damaged.write().remove(hash);
         }
         Ok(unreferenced)
     }
 
     /// Every chunk that a lease holds or a NAR or a small object needs, except for the NARs in
     /// `without`.
-    pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveSet, StoreError> {
+    pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveSet> {
         let mut live = LiveSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
         self.leases.for_each_chunk(|id| live.insert(id));

@@ -12,6 +12,8 @@ use crate::manifest::ManifestError;
 use crate::nar::NarError;
 use crate::store_path::StorePath;
 
+pub(crate) type Result<T, E = StoreError> = std::result::Result<T, E>;
+
 /// A store operation failed.
 #[derive(Debug, Error)]
 pub enum StoreError {
@@ -52,7 +54,7 @@ pub enum StoreError {
     },
     /// The chunk locator table failed; it can be rebuilt from the packs.
     #[error("chunk locator table")]
-    Locator(#[source] crate::locator::LocatorError),
+    Locator(#[source] LocatorError),
     /// The index failed; it can be rebuilt from the packs.
     #[error("index")]
     Index(#[source] sled::Error),
@@ -78,28 +80,37 @@ pub enum StoreError {
     /// The NAR of the path being published is missing or has a different size.
     #[error("NAR {0} is not in the store with that size")]
     NarAbsent(NarHash),
-    /// The manifest of a NAR is damaged; a re-push heals it.
-    #[error("manifest of {0} is damaged")]
-    Manifest(NarHash),
 }
 
 impl StoreError {
+    pub(crate) fn no_space(what: String, cap: Option<u64>) -> StoreError {
+        let source = None;
+        StoreError::NoSpace { what, cap, source }
+    }
+
     /// Wraps an I/O error, mapping a full disk to `NoSpace`.
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> StoreError {
         if is_full(&source) {
             let what = format!("{action} {}", path.display());
-            let source = Some(source);
-            return StoreError::NoSpace {
-                what,
-                cap: None,
-                source,
-            };
+            let (cap, source) = (None, Some(source));
+            return StoreError::NoSpace { what, cap, source };
         }
         StoreError::Io {
             action,
             path: path.to_owned(),
             source,
         }
+    }
+}
+
+/// Adds the failed action and its file to an I/O error.
+pub(crate) trait Context<T> {
+    fn context(self, action: &'static str, path: &Path) -> Result<T>;
+}
+
+impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+    fn context(self, action: &'static str, path: &Path) -> Result<T> {
+        self.map_err(|error| StoreError::io(action, path, error.into()))
     }
 }
 

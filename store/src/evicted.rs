@@ -14,9 +14,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard};
 
 use crate::cache_name::CacheName;
+use crate::lock::Mutex;
 use crate::store_path::StorePathHash;
 
 /// Recently evicted paths.
@@ -50,7 +50,7 @@ impl Evicted {
     /// Replaces the saved file. Best effort: errors are only logged. Must not be called
     /// concurrently.
     pub(crate) fn save(&self, dir: &Path) {
-        let state = self.state();
+        let state = self.state.lock();
         let is_current = |(at, key): &&(u64, Key)| state.at.get(key) == Some(at);
         let rows: Vec<_> = state.order.iter().filter(is_current).collect();
         let bytes = postcard::to_stdvec(&rows).expect("plain data always encodes");
@@ -70,7 +70,7 @@ impl Evicted {
         hashes: impl IntoIterator<Item = StorePathHash>,
         now: u64,
     ) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for hash in hashes {
             let key = (cache.clone(), hash);
             if state.at.insert(key.clone(), now) != Some(now) {
@@ -81,23 +81,19 @@ impl Evicted {
     }
 
     pub(crate) fn contains(&self, cache: &CacheName, hash: &StorePathHash, now: u64) -> bool {
-        let at = self.state().at.get(&(cache.clone(), *hash)).copied();
+        let at = self.state.lock().at.get(&(cache.clone(), *hash)).copied();
         at.is_some_and(|at| is_late(at, now))
     }
 
     /// Forgets a path that was republished.
     pub(crate) fn forget(&self, cache: &CacheName, hash: &StorePathHash) {
-        self.state().at.remove(&(cache.clone(), *hash));
+        self.state.lock().at.remove(&(cache.clone(), *hash));
     }
 
     pub(crate) fn forget_cache(&self, cache: &CacheName) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.at.retain(|(name, _), _| name != cache);
         state.order.retain(|(_, (name, _))| name != cache);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
     }
 }
 
@@ -174,7 +170,7 @@ mod tests {
         evicted.note(main, [hash(many), hash(many + 1)], 1000);
         assert!(!evicted.contains(main, &hash(1), 1000));
         assert!(evicted.contains(main, &hash(2), 1000));
-        let state = evicted.state();
+        let state = evicted.state.lock();
         assert_eq!(
             (state.at.len(), state.order.len()),
             (EVICTED_MAX, EVICTED_MAX)
@@ -198,6 +194,6 @@ mod tests {
     fn damaged_file_loads_as_empty() {
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join(FILE), [0xff; 40]).expect("write");
-        assert!(Evicted::load(dir.path()).state().at.is_empty());
+        assert!(Evicted::load(dir.path()).state.lock().at.is_empty());
     }
 }

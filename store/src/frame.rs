@@ -95,9 +95,6 @@ impl FrameEncoder {
     }
 
     /// The frame of one chunk.
-    ///
-    /// # Errors
-    /// [`FrameError::ChunkLen`] for an empty or oversized chunk.
     pub fn encode(&mut self, chunk: &[u8]) -> Result<Vec<u8>, FrameError> {
         check_chunk_len(chunk.len())?;
         Ok(self.compress(chunk).unwrap_or_else(|| {
@@ -108,9 +105,7 @@ impl FrameEncoder {
     }
 
     /// Appends the frame of one chunk to `out` and returns its length.
-    ///
-    /// # Errors
-    /// As [`FrameEncoder::encode`]; `out` is then as it was.
+    /// After an error, `out` is as it was.
     pub fn encode_into(&mut self, chunk: &[u8], out: &mut Vec<u8>) -> Result<usize, FrameError> {
         check_chunk_len(chunk.len())?;
         let start = out.len();
@@ -151,9 +146,7 @@ impl FrameDecoder {
     /// Appends the chunk of `raw_len` bytes that `frame` holds to `out`.
     ///
     /// Never writes more than `raw_len` bytes, whatever the frame claims.
-    ///
-    /// # Errors
-    /// Any [`FrameError`]; `out` is then as it was.
+    /// After an error, `out` is as it was.
     pub fn decode_into(
         &mut self,
         frame: &[u8],
@@ -176,9 +169,6 @@ impl FrameDecoder {
     }
 
     /// The chunk of `raw_len` bytes that `frame` holds.
-    ///
-    /// # Errors
-    /// As [`FrameDecoder::decode_into`].
     pub fn decode(&mut self, frame: &[u8], raw_len: usize) -> Result<Vec<u8>, FrameError> {
         check_frame(frame, raw_len)?;
         // The decompressor writes at most the capacity, which need not be zeroed.

@@ -18,7 +18,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use sha2::{Digest, Sha256};
 
 use crate::chunker::{Chunker, ChunkerParams};
-use crate::error::{ImportError, StoreError};
+use crate::error::{ImportError, Result};
 use crate::frame;
 use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::lease::Lease;
@@ -59,10 +59,6 @@ impl Store {
     ///
     /// The thread must not be killed midway. Any error, including one from `nar`, leaves only
     /// garbage for the next collection.
-    ///
-    /// # Errors
-    /// [`ImportError::Nar`] for anything but exactly one NAR, [`ImportError::TooLarge`],
-    /// [`ImportError::Source`] if `nar` fails, [`ImportError::Store`].
     pub fn import(&self, lease: &Lease, nar: &mut dyn Read) -> Result<Imported, ImportError> {
         self.import_watched(lease, nar, &mut |_| {})
     }
@@ -71,9 +67,6 @@ impl Store {
     /// readable under the lease.
     ///
     /// These chunks belong to no NAR until the import succeeds.
-    ///
-    /// # Errors
-    /// As [`Store::import`].
     pub fn import_watched(
         &self,
         lease: &Lease,
@@ -96,10 +89,6 @@ impl Store {
     ///
     /// Any zstd frame of the chunk is accepted, but the store re-encodes it: the served bytes and
     /// the memory needed to decode them must not depend on the sender.
-    ///
-    /// # Errors
-    /// [`ImportError::Frame`] and [`ImportError::WrongChunk`] for a lying frame,
-    /// [`ImportError::Store`].
     pub fn put_frame(
         &self,
         lease: &Lease,
@@ -111,9 +100,7 @@ impl Store {
     }
 
     /// Like [`Store::put_frame`], for several chunks in parallel.
-    ///
-    /// # Errors
-    /// As [`Store::put_frame`]; the chunks before the faulty one are stored.
+    /// After an error, the chunks before the faulty one are stored.
     pub fn put_frames(
         &self,
         lease: &Lease,
@@ -156,8 +143,7 @@ impl Store {
     ///
     /// `seen` gets every chunk in order with its plain bytes.
     ///
-    /// # Errors
-    /// [`ImportError::Nar`], [`ImportError::TooLarge`], [`ImportError::Manifest`] and
+    /// **Errors**: [`ImportError::Nar`], [`ImportError::TooLarge`], [`ImportError::Manifest`] and
     /// [`ImportError::Store`]; nothing is visible then.
     pub fn assemble(
         &self,
@@ -322,7 +308,7 @@ struct Window<'a> {
     store: &'a Arc<Inner>,
     lease: &'a Lease,
     appender: Appender<'a>,
-    flying: VecDeque<Receiver<Result<Prepared, StoreError>>>,
+    flying: VecDeque<Receiver<Result<Prepared>>>,
     /// Called for each chunk written.
     landed: &'a mut dyn FnMut(&ManifestEntry),
 }
@@ -454,12 +440,7 @@ fn check_frame(
 }
 
 /// The frame of a chunk: the stored one if there is one, since the manifest pins its bytes.
-fn prepare(
-    store: &Inner,
-    lease: &Lease,
-    chunk: &[u8],
-    scratch: &mut Scratch,
-) -> Result<Prepared, StoreError> {
+fn prepare(store: &Inner, lease: &Lease, chunk: &[u8], scratch: &mut Scratch) -> Result<Prepared> {
     let (id, raw_len) = (ChunkId::of(chunk), chunk.len() as u32);
     if let Some(at) = store.locate(lease, &id)?
         && let Some((frame, check)) = store.read_frame(&id, &at)?
@@ -498,7 +479,7 @@ struct Assembly<'a> {
 }
 
 /// A stored chunk, decoded; `None` if no copy of it can be read.
-type Decoded = Result<Option<DecodedChunk>, StoreError>;
+type Decoded = Result<Option<DecodedChunk>>;
 
 /// Frame, entry and plain bytes.
 type DecodedChunk = (Vec<u8>, ManifestEntry, Vec<u8>);
@@ -620,7 +601,7 @@ impl Inner {
         lease: &Lease,
         id: &ChunkId,
         at: Location,
-    ) -> Result<Option<(Vec<u8>, u64)>, StoreError> {
+    ) -> Result<Option<(Vec<u8>, u64)>> {
         let mut at = Some(at);
         for _ in 0..COPIES_MAX {
             let Some(here) = at else { break };
@@ -633,18 +614,14 @@ impl Inner {
     }
 
     /// Stores bytes that belong to no NAR (a log) as chunks.
-    pub(crate) fn store_small(
-        &self,
-        lease: &Lease,
-        bytes: &[u8],
-    ) -> Result<Vec<ManifestEntry>, StoreError> {
+    pub(crate) fn store_small(&self, lease: &Lease, bytes: &[u8]) -> Result<Vec<ManifestEntry>> {
         self.store_cut(bytes, |appender, id, raw_len, frame| {
             appender.chunk(lease, id, raw_len, frame)
         })
     }
 
     /// Stores a NAR's listing as chunks, even when there is no room for another NAR.
-    fn store_listing(&self, lease: &Lease, bytes: &[u8]) -> Result<Vec<ManifestEntry>, StoreError> {
+    fn store_listing(&self, lease: &Lease, bytes: &[u8]) -> Result<Vec<ManifestEntry>> {
         self.store_cut(bytes, |appender, id, raw_len, frame| {
             appender.last_chunk(lease, id, raw_len, frame)
         })
@@ -654,13 +631,8 @@ impl Inner {
     fn store_cut(
         &self,
         bytes: &[u8],
-        mut put: impl FnMut(
-            &mut Appender<'_>,
-            ChunkId,
-            u32,
-            &[u8],
-        ) -> Result<(Location, Stored), StoreError>,
-    ) -> Result<Vec<ManifestEntry>, StoreError> {
+        mut put: impl FnMut(&mut Appender<'_>, ChunkId, u32, &[u8]) -> Result<(Location, Stored)>,
+    ) -> Result<Vec<ManifestEntry>> {
         let mut encoder = frame::FrameEncoder::new();
         let mut appender = Appender::new(self);
         let mut entries = Vec::new();
@@ -689,10 +661,7 @@ impl Inner {
     }
 
     /// The bytes that [`Inner::store_small`] stored; `None` if a chunk is gone.
-    pub(crate) fn read_small(
-        &self,
-        ids: impl Iterator<Item = ChunkId>,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn read_small(&self, ids: impl Iterator<Item = ChunkId>) -> Result<Option<Vec<u8>>> {
         let lease = self.lease();
         let mut decoder = frame::FrameDecoder::new();
         let mut out = Vec::new();

@@ -13,7 +13,6 @@ mod seal;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -22,9 +21,10 @@ use serde::{Deserialize, Serialize};
 use sled::{Db, IVec, Tree};
 
 use crate::cache_name::CacheName;
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::locator::Location;
+use crate::lock::Mutex;
 use crate::manifest::Manifest;
 use crate::pack_id::PackId;
 use crate::record::{BlobRow, Change, PathRow, Pin, Row, UploadName};
@@ -139,10 +139,9 @@ pub(crate) struct Index {
 impl Index {
     /// Opens or creates the index in `dir`, with a disk reserve of `reserve` bytes for its writes.
     ///
-    /// # Errors
-    /// [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`]; unless it
-    /// [is in use](is_in_use), the caller may delete `dir` and rebuild.
-    pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Index, StoreError> {
+    /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
+    /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
+    pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Index> {
         let sealed = Seal::take_off(dir);
         if sealed == Sealed::Changed {
             let why = "its files changed since they were closed";
@@ -158,7 +157,7 @@ impl Index {
         })
     }
 
-    fn open_files(dir: &Path, reserve: u64) -> Result<Index, StoreError> {
+    fn open_files(dir: &Path, reserve: u64) -> Result<Index> {
         let db = open_when_free(dir)?;
         let tree = |name: &str| db.open_tree(name);
         Ok(Index {
@@ -182,7 +181,7 @@ impl Index {
     }
 
     /// Reads every row, so damage is detected now rather than during a request.
-    fn read_all(&self) -> Result<(), StoreError> {
+    fn read_all(&self) -> Result<()> {
         for name in self.db.tree_names() {
             for row in &self.db.open_tree(name)? {
                 row?;
@@ -202,7 +201,7 @@ impl Index {
     }
 
     /// Builds `nar_of` from `paths` if needed: an index may predate that tree.
-    fn complete_nar_of(&self) -> Result<(), StoreError> {
+    fn complete_nar_of(&self) -> Result<()> {
         if self.nar_of.contains_key(COMPLETE)? {
             return Ok(());
         }
@@ -215,22 +214,18 @@ impl Index {
 
     /// Reserves space for `len` bytes of rows. Call before writing them.
     ///
-    /// # Errors
-    /// [`StoreError::NoSpace`]; the index itself must never meet a full disk.
-    pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
+    /// **Errors**: [`StoreError::NoSpace`]; the index itself must never meet a full disk.
+    pub(crate) fn make_room(&self, len: u64) -> Result<()> {
         self.reserve.ensure(len * LOG_FACTOR)
     }
 
     /// Like [`Index::make_room`], for writes that remove or shrink rows.
-    ///
-    /// # Errors
-    /// As [`Index::make_room`].
-    pub(crate) fn make_room_to_remove(&self, len: u64) -> Result<(), StoreError> {
+    pub(crate) fn make_room_to_remove(&self, len: u64) -> Result<()> {
         self.reserve.ensure_for_removal(len * LOG_FACTOR)
     }
 
     /// Makes everything applied so far durable.
-    pub(crate) fn flush(&self) -> Result<(), StoreError> {
+    pub(crate) fn flush(&self) -> Result<()> {
         self.db.flush()?;
         Ok(())
     }
@@ -238,7 +233,7 @@ impl Index {
     // Rows.
 
     /// Applies a row, unless a later one for its key was applied before.
-    pub(crate) fn apply(&self, row: &Row) -> Result<(), StoreError> {
+    pub(crate) fn apply(&self, row: &Row) -> Result<()> {
         let seq = row.seq;
         match &row.change {
             Change::Path(path) => self.put_path(path, seq),
@@ -264,7 +259,7 @@ impl Index {
 
     /// The stale `nar_of` entry is removed before `paths` changes. A crash can then only leave an
     /// entry missing, which replaying the row restores.
-    fn put_path(&self, path: &PathRow, seq: u64) -> Result<(), StoreError> {
+    fn put_path(&self, path: &PathRow, seq: u64) -> Result<()> {
         let hash = path.info.path.hash();
         let key = keys::path(&path.cache, hash);
         if !self.is_newest(&self.paths, PATHS, &path.cache, &key, seq)? {
@@ -285,12 +280,7 @@ impl Index {
         self.mark_published(&path.info.nar_hash)
     }
 
-    fn remove_path(
-        &self,
-        cache: &CacheName,
-        hash: &StorePathHash,
-        seq: u64,
-    ) -> Result<(), StoreError> {
+    fn remove_path(&self, cache: &CacheName, hash: &StorePathHash, seq: u64) -> Result<()> {
         let key = keys::path(cache, hash);
         let mut gone = 0;
         if let Some(row) = self.path(cache, hash)? {
@@ -314,9 +304,9 @@ impl Index {
         cache: &CacheName,
         hash: &StorePathHash,
         (old, new): (u64, u64),
-        change: impl FnOnce() -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        let mut sums = self.sums();
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let mut sums = self.nar_bytes.lock();
         change()?;
         if let Some(sum) = sums.get_mut(cache).filter(|sum| sum.counts(hash)) {
             sum.bytes = sum.bytes.saturating_sub(old).saturating_add(new);
@@ -328,9 +318,9 @@ impl Index {
     ///
     /// The first call scans the cache's paths, a page at a time to avoid blocking writers for long.
     /// The total is then maintained incrementally.
-    pub(crate) fn nar_bytes(&self, cache: &CacheName) -> Result<u64, StoreError> {
+    pub(crate) fn nar_bytes(&self, cache: &CacheName) -> Result<u64> {
         loop {
-            let mut sums = self.sums();
+            let mut sums = self.nar_bytes.lock();
             let sum = sums.entry(cache.clone()).or_default();
             if sum.is_whole {
                 return Ok(sum.bytes);
@@ -346,20 +336,16 @@ impl Index {
         }
     }
 
-    fn sums(&self) -> MutexGuard<'_, BTreeMap<CacheName, NarBytes>> {
-        self.nar_bytes.lock().expect("no panic under this lock")
-    }
-
     /// Whether the index would change if the row were missing from the packs.
     ///
     /// `oldest_elsewhere` is the lowest sequence number of any row outside of the row's own pack: a
     /// removal older than that has nothing left to suppress.
-    pub(crate) fn is_current(&self, row: &Row, oldest_elsewhere: u64) -> Result<bool, StoreError> {
+    pub(crate) fn is_current(&self, row: &Row, oldest_elsewhere: u64) -> Result<bool> {
         if let Some((kind, key)) = removal_key(&row.change) {
             let seq = self.removal(kind, &key)?;
             return Ok(seq == Some(row.seq) && oldest_elsewhere < row.seq);
         }
-        let live = |tree: &Tree, key: Vec<u8>| -> Result<bool, StoreError> {
+        let live = |tree: &Tree, key: Vec<u8>| -> Result<bool> {
             Ok(seq_of(tree.get(key)?.as_deref()) == Some(row.seq))
         };
         match &row.change {
@@ -376,7 +362,7 @@ impl Index {
 
     /// Drops the index state of a row that leaves the packs because it is no longer
     /// [current](Index::is_current): an obsolete tombstone, or the upload name of a dropped NAR.
-    pub(crate) fn forget(&self, row: &Row) -> Result<(), StoreError> {
+    pub(crate) fn forget(&self, row: &Row) -> Result<()> {
         if let Some((kind, key)) = removal_key(&row.change)
             && self.removal(kind, &key)? == Some(row.seq)
         {
@@ -399,7 +385,7 @@ impl Index {
         key: Vec<u8>,
         seq: u64,
         row: &T,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         if self.is_newest(tree, prefix, cache, &key, seq)? {
             tree.insert(key, encode(&Numbered { seq, row }))?;
         }
@@ -414,14 +400,14 @@ impl Index {
         cache: &CacheName,
         key: &[u8],
         seq: u64,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         let newest = seq_of(tree.get(key)?.as_deref())
             .max(self.removal(prefix, key)?)
             .max(self.removal(CACHES, &keys::cache(cache))?);
         Ok(newest.is_none_or(|newest| newest <= seq))
     }
 
-    fn remove(&self, tree: &Tree, prefix: u8, key: Vec<u8>, seq: u64) -> Result<(), StoreError> {
+    fn remove(&self, tree: &Tree, prefix: u8, key: Vec<u8>, seq: u64) -> Result<()> {
         if seq_of(tree.get(&key)?.as_deref()).is_some_and(|live| live > seq) {
             return Ok(());
         }
@@ -436,7 +422,7 @@ impl Index {
         Ok(())
     }
 
-    fn purge(&self, cache: &CacheName, seq: u64) -> Result<(), StoreError> {
+    fn purge(&self, cache: &CacheName, seq: u64) -> Result<()> {
         let key = keys::cache(cache);
         if self
             .removal(CACHES, &key)?
@@ -461,7 +447,7 @@ impl Index {
             }
         }
         // Recomputed on demand.
-        self.sums().remove(cache);
+        self.nar_bytes.lock().remove(cache);
         for key in self.accessed.scan_prefix(&key).keys() {
             self.accessed.remove(key?)?;
         }
@@ -471,7 +457,7 @@ impl Index {
         Ok(())
     }
 
-    fn removal(&self, prefix: u8, key: &[u8]) -> Result<Option<u64>, StoreError> {
+    fn removal(&self, prefix: u8, key: &[u8]) -> Result<Option<u64>> {
         Ok(self
             .removed
             .get(keys::removal(prefix, key))?
@@ -479,11 +465,7 @@ impl Index {
             .and_then(be_u64))
     }
 
-    pub(crate) fn path(
-        &self,
-        cache: &CacheName,
-        hash: &StorePathHash,
-    ) -> Result<Option<PathRow>, StoreError> {
+    pub(crate) fn path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
         self.paths
             .get(keys::path(cache, hash))?
             .map(|bytes| decode(&bytes, "path"))
@@ -495,7 +477,7 @@ impl Index {
         &self,
         cache: &CacheName,
         after: Option<&StorePathHash>,
-    ) -> impl Iterator<Item = Result<PathRow, StoreError>> {
+    ) -> impl Iterator<Item = Result<PathRow>> {
         let prefix = keys::cache(cache);
         let rows = match after {
             Some(hash) => {
@@ -512,7 +494,7 @@ impl Index {
     }
 
     /// Whether a path of the cache has this NAR.
-    pub(crate) fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool, StoreError> {
+    pub(crate) fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
         let first = self.nar_of.scan_prefix(keys::nar(cache, nar)).next();
         Ok(first.transpose()?.is_some())
     }
@@ -522,7 +504,7 @@ impl Index {
         &self,
         cache: &CacheName,
         nar: &NarHash,
-    ) -> impl Iterator<Item = Result<StorePathHash, StoreError>> {
+    ) -> impl Iterator<Item = Result<StorePathHash>> {
         let keys = self.nar_of.scan_prefix(keys::nar(cache, nar)).keys();
         keys.map(|key| {
             let hash = key?.last_chunk().copied();
@@ -532,14 +514,12 @@ impl Index {
     }
 
     /// The paths of all caches, by cache and hash.
-    pub(crate) fn all_paths(&self) -> impl Iterator<Item = Result<PathRow, StoreError>> {
+    pub(crate) fn all_paths(&self) -> impl Iterator<Item = Result<PathRow>> {
         self.paths.iter().map(|row| decode(&row?.1, "path"))
     }
 
     /// As [`Index::all_paths`], with the sequence numbers of their rows.
-    pub(crate) fn numbered_paths(
-        &self,
-    ) -> impl Iterator<Item = Result<(PathRow, u64), StoreError>> {
+    pub(crate) fn numbered_paths(&self) -> impl Iterator<Item = Result<(PathRow, u64)>> {
         self.paths.iter().map(|row| {
             let numbered = from_postcard::<Numbered<PathRow>>(&row?.1);
             let Numbered { seq, row } = numbered.ok_or(StoreError::IndexRow("path"))?;
@@ -548,11 +528,7 @@ impl Index {
     }
 
     /// The small object of a cache under this name.
-    pub(crate) fn blob(
-        &self,
-        cache: &CacheName,
-        name: &str,
-    ) -> Result<Option<BlobRow>, StoreError> {
+    pub(crate) fn blob(&self, cache: &CacheName, name: &str) -> Result<Option<BlobRow>> {
         self.blobs
             .get(keys::named(cache, name))?
             .map(|bytes| decode(&bytes, "blob"))
@@ -560,12 +536,12 @@ impl Index {
     }
 
     /// All small objects.
-    pub(crate) fn all_blobs(&self) -> impl Iterator<Item = Result<BlobRow, StoreError>> {
+    pub(crate) fn all_blobs(&self) -> impl Iterator<Item = Result<BlobRow>> {
         self.blobs.iter().map(|row| decode(&row?.1, "blob"))
     }
 
     /// Whether the index has a row whose number is not in `known`.
-    pub(crate) fn is_row_outside(&self, known: &HashSet<u64>) -> Result<bool, StoreError> {
+    pub(crate) fn is_row_outside(&self, known: &HashSet<u64>) -> Result<bool> {
         for tree in [&self.paths, &self.blobs, &self.pins, &self.uploads] {
             for value in tree.iter().values() {
                 if seq_of(Some(&value?)).is_none_or(|seq| !known.contains(&seq)) {
@@ -577,7 +553,7 @@ impl Index {
     }
 
     /// The rows whose numbers are not in `known`, to be written again.
-    pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<Change>, StoreError> {
+    pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<Change>> {
         let outside = |value: &IVec| seq_of(Some(value)).is_none_or(|seq| !known.contains(&seq));
         let mut changes = Vec::new();
         for value in self.paths.iter().values() {
@@ -608,21 +584,17 @@ impl Index {
     }
 
     /// The pins of a cache, by name, the newest generation first.
-    pub(crate) fn pins(&self, cache: &CacheName) -> Result<Vec<Pin>, StoreError> {
+    pub(crate) fn pins(&self, cache: &CacheName) -> Result<Vec<Pin>> {
         let rows = self.pins.scan_prefix(keys::cache(cache));
         let numbered = rows
             .map(|row| from_postcard::<Numbered<Pin>>(&row?.1).ok_or(StoreError::IndexRow("pin")));
-        let mut pins: Vec<Numbered<Pin>> = numbered.collect::<Result<_, StoreError>>()?;
+        let mut pins: Vec<Numbered<Pin>> = numbered.collect::<Result<_>>()?;
         pins.sort_by(|a, b| (&a.row.name, b.seq).cmp(&(&b.row.name, a.seq)));
         Ok(pins.into_iter().map(|numbered| numbered.row).collect())
     }
 
     /// The upload with this file name in a cache.
-    pub(crate) fn upload(
-        &self,
-        cache: &CacheName,
-        file: &str,
-    ) -> Result<Option<UploadName>, StoreError> {
+    pub(crate) fn upload(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
         self.uploads
             .get(keys::named(cache, file))?
             .map(|bytes| decode(&bytes, "upload"))
@@ -630,11 +602,7 @@ impl Index {
     }
 
     /// The number of the row that [`Index::upload`] finds.
-    pub(crate) fn upload_seq(
-        &self,
-        cache: &CacheName,
-        file: &str,
-    ) -> Result<Option<u64>, StoreError> {
+    pub(crate) fn upload_seq(&self, cache: &CacheName, file: &str) -> Result<Option<u64>> {
         let row = self.uploads.get(keys::named(cache, file))?;
         Ok(seq_of(row.as_deref()))
     }
@@ -642,8 +610,8 @@ impl Index {
     // NARs.
 
     /// Records a manifest, unless a later import of the NAR is already recorded.
-    pub(crate) fn put_nar(&self, manifest: &Manifest, at: &ManifestAt) -> Result<(), StoreError> {
-        let _alone = self.replacing_nar.lock().expect("no panic under this lock");
+    pub(crate) fn put_nar(&self, manifest: &Manifest, at: &ManifestAt) -> Result<()> {
+        let _alone = self.replacing_nar.lock();
         let key = manifest.nar_hash().as_bytes();
         let known = self.nar(manifest.nar_hash())?;
         if known.as_ref().is_some_and(|known| known.seq > at.seq) {
@@ -665,7 +633,7 @@ impl Index {
         Ok(())
     }
 
-    pub(crate) fn nar(&self, hash: &NarHash) -> Result<Option<NarRow>, StoreError> {
+    pub(crate) fn nar(&self, hash: &NarHash) -> Result<Option<NarRow>> {
         self.nars
             .get(hash.as_bytes())?
             .map(|bytes| decode(&bytes, "nar"))
@@ -673,7 +641,7 @@ impl Index {
     }
 
     /// All NARs, by hash.
-    pub(crate) fn nars(&self) -> impl Iterator<Item = Result<(NarHash, NarRow), StoreError>> {
+    pub(crate) fn nars(&self) -> impl Iterator<Item = Result<(NarHash, NarRow)>> {
         self.nars.iter().map(|row| {
             let (key, value) = row?;
             let key: [u8; 32] = key
@@ -685,21 +653,21 @@ impl Index {
     }
 
     /// Forgets a NAR's location until its manifest is recorded again.
-    pub(crate) fn forget_nar(&self, hash: &NarHash) -> Result<(), StoreError> {
-        let _alone = self.replacing_nar.lock().expect("no panic under this lock");
+    pub(crate) fn forget_nar(&self, hash: &NarHash) -> Result<()> {
+        let _alone = self.replacing_nar.lock();
         self.nars.remove(hash.as_bytes())?;
         Ok(())
     }
 
-    pub(crate) fn remove_nar(&self, hash: &NarHash) -> Result<(), StoreError> {
-        let _alone = self.replacing_nar.lock().expect("no panic under this lock");
+    pub(crate) fn remove_nar(&self, hash: &NarHash) -> Result<()> {
+        let _alone = self.replacing_nar.lock();
         self.nars.remove(hash.as_bytes())?;
         self.damaged.remove(hash.as_bytes())?;
         Ok(())
     }
 
-    fn mark_published(&self, hash: &NarHash) -> Result<(), StoreError> {
-        let _alone = self.replacing_nar.lock().expect("no panic under this lock");
+    fn mark_published(&self, hash: &NarHash) -> Result<()> {
+        let _alone = self.replacing_nar.lock();
         if let Some(row) = self.nar(hash)?.filter(|row| !row.published) {
             self.nars.insert(
                 hash.as_bytes(),
@@ -715,13 +683,13 @@ impl Index {
     // Packs.
 
     /// Marks a sealed pack all of whose rows are applied.
-    pub(crate) fn mark_applied(&self, pack: PackId, range: SeqRange) -> Result<(), StoreError> {
+    pub(crate) fn mark_applied(&self, pack: PackId, range: SeqRange) -> Result<()> {
         self.packs.insert(pack.as_bytes(), encode(&range))?;
         Ok(())
     }
 
     /// The packs marked as applied.
-    pub(crate) fn applied(&self) -> Result<Vec<(PackId, SeqRange)>, StoreError> {
+    pub(crate) fn applied(&self) -> Result<Vec<(PackId, SeqRange)>> {
         let row = |row: sled::Result<(sled::IVec, sled::IVec)>| {
             let (key, value) = row?;
             let key: [u8; 16] = key
@@ -734,7 +702,7 @@ impl Index {
     }
 
     /// Forgets a pack that is gone.
-    pub(crate) fn remove_pack(&self, pack: PackId) -> Result<(), StoreError> {
+    pub(crate) fn remove_pack(&self, pack: PackId) -> Result<()> {
         self.packs.remove(pack.as_bytes())?;
         for row in self.bad_copies.scan_prefix(pack.as_bytes()) {
             self.bad_copies.remove(row?.0)?;
@@ -745,7 +713,7 @@ impl Index {
     // Damage.
 
     /// Marks or clears a NAR as not servable.
-    pub(crate) fn set_damaged(&self, hash: &NarHash, damaged: bool) -> Result<(), StoreError> {
+    pub(crate) fn set_damaged(&self, hash: &NarHash, damaged: bool) -> Result<()> {
         match damaged {
             true => self.damaged.insert(hash.as_bytes(), &[])?,
             false => self.damaged.remove(hash.as_bytes())?,
@@ -754,7 +722,7 @@ impl Index {
     }
 
     /// All NARs marked as damaged.
-    pub(crate) fn damaged(&self) -> Result<Vec<NarHash>, StoreError> {
+    pub(crate) fn damaged(&self) -> Result<Vec<NarHash>> {
         let row = |key: sled::Result<sled::IVec>| {
             let key: Option<[u8; 32]> = key?.as_ref().try_into().ok();
             key.map(NarHash::from_bytes)
@@ -764,7 +732,7 @@ impl Index {
     }
 
     /// Quarantines one copy of a chunk.
-    pub(crate) fn add_bad_copy(&self, id: &ChunkId, at: &Location) -> Result<(), StoreError> {
+    pub(crate) fn add_bad_copy(&self, id: &ChunkId, at: &Location) -> Result<()> {
         let value = encode(&(*id, at.raw_len, at.frame_len));
         self.bad_copies
             .insert(keys::copy(at.pack, at.offset), value)?;
@@ -772,7 +740,7 @@ impl Index {
     }
 
     /// All quarantined copies.
-    pub(crate) fn bad_copies(&self) -> Result<Vec<(ChunkId, Location)>, StoreError> {
+    pub(crate) fn bad_copies(&self) -> Result<Vec<(ChunkId, Location)>> {
         let row = |row: sled::Result<(sled::IVec, sled::IVec)>| {
             let (key, value) = row?;
             let (pack, offset) = keys::parse_copy(&key).ok_or(StoreError::IndexRow("copy"))?;
@@ -793,13 +761,13 @@ impl Index {
     // Access times.
 
     /// Records when access times were lost, in seconds since 1970.
-    pub(crate) fn set_rebuilt_at(&self, at: u64) -> Result<(), StoreError> {
+    pub(crate) fn set_rebuilt_at(&self, at: u64) -> Result<()> {
         self.accessed.insert(REBUILT, &at.to_be_bytes())?;
         Ok(())
     }
 
     /// When access times were lost; 0 if they never were.
-    pub(crate) fn rebuilt_at(&self) -> Result<u64, StoreError> {
+    pub(crate) fn rebuilt_at(&self) -> Result<u64> {
         let at = self.accessed.get(REBUILT)?;
         Ok(at.as_deref().and_then(be_u64).unwrap_or(0))
     }
@@ -810,18 +778,14 @@ impl Index {
         cache: &CacheName,
         hash: &StorePathHash,
         at: u64,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         self.accessed
             .insert(keys::path(cache, hash), &at.to_be_bytes())?;
         Ok(())
     }
 
     /// When a path was last served.
-    pub(crate) fn accessed(
-        &self,
-        cache: &CacheName,
-        hash: &StorePathHash,
-    ) -> Result<Option<u64>, StoreError> {
+    pub(crate) fn accessed(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<u64>> {
         Ok(self
             .accessed
             .get(keys::path(cache, hash))?
@@ -844,7 +808,7 @@ fn encode<T: Serialize>(row: &T) -> Vec<u8> {
     postcard::to_stdvec(row).expect("a row is made of plain data, which always encodes")
 }
 
-fn decode<T: Decode>(bytes: &[u8], what: &'static str) -> Result<T, StoreError> {
+fn decode<T: Decode>(bytes: &[u8], what: &'static str) -> Result<T> {
     T::from_index(bytes).ok_or(StoreError::IndexRow(what))
 }
 

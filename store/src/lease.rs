@@ -14,9 +14,10 @@
 //! A NAR imported under a lease is held by it as well, until a path is published with it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use crate::hash::{ChunkId, NarHash};
+use crate::lock::Mutex;
 use crate::pack_id::PackId;
 
 /// Holds the chunks of an upload in flight; releases them when the last clone is dropped.
@@ -58,7 +59,7 @@ struct State {
 impl Lease {
     pub(crate) fn new(table: &Arc<LeaseTable>) -> Lease {
         let (pinned, nars) = (Mutex::default(), Mutex::default());
-        let mut state = table.state();
+        let mut state = table.state.lock();
         let number = state.next;
         state.next += 1;
         Lease {
@@ -73,9 +74,9 @@ impl Lease {
 
     /// Holds a NAR, protecting its paths and their closures from eviction.
     pub(crate) fn hold(&self, nar: NarHash) {
-        let mut nars = self.holder.nars.lock().expect("no panic under this lock");
+        let mut nars = self.holder.nars.lock();
         if nars.insert(nar) {
-            *self.holder.table.state().nars.entry(nar).or_insert(0) += 1;
+            *self.holder.table.state.lock().nars.entry(nar).or_insert(0) += 1;
         }
     }
 
@@ -90,9 +91,9 @@ impl Lease {
         pack: PackId,
         is_there: impl FnOnce() -> bool,
     ) -> bool {
-        let mut pinned = self.holder.pinned.lock().expect("no panic under this lock");
+        let mut pinned = self.holder.pinned.lock();
         let number = self.holder.number;
-        let mut state = self.holder.table.state();
+        let mut state = self.holder.table.state.lock();
         let mine = state.chunks.get(&number);
         if mine.is_some_and(|mine| mine.contains(id)) {
             return true;
@@ -111,11 +112,11 @@ impl Lease {
 
     /// Pins a pack. `false` if it is condemned: its chunks must then not be relied on.
     pub(crate) fn pin(&self, pack: PackId) -> bool {
-        let mut pinned = self.holder.pinned.lock().expect("no panic under this lock");
+        let mut pinned = self.holder.pinned.lock();
         if pinned.contains(&pack) {
             return true;
         }
-        let mut state = self.holder.table.state();
+        let mut state = self.holder.table.state.lock();
         if state.condemned.contains(&pack) {
             return false;
         }
@@ -127,10 +128,8 @@ impl Lease {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        let lock = "no panic under this lock";
-        let pinned = std::mem::take(self.pinned.get_mut().expect(lock));
-        let nars = std::mem::take(self.nars.get_mut().expect(lock));
-        let mut state = self.table.state();
+        let (pinned, nars) = (self.pinned.lock(), self.nars.lock());
+        let mut state = self.table.state.lock();
         if let Some(chunks) = state.chunks.remove(&self.number) {
             state.chunks_len -= chunks.len();
         }
@@ -153,7 +152,7 @@ fn release<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
 impl LeaseTable {
     /// Condemns the packs that no lease pins, and returns them.
     pub(crate) fn condemn(&self, packs: impl IntoIterator<Item = PackId>) -> BTreeSet<PackId> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let free: BTreeSet<PackId> = packs
             .into_iter()
             .filter(|pack| !state.pins.contains_key(pack))
@@ -163,28 +162,24 @@ impl LeaseTable {
     }
 
     pub(crate) fn pins(&self, pack: &PackId) -> bool {
-        self.state().pins.contains_key(pack)
+        self.state.lock().pins.contains_key(pack)
     }
 
     /// Calls `each` for every held chunk. It runs under the table's lock and must not block.
     pub(crate) fn for_each_chunk(&self, each: impl FnMut(&ChunkId)) {
-        self.state().chunks.values().flatten().for_each(each);
+        self.state.lock().chunks.values().flatten().for_each(each);
     }
 
     /// Clears the condemned mark of packs that were deleted or kept.
     pub(crate) fn acquit<'a>(&self, packs: impl IntoIterator<Item = &'a PackId>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for pack in packs {
             state.condemned.remove(pack);
         }
     }
 
     pub(crate) fn holds(&self, nar: &NarHash) -> bool {
-        self.state().nars.contains_key(nar)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
+        self.state.lock().nars.contains_key(nar)
     }
 }
 
@@ -211,7 +206,7 @@ mod tests {
         assert!(table.condemn([pack(1)]).is_empty());
         drop(clone);
         assert_eq!(table.condemn([pack(1)]), [pack(1)].into());
-        assert!(table.state().pins.is_empty());
+        assert!(table.state.lock().pins.is_empty());
     }
 
     #[test]
@@ -246,7 +241,7 @@ mod tests {
         assert_eq!(held(&table), [first]);
         drop(lease);
         assert!(held(&table).is_empty());
-        assert_eq!(table.state().chunks_len, 0);
+        assert_eq!(table.state.lock().chunks_len, 0);
     }
 
     #[test]

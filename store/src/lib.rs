@@ -91,6 +91,8 @@ mod lease;
 #[cfg(feature = "backends")]
 mod locator;
 #[cfg(feature = "backends")]
+mod lock;
+#[cfg(feature = "backends")]
 mod pack;
 #[cfg(feature = "backends")]
 mod pack_set;
@@ -112,23 +114,17 @@ pub use signature::{Fingerprint, PublicKey, SecretKey, Signature, TrustedKeys};
 pub use store_path::{StoreDir, StorePath, StorePathHash};
 
 #[cfg(feature = "backends")]
-pub use collect::{CollectOptions, CollectReport};
-#[cfg(feature = "backends")]
-pub use error::{ImportError, StoreError};
-#[cfg(feature = "backends")]
-pub use import::{Assembled, Imported};
-#[cfg(feature = "backends")]
-pub use index::NarRow;
-#[cfg(feature = "backends")]
-pub use lease::Lease;
-#[cfg(feature = "backends")]
-pub use locator::LocatorError;
-#[cfg(feature = "backends")]
 #[doc(hidden)]
-pub use locator::LocatorProbe;
+pub use crate::locator::LocatorProbe;
 #[cfg(feature = "backends")]
-pub use reader::{BLOCK_LEN, BlockReader, NarReader};
-#[cfg(feature = "backends")]
-pub use store::{Options, Store, Usage, progress::CollectProgress};
-#[cfg(feature = "backends")]
-pub use verify::{DamagedNar, VerifyOptions, VerifyProgress, VerifyReport};
+pub use crate::{
+    collect::{CollectOptions, CollectReport},
+    error::{ImportError, StoreError},
+    import::{Assembled, Imported},
+    index::NarRow,
+    lease::Lease,
+    locator::LocatorError,
+    reader::{BLOCK_LEN, BlockReader, NarReader},
+    store::{Options, Store, Usage, progress::CollectProgress},
+    verify::{DamagedNar, VerifyOptions, VerifyProgress, VerifyReport},
+};

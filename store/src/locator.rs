@@ -125,9 +125,6 @@ impl Locator {
     /// Reads the filters and fences of all runs, but no pages. Deletes runs that are unfinished,
     /// damaged or were replaced by a merge before a crash. All packs in the runs count as live
     /// until [`retain_packs`](Self::retain_packs) is called.
-    ///
-    /// # Errors
-    /// [`LocatorError::Write`] if the directory cannot be listed or changed.
     pub(crate) fn open(dir: &Path, options: LocatorOptions) -> Result<Locator, LocatorError> {
         let runs = open_runs(dir)?;
         Ok(Locator {
@@ -169,10 +166,9 @@ impl Locator {
 
     /// Finds a live copy of a chunk.
     ///
-    /// # Errors
-    /// [`LocatorError::Damaged`] or [`LocatorError::Read`] if it may be in a page that cannot be
-    /// read. [`covered`](Self::covered) lacks the packs of that run from then on; once they were
-    /// inserted again, lookups succeed.
+    /// **Errors**: [`LocatorError::Damaged`] or [`LocatorError::Read`] if it may be in a page that
+    /// cannot be read. [`covered`](Self::covered) lacks the packs of that run from then on; once
+    /// they were inserted again, lookups succeed.
     pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>, LocatorError> {
         loop {
             let snapshot = match self.read().find(id) {
@@ -189,9 +185,6 @@ impl Locator {
     }
 
     /// Looks up several chunks; the answers are in the order of `ids`.
-    ///
-    /// # Errors
-    /// As [`lookup`](Self::lookup), the first of them.
     pub(crate) fn lookup_many(
         &self,
         ids: &[ChunkId],
@@ -222,9 +215,7 @@ impl Locator {
     /// Merging 10⁷ entries takes seconds but blocks neither lookups nor inserts. To bound memory,
     /// call this once per completed pack, or periodically. Steps are serialised. A damaged run is
     /// skipped and reported by the lookups that need it.
-    ///
-    /// # Errors
-    /// [`LocatorError::Write`]; the table is as before.
+    /// After an error, the table is as before.
     pub(crate) fn maintain(&self) -> Result<bool, LocatorError> {
         let _maintenance = self
             .maintenance
@@ -240,9 +231,7 @@ impl Locator {
     }
 
     /// Persists the entries of all complete packs as a run. Aborts a running merge.
-    ///
-    /// # Errors
-    /// [`LocatorError::Write`]; the entries stay in memory.
+    /// After an error, the entries stay in memory.
     pub(crate) fn flush(&self) -> Result<(), LocatorError> {
         self.flushing.fetch_add(1, Ordering::Relaxed);
         let maintenance = self

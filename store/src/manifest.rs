@@ -88,9 +88,6 @@ pub enum ManifestError {
 
 impl Manifest {
     /// Creates a manifest with the current chunker and codec versions, summing the entries' sizes.
-    ///
-    /// # Errors
-    /// [`ManifestError::Chunks`] and [`ManifestError::Entry`].
     pub fn new(
         nar_hash: NarHash,
         file_hash: FileHash,
@@ -166,9 +163,6 @@ impl Manifest {
     }
 
     /// Reads an encoding; accepts only what [`Manifest::encode`] writes.
-    ///
-    /// # Errors
-    /// Any [`ManifestError`].
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let (head, entries) = bytes
             .split_at_checked(HEAD_LEN)

@@ -150,8 +150,6 @@ impl PathInfo {
     }
 
     /// Parses and adds a signature. Non-ed25519 signatures are kept as text.
-    ///
-    /// **Errors**: `text` is not a signature.
     pub fn add_signature_text(&mut self, text: &str) -> Result<(), KeyError> {
         match Signature::parse_known(text)? {
             Some(signature) => self.add_signature(signature),

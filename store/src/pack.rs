@@ -18,11 +18,11 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::error::StoreError;
+use crate::error::{Context, Result, StoreError};
 use crate::frame;
+use crate::lock::Mutex;
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
 use twox_hash::XxHash3_64;
@@ -102,11 +102,10 @@ pub(crate) struct PackFile {
 
 impl PackFile {
     /// Opens an existing pack for reading.
-    pub(crate) fn open(root: &Path, id: PackId) -> Result<PackFile, StoreError> {
+    pub(crate) fn open(root: &Path, id: PackId) -> Result<PackFile> {
         let path = pack_path(root, id);
-        let file = File::open(&path).map_err(|error| StoreError::io("open pack", &path, error))?;
-        let salt =
-            scan::read_salt(&file).map_err(|error| StoreError::io("read pack", &path, error))?;
+        let file = File::open(&path).context("open pack", &path)?;
+        let salt = scan::read_salt(&file).context("read pack", &path)?;
         Ok(PackFile::new(id, path, file, salt))
     }
 
@@ -127,7 +126,7 @@ impl PackFile {
         &self.salt
     }
 
-    pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> Result<(), StoreError> {
+    pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> Result<()> {
         self.file
             .read_exact_at(out, offset)
             .map_err(|error| self.read_error(error))
@@ -135,10 +134,7 @@ impl PackFile {
 
     /// The record at `offset` with its body; `None` if it is damaged, not of `kind` and `key`, or on
     /// a part of the disk that cannot be read.
-    pub(crate) fn read_record(
-        &self,
-        at: &FooterEntry,
-    ) -> Result<Option<(RecordHeader, Vec<u8>)>, StoreError> {
+    pub(crate) fn read_record(&self, at: &FooterEntry) -> Result<Option<(RecordHeader, Vec<u8>)>> {
         let mut bytes = vec![0; at.record_len() as usize];
         match self.read_exact_at(&mut bytes, u64::from(at.offset)) {
             Err(StoreError::Io { source, .. }) if is_decay(&source) => return Ok(None),
@@ -155,9 +151,9 @@ impl PackFile {
     ///
     /// After a failed sync the kernel discards the pending writes, so a successful retry proves
     /// nothing. All data since the last good sync is therefore rewritten first.
-    pub(crate) fn sync(&self) -> Result<(), StoreError> {
+    pub(crate) fn sync(&self) -> Result<()> {
         let written = self.written.load(Ordering::Acquire);
-        let mut has_failed = self.sync_failed.lock().expect("no panic under this lock");
+        let mut has_failed = self.sync_failed.lock();
         let synced = self.synced.load(Ordering::Acquire);
         if synced >= written {
             return Ok(());
@@ -167,7 +163,7 @@ impl PackFile {
         }
         let outcome = self.file.sync_data();
         *has_failed = outcome.is_err();
-        outcome.map_err(|error| StoreError::io("sync pack", &self.path, error))?;
+        outcome.context("sync pack", &self.path)?;
         self.synced.store(written, Ordering::Release);
         Ok(())
     }
@@ -181,18 +177,16 @@ impl PackFile {
     }
 
     /// The file length in bytes; `None` if the file was unlinked.
-    pub(crate) fn len_if_named(&self) -> Result<Option<u64>, StoreError> {
+    pub(crate) fn len_if_named(&self) -> Result<Option<u64>> {
         let metadata = self.file.metadata();
-        let metadata = metadata.map_err(|error| StoreError::io("stat pack", &self.path, error))?;
+        let metadata = metadata.context("stat pack", &self.path)?;
         Ok((metadata.nlink() > 0).then_some(metadata.len()))
     }
 
     /// Bytes of the file.
-    pub(crate) fn len(&self) -> Result<u64, StoreError> {
+    pub(crate) fn len(&self) -> Result<u64> {
         let metadata = self.file.metadata();
-        Ok(metadata
-            .map_err(|error| StoreError::io("stat pack", &self.path, error))?
-            .len())
+        Ok(metadata.context("stat pack", &self.path)?.len())
     }
 }
 

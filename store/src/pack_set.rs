@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
-use crate::error::StoreError;
+use crate::error::{Context, Result, StoreError};
 use crate::hash::ChunkId;
 use crate::index::SeqRange;
+use crate::lock::Mutex;
 use crate::pack::{FooterEntry, PackFile, PackWriter, pack_path};
 use crate::pack_id::PackId;
 use crate::record::PackSalt;
@@ -45,8 +46,8 @@ struct Open {
 
 impl PackSet {
     /// Opens the folder, creating it if it is absent. Looks at names and lengths only.
-    pub(crate) fn open(root: &Path, len_target: u64) -> Result<PackSet, StoreError> {
-        fs::create_dir_all(root).map_err(|error| StoreError::io("create folder", root, error))?;
+    pub(crate) fn open(root: &Path, len_target: u64) -> Result<PackSet> {
+        fs::create_dir_all(root).context("create folder", root)?;
         let packs = list_packs(root)?;
         let state = Mutex::new(State {
             packs,
@@ -65,12 +66,12 @@ impl PackSet {
 
     /// Every pack on disk, open ones included.
     pub(crate) fn ids(&self) -> BTreeSet<PackId> {
-        self.state().packs.keys().copied().collect()
+        self.state.lock().packs.keys().copied().collect()
     }
 
     /// The packs that no writer holds: these never change again.
     pub(crate) fn sealed(&self) -> BTreeMap<PackId, u64> {
-        let state = self.state();
+        let state = self.state.lock();
         let sealed = state
             .packs
             .iter()
@@ -80,16 +81,16 @@ impl PackSet {
 
     /// Whether the pack is on disk.
     pub(crate) fn contains(&self, id: PackId) -> bool {
-        self.state().packs.contains_key(&id)
+        self.state.lock().packs.contains_key(&id)
     }
 
     /// Bytes of all packs.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.state().packs.values().sum()
+        self.state.lock().packs.values().sum()
     }
 
     /// Checks out a writer: an idle one, or a new pack.
-    pub(crate) fn writer(&self) -> Result<PackWriter, StoreError> {
+    pub(crate) fn writer(&self) -> Result<PackWriter> {
         while let Some(writer) = self.idle_writer() {
             if writer.file().len_if_named()?.is_some() {
                 return Ok(writer);
@@ -97,7 +98,7 @@ impl PackSet {
             // The file was unlinked, so further writes would be lost on restart.
             let id = writer.file().id;
             tracing::error!(pack = %id, "a pack that was being written is gone");
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.open.remove(&id);
             state.packs.remove(&id);
         }
@@ -108,19 +109,19 @@ impl PackSet {
             seqs: SeqRange::EMPTY,
             chunks: Vec::new(),
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.packs.insert(id, writer.len());
         state.open.insert(id, open);
         Ok(writer)
     }
 
     fn idle_writer(&self) -> Option<PackWriter> {
-        self.state().idle.pop()
+        self.state.lock().idle.pop()
     }
 
     /// Records a pack's current length, for the store's size.
     pub(crate) fn grown(&self, id: PackId, len: u64) {
-        self.state().packs.insert(id, len);
+        self.state.lock().packs.insert(id, len);
     }
 
     /// Whether a writer's pack has reached its target length.
@@ -131,12 +132,12 @@ impl PackSet {
     /// Takes a writer back for the next import.
     pub(crate) fn check_in(&self, writer: PackWriter) {
         self.grown(writer.file().id, writer.len());
-        self.state().idle.push(writer);
+        self.state.lock().idle.push(writer);
     }
 
     /// The idle packs that [`PackSet::take_idle`] would take, with their records.
     pub(crate) fn idle(&self) -> Vec<(Arc<PackFile>, Vec<FooterEntry>)> {
-        let state = self.state();
+        let state = self.state.lock();
         let idle = state.idle.iter();
         idle.map(|writer| (Arc::clone(writer.file()), writer.entries().to_vec()))
             .collect()
@@ -144,18 +145,19 @@ impl PackSet {
 
     /// Takes all idle writers, to seal them.
     pub(crate) fn take_idle(&self) -> Vec<PackWriter> {
-        std::mem::take(&mut self.state().idle)
+        std::mem::take(&mut self.state.lock().idle)
     }
 
     /// Notes that a writer's pack is sealed and durable.
     pub(crate) fn sealed_now(&self, writer: PackWriter) {
         self.grown(writer.file().id, writer.len());
-        self.state().open.remove(&writer.file().id);
+        self.state.lock().open.remove(&writer.file().id);
     }
 
     /// The packs that are being written, for syncing.
     pub(crate) fn open_files(&self) -> Vec<Arc<PackFile>> {
-        self.state()
+        self.state
+            .lock()
             .open
             .values()
             .map(|open| Arc::clone(&open.file))
@@ -164,28 +166,29 @@ impl PackSet {
 
     /// Notes a chunk that was appended to an open pack.
     pub(crate) fn note_chunk(&self, id: PackId, chunk: ChunkId, record_len: u64) {
-        if let Some(open) = self.state().open.get_mut(&id) {
+        if let Some(open) = self.state.lock().open.get_mut(&id) {
             open.chunks.push((chunk, record_len));
         }
     }
 
     /// The chunks in packs that are being written, with the bytes of their records.
     pub(crate) fn open_chunks(&self) -> Vec<(ChunkId, u64)> {
-        let state = self.state();
+        let state = self.state.lock();
         let chunks = state.open.values().flat_map(|open| &open.chunks);
         chunks.copied().collect()
     }
 
     /// Notes the sequence number of a row about to be written to an open pack.
     pub(crate) fn note_seq(&self, id: PackId, seq: u64) {
-        if let Some(open) = self.state().open.get_mut(&id) {
+        if let Some(open) = self.state.lock().open.get_mut(&id) {
             open.seqs = open.seqs.with(seq);
         }
     }
 
     /// The sequence numbers in a pack that is being written.
     pub(crate) fn seqs_of_open(&self, id: PackId) -> SeqRange {
-        self.state()
+        self.state
+            .lock()
             .open
             .get(&id)
             .map_or(SeqRange::EMPTY, |open| open.seqs)
@@ -193,7 +196,8 @@ impl PackSet {
 
     /// The sequence numbers in the packs that are being written.
     pub(crate) fn open_seqs(&self) -> BTreeMap<PackId, SeqRange> {
-        self.state()
+        self.state
+            .lock()
             .open
             .iter()
             .map(|(id, open)| (*id, open.seqs))
@@ -201,7 +205,7 @@ impl PackSet {
     }
 
     /// The pack for reading; `None` if it is gone.
-    pub(crate) fn file(&self, id: PackId) -> Result<Option<Arc<PackFile>>, StoreError> {
+    pub(crate) fn file(&self, id: PackId) -> Result<Option<Arc<PackFile>>> {
         if let Some(file) = self.cached(id) {
             return Ok(Some(file));
         }
@@ -212,7 +216,7 @@ impl PackSet {
             }
             Err(error) => return Err(error),
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.handles.len() >= HANDLES_MAX {
             state.handles.pop_front();
         }
@@ -221,19 +225,19 @@ impl PackSet {
     }
 
     /// Bytes of a pack on disk; `None` if its file is gone, whether or not it is open here.
-    pub(crate) fn len_on_disk(&self, id: PackId) -> Result<Option<u64>, StoreError> {
+    pub(crate) fn len_on_disk(&self, id: PackId) -> Result<Option<u64>> {
         let Some(file) = self.file(id)? else {
             return Ok(None);
         };
         let len = file.len_if_named()?;
         if len.is_none() {
-            self.state().handles.retain(|file| file.id != id);
+            self.state.lock().handles.retain(|file| file.id != id);
         }
         Ok(len)
     }
 
     /// Deletes a sealed pack. Open handles keep reading it.
-    pub(crate) fn delete(&self, id: PackId) -> Result<(), StoreError> {
+    pub(crate) fn delete(&self, id: PackId) -> Result<()> {
         let path = pack_path(&self.root, id);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -241,14 +245,14 @@ impl PackSet {
             }
             Ok(()) | Err(_) => {}
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.packs.remove(&id);
         state.handles.retain(|file| file.id != id);
         Ok(())
     }
 
     fn cached(&self, id: PackId) -> Option<Arc<PackFile>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(open) = state.open.get(&id) {
             return Some(Arc::clone(&open.file));
         }
@@ -257,16 +261,10 @@ impl PackSet {
         state.handles.push_back(Arc::clone(&file));
         Some(file)
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .expect("no thread panics while it holds the pack list")
-    }
 }
 
 /// Makes the removal of packs durable.
-pub(crate) fn sync_folders(root: &Path, ids: &[PackId]) -> Result<(), StoreError> {
+pub(crate) fn sync_folders(root: &Path, ids: &[PackId]) -> Result<()> {
     let folders: BTreeSet<PathBuf> = ids
         .iter()
         .filter_map(|id| pack_path(root, *id).parent().map(Path::to_owned))
@@ -274,12 +272,12 @@ pub(crate) fn sync_folders(root: &Path, ids: &[PackId]) -> Result<(), StoreError
     for folder in folders {
         File::open(&folder)
             .and_then(|file| file.sync_all())
-            .map_err(|error| StoreError::io("sync folder", &folder, error))?;
+            .context("sync folder", &folder)?;
     }
     Ok(())
 }
 
-fn list_packs(root: &Path) -> Result<BTreeMap<PackId, u64>, StoreError> {
+fn list_packs(root: &Path) -> Result<BTreeMap<PackId, u64>> {
     let failed = |error| StoreError::io("list packs", root, error);
     let mut packs = BTreeMap::new();
     for folder in fs::read_dir(root).map_err(failed)? {

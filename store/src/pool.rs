@@ -1,10 +1,11 @@
 //! A bounded pool of threads for hashing and compressing chunks.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 
 use crate::frame::{FrameDecoder, FrameEncoder};
+use crate::lock::Mutex;
 
 /// Per-thread state reused across jobs.
 pub(crate) struct Scratch {
@@ -82,7 +83,7 @@ fn run(queue: &Mutex<Receiver<Job>>) {
         decoder: FrameDecoder::new(),
     };
     loop {
-        let job = queue.lock().expect("receiving does not panic").recv();
+        let job = queue.lock().recv();
         let Ok(job) = job else { return };
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| job(&mut scratch)));
         if outcome.is_err() {

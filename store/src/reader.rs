@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::frame::{FrameDecoder, check};
 use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
@@ -53,10 +53,7 @@ enum Form {
 impl Store {
     /// Opens a NAR, checking that its packs exist and are long enough. `None` if the NAR or any
     /// chunk is missing.
-    ///
-    /// # Errors
-    /// [`StoreError`] if index or packs cannot be read.
-    pub fn open_nar(&self, hash: &NarHash) -> Result<Option<NarReader>, StoreError> {
+    pub fn open_nar(&self, hash: &NarHash) -> Result<Option<NarReader>> {
         for _ in 0..COPIES_MAX {
             let Some((row, nar)) = self.inner.find_nar(hash)? else {
                 return Ok(None);
@@ -85,10 +82,7 @@ impl Store {
     /// stored. Blocks on disk I/O.
     ///
     /// A chunk may be collected unless a lease holds it.
-    ///
-    /// # Errors
-    /// [`StoreError`] if locators or packs cannot be read.
-    pub fn frame(&self, id: &ChunkId) -> Result<Option<Bytes>, StoreError> {
+    pub fn frame(&self, id: &ChunkId) -> Result<Option<Bytes>> {
         for _ in 0..COPIES_MAX {
             let Some(at) = self.inner.lookup(id)? else {
                 return Ok(None);
@@ -101,10 +95,7 @@ impl Store {
     }
 
     /// The manifest of a NAR, whether or not all its chunks are here.
-    ///
-    /// # Errors
-    /// [`StoreError`] if index or packs cannot be read.
-    pub fn manifest(&self, hash: &NarHash) -> Result<Option<Manifest>, StoreError> {
+    pub fn manifest(&self, hash: &NarHash) -> Result<Option<Manifest>> {
         self.inner.manifest(hash)
     }
 }
@@ -164,18 +155,14 @@ impl BlockReader {
 
     /// The next block; `None` at the end of the range. Reads the disk, so it may block.
     ///
-    /// # Errors
-    /// [`StoreError::Chunk`] if a chunk has no undamaged copy; the NAR is then hidden until it is
-    /// pushed again. Other [`StoreError`]s if the disk fails.
-    pub fn next_block(&mut self) -> Result<Option<Bytes>, StoreError> {
+    /// **Errors**: [`StoreError::Chunk`] if a chunk has no undamaged copy; the NAR is then hidden
+    /// until it is pushed again. Other [`StoreError`]s if the disk fails.
+    pub fn next_block(&mut self) -> Result<Option<Bytes>> {
         self.next_block_within(BLOCK_LEN)
     }
 
     /// As [`BlockReader::next_block`], with blocks of `len_max` bytes at most, or of one chunk.
-    ///
-    /// # Errors
-    /// As [`BlockReader::next_block`].
-    pub fn next_block_within(&mut self, len_max: usize) -> Result<Option<Bytes>, StoreError> {
+    pub fn next_block_within(&mut self, len_max: usize) -> Result<Option<Bytes>> {
         if self.range.is_empty() || self.position >= self.range.end {
             return Ok(None);
         }
@@ -200,7 +187,7 @@ impl BlockReader {
         }
     }
 
-    fn read_frames(&mut self, len_max: usize) -> Result<Vec<u8>, StoreError> {
+    fn read_frames(&mut self, len_max: usize) -> Result<Vec<u8>> {
         let run = self.next_run(len_max);
         let mut bytes = self.read_run(&run)?;
         // Close the gaps that the record headers leave.
@@ -218,7 +205,7 @@ impl BlockReader {
         Ok(bytes)
     }
 
-    fn read_plain(&mut self, len_max: usize) -> Result<Vec<u8>, StoreError> {
+    fn read_plain(&mut self, len_max: usize) -> Result<Vec<u8>> {
         let run = self.next_run(len_max);
         let bytes = self.read_run(&run)?;
         let mut decoder = self.decoder.take().unwrap_or_default();
@@ -262,7 +249,7 @@ impl BlockReader {
     }
 
     /// The records of a run, each checked against the manifest.
-    fn read_run(&self, run: &Range<usize>) -> Result<Vec<u8>, StoreError> {
+    fn read_run(&self, run: &Range<usize>) -> Result<Vec<u8>> {
         let entries = &self.entries()[run.clone()];
         let at = &self.nar.nar.at[run.clone()];
         let len: usize = entries
@@ -282,11 +269,7 @@ impl BlockReader {
     }
 
     /// Slow path: reads each record separately, from any intact copy.
-    fn read_one_by_one(
-        &self,
-        entries: &[ManifestEntry],
-        at: &[Location],
-    ) -> Result<Vec<u8>, StoreError> {
+    fn read_one_by_one(&self, entries: &[ManifestEntry], at: &[Location]) -> Result<Vec<u8>> {
         let store = &self.nar.store;
         let mut out = Vec::new();
         for (entry, at) in entries.iter().zip(at) {
@@ -312,7 +295,7 @@ impl BlockReader {
     }
 
     /// Hides the NAR after losing a chunk, unless the NAR was reimported meanwhile.
-    fn lost(&self, id: ChunkId) -> Result<StoreError, StoreError> {
+    fn lost(&self, id: ChunkId) -> Result<StoreError> {
         let hash = self.nar.nar.manifest.nar_hash();
         if self
             .nar
@@ -349,7 +332,7 @@ impl BlockReader {
 }
 
 impl PackFile {
-    fn read_at(&self, len: usize, offset: u64) -> Result<Vec<u8>, StoreError> {
+    fn read_at(&self, len: usize, offset: u64) -> Result<Vec<u8>> {
         let mut out = Vec::with_capacity(len);
         while out.len() < len {
             let at = offset + out.len() as u64;
@@ -391,7 +374,7 @@ impl Inner {
     ///
     /// Marks an incomplete NAR as damaged. Retries if a collection moves the manifest during the
     /// lookup; a NAR dropped meanwhile is simply missing.
-    fn find_nar(&self, hash: &NarHash) -> Result<Option<(NarRow, Arc<Located>)>, StoreError> {
+    fn find_nar(&self, hash: &NarHash) -> Result<Option<(NarRow, Arc<Located>)>> {
         if self.is_damaged(hash) {
             return Ok(None);
         }
@@ -411,7 +394,7 @@ impl Inner {
 
     /// Forgets the NAR's chunk copies that were lost to deleted or truncated packs, so lookups find
     /// other copies. Returns whether any were lost.
-    fn forget_lost(&self, nar: &Located) -> Result<bool, StoreError> {
+    fn forget_lost(&self, nar: &Located) -> Result<bool> {
         let mut lost = false;
         for (pack, end) in &nar.packs {
             let len = self.packs.len_on_disk(*pack)?.unwrap_or(0);
@@ -431,7 +414,7 @@ impl Inner {
     }
 
     /// The manifest of a NAR; `None` if it is not here or damaged.
-    pub(crate) fn manifest(&self, hash: &NarHash) -> Result<Option<Manifest>, StoreError> {
+    pub(crate) fn manifest(&self, hash: &NarHash) -> Result<Option<Manifest>> {
         match self.index()?.nar(hash)? {
             Some(row) => self.manifest_at(hash, &row),
             None => Ok(None),
@@ -439,11 +422,7 @@ impl Inner {
     }
 
     /// The manifest that an index row points to; `None` if it is damaged.
-    pub(crate) fn manifest_at(
-        &self,
-        hash: &NarHash,
-        row: &NarRow,
-    ) -> Result<Option<Manifest>, StoreError> {
+    pub(crate) fn manifest_at(&self, hash: &NarHash, row: &NarRow) -> Result<Option<Manifest>> {
         let at = FooterEntry {
             kind: RecordKind::Manifest,
             key: *hash.as_bytes(),
@@ -461,7 +440,7 @@ impl Inner {
     }
 
     /// Locates all chunks of a NAR. `None` if any is missing.
-    fn located(&self, hash: &NarHash, row: &NarRow) -> Result<Option<Arc<Located>>, StoreError> {
+    fn located(&self, hash: &NarHash, row: &NarRow) -> Result<Option<Arc<Located>>> {
         if let Some(nar) = self.nars.find(hash, row.seq) {
             return Ok(Some(nar));
         }

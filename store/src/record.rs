@@ -147,8 +147,7 @@ impl RecordHeader {
 
     /// Reads a header of a pack with this salt.
     ///
-    /// # Errors
-    /// [`BadHeader`] unless every byte is as [`RecordHeader::encode`] wrote it.
+    /// **Errors**: [`BadHeader`] unless every byte is as [`RecordHeader::encode`] wrote it.
     pub fn decode(bytes: &[u8; HEADER_LEN], salt: &PackSalt) -> Result<RecordHeader, BadHeader> {
         let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));

@@ -28,8 +28,6 @@ pub struct SecretKey {
 
 impl SecretKey {
     /// Derives a key called `name` from `seed`, which must be random.
-    ///
-    /// **Errors** when `name` is not a key name.
     pub fn generate(name: &str, seed: [u8; 32]) -> Result<Self, KeyError> {
         Ok(Self {
             name: name.parse()?,
@@ -148,8 +146,6 @@ pub struct Signature {
 impl Signature {
     /// Parses a signature. `None` if its length shows it is not ed25519: Determinate Nix also signs
     /// with ECDSA and ML-DSA.
-    ///
-    /// **Errors**: `text` is not a signature of any kind.
     pub fn parse_known(text: &str) -> Result<Option<Self>, KeyError> {
         match text.parse() {
             Ok(signature) => Ok(Some(signature)),

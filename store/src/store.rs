@@ -10,15 +10,16 @@ use std::collections::HashSet;
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::cache_name::CacheName;
-use crate::error::StoreError;
+use crate::error::{Context, Result, StoreError};
 use crate::evicted::Evicted;
 use crate::hash::{ChunkId, NarHash};
 use crate::lease::{Lease, LeaseTable};
 use crate::locator::{Location, Locator, LocatorError, LocatorOptions};
+use crate::lock::{Mutex, RwLock};
 use crate::pack::FooterEntry;
 use crate::pack_set::PackSet;
 use crate::pool::Pool;
@@ -120,10 +121,9 @@ impl Store {
     ///
     /// An index that cannot be opened is rebuilt from the packs.
     ///
-    /// # Errors
-    /// [`StoreError::Locked`] if another process has it open, [`StoreError::Format`] if it is of
-    /// another version, [`StoreError::Io`] if the directory or a pack cannot be read.
-    pub fn open(dir: &Path, mut options: Options) -> Result<Store, StoreError> {
+    /// **Errors**: [`StoreError::Locked`] if another process has it open, [`StoreError::Format`] if
+    /// it is of another version, [`StoreError::Io`] if the directory or a pack cannot be read.
+    pub fn open(dir: &Path, mut options: Options) -> Result<Store> {
         if let Some(cap) = options.size_cap {
             options.pack_len_target = options.pack_len_target.min(cap / PACKS_UNDER_CAP);
         }
@@ -176,20 +176,15 @@ impl Store {
     ///
     /// Access times are lost: no path [expires](Store::expire) until a full retention period has
     /// passed, and eviction falls back to publish order.
-    ///
-    /// # Errors
-    /// [`StoreError::Locked`] if a process has the store open, [`StoreError::Io`].
-    pub fn forget_index(dir: &Path) -> Result<(), StoreError> {
+    pub fn forget_index(dir: &Path) -> Result<()> {
         let _lock = lock(dir)?;
         remove_dir(&dir.join("index"))?;
         remove_dir(&dir.join("locator"))
     }
 
     /// Seals all packs and makes everything durable. The store stays usable.
-    ///
-    /// # Errors
-    /// [`StoreError`]; nothing acknowledged is lost, the next open recovers.
-    pub fn close(&self) -> Result<(), StoreError> {
+    /// After an error, nothing acknowledged is lost, the next open recovers.
+    pub fn close(&self) -> Result<()> {
         self.inner.evicted.save(&self.inner.dir);
         self.inner.timeline.save();
         self.inner.flush_touches()?;
@@ -207,21 +202,15 @@ impl Store {
     /// present only after this call.
     pub fn hold(&self, lease: &Lease, nars: impl IntoIterator<Item = NarHash>) {
         // Must not run between planning an eviction and finishing it.
-        let _shared = self
-            .inner
-            .publishing
-            .read()
-            .expect("no panic under this lock");
+        let _shared = self.inner.publishing.read();
         nars.into_iter().for_each(|nar| lease.hold(nar));
     }
 
     /// Runs one step of background work. Returns `true` if more work is ready.
     ///
     /// Merges locator runs, writes out access times, measures the size.
-    ///
-    /// # Errors
-    /// [`StoreError`]; what was not done is tried again by the next step.
-    pub fn maintain(&self) -> Result<bool, StoreError> {
+    /// After an error, the next step does the rest.
+    pub fn maintain(&self) -> Result<bool> {
         self.inner.timeline.look();
         self.inner.writable_index()?.make_room(0)?;
         self.inner.ballast.take_on();
@@ -232,10 +221,7 @@ impl Store {
     }
 
     /// Returns whether each chunk must be uploaded. The lease holds the chunks already present.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the locator table cannot be read.
-    pub fn missing(&self, lease: &Lease, ids: &[ChunkId]) -> Result<Vec<bool>, StoreError> {
+    pub fn missing(&self, lease: &Lease, ids: &[ChunkId]) -> Result<Vec<bool>> {
         let found = self.inner.lookup_many(ids)?;
         let is_held = |(id, at): (&ChunkId, Option<Location>)| {
             at.is_some_and(|at| self.inner.hold(lease, id, &at))
@@ -244,10 +230,7 @@ impl Store {
     }
 
     /// The plain bytes of a chunk; `None` if no undamaged copy of it is here.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the locator table or a pack cannot be read.
-    pub fn chunk(&self, id: &ChunkId) -> Result<Option<Vec<u8>>, StoreError> {
+    pub fn chunk(&self, id: &ChunkId) -> Result<Option<Vec<u8>>> {
         self.inner.read_small(std::iter::once(*id))
     }
 }
@@ -257,16 +240,16 @@ impl Inner {
         Lease::new(&self.leases)
     }
 
-    pub(crate) fn next_seq(&self) -> Result<u64, StoreError> {
+    pub(crate) fn next_seq(&self) -> Result<u64> {
         self.seq.next()
     }
 
-    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>, StoreError> {
+    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>> {
         Ok(self.lookup_many(std::slice::from_ref(id))?.pop().flatten())
     }
 
     /// The chunks' locations, in input order.
-    pub(crate) fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<Location>>, StoreError> {
+    pub(crate) fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<Location>>> {
         match self.locator.lookup_many(ids) {
             Err(error @ (LocatorError::Damaged { .. } | LocatorError::Read { .. })) => {
                 tracing::warn!(%error, "locator run set aside; reading its packs again");
@@ -278,11 +261,7 @@ impl Inner {
     }
 
     /// Locates a chunk and holds it under the lease. `None` if it must be stored (again).
-    pub(crate) fn locate(
-        &self,
-        lease: &Lease,
-        id: &ChunkId,
-    ) -> Result<Option<Location>, StoreError> {
+    pub(crate) fn locate(&self, lease: &Lease, id: &ChunkId) -> Result<Option<Location>> {
         Ok(self.lookup(id)?.filter(|at| self.hold(lease, id, at)))
     }
 
@@ -294,11 +273,7 @@ impl Inner {
     /// Reads a chunk's frame. `None` if this copy is missing or damaged.
     ///
     /// A damaged copy is quarantined.
-    pub(crate) fn read_frame(
-        &self,
-        id: &ChunkId,
-        at: &Location,
-    ) -> Result<Option<(Vec<u8>, u64)>, StoreError> {
+    pub(crate) fn read_frame(&self, id: &ChunkId, at: &Location) -> Result<Option<(Vec<u8>, u64)>> {
         let Some(pack) = self.packs.file(at.pack)? else {
             self.locator.forget(id, at);
             return Ok(None);
@@ -312,17 +287,13 @@ impl Inner {
 
     /// Runs the removal `work`, releasing the ballast if the disk is full.
     ///
-    /// # Errors
-    /// Those of `work`, which may run twice.
-    pub(crate) fn with_ballast<T>(
-        &self,
-        work: impl FnMut() -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+    /// **Errors**: Those of `work`, which may run twice.
+    pub(crate) fn with_ballast<T>(&self, work: impl FnMut() -> Result<T>) -> Result<T> {
         self.ballast.or_drop(work)
     }
 
     /// Permanently retires a damaged copy of a chunk.
-    pub(crate) fn quarantine(&self, id: &ChunkId, at: &Location) -> Result<(), StoreError> {
+    pub(crate) fn quarantine(&self, id: &ChunkId, at: &Location) -> Result<()> {
         tracing::error!(chunk = %id, pack = %at.pack, offset = at.offset, "damaged chunk quarantined");
         self.locator.forget(id, at);
         self.index()?.add_bad_copy(id, at)?;
@@ -342,8 +313,8 @@ impl Inner {
     }
 
     /// Marks a NAR as not servable, or clears the mark.
-    pub(crate) fn set_damaged(&self, nar: &NarHash, damaged: bool) -> Result<(), StoreError> {
-        let mut set = self.damaged.write().expect("no panic under this lock");
+    pub(crate) fn set_damaged(&self, nar: &NarHash, damaged: bool) -> Result<()> {
+        let mut set = self.damaged.write();
         let changed = if damaged {
             set.insert(*nar)
         } else {
@@ -357,10 +328,7 @@ impl Inner {
     }
 
     pub(crate) fn is_damaged(&self, nar: &NarHash) -> bool {
-        self.damaged
-            .read()
-            .expect("no panic under this lock")
-            .contains(nar)
+        self.damaged.read().contains(nar)
     }
 }
 
@@ -382,15 +350,15 @@ pub(crate) fn now() -> u64 {
         .map_or(0, |since| since.as_secs())
 }
 
-fn lock(dir: &Path) -> Result<File, StoreError> {
-    fs::create_dir_all(dir).map_err(|error| StoreError::io("create folder", dir, error))?;
+fn lock(dir: &Path) -> Result<File> {
+    fs::create_dir_all(dir).context("create folder", dir)?;
     let path = dir.join("lock");
     let file = File::options()
         .create(true)
         .truncate(false)
         .write(true)
         .open(&path);
-    let file = file.map_err(|error| StoreError::io("open", &path, error))?;
+    let file = file.context("open", &path)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(StoreError::Locked(dir.to_owned())),
@@ -398,11 +366,11 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
     }
 }
 
-fn check_format(dir: &Path) -> Result<(), StoreError> {
+fn check_format(dir: &Path) -> Result<()> {
     let path = dir.join("format");
     let found = match fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        found => found.map_err(|error| StoreError::io("read", &path, error))?,
+        found => found.context("read", &path)?,
     };
     let found = String::from_utf8_lossy(&found).trim().to_owned();
     if found == FORMAT {
@@ -421,7 +389,7 @@ fn check_format(dir: &Path) -> Result<(), StoreError> {
 }
 
 /// Replaces a small file atomically and durably.
-pub(crate) fn write_durably(path: &Path, text: &str) -> Result<(), StoreError> {
+pub(crate) fn write_durably(path: &Path, text: &str) -> Result<()> {
     let staged = path.with_extension("new");
     let write = || -> std::io::Result<()> {
         let mut file = File::create(&staged)?;
@@ -430,7 +398,7 @@ pub(crate) fn write_durably(path: &Path, text: &str) -> Result<(), StoreError> {
         fs::rename(&staged, path)?;
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
     };
-    write().map_err(|error| StoreError::io("write", path, error))
+    write().context("write", path)
 }
 
 /// Minimum number of packs that fit under a size cap.

@@ -81,8 +81,6 @@ pub struct StorePath {
 
 impl StorePath {
     /// The path of these two parts.
-    ///
-    /// **Errors** when `name` is invalid.
     pub fn new(hash: StorePathHash, name: &str) -> Result<Self, StorePathError> {
         check_name(name)?;
         Ok(Self {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::frame::FrameDecoder;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
@@ -74,15 +74,15 @@ impl VerifyReport {
 impl Store {
     /// Re-hashes every pack and every NAR. Serving goes on meanwhile; collection waits.
     ///
-    /// # Errors
-    /// [`StoreError`] if something cannot be read at all; damage is no error but a finding.
+    /// **Errors**: [`StoreError`] if something cannot be read at all; damage is no error but a
+    /// finding.
     pub fn verify(
         &self,
         options: &VerifyOptions,
         progress: &mut dyn FnMut(VerifyProgress),
-    ) -> Result<VerifyReport, StoreError> {
+    ) -> Result<VerifyReport> {
         let store = &self.inner;
-        let _turn = store.housekeeping.lock().expect("no panic under this lock");
+        let _turn = store.housekeeping.lock();
         store.seal_idle()?;
         let packs = store.packs.sealed();
         let nars: Vec<(NarHash, NarRow)> = store.index()?.nars().collect::<Result<_, _>>()?;
@@ -117,10 +117,7 @@ impl Store {
 
     /// Whether a NAR is stored and matches its hash. A damaged NAR is hidden until it is pushed
     /// again.
-    ///
-    /// # Errors
-    /// [`StoreError`] if it cannot be read at all.
-    pub fn recheck(&self, hash: &NarHash) -> Result<bool, StoreError> {
+    pub fn recheck(&self, hash: &NarHash) -> Result<bool> {
         // Retry if a collection moved the NAR during the read.
         while let Some(row) = self.nar(hash)? {
             if self.inner.reads_back(hash, &row)? {
@@ -141,7 +138,7 @@ impl Store {
         row: &NarRow,
         options: &VerifyOptions,
         report: &mut VerifyReport,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         report.nars += 1;
         let was_damaged = self.inner.is_damaged(hash);
         let whole = self.inner.reads_back(hash, row)?;
@@ -161,7 +158,7 @@ impl Inner {
         pack: &Arc<PackFile>,
         found: &mut Found,
         report: &mut VerifyReport,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let mut decoder = FrameDecoder::new();
         let contents = read_contents(pack)?;
         report.packs += 1;
@@ -187,7 +184,7 @@ impl Inner {
     ///
     /// A damaged row cannot be identified, so all damaged rows count as needed while the index has
     /// a row that no pack holds.
-    fn assess_damage(&self, found: &Found, report: &mut VerifyReport) -> Result<(), StoreError> {
+    fn assess_damage(&self, found: &Found, report: &mut VerifyReport) -> Result<()> {
         if found.damaged.is_empty() {
             return Ok(());
         }
@@ -208,7 +205,7 @@ impl Inner {
 
     /// Rewrites the rows that only the index has, then rewrites the damaged packs without their bad
     /// records. Skips packs pinned by a lease.
-    fn drop_damage(&self, found: &Found) -> Result<(), StoreError> {
+    fn drop_damage(&self, found: &Found) -> Result<()> {
         if found.damaged.is_empty() {
             return Ok(());
         }
@@ -222,7 +219,7 @@ impl Inner {
     }
 
     /// Whether all chunks of a NAR can be read and make up the NAR; marks nothing.
-    fn reads_back(&self, hash: &NarHash, row: &NarRow) -> Result<bool, StoreError> {
+    fn reads_back(&self, hash: &NarHash, row: &NarRow) -> Result<bool> {
         let Some(manifest) = self.manifest_at(hash, row)? else {
             return Ok(false);
         };
@@ -251,7 +248,7 @@ impl Inner {
         Ok(NarHash::from_bytes(digest.finalize().into()) == *hash)
     }
 
-    fn name_damage(&self, bad: &BTreeSet<NarHash>) -> Result<Vec<DamagedNar>, StoreError> {
+    fn name_damage(&self, bad: &BTreeSet<NarHash>) -> Result<Vec<DamagedNar>> {
         let mut damage: Vec<DamagedNar> = bad
             .iter()
             .map(|hash| DamagedNar {
@@ -281,7 +278,7 @@ struct Found {
 }
 
 /// The sequence number of an intact row; `None` for other records.
-fn row_seq(pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>, StoreError> {
+fn row_seq(pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>> {
     if entry.kind != RecordKind::Row {
         return Ok(None);
     }
@@ -290,11 +287,7 @@ fn row_seq(pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>, StoreErr
 }
 
 /// Whether a record is intact and matches its key.
-fn record_holds(
-    pack: &PackFile,
-    entry: &FooterEntry,
-    decoder: &mut FrameDecoder,
-) -> Result<bool, StoreError> {
+fn record_holds(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder) -> Result<bool> {
     let Some((_, body)) = pack.read_record(entry)? else {
         return Ok(false);
     };

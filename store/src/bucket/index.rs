@@ -20,9 +20,7 @@ pub struct BucketIndex {
 impl BucketIndex {
     /// Opens or creates the index in `dir`. The caller must ensure that only one process has it
     /// open.
-    ///
-    /// # Errors
-    /// [`LocatorError`]; the directory may be removed then, and filled again.
+    /// After an error, the directory may be removed, and filled again.
     pub fn open(dir: &Path) -> Result<BucketIndex, LocatorError> {
         std::fs::create_dir_all(dir).map_err(|source| LocatorError::Write {
             path: dir.to_owned(),
@@ -88,17 +86,11 @@ impl BucketIndex {
     }
 
     /// Runs one maintenance step. Returns `true` if more work is ready.
-    ///
-    /// # Errors
-    /// [`LocatorError`]; it can be tried again.
     pub fn maintain(&self) -> Result<bool, LocatorError> {
         self.locator.maintain()
     }
 
     /// Persists the added entries.
-    ///
-    /// # Errors
-    /// [`LocatorError`]; it can be tried again.
     pub fn flush(&self) -> Result<(), LocatorError> {
         self.locator.flush()
     }

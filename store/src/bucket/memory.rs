@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::ready;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use bytes::Bytes;
 use super::{
     Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page, is_key, is_key_prefix,
 };
+use crate::lock::Mutex;
 
 /// A client of an in-memory bucket.
 #[derive(Debug)]
@@ -160,51 +161,52 @@ impl MemoryBucket {
     /// Injects `faults` into this client's next requests, in order, before any random faults.
     pub fn script(&self, faults: impl IntoIterator<Item = Option<Fault>>) {
         let faults = faults.into_iter().map(|fault| (None, fault));
-        self.client().script.extend(faults);
+        self.client.lock().script.extend(faults);
     }
 
     /// Injects `fault` into the next `operation` not matched by an earlier script entry.
     pub fn script_next(&self, operation: Operation, fault: Fault) {
-        self.client()
+        self.client
+            .lock()
             .script
             .push_back((Some(operation), Some(fault)));
     }
 
     /// Injects random faults, determined by `seed`, into this client's later requests.
     pub fn chances(&self, seed: u64, chances: Chances) {
-        let mut client = self.client();
+        let mut client = self.client.lock();
         client.random = seed;
         client.chances = chances;
     }
 
     /// Sets whether the server is unreachable from this client.
     pub fn down(&self, is_down: bool) {
-        self.client().is_down = is_down;
+        self.client.lock().is_down = is_down;
     }
 
     /// Sets this client's reported upload speed; `None` means unknown.
     pub fn uplink(&self, bytes_per_second: Option<u64>) {
-        self.client().health.upload_bytes_per_second = bytes_per_second;
+        self.client.lock().health.upload_bytes_per_second = bytes_per_second;
     }
 
     /// Makes listings lag by this many changes, at most 64.
     pub fn lists_lag(&self, changes: usize) {
-        self.server().list_lag = changes.min(HISTORY_MAX);
+        self.server.lock().list_lag = changes.min(HISTORY_MAX);
     }
 
     /// Sets the maximum number of objects per page, at least one.
     pub fn page_len(&self, len: usize) {
-        self.server().page_len = len.max(1);
+        self.server.lock().page_len = len.max(1);
     }
 
     /// Sets the server's clock.
     pub fn clock(&self, now: SystemTime) {
-        self.server().now = now;
+        self.server.lock().now = now;
     }
 
     /// Applies all delayed writes and deletions now and returns their count.
     pub fn settle(&self) -> usize {
-        let mut server = self.server();
+        let mut server = self.server.lock();
         let pending = std::mem::take(&mut server.pending);
         let count = pending.len();
         pending.into_iter().for_each(|one| server.apply(one.effect));
@@ -213,7 +215,7 @@ impl MemoryBucket {
 
     /// Keys and bodies of all objects, bypassing faults.
     pub fn objects(&self) -> BTreeMap<String, Bytes> {
-        let server = self.server();
+        let server = self.server.lock();
         let objects = server.objects.iter();
         objects
             .map(|(key, stored)| (key.clone(), stored.body.clone()))
@@ -222,25 +224,17 @@ impl MemoryBucket {
 
     /// Writes an object, bypassing faults, to simulate another writer or corruption.
     pub fn set(&self, key: &str, body: Bytes) {
-        self.server().apply(Effect::Put(key.to_owned(), body));
+        self.server.lock().apply(Effect::Put(key.to_owned(), body));
     }
 
     /// Moves an object to cold storage: it is listed and has a length, and cannot be read.
     pub fn archive(&self, key: &str) {
-        self.server().archived.insert(key.to_owned());
+        self.server.lock().archived.insert(key.to_owned());
     }
 
     /// Deletes an object, bypassing faults.
     pub fn unset(&self, key: &str) {
-        self.server().apply(Effect::Delete(key.to_owned()));
-    }
-
-    fn client(&self) -> MutexGuard<'_, Client> {
-        self.client.lock().expect("no panic under this lock")
-    }
-
-    fn server(&self) -> MutexGuard<'_, Server> {
-        self.server.lock().expect("no panic under this lock")
+        self.server.lock().apply(Effect::Delete(key.to_owned()));
     }
 
     /// Counts a request and runs `what` unless a fault prevents it.
@@ -251,7 +245,7 @@ impl MemoryBucket {
         effect: Option<Effect>,
         what: impl FnOnce(&Server) -> Result<T, BucketError>,
     ) -> Result<T, BucketError> {
-        let mut client = self.client();
+        let mut client = self.client.lock();
         let is_right = match operation {
             Operation::List => is_key_prefix(key),
             _ => is_key(key),
@@ -261,7 +255,7 @@ impl MemoryBucket {
                 key: key.to_owned(),
             });
         }
-        let mut server = self.server();
+        let mut server = self.server.lock();
         client.counters.of_mut(operation).requests += 1;
         let fault = client.fault(operation);
         let outcome = if client.is_down {
@@ -337,17 +331,17 @@ impl Bucket for MemoryBucket {
     }
 
     fn counters(&self) -> Counters {
-        self.client().counters.clone()
+        self.client.lock().counters.clone()
     }
 
     fn health(&self) -> Health {
-        self.client().health.clone()
+        self.client.lock().health.clone()
     }
 }
 
 impl MemoryBucket {
     fn count_bytes(&self, operation: Operation, len: u64) {
-        self.client().counters.of_mut(operation).bytes += len;
+        self.client.lock().counters.of_mut(operation).bytes += len;
     }
 }
 

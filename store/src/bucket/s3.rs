@@ -26,7 +26,7 @@ use std::error::Error;
 use std::fmt;
 use std::future::Future;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use aws_sdk_s3::Client;
@@ -40,6 +40,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use super::{
     Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page, is_key, is_key_prefix,
 };
+use crate::lock::Mutex;
 use answer::{beyond, collect, content_length, held_against};
 use breaker::Breaker;
 use clock::ServerClock;
@@ -82,8 +83,6 @@ impl S3Bucket {
     /// Creates a client. Sends no request, so the bucket may not exist.
     ///
     /// Loads the system certificates if the endpoint is `https://`.
-    ///
-    /// **Errors**: the options are invalid.
     pub fn new(options: S3Options) -> Result<S3Bucket, S3OptionsError> {
         options.check()?;
         let clock = Arc::new(ServerClock::default());
@@ -102,10 +101,6 @@ impl S3Bucket {
             clock,
             state: Mutex::default(),
         })
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
     }
 
     fn asked<'a>(&'a self, operation: Operation, key: &'a str) -> Asked<'a> {
@@ -178,7 +173,7 @@ impl S3Bucket {
                 return self.note_outcome(asked, Err(failure.error(asked, may_be_done)));
             }
             sleep(pause).await;
-            self.state().counters.of_mut(asked.operation).retries += 1;
+            self.state.lock().counters.of_mut(asked.operation).retries += 1;
             attempt += 1;
         }
     }
@@ -200,7 +195,7 @@ impl S3Bucket {
         let began = self.begin(operation)?;
         let left = deadline.saturating_duration_since(began);
         let speed = match operation {
-            Operation::Put => self.state().uplink.bytes_per_second(),
+            Operation::Put => self.state.lock().uplink.bytes_per_second(),
             _ => None,
         };
         let time = self.policy.attempt_time(bytes, speed).min(left);
@@ -211,7 +206,7 @@ impl S3Bucket {
     }
 
     fn refuse_while_open(&self) -> Result<(), Failure> {
-        let state = self.state();
+        let state = self.state.lock();
         match state.breaker.open_until() {
             Some(until) if Instant::now() < until => {
                 Err(Failure::BreakerOpen(state.outage.clone()))
@@ -223,7 +218,7 @@ impl S3Bucket {
     /// Counts an attempt that is about to be sent, unless the breaker rejects it.
     fn begin(&self, operation: Operation) -> Result<Instant, Failure> {
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.breaker.admits(now) {
             return Err(Failure::BreakerOpen(state.outage.clone()));
         }
@@ -239,7 +234,7 @@ impl S3Bucket {
         place: &Place<'_>,
         failure: Option<&Failure>,
     ) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match failure.and_then(|failure| Some((failure, failure.outage()?))) {
             Some((failure, reason)) => {
                 let now = Instant::now();
@@ -266,7 +261,7 @@ impl S3Bucket {
         asked: Asked<'_>,
         outcome: Result<T, BucketError>,
     ) -> Result<T, BucketError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let error = outcome.as_ref().err();
         match error.filter(|error| !error.is_of_object()) {
             Some(_) => {
@@ -282,7 +277,7 @@ impl S3Bucket {
     }
 
     fn count_bytes(&self, operation: Operation, len: usize) {
-        self.state().counters.of_mut(operation).bytes += len as u64;
+        self.state.lock().counters.of_mut(operation).bytes += len as u64;
     }
 
     async fn put_once(&self, key: &str, body: Bytes) -> Result<(), BucketError> {
@@ -305,7 +300,7 @@ impl S3Bucket {
                 .map_err(|error| self.failure(asked, error))
         };
         let sent = self.once(asked, len as u64, request).await;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &sent {
             Ok(took) => {
                 state.uplink.sent(len, *took);
@@ -467,7 +462,7 @@ impl S3Bucket {
             Ok(output) => {
                 // With versioning suspended, the delete marker replaces the deleted object.
                 let is_marked = output.delete_marker() == Some(true);
-                self.state().keeps_versions = is_marked && output.version_id() != Some("null");
+                self.state.lock().keeps_versions = is_marked && output.version_id() != Some("null");
                 Ok(())
             }
             Err(Failure::Answered(BucketError::NotFound { .. })) => Ok(()),
@@ -551,11 +546,11 @@ impl Bucket for S3Bucket {
     }
 
     fn counters(&self) -> Counters {
-        self.state().counters.clone()
+        self.state.lock().counters.clone()
     }
 
     fn health(&self) -> Health {
-        let state = self.state();
+        let state = self.state.lock();
         let now = Instant::now();
         let left = state
             .breaker

@@ -7,7 +7,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::error::StoreError;
+use crate::error::Result;
 use crate::store::Inner;
 
 /// Progress of the current step.
@@ -27,7 +27,7 @@ impl Pace {
 
 impl Inner {
     /// Notes that a record of `len` bytes was copied; ends the step when it is long enough.
-    pub(super) fn keep_pace(&self, pace: &mut Pace, len: u64) -> Result<(), StoreError> {
+    pub(super) fn keep_pace(&self, pace: &mut Pace, len: u64) -> Result<()> {
         pace.copied += len;
         if pace.copied < STEP {
             return Ok(());

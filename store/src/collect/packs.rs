@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::collect::live::LiveSet;
 use crate::collect::pace::Pace;
 use crate::collect::{CollectOptions, CollectReport, Pressure};
-use crate::error::StoreError;
+use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{ManifestAt, SeqRange};
 use crate::locator::Location;
@@ -62,7 +62,7 @@ impl Inner {
         dropped: &BTreeSet<NarHash>,
         pressure: Option<Pressure>,
         report: &mut CollectReport,
-    ) -> Result<u64, StoreError> {
+    ) -> Result<u64> {
         // List these before reading the live set, so each is either leased by then or garbage.
         let being_written = self.packs.open_chunks();
         let live = self.live_chunks(dropped)?;
@@ -83,7 +83,7 @@ impl Inner {
     }
 
     /// Rewrites packs, omitting their damaged records.
-    pub(crate) fn rewrite_damaged(&self, packs: &BTreeSet<PackId>) -> Result<(), StoreError> {
+    pub(crate) fn rewrite_damaged(&self, packs: &BTreeSet<PackId>) -> Result<()> {
         let sealed = self.packs.sealed();
         let victims: Vec<Judged> = packs
             .iter()
@@ -104,7 +104,7 @@ impl Inner {
         pack: &PackFile,
         entry: &FooterEntry,
         live: &LiveSet,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         self.is_live(pack, entry, live, Scrutiny::Copy, 0)
     }
 
@@ -114,7 +114,7 @@ impl Inner {
         options: &CollectOptions,
         dropped: &BTreeSet<NarHash>,
         report: &mut CollectReport,
-    ) -> Result<u64, StoreError> {
+    ) -> Result<u64> {
         let mut held_back = 0;
         for victim in self.choose(options, &self.live_chunks(dropped)?)? {
             if self.leases.pins(&victim.pack) {
@@ -138,7 +138,7 @@ impl Inner {
         condemned: &BTreeSet<PackId>,
         pressure: Option<Pressure>,
         report: &mut CollectReport,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         if condemned.is_empty() {
             return Ok(());
         }
@@ -179,7 +179,7 @@ impl Inner {
             freed_bytes: report.freed_bytes,
         };
         let noted = &self.collect_progress;
-        *noted.lock().expect("no panic under this lock") = progress;
+        *noted.lock() = progress;
     }
 
     /// Whether there is room below the cap to copy a pack's live records.
@@ -197,7 +197,7 @@ impl Inner {
     }
 
     /// The sealed packs worth rewriting, those with the least to copy first.
-    fn choose(&self, options: &CollectOptions, live: &LiveSet) -> Result<Vec<Judged>, StoreError> {
+    fn choose(&self, options: &CollectOptions, live: &LiveSet) -> Result<Vec<Judged>> {
         let scrutiny = if options.full {
             Scrutiny::Copy
         } else {
@@ -242,7 +242,7 @@ impl Inner {
         entries: &[FooterEntry],
         live: &LiveSet,
         scrutiny: Scrutiny,
-    ) -> Result<Judged, StoreError> {
+    ) -> Result<Judged> {
         let mut judged = Judged::gone(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
         for entry in entries {
@@ -261,7 +261,7 @@ impl Inner {
         live: &LiveSet,
         scrutiny: Scrutiny,
         oldest_elsewhere: u64,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         match entry.kind {
             RecordKind::Chunk => {
                 let id = ChunkId::from_bytes(entry.key);
@@ -285,7 +285,7 @@ impl Inner {
     }
 
     /// Whether an undamaged copy of the chunk is served from a location other than `here`.
-    fn has_other_copy(&self, id: &ChunkId, here: &Location) -> Result<bool, StoreError> {
+    fn has_other_copy(&self, id: &ChunkId, here: &Location) -> Result<bool> {
         let mut last = None;
         while let Some(served) = self.lookup(id)?.filter(|served| served != here) {
             // Reading a damaged copy quarantines it, so the next lookup skips it.
@@ -300,12 +300,7 @@ impl Inner {
     }
 
     /// Copies a pack's live records, syncs them and deletes the pack. Returns the bytes copied.
-    fn rewrite(
-        &self,
-        victim: &Judged,
-        live: &LiveSet,
-        out: &mut Appender<'_>,
-    ) -> Result<u64, StoreError> {
+    fn rewrite(&self, victim: &Judged, live: &LiveSet, out: &mut Appender<'_>) -> Result<u64> {
         let Some(file) = self.packs.file(victim.pack)? else {
             return Ok(0);
         };
@@ -337,7 +332,7 @@ impl Inner {
     }
 
     /// Drops the index state of a row that is not copied.
-    fn leave_behind(&self, pack: &PackFile, entry: &FooterEntry) -> Result<(), StoreError> {
+    fn leave_behind(&self, pack: &PackFile, entry: &FooterEntry) -> Result<()> {
         if entry.kind == RecordKind::Row
             && let Some((_, body)) = pack.read_record(entry)?
             && let Some(row) = Row::decode(&body)
@@ -354,7 +349,7 @@ impl Inner {
         entry: &FooterEntry,
         out: &mut Appender<'_>,
         moved: &mut Vec<(Manifest, ManifestAt)>,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         let Some((header, body)) = pack.read_record(entry)? else {
             if entry.kind == RecordKind::Chunk {
                 self.quarantine(&ChunkId::from_bytes(entry.key), &location(pack.id, entry))?;
@@ -392,7 +387,7 @@ impl Inner {
     }
 
     /// The lowest sequence number in any other pack; 0 if any pack's range is unknown.
-    fn oldest_seq_outside(&self, pack: PackId) -> Result<u64, StoreError> {
+    fn oldest_seq_outside(&self, pack: PackId) -> Result<u64> {
         let mut known = self.packs.open_seqs();
         known.extend(self.index()?.applied()?);
         let others = self.packs.ids().into_iter().filter(|id| *id != pack);

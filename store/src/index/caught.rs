@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 
 thread_local! {
     /// Whether a panic of this thread is reported by [`caught`].
@@ -13,10 +13,7 @@ thread_local! {
 }
 
 /// Runs `work`, turning a panic into an error instead of logging it.
-///
-/// # Errors
-/// Those of `work`; [`StoreError::IndexDamaged`] if it panics.
-pub(super) fn caught<T>(work: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
+pub(super) fn caught<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let report = panic::take_hook();

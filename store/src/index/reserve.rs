@@ -7,12 +7,12 @@
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use rustix::fs::statvfs;
 use rustix::io::Errno;
 
-use crate::error::StoreError;
+use crate::error::{Context, Result, StoreError};
+use crate::lock::Mutex;
 
 /// The space allocated past the end of a log.
 pub(super) struct Reserve {
@@ -26,12 +26,9 @@ pub(super) struct Reserve {
 
 impl Reserve {
     /// A reserve of about `len` bytes for the existing log at `path`.
-    ///
-    /// # Errors
-    /// [`StoreError::Io`].
-    pub(super) fn open(path: PathBuf, len: u64) -> Result<Reserve, StoreError> {
+    pub(super) fn open(path: PathBuf, len: u64) -> Result<Reserve> {
         let file = File::options().write(true).open(&path);
-        let file = file.map_err(|error| StoreError::io("open", &path, error))?;
+        let file = file.context("open", &path)?;
         Ok(Reserve {
             path,
             file,
@@ -41,26 +38,20 @@ impl Reserve {
     }
 
     /// Makes sure that `len` bytes can be written, and half of the reserve is left after that.
-    ///
-    /// # Errors
-    /// [`StoreError::NoSpace`] if they may not fit.
-    pub(super) fn ensure(&self, len: u64) -> Result<(), StoreError> {
+    pub(super) fn ensure(&self, len: u64) -> Result<()> {
         self.ensure_beyond(len, self.len / 2)
     }
 
     /// Like [`Reserve::ensure`], for removals, which need leave only a quarter of the reserve.
-    ///
-    /// # Errors
-    /// As [`Reserve::ensure`].
-    pub(super) fn ensure_for_removal(&self, len: u64) -> Result<(), StoreError> {
+    pub(super) fn ensure_for_removal(&self, len: u64) -> Result<()> {
         self.ensure_beyond(len, self.len / 4)
     }
 
-    fn ensure_beyond(&self, len: u64, beyond: u64) -> Result<(), StoreError> {
+    fn ensure_beyond(&self, len: u64, beyond: u64) -> Result<()> {
         if self.ahead()?.1 >= len + beyond {
             return Ok(());
         }
-        let _alone = self.growing.lock().expect("no panic under this lock");
+        let _alone = self.growing.lock();
         let (end, _) = self.ahead()?;
         match allocate(&self.file, end + self.len + len) {
             Ok(()) => Ok(()),
@@ -90,17 +81,17 @@ impl Reserve {
     }
 
     /// The end of the log and the bytes allocated past it.
-    fn ahead(&self) -> Result<(u64, u64), StoreError> {
+    fn ahead(&self) -> Result<(u64, u64)> {
         let metadata = self.file.metadata();
-        let metadata = metadata.map_err(|error| StoreError::io("stat", &self.path, error))?;
+        let metadata = metadata.context("stat", &self.path)?;
         // Holes before the end reduce the result, so they get allocated too.
         let allocated = metadata.blocks() * BLOCK_LEN;
         Ok((metadata.len(), allocated.saturating_sub(metadata.len())))
     }
 
-    fn ensure_free(&self, len: u64) -> Result<(), StoreError> {
+    fn ensure_free(&self, len: u64) -> Result<()> {
         let dir = self.path.parent().unwrap_or(Path::new("."));
-        let disk = statvfs(dir).map_err(|error| StoreError::io("stat", dir, error.into()))?;
+        let disk = statvfs(dir).context("stat", dir)?;
         if disk.f_bavail * disk.f_frsize >= len {
             return Ok(());
         }
@@ -108,11 +99,7 @@ impl Reserve {
             "less than {len} bytes free on the disk of {}",
             dir.display()
         );
-        Err(StoreError::NoSpace {
-            what,
-            cap: None,
-            source: None,
-        })
+        Err(StoreError::no_space(what, None))
     }
 }
 

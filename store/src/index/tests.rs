@@ -122,7 +122,7 @@ fn g7_a_sum_that_is_half_counted_follows_changes() {
         counted: Some(StorePathHash::from_bytes([2; 20])),
         is_whole: false,
     };
-    index.sums().insert(cache(), half);
+    index.nar_bytes.lock().insert(cache(), half);
     for number in [0, 1, 3, 4] {
         apply(path_row(number, 100));
     }

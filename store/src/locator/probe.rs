@@ -15,18 +15,12 @@ pub struct LocatorProbe(Locator);
 
 impl LocatorProbe {
     /// Opens the table in `dir` as the store does.
-    ///
-    /// # Errors
-    /// [`LocatorError`] if the directory or a run cannot be read.
     pub fn open(dir: &Path) -> Result<LocatorProbe, LocatorError> {
         Locator::open(dir, LocatorOptions::default()).map(LocatorProbe)
     }
 
     /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance
     /// step.
-    ///
-    /// # Errors
-    /// [`LocatorError`] if a run cannot be read or written.
     pub fn insert_pack(
         &self,
         pack: [u8; 16],
@@ -49,9 +43,6 @@ impl LocatorProbe {
     }
 
     /// Flushes in-memory entries and runs all pending maintenance.
-    ///
-    /// # Errors
-    /// [`LocatorError`] if a run cannot be read or written.
     pub fn settle(&self) -> Result<(), LocatorError> {
         self.0.flush()?;
         while self.0.maintain()? {}
@@ -59,9 +50,6 @@ impl LocatorProbe {
     }
 
     /// Finds a chunk.
-    ///
-    /// # Errors
-    /// [`LocatorError`] if a run cannot be read.
     pub fn lookup(&self, id: [u8; 32]) -> Result<Option<ProbedLocation>, LocatorError> {
         let found = self.0.lookup(&ChunkId::from_bytes(id))?;
         Ok(found.map(|at| (*at.pack.as_bytes(), [at.offset, at.raw_len, at.frame_len])))

@@ -80,8 +80,7 @@ impl Run {
     ///
     /// Reads and checks all but the pages.
     ///
-    /// # Errors
-    /// If the file cannot be opened, which says nothing about what is in it.
+    /// **Errors**: If the file cannot be opened, which says nothing about what is in it.
     pub(super) fn open(path: &Path) -> io::Result<Option<Run>> {
         let file = File::open(path)?;
         let tail = read_tail(&file).ok().flatten();
@@ -89,9 +88,6 @@ impl Run {
     }
 
     /// The first copy of a chunk that `serves` accepts, newest pack first.
-    ///
-    /// # Errors
-    /// [`LocatorError::Damaged`] or [`LocatorError::Read`] if a page of it cannot be had.
     pub(super) fn find(
         &self,
         id: &ChunkId,

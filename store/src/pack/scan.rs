@@ -8,7 +8,7 @@ use std::path::Path;
 
 use twox_hash::XxHash3_64;
 
-use crate::error::StoreError;
+use crate::error::{Context, Result, StoreError};
 use crate::pack::{
     FOOTER_ENTRY_LEN, FooterEntry, HEAD_LEN, PackFile, TAIL_LEN, TAIL_MAGIC, head, intact,
     pack_path,
@@ -28,7 +28,7 @@ pub(crate) struct Contents {
 /// Lists a pack: by its footer if it has an undamaged one, else record by record.
 ///
 /// A damaged record is skipped; later records are still found.
-pub(crate) fn read_contents(pack: &PackFile) -> Result<Contents, StoreError> {
+pub(crate) fn read_contents(pack: &PackFile) -> Result<Contents> {
     match read_footer(pack)? {
         Some(contents) => Ok(contents),
         None => walk(pack),
@@ -37,7 +37,7 @@ pub(crate) fn read_contents(pack: &PackFile) -> Result<Contents, StoreError> {
 
 /// Lists a pack after a crash, truncates any torn write, and syncs the rest, since the writer may
 /// have died before syncing.
-pub(crate) fn recover(root: &Path, id: PackId) -> Result<Contents, StoreError> {
+pub(crate) fn recover(root: &Path, id: PackId) -> Result<Contents> {
     let pack = PackFile::open(root, id)?;
     let contents = read_contents(&pack)?;
     let path = pack_path(root, id);
@@ -48,11 +48,11 @@ pub(crate) fn recover(root: &Path, id: PackId) -> Result<Contents, StoreError> {
         }
         file.sync_all()
     };
-    settle().map_err(|error| StoreError::io("settle pack", &path, error))?;
+    settle().context("settle pack", &path)?;
     Ok(contents)
 }
 
-fn read_footer(pack: &PackFile) -> Result<Option<Contents>, StoreError> {
+fn read_footer(pack: &PackFile) -> Result<Option<Contents>> {
     let len = pack.len()?;
     let Some(tail_at) = len.checked_sub(TAIL_LEN as u64).filter(|at| *at > HEAD_LEN) else {
         return Ok(None);
@@ -144,7 +144,7 @@ fn decode_footer(record: &[u8], footer_at: u64, salt: &PackSalt) -> Option<Vec<F
     (rest.is_empty() && entries.iter().all(inside)).then_some(entries)
 }
 
-fn walk(pack: &PackFile) -> Result<Contents, StoreError> {
+fn walk(pack: &PackFile) -> Result<Contents> {
     let file_len = pack.len()?;
     let mut contents = Contents {
         entries: Vec::new(),
@@ -169,7 +169,7 @@ fn walk(pack: &PackFile) -> Result<Contents, StoreError> {
 ///
 /// The record normally starts at `at`. A damaged header hides its record's length, so the next
 /// header must be searched for. The salted tag keeps untrusted body bytes from passing as a header.
-fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterEntry>, StoreError> {
+fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterEntry>> {
     if let Some(entry) = header_at(pack, at, file_len)? {
         return Ok(Some(entry));
     }
@@ -194,10 +194,10 @@ fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterE
 ///
 /// **Errors**: [`StoreError::NoSpace`], or [`StoreError::Io`] if the data is no longer intact,
 /// which only a restart recovers from.
-pub(super) fn write_again(pack: &PackFile, part: Range<u64>) -> Result<(), StoreError> {
+pub(super) fn write_again(pack: &PackFile, part: Range<u64>) -> Result<()> {
     let write = |bytes: &[u8], at: u64| {
         let written = pack.file.write_all_at(bytes, at);
-        written.map_err(|error| StoreError::io("write again to", &pack.path, error))
+        written.context("write again to", &pack.path)
     };
     let lost = || {
         let error = io::Error::other("an earlier sync failed; restart the node");
@@ -225,11 +225,7 @@ pub(super) fn write_again(pack: &PackFile, part: Range<u64>) -> Result<(), Store
 }
 
 /// The record at `offset`, if its header is undamaged and the file holds all of it.
-fn header_at(
-    pack: &PackFile,
-    offset: u64,
-    file_len: u64,
-) -> Result<Option<FooterEntry>, StoreError> {
+fn header_at(pack: &PackFile, offset: u64, file_len: u64) -> Result<Option<FooterEntry>> {
     let mut head = [0; HEADER_LEN];
     if file_len.saturating_sub(offset) < HEADER_LEN as u64 {
         return Ok(None);

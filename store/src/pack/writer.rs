@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::error::StoreError;
+use crate::error::{Context, Result, StoreError};
 use crate::pack::scan::read_salt;
 use crate::pack::{Contents, FooterEntry, HEAD_LEN, PackFile, footer, head, pack_path};
 use crate::pack_id::PackId;
@@ -25,11 +25,7 @@ pub(crate) struct PackWriter {
 
 impl PackWriter {
     /// Creates the pack `id` below `root` and makes its name durable.
-    pub(crate) fn create(
-        root: &Path,
-        id: PackId,
-        salt: PackSalt,
-    ) -> Result<PackWriter, StoreError> {
+    pub(crate) fn create(root: &Path, id: PackId, salt: PackSalt) -> Result<PackWriter> {
         let path = pack_path(root, id);
         let folder = path
             .parent()
@@ -46,7 +42,7 @@ impl PackWriter {
             File::open(root)?.sync_all()?;
             Ok(file)
         };
-        let file = create().map_err(|error| StoreError::io("create pack", &path, error))?;
+        let file = create().context("create pack", &path)?;
         let file = Arc::new(PackFile::new(id, path, file, salt));
         file.written.store(HEAD_LEN, Ordering::Release);
         Ok(PackWriter {
@@ -57,15 +53,11 @@ impl PackWriter {
     }
 
     /// Reopens a pack whose writer died, to seal it.
-    pub(crate) fn resume(
-        root: &Path,
-        id: PackId,
-        contents: Contents,
-    ) -> Result<PackWriter, StoreError> {
+    pub(crate) fn resume(root: &Path, id: PackId, contents: Contents) -> Result<PackWriter> {
         let path = pack_path(root, id);
         let file = OpenOptions::new().read(true).write(true).open(&path);
-        let file = file.map_err(|error| StoreError::io("open pack", &path, error))?;
-        let salt = read_salt(&file).map_err(|error| StoreError::io("read pack", &path, error))?;
+        let file = file.context("open pack", &path)?;
+        let salt = read_salt(&file).context("read pack", &path)?;
         let file = Arc::new(PackFile::new(id, path, file, salt));
         file.written.store(contents.len, Ordering::Release);
         Ok(PackWriter {
@@ -92,17 +84,10 @@ impl PackWriter {
 
     /// Appends a record. It is readable at once, and durable after [`PackFile::sync`].
     ///
-    /// # Errors
-    /// [`StoreError::NoSpace`] or [`StoreError::Io`]; the pack is then as it was.
-    pub(crate) fn append(
-        &mut self,
-        header: &RecordHeader,
-        body: &[u8],
-    ) -> Result<FooterEntry, StoreError> {
-        let offset = u32::try_from(self.len).map_err(|_| StoreError::NoSpace {
-            what: format!("pack {} is at its largest", self.file.id),
-            cap: None,
-            source: None,
+    /// **Errors**: [`StoreError::NoSpace`] or [`StoreError::Io`]; the pack is then as it was.
+    pub(crate) fn append(&mut self, header: &RecordHeader, body: &[u8]) -> Result<FooterEntry> {
+        let offset = u32::try_from(self.len).map_err(|_| {
+            StoreError::no_space(format!("pack {} is at its largest", self.file.id), None)
         })?;
         self.write(&[&header.encode(&self.file.salt), body])?;
         let entry = FooterEntry::new(header, offset);
@@ -111,10 +96,8 @@ impl PackWriter {
     }
 
     /// Writes the footer and makes the whole pack durable.
-    ///
-    /// # Errors
-    /// As [`PackWriter::append`]; the pack is then unsealed, but whole, and may be sealed again.
-    pub(crate) fn seal(&mut self) -> Result<(), StoreError> {
+    /// After an error, the pack is unsealed, but whole, and may be sealed again.
+    pub(crate) fn seal(&mut self) -> Result<()> {
         let end = footer(&self.entries, self.len, &self.file.salt);
         let unsealed_len = self.len;
         self.write(&[&end])?;
@@ -126,7 +109,7 @@ impl PackWriter {
         })
     }
 
-    fn write(&mut self, parts: &[&[u8]]) -> Result<(), StoreError> {
+    fn write(&mut self, parts: &[&[u8]]) -> Result<()> {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         let mut parts: Vec<_> = parts.iter().map(|part| io::IoSlice::new(part)).collect();
         let mut at = Cursor {

@@ -1,6 +1,6 @@
 //! Appends records through a checked-out pack writer and updates the store's bookkeeping.
 
-use crate::error::StoreError;
+use crate::error::Result;
 use crate::hash::ChunkId;
 use crate::index::{ManifestAt, SeqRange};
 use crate::lease::Lease;
@@ -34,7 +34,7 @@ impl<'a> Appender<'a> {
         id: ChunkId,
         raw_len: u32,
         frame: &[u8],
-    ) -> Result<(Location, Stored), StoreError> {
+    ) -> Result<(Location, Stored)> {
         if let Some(at) = self.store.locate(lease, &id)? {
             return Ok((at, Stored::Before));
         }
@@ -56,7 +56,7 @@ impl<'a> Appender<'a> {
         id: ChunkId,
         raw_len: u32,
         frame: &[u8],
-    ) -> Result<(Location, Stored), StoreError> {
+    ) -> Result<(Location, Stored)> {
         match self.store.locate(lease, &id)? {
             Some(at) => Ok((at, Stored::Before)),
             None => self
@@ -73,7 +73,7 @@ impl<'a> Appender<'a> {
         id: ChunkId,
         raw_len: u32,
         frame: &[u8],
-    ) -> Result<Location, StoreError> {
+    ) -> Result<Location> {
         let header = RecordHeader::new(RecordKind::Chunk, *id.as_bytes(), raw_len, frame);
         let (pack, offset) = self.record(&header, frame)?;
         if let Some(lease) = lease {
@@ -94,7 +94,7 @@ impl<'a> Appender<'a> {
     }
 
     /// Stores a manifest and notes it in the index.
-    pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<(), StoreError> {
+    pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<()> {
         self.store.writable_index()?.make_room(NAR_ROW_LEN)?;
         self.store.timeline.stamp();
         let (seq, imported_at) = (self.store.next_seq()?, now());
@@ -116,7 +116,7 @@ impl<'a> Appender<'a> {
         seq: u64,
         imported_at: u64,
         body: &[u8],
-    ) -> Result<ManifestAt, StoreError> {
+    ) -> Result<ManifestAt> {
         let key = *manifest.nar_hash().as_bytes();
         let header = RecordHeader::new(RecordKind::Manifest, key, body.len() as u32, body);
         self.note_seq(seq)?;
@@ -132,7 +132,7 @@ impl<'a> Appender<'a> {
     }
 
     /// Stores a row. The caller applies it to the index once it is durable, and seals after that.
-    pub(crate) fn row(&mut self, row: &Row) -> Result<(), StoreError> {
+    pub(crate) fn row(&mut self, row: &Row) -> Result<()> {
         let body = row.encode();
         let header = RecordHeader::new(RecordKind::Row, [0; 32], body.len() as u32, &body);
         self.note_seq(row.seq)?;
@@ -141,7 +141,7 @@ impl<'a> Appender<'a> {
     }
 
     /// Seals the pack if it has reached its length. Its rows must have been applied.
-    pub(crate) fn seal_if_full(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn seal_if_full(&mut self) -> Result<()> {
         match self
             .writer
             .take_if(|writer| self.store.packs.is_full(writer))
@@ -151,7 +151,7 @@ impl<'a> Appender<'a> {
         }
     }
 
-    fn record(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(PackId, u32), StoreError> {
+    fn record(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(PackId, u32)> {
         let writer = self.writer()?;
         let pack = writer.file().id;
         let entry = writer.append(header, body)?;
@@ -162,13 +162,13 @@ impl<'a> Appender<'a> {
     }
 
     /// Records the sequence number of a row about to be stored.
-    fn note_seq(&mut self, seq: u64) -> Result<(), StoreError> {
+    fn note_seq(&mut self, seq: u64) -> Result<()> {
         let pack = self.writer()?.file().id;
         self.store.packs.note_seq(pack, seq);
         Ok(())
     }
 
-    fn writer(&mut self) -> Result<&mut PackWriter, StoreError> {
+    fn writer(&mut self) -> Result<&mut PackWriter> {
         Ok(match &mut self.writer {
             Some(writer) => writer,
             none => none.insert(self.store.packs.writer()?),
@@ -203,7 +203,7 @@ pub(crate) enum Stored {
 
 impl Inner {
     /// Makes all records written so far durable.
-    pub(crate) fn sync(&self) -> Result<(), StoreError> {
+    pub(crate) fn sync(&self) -> Result<()> {
         self.packs
             .open_files()
             .iter()
@@ -213,7 +213,7 @@ impl Inner {
     /// Seals every idle pack.
     ///
     /// No writer may hold unapplied rows, which is true between commits.
-    pub(crate) fn seal_idle(&self) -> Result<(), StoreError> {
+    pub(crate) fn seal_idle(&self) -> Result<()> {
         let mut outcome = Ok(());
         for writer in self.packs.take_idle() {
             outcome = outcome.and(self.seal(writer));
@@ -221,7 +221,7 @@ impl Inner {
         outcome
     }
 
-    fn seal(&self, mut writer: PackWriter) -> Result<(), StoreError> {
+    fn seal(&self, mut writer: PackWriter) -> Result<()> {
         if let Err(error) = writer.seal() {
             // The pack is still intact: it accepts more records, or is sealed at the next open.
             self.packs.check_in(writer);
@@ -236,11 +236,7 @@ impl Inner {
     }
 
     /// Seals a pack found unsealed after a crash, whose rows were just applied.
-    pub(crate) fn seal_recovered(
-        &self,
-        mut writer: PackWriter,
-        range: SeqRange,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn seal_recovered(&self, mut writer: PackWriter, range: SeqRange) -> Result<()> {
         writer.seal()?;
         let pack = writer.file().id;
         self.packs.grown(pack, writer.len());

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 
 /// A ballast file of up to `len` bytes.
 pub(super) struct Ballast {
@@ -63,13 +63,7 @@ impl Ballast {
 
     /// Runs `work`. If it runs out of space, deletes the ballast, retries, and restores as much
     /// ballast as fits.
-    ///
-    /// # Errors
-    /// Those of `work`.
-    pub(super) fn or_drop<T>(
-        &self,
-        mut work: impl FnMut() -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+    pub(super) fn or_drop<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         match work() {
             Err(StoreError::NoSpace { what, cap, source }) => match fs::remove_file(&self.path) {
                 Ok(()) => {

@@ -1,9 +1,9 @@
 //! Group commit: rows of concurrent callers become durable together.
 
-use std::sync::Mutex;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
+use crate::lock::Mutex;
 use crate::record::{Change, Row};
 use crate::store::{Appender, Inner};
 
@@ -19,30 +19,23 @@ pub(super) struct Queue {
 
 struct Batch {
     changes: Vec<Change>,
-    done: SyncSender<Result<(), StoreError>>,
+    done: SyncSender<Result<()>>,
 }
 
 impl Inner {
     /// Numbers, stores and applies rows, in order. They are durable when this returns.
-    ///
-    /// # Errors
-    /// [`StoreError`]; then none or some of the rows are stored, and a retry is safe.
-    pub(crate) fn commit(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+    /// After an error, none or some of the rows are stored, and a retry is safe.
+    pub(crate) fn commit(&self, changes: Vec<Change>) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
         let (done, outcome) = sync_channel(1);
-        let lock = "no panic under this lock";
-        self.commits
-            .waiting
-            .lock()
-            .expect(lock)
-            .push(Batch { changes, done });
-        let turn = self.commits.turn.lock().expect(lock);
+        self.commits.waiting.lock().push(Batch { changes, done });
+        let turn = self.commits.turn.lock();
         if let Ok(outcome) = outcome.try_recv() {
             return outcome;
         }
-        let batches = std::mem::take(&mut *self.commits.waiting.lock().expect(lock));
+        let batches = std::mem::take(&mut *self.commits.waiting.lock());
         self.commit_together(batches);
         drop(turn);
         outcome
@@ -54,7 +47,7 @@ impl Inner {
         // Sync the chunks and manifests before the rows that depend on them.
         let mut appender = Appender::new(self);
         let ready = self.make_room_for(&batches).and_then(|()| self.sync());
-        let stored: Vec<Result<Vec<Row>, StoreError>> = match ready {
+        let stored: Vec<Result<Vec<Row>>> = match ready {
             Ok(()) => batches
                 .iter()
                 .map(|batch| self.store_rows(&mut appender, batch))
@@ -78,7 +71,7 @@ impl Inner {
     }
 
     /// Reserves index space for the rows.
-    fn make_room_for(&self, batches: &[Batch]) -> Result<(), StoreError> {
+    fn make_room_for(&self, batches: &[Batch]) -> Result<()> {
         let changes = || batches.iter().flat_map(|batch| &batch.changes);
         let len = changes().map(Change::len_estimate).sum();
         let index = self.writable_index()?;
@@ -88,18 +81,14 @@ impl Inner {
         }
     }
 
-    fn store_rows(&self, out: &mut Appender<'_>, batch: &Batch) -> Result<Vec<Row>, StoreError> {
+    fn store_rows(&self, out: &mut Appender<'_>, batch: &Batch) -> Result<Vec<Row>> {
         let number = |change: &Change| {
             Ok(Row {
                 seq: self.next_seq()?,
                 change: change.clone(),
             })
         };
-        let rows: Vec<Row> = batch
-            .changes
-            .iter()
-            .map(number)
-            .collect::<Result<_, StoreError>>()?;
+        let rows: Vec<Row> = batch.changes.iter().map(number).collect::<Result<_>>()?;
         rows.iter().try_for_each(|row| out.row(row))?;
         Ok(rows)
     }
@@ -108,11 +97,7 @@ impl Inner {
 /// Sends every caller a copy of the error that failed the whole commit.
 fn answer_first(batches: Vec<Batch>, error: StoreError) {
     let again = |error: &StoreError| match error {
-        StoreError::NoSpace { what, cap, .. } => StoreError::NoSpace {
-            what: what.clone(),
-            cap: *cap,
-            source: None,
-        },
+        StoreError::NoSpace { what, cap, .. } => StoreError::no_space(what.clone(), *cap),
         other => StoreError::Io {
             action: "commit rows to",
             path: "packs".into(),

@@ -1,10 +1,11 @@
 //! The places of the chunks of a NAR, cached for recently read NARs.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crate::hash::NarHash;
 use crate::locator::Location;
+use crate::lock::Mutex;
 use crate::manifest::Manifest;
 use crate::pack_id::PackId;
 use crate::record::HEADER_LEN;
@@ -41,7 +42,7 @@ pub(crate) struct NarCache {
 
 impl NarCache {
     pub(crate) fn find(&self, hash: &NarHash, seq: u64) -> Option<Arc<Located>> {
-        let mut nars = self.nars.lock().expect("no panic under this lock");
+        let mut nars = self.nars.lock();
         let of =
             |(known, nar): &(u64, Arc<Located>)| *known == seq && nar.manifest.nar_hash() == hash;
         let position = nars.iter().rposition(of)?;
@@ -52,7 +53,7 @@ impl NarCache {
     }
 
     pub(crate) fn keep(&self, seq: u64, nar: Arc<Located>) {
-        let mut nars = self.nars.lock().expect("no panic under this lock");
+        let mut nars = self.nars.lock();
         nars.push_back((seq, nar));
         let mut chunks: usize = nars.iter().map(|(_, nar)| nar.at.len()).sum();
         while (chunks > CACHED_CHUNKS_MAX || nars.len() > CACHED_NARS_MAX) && nars.len() > 1 {
@@ -63,13 +64,13 @@ impl NarCache {
     }
 
     pub(crate) fn forget(&self, hash: &NarHash) {
-        let mut nars = self.nars.lock().expect("no panic under this lock");
+        let mut nars = self.nars.lock();
         nars.retain(|(_, nar)| nar.manifest.nar_hash() != hash);
     }
 
     /// Drops everything, because packs were rewritten.
     pub(crate) fn clear(&self) {
-        self.nars.lock().expect("no panic under this lock").clear();
+        self.nars.lock().clear();
     }
 }
 

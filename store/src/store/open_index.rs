@@ -7,12 +7,13 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::index::{Index, is_in_use};
+use crate::lock::RwLock;
 use crate::store::{Inner, recover};
 
 /// An index that can be reopened.
@@ -26,10 +27,7 @@ pub(crate) struct OpenIndex {
 
 impl OpenIndex {
     /// Opens the index in `dir`, and makes a new one if it is damaged.
-    ///
-    /// # Errors
-    /// [`StoreError::Index`] if the system keeps it from being opened.
-    pub(super) fn new(dir: PathBuf, reserve: u64) -> Result<OpenIndex, StoreError> {
+    pub(super) fn new(dir: PathBuf, reserve: u64) -> Result<OpenIndex> {
         let index = open(&dir, reserve)?;
         Ok(OpenIndex {
             dir,
@@ -39,14 +37,14 @@ impl OpenIndex {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Option<Arc<Index>>> {
-        self.current.read().expect("no panic under this lock")
+        self.current.read()
     }
 
     /// Locks the index slot once the index has no other users. `None` on timeout.
     fn unused(&self) -> Option<RwLockWriteGuard<'_, Option<Arc<Index>>>> {
         let until = Instant::now() + PATIENCE;
         loop {
-            let current = self.current.write().expect("no panic under this lock");
+            let current = self.current.write();
             let users = current.as_ref().map_or(1, Arc::strong_count);
             if users == 1 {
                 return Some(current);
@@ -63,16 +61,16 @@ impl OpenIndex {
 impl Inner {
     /// The index.
     ///
-    /// # Errors
-    /// [`StoreError`] if it was closed after a write failed, and cannot be opened again.
-    pub(crate) fn index(&self) -> Result<Arc<Index>, StoreError> {
+    /// **Errors**: [`StoreError`] if it was closed after a write failed, and cannot be opened
+    /// again.
+    pub(crate) fn index(&self) -> Result<Arc<Index>> {
         let current = self.index.read().clone();
         current.map_or_else(|| self.reopen_index(), Ok)
     }
 
     /// Like [`Inner::index`], for writers. The caller must not already hold the index, because it
     /// may have to be closed and reopened.
-    pub(crate) fn writable_index(&self) -> Result<Arc<Index>, StoreError> {
+    pub(crate) fn writable_index(&self) -> Result<Arc<Index>> {
         let index = self.index()?;
         // While the disk is full, keep the index open for reads.
         if index.takes_writes() || self.check_free_space(0).is_err() {
@@ -83,7 +81,7 @@ impl Inner {
     }
 
     /// Reopens the index and replays the rows it lost.
-    fn reopen_index(&self) -> Result<Arc<Index>, StoreError> {
+    fn reopen_index(&self) -> Result<Arc<Index>> {
         let Some(mut current) = self.index.unused() else {
             let busy = ErrorKind::ResourceBusy.into();
             return Err(StoreError::io("open again", &self.index.dir, busy));
@@ -101,7 +99,7 @@ impl Inner {
     }
 }
 
-fn open(dir: &Path, reserve: u64) -> Result<Index, StoreError> {
+fn open(dir: &Path, reserve: u64) -> Result<Index> {
     match Index::open(dir, reserve) {
         Err(error) if is_damage(&error) => {
             tracing::warn!(%error, "the index is damaged; rebuilding it from the packs");
@@ -132,7 +130,7 @@ fn is_damage(error: &StoreError) -> bool {
     }
 }
 
-pub(super) fn remove_dir(dir: &Path) -> Result<(), StoreError> {
+pub(super) fn remove_dir(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(StoreError::io("remove folder", dir, error))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{Index, ManifestAt, SeqRange};
 use crate::locator::Location;
@@ -13,7 +13,7 @@ use crate::record::{ImportedManifest, RecordKind, Row};
 use crate::store::{Inner, now};
 
 /// Applies every pack missing from the index or locator, and seals unsealed packs.
-pub(super) fn run(store: &Inner) -> Result<(), StoreError> {
+pub(super) fn run(store: &Inner) -> Result<()> {
     let index = store.index()?;
     let on_disk = store.packs.ids();
     if index.is_new() && !on_disk.is_empty() {
@@ -34,12 +34,12 @@ pub(super) fn run(store: &Inner) -> Result<(), StoreError> {
     for (id, at) in index.bad_copies()? {
         store.locator.forget(&id, &at);
     }
-    *store.damaged.write().expect("not shared yet") = index.damaged()?.into_iter().collect();
+    *store.damaged.write() = index.damaged()?.into_iter().collect();
     Ok(())
 }
 
 /// Replays lost rows into a reopened index while the store is in use.
-pub(super) fn catch_up(store: &Inner, index: &Index) -> Result<(), StoreError> {
+pub(super) fn catch_up(store: &Inner, index: &Index) -> Result<()> {
     let on_disk = store.packs.ids();
     if index.is_new() {
         index.set_rebuilt_at(now())?;
@@ -56,7 +56,7 @@ pub(super) fn catch_up(store: &Inner, index: &Index) -> Result<(), StoreError> {
             index.mark_applied(*pack, range)?;
         }
     }
-    let damaged = store.damaged.read().expect("no panic under this lock");
+    let damaged = store.damaged.read();
     damaged
         .iter()
         .try_for_each(|nar| index.set_damaged(nar, true))
@@ -64,10 +64,7 @@ pub(super) fn catch_up(store: &Inner, index: &Index) -> Result<(), StoreError> {
 
 /// Returns the applied packs on disk and their highest sequence number. Removes deleted packs from
 /// the index.
-fn applied_of(
-    index: &Index,
-    on_disk: &BTreeSet<PackId>,
-) -> Result<(BTreeSet<PackId>, u64), StoreError> {
+fn applied_of(index: &Index, on_disk: &BTreeSet<PackId>) -> Result<(BTreeSet<PackId>, u64)> {
     let (mut applied, mut highest) = (BTreeSet::new(), 0);
     for (pack, range) in index.applied()? {
         if on_disk.contains(&pack) {
@@ -82,7 +79,7 @@ fn applied_of(
 
 /// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
 /// outlived unsynced records. Replay restores the surviving NARs.
-fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<(), StoreError> {
+fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<()> {
     let nars: Vec<_> = index.nars().collect::<Result<_, _>>()?;
     for (hash, _) in nars.iter().filter(|(_, row)| !applied.contains(&row.pack)) {
         index.forget_nar(hash)?;
@@ -92,7 +89,7 @@ fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<(), S
 
 /// Drops the unreferenced, incomplete NARs in `nars`: a manifest outlives its collected chunks
 /// until its pack is rewritten.
-fn drop_remains(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<(), StoreError> {
+fn drop_remains(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<()> {
     if nars.is_empty() {
         return Ok(());
     }
@@ -120,7 +117,7 @@ fn take_in(
     pack: PackId,
     rows_applied: bool,
     nars: &mut BTreeSet<NarHash>,
-) -> Result<u64, StoreError> {
+) -> Result<u64> {
     let contents = recover(store.packs.root(), pack)?;
     if contents.entries.is_empty() && contents.len <= HEAD_LEN {
         store.packs.delete(pack)?;
@@ -142,7 +139,7 @@ fn take_in(
 }
 
 /// Inserts the chunks of every sealed pack that the locator lost with a damaged run.
-pub(super) fn locate_again(store: &Inner) -> Result<(), StoreError> {
+pub(super) fn locate_again(store: &Inner) -> Result<()> {
     let covered = store.locator.covered();
     for pack in store
         .packs
@@ -158,7 +155,7 @@ pub(super) fn locate_again(store: &Inner) -> Result<(), StoreError> {
 }
 
 /// Inserts the chunks of a pack that does not change any more.
-fn locate(store: &Inner, pack: PackId, contents: &Contents) -> Result<(), StoreError> {
+fn locate(store: &Inner, pack: PackId, contents: &Contents) -> Result<()> {
     for entry in contents
         .entries
         .iter()
@@ -176,12 +173,7 @@ fn locate(store: &Inner, pack: PackId, contents: &Contents) -> Result<(), StoreE
     Ok(())
 }
 
-fn seal(
-    store: &Inner,
-    pack: PackId,
-    contents: Contents,
-    range: SeqRange,
-) -> Result<(), StoreError> {
+fn seal(store: &Inner, pack: PackId, contents: Contents, range: SeqRange) -> Result<()> {
     if contents.sealed {
         return store.index()?.mark_applied(pack, range);
     }
@@ -199,7 +191,7 @@ fn seal(
     }
 }
 
-fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) -> Result<SeqRange, StoreError> {
+fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) -> Result<SeqRange> {
     let mut range = SeqRange::EMPTY;
     for entry in &contents.entries {
         if let Some(seq) = apply_record(index, pack, entry)? {
@@ -210,11 +202,7 @@ fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) -> Result<Seq
 }
 
 /// Applies a manifest or row; damaged ones are skipped, as a re-push heals them.
-fn apply_record(
-    index: &Index,
-    pack: &PackFile,
-    entry: &FooterEntry,
-) -> Result<Option<u64>, StoreError> {
+fn apply_record(index: &Index, pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>> {
     if entry.kind == RecordKind::Chunk {
         return Ok(None);
     }

@@ -1,16 +1,18 @@
 //! The store's metadata API: paths, small objects, pins, upload names and access times.
+//!
+//! Every write here may be retried after an error.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::cache_name::CacheName;
-use crate::error::{ImportError, StoreError};
+use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::{Index, NarRow};
 use crate::liveness::{Reach, Uses};
+use crate::lock::Mutex;
 use crate::record::{BlobRow, Change, PathRow, Pin, UploadName};
 use crate::store::{Inner, Store, now};
 use crate::store_path::StorePathHash;
@@ -35,15 +37,10 @@ impl Store {
     ///
     /// The lease that holds their NARs must live until then.
     ///
-    /// # Errors
-    /// [`StoreError::NarAbsent`] if a row's NAR is not here, or has another size; then no row is
-    /// published. Otherwise any [`StoreError`], and a retry is safe.
-    pub fn publish(&self, rows: Vec<PathRow>) -> Result<(), StoreError> {
-        let _shared = self
-            .inner
-            .publishing
-            .read()
-            .expect("no panic under this lock");
+    /// **Errors**: [`StoreError::NarAbsent`] if a row's NAR is not here, or has another size; then
+    /// no row is published. Otherwise any [`StoreError`], and a retry is safe.
+    pub fn publish(&self, rows: Vec<PathRow>) -> Result<()> {
+        let _shared = self.inner.publishing.read();
         self.publish_shared(rows)
     }
 
@@ -53,26 +50,22 @@ impl Store {
     ///
     /// References that were never stored are ignored, as they may be missing on purpose.
     ///
-    /// # Errors
-    /// [`StoreError::ReferenceEvicted`], and then no row is published; else as [`Store::publish`].
+    /// **Errors**: [`StoreError::ReferenceEvicted`], and then no row is published; else as
+    /// [`Store::publish`].
     pub fn publish_with_references(
         &self,
         rows: Vec<PathRow>,
         is_elsewhere: impl Fn(&StorePathHash) -> bool,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         // Block eviction between the check and the commit.
-        let _shared = self
-            .inner
-            .publishing
-            .read()
-            .expect("no panic under this lock");
+        let _shared = self.inner.publishing.read();
         for row in &rows {
             self.inner.check_references(row, &is_elsewhere)?;
         }
         self.publish_shared(rows)
     }
 
-    fn publish_shared(&self, rows: Vec<PathRow>) -> Result<(), StoreError> {
+    fn publish_shared(&self, rows: Vec<PathRow>) -> Result<()> {
         self.inner.timeline.stamp();
         for row in &rows {
             let nar = self.nar(&row.info.nar_hash)?;
@@ -89,40 +82,23 @@ impl Store {
     }
 
     /// The path of a cache with this hash; `None` also while its NAR cannot be served.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn path(
-        &self,
-        cache: &CacheName,
-        hash: &StorePathHash,
-    ) -> Result<Option<PathRow>, StoreError> {
+    pub fn path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
         let row = self.listed_path(cache, hash)?;
         Ok(row.filter(|row| !self.inner.is_damaged(&row.info.nar_hash)))
     }
 
     /// Like [`Store::path`], but also finds a path whose NAR is damaged.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn listed_path(
-        &self,
-        cache: &CacheName,
-        hash: &StorePathHash,
-    ) -> Result<Option<PathRow>, StoreError> {
+    pub fn listed_path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
         self.inner.index()?.path(cache, hash)
     }
 
     /// Up to `limit` paths of a cache, by hash, after `after`.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
     pub fn paths(
         &self,
         cache: &CacheName,
         after: Option<StorePathHash>,
         limit: usize,
-    ) -> Result<Vec<PathRow>, StoreError> {
+    ) -> Result<Vec<PathRow>> {
         self.inner
             .index()?
             .paths(cache, after.as_ref())
@@ -132,28 +108,19 @@ impl Store {
 
     /// Total NAR bytes of a cache's paths, without deduplication and including damaged NARs. The
     /// first call after startup scans the cache; later calls are cheap.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn nar_bytes(&self, cache: &CacheName) -> Result<u64, StoreError> {
+    pub fn nar_bytes(&self, cache: &CacheName) -> Result<u64> {
         self.inner.index()?.nar_bytes(cache)
     }
 
     /// A path's contribution to [`Store::nar_bytes`]; 0 if the path is absent.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn nar_bytes_of(&self, cache: &CacheName, hash: &StorePathHash) -> Result<u64, StoreError> {
+    pub fn nar_bytes_of(&self, cache: &CacheName, hash: &StorePathHash) -> Result<u64> {
         let row = self.inner.index()?.path(cache, hash)?;
         Ok(row.map_or(0, |row| row.info.nar_size))
     }
 
     /// Removes paths from a cache and returns how many existed. The next collection frees their
     /// data unless another path needs it.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; a retry is safe.
-    pub fn remove(&self, cache: &CacheName, hashes: &[StorePathHash]) -> Result<usize, StoreError> {
+    pub fn remove(&self, cache: &CacheName, hashes: &[StorePathHash]) -> Result<usize> {
         let mut changes = Vec::new();
         let index = self.inner.index()?;
         for hash in hashes {
@@ -168,10 +135,8 @@ impl Store {
     }
 
     /// Copies a cache's paths, small objects and pins to `to`, then purges `from`.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; both names may have it then, and a retry is safe.
-    pub fn rename_cache(&self, from: &CacheName, to: &CacheName) -> Result<(), StoreError> {
+    /// After an error, both names may have the contents, and a retry is safe.
+    pub fn rename_cache(&self, from: &CacheName, to: &CacheName) -> Result<()> {
         let mut after = None;
         loop {
             let page = self.paths(from, after, RENAME_PAGE)?;
@@ -199,10 +164,7 @@ impl Store {
     }
 
     /// Drops everything a cache has.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; a retry is safe.
-    pub fn purge_cache(&self, cache: &CacheName) -> Result<(), StoreError> {
+    pub fn purge_cache(&self, cache: &CacheName) -> Result<()> {
         self.inner
             .with_ballast(|| self.inner.commit(vec![Change::PurgeCache(cache.clone())]))?;
         self.inner.evicted.forget_cache(cache);
@@ -210,10 +172,7 @@ impl Store {
     }
 
     /// The NAR with this hash, unless it is missing or known to be damaged.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn nar(&self, hash: &NarHash) -> Result<Option<NarRow>, StoreError> {
+    pub fn nar(&self, hash: &NarHash) -> Result<Option<NarRow>> {
         if self.inner.is_damaged(hash) {
             return Ok(None);
         }
@@ -226,10 +185,7 @@ impl Store {
     }
 
     /// The `.ls` listing of a NAR, as Nix prints it; `None` if it is not here or has none.
-    ///
-    /// # Errors
-    /// [`StoreError`] if it cannot be read.
-    pub fn listing(&self, hash: &NarHash) -> Result<Option<Bytes>, StoreError> {
+    pub fn listing(&self, hash: &NarHash) -> Result<Option<Bytes>> {
         let Some(manifest) = self.inner.manifest(hash)? else {
             return Ok(None);
         };
@@ -241,31 +197,18 @@ impl Store {
     }
 
     /// Records the file name under which a NAR was uploaded to a cache.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; a retry is safe.
-    pub fn set_upload_name(&self, upload: UploadName) -> Result<(), StoreError> {
+    pub fn set_upload_name(&self, upload: UploadName) -> Result<()> {
         self.set_upload_names(vec![upload])
     }
 
     /// Records several upload names.
-    ///
-    /// # Errors
-    /// As [`Store::set_upload_name`].
-    pub fn set_upload_names(&self, uploads: Vec<UploadName>) -> Result<(), StoreError> {
+    pub fn set_upload_names(&self, uploads: Vec<UploadName>) -> Result<()> {
         self.inner
             .commit(uploads.into_iter().map(Change::UploadName).collect())
     }
 
     /// The upload with this file name in a cache, if its NAR is still stored.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn upload_name(
-        &self,
-        cache: &CacheName,
-        file: &str,
-    ) -> Result<Option<UploadName>, StoreError> {
+    pub fn upload_name(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
         let Some(upload) = self.inner.index()?.upload(cache, file)? else {
             return Ok(None);
         };
@@ -274,23 +217,13 @@ impl Store {
 
     /// Whether a path in the cache has this NAR, making it readable through the cache. Does not
     /// check that the NAR is stored.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool, StoreError> {
+    pub fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
         self.inner.index()?.shows_nar(cache, nar)
     }
 
     /// The upload with this file name, if it is readable through the cache: a path in the cache has
     /// its NAR, or its narinfo has not arrived yet.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn shown_upload(
-        &self,
-        cache: &CacheName,
-        file: &str,
-    ) -> Result<Option<UploadName>, StoreError> {
+    pub fn shown_upload(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
         let Some(upload) = self.inner.index()?.upload(cache, file)? else {
             return Ok(None);
         };
@@ -306,9 +239,6 @@ impl Store {
     }
 
     /// Stores a small object of a cache: a log, a build trace. Durable when this returns.
-    ///
-    /// # Errors
-    /// Any [`ImportError`] of the store; a retry is safe.
     pub fn put_blob(&self, cache: &CacheName, key: &str, bytes: &[u8]) -> Result<(), ImportError> {
         let lease = self.lease();
         let entries = self.inner.store_small(&lease, bytes)?;
@@ -322,10 +252,7 @@ impl Store {
     }
 
     /// A small object of a cache; `None` if it is not here or damaged.
-    ///
-    /// # Errors
-    /// [`StoreError`] if it cannot be read.
-    pub fn blob(&self, cache: &CacheName, key: &str) -> Result<Option<Bytes>, StoreError> {
+    pub fn blob(&self, cache: &CacheName, key: &str) -> Result<Option<Bytes>> {
         let Some(row) = self.inner.index()?.blob(cache, key)? else {
             return Ok(None);
         };
@@ -336,15 +263,8 @@ impl Store {
     }
 
     /// Sets a pin and drops its older generations beyond `keep`.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; a retry is safe.
-    pub fn pin(&self, pin: Pin) -> Result<(), StoreError> {
-        let _shared = self
-            .inner
-            .publishing
-            .read()
-            .expect("no panic under this lock");
+    pub fn pin(&self, pin: Pin) -> Result<()> {
+        let _shared = self.inner.publishing.read();
         let older = self.inner.index()?.pins(&pin.cache)?;
         let older = older
             .into_iter()
@@ -358,15 +278,8 @@ impl Store {
     }
 
     /// Replaces a cache's pins.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; a retry is safe.
-    pub fn set_pins(&self, cache: &CacheName, pins: &[Pin]) -> Result<(), StoreError> {
-        let _shared = self
-            .inner
-            .publishing
-            .read()
-            .expect("no panic under this lock");
+    pub fn set_pins(&self, cache: &CacheName, pins: &[Pin]) -> Result<()> {
+        let _shared = self.inner.publishing.read();
         let known = self.inner.index()?.pins(cache)?;
         let is_same = |one: &Pin, other: &Pin| (&one.name, &one.path) == (&other.name, &other.path);
         let new = pins.iter().filter(|pin| !known.contains(pin));
@@ -383,10 +296,7 @@ impl Store {
     }
 
     /// Removes a pin with all its generations; returns how many there were.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; a retry is safe.
-    pub fn unpin(&self, cache: &CacheName, name: &str) -> Result<usize, StoreError> {
+    pub fn unpin(&self, cache: &CacheName, name: &str) -> Result<usize> {
         let pins = self.inner.index()?.pins(cache)?;
         let pins = pins.into_iter().filter(|pin| pin.name == name);
         let changes: Vec<Change> = pins
@@ -398,43 +308,26 @@ impl Store {
     }
 
     /// The pins of a cache, by name, the newest generation first.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn pins(&self, cache: &CacheName) -> Result<Vec<Pin>, StoreError> {
+    pub fn pins(&self, cache: &CacheName) -> Result<Vec<Pin>> {
         self.inner.index()?.pins(cache)
     }
 
     /// A cache's paths last published or served before `time`, in seconds since 1970. Excludes
     /// paths needed by a pin, a lease or, depending on `reach`, a path used since.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
     pub fn unused_since(
         &self,
         cache: &CacheName,
         time: u64,
         reach: Reach,
-    ) -> Result<Vec<StorePathHash>, StoreError> {
+    ) -> Result<Vec<StorePathHash>> {
         self.inner.unused_since(cache, time, reach)
     }
 
     /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published,
     /// served or pinned meanwhile.
-    ///
-    /// # Errors
-    /// Any [`StoreError`]; what was removed until then is removed.
-    pub fn expire(
-        &self,
-        cache: &CacheName,
-        time: u64,
-        reach: Reach,
-    ) -> Result<Vec<StorePathHash>, StoreError> {
-        let _alone = self
-            .inner
-            .publishing
-            .write()
-            .expect("no panic under this lock");
+    /// After an error, some paths may already be removed.
+    pub fn expire(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Vec<StorePathHash>> {
+        let _alone = self.inner.publishing.write();
         let unused = self.inner.unused_since(cache, time, reach)?;
         for hashes in unused.chunks(EXPIRED_AT_ONCE) {
             let remove = |hash: &StorePathHash| Change::RemovePath(cache.clone(), *hash);
@@ -457,10 +350,7 @@ impl Store {
     }
 
     /// Notes that the NAR of a path was read through a cache, as [`Store::touch`] does.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn touch_nar(&self, cache: &CacheName, nar: &NarHash, at: u64) -> Result<(), StoreError> {
+    pub fn touch_nar(&self, cache: &CacheName, nar: &NarHash, at: u64) -> Result<()> {
         for hash in self.inner.index()?.paths_with_nar(cache, nar) {
             self.touch(cache, &hash?, at);
         }
@@ -469,22 +359,14 @@ impl Store {
 
     /// Notes that a path was served. Cheap; written out by [`Store::maintain`].
     pub fn touch(&self, cache: &CacheName, hash: &StorePathHash, at: u64) {
-        let mut pending = self
-            .inner
-            .touches
-            .pending
-            .lock()
-            .expect("no panic under this lock");
+        let mut pending = self.inner.touches.pending.lock();
         if pending.len() < TOUCHES_MAX {
             pending.insert((cache.clone(), *hash), at);
         }
     }
 
     /// When a path was last served or published, in seconds since 1970.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn accessed_at(&self, row: &PathRow) -> Result<u64, StoreError> {
+    pub fn accessed_at(&self, row: &PathRow) -> Result<u64> {
         self.inner.accessed_at(&*self.inner.index()?, row)
     }
 }
@@ -494,7 +376,7 @@ impl Inner {
         &self,
         row: &PathRow,
         is_elsewhere: &impl Fn(&StorePathHash) -> bool,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let Some(cap) = self.options.size_cap else {
             return Ok(());
         };
@@ -516,7 +398,7 @@ impl Inner {
         Ok(())
     }
 
-    fn blobs_of(&self, cache: &CacheName) -> Result<Vec<BlobRow>, StoreError> {
+    fn blobs_of(&self, cache: &CacheName) -> Result<Vec<BlobRow>> {
         let mut blobs = Vec::new();
         for blob in self.index()?.all_blobs() {
             let blob = blob?;
@@ -532,7 +414,7 @@ impl Inner {
         cache: &CacheName,
         time: u64,
         reach: Reach,
-    ) -> Result<Vec<StorePathHash>, StoreError> {
+    ) -> Result<Vec<StorePathHash>> {
         let mut uses = Uses::default();
         let index = self.index()?;
         // Access times before the rebuild are lost, so any path may have been used until then.
@@ -551,24 +433,23 @@ impl Inner {
     }
 
     /// Persists access times, at most once per path every [`TOUCH_GRAIN`].
-    pub(crate) fn flush_due_touches(&self) -> Result<(), StoreError> {
+    pub(crate) fn flush_due_touches(&self) -> Result<()> {
         self.flush_touches_older_than(TOUCH_GRAIN)
     }
 
     /// Persists all access times.
-    pub(crate) fn flush_touches(&self) -> Result<(), StoreError> {
+    pub(crate) fn flush_touches(&self) -> Result<()> {
         self.flush_touches_older_than(0)
     }
 
-    fn flush_touches_older_than(&self, grain: u64) -> Result<(), StoreError> {
+    fn flush_touches_older_than(&self, grain: u64) -> Result<()> {
         // Defer access times when space is short.
         let index = self.index()?;
         if index.make_room(0).is_err() {
             return Ok(());
         }
-        let lock = "no panic under this lock";
         // Leave the entries pending until written, so concurrent readers still see them.
-        let pending = self.touches.pending.lock().expect(lock).clone();
+        let pending = self.touches.pending.lock().clone();
         let (mut done, now) = (Vec::new(), now());
         for ((cache, hash), at) in pending {
             let known = match index.path(&cache, &hash)? {
@@ -583,7 +464,7 @@ impl Inner {
             }
             done.push(((cache, hash), at));
         }
-        let mut pending = self.touches.pending.lock().expect(lock);
+        let mut pending = self.touches.pending.lock();
         for (path, at) in done {
             if pending.get(&path) == Some(&at) {
                 pending.remove(&path);
@@ -592,14 +473,10 @@ impl Inner {
         Ok(())
     }
 
-    pub(crate) fn accessed_at(&self, index: &Index, row: &PathRow) -> Result<u64, StoreError> {
+    pub(crate) fn accessed_at(&self, index: &Index, row: &PathRow) -> Result<u64> {
         let hash = row.info.path.hash();
         let touched = {
-            let pending = self
-                .touches
-                .pending
-                .lock()
-                .expect("no panic under this lock");
+            let pending = self.touches.pending.lock();
             pending.get(&(row.cache.clone(), *hash)).copied()
         };
         let known = index.accessed(&row.cache, hash)?;

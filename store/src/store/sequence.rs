@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
+use crate::lock::Mutex;
 use crate::store::write_durably;
 
 /// Issues numbers that are never reused, even after a crash.
@@ -27,10 +27,7 @@ struct State {
 
 impl Sequence {
     /// Starts above every number reserved so far.
-    ///
-    /// # Errors
-    /// [`StoreError::Io`] if the file cannot be read.
-    pub(super) fn open(dir: &Path) -> Result<Sequence, StoreError> {
+    pub(super) fn open(dir: &Path) -> Result<Sequence> {
         let path = dir.join("sequence");
         let next = match fs::read(&path) {
             Ok(bytes) => std::str::from_utf8(&bytes)
@@ -52,7 +49,7 @@ impl Sequence {
 
     /// Also starts above `seen`: packs may have been moved here without the sequence file.
     pub(super) fn raise_above(&self, seen: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.next <= seen.saturating_add(self.gap) {
             state.next = seen.saturating_add(self.gap).saturating_add(1);
             state.limit = state.next;
@@ -60,11 +57,8 @@ impl Sequence {
     }
 
     /// The next number.
-    ///
-    /// # Errors
-    /// [`StoreError`] if a new block cannot be reserved.
-    pub(super) fn next(&self) -> Result<u64, StoreError> {
-        let mut state = self.state();
+    pub(super) fn next(&self) -> Result<u64> {
+        let mut state = self.state.lock();
         if state.next >= state.limit {
             let limit = state.next.saturating_add(BLOCK);
             write_durably(&self.path, &format!("{limit}\n"))?;
@@ -73,10 +67,6 @@ impl Sequence {
         let number = state.next;
         state.next += 1;
         Ok(number)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
     }
 }
 

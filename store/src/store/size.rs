@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::statvfs;
 
-use crate::error::StoreError;
+use crate::error::{Context, Result, StoreError};
 use crate::store::{Inner, Store};
 
 /// Bytes on disk, kept current without asking the disk at every append.
@@ -54,28 +54,18 @@ impl Store {
     }
 
     /// Fails if `len` bytes cannot fit under the cap even after evicting everything evictable.
-    ///
-    /// # Errors
-    /// [`StoreError::NoSpace`]; [`StoreError`] if the index cannot be read.
-    pub fn check_fits(&self, len: u64) -> Result<(), StoreError> {
+    pub fn check_fits(&self, len: u64) -> Result<()> {
         let room = self.room_for(len)?;
         if len <= room {
             return Ok(());
         }
         let what = format!("{len} bytes can never fit under the size cap, which leaves {room}");
-        Err(StoreError::NoSpace {
-            what,
-            cap: self.inner.options.size_cap,
-            source: None,
-        })
+        Err(StoreError::no_space(what, self.inner.options.size_cap))
     }
 
     /// Bytes available under the cap after evicting everything evictable. An upper bound: pins are
     /// scanned only for a large `len`.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index cannot be read.
-    pub fn room_for(&self, len: u64) -> Result<u64, StoreError> {
+    pub fn room_for(&self, len: u64) -> Result<u64> {
         let Some(pressure) = self.inner.pressure() else {
             return Ok(u64::MAX);
         };
@@ -88,10 +78,7 @@ impl Store {
     }
 
     /// Whether `len` more bytes can be stored, evicting if necessary.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the index or the state of the disk cannot be read.
-    pub fn admits(&self, len: u64) -> Result<bool, StoreError> {
+    pub fn admits(&self, len: u64) -> Result<bool> {
         match self.inner.check_free_space(len) {
             Ok(()) => Ok(self.room_for(len)? >= len),
             Err(StoreError::NoSpace { .. }) => Ok(false),
@@ -101,12 +88,7 @@ impl Store {
 
     /// Current storage statistics. Cheap.
     pub fn usage(&self) -> Usage {
-        let damaged = self
-            .inner
-            .damaged
-            .read()
-            .expect("no panic under this lock")
-            .len();
+        let damaged = self.inner.damaged.read().len();
         Usage {
             pack_bytes: self.inner.packs.size_bytes(),
             packs: self.inner.packs.ids().len() as u64,
@@ -147,9 +129,8 @@ impl Size {
 impl Inner {
     /// Whether `len` more bytes fit without a collection.
     ///
-    /// # Errors
-    /// [`StoreError::NoSpace`] if the disk itself is nearly full.
-    pub(crate) fn has_room(&self, len: u64) -> Result<bool, StoreError> {
+    /// **Errors**: [`StoreError::NoSpace`] if the disk itself is nearly full.
+    pub(crate) fn has_room(&self, len: u64) -> Result<bool> {
         self.check_free_space(len)?;
         let Some(pressure) = self.pressure() else {
             return Ok(true);
@@ -168,7 +149,7 @@ impl Inner {
     /// refused. Writes that must not be refused (rows, manifests, listings, footers) and index
     /// growth can exceed it until the next measurement, by less than 1 % in total.
     /// [`Inner::pressure`] leaves a margin for them.
-    pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
+    pub(crate) fn make_room(&self, len: u64) -> Result<()> {
         let Some(pressure) = self.pressure() else {
             return Ok(());
         };
@@ -185,19 +166,15 @@ impl Inner {
             return Ok(());
         }
         let what = format!("size cap of {cap} bytes reached, and nothing may be evicted");
-        Err(StoreError::NoSpace {
-            what,
-            cap: self.options.size_cap,
-            source: None,
-        })
+        Err(StoreError::no_space(what, self.options.size_cap))
     }
 }
 
 impl Inner {
     /// Refuses chunks before the disk is completely full, leaving room for rows and removals.
-    pub(crate) fn check_free_space(&self, len: u64) -> Result<(), StoreError> {
+    pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
         let root = self.packs.root();
-        let disk = statvfs(root).map_err(|error| StoreError::io("stat", root, error.into()))?;
+        let disk = statvfs(root).context("stat", root)?;
         let reserve = RESERVE_MAX.min(disk.f_blocks * disk.f_frsize / 8);
         if len.saturating_add(reserve) <= disk.f_bavail * disk.f_frsize {
             self.ballast.make_whole();
@@ -207,11 +184,7 @@ impl Inner {
             "less than {reserve} bytes free on the disk of {}",
             root.display()
         );
-        Err(StoreError::NoSpace {
-            what,
-            cap: None,
-            source: None,
-        })
+        Err(StoreError::no_space(what, None))
     }
 }
 

@@ -9,13 +9,14 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
+use crate::lock::Mutex;
 use crate::store::{now, write_durably};
 
 /// The history of the clock since the store was made.
@@ -114,7 +115,7 @@ impl Timeline {
 
     /// Compares the clock with the time that has passed.
     fn compare(&self) -> (MutexGuard<'_, State>, Moment) {
-        let mut state = self.state.lock().expect("no panic under this lock");
+        let mut state = self.state.lock();
         let now = Moment {
             shown: now(),
             passed: state.passed_at(&self.boot, uptime()),
@@ -360,7 +361,7 @@ mod tests {
     fn jumps_are_known_after_a_restart_and_a_damaged_note_makes_nothing_old() {
         let dir = tempfile::tempdir().expect("a folder");
         let timeline = Timeline::open(dir.path());
-        let mut state = timeline.state.lock().expect("no panic");
+        let mut state = timeline.state.lock();
         let passed = state.passed;
         state.spans.0.insert(
             0,

@@ -1,8 +1,8 @@
 //! An adaptive concurrency limit that grows on success and halves when the server is busy.
 
-use std::sync::{Mutex, MutexGuard};
-
 use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::lock::Mutex;
 
 /// Limits the number of requests in flight.
 #[derive(Debug)]
@@ -42,28 +42,24 @@ impl Limiter {
     /// Waits for a slot in FIFO order. Cancel-safe.
     pub(super) async fn place(&self) -> Place<'_> {
         let permit = self.places.acquire().await;
-        let halvings = self.window().halvings;
+        let halvings = self.window.lock().halvings;
         Place {
             limiter: self,
             permit: Some(permit.expect("it is never closed")),
             halvings,
         }
     }
-
-    fn window(&self) -> MutexGuard<'_, Window> {
-        self.window.lock().expect("no panic under this lock")
-    }
 }
 
 impl Place<'_> {
     /// Records a response that was not throttled.
     pub(super) fn answered(&self) {
-        let grown = self.limiter.window().answered(self.halvings);
+        let grown = self.limiter.window.lock().answered(self.halvings);
         self.limiter.places.add_permits(grown);
     }
 
     pub(super) fn throttled(&self) {
-        let mut window = self.limiter.window();
+        let mut window = self.limiter.window.lock();
         window.throttled(self.halvings);
         let taken = self.limiter.places.forget_permits(window.debt);
         window.debt -= taken;
@@ -72,7 +68,7 @@ impl Place<'_> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut window = self.limiter.window();
+        let mut window = self.limiter.window.lock();
         if window.debt > 0 {
             window.debt -= 1;
             self.permit

@@ -63,8 +63,6 @@ pub enum S3OptionsError {
 
 impl S3Options {
     /// Validates the options without contacting the server.
-    ///
-    /// **Errors**: the first invalid option.
     pub fn check(&self) -> Result<(), S3OptionsError> {
         if let Some(endpoint) = self
             .endpoint
