@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use crate::store_path::{StoreDir, StorePathError};
+use crate::store_path::StoreDir;
+use crate::text_form::ParseError;
 
 /// The contents of `nix-cache-info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,30 +22,30 @@ impl CacheInfo {
 
     /// Parses like Nix: unknown lines are skipped, values are trimmed and the last duplicate wins.
     /// `StoreDir` defaults to `client`, `WantMassQuery` to false and `Priority` to 0.
-    pub fn parse(text: &[u8], client: &StoreDir) -> Result<Self, CacheInfoError> {
-        if text.len() > Self::LEN_MAX {
-            return Err(CacheInfoError::TooLong { len: text.len() });
+    pub fn parse(text: &[u8], client: &StoreDir) -> Result<Self, ParseError> {
+        let invalid = |fault: &str| ParseError(format!("nix-cache-info{fault}"));
+        let (len, max) = (text.len(), Self::LEN_MAX);
+        if len > max {
+            return Err(invalid(&format!(" has {len} bytes, more than {max}")));
         }
-        let text = std::str::from_utf8(text).map_err(|_| CacheInfoError::NotUtf8)?;
+        let text = std::str::from_utf8(text).map_err(|_| invalid(" is not UTF-8"))?;
         let mut info = Self {
             store_dir: client.clone(),
             want_mass_query: false,
-            priority: PRIORITY_ABSENT,
+            priority: 0,
         };
+        let bad_dir = |error| invalid(&format!(": StoreDir: {error}"));
+        let bad_priority = |_| invalid(": Priority is not a number");
         for (name, value) in text.lines().filter_map(|line| line.split_once(':')) {
-            info.field(name, value.trim())?;
+            let value = value.trim();
+            match name {
+                "StoreDir" => info.store_dir = value.parse().map_err(bad_dir)?,
+                "WantMassQuery" => info.want_mass_query = value == "1",
+                "Priority" => info.priority = value.parse().map_err(bad_priority)?,
+                _ => {}
+            }
         }
         Ok(info)
-    }
-
-    fn field(&mut self, name: &str, value: &str) -> Result<(), CacheInfoError> {
-        match name {
-            "StoreDir" => self.store_dir = value.parse().map_err(CacheInfoError::StoreDir)?,
-            "WantMassQuery" => self.want_mass_query = value == "1",
-            "Priority" => self.priority = value.parse().map_err(|_| CacheInfoError::Priority)?,
-            _ => {}
-        }
-        Ok(())
     }
 }
 
@@ -55,26 +56,3 @@ impl fmt::Display for CacheInfo {
         writeln!(f, "Priority: {}", self.priority)
     }
 }
-
-/// Why a text is not a `nix-cache-info`.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CacheInfoError {
-    /// Longer than [`CacheInfo::LEN_MAX`]; nothing was parsed.
-    #[error("nix-cache-info has {len} bytes, more than {max}", max = CacheInfo::LEN_MAX)]
-    TooLong {
-        /// Bytes given.
-        len: usize,
-    },
-    /// Not UTF-8.
-    #[error("nix-cache-info is not UTF-8")]
-    NotUtf8,
-    /// `StoreDir` is not a store directory.
-    #[error("nix-cache-info: StoreDir: {0}")]
-    StoreDir(StorePathError),
-    /// `Priority` is not a signed number of 32 bits.
-    #[error("nix-cache-info: Priority is not a number")]
-    Priority,
-}
-
-/// Nix's default priority.
-const PRIORITY_ABSENT: i32 = 0;

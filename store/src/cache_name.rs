@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::text_form::serde_as_text;
+use crate::text_form::{ParseError, debug_as_display, serde_as_text};
 
 /// The name of a cache: one segment of its URL.
 ///
@@ -28,12 +28,6 @@ impl fmt::Display for CacheName {
     }
 }
 
-impl fmt::Debug for CacheName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl AsRef<str> for CacheName {
     fn as_ref(&self) -> &str {
         &self.0
@@ -41,43 +35,23 @@ impl AsRef<str> for CacheName {
 }
 
 impl FromStr for CacheName {
-    type Err = CacheNameError;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, CacheNameError> {
-        if text.is_empty() || text.len() > Self::LEN_MAX {
-            return Err(CacheNameError::Length { found: text.len() });
-        }
-        if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-            return Err(CacheNameError::Start);
-        }
-        match text
-            .chars()
-            .find(|c| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '+'))
-        {
-            Some(found) => Err(CacheNameError::Character { found }),
-            None => Ok(Self(text.into())),
-        }
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let (len, max) = (text.len(), Self::LEN_MAX);
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '+');
+        let fault = if len == 0 || len > max {
+            format!("has {len} characters, not 1 to {max}")
+        } else if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+            "does not begin with a letter or digit".to_owned()
+        } else if let Some(found) = text.chars().find(|c| !is_allowed(*c)) {
+            format!("contains {found:?}")
+        } else {
+            return Ok(Self(text.into()));
+        };
+        Err(ParseError(format!("cache name {fault}")))
     }
 }
 
+debug_as_display!(CacheName);
 serde_as_text!(CacheName, "a cache name");
-
-/// An invalid cache name.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CacheNameError {
-    /// Empty or longer than [`CacheName::LEN_MAX`].
-    #[error("cache name has {found} characters, not 1 to {max}", max = CacheName::LEN_MAX)]
-    Length {
-        /// Length in bytes.
-        found: usize,
-    },
-    /// The first character is neither a letter nor a digit.
-    #[error("cache name does not begin with a letter or digit")]
-    Start,
-    /// A character outside `[A-Za-z0-9-_+]`.
-    #[error("cache name contains {found:?}")]
-    Character {
-        /// The first such character.
-        found: char,
-    },
-}

@@ -64,7 +64,7 @@ impl Chunker {
 
     /// Takes the next bytes and passes every chunk they complete to `emit`, in order.
     pub fn push(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(&[u8])) {
-        let window = self.window_len();
+        let window = 4 * self.params.lens().2;
         while !bytes.is_empty() {
             let room = window - self.pending.len();
             let (now, later) = bytes.split_at(room.min(bytes.len()));
@@ -75,7 +75,8 @@ impl Chunker {
                 self.cut_certain(emit);
             }
             if is_full {
-                self.compact();
+                self.pending.drain(..self.start);
+                self.start = 0;
             }
         }
     }
@@ -122,15 +123,6 @@ impl Chunker {
             len if from > min && len < self.scanned => len_from(min),
             len => len,
         }
-    }
-
-    fn compact(&mut self) {
-        self.pending.drain(..self.start);
-        self.start = 0;
-    }
-
-    fn window_len(&self) -> usize {
-        self.params.lens().2 * 4
     }
 }
 

@@ -33,12 +33,6 @@ impl Codec {
     pub fn from_byte(byte: u8) -> Option<Codec> {
         (byte == Codec::V1 as u8).then_some(Codec::V1)
     }
-
-    fn level(self) -> i32 {
-        match self {
-            Codec::V1 => 2,
-        }
-    }
 }
 
 /// An invalid frame or chunk length.
@@ -72,7 +66,7 @@ pub struct FrameEncoder {
 impl FrameEncoder {
     /// An encoder for [`Codec::CURRENT`].
     pub fn new() -> FrameEncoder {
-        FrameEncoder::of_level(Codec::CURRENT.level())
+        FrameEncoder::of_level(V1_LEVEL)
     }
 
     /// An encoder for sending chunks to a store. Favours speed, since the store recompresses them.
@@ -131,6 +125,7 @@ impl Default for FrameEncoder {
 }
 
 /// Turns frames back into chunks; keeps the decompressor's tables between calls.
+#[derive(Default)]
 pub struct FrameDecoder {
     decompressor: Decompressor<'static>,
 }
@@ -138,9 +133,7 @@ pub struct FrameDecoder {
 impl FrameDecoder {
     /// A decoder for every known codec.
     pub fn new() -> FrameDecoder {
-        let decompressor =
-            Decompressor::new().expect("allocating a zstd context fails only without memory");
-        FrameDecoder { decompressor }
+        FrameDecoder::default()
     }
 
     /// Appends the chunk of `raw_len` bytes that `frame` holds to `out`.
@@ -156,10 +149,8 @@ impl FrameDecoder {
         check_frame(frame, raw_len)?;
         let start = out.len();
         out.resize(start + raw_len, 0);
-        match self
-            .decompressor
-            .decompress_to_buffer(frame, &mut out[start..])
-        {
+        let chunk = &mut out[start..];
+        match self.decompressor.decompress_to_buffer(frame, chunk) {
             Ok(len) if len == raw_len => Ok(()),
             Ok(_) | Err(_) => {
                 out.truncate(start);
@@ -177,12 +168,6 @@ impl FrameDecoder {
             Ok(len) if len == raw_len => Ok(chunk),
             Ok(_) | Err(_) => Err(FrameError::Corrupt { raw_len }),
         }
-    }
-}
-
-impl Default for FrameDecoder {
-    fn default() -> Self {
-        FrameDecoder::new()
     }
 }
 
@@ -236,6 +221,7 @@ fn raw_block_frame(chunk: &[u8], frame: &mut Vec<u8>) {
     }
 }
 
+const V1_LEVEL: i32 = 2;
 /// Takes about a fifth of the time of level 2, and sends 50 % more bytes.
 const SENDING_LEVEL: i32 = -5;
 const MAGIC: u32 = 0xFD2F_B528;
@@ -317,17 +303,17 @@ mod tests {
         let frame = FrameEncoder::new().encode(&chunk).expect("encodes");
         let mut decoder = FrameDecoder::new();
         let corrupt = |raw_len| Err(FrameError::Corrupt { raw_len });
-        assert_eq!(decoder.decode(&frame, 4_999), corrupt(4_999));
-        assert_eq!(decoder.decode(&frame, 5_001), corrupt(5_001));
-        assert_eq!(
-            decoder.decode(&frame[..frame.len() - 1], 5_000),
-            corrupt(5_000)
-        );
-        assert_eq!(
-            decoder.decode(&[&frame[..], &frame[..]].concat(), 10_000),
-            corrupt(10_000)
-        );
-        assert_eq!(decoder.decode(b"", 1), corrupt(1));
+        let (cut, twice) = (&frame[..frame.len() - 1], frame.repeat(2));
+        let rows: [(&[u8], usize); 5] = [
+            (&frame, 4_999),
+            (&frame, 5_001),
+            (cut, 5_000),
+            (&twice, 10_000),
+            (b"", 1),
+        ];
+        for (frame, raw_len) in rows {
+            assert_eq!(decoder.decode(frame, raw_len), corrupt(raw_len));
+        }
         assert_eq!(decoder.decode(&frame, 0), Err(FrameError::ChunkLen(0)));
         let long = vec![0; frame_len_max(10) + 1];
         assert_eq!(

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 use crate::base64;
 use crate::nixbase32;
-use crate::text_form::serde_as_text_or_bytes;
+use crate::text_form::{byte_accessors, debug_as_display, serde_as_text_or_bytes};
 
 /// Defines a SHA-256 newtype.
 macro_rules! sha256_newtype {
@@ -26,16 +26,6 @@ macro_rules! sha256_newtype {
         pub struct $name([u8; 32]);
 
         impl $name {
-            /// The hash with these bytes.
-            pub const fn from_bytes(bytes: [u8; 32]) -> Self {
-                Self(bytes)
-            }
-
-            /// The 32 bytes.
-            pub const fn as_bytes(&self) -> &[u8; 32] {
-                &self.0
-            }
-
             /// Hash of `data`.
             pub fn of(data: &[u8]) -> Self {
                 Self(Sha256::digest(data).into())
@@ -48,7 +38,7 @@ macro_rules! sha256_newtype {
 
             /// Reads the form [`nix32`](Self::nix32) writes.
             pub fn from_nix32(text: &str) -> Result<Self, HashError> {
-                nixbase32::decode_array(text).map(Self).map_err(HashError::Nixbase32)
+                decode_nix32(text).map(Self)
             }
 
             /// SRI form: `sha256-` and 44 characters of base64.
@@ -69,12 +59,6 @@ macro_rules! sha256_newtype {
             }
         }
 
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Display::fmt(self, f)
-            }
-        }
-
         impl FromStr for $name {
             type Err = HashError;
 
@@ -83,6 +67,8 @@ macro_rules! sha256_newtype {
             }
         }
 
+        byte_accessors!($name, 32);
+        debug_as_display!($name);
         serde_as_text_or_bytes!($name, 32);
     };
 }
@@ -105,16 +91,6 @@ sha256_newtype! {
 pub struct ChunkId([u8; 32]);
 
 impl ChunkId {
-    /// The id with these bytes.
-    pub const fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
-    }
-
-    /// The 32 bytes.
-    pub const fn as_bytes(&self) -> &[u8; 32] {
-        &self.0
-    }
-
     /// Id of the chunk `data`.
     pub fn of(data: &[u8]) -> Self {
         Self(*blake3::hash(data).as_bytes())
@@ -127,65 +103,39 @@ impl fmt::Display for ChunkId {
     }
 }
 
-impl fmt::Debug for ChunkId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for ChunkId {
     type Err = HashError;
 
     fn from_str(text: &str) -> Result<Self, HashError> {
-        if text.len() != 64 {
-            return Err(HashError::Length { found: text.len() });
-        }
+        check_len(text, 64)?;
         exact(HEXLOWER.decode(text.as_bytes()).ok(), "hex").map(Self)
     }
 }
 
+byte_accessors!(ChunkId, 32);
+debug_as_display!(ChunkId);
 serde_as_text_or_bytes!(ChunkId, 32);
 
 /// An invalid hash string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum HashError {
-    /// The algorithm is missing or unsupported.
-    #[error("hash does not start with sha256: or sha256-")]
-    Algorithm,
-    /// The length matches no encoding (Nix base 32, hex or base64) of a 32-byte hash.
-    #[error("hash has {found} digits, which no form of a 32-byte hash has")]
-    Length {
-        /// Bytes of text after the prefix.
-        found: usize,
-    },
-    /// The length matches Nix base 32, but the digits are invalid.
-    #[error("hash is not Nix base 32: {0}")]
-    Nixbase32(nixbase32::Nixbase32Error),
-    /// The length matches hex or base64, but the digits are invalid.
-    #[error("hash is not {form}")]
-    Digits {
-        /// The encoding implied by the length.
-        form: &'static str,
-    },
-}
+#[error("hash {0}")]
+pub struct HashError(String);
 
 fn parse_sha256(text: &str) -> Result<[u8; 32], HashError> {
     if let Some(digits) = text.strip_prefix("sha256-") {
         return decode_base64(digits);
     }
-    let digits = text.strip_prefix("sha256:").ok_or(HashError::Algorithm)?;
+    let no_prefix = || HashError("does not start with sha256: or sha256-".to_owned());
+    let digits = text.strip_prefix("sha256:").ok_or_else(no_prefix)?;
     match digits.len() {
-        52 => nixbase32::decode_array(digits).map_err(HashError::Nixbase32),
+        52 => decode_nix32(digits),
         64 => exact(HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok(), "hex"),
         _ => decode_base64(digits),
     }
 }
 
 fn decode_base64(digits: &str) -> Result<[u8; 32], HashError> {
-    if digits.len() != 44 {
-        let found = digits.len();
-        return Err(HashError::Length { found });
-    }
+    check_len(digits, 44)?;
     exact(base64::decode(digits), "base64")
 }
 
@@ -193,5 +143,19 @@ fn decode_base64(digits: &str) -> Result<[u8; 32], HashError> {
 fn exact(bytes: Option<Vec<u8>>, form: &'static str) -> Result<[u8; 32], HashError> {
     bytes
         .and_then(|bytes| bytes.try_into().ok())
-        .ok_or(HashError::Digits { form })
+        .ok_or_else(|| HashError(format!("is not {form}")))
+}
+
+fn decode_nix32(digits: &str) -> Result<[u8; 32], HashError> {
+    nixbase32::decode_array(digits)
+        .map_err(|error| HashError(format!("is not Nix base 32: {error}")))
+}
+
+fn check_len(digits: &str, expected: usize) -> Result<(), HashError> {
+    match digits.len() {
+        len if len == expected => Ok(()),
+        len => Err(HashError(format!(
+            "has {len} digits, which no form of a 32-byte hash has"
+        ))),
+    }
 }

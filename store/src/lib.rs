@@ -74,6 +74,7 @@ pub mod signature;
 pub mod store_path;
 
 mod base64;
+mod fields;
 mod text_form;
 
 #[cfg(feature = "backends")]
@@ -112,6 +113,7 @@ pub use narinfo::{NarInfo, PathInfo};
 pub use pack_id::PackId;
 pub use signature::{Fingerprint, PublicKey, SecretKey, Signature, TrustedKeys};
 pub use store_path::{StoreDir, StorePath, StorePathHash};
+pub use text_form::ParseError;
 
 #[cfg(feature = "backends")]
 #[doc(hidden)]

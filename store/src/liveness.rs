@@ -7,7 +7,6 @@
 //!   program that needs it. LRU eviction therefore never removes the references of a remaining
 //!   path. Neither does retention ([`Uses`]), unless configured to ([`Reach`]).
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::store_path::StorePathHash;
@@ -100,13 +99,8 @@ fn referrers_first(candidates: &Candidates) -> Vec<StorePathHash> {
             match step {
                 Step::Enter(hash) if candidates.contains_key(&hash) && seen.insert(hash) => {
                     todo.push(Step::Leave(hash));
-                    todo.extend(
-                        candidates[&hash]
-                            .references
-                            .iter()
-                            .copied()
-                            .map(Step::Enter),
-                    );
+                    let references = &candidates[&hash].references;
+                    todo.extend(references.iter().copied().map(Step::Enter));
                 }
                 Step::Enter(_) => {}
                 Step::Leave(hash) => references_first.push(hash),
@@ -157,13 +151,10 @@ impl Uses {
 
     fn number(&mut self, path: StorePathHash) -> u32 {
         let next = u32::try_from(self.used_at.len()).expect("fewer than 2^32 paths fit in memory");
-        match self.numbers.entry(path) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(new) => {
-                self.used_at.push(None);
-                *new.insert(next)
-            }
-        }
+        *self.numbers.entry(path).or_insert_with(|| {
+            self.used_at.push(None);
+            next
+        })
     }
 
     /// The paths last used before `time`, ascending. Excludes pinned closures and, depending on

@@ -31,6 +31,7 @@
 use thiserror::Error;
 
 use crate::chunker::{CHUNK_LEN_MAX, ChunkerParams};
+use crate::fields::{array_at, u32_at, u64_at};
 use crate::frame::{Codec, frame_len_max};
 use crate::hash::{ChunkId, FileHash, NarHash};
 
@@ -94,7 +95,15 @@ impl Manifest {
         chunks: Vec<ManifestEntry>,
         listing: Vec<ManifestEntry>,
     ) -> Result<Manifest, ManifestError> {
-        let manifest = Manifest {
+        let count = chunks.len().max(listing.len());
+        if count > CHUNKS_MAX {
+            return Err(ManifestError::Chunks(count));
+        }
+        let mut entries = chunks.iter().chain(&listing);
+        if let Some(index) = entries.position(|entry| !possible(entry)) {
+            return Err(ManifestError::Entry(index));
+        }
+        Ok(Manifest {
             params: ChunkerParams::CURRENT,
             codec: Codec::CURRENT,
             nar_hash,
@@ -103,9 +112,7 @@ impl Manifest {
             file_size: chunks.iter().map(|entry| u64::from(entry.frame_len)).sum(),
             chunks,
             listing,
-        };
-        manifest.check()?;
-        Ok(manifest)
+        })
     }
 
     /// The SHA-256 of the NAR.
@@ -157,8 +164,12 @@ impl Manifest {
         out.extend_from_slice(&(self.chunks.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.listing.len() as u32).to_le_bytes());
         out.resize(HEAD_LEN, 0);
-        self.all_chunks()
-            .for_each(|entry| encode_entry(entry, &mut out));
+        for entry in self.all_chunks() {
+            out.extend_from_slice(entry.id.as_bytes());
+            out.extend_from_slice(&entry.raw_len.to_le_bytes());
+            out.extend_from_slice(&entry.frame_len.to_le_bytes());
+            out.extend_from_slice(&entry.frame_check.to_le_bytes());
+        }
         out
     }
 
@@ -166,8 +177,11 @@ impl Manifest {
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let (head, entries) = bytes
             .split_at_checked(HEAD_LEN)
+            .filter(|(head, _)| head.starts_with(MAGIC))
+            .filter(|(head, _)| head[6..8] == [0, 0] && head[96..] == [0; 32])
             .ok_or(ManifestError::Version)?;
-        let (params, codec) = decode_version(head)?;
+        let params = ChunkerParams::from_byte(head[4]).ok_or(ManifestError::Version)?;
+        let codec = Codec::from_byte(head[5]).ok_or(ManifestError::Version)?;
         let chunks = u32_at(head, 88) as usize;
         let listing = u32_at(head, 92) as usize;
         if chunks.max(listing) > CHUNKS_MAX {
@@ -177,66 +191,23 @@ impl Manifest {
             return Err(ManifestError::Len(bytes.len()));
         }
         let (chunks, listing) = entries.split_at(chunks * ENTRY_LEN);
-        let manifest = Manifest {
-            params,
-            codec,
-            nar_hash: NarHash::from_bytes(array_at(head, 8)),
-            nar_size: u64_at(head, 40),
-            file_hash: FileHash::from_bytes(array_at(head, 48)),
-            file_size: u64_at(head, 80),
-            chunks: chunks.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),
-            listing: listing.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),
-        };
-        manifest.check()?;
+        let mut manifest = Manifest::new(
+            NarHash::from_bytes(array_at(head, 8)),
+            FileHash::from_bytes(array_at(head, 48)),
+            chunks.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),
+            listing.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),
+        )?;
+        if (manifest.nar_size, manifest.file_size) != (u64_at(head, 40), u64_at(head, 80)) {
+            return Err(ManifestError::Sizes);
+        }
+        (manifest.params, manifest.codec) = (params, codec);
         Ok(manifest)
-    }
-
-    fn check(&self) -> Result<(), ManifestError> {
-        let count = self.chunks.len().max(self.listing.len());
-        if count > CHUNKS_MAX {
-            return Err(ManifestError::Chunks(count));
-        }
-        if let Some(index) = self.all_chunks().position(|entry| !possible(entry)) {
-            return Err(ManifestError::Entry(index));
-        }
-        let raw: u64 = self
-            .chunks
-            .iter()
-            .map(|entry| u64::from(entry.raw_len))
-            .sum();
-        let framed: u64 = self
-            .chunks
-            .iter()
-            .map(|entry| u64::from(entry.frame_len))
-            .sum();
-        if (raw, framed) == (self.nar_size, self.file_size) {
-            Ok(())
-        } else {
-            Err(ManifestError::Sizes)
-        }
     }
 }
 
 fn possible(entry: &ManifestEntry) -> bool {
     let (raw_len, frame_len) = (entry.raw_len as usize, entry.frame_len as usize);
     (1..=CHUNK_LEN_MAX).contains(&raw_len) && (1..=frame_len_max(raw_len)).contains(&frame_len)
-}
-
-fn decode_version(head: &[u8]) -> Result<(ChunkerParams, Codec), ManifestError> {
-    let known = head.starts_with(MAGIC) && head[6..8] == [0, 0] && head[96..] == [0; 32];
-    let params = ChunkerParams::from_byte(head[4]);
-    let codec = Codec::from_byte(head[5]);
-    match (known, params, codec) {
-        (true, Some(params), Some(codec)) => Ok((params, codec)),
-        (_, _, _) => Err(ManifestError::Version),
-    }
-}
-
-fn encode_entry(entry: &ManifestEntry, out: &mut Vec<u8>) {
-    out.extend_from_slice(entry.id.as_bytes());
-    out.extend_from_slice(&entry.raw_len.to_le_bytes());
-    out.extend_from_slice(&entry.frame_len.to_le_bytes());
-    out.extend_from_slice(&entry.frame_check.to_le_bytes());
 }
 
 fn decode_entry(bytes: &[u8]) -> ManifestEntry {
@@ -246,21 +217,6 @@ fn decode_entry(bytes: &[u8]) -> ManifestEntry {
         frame_len: u32_at(bytes, 36),
         frame_check: u64_at(bytes, 40),
     }
-}
-
-/// `N` bytes at `at`; the caller has checked that they are there.
-fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    let mut out = [0; N];
-    out.copy_from_slice(&bytes[at..at + N]);
-    out
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(array_at(bytes, at))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(array_at(bytes, at))
 }
 
 const MAGIC: &[u8; 4] = b"AMF1";
@@ -319,19 +275,12 @@ mod tests {
             bad[at] = byte;
             Manifest::decode(&bad)
         };
-        assert_eq!(
-            Manifest::decode(&good[..HEAD_LEN - 1]),
-            Err(ManifestError::Version)
-        );
-        assert_eq!(
-            Manifest::decode(&good[..good.len() - 1]),
-            Err(ManifestError::Len(271))
-        );
-        assert_eq!(with(0, b'x'), Err(ManifestError::Version));
-        assert_eq!(with(4, 9), Err(ManifestError::Version));
-        assert_eq!(with(5, 9), Err(ManifestError::Version));
-        assert_eq!(with(6, 1), Err(ManifestError::Version));
-        assert_eq!(with(100, 1), Err(ManifestError::Version));
+        let cut = |len: usize| Manifest::decode(&good[..len]);
+        assert_eq!(cut(HEAD_LEN - 1), Err(ManifestError::Version));
+        assert_eq!(cut(good.len() - 1), Err(ManifestError::Len(271)));
+        for (at, byte) in [(0, b'x'), (4, 9), (5, 9), (6, 1), (100, 1)] {
+            assert_eq!(with(at, byte), Err(ManifestError::Version), "byte {at}");
+        }
         assert_eq!(with(40, 1), Err(ManifestError::Sizes));
         assert_eq!(with(88, 3), Err(ManifestError::Len(272)));
         assert_eq!(with(90, 0xff), Err(ManifestError::Chunks(0xff_0002)));

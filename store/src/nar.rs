@@ -21,7 +21,7 @@
 
 pub use crate::nar::encode::{NarWriteError, NarWriter};
 pub use crate::nar::listing::{Listing, Unlisted};
-pub use crate::nar::parser::{NarError, NarFault, NarLimits, NarParser};
+pub use crate::nar::parser::{NarError, NarLimits, NarParser};
 
 mod encode;
 mod listing;

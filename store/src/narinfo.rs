@@ -7,17 +7,19 @@
 //! returns and invalid UTF-8.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::narinfo::content_address::{ContentAddress, ContentAddressError};
+pub use crate::narinfo::content_address::ContentAddress;
 pub use crate::narinfo::other_lines::OtherLines;
 
-use crate::hash::{FileHash, HashError, NarHash};
+use crate::hash::{FileHash, NarHash};
 use crate::signature::{Fingerprint, KeyError, Signature, TrustedKeys};
-use crate::store_path::{StoreDir, StorePath, StorePathError};
+use crate::store_path::{StoreDir, StorePath};
+use crate::text_form::ParseError;
 
 mod content_address;
 mod other_lines;
@@ -55,10 +57,8 @@ impl NarInfo {
         let text = std::str::from_utf8(text).map_err(|error| {
             let before = &text[..error.valid_up_to()];
             let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-            NarInfoError::Line {
-                line,
-                fault: LineFault::NotUtf8,
-            }
+            let fault = "not UTF-8";
+            NarInfoError::Line { line, fault }
         })?;
         let mut draft = Draft::default();
         for (index, line) in text.split_inclusive('\n').enumerate() {
@@ -210,25 +210,15 @@ impl fmt::Display for Compression {
 }
 
 impl FromStr for Compression {
-    type Err = UnknownCompression;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, UnknownCompression> {
-        let unknown = || UnknownCompression {
-            found: text.chars().take(32).collect(),
-        };
-        Self::ALL
-            .into_iter()
-            .find(|known| known.as_str() == text)
-            .ok_or_else(unknown)
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let known = Self::ALL.into_iter().find(|known| known.as_str() == text);
+        known.ok_or_else(|| {
+            let found: String = text.chars().take(32).collect();
+            ParseError(format!("unknown compression {found:?}"))
+        })
     }
-}
-
-/// A compression that the node does not know.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown compression {found:?}")]
-pub struct UnknownCompression {
-    /// The name, cut to 32 characters.
-    pub found: String,
 }
 
 /// Untrusted input, which must be verified to obtain the `T`.
@@ -239,11 +229,6 @@ impl<T> Unverified<T> {
     /// Marks `value` as not yet checked.
     pub fn new(value: T) -> Self {
         Self(value)
-    }
-
-    /// The unverified value, for inspection and logging. Do not base a decision on it alone.
-    pub fn claim(&self) -> &T {
-        &self.0
     }
 }
 
@@ -285,7 +270,7 @@ pub enum NarInfoError {
         /// Number of the line, from 1.
         line: usize,
         /// The cause.
-        fault: LineFault,
+        fault: &'static str,
     },
     /// A field's value is wrong.
     #[error("narinfo line {line}: {field}: {fault}")]
@@ -295,7 +280,7 @@ pub enum NarInfoError {
         /// Name of the field.
         field: String,
         /// The cause.
-        fault: FieldFault,
+        fault: String,
     },
     /// A required field is not there.
     #[error("narinfo has no {field}")]
@@ -305,54 +290,8 @@ pub enum NarInfoError {
     },
 }
 
-/// Why a line of a narinfo is not `Name: value`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum LineFault {
-    /// The last line does not end in a newline.
-    #[error("no newline at the end")]
-    Unfinished,
-    /// A carriage return.
-    #[error("carriage return")]
-    CarriageReturn,
-    /// No `: ` after a name.
-    #[error("not of the form `Name: value`")]
-    Form,
-    /// Not UTF-8.
-    #[error("not UTF-8")]
-    NotUtf8,
-}
-
 /// Why the value of a known field is wrong.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FieldFault {
-    /// The field appears twice.
-    #[error("given twice")]
-    Duplicate,
-    /// A store path or base name is malformed or outside the store directory.
-    #[error("{0}")]
-    StorePath(StorePathError),
-    /// A hash is malformed or of another algorithm.
-    #[error("{0}")]
-    Hash(HashError),
-    /// A size is not a decimal number of 64 bits.
-    #[error("not a number")]
-    Number,
-    /// The NAR size is 0.
-    #[error("must not be 0")]
-    Zero,
-    /// The URL is empty or has a space, control or non-ASCII character.
-    #[error("not a URL")]
-    Url,
-    /// The compression is not known.
-    #[error("{0}")]
-    Compression(UnknownCompression),
-    /// A signature is malformed.
-    #[error("{0}")]
-    Signature(KeyError),
-    /// A content address is malformed.
-    #[error("{0}")]
-    ContentAddress(ContentAddressError),
-}
+type FieldFault = Box<dyn Error>;
 
 /// The fields that [`Draft::field`] reads.
 const FIELDS: [&str; 11] = [
@@ -389,57 +328,54 @@ struct Draft {
 impl Draft {
     /// Takes one line with its newline.
     fn line(&mut self, line: usize, text: &str, store_dir: &StoreDir) -> Result<(), NarInfoError> {
-        let wrong = |fault| NarInfoError::Line { line, fault };
-        let text = text
-            .strip_suffix('\n')
-            .ok_or_else(|| wrong(LineFault::Unfinished))?;
+        let wrong = |fault| Err(NarInfoError::Line { line, fault });
+        let Some(text) = text.strip_suffix('\n') else {
+            return wrong("no newline at the end");
+        };
         if text.contains('\r') {
-            return Err(wrong(LineFault::CarriageReturn));
+            return wrong("carriage return");
         }
-        let (name, value) = text
-            .split_once(": ")
-            .ok_or_else(|| wrong(LineFault::Form))?;
-        if name.is_empty() {
-            return Err(wrong(LineFault::Form));
-        }
-        self.field(name, value, store_dir)
-            .map_err(|fault| NarInfoError::Field {
-                line,
-                field: name.to_owned(),
-                fault,
-            })
+        let Some((name, value)) = text.split_once(": ").filter(|(name, _)| !name.is_empty()) else {
+            return wrong("not of the form `Name: value`");
+        };
+        self.field(name, value, store_dir).map_err(|fault| {
+            let (field, fault) = (name.to_owned(), fault.to_string());
+            NarInfoError::Field { line, field, fault }
+        })
     }
 
     fn field(&mut self, name: &str, value: &str, store_dir: &StoreDir) -> Result<(), FieldFault> {
+        let is_url = || !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic());
         match name {
-            "StorePath" => {
-                let path = StorePath::parse_full(store_dir, value);
-                set(&mut self.path, path.map_err(FieldFault::StorePath)?)
-            }
-            "URL" => set(&mut self.url, parse_url(value)?),
-            "Compression" => set(&mut self.compression, parse_compression(value)?),
-            "FileHash" => set(
-                &mut self.file_hash,
-                value.parse().map_err(FieldFault::Hash)?,
-            ),
+            "StorePath" => set(&mut self.path, StorePath::parse_full(store_dir, value)?),
+            "URL" if !is_url() => Err("not a URL".into()),
+            "URL" => set(&mut self.url, value.to_owned()),
+            "Compression" if value.is_empty() => set(&mut self.compression, Compression::Bzip2),
+            "Compression" => set(&mut self.compression, value.parse()?),
+            "FileHash" => set(&mut self.file_hash, value.parse()?),
             "FileSize" => set(&mut self.file_size, parse_size(value)?),
-            "NarHash" => set(&mut self.nar_hash, value.parse().map_err(FieldFault::Hash)?),
+            "NarHash" => set(&mut self.nar_hash, value.parse()?),
             "NarSize" => match parse_size(value)? {
-                0 => Err(FieldFault::Zero),
+                0 => Err("must not be 0".into()),
                 size => set(&mut self.nar_size, size),
             },
-            "References" => set(&mut self.references, parse_references(value)?),
-            "Deriver" => set(&mut self.deriver, parse_deriver(value)?),
-            "Sig" => {
-                match Signature::parse_known(value).map_err(FieldFault::Signature)? {
-                    Some(signature) => drop(self.signatures.insert(signature)),
-                    None => drop(self.other_lines.insert(&format!("{name}: {value}"))),
-                }
-                Ok(())
+            "References" => {
+                let words = value.split(' ').filter(|word| !word.is_empty());
+                let references = words.map(str::parse).collect::<Result<_, _>>()?;
+                set(&mut self.references, references)
             }
-            "CA" => set(&mut self.ca, parse_content_address(value)?),
+            "Deriver" if value == "unknown-deriver" => set(&mut self.deriver, None),
+            "Deriver" => set(&mut self.deriver, Some(value.parse()?)),
+            "CA" if value.is_empty() => set(&mut self.ca, None),
+            "CA" => set(&mut self.ca, Some(value.parse()?)),
             _ => {
-                self.other_lines.insert(&format!("{name}: {value}"));
+                if name == "Sig"
+                    && let Some(signature) = Signature::parse_known(value)?
+                {
+                    self.signatures.insert(signature);
+                } else {
+                    self.other_lines.insert(&format!("{name}: {value}"));
+                }
                 Ok(())
             }
         }
@@ -470,50 +406,12 @@ impl Draft {
 fn set<T>(slot: &mut Option<T>, value: T) -> Result<(), FieldFault> {
     match slot.replace(value) {
         None => Ok(()),
-        Some(_) => Err(FieldFault::Duplicate),
+        Some(_) => Err("given twice".into()),
     }
-}
-
-fn parse_url(value: &str) -> Result<String, FieldFault> {
-    if value.is_empty() || !value.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(FieldFault::Url);
-    }
-    Ok(value.to_owned())
-}
-
-fn parse_compression(value: &str) -> Result<Compression, FieldFault> {
-    if value.is_empty() {
-        return Ok(Compression::Bzip2);
-    }
-    value.parse().map_err(FieldFault::Compression)
 }
 
 /// A decimal number; `u64::from_str` alone would take a leading `+`.
 fn parse_size(value: &str) -> Result<u64, FieldFault> {
-    if !value.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(FieldFault::Number);
-    }
-    value.parse().map_err(|_| FieldFault::Number)
-}
-
-fn parse_references(value: &str) -> Result<BTreeSet<StorePath>, FieldFault> {
-    let words = value.split(' ').filter(|word| !word.is_empty());
-    words
-        .map(str::parse)
-        .collect::<Result<_, _>>()
-        .map_err(FieldFault::StorePath)
-}
-
-fn parse_deriver(value: &str) -> Result<Option<StorePath>, FieldFault> {
-    if value == "unknown-deriver" {
-        return Ok(None);
-    }
-    value.parse().map(Some).map_err(FieldFault::StorePath)
-}
-
-fn parse_content_address(value: &str) -> Result<Option<ContentAddress>, FieldFault> {
-    if value.is_empty() {
-        return Ok(None);
-    }
-    value.parse().map(Some).map_err(FieldFault::ContentAddress)
+    let size = value.parse().ok().filter(|_| !value.starts_with('+'));
+    Ok(size.ok_or("not a number")?)
 }

@@ -8,6 +8,8 @@ use std::sync::LazyLock;
 
 use data_encoding::{BitOrder, DecodeKind, Encoding, Specification};
 
+use crate::text_form::ParseError;
+
 /// Encodes `bytes` as [`encoded_len`] characters.
 ///
 /// **Source** `src/libutil/base-nix-32.cc` in Nix.
@@ -21,14 +23,14 @@ pub fn encode(bytes: &[u8]) -> String {
 ///
 /// **Errors** wrong length, a character outside the alphabet (upper case is outside), or bits
 /// beyond the last byte that are not zero: each byte string has exactly one text.
-pub fn decode(text: &str, len: usize) -> Result<Vec<u8>, Nixbase32Error> {
+pub fn decode(text: &str, len: usize) -> Result<Vec<u8>, ParseError> {
     let mut bytes = vec![0; len];
     decode_into(text, &mut bytes)?;
     Ok(bytes)
 }
 
 /// [`decode`] into an array, without allocating for the result.
-pub fn decode_array<const N: usize>(text: &str) -> Result<[u8; N], Nixbase32Error> {
+pub(crate) fn decode_array<const N: usize>(text: &str) -> Result<[u8; N], ParseError> {
     let mut bytes = [0; N];
     decode_into(text, &mut bytes)?;
     Ok(bytes)
@@ -39,51 +41,22 @@ pub const fn encoded_len(len: usize) -> usize {
     (len * 8).div_ceil(5)
 }
 
-/// Invalid Nix base 32.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Nixbase32Error {
-    /// The text is too short or too long for the bytes asked for.
-    #[error("expected {expected} characters, found {found}")]
-    Length {
-        /// Expected number of characters.
-        expected: usize,
-        /// Bytes of text given.
-        found: usize,
-    },
-    /// A character outside the alphabet.
-    #[error("character {at} is not one of {ALPHABET}")]
-    Character {
-        /// Index of the character, from 0.
-        at: usize,
-    },
-    /// Bits beyond the last byte are set.
-    #[error("first character is too large for the length")]
-    Overflow,
-}
-
-fn decode_into(text: &str, bytes: &mut [u8]) -> Result<(), Nixbase32Error> {
-    let expected = encoded_len(bytes.len());
-    if text.len() != expected {
-        return Err(Nixbase32Error::Length {
-            expected,
-            found: text.len(),
-        });
+fn decode_into(text: &str, bytes: &mut [u8]) -> Result<(), ParseError> {
+    let (expected, found) = (encoded_len(bytes.len()), text.len());
+    if found != expected {
+        let fault = format!("expected {expected} characters, found {found}");
+        return Err(ParseError(fault));
     }
     let mut digits = text.as_bytes().to_vec();
     digits.reverse();
-    match ENCODING.decode_mut(&digits, bytes) {
-        Ok(_) => Ok(()),
-        Err(partial) => Err(match partial.error.kind {
-            DecodeKind::Trailing => Nixbase32Error::Overflow,
-            DecodeKind::Length => Nixbase32Error::Length {
-                expected,
-                found: text.len(),
-            },
-            DecodeKind::Symbol | DecodeKind::Padding => Nixbase32Error::Character {
-                at: text.len() - 1 - partial.error.position,
-            },
-        }),
-    }
+    let Err(partial) = ENCODING.decode_mut(&digits, bytes) else {
+        return Ok(());
+    };
+    let at = found - 1 - partial.error.position;
+    Err(ParseError(match partial.error.kind {
+        DecodeKind::Trailing => "first character is too large for the length".to_owned(),
+        _ => format!("character {at} is not one of {ALPHABET}"),
+    }))
 }
 
 /// Digits in order of value; ASCII order too, so texts of one length sort as their values.

@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
+
+use crate::text_form::{ParseError, byte_accessors, debug_as_display};
 
 /// The name of a pack: random, never derived from content, never reused.
 ///
@@ -13,22 +14,8 @@ use thiserror::Error;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PackId([u8; 16]);
 
-/// The text is not 32 lower-case hex digits.
-#[derive(Debug, Error, PartialEq, Eq)]
-#[error("pack id is not 32 lower-case hex digits")]
-pub struct BadPackId;
-
-impl PackId {
-    /// The id with these bytes.
-    pub const fn from_bytes(bytes: [u8; 16]) -> PackId {
-        PackId(bytes)
-    }
-
-    /// The id's bytes.
-    pub const fn as_bytes(&self) -> &[u8; 16] {
-        &self.0
-    }
-}
+byte_accessors!(PackId, 16);
+debug_as_display!(PackId);
 
 impl fmt::Display for PackId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,17 +23,12 @@ impl fmt::Display for PackId {
     }
 }
 
-impl fmt::Debug for PackId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for PackId {
-    type Err = BadPackId;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<PackId, BadPackId> {
-        let bytes = HEXLOWER.decode(text.as_bytes()).map_err(|_| BadPackId)?;
-        bytes.try_into().map(PackId).map_err(|_| BadPackId)
+    fn from_str(text: &str) -> Result<PackId, ParseError> {
+        let bytes = HEXLOWER.decode(text.as_bytes()).unwrap_or_default();
+        let invalid = |_| ParseError("pack id is not 32 lower-case hex digits".to_owned());
+        bytes.try_into().map(PackId).map_err(invalid)
     }
 }

@@ -15,11 +15,8 @@ impl References {
     /// Adds a path.
     pub fn insert(&mut self, info: &PathInfo) {
         let own = info.path.hash();
-        let others = info
-            .references
-            .iter()
-            .map(|path| *path.hash())
-            .filter(|hash| hash != own);
+        let hashes = info.references.iter().map(|path| *path.hash());
+        let others = hashes.filter(|hash| hash != own);
         self.of.insert(*own, others.collect());
     }
 
@@ -30,16 +27,13 @@ impl References {
 
     /// The closure of `roots`, limited to paths in the cache.
     pub fn closure(&self, roots: &BTreeSet<StorePathHash>) -> BTreeSet<StorePathHash> {
-        let mut open: Vec<_> = roots
-            .iter()
-            .filter(|root| self.contains(root))
-            .copied()
-            .collect();
+        let mut open: Vec<_> = roots.iter().collect();
         let mut closure = BTreeSet::new();
         while let Some(path) = open.pop() {
-            if closure.insert(path) {
-                let references = self.of.get(&path).into_iter().flatten();
-                open.extend(references.filter(|reference| self.contains(reference)));
+            if let Some(references) = self.of.get(path)
+                && closure.insert(*path)
+            {
+                open.extend(references);
             }
         }
         closure
@@ -49,18 +43,11 @@ impl References {
     ///
     /// The roots are included even if other paths need them.
     pub fn removable(&self, roots: &BTreeSet<StorePathHash>) -> BTreeSet<StorePathHash> {
-        let closure = self.closure(roots);
-        let others = self
-            .of
-            .keys()
-            .filter(|path| !closure.contains(path))
-            .copied();
-        let needed = self.closure(&others.collect());
+        let mut closure = self.closure(roots);
+        let others = self.of.keys().filter(|path| !closure.contains(path));
+        let needed = self.closure(&others.copied().collect());
+        closure.retain(|path| roots.contains(path) || !needed.contains(path));
         closure
-            .iter()
-            .filter(|path| roots.contains(path) || !needed.contains(path))
-            .copied()
-            .collect()
     }
 }
 
@@ -103,11 +90,8 @@ mod tests {
     #[test]
     fn closures_end_at_the_edge_of_the_cache() {
         let check = |roots: &[u8], wanted: &[u8]| {
-            assert_eq!(
-                references(GRAPH).closure(&set(roots)),
-                set(wanted),
-                "{roots:?}"
-            );
+            let closure = references(GRAPH).closure(&set(roots));
+            assert_eq!(closure, set(wanted), "{roots:?}");
         };
         check(&[], &[]);
         check(&[1], &[1, 2, 3]);
@@ -118,11 +102,8 @@ mod tests {
     #[test]
     fn p15_shared_references_are_not_removable() {
         let check = |roots: &[u8], wanted: &[u8]| {
-            assert_eq!(
-                references(GRAPH).removable(&set(roots)),
-                set(wanted),
-                "{roots:?}"
-            );
+            let removable = references(GRAPH).removable(&set(roots));
+            assert_eq!(removable, set(wanted), "{roots:?}");
         };
         check(&[1], &[1]);
         check(&[1, 4], &[1, 2, 3, 4]);

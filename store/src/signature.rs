@@ -13,7 +13,7 @@ use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
 use crate::base64;
 use crate::hash::NarHash;
 use crate::store_path::{StoreDir, StorePath};
-use crate::text_form::serde_as_text;
+use crate::text_form::{debug_as_display, serde_as_text};
 
 /// The signing key of a cache.
 ///
@@ -115,12 +115,6 @@ impl fmt::Display for PublicKey {
     }
 }
 
-impl fmt::Debug for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for PublicKey {
     type Err = KeyError;
 
@@ -131,6 +125,7 @@ impl FromStr for PublicKey {
     }
 }
 
+debug_as_display!(PublicKey);
 serde_as_text!(PublicKey, "a public key as name:base64");
 
 /// A signature with the name of its key.
@@ -183,12 +178,6 @@ impl fmt::Display for Signature {
     }
 }
 
-impl fmt::Debug for Signature {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for Signature {
     type Err = KeyError;
 
@@ -198,6 +187,7 @@ impl FromStr for Signature {
     }
 }
 
+debug_as_display!(Signature);
 serde_as_text!(Signature, "a signature as name:base64");
 
 /// A set of trusted public keys.
@@ -224,13 +214,10 @@ impl TrustedKeys {
         fingerprint: &Fingerprint,
         signatures: &[Signature],
     ) -> Option<&PublicKey> {
-        let same_name = self.0.iter().flat_map(|key| {
-            signatures
-                .iter()
-                .filter(|s| s.key_name == key.name)
-                .map(move |s| (key, s))
-        });
-        same_name
+        self.0
+            .iter()
+            .flat_map(|key| signatures.iter().map(move |signature| (key, signature)))
+            .filter(|(key, signature)| key.name == signature.key_name)
             .take(Self::CHECKS_MAX)
             .find(|(key, signature)| key.verify(fingerprint.as_ref(), signature))
             .map(|(key, _)| key)
@@ -265,11 +252,8 @@ impl Fingerprint {
         references: &BTreeSet<StorePath>,
     ) -> Self {
         let references: Vec<String> = references.iter().map(|r| r.full(store_dir)).collect();
-        let path = path.full(store_dir);
-        Self(format!(
-            "1;{path};{nar_hash};{nar_size};{}",
-            references.join(",")
-        ))
+        let (path, references) = (path.full(store_dir), references.join(","));
+        Self(format!("1;{path};{nar_hash};{nar_size};{references}"))
     }
 }
 
@@ -321,10 +305,8 @@ impl FromStr for KeyName {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let visible = text
-            .bytes()
-            .all(|byte| byte.is_ascii_graphic() && byte != b':');
-        if text.is_empty() || text.len() > NAME_LEN_MAX || !visible {
+        let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b':';
+        if text.is_empty() || text.len() > NAME_LEN_MAX || !text.bytes().all(is_allowed) {
             return Err(KeyError::Name);
         }
         Ok(Self(text.into()))

@@ -8,7 +8,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::nixbase32;
-use crate::text_form::{serde_as_text, serde_as_text_or_bytes};
+use crate::text_form::{byte_accessors, debug_as_display, serde_as_text, serde_as_text_or_bytes};
 
 /// The hash part of a store path, used to look up its narinfo.
 ///
@@ -16,18 +16,6 @@ use crate::text_form::{serde_as_text, serde_as_text_or_bytes};
 /// JSON the text. Orders as its text does, which is not the order of its bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct StorePathHash([u8; 20]);
-
-impl StorePathHash {
-    /// The hash part with these bytes.
-    pub const fn from_bytes(bytes: [u8; 20]) -> Self {
-        Self(bytes)
-    }
-
-    /// The 20 bytes.
-    pub const fn as_bytes(&self) -> &[u8; 20] {
-        &self.0
-    }
-}
 
 impl Ord for StorePathHash {
     /// The text encodes a little-endian number, so the last byte is the most significant.
@@ -48,22 +36,18 @@ impl fmt::Display for StorePathHash {
     }
 }
 
-impl fmt::Debug for StorePathHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for StorePathHash {
     type Err = StorePathError;
 
     fn from_str(text: &str) -> Result<Self, StorePathError> {
         nixbase32::decode_array(text)
             .map(Self)
-            .map_err(StorePathError::Hash)
+            .map_err(|error| StorePathError(format!("hash part of store path: {error}")))
     }
 }
 
+byte_accessors!(StorePathHash, 20);
+debug_as_display!(StorePathHash);
 serde_as_text_or_bytes!(StorePathHash, 20);
 
 /// A store path without its directory: `<hash>-<name>`.
@@ -100,14 +84,10 @@ impl StorePath {
     }
 
     /// Reads a full path: `store_dir`, `/` and a base name, nothing below it.
-    ///
-    /// **Errors** [`StorePathError::Foreign`] when the path is outside `store_dir`.
     pub fn parse_full(store_dir: &StoreDir, text: &str) -> Result<Self, StorePathError> {
         text.strip_prefix(store_dir.as_str())
             .and_then(|rest| rest.strip_prefix('/'))
-            .ok_or_else(|| StorePathError::Foreign {
-                store_dir: store_dir.clone(),
-            })?
+            .ok_or_else(|| StorePathError(format!("store path is not in {store_dir}")))?
             .parse()
     }
 
@@ -123,24 +103,20 @@ impl fmt::Display for StorePath {
     }
 }
 
-impl fmt::Debug for StorePath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for StorePath {
     type Err = StorePathError;
 
     fn from_str(text: &str) -> Result<Self, StorePathError> {
         if text.contains('/') {
-            return Err(StorePathError::Slash);
+            return Err(StorePathError("store path's base name contains /".into()));
         }
-        let (hash, name) = text.split_once('-').ok_or(StorePathError::Dash)?;
+        let no_dash = || StorePathError("store path has no - after its hash part".into());
+        let (hash, name) = text.split_once('-').ok_or_else(no_dash)?;
         Self::new(hash.parse()?, name)
     }
 }
 
+debug_as_display!(StorePath);
 serde_as_text!(StorePath, "a store path's base name");
 
 /// The store directory, almost always `/nix/store`.
@@ -169,79 +145,39 @@ impl fmt::Display for StoreDir {
     }
 }
 
-impl fmt::Debug for StoreDir {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 impl FromStr for StoreDir {
     type Err = StorePathError;
 
     fn from_str(text: &str) -> Result<Self, StorePathError> {
-        let components = text.strip_prefix('/').ok_or(StorePathError::Directory)?;
-        let normal = components
-            .split('/')
-            .all(|part| !matches!(part, "" | "." | ".."));
-        if !normal || text.len() > DIR_LEN_MAX || text.contains(char::is_control) {
-            return Err(StorePathError::Directory);
+        let is_name = |part: &str| !matches!(part, "" | "." | "..");
+        let is_normal = text.starts_with('/') && text[1..].split('/').all(is_name);
+        if !is_normal || text.len() > DIR_LEN_MAX || text.contains(char::is_control) {
+            let fault = "store directory is not an absolute path in normal form";
+            return Err(StorePathError(fault.into()));
         }
         Ok(Self(text.into()))
     }
 }
 
+debug_as_display!(StoreDir);
 serde_as_text!(StoreDir, "an absolute directory");
 
 /// An invalid store path or store directory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StorePathError {
-    /// The hash part is not 32 characters of Nix base 32.
-    #[error("hash part of store path: {0}")]
-    Hash(nixbase32::Nixbase32Error),
-    /// No `-` between hash part and name.
-    #[error("store path has no - after its hash part")]
-    Dash,
-    /// The base name contains a `/`.
-    #[error("store path's base name contains /")]
-    Slash,
-    /// The name is empty or longer than 211 characters.
-    #[error("store path's name has {found} characters, not 1 to {NAME_LEN_MAX}")]
-    NameLength {
-        /// Length of the name in bytes.
-        found: usize,
-    },
-    /// The name has a character outside `[0-9A-Za-z+-._?=]`.
-    #[error("store path's name contains {found:?}")]
-    NameCharacter {
-        /// The first such character.
-        found: char,
-    },
-    /// The name is `.` or `..`, or begins with `.-` or `..-`.
-    #[error("store path's name begins with . or .. as a word")]
-    NameDots,
-    /// The path is not directly below the store directory.
-    #[error("store path is not in {store_dir}")]
-    Foreign {
-        /// The expected directory.
-        store_dir: StoreDir,
-    },
-    /// A store directory that is not an absolute path in normal form.
-    #[error("store directory is not an absolute path in normal form")]
-    Directory,
-}
+#[error("{0}")]
+pub struct StorePathError(String);
 
 fn check_name(name: &str) -> Result<(), StorePathError> {
-    if name.is_empty() || name.len() > NAME_LEN_MAX {
-        return Err(StorePathError::NameLength { found: name.len() });
-    }
-    if let Some(found) = name.chars().find(|c| !is_name_character(*c)) {
-        return Err(StorePathError::NameCharacter { found });
-    }
-    let first_word = name.split('-').next().unwrap_or_default();
-    if matches!(first_word, "." | "..") {
-        return Err(StorePathError::NameDots);
-    }
-    Ok(())
+    let fault = if name.is_empty() || name.len() > NAME_LEN_MAX {
+        format!("has {} characters, not 1 to {NAME_LEN_MAX}", name.len())
+    } else if let Some(found) = name.chars().find(|c| !is_name_character(*c)) {
+        format!("contains {found:?}")
+    } else if matches!(name.split('-').next(), Some("." | "..")) {
+        "begins with . or .. as a word".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(StorePathError(format!("store path's name {fault}")))
 }
 
 fn is_name_character(c: char) -> bool {

@@ -1,4 +1,37 @@
-//! serde for types whose only form is text: `Display` out, `FromStr` in, no copy on the way in.
+//! Shared parts of the types that have a text form.
+
+/// A text is malformed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ParseError(pub(crate) String);
+
+/// Implements `Debug` through `Display`.
+macro_rules! debug_as_display {
+    ($type:ty) => {
+        impl std::fmt::Debug for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Display::fmt(self, f)
+            }
+        }
+    };
+}
+
+/// Implements `from_bytes` and `as_bytes` for a newtype over `[u8; N]`.
+macro_rules! byte_accessors {
+    ($type:ty, $len:expr) => {
+        impl $type {
+            /// The value with these bytes.
+            pub const fn from_bytes(bytes: [u8; $len]) -> Self {
+                Self(bytes)
+            }
+
+            /// The bytes of the value.
+            pub const fn as_bytes(&self) -> &[u8; $len] {
+                &self.0
+            }
+        }
+    };
+}
 
 /// Implements `Serialize` and `Deserialize` through `Display` and `FromStr`.
 macro_rules! serde_as_text {
@@ -56,4 +89,4 @@ macro_rules! serde_as_text_or_bytes {
     };
 }
 
-pub(crate) use {serde_as_text, serde_as_text_or_bytes};
+pub(crate) use {byte_accessors, debug_as_display, serde_as_text, serde_as_text_or_bytes};

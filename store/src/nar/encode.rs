@@ -7,7 +7,7 @@ use crate::nar::{MAGIC, is_name, is_target, padding_len};
 /// A node is one call of [`symlink`](Self::symlink), or of [`regular`](Self::regular) followed by
 /// its [`contents`](Self::contents), or [`directory_begin`](Self::directory_begin), an
 /// [`entry`](Self::entry) before each node in it, and [`directory_end`](Self::directory_end). Calls
-/// in another order are errors, so what is written is a NAR or unfinished. An error leaves
+/// in another order are errors, so the output is a NAR or unfinished. An error leaves
 /// the writer as it was.
 #[derive(Debug)]
 pub struct NarWriter<S> {
@@ -60,11 +60,11 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
             return Ok(());
         }
         let Expect::Contents { left } = self.expect else {
-            return Err(NarWriteError::Sequence);
+            return Err(OUT_OF_SEQUENCE);
         };
         let left = left
             .checked_sub(bytes.len() as u64)
-            .ok_or(NarWriteError::ContentsLen)?;
+            .ok_or(NarWriteError("file is longer than announced"))?;
         (self.sink)(bytes);
         self.len += bytes.len() as u64;
         self.expect = Expect::Contents { left };
@@ -78,7 +78,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
     pub fn symlink(&mut self, target: &[u8]) -> Result<(), NarWriteError> {
         self.wants(Expect::Node)?;
         if !is_target(target) {
-            return Err(NarWriteError::Target);
+            return Err(NarWriteError("invalid link target"));
         }
         self.write([b"(", b"type", b"symlink", b"target", target, b")"]);
         self.end_node();
@@ -99,14 +99,11 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
     pub fn entry(&mut self, name: &[u8]) -> Result<(), NarWriteError> {
         self.wants(Expect::Entry)?;
         if !is_name(name) {
-            return Err(NarWriteError::Name);
+            return Err(NarWriteError("invalid file name"));
         }
-        let last = self
-            .open
-            .last_mut()
-            .expect("entries are wanted in directories only");
+        let last = self.open.last_mut().expect("a directory is open");
         if name <= last.as_slice() {
-            return Err(NarWriteError::Order);
+            return Err(NarWriteError("directory not sorted"));
         }
         last.clear();
         last.extend_from_slice(name);
@@ -124,9 +121,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Ends the NAR and returns its length in bytes.
-    ///
-    /// **Errors** [`NarWriteError::Sequence`] when the tree is not complete.
+    /// Ends the NAR and returns its length in bytes. Fails if the tree is not complete.
     pub fn finish(self) -> Result<u64, NarWriteError> {
         self.wants(Expect::End)?;
         Ok(self.len)
@@ -149,11 +144,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
     }
 
     fn wants(&self, expect: Expect) -> Result<(), NarWriteError> {
-        if self.expect == expect {
-            Ok(())
-        } else {
-            Err(NarWriteError::Sequence)
-        }
+        (self.expect == expect).then_some(()).ok_or(OUT_OF_SEQUENCE)
     }
 
     /// Writes the scratch buffer, then `strings`.
@@ -181,23 +172,10 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
 
 /// A call would produce an invalid NAR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NarWriteError {
-    /// The call is out of sequence.
-    #[error("call out of sequence")]
-    Sequence,
-    /// The contents exceed the declared length.
-    #[error("file is longer than announced")]
-    ContentsLen,
-    /// A name is empty, `.`, `..`, too long, or has a `/` or NUL.
-    #[error("invalid file name")]
-    Name,
-    /// A name is not greater than the one before it.
-    #[error("directory not sorted")]
-    Order,
-    /// The target of a link is empty, too long, or has a NUL.
-    #[error("invalid link target")]
-    Target,
-}
+#[error("{0}")]
+pub struct NarWriteError(&'static str);
+
+const OUT_OF_SEQUENCE: NarWriteError = NarWriteError("call out of sequence");
 
 /// Which calls may follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The `.ls` listing of a NAR, written as the NAR is read.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
 /// A NAR's file listing, which Nix uploads as `<hash>.ls`.
 ///
@@ -50,97 +50,64 @@ impl ListingBuilder {
     }
 
     pub(super) fn regular(&mut self, size: u64, executable: bool, nar_offset: u64) {
-        let executable = if executable {
-            r#","executable":true"#
-        } else {
-            ""
-        };
-        self.append(|json| {
-            write!(
-                json,
-                r#"{{"type":"regular","size":{size}{executable},"narOffset":{nar_offset}}}"#
-            )
-            .expect("writing to a String cannot fail");
-            Ok(())
-        });
+        self.push(format_args!(r#"{{"type":"regular","size":{size}"#));
+        if executable {
+            self.push(r#","executable":true"#);
+        }
+        self.push(format_args!(r#","narOffset":{nar_offset}}}"#));
     }
 
     pub(super) fn symlink(&mut self, target: &[u8]) {
-        self.append(|json| {
-            json.push_str(r#"{"type":"symlink","target":"#);
-            push_string(json, target)?;
-            json.push('}');
-            Ok(())
-        });
+        self.push(r#"{"type":"symlink","target":"#);
+        self.push_string(target);
+        self.push("}");
     }
 
     pub(super) fn directory_begin(&mut self) {
-        self.append(|json| {
-            json.push_str(r#"{"type":"directory","entries":{"#);
-            Ok(())
-        });
+        self.push(r#"{"type":"directory","entries":{"#);
     }
 
     pub(super) fn entry(&mut self, name: &[u8], first: bool) {
-        self.append(|json| {
-            if !first {
-                json.push(',');
-            }
-            push_string(json, name)?;
-            json.push(':');
-            Ok(())
-        });
+        if !first {
+            self.push(",");
+        }
+        self.push_string(name);
+        self.push(":");
     }
 
     pub(super) fn directory_end(&mut self) {
-        self.append(|json| {
-            json.push_str("}}");
-            Ok(())
-        });
+        self.push("}}");
     }
 
     pub(super) fn finish(mut self) -> Listing {
-        self.append(|json| {
-            json.push('}');
-            Ok(())
-        });
+        self.push("}");
         Listing(self.json)
     }
 
-    /// Appends a piece, abandoning the listing for good on an error or when it gets too long.
-    fn append(&mut self, piece: impl FnOnce(&mut String) -> Result<(), Unlisted>) {
+    /// Appends a piece, abandoning the listing for good when it gets too long.
+    fn push(&mut self, piece: impl Display) {
         let Ok(json) = &mut self.json else { return };
-        let appended = piece(json);
-        if let Err(reason) = appended {
-            self.json = Err(reason);
-        } else if json.len() > self.len_max {
+        write!(json, "{piece}").expect("writing to a String cannot fail");
+        if json.len() > self.len_max {
             self.json = Err(Unlisted::TooLong);
         }
     }
-}
 
-/// Appends `bytes` as a JSON string with the escapes that Nix uses.
-fn push_string(json: &mut String, bytes: &[u8]) -> Result<(), Unlisted> {
-    let text = std::str::from_utf8(bytes).map_err(|_| Unlisted::NotUtf8)?;
-    json.push('"');
-    let mut rest = text;
-    while let Some(at) = rest.find(|c| c < ' ' || matches!(c, '"' | '\\')) {
-        json.push_str(&rest[..at]);
-        push_escaped(json, rest.as_bytes()[at]);
-        rest = &rest[at + 1..];
-    }
-    json.push_str(rest);
-    json.push('"');
-    Ok(())
-}
-
-fn push_escaped(json: &mut String, byte: u8) {
-    match byte {
-        b'"' => json.push_str("\\\""),
-        b'\\' => json.push_str("\\\\"),
-        b'\n' => json.push_str("\\n"),
-        b'\r' => json.push_str("\\r"),
-        b'\t' => json.push_str("\\t"),
-        control => write!(json, "\\u{control:04x}").expect("writing to a String cannot fail"),
+    /// Appends `bytes` as a JSON string with the escapes that Nix uses.
+    fn push_string(&mut self, bytes: &[u8]) {
+        let Ok(json) = &mut self.json else { return };
+        let Ok(text) = std::str::from_utf8(bytes) else {
+            self.json = Err(Unlisted::NotUtf8);
+            return;
+        };
+        json.push('"');
+        for c in text.chars() {
+            match c {
+                '"' | '\\' | '\n' | '\r' | '\t' => json.extend(c.escape_default()),
+                ..' ' => json.push_str(&format!("\\u{:04x}", u32::from(c))),
+                _ => json.push(c),
+            }
+        }
+        self.push("\"");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::mem;
 
+use crate::fields::u64_at;
 use crate::nar::listing::{Listing, ListingBuilder};
 use crate::nar::{MAGIC, NAME_LEN_MAX, TARGET_LEN_MAX, is_name, is_target, padding_len};
 
@@ -121,8 +122,12 @@ impl NarParser {
         while !input.is_empty() {
             match self.expect {
                 Expect::Contents { left } => self.skip_contents(left, &mut input),
-                Expect::Padding { left } => self.skip_padding(left, &mut input)?,
-                Expect::End => return Err(self.malformed(NarFault::Trailing)),
+                Expect::Padding { left } if input[0] == 0 => {
+                    input = &input[1..];
+                    self.offset += 1;
+                    self.expect_padding(left - 1);
+                }
+                Expect::Padding { .. } | Expect::End => return Err(self.unexpected()),
                 _ => self.next_string(&mut input)?,
             }
         }
@@ -133,26 +138,10 @@ impl NarParser {
         let skipped = left.min(input.len() as u64);
         *input = &input[skipped as usize..];
         self.offset += skipped;
-        if skipped < left {
-            self.expect = Expect::Contents {
-                left: left - skipped,
-            };
-        } else {
-            self.expect_padding(padding_len(self.offset));
+        match left - skipped {
+            0 => self.expect_padding(padding_len(self.offset)),
+            left => self.expect = Expect::Contents { left },
         }
-    }
-
-    fn skip_padding(&mut self, left: u64, input: &mut &[u8]) -> Result<(), NarError> {
-        let (byte, rest) = input
-            .split_first()
-            .expect("the caller checked that input is left");
-        if *byte != 0 {
-            return Err(self.malformed(NarFault::Padding));
-        }
-        *input = rest;
-        self.offset += 1;
-        self.expect_padding(left - 1);
-        Ok(())
     }
 
     /// All strings before contents are padded, so offsets and lengths agree modulo 8.
@@ -196,23 +185,20 @@ impl NarParser {
         }
         let len = u64::from_le_bytes(*len);
         if len > self.expect.string_len_max() {
-            return Err(self.malformed(self.expect.fault()));
+            return Err(self.unexpected());
         }
         Ok(Some(LEN_LEN + (len + padding_len(len)) as usize))
     }
 
     /// Takes one whole string, its length and padding included.
     fn on_string(&mut self, whole: &[u8]) -> Result<(), NarError> {
-        let (len, padded) = whole
-            .split_first_chunk::<LEN_LEN>()
-            .expect("a string has a length");
-        let len = u64::from_le_bytes(*len);
+        let (len, padded) = (u64_at(whole, 0), &whole[LEN_LEN..]);
         if let Expect::ContentsLen { executable } = self.expect {
             self.on_contents_len(len, executable)?;
         } else {
             let (string, padding) = padded.split_at(len as usize);
             if padding.iter().any(|byte| *byte != 0) {
-                return Err(self.malformed(NarFault::Padding));
+                return Err(self.malformed("padding not zero"));
             }
             self.expect = self.on_value(string)?;
         }
@@ -222,12 +208,8 @@ impl NarParser {
 
     fn on_contents_len(&mut self, len: u64, executable: bool) -> Result<(), NarError> {
         let start = self.offset + LEN_LEN as u64;
-        if start
-            .checked_add(len)
-            .and_then(|end| end.checked_add(8))
-            .is_none()
-        {
-            return Err(self.malformed(NarFault::ContentsLen));
+        if len.checked_add(start + 8).is_none() {
+            return Err(self.unexpected());
         }
         self.listing.regular(len, executable, start);
         if len >= self.limits.boundary_len_min {
@@ -243,7 +225,7 @@ impl NarParser {
     /// Checks `string` against the grammar and returns the next state.
     fn on_value(&mut self, string: &[u8]) -> Result<Expect, NarError> {
         match (self.expect, string) {
-            (Expect::Name, name) => self.on_name(name),
+            (Expect::Name, name) if is_name(name) => self.on_name(name),
             (Expect::Target, target) if is_target(target) => {
                 self.listing.symlink(target);
                 Ok(Expect::NodeClose)
@@ -268,25 +250,23 @@ impl NarParser {
             (Expect::NodeTag, b"node") => Ok(Expect::NodeOpen),
             (Expect::NodeClose, b")") => Ok(self.after_node()),
             (Expect::EntryClose, b")") => Ok(Expect::EntryOrClose),
-            (expect, _) => Err(self.malformed(expect.fault())),
+            _ => Err(self.unexpected()),
         }
     }
 
     fn on_node(&mut self) -> Result<Expect, NarError> {
         self.entries += 1;
-        if self.entries > self.limits.entries_max {
-            return Err(NarError::TooManyEntries {
-                max: self.limits.entries_max,
-            });
+        let max = self.limits.entries_max;
+        if self.entries > max {
+            return Err(NarError::TooManyEntries { max });
         }
         Ok(Expect::TypeTag)
     }
 
     fn on_directory(&mut self) -> Result<Expect, NarError> {
-        if self.open.len() == self.limits.depth_max {
-            return Err(NarError::TooDeep {
-                max: self.limits.depth_max,
-            });
+        let max = self.limits.depth_max;
+        if self.open.len() == max {
+            return Err(NarError::TooDeep { max });
         }
         self.open.push(self.names.len());
         self.listing.directory_begin();
@@ -294,16 +274,10 @@ impl NarParser {
     }
 
     fn on_name(&mut self, name: &[u8]) -> Result<Expect, NarError> {
-        if !is_name(name) {
-            return Err(self.malformed(NarFault::Name));
-        }
-        let start = *self
-            .open
-            .last()
-            .expect("names are expected in directories only");
+        let start = *self.open.last().expect("a directory is open");
         // Names are non-empty, so a directory's first name sorts after the empty slice.
         if name <= &self.names[start..] {
-            return Err(self.malformed(NarFault::Order));
+            return Err(self.malformed("directory not sorted"));
         }
         self.listing.entry(name, self.names.len() == start);
         self.names.truncate(start);
@@ -326,11 +300,13 @@ impl NarParser {
         }
     }
 
-    fn malformed(&self, fault: NarFault) -> NarError {
-        NarError::Malformed {
-            offset: self.offset,
-            fault,
-        }
+    fn malformed(&self, fault: &'static str) -> NarError {
+        let offset = self.offset;
+        NarError::Malformed { offset, fault }
+    }
+
+    fn unexpected(&self) -> NarError {
+        self.malformed(self.expect.fault())
     }
 }
 
@@ -343,7 +319,7 @@ pub enum NarError {
         /// Offset of the invalid string or byte.
         offset: u64,
         /// The kind of fault.
-        fault: NarFault,
+        fault: &'static str,
     },
     /// The bytes end before the NAR does.
     #[error("truncated NAR: nothing at byte {offset}")]
@@ -363,44 +339,6 @@ pub enum NarError {
         /// The limit.
         max: usize,
     },
-}
-
-/// The way in which a NAR is malformed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NarFault {
-    /// The magic string is missing.
-    #[error("not a NAR")]
-    Magic,
-    /// An unexpected token.
-    #[error("expected {expected}")]
-    Tag {
-        /// The expected token.
-        expected: &'static str,
-    },
-    /// A node is neither a regular file nor a directory nor a symbolic link.
-    #[error("unknown file type")]
-    Type,
-    /// The `executable` mark has a value.
-    #[error("executable mark is not empty")]
-    ExecutableValue,
-    /// The length of a file overflows the NAR's.
-    #[error("file too long")]
-    ContentsLen,
-    /// A name is empty, `.`, `..`, too long, or has a `/` or NUL.
-    #[error("invalid file name")]
-    Name,
-    /// A name is not greater than the one before it.
-    #[error("directory not sorted")]
-    Order,
-    /// The target of a link is empty, too long, or has a NUL.
-    #[error("invalid link target")]
-    Target,
-    /// A byte of padding is not zero.
-    #[error("padding not zero")]
-    Padding,
-    /// Bytes follow the end.
-    #[error("bytes after the end")]
-    Trailing,
 }
 
 /// The next expected token.
@@ -439,27 +377,26 @@ impl Expect {
     }
 
     /// The fault to report for unexpected input in this state.
-    fn fault(self) -> NarFault {
-        let expected = match self {
-            Self::Magic => return NarFault::Magic,
-            Self::Type => return NarFault::Type,
-            Self::ExecutableValue => return NarFault::ExecutableValue,
-            Self::Name => return NarFault::Name,
-            Self::Target => return NarFault::Target,
-            Self::ContentsLen { .. } | Self::Contents { .. } => return NarFault::ContentsLen,
-            Self::Padding { .. } => return NarFault::Padding,
-            Self::End => return NarFault::Trailing,
-            Self::NodeOpen | Self::EntryOpen => "(",
-            Self::NodeClose | Self::EntryClose => ")",
-            Self::TypeTag => "type",
-            Self::ExecutableOrContents => "executable or contents",
-            Self::ContentsTag => "contents",
-            Self::TargetTag => "target",
-            Self::EntryOrClose => "entry or )",
-            Self::NameTag => "name",
-            Self::NodeTag => "node",
-        };
-        NarFault::Tag { expected }
+    fn fault(self) -> &'static str {
+        match self {
+            Self::Magic => "not a NAR",
+            Self::Type => "unknown file type",
+            Self::ExecutableValue => "executable mark is not empty",
+            Self::Name => "invalid file name",
+            Self::Target => "invalid link target",
+            Self::ContentsLen { .. } | Self::Contents { .. } => "file too long",
+            Self::Padding { .. } => "padding not zero",
+            Self::End => "bytes after the end",
+            Self::NodeOpen | Self::EntryOpen => "expected (",
+            Self::NodeClose | Self::EntryClose => "expected )",
+            Self::TypeTag => "expected type",
+            Self::ExecutableOrContents => "expected executable or contents",
+            Self::ContentsTag => "expected contents",
+            Self::TargetTag => "expected target",
+            Self::EntryOrClose => "expected entry or )",
+            Self::NameTag => "expected name",
+            Self::NodeTag => "expected node",
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::base64;
 use crate::nixbase32;
-use crate::text_form::serde_as_text;
+use crate::text_form::{ParseError, serde_as_text};
 
 /// A content address, well-formed but not checked against any contents.
 ///
@@ -33,36 +33,23 @@ impl fmt::Display for ContentAddress {
 }
 
 impl FromStr for ContentAddress {
-    type Err = ContentAddressError;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, ContentAddressError> {
-        let (method, hash) = split_method(text).ok_or(ContentAddressError::Method)?;
-        let (algorithm, digits) = hash.split_once(':').ok_or(ContentAddressError::Algorithm)?;
-        let hash_len = hash_len(algorithm).ok_or(ContentAddressError::Algorithm)?;
-        if method == "text:" && algorithm != "sha256" {
-            return Err(ContentAddressError::Algorithm);
-        }
-        let bytes = decode(digits, hash_len).ok_or(ContentAddressError::Hash)?;
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let invalid = |fault| ParseError(format!("content address {fault}"));
+        let no_method = || invalid("begins with neither text: nor fixed:");
+        let (method, hash) = split_method(text).ok_or_else(no_method)?;
+        let (algorithm, digits) = hash.split_once(':').unwrap_or_default();
+        let len = hash_len(algorithm)
+            .filter(|_| method != "text:" || algorithm == "sha256")
+            .ok_or_else(|| invalid("has no hash algorithm known for its method"))?;
+        let bytes = decode(digits, len).ok_or_else(|| invalid("has no well-formed hash"))?;
         let digits = nixbase32::encode(&bytes);
         Ok(Self(format!("{method}{algorithm}:{digits}").into()))
     }
 }
 
 serde_as_text!(ContentAddress, "a content address");
-
-/// An invalid content address.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ContentAddressError {
-    /// The text does not begin with `text:` or `fixed:`.
-    #[error("content address begins with neither text: nor fixed:")]
-    Method,
-    /// The algorithm is not known, or not allowed with this method.
-    #[error("content address has no hash algorithm known for its method")]
-    Algorithm,
-    /// The digits are not a valid hash for this algorithm.
-    #[error("content address has no well-formed hash")]
-    Hash,
-}
 
 /// The method with its colons, and the rest.
 fn split_method(text: &str) -> Option<(&'static str, &str)> {

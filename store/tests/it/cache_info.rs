@@ -59,17 +59,12 @@ fn values_are_trimmed_and_unknown_lines_skipped_as_nix_does() {
 
 #[test]
 fn malformed_input_is_refused() {
+    let bad_priority = "nix-cache-info: Priority is not a number";
     let long = vec![b'\n'; CacheInfo::LEN_MAX + 1];
     let rows: &[(&[u8], &str)] = &[
-        (
-            b"Priority: high\n",
-            "nix-cache-info: Priority is not a number",
-        ),
-        (
-            b"Priority: 2147483648\n",
-            "nix-cache-info: Priority is not a number",
-        ),
-        (b"Priority:\n", "nix-cache-info: Priority is not a number"),
+        (b"Priority: high\n", bad_priority),
+        (b"Priority: 2147483648\n", bad_priority),
+        (b"Priority:\n", bad_priority),
         (
             b"StoreDir: nix/store\n",
             "nix-cache-info: StoreDir: store directory is not an absolute path in normal form",

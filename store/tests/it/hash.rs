@@ -42,20 +42,12 @@ fn base32_of_every_length_is_as_nix_writes_it() {
 #[test]
 fn invalid_hashes_are_refused_with_a_reason() {
     let digits = "0mdqa9w1p6cmli6976v4wi0sw9r4p5prkj7lzfd1877wk11c9c73";
+    let no_prefix = "hash does not start with sha256: or sha256-";
     let rows = [
-        (
-            digits.to_owned(),
-            "hash does not start with sha256: or sha256-",
-        ),
-        (
-            format!("sha1:{digits}"),
-            "hash does not start with sha256: or sha256-",
-        ),
-        (
-            format!("SHA256:{digits}"),
-            "hash does not start with sha256: or sha256-",
-        ),
-        (String::new(), "hash does not start with sha256: or sha256-"),
+        (digits.to_owned(), no_prefix),
+        (format!("sha1:{digits}"), no_prefix),
+        (format!("SHA256:{digits}"), no_prefix),
+        (String::new(), no_prefix),
         (
             format!("sha256:{}", &digits[1..]),
             "hash has 51 digits, which no form of a 32-byte hash has",

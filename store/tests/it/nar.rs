@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use attic_store::nar::{
-    Listing, NarError, NarFault, NarLimits, NarParser, NarWriteError, NarWriter, Unlisted,
+    Listing, NarError, NarLimits, NarParser, NarWriteError, NarWriter, Unlisted,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::{Strategy, any, prop_assert_eq, prop_oneof, proptest};
@@ -31,6 +31,12 @@ fn nar(words: &[&str]) -> Vec<u8> {
         nar.resize(nar.len().next_multiple_of(8), 0);
     }
     nar
+}
+
+/// The magic, then the words of `text`; `''` is the empty string.
+fn root(text: &str) -> Vec<u8> {
+    let text = format!("{MAGIC} {text}").replace("''", "");
+    nar(&text.split(' ').collect::<Vec<_>>())
 }
 
 /// A NAR of a directory with an empty file for each name.
@@ -109,200 +115,102 @@ fn a_nar_without_its_end_is_truncated_wherever_it_ends() {
 /// versions.
 #[test]
 fn malformed_nars_are_refused_with_a_reason() {
-    let tag = |expected| NarFault::Tag { expected };
     let deep_name = "x".repeat(1025);
     let long_target = "x".repeat(4096);
-    let rows: Vec<(Vec<u8>, NarFault)> = vec![
+    let rows: Vec<(Vec<u8>, &str)> = vec![
         // Refused by every Nix.
-        (directory(&["a", "a"]), NarFault::Order),
-        (directory(&["."]), NarFault::Name),
-        (directory(&[".."]), NarFault::Name),
-        (directory(&[""]), NarFault::Name),
-        (directory(&["a/b"]), NarFault::Name),
-        (directory(&["/"]), NarFault::Name),
-        (directory(&["a\0b"]), NarFault::Name),
-        (directory(&[&deep_name]), NarFault::Name),
+        (directory(&["a", "a"]), "directory not sorted"),
+        (directory(&["."]), "invalid file name"),
+        (directory(&[".."]), "invalid file name"),
+        (directory(&[""]), "invalid file name"),
+        (directory(&["a/b"]), "invalid file name"),
+        (directory(&["/"]), "invalid file name"),
+        (directory(&["a\0b"]), "invalid file name"),
+        (directory(&[&deep_name]), "invalid file name"),
         (
             nar(&["nix-archive-2", "(", "type", "regular", "contents", "", ")"]),
-            NarFault::Magic,
+            "not a NAR",
         ),
-        (b"<!doctype html><html></html>".to_vec(), NarFault::Magic),
-        (vec![0; 64], NarFault::Magic),
+        (b"<!doctype html><html></html>".to_vec(), "not a NAR"),
+        (vec![0; 64], "not a NAR"),
+        (root("type regular contents '' )"), "expected ("),
+        (root("( kind regular"), "expected type"),
+        (root("( contents '' type regular )"), "expected type"),
+        (root("( type fifo )"), "unknown file type"),
         (
-            nar(&[MAGIC, "type", "regular", "contents", "", ")"]),
-            tag("("),
-        ),
-        (nar(&[MAGIC, "(", "kind", "regular"]), tag("type")),
-        (
-            nar(&[MAGIC, "(", "contents", "", "type", "regular", ")"]),
-            tag("type"),
-        ),
-        (nar(&[MAGIC, "(", "type", "fifo", ")"]), NarFault::Type),
-        (
-            nar(&[MAGIC, "(", "type", "regular", "type", "regular", ")"]),
-            tag("executable or contents"),
+            root("( type regular type regular )"),
+            "expected executable or contents",
         ),
         (
-            nar(&[
-                MAGIC,
-                "(",
-                "type",
-                "regular",
-                "executable",
-                "x",
-                "contents",
-                "",
-                ")",
-            ]),
-            NarFault::ExecutableValue,
+            root("( type regular executable x contents '' )"),
+            "executable mark is not empty",
         ),
         (
-            nar(&[MAGIC, "(", "type", "directory", "contents", "", ")"]),
-            tag("entry or )"),
+            root("( type directory contents '' )"),
+            "expected entry or )",
         ),
         (
-            nar(&[MAGIC, "(", "type", "regular", "entry", "(", ")", ")"]),
-            tag("executable or contents"),
+            root("( type regular entry ( ) )"),
+            "expected executable or contents",
         ),
         (
-            nar(&[MAGIC, "(", "type", "regular", "target", "a"]),
-            tag("executable or contents"),
+            root("( type regular target a"),
+            "expected executable or contents",
         ),
-        (
-            nar(&[MAGIC, "(", "type", "symlink", "target", ""]),
-            NarFault::Target,
-        ),
+        (root("( type symlink target ''"), "invalid link target"),
         (
             nar(&[MAGIC, "(", "type", "symlink", "target", &long_target]),
-            NarFault::Target,
+            "invalid link target",
+        ),
+        (root("( type symlink target a target b"), "expected )"),
+        (root("( type directory entry ( node ("), "expected name"),
+        (
+            root("( type directory entry ( name a node type"),
+            "expected (",
         ),
         (
-            nar(&[MAGIC, "(", "type", "symlink", "target", "a", "target", "b"]),
-            tag(")"),
+            root("( type directory entry ( name a node ( type symlink target x ) node ("),
+            "expected )",
+        ),
+        (padded_with_one(nar(&[MAGIC])), "padding not zero"),
+        (padded_with_one(root("(")), "padding not zero"),
+        (
+            padded_with_one(root("( type regular contents x")),
+            "padding not zero",
         ),
         (
-            nar(&[MAGIC, "(", "type", "directory", "entry", "(", "node", "("]),
-            tag("name"),
+            padded_with_one(root("( type symlink target x")),
+            "padding not zero",
         ),
+        ([nar(&[MAGIC]), vec![255; 8]].concat(), "expected ("),
         (
-            nar(&[
-                MAGIC,
-                "(",
-                "type",
-                "directory",
-                "entry",
-                "(",
-                "name",
-                "a",
-                "node",
-                "type",
-            ]),
-            tag("("),
-        ),
-        (
-            nar(&[
-                MAGIC,
-                "(",
-                "type",
-                "directory",
-                "entry",
-                "(",
-                "name",
-                "a",
-                "node",
-                "(",
-                "type",
-                "symlink",
-                "target",
-                "x",
-                ")",
-                "node",
-                "(",
-            ]),
-            tag(")"),
-        ),
-        (padded_with_one(&[MAGIC]), NarFault::Padding),
-        (padded_with_one(&[MAGIC, "("]), NarFault::Padding),
-        (
-            padded_with_one(&[MAGIC, "(", "type", "regular", "contents", "x"]),
-            NarFault::Padding,
-        ),
-        (
-            padded_with_one(&[MAGIC, "(", "type", "symlink", "target", "x"]),
-            NarFault::Padding,
-        ),
-        ([nar(&[MAGIC]), vec![255; 8]].concat(), tag("(")),
-        (
-            [
-                nar(&[MAGIC, "(", "type", "regular", "contents"]),
-                vec![255; 8],
-            ]
-            .concat(),
-            NarFault::ContentsLen,
+            [root("( type regular contents"), vec![255; 8]].concat(),
+            "file too long",
         ),
         // Accepted by 2.8, refused by later Nix.
-        (directory(&["b", "a"]), NarFault::Order),
-        (nar(&[MAGIC, "(", ")"]), tag("type")),
+        (directory(&["b", "a"]), "directory not sorted"),
+        (root("( )"), "expected type"),
+        (root("( type regular )"), "expected executable or contents"),
+        (root("( type regular executable '' )"), "expected contents"),
         (
-            nar(&[MAGIC, "(", "type", "regular", ")"]),
-            tag("executable or contents"),
+            root("( type regular executable '' executable"),
+            "expected contents",
         ),
-        (
-            nar(&[MAGIC, "(", "type", "regular", "executable", "", ")"]),
-            tag("contents"),
-        ),
-        (
-            nar(&[
-                MAGIC,
-                "(",
-                "type",
-                "regular",
-                "executable",
-                "",
-                "executable",
-            ]),
-            tag("contents"),
-        ),
-        (
-            nar(&[MAGIC, "(", "type", "regular", "contents", "", "executable"]),
-            tag(")"),
-        ),
-        (
-            nar(&[MAGIC, "(", "type", "regular", "contents", "a", "contents"]),
-            tag(")"),
-        ),
-        (nar(&[MAGIC, "(", "type", "symlink", ")"]), tag("target")),
-        (
-            nar(&[MAGIC, "(", "type", "directory", "entry", "(", ")"]),
-            tag("name"),
-        ),
-        (
-            nar(&[
-                MAGIC,
-                "(",
-                "type",
-                "directory",
-                "entry",
-                "(",
-                "name",
-                "a",
-                ")",
-            ]),
-            tag("node"),
-        ),
+        (root("( type regular contents '' executable"), "expected )"),
+        (root("( type regular contents a contents"), "expected )"),
+        (root("( type symlink )"), "expected target"),
+        (root("( type directory entry ( )"), "expected name"),
+        (root("( type directory entry ( name a )"), "expected node"),
         // Accepted by every Nix, which ignores trailing bytes and truncates the target.
         (
             [golden::bytes("nar/single.nar"), vec![0]].concat(),
-            NarFault::Trailing,
+            "bytes after the end",
         ),
         (
             [golden::bytes("nar/single.nar"), nar(&[MAGIC])].concat(),
-            NarFault::Trailing,
+            "bytes after the end",
         ),
-        (
-            nar(&[MAGIC, "(", "type", "symlink", "target", "a\0b", ")"]),
-            NarFault::Target,
-        ),
+        (root("( type symlink target a\0b )"), "invalid link target"),
     ];
     for (row, (nar, expected)) in rows.into_iter().enumerate() {
         match parse(&nar) {
@@ -312,9 +220,8 @@ fn malformed_nars_are_refused_with_a_reason() {
     }
 }
 
-/// `words` with the last byte, which is padding, set to 1.
-fn padded_with_one(words: &[&str]) -> Vec<u8> {
-    let mut nar = nar(words);
+/// `nar` with the last byte, which is padding, set to 1.
+fn padded_with_one(mut nar: Vec<u8>) -> Vec<u8> {
     *nar.last_mut().unwrap() = 1;
     nar
 }
@@ -428,7 +335,7 @@ fn boundaries_are_where_long_contents_begin() {
 
 #[test]
 fn contents_larger_than_memory_are_skipped() {
-    let head = nar(&[MAGIC, "(", "type", "regular", "contents"]);
+    let head = root("( type regular contents");
     let mut parser = NarParser::new(NarLimits::default());
     parser.push(&head).unwrap();
     parser.push(&(1u64 << 32).to_le_bytes()).unwrap();
@@ -444,61 +351,41 @@ fn contents_larger_than_memory_are_skipped() {
 #[test]
 fn writer_refuses_what_would_not_be_a_nar() {
     type Step = fn(&mut NarWriter<fn(&[u8])>) -> Result<(), NarWriteError>;
-    let rows: &[(&[Step], NarWriteError)] = &[
-        (&[|w| w.entry(b"a")], NarWriteError::Sequence),
-        (&[|w| w.directory_end()], NarWriteError::Sequence),
-        (&[|w| w.contents(b"x")], NarWriteError::Sequence),
-        (&[|w| w.symlink(b"")], NarWriteError::Target),
-        (&[|w| w.symlink(b"a\0")], NarWriteError::Target),
-        (
-            &[|w| w.symlink(b"a"), |w| w.symlink(b"a")],
-            NarWriteError::Sequence,
-        ),
-        (
-            &[|w| w.regular(false, 0), |w| w.contents(b"x")],
-            NarWriteError::Sequence,
-        ),
+    let begin: Step = |w| w.directory_begin();
+    let sequence = "call out of sequence";
+    let rows: &[(&[Step], &str)] = &[
+        (&[|w| w.entry(b"a")], sequence),
+        (&[|w| w.directory_end()], sequence),
+        (&[|w| w.contents(b"x")], sequence),
+        (&[|w| w.symlink(b"")], "invalid link target"),
+        (&[|w| w.symlink(b"a\0")], "invalid link target"),
+        (&[|w| w.symlink(b"a"), |w| w.symlink(b"a")], sequence),
+        (&[|w| w.regular(false, 0), |w| w.contents(b"x")], sequence),
         (
             &[|w| w.regular(false, 2), |w| w.contents(b"xyz")],
-            NarWriteError::ContentsLen,
+            "file is longer than announced",
         ),
-        (
-            &[|w| w.regular(false, 2), |w| w.symlink(b"a")],
-            NarWriteError::Sequence,
-        ),
-        (
-            &[|w| w.directory_begin(), |w| w.symlink(b"a")],
-            NarWriteError::Sequence,
-        ),
-        (
-            &[|w| w.directory_begin(), |w| w.entry(b"..")],
-            NarWriteError::Name,
-        ),
+        (&[|w| w.regular(false, 2), |w| w.symlink(b"a")], sequence),
+        (&[begin, |w| w.symlink(b"a")], sequence),
+        (&[begin, |w| w.entry(b"..")], "invalid file name"),
+        (&[begin, |w| w.entry(b"a"), |w| w.directory_end()], sequence),
         (
             &[
-                |w| w.directory_begin(),
-                |w| w.entry(b"a"),
-                |w| w.directory_end(),
-            ],
-            NarWriteError::Sequence,
-        ),
-        (
-            &[
-                |w| w.directory_begin(),
+                begin,
                 |w| w.entry(b"b"),
                 |w| w.symlink(b"x"),
                 |w| w.entry(b"a"),
             ],
-            NarWriteError::Order,
+            "directory not sorted",
         ),
         (
             &[
-                |w| w.directory_begin(),
+                begin,
                 |w| w.entry(b"b"),
                 |w| w.regular(true, 0),
                 |w| w.entry(b"b"),
             ],
-            NarWriteError::Order,
+            "directory not sorted",
         ),
     ];
     for (row, (steps, expected)) in rows.iter().enumerate() {
@@ -507,9 +394,11 @@ fn writer_refuses_what_would_not_be_a_nar() {
         for step in before {
             step(&mut writer).unwrap();
         }
-        assert_eq!(last(&mut writer), Err(*expected), "row {row}");
-        if *expected != NarWriteError::Sequence {
-            assert_eq!(writer.finish(), Err(NarWriteError::Sequence), "row {row}");
+        let error = last(&mut writer).unwrap_err();
+        assert_eq!(error.to_string(), *expected, "row {row}");
+        if *expected != sequence {
+            let error = writer.finish().unwrap_err();
+            assert_eq!(error.to_string(), sequence, "row {row}");
         }
     }
 }

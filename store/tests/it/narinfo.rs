@@ -138,7 +138,7 @@ fn tolerated_variants_parse_as_in_nix() {
 #[test]
 fn malformed_input_is_refused_with_line_field_and_reason() {
     let sig = BASE.split_inclusive('\n').nth(9).unwrap();
-    let nix_store = "store path is not in /nix/store";
+    let bad_form = |line: u32| format!("narinfo line {line}: not of the form `Name: value`");
     let rows = [
         (String::new(), "narinfo has no StorePath".to_owned()),
         (with("StorePath", ""), "narinfo has no StorePath".to_owned()),
@@ -153,149 +153,12 @@ fn malformed_input_is_refused_with_line_field_and_reason() {
             BASE.replace('\n', "\r\n"),
             "narinfo line 1: carriage return".to_owned(),
         ),
-        (
-            format!("{BASE}\n"),
-            "narinfo line 12: not of the form `Name: value`".to_owned(),
-        ),
-        (
-            format!("\n{BASE}"),
-            "narinfo line 1: not of the form `Name: value`".to_owned(),
-        ),
-        (
-            format!("{BASE}: x\n"),
-            "narinfo line 12: not of the form `Name: value`".to_owned(),
-        ),
-        (
-            with("NarSize", "NarSize:288\n"),
-            "narinfo line 7: not of the form `Name: value`".to_owned(),
-        ),
-        (
-            with("References", "References:\n"),
-            "narinfo line 8: not of the form `Name: value`".to_owned(),
-        ),
-        (
-            "<!doctype html>\n<html></html>\n".to_owned(),
-            "narinfo line 1: not of the form `Name: value`".to_owned(),
-        ),
-        (
-            with(
-                "StorePath",
-                "StorePath: /gnu/store/3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep\n",
-            ),
-            format!("narinfo line 1: StorePath: {nix_store}"),
-        ),
-        (
-            with(
-                "StorePath",
-                "StorePath: 3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep\n",
-            ),
-            format!("narinfo line 1: StorePath: {nix_store}"),
-        ),
-        (
-            with("URL", "URL: \n"),
-            "narinfo line 2: URL: not a URL".to_owned(),
-        ),
-        (
-            with("URL", "URL: a b\n"),
-            "narinfo line 2: URL: not a URL".to_owned(),
-        ),
-        (
-            with("URL", "URL: a\u{7f}\n"),
-            "narinfo line 2: URL: not a URL".to_owned(),
-        ),
-        (
-            with("Compression", "Compression: lz4\n"),
-            "narinfo line 3: Compression: unknown compression \"lz4\"".to_owned(),
-        ),
-        (
-            with("Compression", "Compression: ZSTD\n"),
-            "narinfo line 3: Compression: unknown compression \"ZSTD\"".to_owned(),
-        ),
-        (
-            with(
-                "Compression",
-                &format!("Compression: {}\n", "x".repeat(1000)),
-            ),
-            format!(
-                "narinfo line 3: Compression: unknown compression {:?}",
-                "x".repeat(32)
-            ),
-        ),
-        (
-            with("FileHash", "FileHash: sha256:x\n"),
-            "narinfo line 4: FileHash: hash has 1 digits, which no form of a 32-byte hash has"
-                .to_owned(),
-        ),
-        (
-            with("FileHash", "FileHash: md5:56cxf1akjnr3sk904c4rhy9m4x\n"),
-            "narinfo line 4: FileHash: hash does not start with sha256: or sha256-".to_owned(),
-        ),
-        (
-            with("FileSize", "FileSize: 1e3\n"),
-            "narinfo line 5: FileSize: not a number".to_owned(),
-        ),
-        (
-            with(
-                "NarHash",
-                "NarHash: sha256:hcry1l4ks4cjaxf19jliraw6lv3ka3apb8601l4pq91gn1byr5w\n",
-            ),
-            "narinfo line 6: NarHash: hash has 51 digits, which no form of a 32-byte hash has"
-                .to_owned(),
-        ),
-        (
-            with("NarSize", "NarSize: 0\n"),
-            "narinfo line 7: NarSize: must not be 0".to_owned(),
-        ),
-        (
-            with("NarSize", "NarSize: -1\n"),
-            "narinfo line 7: NarSize: not a number".to_owned(),
-        ),
-        (
-            with("NarSize", "NarSize: +1\n"),
-            "narinfo line 7: NarSize: not a number".to_owned(),
-        ),
-        (
-            with("NarSize", "NarSize: \n"),
-            "narinfo line 7: NarSize: not a number".to_owned(),
-        ),
-        (
-            with("NarSize", "NarSize:  1\n"),
-            "narinfo line 7: NarSize: not a number".to_owned(),
-        ),
-        (
-            with("NarSize", "NarSize: 18446744073709551616\n"),
-            "narinfo line 7: NarSize: not a number".to_owned(),
-        ),
-        (
-            with(
-                "References",
-                "References: /nix/store/3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep\n",
-            ),
-            "narinfo line 8: References: store path's base name contains /".to_owned(),
-        ),
-        (
-            with(
-                "References",
-                "References: 3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep,x\n",
-            ),
-            "narinfo line 8: References: store path's name contains ','".to_owned(),
-        ),
-        (
-            with("Deriver", "Deriver: \n"),
-            "narinfo line 9: Deriver: store path has no - after its hash part".to_owned(),
-        ),
-        (
-            with("Sig", "Sig: garbage\n"),
-            "narinfo line 10: Sig: key has no : after its name".to_owned(),
-        ),
-        (
-            with("Sig", "Sig: k:\n"),
-            "narinfo line 10: Sig: key holds 0 bytes, not 64".to_owned(),
-        ),
-        (
-            with("CA", "CA: sha256:x\n"),
-            "narinfo line 11: CA: content address begins with neither text: nor fixed:".to_owned(),
-        ),
+        (format!("{BASE}\n"), bad_form(12)),
+        (format!("\n{BASE}"), bad_form(1)),
+        (format!("{BASE}: x\n"), bad_form(12)),
+        (with("NarSize", "NarSize:288\n"), bad_form(7)),
+        (with("References", "References:\n"), bad_form(8)),
+        ("<!doctype html>\n<html></html>\n".to_owned(), bad_form(1)),
         (
             format!("{BASE}{sig}NarSize: 5\n"),
             "narinfo line 13: NarSize: given twice".to_owned(),
@@ -303,6 +166,78 @@ fn malformed_input_is_refused_with_line_field_and_reason() {
     ];
     for (text, expected) in rows {
         assert_eq!(parse(&text).unwrap_err(), expected, "{text}");
+    }
+    let long = "x".repeat(1000);
+    let cut = format!("unknown compression {:?}", &long[..32]);
+    let values = [
+        ("Compression", long.as_str(), 3, cut.as_str()),
+        (
+            "StorePath",
+            "/gnu/store/3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep",
+            1,
+            "store path is not in /nix/store",
+        ),
+        (
+            "StorePath",
+            "3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep",
+            1,
+            "store path is not in /nix/store",
+        ),
+        ("URL", "", 2, "not a URL"),
+        ("URL", "a b", 2, "not a URL"),
+        ("URL", "a\u{7f}", 2, "not a URL"),
+        ("Compression", "lz4", 3, "unknown compression \"lz4\""),
+        ("Compression", "ZSTD", 3, "unknown compression \"ZSTD\""),
+        (
+            "FileHash",
+            "sha256:x",
+            4,
+            "hash has 1 digits, which no form of a 32-byte hash has",
+        ),
+        (
+            "FileHash",
+            "md5:56cxf1akjnr3sk904c4rhy9m4x",
+            4,
+            "hash does not start with sha256: or sha256-",
+        ),
+        ("FileSize", "1e3", 5, "not a number"),
+        (
+            "NarHash",
+            "sha256:hcry1l4ks4cjaxf19jliraw6lv3ka3apb8601l4pq91gn1byr5w",
+            6,
+            "hash has 51 digits, which no form of a 32-byte hash has",
+        ),
+        ("NarSize", "0", 7, "must not be 0"),
+        ("NarSize", "-1", 7, "not a number"),
+        ("NarSize", "+1", 7, "not a number"),
+        ("NarSize", "", 7, "not a number"),
+        ("NarSize", " 1", 7, "not a number"),
+        ("NarSize", "18446744073709551616", 7, "not a number"),
+        (
+            "References",
+            "/nix/store/3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep",
+            8,
+            "store path's base name contains /",
+        ),
+        (
+            "References",
+            "3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep,x",
+            8,
+            "store path's name contains ','",
+        ),
+        ("Deriver", "", 9, "store path has no - after its hash part"),
+        ("Sig", "garbage", 10, "key has no : after its name"),
+        ("Sig", "k:", 10, "key holds 0 bytes, not 64"),
+        (
+            "CA",
+            "sha256:x",
+            11,
+            "content address begins with neither text: nor fixed:",
+        ),
+    ];
+    for (field, value, line, fault) in values {
+        let error = parse(&with(field, &format!("{field}: {value}\n"))).unwrap_err();
+        assert_eq!(error, format!("narinfo line {line}: {field}: {fault}"));
     }
 }
 
@@ -345,16 +280,9 @@ fn content_addresses_are_read_in_every_form_and_printed_in_one() {
         }
     }
     let sha1 = "f8h5qy03cm8knz7xmamq8a9aqn7avxhi";
-    assert!(
-        format!("fixed:git:sha1:{sha1}")
-            .parse::<ContentAddress>()
-            .is_ok()
-    );
-    assert!(
-        format!("fixed:blake3:{sha256}")
-            .parse::<ContentAddress>()
-            .is_ok()
-    );
+    let is_valid = |text: &str| text.parse::<ContentAddress>().is_ok();
+    assert!(is_valid(&format!("fixed:git:sha1:{sha1}")));
+    assert!(is_valid(&format!("fixed:blake3:{sha256}")));
     let wrong = [
         String::new(),
         "text:".to_owned(),
@@ -369,7 +297,7 @@ fn content_addresses_are_read_in_every_form_and_printed_in_one() {
         format!("recursive:sha256:{sha256}"),
     ];
     for text in wrong {
-        assert!(text.parse::<ContentAddress>().is_err(), "{text}");
+        assert!(!is_valid(&text), "{text}");
     }
 }
 

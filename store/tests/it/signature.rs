@@ -1,18 +1,28 @@
 //! Keys and signatures, compared with real Nix output.
 
-use attic_store::narinfo::{NarInfo, Unverified};
+use attic_store::narinfo::{NarInfo, Untrusted, Unverified};
 use attic_store::signature::{KeyError, PublicKey, SecretKey, Signature, TrustedKeys};
 use attic_store::store_path::StoreDir;
 use proptest::prelude::{any, proptest};
 
 use crate::golden;
 
+fn narinfo(name: &str) -> NarInfo {
+    NarInfo::parse(&golden::bytes(name), &StoreDir::default()).unwrap()
+}
+
+fn verify(info: NarInfo, keys: &TrustedKeys) -> Result<NarInfo, Untrusted> {
+    Unverified::new(info).verify(keys, &StoreDir::default())
+}
+
+/// A signature by another key under the golden key's name.
+fn forged() -> Signature {
+    let key = SecretKey::generate("golden.test-1", [7; 32]).unwrap();
+    key.sign(b"x")
+}
+
 fn app() -> NarInfo {
-    NarInfo::parse(
-        &golden::bytes("narinfo/app-zstd.narinfo"),
-        &StoreDir::default(),
-    )
-    .unwrap()
+    narinfo("narinfo/app-zstd.narinfo")
 }
 
 fn secret() -> SecretKey {
@@ -56,9 +66,7 @@ fn every_signature_nix_made_verifies() {
     let keys = TrustedKeys::new([public("golden"), public("other")]);
     let mut verified = 0;
     for name in golden::names("narinfo", ".narinfo") {
-        let info = NarInfo::parse(&golden::bytes(&name), &StoreDir::default())
-            .unwrap()
-            .info;
+        let info = narinfo(&name).info;
         let fingerprint = info.fingerprint(&StoreDir::default());
         for signature in &info.signatures {
             let by = keys.verify(&fingerprint, std::slice::from_ref(signature));
@@ -104,15 +112,9 @@ fn a_signature_over_anything_else_does_not_verify() {
     ];
     for (row, change) in changes.into_iter().enumerate() {
         let mut info = app();
-        assert!(
-            Unverified::new(info.clone())
-                .verify(&keys, &StoreDir::default())
-                .is_ok()
-        );
+        assert!(verify(info.clone(), &keys).is_ok());
         change(&mut info);
-        let error = Unverified::new(info)
-            .verify(&keys, &StoreDir::default())
-            .unwrap_err();
+        let error = verify(info, &keys).unwrap_err();
         assert!(
             error.to_string().contains("no signature by a trusted key"),
             "change {row}"
@@ -127,15 +129,8 @@ fn an_unsigned_property_may_change_and_a_bad_signature_beside_a_good_one_is_harm
     info.url = "elsewhere".to_owned();
     info.compression = attic_store::narinfo::Compression::None;
     info.info.deriver = None;
-    let forged = SecretKey::generate("golden.test-1", [7; 32])
-        .unwrap()
-        .sign(b"x");
-    info.info.signatures.insert(0, forged);
-    assert!(
-        Unverified::new(info)
-            .verify(&keys, &StoreDir::default())
-            .is_ok()
-    );
+    info.info.signatures.insert(0, forged());
+    assert!(verify(info, &keys).is_ok());
 }
 
 #[test]
@@ -145,11 +140,7 @@ fn a_key_of_another_name_or_no_key_is_not_trusted() {
         TrustedKeys::default(),
         TrustedKeys::new([renamed.parse().unwrap()]),
     ] {
-        assert!(
-            Unverified::new(app())
-                .verify(&keys, &StoreDir::default())
-                .is_err()
-        );
+        assert!(verify(app(), &keys).is_err());
     }
 }
 
@@ -159,9 +150,7 @@ fn checks_of_one_list_are_bounded() {
     let info = app().info;
     let fingerprint = info.fingerprint(&StoreDir::default());
     let good = info.signatures[0].clone();
-    let bad = SecretKey::generate("golden.test-1", [7; 32])
-        .unwrap()
-        .sign(b"x");
+    let bad = forged();
     let mut list = vec![bad.clone(); TrustedKeys::CHECKS_MAX - 1];
     list.push(good);
     assert!(keys.verify(&fingerprint, &list).is_some());
@@ -172,21 +161,13 @@ fn checks_of_one_list_are_bounded() {
 #[test]
 fn malformed_keys_and_signatures_are_refused_without_repeating_them() {
     let secret_text = golden::text("keys/golden.sec");
+    let bad_name = "key name is not 1 to 256 visible ASCII characters without :";
     let rows = [
         ("", "key has no : after its name"),
         ("name", "key has no : after its name"),
-        (
-            ":AAAA",
-            "key name is not 1 to 256 visible ASCII characters without :",
-        ),
-        (
-            "a b:AAAA",
-            "key name is not 1 to 256 visible ASCII characters without :",
-        ),
-        (
-            "ä:AAAA",
-            "key name is not 1 to 256 visible ASCII characters without :",
-        ),
+        (":AAAA", bad_name),
+        ("a b:AAAA", bad_name),
+        ("ä:AAAA", bad_name),
         ("name:", "key holds 0 bytes, not"),
         ("name:AAAA", "key holds 3 bytes, not"),
         ("name:A", "key is not base64 after its name"),
