@@ -89,10 +89,9 @@ pub trait Bucket: Send + Sync {
 pub async fn each_object(
     bucket: &dyn Bucket,
     prefix: &str,
-    after: Option<String>,
+    mut after: Option<String>,
     mut look: impl FnMut(Object),
 ) -> Result<(), BucketError> {
-    let mut after = after;
     loop {
         let page = bucket.list(prefix, after.as_deref()).await?;
         let last = page.objects.last().map(|object| object.key.clone());
@@ -142,13 +141,19 @@ pub enum Operation {
 
 impl Operation {
     /// All operations.
-    pub const ALL: [Operation; 5] = [
-        Operation::Put,
-        Operation::Get,
-        Operation::Head,
-        Operation::List,
-        Operation::Delete,
-    ];
+    pub const ALL: [Operation; 5] = [Self::Put, Self::Get, Self::Head, Self::List, Self::Delete];
+
+    fn writes(self) -> bool {
+        matches!(self, Operation::Put | Operation::Delete)
+    }
+
+    /// Checks the key of a request, or the prefix of a listing.
+    fn check_key(self, key: &str) -> Result<(), BucketError> {
+        match is_key(key) || (self == Operation::List && is_key_prefix(key)) {
+            true => Ok(()),
+            false => Err(BucketError::Key { key: key.into() }),
+        }
+    }
 }
 
 impl fmt::Display for Operation {
@@ -232,6 +237,19 @@ pub struct Health {
     pub upload_bytes_per_second: Option<u64>,
     /// Whether the bucket keeps old versions: a deletion frees no space there.
     pub keeps_versions: bool,
+}
+
+impl Health {
+    /// Records the outcome of an operation. Returns whether it counts as a failure.
+    fn record(&mut self, error: Option<&BucketError>, now: SystemTime) -> bool {
+        let is_failing = error.is_some_and(|error| !error.is_of_object());
+        self.failing_since = is_failing.then_some(self.failing_since.unwrap_or(now));
+        let failure = error.filter(|error| !matches!(error, BucketError::NotFound { .. }));
+        if let Some(error) = failure {
+            self.last_error = Some(error.to_string());
+        }
+        failure.is_some()
+    }
 }
 
 /// A bucket operation failed. Messages never contain credentials.
@@ -379,17 +397,12 @@ impl BucketError {
 /// slash-separated segment is empty, `.` or `..`.
 pub fn is_key(text: &str) -> bool {
     let is_segment = |segment: &str| !matches!(segment, "" | "." | "..");
-    text.len() <= KEY_LEN_MAX && is_key_text(text) && text.split('/').all(is_segment)
+    is_key_prefix(text) && text.split('/').all(is_segment)
 }
 
 pub(crate) fn is_key_prefix(text: &str) -> bool {
-    text.len() <= KEY_LEN_MAX && is_key_text(text)
-}
-
-fn is_key_text(text: &str) -> bool {
-    let is_plain =
-        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'/');
-    text.bytes().all(is_plain)
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._/".contains(&byte);
+    text.len() <= KEY_LEN_MAX && text.bytes().all(is_plain)
 }
 
 /// Half of S3's 1,024-byte limit, leaving the rest for the bucket's prefix.

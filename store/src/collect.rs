@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use crate::cache_name::CacheName;
 use crate::error::{Result, StoreError};
 use crate::hash::NarHash;
-use crate::index::NarRow;
+use crate::index::{Index, NarRow};
 use crate::liveness::{Candidate, Candidates, LastUse, eviction_order};
 use crate::record::Change;
 use crate::store::progress::CollectProgress;
@@ -106,14 +106,13 @@ impl Pressure {
 
 impl Store {
     /// Collects garbage, concurrently with uploads, publishes and downloads.
-    ///
-    /// **Errors**: [`StoreError`]. Work completed before the error remains valid.
+    /// Work completed before an error remains valid.
     pub fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
         let _turn = self.inner.housekeeping.lock();
         if options.dry_run {
             return self.inner.foresee(options, &HashSet::new());
         }
-        self.inner.with_ballast(|| self.inner.collect(options))
+        self.inner.ballast.or_drop(|| self.inner.collect(options))
     }
 
     /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
@@ -122,19 +121,15 @@ impl Store {
         options: &CollectOptions,
         without: &HashSet<(CacheName, StorePathHash)>,
     ) -> Result<CollectReport> {
-        let housekeeping = &self.inner.housekeeping;
-        let _turn = housekeeping.lock();
+        let _turn = self.inner.housekeeping.lock();
         self.inner.foresee(options, without)
     }
 
     /// Progress of the running or most recent collection. Does not wait for it.
     pub fn collect_progress(&self) -> CollectProgress {
-        let progress = &self.inner.collect_progress;
-        *progress.lock()
+        *self.inner.collect_progress.lock()
     }
-}
 
-impl Store {
     /// Installs a callback that protects paths from eviction. It runs during eviction and must not
     /// publish, remove or pin anything. Only the first call has an effect.
     pub fn guard_eviction(
@@ -156,14 +151,13 @@ impl Store {
 
     /// Runs `work` with eviction and expiry blocked.
     pub fn while_nothing_is_evicted<T>(&self, work: impl FnOnce() -> T) -> T {
-        let publishing = &self.inner.publishing;
-        let _shared = publishing.read();
+        let _shared = self.inner.publishing.read();
         work()
     }
 }
 
 impl Inner {
-    /// Brings the store below the pressure's target, as far as pins and leases allow, so that `len`
+    /// Shrinks the store below the pressure's target, as far as pins and leases allow, so that `len`
     /// bytes fit.
     pub(crate) fn relieve(&self, pressure: Pressure, len: u64) -> Result<()> {
         let _turn = self.housekeeping.lock();
@@ -230,7 +224,7 @@ impl Inner {
     }
 
     fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
-        self.flush_touches()?;
+        self.flush_touches(0)?;
         self.size.measure(self);
         let bytes_before = self.packs.size_bytes();
         let mut report = CollectReport {
@@ -343,12 +337,11 @@ impl Inner {
         self.evicted.save(&self.dir);
         let mut count = 0;
         for (cache, hashes) in gone {
-            count += hashes.len() as u64;
-            let evicted = hashes.len() as u64;
+            let len = hashes.len() as u64;
             let remove = |hash| Change::RemovePath(cache.clone(), hash);
             self.commit(hashes.into_iter().map(remove).collect())?;
-            let counter = &self.size.evicted_paths;
-            counter.fetch_add(evicted, Ordering::Release);
+            self.size.evicted_paths.fetch_add(len, Ordering::Release);
+            count += len;
         }
         Ok(count)
     }
@@ -404,17 +397,11 @@ impl Inner {
         let index = self.index()?;
         for row in index.numbered_paths() {
             let (row, seq) = row?;
+            let at = self.accessed_at(&index, &row)?;
+            let references = row.info.references.iter().map(|path| *path.hash());
             let candidate = Candidate {
-                references: row
-                    .info
-                    .references
-                    .iter()
-                    .map(|path| *path.hash())
-                    .collect(),
-                last_use: LastUse {
-                    at: self.accessed_at(&index, &row)?,
-                    seq,
-                },
+                references: references.collect(),
+                last_use: LastUse { at, seq },
             };
             let hash = *row.info.path.hash();
             nars.insert((row.cache.clone(), hash), row.info.nar_hash);
@@ -428,16 +415,13 @@ impl Inner {
             let pinned = index.pins(cache)?.into_iter().map(|pin| *pin.path.hash());
             let held = held_paths.get(cache).into_iter().flatten().copied();
             for (hash, last_use) in eviction_order(candidates, pinned.chain(held)) {
-                all.push((last_use, cache.clone(), hash));
+                let nar = nars[&(cache.clone(), hash)];
+                all.push((last_use, (cache.clone(), hash, nar)));
             }
         }
         // A stable sort preserves each cache's order, which keeps closures complete.
-        all.sort_by_key(|(last_use, _, _)| *last_use);
-        let nar = |(_, cache, hash): (LastUse, CacheName, StorePathHash)| {
-            let nar = nars.get(&(cache.clone(), hash)).copied();
-            nar.map(|nar| (cache, hash, nar))
-        };
-        Ok(all.into_iter().filter_map(nar).collect())
+        all.sort_by_key(|(last_use, _)| *last_use);
+        Ok(all.into_iter().map(|(_, path)| path).collect())
     }
 
     /// Bytes of NARs protected by pins or the eviction guard.
@@ -445,14 +429,8 @@ impl Inner {
         let evictable = self.eviction_order(|_| false)?.into_iter();
         let evictable = evictable.filter(|(cache, hash, _)| !self.must_keep(cache, hash));
         let evictable: Doomed = evictable.map(|(cache, hash, _)| (cache, hash)).collect();
-        let mut pinned = BTreeSet::new();
         let index = self.index()?;
-        for row in index.all_paths() {
-            let row = row?;
-            if !evictable.contains(&(row.cache, *row.info.path.hash())) {
-                pinned.insert(row.info.nar_hash);
-            }
-        }
+        let pinned = referenced_nars(&index, &evictable)?;
         pinned.iter().try_fold(0, |sum, nar| {
             Ok(sum + index.nar(nar)?.map_or(0, |row| row.file_size))
         })
@@ -460,14 +438,8 @@ impl Inner {
 
     /// Unleased NARs past their grace period that no path outside `doomed` refers to.
     fn unreferenced_nars(&self, doomed: &Doomed) -> Result<BTreeSet<NarHash>> {
-        let mut referenced = HashSet::new();
         let index = self.index()?;
-        for row in index.all_paths() {
-            let row = row?;
-            if !doomed.contains(&(row.cache, *row.info.path.hash())) {
-                referenced.insert(row.info.nar_hash);
-            }
-        }
+        let referenced = referenced_nars(&index, doomed)?;
         let over_since = self.timeline.time_before(self.options.upload_grace);
         let over = |row: &NarRow| row.published || row.imported_at <= over_since;
         let mut unreferenced = BTreeSet::new();
@@ -523,6 +495,18 @@ impl Inner {
         }
         Ok(live.seal())
     }
+}
+
+/// The NARs of all paths outside `doomed`.
+fn referenced_nars(index: &Index, doomed: &Doomed) -> Result<HashSet<NarHash>> {
+    let mut nars = HashSet::new();
+    for row in index.all_paths() {
+        let row = row?;
+        if !doomed.contains(&(row.cache, *row.info.path.hash())) {
+            nars.insert(row.info.nar_hash);
+        }
+    }
+    Ok(nars)
 }
 
 struct Cleared {

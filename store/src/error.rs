@@ -88,6 +88,12 @@ impl StoreError {
         StoreError::NoSpace { what, cap, source }
     }
 
+    pub(crate) fn disk_full(dir: &Path, needed: u64) -> StoreError {
+        let dir = dir.display();
+        let what = format!("less than {needed} bytes free on the disk of {dir}");
+        StoreError::no_space(what, None)
+    }
+
     /// Wraps an I/O error, mapping a full disk to `NoSpace`.
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> StoreError {
         if is_full(&source) {

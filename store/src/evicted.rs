@@ -1,8 +1,8 @@
 //! Tracks recently evicted paths, for clients that upload a closure path by path.
 //!
 //! Plain `nix copy --to` sends references before their referrers, in separate requests. If the
-//! closure exceeds the size cap, later paths evict earlier ones that the client believes are
-//! present; Nix caches that belief for days. A path that refers to a recently evicted path is
+//! closure exceeds the size cap, later paths evict earlier ones that the client counts as
+//! present; Nix caches that for days. A path that refers to a recently evicted path is
 //! therefore rejected ([`Store::publish_with_references`](crate::Store::publish_with_references)).
 //! Eviction removes referrers first, so accepted paths keep their references too.
 //!
@@ -58,7 +58,7 @@ impl Evicted {
         let (draft, file) = (dir.join(DRAFT), dir.join(FILE));
         let written = fs::write(&draft, bytes).and_then(|()| fs::rename(&draft, &file));
         if let Err(error) = written {
-            tracing::warn!(%error, file = %file.display(), "cannot save the list of what was evicted");
+            tracing::warn!(%error, file = %file.display(), "cannot save the list of evicted paths");
             let _ = fs::remove_file(&draft);
         }
     }
@@ -82,7 +82,7 @@ impl Evicted {
 
     pub(crate) fn contains(&self, cache: &CacheName, hash: &StorePathHash, now: u64) -> bool {
         let at = self.state.lock().at.get(&(cache.clone(), *hash)).copied();
-        at.is_some_and(|at| is_late(at, now))
+        at.is_some_and(|at| is_recent(at, now))
     }
 
     /// Forgets a path that was republished.
@@ -101,7 +101,7 @@ impl State {
     /// Drops expired and excess entries.
     fn trim(&mut self, now: u64) {
         while let Some((at, key)) = self.order.front()
-            && (self.order.len() > EVICTED_MAX || !is_late(*at, now))
+            && (self.order.len() > EVICTED_MAX || !is_recent(*at, now))
         {
             if self.at.get(key) == Some(at) {
                 self.at.remove(key);
@@ -111,7 +111,7 @@ impl State {
     }
 }
 
-fn is_late(at: u64, now: u64) -> bool {
+fn is_recent(at: u64, now: u64) -> bool {
     now.saturating_sub(at) < KEPT_FOR
 }
 

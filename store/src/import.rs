@@ -19,14 +19,14 @@ use sha2::{Digest, Sha256};
 
 use crate::chunker::{Chunker, ChunkerParams};
 use crate::error::{ImportError, Result};
-use crate::frame;
+use crate::frame::{self, FrameEncoder};
 use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::lease::Lease;
 use crate::locator::Location;
 use crate::manifest::{CHUNKS_MAX, Manifest, ManifestEntry, ManifestError};
 use crate::nar::{NarLimits, NarParser};
 use crate::pool::Scratch;
-use crate::store::{Appender, Inner, Store, Stored};
+use crate::store::{Appender, COPIES_MAX, Cap, Inner, Store, Stored};
 
 /// A NAR that is in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,16 +73,18 @@ impl Store {
         nar: &mut dyn Read,
         landed: &mut dyn FnMut(&ManifestEntry),
     ) -> Result<Imported, ImportError> {
-        let mut import = Import::new(&self.inner, lease, landed);
-        let mut buffer = vec![0; READ_LEN];
-        loop {
-            match nar.read(&mut buffer) {
-                Ok(0) => return import.finish(),
-                Ok(len) => import.push(&buffer[..len])?,
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(ImportError::Source(error)),
-            }
-        }
+        let mut import = Import {
+            flying: Jobs(VecDeque::new()),
+            appender: Appender::new(&self.inner),
+            store: &self.inner,
+            lease,
+            whole: Whole::new(self.inner.options.nar_size_max),
+            landed,
+        };
+        import.read(nar)?;
+        // Return the writer, so that the manifest follows its chunks in the pack.
+        drop(import.appender);
+        import.whole.finish(&self.inner, lease)
     }
 
     /// Verifies a frame against `id` and stores its chunk. Idempotent.
@@ -107,44 +109,35 @@ impl Store {
         frames: &[(ChunkId, u32, &[u8])],
     ) -> Result<(), ImportError> {
         let mut appender = Appender::new(&self.inner);
-        let mut flying: VecDeque<Receiver<Checked>> = VecDeque::new();
-        let mut store = |done: Receiver<Checked>| {
-            if let Some(chunk) = done.recv().map_err(|_| worker_lost())?? {
-                appender.chunk(lease, chunk.id, chunk.raw_len, &chunk.frame)?;
-            }
-            Ok::<_, ImportError>(())
-        };
+        let mut flying = Jobs(VecDeque::new());
+        let mut frames = frames.iter();
         let mut outcome = Ok(());
-        for (id, raw_len, frame) in frames {
-            let (inner, lease) = (Arc::clone(&self.inner), lease.clone());
-            let (id, raw_len, frame) = (*id, *raw_len, frame.to_vec());
-            flying.push_back(
-                self.inner.pool.submit(move |scratch| {
-                    check_frame(&inner, &lease, id, raw_len, &frame, scratch)
-                }),
-            );
-            if flying.len() == WINDOW
-                && let Some(first) = flying.pop_front()
+        loop {
+            while outcome.is_ok()
+                && flying.0.len() < WINDOW
+                && let Some(&(id, raw_len, frame)) = frames.next()
             {
-                outcome = store(first);
-                if outcome.is_err() {
-                    break;
-                }
+                let frame = frame.to_vec();
+                flying.submit(&self.inner, lease, move |store, lease, scratch| {
+                    check_frame(store, lease, id, raw_len, &frame, scratch)
+                });
             }
+            let Some(checked) = flying.wait()? else {
+                return outcome;
+            };
+            outcome = outcome.and(checked.and_then(|checked| {
+                if let Some(Framed { entry, frame }) = checked {
+                    appender.chunk(lease, &entry, &frame, Cap::Enforced)?;
+                }
+                Ok(())
+            }));
         }
-        for rest in flying {
-            let stored = store(rest);
-            outcome = outcome.and(stored);
-        }
-        outcome
     }
 
     /// Assembles a NAR from stored chunks by reading, hashing and parsing all of them.
     ///
     /// `seen` gets every chunk in order with its plain bytes.
-    ///
-    /// **Errors**: [`ImportError::Nar`], [`ImportError::TooLarge`], [`ImportError::Manifest`] and
-    /// [`ImportError::Store`]; nothing is visible then.
+    /// After an error, nothing is visible.
     pub fn assemble(
         &self,
         lease: &Lease,
@@ -155,7 +148,7 @@ impl Store {
             return Err(ManifestError::Chunks(chunks.len()).into());
         }
         let found = self.inner.lookup_many(chunks)?;
-        let missing: Vec<u32> = (0..)
+        let mut missing: Vec<u32> = (0..)
             .zip(chunks.iter().zip(&found))
             .filter(|(_, (id, at))| !at.is_some_and(|at| self.inner.hold(lease, id, &at)))
             .map(|(index, _)| index)
@@ -163,12 +156,31 @@ impl Store {
         if !missing.is_empty() {
             return Ok(Assembled::Missing(missing));
         }
-        let located: Vec<(ChunkId, Location)> = chunks
-            .iter()
-            .copied()
-            .zip(found.into_iter().flatten())
-            .collect();
-        Assembly::new(&self.inner, lease).run(&located, seen)
+        let mut located = chunks.iter().zip(found.into_iter().flatten());
+        let mut whole = Whole::new(self.inner.options.nar_size_max);
+        let mut flying = Jobs(VecDeque::new());
+        for index in 0.. {
+            for (&id, at) in located.by_ref().take(WINDOW - flying.0.len()) {
+                flying.submit(&self.inner, lease, move |store, lease, scratch| {
+                    store.read_chunk(lease, &id, at, scratch)
+                });
+            }
+            let Some(decoded) = flying.wait()? else { break };
+            match decoded? {
+                Some((framed, chunk)) if missing.is_empty() => {
+                    whole.nar_bytes(&chunk)?;
+                    whole.add(&framed, Stored::Before)?;
+                    seen(&framed.entry.id, &chunk);
+                }
+                // Once a chunk is missing, only further missing positions matter.
+                Some(_) => {}
+                None => missing.push(index),
+            }
+        }
+        match missing.is_empty() {
+            true => whole.finish(&self.inner, lease).map(Assembled::Done),
+            false => Ok(Assembled::Missing(missing)),
+        }
     }
 }
 
@@ -208,12 +220,7 @@ impl Whole {
         Ok(())
     }
 
-    fn entry(
-        &mut self,
-        entry: ManifestEntry,
-        frame: &[u8],
-        stored: Stored,
-    ) -> Result<(), ImportError> {
+    fn add(&mut self, Framed { entry, frame }: &Framed, stored: Stored) -> Result<(), ImportError> {
         if self.entries.len() == CHUNKS_MAX {
             return Err(ManifestError::Chunks(CHUNKS_MAX + 1).into());
         }
@@ -222,7 +229,7 @@ impl Whole {
             self.new_raw_bytes += u64::from(entry.raw_len);
             self.new_bytes += u64::from(entry.frame_len);
         }
-        self.entries.push(entry);
+        self.entries.push(*entry);
         Ok(())
     }
 
@@ -230,7 +237,8 @@ impl Whole {
     fn finish(self, store: &Inner, lease: &Lease) -> Result<Imported, ImportError> {
         let listing = self.parser.finish()?;
         let listing = match listing.json() {
-            Some(json) => store.store_listing(lease, json.as_bytes())?,
+            // A listing is stored even when there is no room for another NAR.
+            Some(json) => store.store_small(lease, json.as_bytes(), Cap::Ignored)?,
             None => Vec::new(),
         };
         let nar_hash = NarHash::from_bytes(self.nar_hash.finalize().into());
@@ -250,162 +258,144 @@ impl Whole {
     }
 }
 
-/// A streaming import in progress.
+/// A frame with its manifest entry.
+struct Framed {
+    entry: ManifestEntry,
+    frame: Vec<u8>,
+}
+
+impl Framed {
+    fn new(id: ChunkId, raw_len: u32, (frame, frame_check): (Vec<u8>, u64)) -> Framed {
+        let entry = ManifestEntry {
+            id,
+            raw_len,
+            frame_len: frame.len() as u32,
+            frame_check,
+        };
+        Framed { entry, frame }
+    }
+
+    fn encode(encoder: &mut FrameEncoder, id: ChunkId, chunk: &[u8]) -> Framed {
+        let frame = encoder.encode(chunk).expect("a chunk is within its bounds");
+        let check = frame::check(&frame);
+        Framed::new(id, chunk.len() as u32, (frame, check))
+    }
+}
+
+/// Jobs on the store's pool, oldest first.
+struct Jobs<T>(VecDeque<Receiver<T>>);
+
+impl<T: Send + 'static> Jobs<T> {
+    fn submit(
+        &mut self,
+        store: &Arc<Inner>,
+        lease: &Lease,
+        job: impl FnOnce(&Inner, &Lease, &mut Scratch) -> T + Send + 'static,
+    ) {
+        let (held, lease) = (Arc::clone(store), lease.clone());
+        let job = move |scratch: &mut Scratch| job(&held, &lease, scratch);
+        self.0.push_back(store.pool.submit(job));
+    }
+
+    /// Waits for the result of the oldest job, if there is a job.
+    fn wait(&mut self) -> Result<Option<T>, ImportError> {
+        let result = self.0.pop_front().map(|job| job.recv());
+        result.transpose().map_err(|_| worker_lost())
+    }
+
+    /// The result of the oldest job, if it has finished.
+    fn poll(&mut self) -> Result<Option<T>, ImportError> {
+        match self.0.front().map(Receiver::try_recv) {
+            Some(Ok(result)) => Ok(self.0.pop_front().map(|_| result)),
+            Some(Err(TryRecvError::Disconnected)) => Err(worker_lost()),
+            Some(Err(TryRecvError::Empty)) | None => Ok(None),
+        }
+    }
+}
+
+impl<T> Drop for Jobs<T> {
+    /// Waits for the jobs in flight: they hold the store.
+    fn drop(&mut self) {
+        for job in self.0.drain(..) {
+            let _ = job.recv();
+        }
+    }
+}
+
+/// A streaming import: chunks are hashed and compressed on the pool, and written in order.
 struct Import<'a> {
+    flying: Jobs<Result<Prepared>>,
+    appender: Appender<'a>,
     store: &'a Arc<Inner>,
     lease: &'a Lease,
     whole: Whole,
-    chunker: Chunker,
-    window: Window<'a>,
-}
-
-impl<'a> Import<'a> {
-    fn new(
-        store: &'a Arc<Inner>,
-        lease: &'a Lease,
-        landed: &'a mut dyn FnMut(&ManifestEntry),
-    ) -> Import<'a> {
-        Import {
-            store,
-            lease,
-            whole: Whole::new(store.options.nar_size_max),
-            chunker: Chunker::new(ChunkerParams::CURRENT),
-            window: Window::new(store, lease, landed),
-        }
-    }
-
-    fn push(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
-        self.whole.nar_bytes(bytes)?;
-        // Write finished chunks now, so a slow source does not delay them.
-        self.window.write_ready(&mut self.whole)?;
-        let (window, whole) = (&mut self.window, &mut self.whole);
-        let mut outcome = Ok(());
-        self.chunker.push(bytes, &mut |chunk| {
-            if outcome.is_ok() {
-                outcome = window.push(chunk, whole);
-            }
-        });
-        outcome
-    }
-
-    fn finish(mut self) -> Result<Imported, ImportError> {
-        let (window, whole) = (&mut self.window, &mut self.whole);
-        let mut outcome = Ok(());
-        self.chunker.finish(&mut |chunk| {
-            if outcome.is_ok() {
-                outcome = window.push(chunk, whole);
-            }
-        });
-        outcome?;
-        self.window.drain(0, &mut self.whole)?;
-        drop(self.window);
-        self.whole.finish(self.store, self.lease)
-    }
-}
-
-/// Chunks being hashed and compressed, written in order.
-struct Window<'a> {
-    store: &'a Arc<Inner>,
-    lease: &'a Lease,
-    appender: Appender<'a>,
-    flying: VecDeque<Receiver<Result<Prepared>>>,
     /// Called for each chunk written.
     landed: &'a mut dyn FnMut(&ManifestEntry),
 }
 
-/// A chunk with its stored or newly encoded frame.
-struct Prepared {
-    id: ChunkId,
-    raw_len: u32,
-    frame: Vec<u8>,
-    check: u64,
-    /// The location the frame was read from; `None` if newly encoded.
-    read_at: Option<Location>,
-}
+/// A chunk's frame and the location it was read from; `None` if it was newly encoded.
+type Prepared = (Framed, Option<Location>);
 
-impl<'a> Window<'a> {
-    fn new(
-        store: &'a Arc<Inner>,
-        lease: &'a Lease,
-        landed: &'a mut dyn FnMut(&ManifestEntry),
-    ) -> Window<'a> {
-        Window {
-            store,
-            lease,
-            appender: Appender::new(store),
-            flying: VecDeque::new(),
-            landed,
+impl Import<'_> {
+    /// Stores all chunks of `nar`.
+    fn read(&mut self, nar: &mut dyn Read) -> Result<(), ImportError> {
+        let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+        let mut buffer = vec![0; READ_LEN];
+        let mut chunks = Vec::new();
+        loop {
+            let bytes = match nar.read(&mut buffer) {
+                Ok(0) => break,
+                Ok(len) => &buffer[..len],
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(ImportError::Source(error)),
+            };
+            self.whole.nar_bytes(bytes)?;
+            // Write finished chunks now, so a slow source does not delay them.
+            while let Some(prepared) = self.flying.poll()? {
+                self.write(prepared?)?;
+            }
+            chunker.push(bytes, &mut |chunk| chunks.push(chunk.to_vec()));
+            chunks.drain(..).try_for_each(|chunk| self.push(chunk))?;
         }
+        chunker.finish(&mut |chunk| chunks.push(chunk.to_vec()));
+        chunks.drain(..).try_for_each(|chunk| self.push(chunk))?;
+        self.drain(0)
     }
 
-    fn push(&mut self, chunk: &[u8], whole: &mut Whole) -> Result<(), ImportError> {
-        self.drain(WINDOW - 1, whole)?;
-        let (store, lease, chunk) = (Arc::clone(self.store), self.lease.clone(), chunk.to_vec());
-        let job = move |scratch: &mut Scratch| prepare(&store, &lease, &chunk, scratch);
-        self.flying.push_back(self.store.pool.submit(job));
+    fn push(&mut self, chunk: Vec<u8>) -> Result<(), ImportError> {
+        self.drain(WINDOW - 1)?;
+        self.flying
+            .submit(self.store, self.lease, move |store, lease, scratch| {
+                prepare(store, lease, &chunk, scratch)
+            });
         Ok(())
     }
 
     /// Writes chunks until at most `len` are in flight.
-    fn drain(&mut self, len: usize, whole: &mut Whole) -> Result<(), ImportError> {
-        while self.flying.len() > len
-            && let Some(first) = self.flying.pop_front()
+    fn drain(&mut self, len: usize) -> Result<(), ImportError> {
+        while self.flying.0.len() > len
+            && let Some(prepared) = self.flying.wait()?
         {
-            let prepared = first.recv().map_err(|_| worker_lost())??;
-            self.write(prepared, whole)?;
+            self.write(prepared?)?;
         }
         Ok(())
     }
 
-    /// Writes the prepared chunks at the front of the queue, without waiting.
-    fn write_ready(&mut self, whole: &mut Whole) -> Result<(), ImportError> {
-        while let Some(first) = self.flying.front() {
-            let prepared = match first.try_recv() {
-                Ok(prepared) => prepared?,
-                Err(TryRecvError::Empty) => return Ok(()),
-                Err(TryRecvError::Disconnected) => return Err(worker_lost()),
-            };
-            self.flying.pop_front();
-            self.write(prepared, whole)?;
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, prepared: Prepared, whole: &mut Whole) -> Result<(), ImportError> {
-        let Prepared {
-            id,
-            raw_len,
-            mut frame,
-            mut check,
-            read_at,
-        } = prepared;
-        let (at, stored) = self.appender.chunk(self.lease, id, raw_len, &frame)?;
+    fn write(&mut self, (mut framed, read_at): Prepared) -> Result<(), ImportError> {
+        let ManifestEntry { id, raw_len, .. } = framed.entry;
+        let (at, stored) =
+            self.appender
+                .chunk(self.lease, &framed.entry, &framed.frame, Cap::Enforced)?;
         // The manifest must describe the stored frame, even if another import wrote it.
         if stored == Stored::Before
             && read_at != Some(at)
-            && let Some((there, its_check)) = self.store.frame_of(self.lease, &id, at)?
+            && let Some(there) = self.store.frame_of(self.lease, &id, at)?
         {
-            (frame, check) = (there, its_check);
+            framed = Framed::new(id, raw_len, there);
         }
-        let frame_len = frame.len() as u32;
-        let entry = ManifestEntry {
-            id,
-            raw_len,
-            frame_len,
-            frame_check: check,
-        };
-        whole.entry(entry, &frame, stored)?;
-        (self.landed)(&entry);
+        self.whole.add(&framed, stored)?;
+        (self.landed)(&framed.entry);
         Ok(())
-    }
-}
-
-impl Drop for Window<'_> {
-    /// Waits for the jobs in flight: they hold the store.
-    fn drop(&mut self) {
-        for job in self.flying.drain(..) {
-            let _ = job.recv();
-        }
     }
 }
 
@@ -417,7 +407,7 @@ fn check_frame(
     raw_len: u32,
     frame: &[u8],
     scratch: &mut Scratch,
-) -> Checked {
+) -> Result<Option<Framed>, ImportError> {
     let chunk = scratch
         .decoder
         .decode(frame, raw_len as usize)
@@ -425,140 +415,19 @@ fn check_frame(
     if ChunkId::of(&chunk) != id {
         return Err(ImportError::WrongChunk(id));
     }
-    if store.locate(lease, &id)?.is_some() {
-        return Ok(None);
-    }
-    let frame = encode(scratch, &chunk);
-    let check = frame::check(&frame);
-    Ok(Some(Prepared {
-        id,
-        raw_len,
-        frame,
-        check,
-        read_at: None,
-    }))
+    let is_new = store.locate(lease, &id)?.is_none();
+    Ok(is_new.then(|| Framed::encode(&mut scratch.encoder, id, &chunk)))
 }
 
 /// The frame of a chunk: the stored one if there is one, since the manifest pins its bytes.
 fn prepare(store: &Inner, lease: &Lease, chunk: &[u8], scratch: &mut Scratch) -> Result<Prepared> {
-    let (id, raw_len) = (ChunkId::of(chunk), chunk.len() as u32);
+    let id = ChunkId::of(chunk);
     if let Some(at) = store.locate(lease, &id)?
-        && let Some((frame, check)) = store.read_frame(&id, &at)?
+        && let Some(stored) = store.read_frame(&id, &at)?
     {
-        return Ok(Prepared {
-            id,
-            raw_len,
-            frame,
-            check,
-            read_at: Some(at),
-        });
+        return Ok((Framed::new(id, chunk.len() as u32, stored), Some(at)));
     }
-    let frame = encode(scratch, chunk);
-    let check = frame::check(&frame);
-    Ok(Prepared {
-        id,
-        raw_len,
-        frame,
-        check,
-        read_at: None,
-    })
-}
-
-fn encode(scratch: &mut Scratch, chunk: &[u8]) -> Vec<u8> {
-    scratch
-        .encoder
-        .encode(chunk)
-        .expect("the chunk was cut or decoded within its bounds")
-}
-
-/// Stored chunks being read and decoded, joined in order.
-struct Assembly<'a> {
-    store: &'a Arc<Inner>,
-    lease: &'a Lease,
-    whole: Whole,
-}
-
-/// A stored chunk, decoded; `None` if no copy of it can be read.
-type Decoded = Result<Option<DecodedChunk>>;
-
-/// Frame, entry and plain bytes.
-type DecodedChunk = (Vec<u8>, ManifestEntry, Vec<u8>);
-
-/// The result of checking a frame; `None` if its chunk is already stored.
-type Checked = Result<Option<Prepared>, ImportError>;
-
-impl<'a> Assembly<'a> {
-    fn new(store: &'a Arc<Inner>, lease: &'a Lease) -> Assembly<'a> {
-        Assembly {
-            store,
-            lease,
-            whole: Whole::new(store.options.nar_size_max),
-        }
-    }
-
-    fn run(
-        mut self,
-        located: &[(ChunkId, Location)],
-        seen: &mut dyn FnMut(&ChunkId, &[u8]),
-    ) -> Result<Assembled, ImportError> {
-        let mut flying: VecDeque<Receiver<Decoded>> = VecDeque::new();
-        let mut missing = Vec::new();
-        let mut next = located.iter();
-        let mut outcome = Ok(());
-        for index in 0..located.len() {
-            while flying.len() < WINDOW
-                && outcome.is_ok()
-                && let Some((id, at)) = next.next()
-            {
-                flying.push_back(self.fetch(*id, *at));
-            }
-            // Jobs in flight hold the store, so wait for them even after a failure.
-            let Some(first) = flying.pop_front() else {
-                break;
-            };
-            let decoded = first.recv();
-            if outcome.is_ok() {
-                outcome = decoded
-                    .map_err(|_| worker_lost())
-                    .and_then(|decoded| self.join(index as u32, decoded?, &mut missing, seen));
-            }
-        }
-        outcome?;
-        if missing.is_empty() {
-            self.whole
-                .finish(self.store, self.lease)
-                .map(Assembled::Done)
-        } else {
-            Ok(Assembled::Missing(missing))
-        }
-    }
-
-    /// Adds the next chunk. Once a chunk is missing, only collects further missing positions.
-    fn join(
-        &mut self,
-        index: u32,
-        decoded: Option<DecodedChunk>,
-        missing: &mut Vec<u32>,
-        seen: &mut dyn FnMut(&ChunkId, &[u8]),
-    ) -> Result<(), ImportError> {
-        match decoded {
-            Some((frame, entry, chunk)) if missing.is_empty() => {
-                self.whole.nar_bytes(&chunk)?;
-                self.whole.entry(entry, &frame, Stored::Before)?;
-                seen(&entry.id, &chunk);
-            }
-            Some(_) => {}
-            None => missing.push(index),
-        }
-        Ok(())
-    }
-
-    fn fetch(&self, id: ChunkId, at: Location) -> Receiver<Decoded> {
-        let (store, lease) = (Arc::clone(self.store), self.lease.clone());
-        self.store
-            .pool
-            .submit(move |scratch| store.read_chunk(&lease, &id, at, scratch))
-    }
+    Ok((Framed::encode(&mut scratch.encoder, id, chunk), None))
 }
 
 impl Inner {
@@ -569,23 +438,13 @@ impl Inner {
         id: &ChunkId,
         at: Location,
         scratch: &mut Scratch,
-    ) -> Decoded {
+    ) -> Result<Option<(Framed, Vec<u8>)>> {
         let mut at = Some(at);
         for _ in 0..COPIES_MAX {
             let Some(here) = at else { return Ok(None) };
-            if let Some((frame, check)) = self.read_frame(id, &here)? {
-                match scratch.decoder.decode(&frame, here.raw_len as usize) {
-                    Ok(chunk) => {
-                        let (raw_len, frame_len) = (here.raw_len, here.frame_len);
-                        let id = *id;
-                        let entry = ManifestEntry {
-                            id,
-                            raw_len,
-                            frame_len,
-                            frame_check: check,
-                        };
-                        return Ok(Some((frame, entry, chunk)));
-                    }
+            if let Some(stored) = self.read_frame(id, &here)? {
+                match scratch.decoder.decode(&stored.0, here.raw_len as usize) {
+                    Ok(chunk) => return Ok(Some((Framed::new(*id, here.raw_len, stored), chunk))),
                     Err(_) => self.quarantine(id, &here)?,
                 }
             }
@@ -613,51 +472,24 @@ impl Inner {
         Ok(None)
     }
 
-    /// Stores bytes that belong to no NAR (a log) as chunks.
-    pub(crate) fn store_small(&self, lease: &Lease, bytes: &[u8]) -> Result<Vec<ManifestEntry>> {
-        self.store_cut(bytes, |appender, id, raw_len, frame| {
-            appender.chunk(lease, id, raw_len, frame)
-        })
-    }
-
-    /// Stores a NAR's listing as chunks, even when there is no room for another NAR.
-    fn store_listing(&self, lease: &Lease, bytes: &[u8]) -> Result<Vec<ManifestEntry>> {
-        self.store_cut(bytes, |appender, id, raw_len, frame| {
-            appender.last_chunk(lease, id, raw_len, frame)
-        })
-    }
-
-    /// Cuts bytes into chunks, and has `put` store each.
-    fn store_cut(
+    /// Stores a log or a listing as chunks.
+    pub(crate) fn store_small(
         &self,
+        lease: &Lease,
         bytes: &[u8],
-        mut put: impl FnMut(&mut Appender<'_>, ChunkId, u32, &[u8]) -> Result<(Location, Stored)>,
+        cap: Cap,
     ) -> Result<Vec<ManifestEntry>> {
-        let mut encoder = frame::FrameEncoder::new();
+        let mut encoder = FrameEncoder::new();
         let mut appender = Appender::new(self);
         let mut entries = Vec::new();
-        let mut outcome = Ok(());
         let mut store = |chunk: &[u8]| {
-            let (id, raw_len) = (ChunkId::of(chunk), chunk.len() as u32);
-            let frame = encoder
-                .encode(chunk)
-                .expect("the chunker keeps to the length of a chunk");
-            let stored = put(&mut appender, id, raw_len, &frame);
-            let (frame_len, frame_check) = (frame.len() as u32, frame::check(&frame));
-            entries.push(ManifestEntry {
-                id,
-                raw_len,
-                frame_len,
-                frame_check,
-            });
-            if let (Err(error), true) = (stored, outcome.is_ok()) {
-                outcome = Err(error);
-            }
+            let Framed { entry, frame } = Framed::encode(&mut encoder, ChunkId::of(chunk), chunk);
+            entries.push(appender.chunk(lease, &entry, &frame, cap).map(|_| entry));
         };
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
         chunker.push(bytes, &mut store);
         chunker.finish(&mut store);
-        outcome.map(|()| entries)
+        entries.into_iter().collect()
     }
 
     /// The bytes that [`Inner::store_small`] stored; `None` if a chunk is gone.
@@ -691,6 +523,4 @@ fn worker_lost() -> ImportError {
 
 /// Chunks in flight per import: at most 8 MiB (16 × 512 KiB), typically 2 MiB.
 const WINDOW: usize = 16;
-/// Copies of a chunk tried before it counts as lost.
-const COPIES_MAX: usize = 4;
 const READ_LEN: usize = 256 << 10;

@@ -12,6 +12,7 @@ mod reserve;
 mod seal;
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::Bound;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -26,8 +27,9 @@ use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::locator::Location;
 use crate::lock::Mutex;
 use crate::manifest::Manifest;
+use crate::pack::FooterEntry;
 use crate::pack_id::PackId;
-use crate::record::{BlobRow, Change, PathRow, Pin, Row, UploadName};
+use crate::record::{BlobRow, Change, ImportedManifest, PathRow, Pin, Row, UploadName};
 use crate::store_path::StorePathHash;
 
 use caught::caught;
@@ -55,14 +57,27 @@ pub struct NarRow {
     pub(crate) body_len: u32,
 }
 
-/// The location of a manifest record.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ManifestAt {
-    pub(crate) seq: u64,
-    pub(crate) imported_at: u64,
-    pub(crate) pack: PackId,
-    pub(crate) offset: u32,
-    pub(crate) body_len: u32,
+impl NarRow {
+    /// The row for the manifest record at `entry` of `pack`.
+    pub(crate) fn new(
+        manifest: &Manifest,
+        imported: &ImportedManifest<'_>,
+        pack: PackId,
+        entry: &FooterEntry,
+    ) -> NarRow {
+        NarRow {
+            nar_size: manifest.nar_size(),
+            file_hash: *manifest.file_hash(),
+            file_size: manifest.file_size(),
+            chunks: manifest.chunks().len() as u32,
+            imported_at: imported.imported_at,
+            published: false,
+            seq: imported.seq,
+            pack,
+            offset: entry.offset,
+            body_len: entry.body_len,
+        }
+    }
 }
 
 /// The sequence numbers in a pack.
@@ -285,7 +300,7 @@ impl Index {
         let mut gone = 0;
         if let Some(row) = self.path(cache, hash)? {
             self.mark_published(&row.info.nar_hash)?;
-            if seq_of(self.paths.get(&key)?.as_deref()) <= Some(seq) {
+            if seq_at(&self.paths, &key)? <= Some(seq) {
                 self.nar_of.remove(keys::nar_of(&row))?;
                 gone = row.info.nar_size;
             }
@@ -345,9 +360,7 @@ impl Index {
             let seq = self.removal(kind, &key)?;
             return Ok(seq == Some(row.seq) && oldest_elsewhere < row.seq);
         }
-        let live = |tree: &Tree, key: Vec<u8>| -> Result<bool> {
-            Ok(seq_of(tree.get(key)?.as_deref()) == Some(row.seq))
-        };
+        let live = |tree, key: Vec<u8>| seq_at(tree, &key).map(|seq| seq == Some(row.seq));
         match &row.change {
             Change::Path(path) => live(&self.paths, keys::path(&path.cache, path.info.path.hash())),
             Change::Blob(blob) => live(&self.blobs, keys::named(&blob.cache, &blob.key)),
@@ -370,7 +383,7 @@ impl Index {
         }
         if let Change::UploadName(upload) = &row.change {
             let key = keys::named(&upload.cache, &upload.file);
-            if seq_of(self.uploads.get(&key)?.as_deref()) == Some(row.seq) {
+            if seq_at(&self.uploads, &key)? == Some(row.seq) {
                 self.uploads.remove(key)?;
             }
         }
@@ -401,20 +414,17 @@ impl Index {
         key: &[u8],
         seq: u64,
     ) -> Result<bool> {
-        let newest = seq_of(tree.get(key)?.as_deref())
+        let newest = seq_at(tree, key)?
             .max(self.removal(prefix, key)?)
             .max(self.removal(CACHES, &keys::cache(cache))?);
         Ok(newest.is_none_or(|newest| newest <= seq))
     }
 
     fn remove(&self, tree: &Tree, prefix: u8, key: Vec<u8>, seq: u64) -> Result<()> {
-        if seq_of(tree.get(&key)?.as_deref()).is_some_and(|live| live > seq) {
+        if seq_at(tree, &key)? > Some(seq) {
             return Ok(());
         }
-        if self
-            .removal(prefix, &key)?
-            .is_none_or(|removed| removed < seq)
-        {
+        if self.removal(prefix, &key)? < Some(seq) {
             self.removed
                 .insert(keys::removal(prefix, &key), &seq.to_be_bytes())?;
         }
@@ -424,24 +434,20 @@ impl Index {
 
     fn purge(&self, cache: &CacheName, seq: u64) -> Result<()> {
         let key = keys::cache(cache);
-        if self
-            .removal(CACHES, &key)?
-            .is_some_and(|removed| removed >= seq)
-        {
+        if self.removal(CACHES, &key)? >= Some(seq) {
             return Ok(());
         }
         for row in self.paths(cache, None) {
             let row = row?;
             self.mark_published(&row.info.nar_hash)?;
-            let live = self.paths.get(keys::path(cache, row.info.path.hash()))?;
-            if seq_of(live.as_deref()) < Some(seq) {
+            if seq_at(&self.paths, &keys::path(cache, row.info.path.hash()))? < Some(seq) {
                 self.nar_of.remove(keys::nar_of(&row))?;
             }
         }
         for tree in [&self.paths, &self.blobs, &self.pins, &self.uploads] {
             for row in tree.scan_prefix(&key) {
                 let (key, value) = row?;
-                if seq_of(Some(&value)) < Some(seq) {
+                if seq_of(&value) < Some(seq) {
                     tree.remove(key)?;
                 }
             }
@@ -458,18 +464,12 @@ impl Index {
     }
 
     fn removal(&self, prefix: u8, key: &[u8]) -> Result<Option<u64>> {
-        Ok(self
-            .removed
-            .get(keys::removal(prefix, key))?
-            .as_deref()
-            .and_then(be_u64))
+        number_at(&self.removed, &keys::removal(prefix, key))
     }
 
     pub(crate) fn path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
-        self.paths
-            .get(keys::path(cache, hash))?
-            .map(|bytes| decode(&bytes, "path"))
-            .transpose()
+        let row = self.paths.get(keys::path(cache, hash))?;
+        row.map(|row| decode_row(&row, "path")).transpose()
     }
 
     /// The paths of a cache, by hash, after `after`.
@@ -479,18 +479,14 @@ impl Index {
         after: Option<&StorePathHash>,
     ) -> impl Iterator<Item = Result<PathRow>> {
         let prefix = keys::cache(cache);
-        let rows = match after {
-            Some(hash) => {
-                let from = std::ops::Bound::Excluded(keys::path(cache, hash));
-                self.paths.range((from, std::ops::Bound::Unbounded))
-            }
-            None => self.paths.range(prefix.clone()..),
+        let from = match after {
+            Some(hash) => Bound::Excluded(keys::path(cache, hash)),
+            None => Bound::Included(prefix.clone()),
         };
-        rows.take_while(move |row| {
-            row.as_ref()
-                .map_or(true, |(key, _)| key.starts_with(&prefix))
-        })
-        .map(|row| decode(&row?.1, "path"))
+        self.paths
+            .range((from, Bound::Unbounded))
+            .take_while(move |row| row.iter().all(|(key, _)| key.starts_with(&prefix)))
+            .map(|row| decode_row(&row?.1, "path"))
     }
 
     /// Whether a path of the cache has this NAR.
@@ -515,36 +511,38 @@ impl Index {
 
     /// The paths of all caches, by cache and hash.
     pub(crate) fn all_paths(&self) -> impl Iterator<Item = Result<PathRow>> {
-        self.paths.iter().map(|row| decode(&row?.1, "path"))
+        self.paths.iter().map(|row| decode_row(&row?.1, "path"))
     }
 
     /// As [`Index::all_paths`], with the sequence numbers of their rows.
     pub(crate) fn numbered_paths(&self) -> impl Iterator<Item = Result<(PathRow, u64)>> {
         self.paths.iter().map(|row| {
-            let numbered = from_postcard::<Numbered<PathRow>>(&row?.1);
-            let Numbered { seq, row } = numbered.ok_or(StoreError::IndexRow("path"))?;
+            let Numbered { seq, row } = decode(&row?.1, "path")?;
             Ok((row, seq))
         })
     }
 
     /// The small object of a cache under this name.
     pub(crate) fn blob(&self, cache: &CacheName, name: &str) -> Result<Option<BlobRow>> {
-        self.blobs
-            .get(keys::named(cache, name))?
-            .map(|bytes| decode(&bytes, "blob"))
-            .transpose()
+        let row = self.blobs.get(keys::named(cache, name))?;
+        row.map(|row| decode_row(&row, "blob")).transpose()
+    }
+
+    pub(crate) fn blobs(&self, cache: &CacheName) -> Result<Vec<BlobRow>> {
+        let rows = self.blobs.scan_prefix(keys::cache(cache));
+        rows.map(|row| decode_row(&row?.1, "blob")).collect()
     }
 
     /// All small objects.
     pub(crate) fn all_blobs(&self) -> impl Iterator<Item = Result<BlobRow>> {
-        self.blobs.iter().map(|row| decode(&row?.1, "blob"))
+        self.blobs.iter().map(|row| decode_row(&row?.1, "blob"))
     }
 
     /// Whether the index has a row whose number is not in `known`.
     pub(crate) fn is_row_outside(&self, known: &HashSet<u64>) -> Result<bool> {
         for tree in [&self.paths, &self.blobs, &self.pins, &self.uploads] {
             for value in tree.iter().values() {
-                if seq_of(Some(&value?)).is_none_or(|seq| !known.contains(&seq)) {
+                if seq_of(&value?).is_none_or(|seq| !known.contains(&seq)) {
                     return Ok(true);
                 }
             }
@@ -554,30 +552,22 @@ impl Index {
 
     /// The rows whose numbers are not in `known`, to be written again.
     pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<Change>> {
-        let outside = |value: &IVec| seq_of(Some(value)).is_none_or(|seq| !known.contains(&seq));
+        type Decode = fn(&[u8]) -> Result<Change>;
+        let trees: [(&Tree, Decode); 4] = [
+            (&self.paths, |row| decode_row(row, "path").map(Change::Path)),
+            (&self.blobs, |row| decode_row(row, "blob").map(Change::Blob)),
+            (&self.pins, |row| decode_row(row, "pin").map(Change::Pin)),
+            (&self.uploads, |row| {
+                decode_row(row, "upload").map(Change::UploadName)
+            }),
+        ];
         let mut changes = Vec::new();
-        for value in self.paths.iter().values() {
-            let value = value?;
-            if outside(&value) {
-                changes.push(Change::Path(decode(&value, "path")?));
-            }
-        }
-        for value in self.blobs.iter().values() {
-            let value = value?;
-            if outside(&value) {
-                changes.push(Change::Blob(decode(&value, "blob")?));
-            }
-        }
-        for value in self.pins.iter().values() {
-            let value = value?;
-            if outside(&value) {
-                changes.push(Change::Pin(decode(&value, "pin")?));
-            }
-        }
-        for value in self.uploads.iter().values() {
-            let value = value?;
-            if outside(&value) {
-                changes.push(Change::UploadName(decode(&value, "upload")?));
+        for (tree, decode) in trees {
+            for row in tree.iter().values() {
+                let row = row?;
+                if seq_of(&row).is_none_or(|seq| !known.contains(&seq)) {
+                    changes.push(decode(&row)?);
+                }
             }
         }
         Ok(changes)
@@ -586,8 +576,7 @@ impl Index {
     /// The pins of a cache, by name, the newest generation first.
     pub(crate) fn pins(&self, cache: &CacheName) -> Result<Vec<Pin>> {
         let rows = self.pins.scan_prefix(keys::cache(cache));
-        let numbered = rows
-            .map(|row| from_postcard::<Numbered<Pin>>(&row?.1).ok_or(StoreError::IndexRow("pin")));
+        let numbered = rows.map(|row| decode(&row?.1, "pin"));
         let mut pins: Vec<Numbered<Pin>> = numbered.collect::<Result<_>>()?;
         pins.sort_by(|a, b| (&a.row.name, b.seq).cmp(&(&b.row.name, a.seq)));
         Ok(pins.into_iter().map(|numbered| numbered.row).collect())
@@ -595,59 +584,40 @@ impl Index {
 
     /// The upload with this file name in a cache.
     pub(crate) fn upload(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
-        self.uploads
-            .get(keys::named(cache, file))?
-            .map(|bytes| decode(&bytes, "upload"))
-            .transpose()
+        let row = self.uploads.get(keys::named(cache, file))?;
+        row.map(|row| decode_row(&row, "upload")).transpose()
     }
 
     /// The number of the row that [`Index::upload`] finds.
     pub(crate) fn upload_seq(&self, cache: &CacheName, file: &str) -> Result<Option<u64>> {
-        let row = self.uploads.get(keys::named(cache, file))?;
-        Ok(seq_of(row.as_deref()))
+        seq_at(&self.uploads, &keys::named(cache, file))
     }
 
     // NARs.
 
     /// Records a manifest, unless a later import of the NAR is already recorded.
-    pub(crate) fn put_nar(&self, manifest: &Manifest, at: &ManifestAt) -> Result<()> {
+    pub(crate) fn put_nar(&self, hash: &NarHash, mut row: NarRow) -> Result<()> {
         let _alone = self.replacing_nar.lock();
-        let key = manifest.nar_hash().as_bytes();
-        let known = self.nar(manifest.nar_hash())?;
-        if known.as_ref().is_some_and(|known| known.seq > at.seq) {
-            return Ok(());
+        if let Some(known) = self.nar(hash)? {
+            if known.seq > row.seq {
+                return Ok(());
+            }
+            row.published = known.seq == row.seq && known.published;
         }
-        let row = NarRow {
-            nar_size: manifest.nar_size(),
-            file_hash: *manifest.file_hash(),
-            file_size: manifest.file_size(),
-            chunks: manifest.chunks().len() as u32,
-            imported_at: at.imported_at,
-            published: known.is_some_and(|known| known.seq == at.seq && known.published),
-            seq: at.seq,
-            pack: at.pack,
-            offset: at.offset,
-            body_len: at.body_len,
-        };
-        self.nars.insert(key, encode(&row))?;
+        self.nars.insert(hash.as_bytes(), encode(&row))?;
         Ok(())
     }
 
     pub(crate) fn nar(&self, hash: &NarHash) -> Result<Option<NarRow>> {
-        self.nars
-            .get(hash.as_bytes())?
-            .map(|bytes| decode(&bytes, "nar"))
-            .transpose()
+        let row = self.nars.get(hash.as_bytes())?;
+        row.map(|row| decode(&row, "nar")).transpose()
     }
 
     /// All NARs, by hash.
     pub(crate) fn nars(&self) -> impl Iterator<Item = Result<(NarHash, NarRow)>> {
         self.nars.iter().map(|row| {
             let (key, value) = row?;
-            let key: [u8; 32] = key
-                .as_ref()
-                .try_into()
-                .map_err(|_| StoreError::IndexRow("nar"))?;
+            let key = decode_key(&key, "nar")?;
             Ok((NarHash::from_bytes(key), decode(&value, "nar")?))
         })
     }
@@ -668,14 +638,9 @@ impl Index {
 
     fn mark_published(&self, hash: &NarHash) -> Result<()> {
         let _alone = self.replacing_nar.lock();
-        if let Some(row) = self.nar(hash)?.filter(|row| !row.published) {
-            self.nars.insert(
-                hash.as_bytes(),
-                encode(&NarRow {
-                    published: true,
-                    ..row
-                }),
-            )?;
+        if let Some(mut row) = self.nar(hash)?.filter(|row| !row.published) {
+            row.published = true;
+            self.nars.insert(hash.as_bytes(), encode(&row))?;
         }
         Ok(())
     }
@@ -690,12 +655,9 @@ impl Index {
 
     /// The packs marked as applied.
     pub(crate) fn applied(&self) -> Result<Vec<(PackId, SeqRange)>> {
-        let row = |row: sled::Result<(sled::IVec, sled::IVec)>| {
+        let row = |row: sled::Result<(IVec, IVec)>| {
             let (key, value) = row?;
-            let key: [u8; 16] = key
-                .as_ref()
-                .try_into()
-                .map_err(|_| StoreError::IndexRow("pack"))?;
+            let key = decode_key(&key, "pack")?;
             Ok((PackId::from_bytes(key), decode(&value, "pack")?))
         };
         self.packs.iter().map(row).collect()
@@ -723,12 +685,9 @@ impl Index {
 
     /// All NARs marked as damaged.
     pub(crate) fn damaged(&self) -> Result<Vec<NarHash>> {
-        let row = |key: sled::Result<sled::IVec>| {
-            let key: Option<[u8; 32]> = key?.as_ref().try_into().ok();
-            key.map(NarHash::from_bytes)
-                .ok_or(StoreError::IndexRow("damaged"))
-        };
-        self.damaged.iter().keys().map(row).collect()
+        let keys = self.damaged.iter().keys();
+        keys.map(|key| decode_key(&key?, "damaged").map(NarHash::from_bytes))
+            .collect()
     }
 
     /// Quarantines one copy of a chunk.
@@ -741,19 +700,17 @@ impl Index {
 
     /// All quarantined copies.
     pub(crate) fn bad_copies(&self) -> Result<Vec<(ChunkId, Location)>> {
-        let row = |row: sled::Result<(sled::IVec, sled::IVec)>| {
+        let row = |row: sled::Result<(IVec, IVec)>| {
             let (key, value) = row?;
             let (pack, offset) = keys::parse_copy(&key).ok_or(StoreError::IndexRow("copy"))?;
             let (id, raw_len, frame_len) = decode(&value, "copy")?;
-            Ok((
-                id,
-                Location {
-                    pack,
-                    offset,
-                    raw_len,
-                    frame_len,
-                },
-            ))
+            let at = Location {
+                pack,
+                offset,
+                raw_len,
+                frame_len,
+            };
+            Ok((id, at))
         };
         self.bad_copies.iter().map(row).collect()
     }
@@ -768,8 +725,7 @@ impl Index {
 
     /// When access times were lost; 0 if they never were.
     pub(crate) fn rebuilt_at(&self) -> Result<u64> {
-        let at = self.accessed.get(REBUILT)?;
-        Ok(at.as_deref().and_then(be_u64).unwrap_or(0))
+        Ok(number_at(&self.accessed, &REBUILT)?.unwrap_or(0))
     }
 
     /// Notes when a path was last served, in seconds since 1970.
@@ -786,11 +742,7 @@ impl Index {
 
     /// When a path was last served.
     pub(crate) fn accessed(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<u64>> {
-        Ok(self
-            .accessed
-            .get(keys::path(cache, hash))?
-            .as_deref()
-            .and_then(be_u64))
+        number_at(&self.accessed, &keys::path(cache, hash))
     }
 }
 
@@ -808,51 +760,33 @@ fn encode<T: Serialize>(row: &T) -> Vec<u8> {
     postcard::to_stdvec(row).expect("a row is made of plain data, which always encodes")
 }
 
-fn decode<T: Decode>(bytes: &[u8], what: &'static str) -> Result<T> {
-    T::from_index(bytes).ok_or(StoreError::IndexRow(what))
+/// Decodes a value. `kind` names it in the error.
+fn decode<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
+    postcard::from_bytes(bytes).map_err(|_| StoreError::IndexRow(kind))
 }
 
-/// Decodes index values, discarding the sequence number of numbered rows.
-trait Decode: Sized {
-    fn from_index(bytes: &[u8]) -> Option<Self>;
+/// Decodes a numbered row and discards its number.
+fn decode_row<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
+    decode(bytes, kind).map(|numbered: Numbered<T>| numbered.row)
 }
 
-macro_rules! decode_numbered {
-    ($($row:ty),*) => {$(
-        impl Decode for $row {
-            fn from_index(bytes: &[u8]) -> Option<Self> {
-                from_postcard::<Numbered<$row>>(bytes).map(|numbered| numbered.row)
-            }
-        }
-    )*};
-}
-
-macro_rules! decode_plain {
-    ($($row:ty),*) => {$(
-        impl Decode for $row {
-            fn from_index(bytes: &[u8]) -> Option<Self> {
-                from_postcard(bytes)
-            }
-        }
-    )*};
-}
-
-decode_numbered!(PathRow, BlobRow, UploadName, Pin);
-decode_plain!(NarRow, SeqRange, (ChunkId, u32, u32));
-
-fn from_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    postcard::from_bytes(bytes).ok()
+fn decode_key<const N: usize>(key: &[u8], kind: &'static str) -> Result<[u8; N]> {
+    key.try_into().map_err(|_| StoreError::IndexRow(kind))
 }
 
 /// A numbered row's sequence number, which is its first field.
-fn seq_of(bytes: Option<&[u8]>) -> Option<u64> {
-    postcard::take_from_bytes::<u64>(bytes?)
-        .ok()
-        .map(|(seq, _)| seq)
+fn seq_of(row: &[u8]) -> Option<u64> {
+    postcard::from_bytes(row).ok()
 }
 
-fn be_u64(bytes: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(bytes.try_into().ok()?))
+fn seq_at(tree: &Tree, key: &[u8]) -> Result<Option<u64>> {
+    Ok(tree.get(key)?.and_then(|row| seq_of(&row)))
+}
+
+/// Reads a value that is one big-endian number.
+fn number_at(tree: &Tree, key: &[u8]) -> Result<Option<u64>> {
+    let bytes = tree.get(key)?.and_then(|value| value[..].try_into().ok());
+    Ok(bytes.map(u64::from_be_bytes))
 }
 
 /// Opens the database, retrying while it is locked. Just after a close, a sled thread or a child

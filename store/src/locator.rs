@@ -35,7 +35,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use thiserror::Error;
 
@@ -58,21 +58,6 @@ pub(crate) struct Location {
     pub(crate) offset: u32,
     pub(crate) raw_len: u32,
     pub(crate) frame_len: u32,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LocatorOptions {
-    /// [`Locator::maintain`] writes a run once complete packs have this many entries in memory.
-    /// Each takes about 110 bytes, twice that during the write.
-    pub(crate) memory_entries: usize,
-}
-
-impl Default for LocatorOptions {
-    fn default() -> LocatorOptions {
-        LocatorOptions {
-            memory_entries: 1 << 16,
-        }
-    }
 }
 
 /// The locator table failed. Packs are unaffected.
@@ -110,7 +95,9 @@ pub enum LocatorError {
 #[derive(Debug)]
 pub(crate) struct Locator {
     dir: PathBuf,
-    options: LocatorOptions,
+    /// [`Locator::maintain`] writes a run once complete packs have this many entries in memory.
+    /// Each takes about 110 bytes, twice that during the write.
+    memory_entries: usize,
     /// Held briefly, never across I/O.
     state: RwLock<State>,
     /// Held while writing runs.
@@ -125,11 +112,11 @@ impl Locator {
     /// Reads the filters and fences of all runs, but no pages. Deletes runs that are unfinished,
     /// damaged or were replaced by a merge before a crash. All packs in the runs count as live
     /// until [`retain_packs`](Self::retain_packs) is called.
-    pub(crate) fn open(dir: &Path, options: LocatorOptions) -> Result<Locator, LocatorError> {
+    pub(crate) fn open(dir: &Path) -> Result<Locator, LocatorError> {
         let runs = open_runs(dir)?;
         Ok(Locator {
             dir: dir.to_owned(),
-            options,
+            memory_entries: 1 << 16,
             state: RwLock::new(State::new(runs)),
             maintenance: Mutex::new(()),
             flushing: AtomicUsize::new(0),
@@ -217,10 +204,7 @@ impl Locator {
     /// skipped and reported by the lookups that need it.
     /// After an error, the table is as before.
     pub(crate) fn maintain(&self) -> Result<bool, LocatorError> {
-        let _maintenance = self
-            .maintenance
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _maintenance = self.maintenance();
         if self.is_memory_full() {
             self.write_memory()?;
             return Ok(true);
@@ -234,14 +218,9 @@ impl Locator {
     /// After an error, the entries stay in memory.
     pub(crate) fn flush(&self) -> Result<(), LocatorError> {
         self.flushing.fetch_add(1, Ordering::Relaxed);
-        let maintenance = self
-            .maintenance
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _maintenance = self.maintenance();
         self.flushing.fetch_sub(1, Ordering::Relaxed);
-        let written = self.write_memory();
-        drop(maintenance);
-        written
+        self.write_memory()
     }
 
     /// Number of entries in live packs, counting every copy of a chunk.
@@ -298,24 +277,23 @@ impl Locator {
 // Maintenance, under the maintenance lock.
 
 impl Locator {
+    fn maintenance(&self) -> MutexGuard<'_, ()> {
+        let guard = self.maintenance.lock();
+        guard.unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn is_memory_full(&self) -> bool {
-        self.read().complete_len() >= self.options.memory_entries
+        self.read().complete_len() >= self.memory_entries
     }
 
     fn write_memory(&self) -> Result<(), LocatorError> {
         let Some(batch) = self.write().freeze() else {
             return Ok(());
         };
-        match write_run(&self.dir, &batch) {
-            Ok(run) => {
-                self.write().thaw_into(&batch, run);
-                Ok(())
-            }
-            Err(error) => {
-                self.write().thaw(&batch);
-                Err(self.write_error(error))
-            }
-        }
+        let run = write_run(&self.dir, &batch).inspect_err(|_| self.write().thaw(&batch));
+        let run = run.map_err(|error| write_error(&self.dir, error))?;
+        self.write().thaw_into(&batch, run);
+        Ok(())
     }
 
     fn delete_dead_runs(&self) {
@@ -341,7 +319,7 @@ impl Locator {
                 self.set_aside(&run);
                 return Ok(());
             }
-            Err(MergeError::Target(error)) => return Err(self.write_error(error)),
+            Err(MergeError::Target(error)) => return Err(write_error(&self.dir, error)),
         };
         let kept = merged.as_ref().map(|run| run.path.clone());
         self.write().replace_runs(&runs, merged);
@@ -355,11 +333,7 @@ impl Locator {
     /// The runs to merge now. Damaged runs are skipped; their packs must be reinserted.
     fn planned(&self) -> Option<Vec<Arc<Run>>> {
         let state = self.read();
-        let sound: Vec<&Arc<Run>> = state
-            .runs()
-            .iter()
-            .filter(|run| !run.is_damaged())
-            .collect();
+        let sound: Vec<Arc<Run>> = state.sound_runs().cloned().collect();
         let lens: Vec<RunLen> = sound
             .iter()
             .map(|run| RunLen {
@@ -367,15 +341,13 @@ impl Locator {
                 live: state.live_entries(run),
             })
             .collect();
-        plan(&lens).map(|range| sound[range].iter().map(|run| Arc::clone(run)).collect())
+        plan(&lens).map(|range| sound[range].to_vec())
     }
+}
 
-    fn write_error(&self, source: io::Error) -> LocatorError {
-        LocatorError::Write {
-            path: self.dir.clone(),
-            source,
-        }
-    }
+fn write_error(dir: &Path, source: io::Error) -> LocatorError {
+    let path = dir.to_owned();
+    LocatorError::Write { path, source }
 }
 
 fn write_run(dir: &Path, batch: &Batch) -> io::Result<Run> {
@@ -390,10 +362,7 @@ fn write_run(dir: &Path, batch: &Batch) -> io::Result<Run> {
 /// Opens all good runs, oldest first, and deletes the rest.
 fn open_runs(dir: &Path) -> Result<Vec<Arc<Run>>, LocatorError> {
     let listed = fs::create_dir_all(dir).and_then(|()| list(dir));
-    let paths = listed.map_err(|source| LocatorError::Write {
-        path: dir.to_owned(),
-        source,
-    })?;
+    let paths = listed.map_err(|error| write_error(dir, error))?;
     let mut runs: Vec<Run> = Vec::new();
     for path in paths {
         match Run::open(&path) {

@@ -14,20 +14,23 @@ mod scan;
 mod writer;
 
 use std::fs::File;
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::error::{Context, Result, StoreError};
-use crate::frame;
-use crate::lock::Mutex;
-use crate::pack_id::PackId;
-use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
+use rustix::buffer::spare_capacity;
+use rustix::io::{Errno, pread};
 use twox_hash::XxHash3_64;
 
-pub(crate) use scan::{Contents, footer_place, read_contents, read_footer_record, recover};
+use crate::error::{Context, Result};
+use crate::fields::{array_at, u32_at};
+use crate::frame;
+use crate::locator::Location;
+use crate::lock::Mutex;
+use crate::pack_id::PackId;
+use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind, Row};
+
+pub(crate) use scan::{Contents, decode_footer, footer_place, read_contents, recover};
 pub(crate) use writer::PackWriter;
 
 /// A record's location in a pack, as listed in the footer.
@@ -43,19 +46,22 @@ pub(crate) struct FooterEntry {
 impl FooterEntry {
     /// The entry of the record with this header at `offset`.
     pub(crate) fn new(header: &RecordHeader, offset: u32) -> FooterEntry {
-        let RecordHeader {
-            kind,
-            key,
-            raw_len,
-            body_len,
-            body_check: _,
-        } = *header;
         FooterEntry {
-            kind,
-            key,
+            kind: header.kind,
+            key: header.key,
             offset,
-            raw_len,
-            body_len,
+            raw_len: header.raw_len,
+            body_len: header.body_len,
+        }
+    }
+
+    /// The location of this chunk record in `pack`.
+    pub(crate) fn location(&self, pack: PackId) -> Location {
+        Location {
+            pack,
+            offset: self.offset,
+            raw_len: self.raw_len,
+            frame_len: self.body_len,
         }
     }
 
@@ -73,13 +79,12 @@ impl FooterEntry {
     }
 
     fn decode(bytes: &[u8; FOOTER_ENTRY_LEN]) -> Option<FooterEntry> {
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
         Some(FooterEntry {
             kind: RecordKind::from_byte(bytes[44])?,
-            key: bytes[..32].try_into().expect("32 bytes"),
-            offset: u32_at(32),
-            raw_len: u32_at(36),
-            body_len: u32_at(40),
+            key: array_at(bytes, 0),
+            offset: u32_at(bytes, 32),
+            raw_len: u32_at(bytes, 36),
+            body_len: u32_at(bytes, 40),
         })
     }
 }
@@ -90,7 +95,7 @@ pub(crate) struct PackFile {
     pub(crate) id: PackId,
     path: PathBuf,
     file: File,
-    salt: PackSalt,
+    pub(crate) salt: PackSalt,
     /// Bytes written by this process.
     written: AtomicU64,
     /// Bytes known to be on the disk.
@@ -121,30 +126,44 @@ impl PackFile {
         }
     }
 
-    /// The salt of its record headers.
-    pub(crate) fn salt(&self) -> &PackSalt {
-        &self.salt
+    pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> Result<()> {
+        let read = self.file.read_exact_at(out, offset);
+        read.context("read pack", &self.path)
     }
 
-    pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> Result<()> {
-        self.file
-            .read_exact_at(out, offset)
-            .map_err(|error| self.read_error(error))
+    /// Reads `len` bytes; `None` if the file is too short or that part of the disk is unreadable.
+    pub(crate) fn read_at(&self, len: usize, offset: u32) -> Result<Option<Vec<u8>>> {
+        let mut out = Vec::with_capacity(len);
+        while out.len() < len {
+            let at = u64::from(offset) + out.len() as u64;
+            match pread(&self.file, spare_capacity(&mut out), at) {
+                Ok(0) | Err(Errno::IO) => return Ok(None),
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(error).context("read pack", &self.path),
+            }
+        }
+        out.truncate(len);
+        Ok(Some(out))
     }
 
     /// The record at `offset` with its body; `None` if it is damaged, not of `kind` and `key`, or on
     /// a part of the disk that cannot be read.
     pub(crate) fn read_record(&self, at: &FooterEntry) -> Result<Option<(RecordHeader, Vec<u8>)>> {
-        let mut bytes = vec![0; at.record_len() as usize];
-        match self.read_exact_at(&mut bytes, u64::from(at.offset)) {
-            Err(StoreError::Io { source, .. }) if is_decay(&source) => return Ok(None),
-            outcome => outcome?,
-        }
-        let Some(header) = intact(&bytes, at, &self.salt) else {
+        let bytes = self.read_at(at.record_len() as usize, at.offset)?;
+        Ok(bytes.and_then(|mut bytes| {
+            let header = intact(&bytes, at, &self.salt)?;
+            bytes.drain(..HEADER_LEN);
+            Some((header, bytes))
+        }))
+    }
+
+    /// `None` unless the record is an intact row.
+    pub(crate) fn read_row(&self, at: &FooterEntry) -> Result<Option<Row>> {
+        if at.kind != RecordKind::Row {
             return Ok(None);
-        };
-        bytes.drain(..HEADER_LEN);
-        Ok(Some((header, bytes)))
+        }
+        let record = self.read_record(at)?;
+        Ok(record.and_then(|(_, body)| Row::decode(&body)))
     }
 
     /// Makes everything written so far durable.
@@ -168,43 +187,29 @@ impl PackFile {
         Ok(())
     }
 
-    pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
-    }
-
-    pub(crate) fn read_error(&self, error: io::Error) -> StoreError {
-        StoreError::io("read pack", &self.path, error)
-    }
-
     /// The file length in bytes; `None` if the file was unlinked.
     pub(crate) fn len_if_named(&self) -> Result<Option<u64>> {
-        let metadata = self.file.metadata();
-        let metadata = metadata.context("stat pack", &self.path)?;
+        let metadata = self.file.metadata().context("stat pack", &self.path)?;
         Ok((metadata.nlink() > 0).then_some(metadata.len()))
     }
 
     /// Bytes of the file.
     pub(crate) fn len(&self) -> Result<u64> {
-        let metadata = self.file.metadata();
-        Ok(metadata.context("stat pack", &self.path)?.len())
+        Ok(self.file.metadata().context("stat pack", &self.path)?.len())
     }
 }
 
 /// The header of the record in `bytes`, if the record is undamaged and the one `at` names.
 pub(crate) fn intact(bytes: &[u8], at: &FooterEntry, salt: &PackSalt) -> Option<RecordHeader> {
     let (header, body) = bytes.split_first_chunk::<HEADER_LEN>()?;
-    let header = RecordHeader::decode(header, salt).ok()?;
+    let header = RecordHeader::decode(header, salt)?;
     let named = header.kind == at.kind && header.key == at.key && header.body_len == at.body_len;
     (named && body.len() == header.body_len as usize && frame::check(body) == header.body_check)
         .then_some(header)
 }
 
-pub(crate) fn head(id: PackId, salt: PackSalt) -> [u8; HEAD_LEN as usize] {
-    let mut head = [0; HEAD_LEN as usize];
-    head[..8].copy_from_slice(HEAD_MAGIC);
-    head[8..24].copy_from_slice(id.as_bytes());
-    head[24..].copy_from_slice(salt.as_bytes());
-    head
+pub(crate) fn head(id: PackId, salt: PackSalt) -> Vec<u8> {
+    [&HEAD_MAGIC[..], id.as_bytes(), salt.as_bytes()].concat()
 }
 
 /// Encodes the footer record and tail of a pack whose records end at `at`.
@@ -212,19 +217,9 @@ pub(crate) fn footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u
     let mut body = Vec::with_capacity(entries.len() * FOOTER_ENTRY_LEN);
     entries.iter().for_each(|entry| entry.encode(&mut body));
     let header = RecordHeader::new(RecordKind::Footer, [0; 32], body.len() as u32, &body);
-    let mut tail = [0; TAIL_LEN];
-    tail[..8].copy_from_slice(&at.to_le_bytes());
-    tail[8..16].copy_from_slice(salt.as_bytes());
-    let check = XxHash3_64::oneshot(&tail[..16]);
-    tail[16..24].copy_from_slice(&check.to_le_bytes());
-    tail[24..].copy_from_slice(TAIL_MAGIC);
-    [&header.encode(salt)[..], &body, &tail].concat()
-}
-
-/// Whether a read failed because of damaged data rather than the system's state.
-pub(crate) fn is_decay(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::UnexpectedEof
-        || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+    let tail = [at.to_le_bytes(), *salt.as_bytes()].concat();
+    let check = XxHash3_64::oneshot(&tail).to_le_bytes();
+    [&header.encode(salt)[..], &body, &tail, &check, TAIL_MAGIC].concat()
 }
 
 /// The file of a pack below the packs' folder: `<first 2 hex digits>/<id>.pack`.
@@ -235,6 +230,6 @@ pub(crate) fn pack_path(root: &Path, id: PackId) -> PathBuf {
 
 pub(crate) const HEAD_LEN: u64 = 32;
 const HEAD_MAGIC: &[u8; 8] = b"ANPACK1\n";
-const TAIL_LEN: usize = 32;
+pub(crate) const TAIL_LEN: usize = 32;
 const TAIL_MAGIC: &[u8; 8] = b"ANPACKE\n";
 const FOOTER_ENTRY_LEN: usize = 48;

@@ -48,7 +48,7 @@ impl PackSet {
     /// Opens the folder, creating it if it is absent. Looks at names and lengths only.
     pub(crate) fn open(root: &Path, len_target: u64) -> Result<PackSet> {
         fs::create_dir_all(root).context("create folder", root)?;
-        let packs = list_packs(root)?;
+        let packs = list_packs(root).context("list packs", root)?;
         let state = Mutex::new(State {
             packs,
             ..State::default()
@@ -72,11 +72,9 @@ impl PackSet {
     /// The packs that no writer holds: these never change again.
     pub(crate) fn sealed(&self) -> BTreeMap<PackId, u64> {
         let state = self.state.lock();
-        let sealed = state
-            .packs
-            .iter()
-            .filter(|(id, _)| !state.open.contains_key(id));
-        sealed.map(|(id, len)| (*id, *len)).collect()
+        let mut sealed = state.packs.clone();
+        sealed.retain(|id, _| !state.open.contains_key(id));
+        sealed
     }
 
     /// Whether the pack is on disk.
@@ -156,12 +154,8 @@ impl PackSet {
 
     /// The packs that are being written, for syncing.
     pub(crate) fn open_files(&self) -> Vec<Arc<PackFile>> {
-        self.state
-            .lock()
-            .open
-            .values()
-            .map(|open| Arc::clone(&open.file))
-            .collect()
+        let open = &self.state.lock().open;
+        open.values().map(|open| Arc::clone(&open.file)).collect()
     }
 
     /// Notes a chunk that was appended to an open pack.
@@ -187,21 +181,14 @@ impl PackSet {
 
     /// The sequence numbers in a pack that is being written.
     pub(crate) fn seqs_of_open(&self, id: PackId) -> SeqRange {
-        self.state
-            .lock()
-            .open
-            .get(&id)
-            .map_or(SeqRange::EMPTY, |open| open.seqs)
+        let open = &self.state.lock().open;
+        open.get(&id).map_or(SeqRange::EMPTY, |open| open.seqs)
     }
 
     /// The sequence numbers in the packs that are being written.
     pub(crate) fn open_seqs(&self) -> BTreeMap<PackId, SeqRange> {
-        self.state
-            .lock()
-            .open
-            .iter()
-            .map(|(id, open)| (*id, open.seqs))
-            .collect()
+        let open = &self.state.lock().open;
+        open.iter().map(|(id, open)| (*id, open.seqs)).collect()
     }
 
     /// The pack for reading; `None` if it is gone.
@@ -240,15 +227,21 @@ impl PackSet {
     pub(crate) fn delete(&self, id: PackId) -> Result<()> {
         let path = pack_path(&self.root, id);
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(StoreError::io("delete pack", &path, error));
-            }
-            Ok(()) | Err(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed.context("delete pack", &path)?,
         }
         let mut state = self.state.lock();
         state.packs.remove(&id);
         state.handles.retain(|file| file.id != id);
         Ok(())
+    }
+
+    /// Makes the deletion of a pack durable.
+    pub(crate) fn sync_removal(&self, id: PackId) -> Result<()> {
+        let path = pack_path(&self.root, id);
+        let folder = path.parent().expect("a pack lies in a folder");
+        let synced = File::open(folder).and_then(|folder| folder.sync_all());
+        synced.context("sync folder", folder)
     }
 
     fn cached(&self, id: PackId) -> Option<Arc<PackFile>> {
@@ -263,32 +256,17 @@ impl PackSet {
     }
 }
 
-/// Makes the removal of packs durable.
-pub(crate) fn sync_folders(root: &Path, ids: &[PackId]) -> Result<()> {
-    let folders: BTreeSet<PathBuf> = ids
-        .iter()
-        .filter_map(|id| pack_path(root, *id).parent().map(Path::to_owned))
-        .collect();
-    for folder in folders {
-        File::open(&folder)
-            .and_then(|file| file.sync_all())
-            .context("sync folder", &folder)?;
-    }
-    Ok(())
-}
-
-fn list_packs(root: &Path) -> Result<BTreeMap<PackId, u64>> {
-    let failed = |error| StoreError::io("list packs", root, error);
+fn list_packs(root: &Path) -> io::Result<BTreeMap<PackId, u64>> {
     let mut packs = BTreeMap::new();
-    for folder in fs::read_dir(root).map_err(failed)? {
-        let folder = folder.map_err(failed)?.path();
+    for folder in fs::read_dir(root)? {
+        let folder = folder?.path();
         if !folder.is_dir() {
             continue;
         }
-        for file in fs::read_dir(&folder).map_err(failed)? {
-            let file = file.map_err(failed)?;
+        for file in fs::read_dir(&folder)? {
+            let file = file?;
             if let Some(id) = id_of(&file.path()) {
-                packs.insert(id, file.metadata().map_err(failed)?.len());
+                packs.insert(id, file.metadata()?.len());
             }
         }
     }
@@ -297,11 +275,8 @@ fn list_packs(root: &Path) -> Result<BTreeMap<PackId, u64>> {
 
 /// Parses a pack's file name. `None` for other files, which must be left alone.
 fn id_of(path: &Path) -> Option<PackId> {
-    path.file_name()?
-        .to_str()?
-        .strip_suffix(".pack")?
-        .parse()
-        .ok()
+    let name = path.file_name()?.to_str()?;
+    name.strip_suffix(".pack")?.parse().ok()
 }
 
 fn random<const N: usize>() -> [u8; N] {

@@ -8,6 +8,7 @@ use crate::frame::{FrameDecoder, FrameEncoder};
 use crate::lock::Mutex;
 
 /// Per-thread state reused across jobs.
+#[derive(Default)]
 pub(crate) struct Scratch {
     pub(crate) encoder: FrameEncoder,
     pub(crate) decoder: FrameDecoder,
@@ -54,12 +55,8 @@ impl Pool {
             // The caller may have dropped the receiver.
             let _ = done.send(job(scratch));
         });
-        let jobs = self
-            .jobs
-            .as_ref()
-            .expect("the sender lives until the pool is dropped");
-        jobs.send(job)
-            .expect("pool threads live until the pool is dropped");
+        let sent = self.jobs.as_ref().and_then(|jobs| jobs.send(job).ok());
+        sent.expect("queue and threads live until the pool is dropped");
         result
     }
 }
@@ -78,20 +75,14 @@ impl Drop for Pool {
 }
 
 fn run(queue: &Mutex<Receiver<Job>>) {
-    let mut scratch = Scratch {
-        encoder: FrameEncoder::new(),
-        decoder: FrameDecoder::new(),
-    };
+    let mut scratch = Scratch::default();
     loop {
         let job = queue.lock().recv();
         let Ok(job) = job else { return };
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| job(&mut scratch)));
         if outcome.is_err() {
             tracing::error!("a chunk job panicked; its upload fails");
-            scratch = Scratch {
-                encoder: FrameEncoder::new(),
-                decoder: FrameDecoder::new(),
-            };
+            scratch = Scratch::default();
         }
     }
 }

@@ -13,7 +13,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::buffer::spare_capacity;
 
 use crate::error::{Result, StoreError};
 use crate::frame::{FrameDecoder, check};
@@ -22,10 +21,10 @@ use crate::index::NarRow;
 use crate::lease::Lease;
 use crate::locator::Location;
 use crate::manifest::{Manifest, ManifestEntry};
-use crate::pack::{FooterEntry, PackFile, is_decay};
+use crate::pack::FooterEntry;
 use crate::record::{HEADER_LEN, ImportedManifest, PackSalt, RecordHeader, RecordKind};
 use crate::store::located::{Located, record_end};
-use crate::store::{Inner, Store};
+use crate::store::{COPIES_MAX, Inner, Store};
 
 /// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;
@@ -75,9 +74,7 @@ impl Store {
         }
         Ok(None)
     }
-}
 
-impl Store {
     /// Reads a chunk's frame, verifying only its record's checksums. `None` if no intact copy is
     /// stored. Blocks on disk I/O.
     ///
@@ -167,10 +164,13 @@ impl BlockReader {
             return Ok(None);
         }
         let start = self.position;
+        let (run, len) = self.next_run(len_max);
+        let records = self.read_run(&run)?;
         let mut block = match self.form {
-            Form::Frames => self.read_frames(len_max)?,
-            Form::Plain => self.read_plain(len_max)?,
+            Form::Frames => strip_headers(records, &self.entries()[run.clone()]),
+            Form::Plain => self.decode(&records, &run, len)?,
         };
+        (self.chunk, self.position) = (run.end, start + len);
         let skip = self.range.start.saturating_sub(start) as usize;
         let end = (self.range.end - start).min(block.len() as u64) as usize;
         block.truncate(end);
@@ -187,51 +187,23 @@ impl BlockReader {
         }
     }
 
-    fn read_frames(&mut self, len_max: usize) -> Result<Vec<u8>> {
-        let run = self.next_run(len_max);
-        let mut bytes = self.read_run(&run)?;
-        // Close the gaps that the record headers leave.
-        let mut filled = 0;
-        let mut at = 0;
-        for entry in &self.entries()[run.clone()] {
-            let frame = at + HEADER_LEN..at + HEADER_LEN + entry.frame_len as usize;
-            at = frame.end;
-            let len = frame.len();
-            bytes.copy_within(frame, filled);
-            filled += len;
-        }
-        bytes.truncate(filled);
-        self.advance(&run);
-        Ok(bytes)
-    }
-
-    fn read_plain(&mut self, len_max: usize) -> Result<Vec<u8>> {
-        let run = self.next_run(len_max);
-        let bytes = self.read_run(&run)?;
-        let mut decoder = self.decoder.take().unwrap_or_default();
-        let raw_len = self.entries()[run.clone()]
-            .iter()
-            .map(|entry| entry.raw_len as usize)
-            .sum();
-        let mut plain = Vec::with_capacity(raw_len);
-        let mut at = 0;
-        for entry in &self.entries()[run.clone()] {
-            let frame = &bytes[at + HEADER_LEN..at + HEADER_LEN + entry.frame_len as usize];
-            at += HEADER_LEN + frame.len();
-            if decoder
-                .decode_into(frame, entry.raw_len as usize, &mut plain)
-                .is_err()
-            {
+    /// Decompresses the records of a run into `len` bytes.
+    fn decode(&mut self, mut records: &[u8], run: &Range<usize>, len: u64) -> Result<Vec<u8>> {
+        let decoder = self.decoder.get_or_insert_default();
+        let mut plain = Vec::with_capacity(len as usize);
+        for entry in &self.nar.manifest().chunks()[run.clone()] {
+            let (frame, rest) = records[HEADER_LEN..].split_at(entry.frame_len as usize);
+            records = rest;
+            let decoded = decoder.decode_into(frame, entry.raw_len as usize, &mut plain);
+            if decoded.is_err() {
                 return Err(self.lost(entry.id)?);
             }
         }
-        self.decoder = Some(decoder);
-        self.advance(&run);
         Ok(plain)
     }
 
-    /// The next run of adjacent chunks, up to one block.
-    fn next_run(&self, len_max: usize) -> Range<usize> {
+    /// The next run of adjacent chunks, up to one block, and its bytes of output.
+    fn next_run(&self, len_max: usize) -> (Range<usize>, u64) {
         let (entries, at) = (self.entries(), &self.nar.nar.at);
         let mut end = self.chunk + 1;
         let mut len = self.len_of(&entries[self.chunk]);
@@ -239,13 +211,13 @@ impl BlockReader {
             let (here, next) = (&at[end - 1], &at[end]);
             let beside = here.pack == next.pack && record_end(here) == u64::from(next.offset);
             let wanted = self.position + len < self.range.end;
-            len += self.len_of(entry);
-            if !(beside && wanted && len <= len_max as u64) {
+            let longer = len + self.len_of(entry);
+            if !(beside && wanted && longer <= len_max as u64) {
                 break;
             }
-            end += 1;
+            (end, len) = (end + 1, longer);
         }
-        self.chunk..end
+        (self.chunk..end, len)
     }
 
     /// The records of a run, each checked against the manifest.
@@ -256,67 +228,46 @@ impl BlockReader {
             .iter()
             .map(|entry| HEADER_LEN + entry.frame_len as usize)
             .sum();
-        if let Some(pack) = self.nar.store.packs.file(at[0].pack)? {
-            let bytes = pack.read_at(len, u64::from(at[0].offset));
-            match bytes {
-                Ok(bytes) if run_intact(&bytes, entries, pack.salt()) => return Ok(bytes),
-                Ok(_) => {}
-                Err(StoreError::Io { source, .. }) if is_decay(&source) => {}
-                Err(error) => return Err(error),
-            }
+        if let Some(pack) = self.nar.store.packs.file(at[0].pack)?
+            && let Some(bytes) = pack.read_at(len, at[0].offset)?
+            && run_intact(&bytes, entries, &pack.salt)
+        {
+            return Ok(bytes);
         }
-        self.read_one_by_one(entries, at)
+        // Slow path: each frame by itself, after a blank header.
+        let mut bytes = Vec::new();
+        for (entry, at) in entries.iter().zip(at) {
+            bytes.extend([0; HEADER_LEN]);
+            bytes.extend(self.read_any_copy(entry, *at)?);
+        }
+        Ok(bytes)
     }
 
-    /// Slow path: reads each record separately, from any intact copy.
-    fn read_one_by_one(&self, entries: &[ManifestEntry], at: &[Location]) -> Result<Vec<u8>> {
-        let store = &self.nar.store;
-        let mut out = Vec::new();
-        for (entry, at) in entries.iter().zip(at) {
-            let mut at = Some(*at);
-            let mut tries = 0;
-            let frame = loop {
-                let Some(here) = at.filter(|_| tries < COPIES_MAX) else {
-                    return Err(self.lost(entry.id)?);
-                };
-                match store.read_frame(&entry.id, &here)? {
-                    Some((frame, check)) if check == entry.frame_check => break frame,
-                    Some(_) | None => {}
-                }
-                at = store.lookup(&entry.id)?;
-                tries += 1;
-            };
-            let key = *entry.id.as_bytes();
-            let header = RecordHeader::new(RecordKind::Chunk, key, entry.raw_len, &frame);
-            out.extend_from_slice(&header.encode(&NO_PACK));
-            out.extend_from_slice(&frame);
+    /// Reads a frame from `at` or from another intact copy.
+    fn read_any_copy(&self, entry: &ManifestEntry, mut at: Location) -> Result<Vec<u8>> {
+        for _ in 0..COPIES_MAX {
+            if let Some((frame, check)) = self.nar.store.read_frame(&entry.id, &at)?
+                && check == entry.frame_check
+            {
+                return Ok(frame);
+            }
+            match self.nar.store.lookup(&entry.id)? {
+                Some(next) => at = next,
+                None => break,
+            }
         }
-        Ok(out)
+        Err(self.lost(entry.id)?)
     }
 
     /// Hides the NAR after losing a chunk, unless the NAR was reimported meanwhile.
     fn lost(&self, id: ChunkId) -> Result<StoreError> {
         let hash = self.nar.nar.manifest.nar_hash();
-        if self
-            .nar
-            .store
-            .index()?
-            .nar(hash)?
-            .is_some_and(|row| row.seq == self.nar.row.seq)
-        {
+        let row = self.nar.store.index()?.nar(hash)?;
+        if row.is_some_and(|row| row.seq == self.nar.row.seq) {
             self.nar.store.set_damaged(hash, true)?;
             self.nar.store.keep_findings();
         }
         Ok(StoreError::Chunk(id))
-    }
-
-    fn advance(&mut self, run: &Range<usize>) {
-        let len: u64 = self.entries()[run.clone()]
-            .iter()
-            .map(|entry| self.len_of(entry))
-            .sum();
-        self.position += len;
-        self.chunk = run.end;
     }
 
     fn entries(&self) -> &[ManifestEntry] {
@@ -331,21 +282,17 @@ impl BlockReader {
     }
 }
 
-impl PackFile {
-    fn read_at(&self, len: usize, offset: u64) -> Result<Vec<u8>> {
-        let mut out = Vec::with_capacity(len);
-        while out.len() < len {
-            let at = offset + out.len() as u64;
-            match rustix::io::pread(self.as_fd(), spare_capacity(&mut out), at) {
-                Ok(0) => return Err(self.read_error(std::io::ErrorKind::UnexpectedEof.into())),
-                Ok(_) => {}
-                Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(self.read_error(error.into())),
-            }
-        }
-        out.truncate(len);
-        Ok(out)
+/// Closes the gaps that the record headers leave between the frames.
+fn strip_headers(mut records: Vec<u8>, entries: &[ManifestEntry]) -> Vec<u8> {
+    let (mut filled, mut at) = (0, HEADER_LEN);
+    for entry in entries {
+        let len = entry.frame_len as usize;
+        records.copy_within(at..at + len, filled);
+        filled += len;
+        at += len + HEADER_LEN;
     }
+    records.truncate(filled);
+    records
 }
 
 /// Whether `bytes` are exactly the records that hold these chunks.
@@ -358,7 +305,7 @@ fn run_intact(bytes: &[u8], entries: &[ManifestEntry], salt: &PackSalt) -> bool 
         let Some((frame, tail)) = tail.split_at_checked(entry.frame_len as usize) else {
             return false;
         };
-        let named = RecordHeader::decode(head, salt).is_ok_and(|header| {
+        let named = RecordHeader::decode(head, salt).is_some_and(|header| {
             header.key == *entry.id.as_bytes() && header.body_check == entry.frame_check
         });
         if !named || check(frame) != entry.frame_check {
@@ -433,9 +380,8 @@ impl Inner {
         let Some(pack) = self.packs.file(row.pack)? else {
             return Ok(None);
         };
-        let manifest = pack
-            .read_record(&at)?
-            .and_then(|(_, body)| Manifest::decode(ImportedManifest::decode(&body)?.manifest).ok());
+        let record = pack.read_record(&at)?;
+        let manifest = record.and_then(|(_, body)| Some(ImportedManifest::decode_whole(&body)?.1));
         Ok(manifest.filter(|manifest| manifest.nar_hash() == hash))
     }
 
@@ -457,7 +403,3 @@ impl Inner {
         Ok(Some(nar))
     }
 }
-
-const COPIES_MAX: usize = 4;
-/// Salt for temporary in-memory records, which are never verified.
-const NO_PACK: PackSalt = PackSalt::from_bytes([0; 8]);

@@ -21,12 +21,14 @@
 
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use thiserror::Error;
 
 use crate::cache_name::CacheName;
+use crate::fields::{array_at, u32_at, u64_at};
 use crate::hash::{ChunkId, FileHash, NarHash};
+use crate::manifest::Manifest;
 use crate::narinfo::PathInfo;
 use crate::store_path::{StorePath, StorePathHash};
+use crate::text_form::byte_accessors;
 
 /// Bytes of a record header.
 pub const HEADER_LEN: usize = 64;
@@ -51,14 +53,8 @@ pub enum RecordKind {
 impl RecordKind {
     /// Decodes a stored kind byte. `None` if unknown.
     pub fn from_byte(byte: u8) -> Option<RecordKind> {
-        [
-            RecordKind::Chunk,
-            RecordKind::Manifest,
-            RecordKind::Row,
-            RecordKind::Footer,
-        ]
-        .into_iter()
-        .find(|kind| *kind as u8 == byte)
+        let kinds = [Self::Chunk, Self::Manifest, Self::Row, Self::Footer];
+        kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 
@@ -68,17 +64,9 @@ impl RecordKind {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct PackSalt([u8; 8]);
 
+byte_accessors!(PackSalt, 8);
+
 impl PackSalt {
-    /// The salt with these bytes.
-    pub const fn from_bytes(bytes: [u8; 8]) -> PackSalt {
-        PackSalt(bytes)
-    }
-
-    /// The salt's bytes.
-    pub fn as_bytes(&self) -> &[u8; 8] {
-        &self.0
-    }
-
     fn tag(&self, header: &[u8]) -> [u8; 8] {
         let mut key = [0; 32];
         key[..8].copy_from_slice(&self.0);
@@ -107,11 +95,6 @@ pub struct RecordHeader {
     /// [Check](crate::frame::check) of the body.
     pub body_check: u64,
 }
-
-/// The bytes are not a valid record header.
-#[derive(Debug, Error, PartialEq, Eq)]
-#[error("damaged record header")]
-pub struct BadHeader;
 
 impl RecordHeader {
     /// The header of a body.
@@ -145,34 +128,26 @@ impl RecordHeader {
         out
     }
 
-    /// Reads a header of a pack with this salt.
-    ///
-    /// **Errors**: [`BadHeader`] unless every byte is as [`RecordHeader::encode`] wrote it.
-    pub fn decode(bytes: &[u8; HEADER_LEN], salt: &PackSalt) -> Result<RecordHeader, BadHeader> {
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
-        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
+    /// Reads a header of a pack with this salt. `None` if any byte is damaged.
+    pub fn decode(bytes: &[u8; HEADER_LEN], salt: &PackSalt) -> Option<RecordHeader> {
         let intact = bytes.starts_with(MAGIC)
             && bytes[5..8] == [0; 3]
             && bytes[56..] == salt.tag(&bytes[..56]);
         let header = RecordHeader {
-            kind: RecordKind::from_byte(bytes[4]).ok_or(BadHeader)?,
-            key: bytes[8..40].try_into().expect("32 bytes"),
-            raw_len: u32_at(40),
-            body_len: u32_at(44),
-            body_check: u64_at(48),
+            kind: RecordKind::from_byte(bytes[4])?,
+            key: array_at(bytes, 8),
+            raw_len: u32_at(bytes, 40),
+            body_len: u32_at(bytes, 44),
+            body_check: u64_at(bytes, 48),
         };
-        if intact && header.body_len as usize <= BODY_LEN_MAX {
-            Ok(header)
-        } else {
-            Err(BadHeader)
-        }
+        (intact && header.body_len as usize <= BODY_LEN_MAX).then_some(header)
     }
 }
 
 /// The body of a [`RecordKind::Manifest`] record.
 ///
 /// **Shape**: sequence number (8 bytes, little endian), import time (8 bytes), encoded
-/// [`Manifest`](crate::manifest::Manifest).
+/// [`Manifest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedManifest<'a> {
     /// Orders this import among all rows of the store.
@@ -186,23 +161,24 @@ pub struct ImportedManifest<'a> {
 impl<'a> ImportedManifest<'a> {
     /// The body's bytes.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(16 + self.manifest.len());
-        out.extend_from_slice(&self.seq.to_le_bytes());
-        out.extend_from_slice(&self.imported_at.to_le_bytes());
-        out.extend_from_slice(self.manifest);
-        out
+        let numbers = [self.seq, self.imported_at].map(u64::to_le_bytes);
+        [numbers.as_flattened(), self.manifest].concat()
     }
 
     /// Reads a body; `None` if it is too short.
     pub fn decode(body: &'a [u8]) -> Option<ImportedManifest<'a>> {
-        let (seq, rest) = body.split_first_chunk::<8>()?;
-        let (imported_at, manifest) = rest.split_first_chunk::<8>()?;
-        let (seq, imported_at) = (u64::from_le_bytes(*seq), u64::from_le_bytes(*imported_at));
-        Some(ImportedManifest {
-            seq,
-            imported_at,
+        body.get(16..).map(|manifest| ImportedManifest {
+            seq: u64_at(body, 0),
+            imported_at: u64_at(body, 8),
             manifest,
         })
+    }
+
+    /// Reads a body and its manifest; `None` if either is invalid.
+    pub fn decode_whole(body: &'a [u8]) -> Option<(ImportedManifest<'a>, Manifest)> {
+        let imported = ImportedManifest::decode(body)?;
+        let manifest = Manifest::decode(imported.manifest).ok()?;
+        Some((imported, manifest))
     }
 }
 
@@ -234,9 +210,9 @@ pub enum Change {
     PurgeCache(CacheName),
 }
 
+#[cfg(feature = "backends")]
 impl Change {
     /// Approximate size in the index, in bytes.
-    #[cfg(feature = "backends")]
     pub(crate) fn len_estimate(&self) -> u64 {
         const KEYS: u64 = 256;
         KEYS + match self {
@@ -253,7 +229,6 @@ impl Change {
     }
 
     /// Whether the change only removes data.
-    #[cfg(feature = "backends")]
     pub(crate) fn removes(&self) -> bool {
         match self {
             Change::RemovePath(..) | Change::Unpin(..) | Change::PurgeCache(_) => true,
@@ -391,7 +366,7 @@ mod tests {
     fn headers_round_trip() {
         assert_eq!(
             RecordHeader::decode(&sample().encode(&SALT), &SALT),
-            Ok(sample())
+            Some(sample())
         );
         assert_eq!(sample().record_len(), 69);
     }
@@ -401,21 +376,14 @@ mod tests {
         for bit in 0..HEADER_LEN * 8 {
             let mut bytes = sample().encode(&SALT);
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(
-                RecordHeader::decode(&bytes, &SALT),
-                Err(BadHeader),
-                "bit {bit}"
-            );
+            assert_eq!(RecordHeader::decode(&bytes, &SALT), None, "bit {bit}");
         }
     }
 
     #[test]
     fn header_from_another_pack_is_rejected() {
         let other = PackSalt([8; 8]);
-        assert_eq!(
-            RecordHeader::decode(&sample().encode(&other), &SALT),
-            Err(BadHeader)
-        );
+        assert_eq!(RecordHeader::decode(&sample().encode(&other), &SALT), None);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::error::{Context, Result, StoreError};
 use crate::evicted::Evicted;
 use crate::hash::{ChunkId, NarHash};
 use crate::lease::{Lease, LeaseTable};
-use crate::locator::{Location, Locator, LocatorError, LocatorOptions};
+use crate::locator::{Location, Locator, LocatorError};
 use crate::lock::{Mutex, RwLock};
 use crate::pack::FooterEntry;
 use crate::pack_set::PackSet;
@@ -44,8 +44,7 @@ mod sequence;
 mod size;
 mod timeline;
 
-pub(crate) use append::{Appender, Stored};
-pub(crate) use recover::location;
+pub(crate) use append::{Appender, Cap, Stored};
 pub use size::Usage;
 
 /// Store settings.
@@ -111,7 +110,7 @@ pub(crate) struct Inner {
     pub(crate) collect_progress: Mutex<CollectProgress>,
     pub(crate) size: size::Size,
     pub(crate) evicted: Evicted,
-    ballast: Ballast,
+    pub(crate) ballast: Ballast,
     /// Keeps other processes out until the store is dropped.
     _lock: File,
 }
@@ -136,7 +135,7 @@ impl Store {
         };
         let ballast = Ballast::new(dir, reserve / 2);
         let index = ballast.or_drop(|| OpenIndex::new(dir.join("index"), reserve))?;
-        let locator = Locator::open(&dir.join("locator"), LocatorOptions::default())?;
+        let locator = Locator::open(&dir.join("locator"))?;
         let inner = Inner {
             dir: dir.to_owned(),
             pool: Pool::new(options.threads),
@@ -187,7 +186,7 @@ impl Store {
     pub fn close(&self) -> Result<()> {
         self.inner.evicted.save(&self.inner.dir);
         self.inner.timeline.save();
-        self.inner.flush_touches()?;
+        self.inner.flush_touches(0)?;
         self.inner.seal_idle()?;
         self.inner.locator.flush()?;
         self.inner.index()?.flush()
@@ -214,7 +213,7 @@ impl Store {
         self.inner.timeline.look();
         self.inner.writable_index()?.make_room(0)?;
         self.inner.ballast.take_on();
-        self.inner.flush_due_touches()?;
+        self.inner.flush_touches(rows::TOUCH_GRAIN)?;
         self.inner.size.measure(&self.inner);
         recover::locate_again(&self.inner)?;
         Ok(self.inner.locator.maintain()?)
@@ -238,10 +237,6 @@ impl Store {
 impl Inner {
     pub(crate) fn lease(&self) -> Lease {
         Lease::new(&self.leases)
-    }
-
-    pub(crate) fn next_seq(&self) -> Result<u64> {
-        self.seq.next()
     }
 
     pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>> {
@@ -278,18 +273,10 @@ impl Inner {
             self.locator.forget(id, at);
             return Ok(None);
         };
-        match pack.read_record(&footer_entry(id, at)) {
-            Ok(Some((header, frame))) => Ok(Some((frame, header.body_check))),
-            Ok(None) => self.quarantine(id, at).map(|()| None),
-            Err(error) => Err(error),
+        match pack.read_record(&footer_entry(id, at))? {
+            Some((header, frame)) => Ok(Some((frame, header.body_check))),
+            None => self.quarantine(id, at).map(|()| None),
         }
-    }
-
-    /// Runs the removal `work`, releasing the ballast if the disk is full.
-    ///
-    /// **Errors**: Those of `work`, which may run twice.
-    pub(crate) fn with_ballast<T>(&self, work: impl FnMut() -> Result<T>) -> Result<T> {
-        self.ballast.or_drop(work)
     }
 
     /// Permanently retires a damaged copy of a chunk.
@@ -353,17 +340,18 @@ pub(crate) fn now() -> u64 {
 fn lock(dir: &Path) -> Result<File> {
     fs::create_dir_all(dir).context("create folder", dir)?;
     let path = dir.join("lock");
-    let file = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path);
-    let file = file.context("open", &path)?;
+    let file = open_or_create(&path).context("open", &path)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(StoreError::Locked(dir.to_owned())),
         Err(TryLockError::Error(error)) => Err(StoreError::io("lock", &path, error)),
     }
+}
+
+/// Opens a file for writing and keeps its contents.
+fn open_or_create(path: &Path) -> std::io::Result<File> {
+    let mut options = File::options();
+    options.create(true).truncate(false).write(true).open(path)
 }
 
 fn check_format(dir: &Path) -> Result<()> {
@@ -401,6 +389,8 @@ pub(crate) fn write_durably(path: &Path, text: &str) -> Result<()> {
     write().context("write", path)
 }
 
+/// Copies of a chunk tried before it counts as lost.
+pub(crate) const COPIES_MAX: usize = 4;
 /// Minimum number of packs that fit under a size cap.
 const PACKS_UNDER_CAP: u64 = 16;
 /// Bytes reserved so the index never hits a full disk; less under a small cap.

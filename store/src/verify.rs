@@ -13,10 +13,9 @@ use crate::error::{Result, StoreError};
 use crate::frame::FrameDecoder;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
-use crate::manifest::Manifest;
 use crate::pack::{FooterEntry, PackFile, read_contents};
 use crate::record::{ImportedManifest, PathRow, RecordKind, Row};
-use crate::store::{Inner, Store, footer_entry, location};
+use crate::store::{Inner, Store, footer_entry};
 
 /// How to verify.
 #[derive(Clone, Copy, Debug, Default)]
@@ -73,9 +72,7 @@ impl VerifyReport {
 
 impl Store {
     /// Re-hashes every pack and every NAR. Serving goes on meanwhile; collection waits.
-    ///
-    /// **Errors**: [`StoreError`] if something cannot be read at all; damage is no error but a
-    /// finding.
+    /// Damage is a finding, not an error.
     pub fn verify(
         &self,
         options: &VerifyOptions,
@@ -166,14 +163,12 @@ impl Inner {
         for entry in &contents.entries {
             report.records += 1;
             if record_holds(pack, entry, &mut decoder)? {
-                if let Some(seq) = row_seq(pack, entry)? {
-                    found.rows.insert(seq);
-                }
+                found.rows.extend(pack.read_row(entry)?.map(|row| row.seq));
                 continue;
             }
             tracing::error!(pack = %pack.id, offset = entry.offset, kind = ?entry.kind, "damaged record");
             if entry.kind == RecordKind::Chunk {
-                self.quarantine(&ChunkId::from_bytes(entry.key), &location(pack.id, entry))?;
+                self.quarantine(&ChunkId::from_bytes(entry.key), &entry.location(pack.id))?;
             }
             found.damaged.push((Arc::clone(pack), *entry));
         }
@@ -277,15 +272,6 @@ struct Found {
     rows: HashSet<u64>,
 }
 
-/// The sequence number of an intact row; `None` for other records.
-fn row_seq(pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>> {
-    if entry.kind != RecordKind::Row {
-        return Ok(None);
-    }
-    let record = pack.read_record(entry)?;
-    Ok(record.and_then(|(_, body)| Some(Row::decode(&body)?.seq)))
-}
-
 /// Whether a record is intact and matches its key.
 fn record_holds(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder) -> Result<bool> {
     let Some((_, body)) = pack.read_record(entry)? else {
@@ -295,9 +281,8 @@ fn record_holds(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder
         RecordKind::Chunk => decoder
             .decode(&body, entry.raw_len as usize)
             .is_ok_and(|chunk| ChunkId::of(&chunk).as_bytes() == &entry.key),
-        RecordKind::Manifest => ImportedManifest::decode(&body)
-            .and_then(|imported| Manifest::decode(imported.manifest).ok())
-            .is_some_and(|manifest| manifest.nar_hash().as_bytes() == &entry.key),
+        RecordKind::Manifest => ImportedManifest::decode_whole(&body)
+            .is_some_and(|(_, manifest)| manifest.nar_hash().as_bytes() == &entry.key),
         RecordKind::Row => Row::decode(&body).is_some(),
         RecordKind::Footer => false,
     })

@@ -6,11 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use data_encoding::HEXLOWER;
 use tokio::task::JoinSet;
 
 use super::{Bucket, BucketError};
@@ -131,101 +129,74 @@ impl CheckReport {
 ///
 /// **Cancellation**: leaves objects under `check/`, which do no harm.
 pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
-    let folder = format!("check/{}", random_name());
-    let mut findings = Findings::default();
-    if !clients.is_empty() {
+    let name = getrandom::u64().expect("the system's random source works");
+    let folder = format!("check/{name:016x}");
+    let mut findings = Findings(Guarantee::ALL.map(|guarantee| Step {
+        guarantee,
+        tries: 0,
+        verdict: unknown("it could not be tried"),
+    }));
+    let mut left_behind = None;
+    if let Some(first) = clients.first() {
         for round in 0..rounds as usize {
-            let folder = format!("{folder}/{round}");
-            if !try_round(clients, round, &folder, &mut findings).await {
+            if !try_round(clients, round, &format!("{folder}/{round}"), &mut findings).await {
                 break;
             }
         }
+        left_behind = sweep(first.as_ref(), &folder).await.err();
     }
-    let left_behind = match clients.first() {
-        Some(client) => sweep(client.as_ref(), &folder).await.err(),
-        None => None,
-    };
-    clients
-        .iter()
-        .for_each(|client| findings.clock(client.as_ref()));
+    for client in clients {
+        findings.add(Guarantee::Clock, check_clock(client.as_ref()));
+    }
     CheckReport {
-        steps: findings.steps(),
+        steps: findings.0.into(),
         folder,
         left_behind: left_behind.map(|error| error.to_string()),
-        keeps_versions: { clients.iter() }.any(|client| client.health().keeps_versions),
+        keeps_versions: clients.iter().any(|client| client.health().keeps_versions),
     }
 }
 
-#[derive(Debug, Default)]
-struct Findings(Vec<(Guarantee, Result<(), Finding>)>);
+/// The steps of a report, in the order of [`Guarantee::ALL`].
+struct Findings([Step; 8]);
 
-#[derive(Debug)]
-enum Finding {
-    Violation(String),
-    NoAnswer(String),
+impl Findings {
+    /// Counts a try. The verdict is the first violation, or else the first failure.
+    fn add(&mut self, guarantee: Guarantee, finding: Result<(), Verdict>) {
+        let step = &mut self.0[guarantee as usize];
+        let verdict = finding.err().unwrap_or(Verdict::Holds);
+        let replaces = matches!(
+            (&step.verdict, &verdict),
+            (Verdict::Holds, _) | (Verdict::Unknown { .. }, Verdict::Violated { .. })
+        );
+        if step.tries == 0 || replaces {
+            step.verdict = verdict;
+        }
+        step.tries = step.tries.saturating_add(1);
+    }
 }
 
-impl From<BucketError> for Finding {
-    fn from(error: BucketError) -> Finding {
+impl From<BucketError> for Verdict {
+    fn from(error: BucketError) -> Verdict {
         let reason = error.to_string();
         match error {
             // An inconsistent response still counts as a response.
             BucketError::Lied { .. }
             | BucketError::NotFound { .. }
             | BucketError::TooLong { .. }
-            | BucketError::Truncated { .. } => Finding::Violation(reason),
-            _ => Finding::NoAnswer(reason),
+            | BucketError::Truncated { .. } => Verdict::Violated { reason },
+            _ => Verdict::Unknown { reason },
         }
     }
 }
 
-impl Findings {
-    fn add(&mut self, guarantee: Guarantee, finding: Result<(), Finding>) {
-        self.0.push((guarantee, finding));
+fn check_clock(client: &dyn Bucket) -> Result<(), Verdict> {
+    let ahead = client.health().clock_ahead_seconds;
+    let ahead = ahead.ok_or_else(|| unknown("no answer had a date"))?;
+    if ahead.unsigned_abs() > CLOCK_SECONDS_MAX {
+        let reason = format!("the server's clock is {ahead} s ahead of this machine's");
+        return Err(Verdict::Violated { reason });
     }
-
-    fn clock(&mut self, client: &dyn Bucket) {
-        let finding = match client.health().clock_ahead_seconds {
-            Some(ahead) if ahead.unsigned_abs() > CLOCK_SECONDS_MAX => {
-                let reason = format!("the server's clock is {ahead} s ahead of this machine's");
-                Err(Finding::Violation(reason))
-            }
-            Some(_) => Ok(()),
-            None => Err(Finding::NoAnswer("no answer had a date".to_owned())),
-        };
-        self.add(Guarantee::Clock, finding);
-    }
-
-    fn steps(&self) -> Vec<Step> {
-        let step = |guarantee| {
-            let mine = self.0.iter().filter(|(of, _)| *of == guarantee);
-            let findings: Vec<&Result<(), Finding>> = mine.map(|(_, finding)| finding).collect();
-            Step {
-                guarantee,
-                tries: u32::try_from(findings.len()).unwrap_or(u32::MAX),
-                verdict: verdict(&findings),
-            }
-        };
-        Guarantee::ALL.into_iter().map(step).collect()
-    }
-}
-
-fn verdict(findings: &[&Result<(), Finding>]) -> Verdict {
-    let mut errors = findings.iter().filter_map(|finding| finding.as_ref().err());
-    let violation = errors.clone().find_map(|error| match error {
-        Finding::Violation(reason) => Some(reason.clone()),
-        Finding::NoAnswer(_) => None,
-    });
-    match (violation, errors.next()) {
-        (Some(reason), _) => Verdict::Violated { reason },
-        (None, Some(Finding::NoAnswer(reason) | Finding::Violation(reason))) => Verdict::Unknown {
-            reason: reason.clone(),
-        },
-        (None, None) if findings.is_empty() => Verdict::Unknown {
-            reason: "it could not be tried".to_owned(),
-        },
-        (None, None) => Verdict::Holds,
-    }
+    Ok(())
 }
 
 /// Writes a few objects through one client and deletes them through another, verifying each step
@@ -272,18 +243,13 @@ async fn look(
     present: &BTreeSet<String>,
     findings: &mut Findings,
 ) {
+    use Guarantee::{
+        DeleteThenGet, DeleteThenHead, DeleteThenList, PutThenGet, PutThenHead, PutThenList,
+    };
     let is_there = present.contains(key);
     let (get, head, list) = match is_there {
-        true => (
-            Guarantee::PutThenGet,
-            Guarantee::PutThenHead,
-            Guarantee::PutThenList,
-        ),
-        false => (
-            Guarantee::DeleteThenGet,
-            Guarantee::DeleteThenHead,
-            Guarantee::DeleteThenList,
-        ),
+        true => (PutThenGet, PutThenHead, PutThenList),
+        false => (DeleteThenGet, DeleteThenHead, DeleteThenList),
     };
     let looks = clients.iter().map(|client| {
         let (client, key, folder) = (Arc::clone(client), key.to_owned(), format!("{folder}/"));
@@ -302,7 +268,7 @@ async fn look(
     }
 }
 
-async fn look_by_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Finding> {
+async fn look_by_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
     let expected = body_of(key);
     let len = expected.len() as u64;
     if !is_there {
@@ -324,7 +290,7 @@ async fn look_by_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(
     }
 }
 
-async fn look_by_head(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Finding> {
+async fn look_by_head(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
     let expected = is_there.then(|| body_of(key).len() as u64);
     match client.head(key).await? {
         found if found == expected => Ok(()),
@@ -339,7 +305,7 @@ async fn look_by_list(
     folder: &str,
     key: &str,
     is_there: bool,
-) -> Result<(), Finding> {
+) -> Result<(), Verdict> {
     let keys = keys(client, folder).await?.0;
     match (keys.iter().any(|listed| listed == key), is_there) {
         (true, false) => Err(violation(key, "is listed after it was deleted")),
@@ -365,7 +331,7 @@ async fn page_through(
             Ok((keys, _)) if keys.iter().eq(present) => Ok(()),
             Ok((keys, _)) => {
                 let reason = format!("listed {keys:?}, expected {present:?}");
-                Err(Finding::Violation(reason))
+                Err(Verdict::Violated { reason })
             }
             Err(error) => Err(error.into()),
         };
@@ -413,14 +379,14 @@ fn body_of(key: &str) -> Bytes {
     key.bytes().chain(0..=255).collect()
 }
 
-fn violation(key: &str, what: &str) -> Finding {
-    Finding::Violation(format!("{key} {what}"))
+fn violation(key: &str, fault: &str) -> Verdict {
+    let reason = format!("{key} {fault}");
+    Verdict::Violated { reason }
 }
 
-fn random_name() -> String {
-    let mut bytes = [0; 8];
-    getrandom::fill(&mut bytes).expect("the system's random source works");
-    HEXLOWER.encode(&bytes)
+fn unknown(reason: &str) -> Verdict {
+    let reason = reason.to_owned();
+    Verdict::Unknown { reason }
 }
 
 /// Retention uses the server's timestamps and is unsafe with a larger offset.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Bucket, BucketError, Object};
+use super::{Bucket, BucketError, Object, each_object};
 
 /// Runs the suite under `folder`, which must be empty, and describes each failure. The bucket must
 /// be fault-free and list at most four objects per page.
@@ -105,7 +105,7 @@ async fn deletion(bucket: &dyn Bucket, folder: &str) -> Claim {
     same("an object", bucket.delete(&key).await, Ok(()))?;
     same("already deleted", bucket.delete(&key).await, Ok(()))?;
     absent(bucket, &key).await?;
-    same("listed", list(bucket, folder).await, Ok(Vec::new()))
+    same("listed", list(bucket, folder, None).await?, Vec::new())
 }
 
 async fn nothing(bucket: &dyn Bucket, folder: &str) -> Claim {
@@ -120,26 +120,13 @@ async fn order(bucket: &dyn Bucket, folder: &str) -> Claim {
     let names = [
         "a", "a-", "a.", "a/0", "a/b", "a0", "a9", "aA", "aZ", "a_", "aa", "az", "b",
     ];
-    let mut sorted = names;
-    sorted.sort_unstable();
     for name in names.iter().rev() {
         put(bucket, &format!("{folder}/{name}"), bytes(name.len())).await?;
     }
-    let expected: Vec<String> = sorted
-        .iter()
-        .map(|name| format!("{folder}/{name}"))
-        .collect();
-    let listed = list(bucket, &format!("{folder}/")).await;
-    let listed = listed.map_err(|error| error.to_string())?;
-    let keys: Vec<String> = listed.iter().map(|object| object.key.clone()).collect();
-    if keys != expected {
-        return Err(format!("listed {keys:?}, not {expected:?}"));
-    }
-    let lens = listed.iter().map(|object| object.len);
-    if !lens.eq(sorted.iter().map(|name| name.len() as u64)) {
-        return Err(format!("listed with other lengths: {listed:?}"));
-    }
-    Ok(())
+    let expected = names.map(|name| (format!("{folder}/{name}"), name.len() as u64));
+    let listed = list(bucket, &format!("{folder}/"), None).await?;
+    let listed = listed.into_iter().map(|object| (object.key, object.len));
+    same("keys and lengths", listed.collect(), expected.to_vec())
 }
 
 async fn pages(bucket: &dyn Bucket, folder: &str) -> Claim {
@@ -159,15 +146,9 @@ async fn pages(bucket: &dyn Bucket, folder: &str) -> Claim {
         ("9", ""),
         ("99", ""),
     ] {
-        let listed = list_after(bucket, &prefix, Some(format!("{folder}/{after}"))).await;
-        let listed = listed.map_err(|error| error.to_string())?;
-        let names: String = listed
-            .iter()
-            .filter_map(|object| object.key.chars().last())
-            .collect();
-        if names != expected {
-            return Err(format!("after {after:?} come {names:?}, not {expected:?}"));
-        }
+        let listed = list(bucket, &prefix, Some(format!("{folder}/{after}"))).await?;
+        let names = listed.iter().filter_map(|object| object.key.chars().last());
+        same(after, names.collect(), expected.to_owned())?;
     }
     Ok(())
 }
@@ -186,13 +167,8 @@ async fn prefixes(bucket: &dyn Bucket, folder: &str) -> Claim {
         ("/pack/0b/10", 0),
         ("/x", 0),
     ] {
-        let listed = list(bucket, &format!("{folder}{prefix}")).await;
-        let listed = listed.map_err(|error| error.to_string())?;
-        if listed.len() != expected {
-            return Err(format!(
-                "{prefix:?} lists {listed:?}, not {expected} objects"
-            ));
-        }
+        let listed = list(bucket, &format!("{folder}{prefix}"), None).await?;
+        same(prefix, listed.len(), expected)?;
     }
     Ok(())
 }
@@ -200,16 +176,14 @@ async fn prefixes(bucket: &dyn Bucket, folder: &str) -> Claim {
 async fn keys(bucket: &dyn Bucket) -> Claim {
     let before = bucket.counters();
     for key in ["", "/a", "a//b", "a/../b", "a b", "ä"] {
-        let wrong = || BucketError::Key {
-            key: key.to_owned(),
-        };
+        let wrong = || BucketError::Key { key: key.into() };
         same("put", bucket.put(key, Bytes::new()).await, Err(wrong()))?;
         same("get", bucket.get(key, 1).await, Err(wrong()))?;
         same("range", bucket.get_range(key, 0..0).await, Err(wrong()))?;
         same("head", bucket.head(key).await, Err(wrong()))?;
         same("delete", bucket.delete(key).await, Err(wrong()))?;
     }
-    same("asked", Ok(bucket.counters()), Ok(before))
+    same("asked", bucket.counters(), before)
 }
 
 async fn counters(bucket: &dyn Bucket, folder: &str) -> Claim {
@@ -235,9 +209,7 @@ async fn counters(bucket: &dyn Bucket, folder: &str) -> Claim {
 }
 
 async fn absent(bucket: &dyn Bucket, key: &str) -> Claim {
-    let not_found = || BucketError::NotFound {
-        key: key.to_owned(),
-    };
+    let not_found = || BucketError::NotFound { key: key.into() };
     same("get", bucket.get(key, 10).await, Err(not_found()))?;
     same("range", bucket.get_range(key, 0..1).await, Err(not_found()))?;
     same("head", bucket.head(key).await, Ok(None))
@@ -247,39 +219,22 @@ async fn put(bucket: &dyn Bucket, key: &str, body: Bytes) -> Claim {
     same(&format!("put {key}"), bucket.put(key, body).await, Ok(()))
 }
 
-async fn list(bucket: &dyn Bucket, prefix: &str) -> Result<Vec<Object>, BucketError> {
-    list_after(bucket, prefix, None).await
-}
-
-async fn list_after(
+async fn list(
     bucket: &dyn Bucket,
     prefix: &str,
-    mut after: Option<String>,
-) -> Result<Vec<Object>, BucketError> {
+    after: Option<String>,
+) -> Result<Vec<Object>, String> {
     let mut objects = Vec::new();
-    loop {
-        let page = bucket.list(prefix, after.as_deref()).await?;
-        after = page.objects.last().map(|object| object.key.clone());
-        objects.extend(page.objects);
-        if page.is_last {
-            return Ok(objects);
-        }
-    }
+    let listed = each_object(bucket, prefix, after, |object| objects.push(object)).await;
+    listed.map(|()| objects).map_err(|error| error.to_string())
 }
 
-fn same<T: std::fmt::Debug + PartialEq>(
-    what: &str,
-    got: Result<T, BucketError>,
-    expected: Result<T, BucketError>,
-) -> Claim {
-    match got == expected {
-        true => Ok(()),
-        false => Err(format!(
-            "{what}: got {}, not {}",
-            shown(&got),
-            shown(&expected)
-        )),
+fn same<T: std::fmt::Debug + PartialEq>(subject: &str, got: T, expected: T) -> Claim {
+    if got == expected {
+        return Ok(());
     }
+    let (got, expected) = (shown(&got), shown(&expected));
+    Err(format!("{subject}: got {got}, not {expected}"))
 }
 
 /// Truncated debug output, because some values are megabytes long.

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::bucket::pack::{PackContents, Place, places};
 use crate::hash::ChunkId;
-use crate::locator::{Location, Locator, LocatorError, LocatorOptions};
+use crate::locator::{Location, Locator, LocatorError};
 use crate::pack_id::PackId;
 use crate::record::HEADER_LEN;
 
@@ -22,12 +22,7 @@ impl BucketIndex {
     /// open.
     /// After an error, the directory may be removed, and filled again.
     pub fn open(dir: &Path) -> Result<BucketIndex, LocatorError> {
-        std::fs::create_dir_all(dir).map_err(|source| LocatorError::Write {
-            path: dir.to_owned(),
-            source,
-        })?;
-        let locator = Locator::open(dir, LocatorOptions::default())?;
-        Ok(BucketIndex { locator })
+        Locator::open(dir).map(|locator| BucketIndex { locator })
     }
 
     /// The indexed packs.

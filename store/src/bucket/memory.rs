@@ -15,9 +15,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::{
-    Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page, is_key, is_key_prefix,
-};
+use super::{Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page, is_key};
 use crate::lock::Mutex;
 
 /// A client of an in-memory bucket.
@@ -69,8 +67,8 @@ pub struct Chances {
 #[derive(Debug)]
 struct Server {
     objects: BTreeMap<String, Stored>,
-    /// Writes and deletions that are yet to be applied.
-    pending: Vec<Pending>,
+    /// Writes and deletions that are yet to be applied, each after this many more requests.
+    pending: Vec<(u32, Effect)>,
     /// The previous value of each changed key, oldest first.
     history: VecDeque<(String, Option<Stored>)>,
     /// How many changes listings are behind.
@@ -87,19 +85,13 @@ struct Stored {
     modified: SystemTime,
 }
 
-#[derive(Debug)]
-struct Pending {
-    requests_left: u32,
-    effect: Effect,
-}
-
 #[derive(Clone, Debug)]
 enum Effect {
     Put(String, Bytes),
     Delete(String),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Client {
     script: VecDeque<(Option<Operation>, Option<Fault>)>,
     random: u64,
@@ -107,23 +99,6 @@ struct Client {
     is_down: bool,
     counters: Counters,
     health: Health,
-}
-
-impl Default for Client {
-    fn default() -> Client {
-        Client {
-            script: VecDeque::new(),
-            random: 0,
-            chances: Chances::default(),
-            is_down: false,
-            counters: Counters::default(),
-            health: Health {
-                // Uploads complete instantly.
-                upload_bytes_per_second: Some(u64::MAX),
-                ..Health::default()
-            },
-        }
-    }
 }
 
 impl Default for MemoryBucket {
@@ -144,18 +119,19 @@ impl MemoryBucket {
             now: SystemTime::UNIX_EPOCH,
             archived: BTreeSet::new(),
         };
-        MemoryBucket {
-            server: Arc::new(Mutex::new(server)),
-            client: Mutex::default(),
-        }
+        MemoryBucket::client_of(Arc::new(Mutex::new(server)))
     }
 
     /// Another client of the same objects, without faults of its own.
     pub fn beside(&self) -> MemoryBucket {
-        MemoryBucket {
-            server: Arc::clone(&self.server),
-            client: Mutex::default(),
-        }
+        MemoryBucket::client_of(Arc::clone(&self.server))
+    }
+
+    fn client_of(server: Arc<Mutex<Server>>) -> MemoryBucket {
+        let client = Mutex::<Client>::default();
+        // Uploads complete instantly.
+        client.lock().health.upload_bytes_per_second = Some(u64::MAX);
+        MemoryBucket { server, client }
     }
 
     /// Injects `faults` into this client's next requests, in order, before any random faults.
@@ -166,10 +142,8 @@ impl MemoryBucket {
 
     /// Injects `fault` into the next `operation` not matched by an earlier script entry.
     pub fn script_next(&self, operation: Operation, fault: Fault) {
-        self.client
-            .lock()
-            .script
-            .push_back((Some(operation), Some(fault)));
+        let line = (Some(operation), Some(fault));
+        self.client.lock().script.push_back(line);
     }
 
     /// Injects random faults, determined by `seed`, into this client's later requests.
@@ -209,7 +183,9 @@ impl MemoryBucket {
         let mut server = self.server.lock();
         let pending = std::mem::take(&mut server.pending);
         let count = pending.len();
-        pending.into_iter().for_each(|one| server.apply(one.effect));
+        for (_, effect) in pending {
+            server.apply(effect);
+        }
         count
     }
 
@@ -237,35 +213,44 @@ impl MemoryBucket {
         self.server.lock().apply(Effect::Delete(key.to_owned()));
     }
 
-    /// Counts a request and runs `what` unless a fault prevents it.
-    fn ask<T>(
+    /// Counts a request, applies its `effect` and runs `read`, as far as its fault allows.
+    fn request<T>(
         &self,
         operation: Operation,
         key: &str,
         effect: Option<Effect>,
-        what: impl FnOnce(&Server) -> Result<T, BucketError>,
+        read: impl FnOnce(&Server) -> Result<T, BucketError>,
     ) -> Result<T, BucketError> {
-        let mut client = self.client.lock();
-        let is_right = match operation {
-            Operation::List => is_key_prefix(key),
-            _ => is_key(key),
-        };
-        if !is_right {
-            return Err(BucketError::Key {
-                key: key.to_owned(),
-            });
-        }
-        let mut server = self.server.lock();
-        client.counters.of_mut(operation).requests += 1;
+        operation.check_key(key)?;
+        let (mut client, mut server) = (self.client.lock(), self.server.lock());
         let fault = client.fault(operation);
-        let outcome = if client.is_down {
-            Err(unreachable("it is down"))
-        } else {
-            server.tick();
-            server.answer(operation, key, effect, fault, what)
+        let received = match client.is_down {
+            true => Err(unreachable("it is down")),
+            false => server.receive(operation, key, effect, fault),
         };
-        client.note(operation, &outcome, server.now);
+        let outcome = received.and_then(|()| read(&server));
+        let error = outcome.as_ref().err();
+        if !error.is_some_and(BucketError::is_passing) {
+            client.health.clock_ahead_seconds = Some(0);
+        }
+        let has_failed = client.health.record(error, server.now);
+        let counters = client.counters.of_mut(operation);
+        counters.requests += 1;
+        counters.failures += u64::from(has_failed);
+        counters.throttled += u64::from(matches!(error, Some(BucketError::Busy { .. })));
         outcome
+    }
+
+    /// Reads the `part` of an object and counts its bytes.
+    fn read(
+        &self,
+        key: &str,
+        part: impl FnOnce(&Bytes) -> Result<Bytes, BucketError>,
+    ) -> Answer<'_, Bytes> {
+        let read = |server: &Server| part(server.stored(key)?);
+        let outcome = self.request(Operation::Get, key, None, read);
+        self.client.lock().counters.get.bytes += outcome.as_ref().map_or(0, Bytes::len) as u64;
+        Box::pin(ready(outcome))
     }
 }
 
@@ -273,8 +258,8 @@ impl Bucket for MemoryBucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
         let len = body.len() as u64;
         let effect = Effect::Put(key.to_owned(), body);
-        let outcome = self.ask(Operation::Put, key, Some(effect), |_| Ok(()));
-        self.count_bytes(Operation::Put, outcome.as_ref().map_or(0, |()| len));
+        let outcome = self.request(Operation::Put, key, Some(effect), |_| Ok(()));
+        self.client.lock().counters.put.bytes += outcome.as_ref().map_or(0, |()| len);
         Box::pin(ready(outcome))
     }
 
@@ -282,52 +267,40 @@ impl Bucket for MemoryBucket {
         if range.is_empty() && is_key(key) {
             return Box::pin(ready(Ok(Bytes::new())));
         }
-        let outcome = self.ask(Operation::Get, key, None, |server| {
-            server.range(key, &range)
-        });
-        self.count_bytes(
-            Operation::Get,
-            outcome.as_ref().map_or(0, |body| body.len() as u64),
-        );
-        Box::pin(ready(outcome))
+        self.read(key, |body| {
+            let (key, len, wanted) = (key.to_owned(), body.len() as u64, range.end);
+            match wanted <= len {
+                true => Ok(body.slice(range.start as usize..wanted as usize)),
+                false => Err(BucketError::Truncated { key, len, wanted }),
+            }
+        })
     }
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
-        let outcome = self.ask(Operation::Get, key, None, |server| {
-            server.whole(key, len_max)
-        });
-        self.count_bytes(
-            Operation::Get,
-            outcome.as_ref().map_or(0, |body| body.len() as u64),
-        );
-        Box::pin(ready(outcome))
+        self.read(key, |body| {
+            let (key, len) = (key.to_owned(), body.len() as u64);
+            match len <= len_max {
+                true => Ok(body.clone()),
+                false => Err(BucketError::TooLong { key, len, len_max }),
+            }
+        })
     }
 
     fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
-        let len = |server: &Server| {
-            server
-                .objects
-                .get(key)
-                .map(|stored| stored.body.len() as u64)
-        };
-        Box::pin(ready(
-            self.ask(Operation::Head, key, None, |server| Ok(len(server))),
-        ))
+        let len = |stored: &Stored| stored.body.len() as u64;
+        let read = |server: &Server| Ok(server.objects.get(key).map(len));
+        Box::pin(ready(self.request(Operation::Head, key, None, read)))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
         let page = |server: &Server| Ok(server.page(prefix, after));
-        Box::pin(ready(self.ask(Operation::List, prefix, None, page)))
+        Box::pin(ready(self.request(Operation::List, prefix, None, page)))
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
         let effect = Effect::Delete(key.to_owned());
-        Box::pin(ready(self.ask(
-            Operation::Delete,
-            key,
-            Some(effect),
-            |_| Ok(()),
-        )))
+        let outcome = self.request(Operation::Delete, key, Some(effect), |_| Ok(()));
+        Box::pin(ready(outcome))
     }
 
     fn counters(&self) -> Counters {
@@ -339,92 +312,57 @@ impl Bucket for MemoryBucket {
     }
 }
 
-impl MemoryBucket {
-    fn count_bytes(&self, operation: Operation, len: u64) {
-        self.client.lock().counters.of_mut(operation).bytes += len;
-    }
-}
-
 impl Server {
-    /// Applies the delayed effects that are now due.
-    fn tick(&mut self) {
-        let mut due = Vec::new();
-        let mut waiting = Vec::new();
-        for mut one in std::mem::take(&mut self.pending) {
-            match one.requests_left.checked_sub(1) {
-                Some(left) => {
-                    one.requests_left = left;
-                    waiting.push(one);
-                }
-                None => due.push(one.effect),
-            }
-        }
-        self.pending = waiting;
-        due.into_iter().for_each(|effect| self.apply(effect));
-    }
-
-    fn answer<T>(
+    /// Applies the delayed effects that are now due, then this request's. Fails if the client gets
+    /// no response.
+    fn receive(
         &mut self,
         operation: Operation,
         key: &str,
         effect: Option<Effect>,
         fault: Option<Fault>,
-        what: impl FnOnce(&Server) -> Result<T, BucketError>,
-    ) -> Result<T, BucketError> {
-        let lost = |reason: &str| match operation {
-            Operation::Put | Operation::Delete => Err(BucketError::Unclear {
-                operation,
-                key: key.to_owned(),
-                reason: reason.to_owned(),
-            }),
-            _ => Err(unreachable(reason)),
-        };
-        match fault {
-            None => {
-                effect.into_iter().for_each(|effect| self.apply(effect));
-                what(self)
-            }
-            Some(Fault::Busy) => Err(BucketError::Busy {
-                bucket: NAME.to_owned(),
-            }),
-            Some(Fault::RequestLost) => lost("the request got lost"),
-            Some(Fault::AnswerLost) => {
-                effect.into_iter().for_each(|effect| self.apply(effect));
-                lost("the answer got lost")
-            }
-            Some(Fault::Late { requests }) => {
-                self.apply_later(effect, requests);
-                lost("the request is late")
-            }
-            Some(Fault::Repeated { requests }) => {
-                self.apply_later(effect.clone(), requests);
-                effect.into_iter().for_each(|effect| self.apply(effect));
-                what(self)
+    ) -> Result<(), BucketError> {
+        for (delay, effect) in std::mem::take(&mut self.pending) {
+            match delay {
+                0 => self.apply(effect),
+                _ => self.pending.push((delay - 1, effect)),
             }
         }
-    }
-
-    fn apply_later(&mut self, effect: Option<Effect>, requests_left: u32) {
-        let pending = effect.map(|effect| Pending {
-            requests_left,
-            effect,
-        });
-        self.pending.extend(pending);
+        if let Some(effect) = effect {
+            if let Some(Fault::Late { requests } | Fault::Repeated { requests }) = fault {
+                self.pending.push((requests, effect.clone()));
+            }
+            if let None | Some(Fault::AnswerLost | Fault::Repeated { .. }) = fault {
+                self.apply(effect);
+            }
+        }
+        let bucket = NAME.to_owned();
+        let reason = match fault {
+            None | Some(Fault::Repeated { .. }) => return Ok(()),
+            Some(Fault::Busy) => return Err(BucketError::Busy { bucket }),
+            Some(Fault::RequestLost) => "the request got lost",
+            Some(Fault::AnswerLost) => "the answer got lost",
+            Some(Fault::Late { .. }) => "the request is late",
+        };
+        if !operation.writes() {
+            return Err(unreachable(reason));
+        }
+        Err(BucketError::Unclear {
+            operation,
+            key: key.to_owned(),
+            reason: reason.to_owned(),
+        })
     }
 
     fn apply(&mut self, effect: Effect) {
-        let (key, before) = match effect {
+        let (before, key) = match effect {
             Effect::Put(key, body) => {
                 self.archived.remove(&key);
                 let modified = self.now;
                 let stored = Stored { body, modified };
-                let before = self.objects.insert(key.clone(), stored);
-                (key, before)
+                (self.objects.insert(key.clone(), stored), key)
             }
-            Effect::Delete(key) => {
-                let before = self.objects.remove(&key);
-                (key, before)
-            }
+            Effect::Delete(key) => (self.objects.remove(&key), key),
         };
         self.history.push_back((key, before));
         if self.history.len() > HISTORY_MAX {
@@ -438,61 +376,27 @@ impl Server {
             return Err(BucketError::Archived { key });
         }
         let stored = self.objects.get(key).map(|stored| &stored.body);
-        stored.ok_or_else(|| BucketError::NotFound {
-            key: key.to_owned(),
-        })
-    }
-
-    fn range(&self, key: &str, range: &Range<u64>) -> Result<Bytes, BucketError> {
-        let body = self.stored(key)?;
-        let len = body.len() as u64;
-        if range.end > len {
-            return Err(BucketError::Truncated {
-                key: key.to_owned(),
-                len,
-                wanted: range.end,
-            });
-        }
-        // Both fit: they are at most the length of a buffer.
-        Ok(body.slice(range.start as usize..range.end as usize))
-    }
-
-    fn whole(&self, key: &str, len_max: u64) -> Result<Bytes, BucketError> {
-        let body = self.stored(key)?;
-        let len = body.len() as u64;
-        if len > len_max {
-            return Err(BucketError::TooLong {
-                key: key.to_owned(),
-                len,
-                len_max,
-            });
-        }
-        Ok(body.clone())
+        stored.ok_or_else(|| BucketError::NotFound { key: key.into() })
     }
 
     fn page(&self, prefix: &str, after: Option<&str>) -> Page {
-        let mut seen: BTreeMap<&str, &Stored> = self
-            .objects
-            .iter()
-            .map(|(key, stored)| (key.as_str(), stored))
-            .collect();
+        let mut seen: BTreeMap<&String, &Stored> = self.objects.iter().collect();
         for (key, before) in self.history.iter().rev().take(self.list_lag) {
             match before {
                 Some(stored) => seen.insert(key, stored),
-                None => seen.remove(key.as_str()),
+                None => seen.remove(key),
             };
         }
         let mut objects = seen
             .into_iter()
-            .filter(|(key, _)| key.starts_with(prefix) && after.is_none_or(|after| *key > after))
+            .filter(|(key, _)| key.starts_with(prefix) && Some(key.as_str()) > after)
             .map(|(key, stored)| Object {
                 key: key.to_owned(),
                 len: stored.body.len() as u64,
                 modified: stored.modified,
             });
-        let page: Vec<Object> = objects.by_ref().take(self.page_len).collect();
         Page {
-            objects: page,
+            objects: objects.by_ref().take(self.page_len).collect(),
             is_last: objects.next().is_none(),
         }
     }
@@ -517,9 +421,7 @@ impl Client {
             point = point.saturating_sub(chance);
             is_met
         };
-        if chances == Chances::default() {
-            None
-        } else if is_met(chances.request_lost) {
+        if is_met(chances.request_lost) {
             Some(Fault::RequestLost)
         } else if is_met(chances.answer_lost) {
             Some(Fault::AnswerLost)
@@ -543,25 +445,6 @@ impl Client {
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((z ^ (z >> 31)) % u64::from(end.max(1))) as u32
-    }
-
-    fn note<T>(&mut self, operation: Operation, outcome: &Result<T, BucketError>, now: SystemTime) {
-        let error = outcome.as_ref().err();
-        if !error.is_some_and(BucketError::is_passing) {
-            self.health.clock_ahead_seconds = Some(0);
-        }
-        match error.filter(|error| !error.is_of_object()) {
-            Some(_) => {
-                self.health.failing_since.get_or_insert(now);
-            }
-            None => self.health.failing_since = None,
-        }
-        let counters = self.counters.of_mut(operation);
-        if let Some(error) = error.filter(|error| !matches!(error, BucketError::NotFound { .. })) {
-            counters.failures += 1;
-            counters.throttled += u64::from(matches!(error, BucketError::Busy { .. }));
-            self.health.last_error = Some(error.to_string());
-        }
     }
 }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::frame;
 use crate::hash::ChunkId;
-use crate::pack::{self, FooterEntry, HEAD_LEN};
+use crate::pack::{self, FooterEntry, TAIL_LEN};
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
 
@@ -84,16 +84,6 @@ pub struct PackContents {
 }
 
 impl PackContents {
-    /// Number of chunks and manifests.
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Whether the pack has no records.
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
     /// Ids of its chunks, and of its manifests.
     pub fn keys(&self) -> impl Iterator<Item = &[u8; 32]> {
         self.entries.iter().map(|entry| &entry.key)
@@ -183,17 +173,14 @@ pub fn read_pack_end(len: u64, end: &[u8]) -> PackEnd {
     let Some(start) = len.checked_sub(end.len() as u64) else {
         return PackEnd::Damaged;
     };
-    let Some((footer_at, salt, tail_len)) = pack::footer_place(end, len) else {
+    let Some((footer_at, salt)) = pack::footer_place(end, len) else {
         return PackEnd::Damaged;
     };
     let Some(from) = footer_at.checked_sub(start) else {
-        return match footer_at >= HEAD_LEN {
-            true => PackEnd::Longer(footer_at),
-            false => PackEnd::Damaged,
-        };
+        return PackEnd::Longer(footer_at);
     };
-    let record = &end[from as usize..end.len() - tail_len];
-    let whole = pack::read_footer_record(record, footer_at, &salt);
+    let record = &end[from as usize..end.len() - TAIL_LEN];
+    let whole = pack::decode_footer(record, footer_at, &salt);
     let known =
         |entry: &FooterEntry| matches!(entry.kind, RecordKind::Chunk | RecordKind::Manifest);
     match whole {
@@ -246,9 +233,8 @@ pub fn is_manifest(key: &[u8; 32], bytes: &[u8]) -> bool {
 
 /// Decompresses a frame and checks that it holds chunk `id`.
 pub fn holds_chunk(id: &ChunkId, raw_len: u32, bytes: &[u8]) -> bool {
-    let mut raw = Vec::new();
-    let decoded = frame::FrameDecoder::new().decode_into(bytes, raw_len as usize, &mut raw);
-    decoded.is_ok() && ChunkId::of(&raw) == *id
+    let chunk = frame::FrameDecoder::new().decode(bytes, raw_len as usize);
+    chunk.is_ok_and(|chunk| ChunkId::of(&chunk) == *id)
 }
 
 #[cfg(test)]

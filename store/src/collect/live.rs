@@ -1,5 +1,6 @@
 //! A compact set of live chunks.
 
+use crate::fields::u64_at;
 use crate::hash::ChunkId;
 
 /// Chunk ids by their first eight bytes.
@@ -15,7 +16,7 @@ pub(crate) struct LiveSet {
 impl LiveSet {
     pub(super) fn insert(&mut self, id: &ChunkId) {
         debug_assert!(!self.sealed);
-        self.prefixes.push(prefix(id));
+        self.prefixes.push(u64_at(id.as_bytes(), 0));
     }
 
     /// Ends insertion and prepares for lookups.
@@ -28,14 +29,7 @@ impl LiveSet {
 
     pub(super) fn contains(&self, id: &ChunkId) -> bool {
         debug_assert!(self.sealed);
-        self.prefixes.binary_search(&prefix(id)).is_ok()
+        let prefix = u64_at(id.as_bytes(), 0);
+        self.prefixes.binary_search(&prefix).is_ok()
     }
-}
-
-fn prefix(id: &ChunkId) -> u64 {
-    let (first, _) = id
-        .as_bytes()
-        .split_first_chunk::<8>()
-        .expect("an id has 32 bytes");
-    u64::from_be_bytes(*first)
 }

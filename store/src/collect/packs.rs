@@ -1,35 +1,32 @@
 //! Choosing packs to rewrite, and rewriting them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use crate::collect::live::LiveSet;
 use crate::collect::pace::Pace;
 use crate::collect::{CollectOptions, CollectReport, Pressure};
 use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
-use crate::index::{ManifestAt, SeqRange};
+use crate::index::{NarRow, SeqRange};
 use crate::locator::Location;
-use crate::manifest::Manifest;
 use crate::pack::{FooterEntry, PackFile, read_contents};
 use crate::pack_id::PackId;
-use crate::pack_set::sync_folders;
 use crate::record::{ImportedManifest, RecordKind, Row};
 use crate::store::progress::CollectProgress;
-use crate::store::{Appender, Inner, location};
+use crate::store::{Appender, Inner};
 
 /// A sealed pack with its live and dead byte counts.
-struct Judged {
+struct Tally {
     pack: PackId,
     len: u64,
     live_bytes: u64,
     dead_bytes: u64,
 }
 
-impl Judged {
+impl Tally {
     /// A pack with no records counted.
-    fn gone(pack: PackId, len: u64) -> Judged {
-        Judged {
+    fn empty(pack: PackId, len: u64) -> Tally {
+        Tally {
             pack,
             len,
             live_bytes: 0,
@@ -40,6 +37,18 @@ impl Judged {
     /// Bytes that rewriting it frees.
     fn garbage(&self) -> u64 {
         self.len.saturating_sub(self.live_bytes)
+    }
+}
+
+impl CollectReport {
+    /// Counts a pack that is deleted after `copied` of its bytes were copied.
+    fn count(&mut self, victim: &Tally, copied: u64) {
+        self.copied_bytes += copied;
+        self.freed_bytes += victim.len.saturating_sub(copied);
+        match copied {
+            0 => self.deleted_packs += 1,
+            _ => self.rewritten_packs += 1,
+        }
     }
 }
 
@@ -72,28 +81,34 @@ impl Inner {
             .iter()
             .filter(|victim| !condemned.contains(&victim.pack));
         let dead = being_written.iter().filter(|(id, _)| !live.contains(id));
-        let held_back = leased.clone().map(Judged::garbage).sum::<u64>()
-            + dead.map(|(_, len)| len).sum::<u64>();
+        let held_back =
+            leased.clone().map(Tally::garbage).sum::<u64>() + dead.map(|(_, len)| len).sum::<u64>();
         report.leased_packs += leased.count() as u64;
-        let outcome = self.rewrite_condemned(&victims, &condemned, pressure, report);
-        self.note_progress(report, 0);
-        self.leases.acquit(&condemned);
-        self.nars.clear();
-        outcome.map(|()| held_back)
+        self.rewrite_and_acquit(&victims, &condemned, pressure, report)?;
+        Ok(held_back)
     }
 
     /// Rewrites packs, omitting their damaged records.
     pub(crate) fn rewrite_damaged(&self, packs: &BTreeSet<PackId>) -> Result<()> {
         let sealed = self.packs.sealed();
-        let victims: Vec<Judged> = packs
+        let victims: Vec<Tally> = packs
             .iter()
-            .filter_map(|pack| Some(Judged::gone(*pack, *sealed.get(pack)?)))
+            .filter_map(|pack| Some(Tally::empty(*pack, *sealed.get(pack)?)))
             .collect();
         let condemned = self.leases.condemn(packs.iter().copied());
-        let mut report = CollectReport::default();
-        let outcome = self.rewrite_condemned(&victims, &condemned, None, &mut report);
-        self.note_progress(&report, 0);
-        self.leases.acquit(&condemned);
+        self.rewrite_and_acquit(&victims, &condemned, None, &mut CollectReport::default())
+    }
+
+    fn rewrite_and_acquit(
+        &self,
+        victims: &[Tally],
+        condemned: &BTreeSet<PackId>,
+        pressure: Option<Pressure>,
+        report: &mut CollectReport,
+    ) -> Result<()> {
+        let outcome = self.rewrite_condemned(victims, condemned, pressure, report);
+        self.note_progress(report, 0);
+        self.leases.acquit(condemned);
         self.nars.clear();
         outcome
     }
@@ -122,19 +137,14 @@ impl Inner {
                 held_back += victim.garbage();
                 continue;
             }
-            match victim.live_bytes {
-                0 => report.deleted_packs += 1,
-                _ => report.rewritten_packs += 1,
-            }
-            report.copied_bytes += victim.live_bytes;
-            report.freed_bytes += victim.garbage();
+            report.count(&victim, victim.live_bytes);
         }
         Ok(held_back)
     }
 
     fn rewrite_condemned(
         &self,
-        victims: &[Judged],
+        victims: &[Tally],
         condemned: &BTreeSet<PackId>,
         pressure: Option<Pressure>,
         report: &mut CollectReport,
@@ -150,36 +160,26 @@ impl Inner {
             .filter(|victim| condemned.contains(&victim.pack));
         for (looked_at, victim) in victims.enumerate() {
             self.note_progress(report, condemned.len() - looked_at);
-            if let Some(pressure) = pressure {
-                let total = self.size.total();
-                if total <= pressure.target {
-                    break;
-                }
+            if pressure.is_some_and(|pressure| self.size.total() <= pressure.target) {
+                break;
             }
             if !self.may_copy_from(victim) {
                 continue;
             }
             let copied = self.rewrite(victim, &live, &mut out)?;
             self.size.measure(self);
-            report.copied_bytes += copied;
-            report.freed_bytes += victim.len.saturating_sub(copied);
-            match copied {
-                0 => report.deleted_packs += 1,
-                _ => report.rewritten_packs += 1,
-            }
+            report.count(victim, copied);
         }
         Ok(())
     }
 
     fn note_progress(&self, report: &CollectReport, packs_left: usize) {
         let packs_done = report.deleted_packs + report.rewritten_packs;
-        let progress = CollectProgress {
+        *self.collect_progress.lock() = CollectProgress {
             packs_done,
             packs: packs_done + packs_left as u64,
             freed_bytes: report.freed_bytes,
         };
-        let noted = &self.collect_progress;
-        *noted.lock() = progress;
     }
 
     /// Whether there is room below the cap to copy a pack's live records.
@@ -187,7 +187,7 @@ impl Inner {
     /// An oversized pack predates the cap, and there may never be room for it. It is rewritten
     /// anyway, temporarily exceeding the cap; otherwise removing it would require evicting all its
     /// live data.
-    fn may_copy_from(&self, victim: &Judged) -> bool {
+    fn may_copy_from(&self, victim: &Tally) -> bool {
         let Some(pressure) = self.pressure().filter(|_| victim.live_bytes > 0) else {
             return true;
         };
@@ -197,61 +197,61 @@ impl Inner {
     }
 
     /// The sealed packs worth rewriting, those with the least to copy first.
-    fn choose(&self, options: &CollectOptions, live: &LiveSet) -> Result<Vec<Judged>> {
+    fn choose(&self, options: &CollectOptions, live: &LiveSet) -> Result<Vec<Tally>> {
         let scrutiny = if options.full {
             Scrutiny::Copy
         } else {
             Scrutiny::Chunk
         };
-        let mut judged = Vec::new();
+        let mut tallies = Vec::new();
         for (pack, len) in self.packs.sealed() {
-            judged.push(match self.packs.file(pack)? {
+            tallies.push(match self.packs.file(pack)? {
                 Some(file) => {
                     let entries = read_contents(&file)?.entries;
-                    self.judge(&file, len, &entries, live, scrutiny)?
+                    self.tally(&file, len, &entries, live, scrutiny)?
                 }
-                None => Judged::gone(pack, len),
+                None => Tally::empty(pack, len),
             });
         }
         if options.dry_run {
             // A real collection would seal these first.
             for (file, entries) in self.packs.idle() {
-                judged.push(self.judge(&file, file.len()?, &entries, live, scrutiny)?);
+                tallies.push(self.tally(&file, file.len()?, &entries, live, scrutiny)?);
             }
         }
-        let small = judged.iter().filter(|pack| self.is_small(pack)).count();
-        let worth = |pack: &Judged| {
+        let small = tallies.iter().filter(|pack| self.is_small(pack)).count();
+        let worth = |pack: &Tally| {
             let share = pack.live_bytes as f64 / (pack.live_bytes + pack.dead_bytes).max(1) as f64;
             share < self.options.compact_below
                 || (options.full && pack.dead_bytes > 0)
                 || (small > SMALL_PACKS_MAX && self.is_small(pack))
         };
-        judged.retain(worth);
-        judged.sort_by_key(|pack| (pack.live_bytes, pack.pack));
-        Ok(judged)
+        tallies.retain(worth);
+        tallies.sort_by_key(|pack| (pack.live_bytes, pack.pack));
+        Ok(tallies)
     }
 
-    fn is_small(&self, pack: &Judged) -> bool {
+    fn is_small(&self, pack: &Tally) -> bool {
         pack.len < self.options.pack_len_target / 8
     }
 
-    fn judge(
+    fn tally(
         &self,
         file: &PackFile,
         len: u64,
         entries: &[FooterEntry],
         live: &LiveSet,
         scrutiny: Scrutiny,
-    ) -> Result<Judged> {
-        let mut judged = Judged::gone(file.id, len);
+    ) -> Result<Tally> {
+        let mut tally = Tally::empty(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
         for entry in entries {
             match self.is_live(file, entry, live, scrutiny, oldest_elsewhere)? {
-                true => judged.live_bytes += entry.record_len(),
-                false => judged.dead_bytes += entry.record_len(),
+                true => tally.live_bytes += entry.record_len(),
+                false => tally.dead_bytes += entry.record_len(),
             }
         }
-        Ok(judged)
+        Ok(tally)
     }
 
     fn is_live(
@@ -265,7 +265,7 @@ impl Inner {
         match entry.kind {
             RecordKind::Chunk => {
                 let id = ChunkId::from_bytes(entry.key);
-                let here = location(pack.id, entry);
+                let here = entry.location(pack.id);
                 Ok(live.contains(&id)
                     && (scrutiny == Scrutiny::Chunk || !self.has_other_copy(&id, &here)?))
             }
@@ -273,11 +273,8 @@ impl Inner {
                 let row = self.index()?.nar(&NarHash::from_bytes(entry.key))?;
                 Ok(row.is_some_and(|row| row.pack == pack.id && row.offset == entry.offset))
             }
-            RecordKind::Row => match pack.read_record(entry)? {
-                Some((_, body)) => match Row::decode(&body) {
-                    Some(row) => self.index()?.is_current(&row, oldest_elsewhere),
-                    None => Ok(false),
-                },
+            RecordKind::Row => match pack.read_row(entry)? {
+                Some(row) => self.index()?.is_current(&row, oldest_elsewhere),
                 None => Ok(false),
             },
             RecordKind::Footer => Ok(false),
@@ -300,7 +297,7 @@ impl Inner {
     }
 
     /// Copies a pack's live records, syncs them and deletes the pack. Returns the bytes copied.
-    fn rewrite(&self, victim: &Judged, live: &LiveSet, out: &mut Appender<'_>) -> Result<u64> {
+    fn rewrite(&self, victim: &Tally, live: &LiveSet, out: &mut Appender<'_>) -> Result<u64> {
         let Some(file) = self.packs.file(victim.pack)? else {
             return Ok(0);
         };
@@ -310,7 +307,9 @@ impl Inner {
         let mut pace = Pace::begin();
         for entry in read_contents(&file)?.entries {
             if !self.is_live(&file, &entry, live, Scrutiny::Copy, oldest_elsewhere)? {
-                self.leave_behind(&file, &entry)?;
+                if let Some(row) = file.read_row(&entry)? {
+                    self.index()?.forget(&row)?;
+                }
             } else if self.copy(&file, &entry, out, &mut moved)? {
                 copied += entry.record_len();
                 self.keep_pace(&mut pace, entry.record_len())?;
@@ -321,69 +320,51 @@ impl Inner {
         self.sync()?;
         let index = self.writable_index()?;
         index.make_room_to_remove(moved.len() as u64 * MANIFEST_MOVED_LEN)?;
-        { moved.iter() }.try_for_each(|(manifest, at)| index.put_nar(manifest, at))?;
+        for (hash, row) in moved {
+            index.put_nar(&hash, row)?;
+        }
         index.flush()?;
         out.seal_if_full()?;
         self.locator.drop_pack(victim.pack);
         self.packs.delete(victim.pack)?;
-        sync_folders(self.packs.root(), &[victim.pack])?;
+        self.packs.sync_removal(victim.pack)?;
         index.remove_pack(victim.pack)?;
         Ok(copied)
-    }
-
-    /// Drops the index state of a row that is not copied.
-    fn leave_behind(&self, pack: &PackFile, entry: &FooterEntry) -> Result<()> {
-        if entry.kind == RecordKind::Row
-            && let Some((_, body)) = pack.read_record(entry)?
-            && let Some(row) = Row::decode(&body)
-        {
-            self.index()?.forget(&row)?;
-        }
-        Ok(())
     }
 
     /// Copies a record; `false` if it turns out to be damaged.
     fn copy(
         &self,
-        pack: &Arc<PackFile>,
+        pack: &PackFile,
         entry: &FooterEntry,
         out: &mut Appender<'_>,
-        moved: &mut Vec<(Manifest, ManifestAt)>,
+        moved: &mut Vec<(NarHash, NarRow)>,
     ) -> Result<bool> {
         let Some((header, body)) = pack.read_record(entry)? else {
             if entry.kind == RecordKind::Chunk {
-                self.quarantine(&ChunkId::from_bytes(entry.key), &location(pack.id, entry))?;
+                self.quarantine(&ChunkId::from_bytes(entry.key), &entry.location(pack.id))?;
             }
             return Ok(false);
         };
         match entry.kind {
             RecordKind::Chunk => {
                 let id = ChunkId::from_bytes(entry.key);
-                out.chunk_copy(None, id, header.raw_len, &body)
-                    .map(|_| true)
+                out.chunk_copy(None, id, header.raw_len, &body)?;
             }
             RecordKind::Manifest => {
-                let Some(imported) = ImportedManifest::decode(&body) else {
+                let Some((imported, manifest)) = ImportedManifest::decode_whole(&body) else {
                     return Ok(false);
                 };
-                let Ok(manifest) = Manifest::decode(imported.manifest) else {
-                    return Ok(false);
-                };
-                let ImportedManifest {
-                    seq, imported_at, ..
-                } = imported;
-                let at = out.manifest_copy(&manifest, seq, imported_at, &body)?;
-                moved.push((manifest, at));
-                Ok(true)
+                let row = out.manifest_copy(&manifest, &imported)?;
+                moved.push((*manifest.nar_hash(), row));
             }
-            RecordKind::Row => {
-                let Some(row) = Row::decode(&body) else {
-                    return Ok(false);
-                };
-                out.row(&row).map(|()| true)
-            }
-            RecordKind::Footer => Ok(false),
+            RecordKind::Row => match Row::decode(&body) {
+                Some(row) => out.row(&row)?,
+                None => return Ok(false),
+            },
+            RecordKind::Footer => return Ok(false),
         }
+        Ok(true)
     }
 
     /// The lowest sequence number in any other pack; 0 if any pack's range is unknown.

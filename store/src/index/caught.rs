@@ -26,10 +26,10 @@ pub(super) fn caught<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     IS_CAUGHT.set(true);
     let outcome = panic::catch_unwind(AssertUnwindSafe(work));
     IS_CAUGHT.set(false);
-    outcome.unwrap_or_else(|panic| Err(StoreError::IndexDamaged(words(&*panic))))
+    outcome.unwrap_or_else(|panic| Err(StoreError::IndexDamaged(message(&*panic))))
 }
 
-fn words(panic: &(dyn Any + Send)) -> String {
+fn message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     let first_line = text.and_then(|text| text.lines().next());

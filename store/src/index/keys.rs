@@ -11,9 +11,7 @@ use crate::store_path::{StorePath, StorePathHash};
 
 /// The prefix of a cache's keys.
 pub(super) fn cache(cache: &CacheName) -> Vec<u8> {
-    let mut key = cache.to_string().into_bytes();
-    key.push(0);
-    key
+    named(cache, "")
 }
 
 /// A path's key. Sorts like the hash's text form: nix32 starts with the last byte.
@@ -25,9 +23,7 @@ pub(super) fn path(name: &CacheName, hash: &StorePathHash) -> Vec<u8> {
 
 /// The key prefix of a cache's paths with this NAR.
 pub(super) fn nar(name: &CacheName, nar: &NarHash) -> Vec<u8> {
-    let mut key = cache(name);
-    key.extend_from_slice(nar.as_bytes());
-    key
+    [&cache(name)[..], nar.as_bytes()].concat()
 }
 
 /// A path of a cache, by its NAR.
@@ -38,39 +34,28 @@ pub(super) fn nar_of(path: &PathRow) -> Vec<u8> {
 }
 
 /// The key of a named object in a cache.
-pub(super) fn named(cache_name: &CacheName, name: &str) -> Vec<u8> {
-    let mut key = cache(cache_name);
-    key.extend_from_slice(name.as_bytes());
-    key
+pub(super) fn named(cache: &CacheName, name: &str) -> Vec<u8> {
+    [cache.as_str().as_bytes(), &[0], name.as_bytes()].concat()
 }
 
 /// A generation of a pin.
 pub(super) fn pin(cache: &CacheName, name: &str, path: &StorePath) -> Vec<u8> {
-    let mut key = named(cache, name);
-    key.push(0);
-    key.extend_from_slice(path.hash().as_bytes());
-    key
+    [&named(cache, name)[..], &[0], path.hash().as_bytes()].concat()
 }
 
 /// A tombstone's key; `kind` identifies the tree.
 pub(super) fn removal(kind: u8, key: &[u8]) -> Vec<u8> {
-    let mut out = vec![kind];
-    out.extend_from_slice(key);
-    out
+    [&[kind][..], key].concat()
 }
 
 /// A record in a pack.
 pub(super) fn copy(pack: PackId, offset: u32) -> Vec<u8> {
-    let mut key = pack.as_bytes().to_vec();
-    key.extend_from_slice(&offset.to_be_bytes());
-    key
+    [&pack.as_bytes()[..], &offset.to_be_bytes()].concat()
 }
 
 /// Reads what [`copy`] wrote.
 pub(super) fn parse_copy(key: &[u8]) -> Option<(PackId, u32)> {
     let (pack, offset) = key.split_first_chunk::<16>()?;
-    Some((
-        PackId::from_bytes(*pack),
-        u32::from_be_bytes(offset.try_into().ok()?),
-    ))
+    let offset = u32::from_be_bytes(offset.try_into().ok()?);
+    Some((PackId::from_bytes(*pack), offset))
 }

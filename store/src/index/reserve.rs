@@ -60,11 +60,7 @@ impl Reserve {
             Err(_) if self.ahead()?.1 >= len + beyond => Ok(()),
             // Fall back to a smaller allocation.
             Err(_) if self.take_on(end, len + beyond) => Ok(()),
-            Err(error) => Err(StoreError::io(
-                "reserve space for",
-                &self.path,
-                error.into(),
-            )),
+            failed => failed.context("reserve space for", &self.path),
         }
     }
 
@@ -82,8 +78,7 @@ impl Reserve {
 
     /// The end of the log and the bytes allocated past it.
     fn ahead(&self) -> Result<(u64, u64)> {
-        let metadata = self.file.metadata();
-        let metadata = metadata.context("stat", &self.path)?;
+        let metadata = self.file.metadata().context("stat", &self.path)?;
         // Holes before the end reduce the result, so they get allocated too.
         let allocated = metadata.blocks() * BLOCK_LEN;
         Ok((metadata.len(), allocated.saturating_sub(metadata.len())))
@@ -95,11 +90,7 @@ impl Reserve {
         if disk.f_bavail * disk.f_frsize >= len {
             return Ok(());
         }
-        let what = format!(
-            "less than {len} bytes free on the disk of {}",
-            dir.display()
-        );
-        Err(StoreError::no_space(what, None))
+        Err(StoreError::disk_full(dir, len))
     }
 }
 

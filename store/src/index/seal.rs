@@ -87,11 +87,8 @@ fn digest(dir: &Path) -> io::Result<[u8; 8]> {
         let name = path.strip_prefix(dir).unwrap_or(&path);
         hash.write(name.as_os_str().as_encoded_bytes());
         hash.write(&file.metadata()?.len().to_le_bytes());
-        loop {
-            match file.read(&mut piece)? {
-                0 => break,
-                len => hash.write(&piece[..len]),
-            }
+        while let len @ 1.. = file.read(&mut piece)? {
+            hash.write(&piece[..len]);
         }
     }
     Ok(hash.finish().to_le_bytes())

@@ -49,6 +49,10 @@ fn state(rows: &[Row]) -> Vec<PathRow> {
     paths
 }
 
+fn apply(index: &Index, seq: u64, change: Change) {
+    index.apply(&Row { seq, change }).expect("applies");
+}
+
 fn listed(index: &Index) -> Vec<PathRow> {
     let cache = cache();
     let paths = index.paths(&cache, None);
@@ -95,8 +99,7 @@ proptest! {
 fn older_index_rebuilds_nar_of() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let index = Index::open(dir.path(), 0).expect("opens");
-    let change = path_row(1, 2);
-    index.apply(&Row { seq: 1, change }).expect("applies");
+    apply(&index, 1, path_row(1, 2));
     index.nar_of.clear().expect("clears");
     drop(index);
     let index = Index::open(dir.path(), 0).expect("opens");
@@ -152,20 +155,10 @@ fn an_index_in_use_is_opened_when_it_is_free() {
 fn caches_do_not_see_each_other() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let index = Index::open(dir.path(), 0).expect("opens");
-    index
-        .apply(&Row {
-            seq: 1,
-            change: path_row(1, 5),
-        })
-        .expect("applies");
+    apply(&index, 1, path_row(1, 5));
     let longer: CacheName = "main2".parse().expect("cache name");
     assert_eq!(index.paths(&cache(), None).count(), 1);
     assert_eq!(index.paths(&longer, None).count(), 0);
-    index
-        .apply(&Row {
-            seq: 2,
-            change: Change::PurgeCache(longer),
-        })
-        .expect("applies");
+    apply(&index, 2, Change::PurgeCache(longer));
     assert_eq!(index.paths(&cache(), None).count(), 1);
 }

@@ -4,12 +4,14 @@
 //! 8 to 15 choose a block of one cache line, bytes 16 to 23 the bits in it. A query costs one cache
 //! miss. About one id in a hundred that was never inserted passes.
 
+use crate::fields::array_at;
 use crate::hash::ChunkId;
 
 /// Uses 1.25 to 1.5 bytes of memory per id.
 #[derive(Debug)]
 pub(super) struct Filter {
-    words: Vec<u64>,
+    /// Whole blocks.
+    pub(super) words: Vec<u64>,
 }
 
 impl Filter {
@@ -19,15 +21,6 @@ impl Filter {
         Filter {
             words: vec![0; blocks as usize * BLOCK_WORDS],
         }
-    }
-
-    /// The filter stored as these words: whole blocks of eight.
-    pub(super) fn from_words(words: Vec<u64>) -> Filter {
-        Filter { words }
-    }
-
-    pub(super) fn words(&self) -> &[u64] {
-        &self.words
     }
 
     pub(super) fn blocks(&self) -> u32 {
@@ -70,10 +63,7 @@ fn probes(id: &ChunkId) -> impl Iterator<Item = (usize, u64)> {
 
 /// The `n`-th eight bytes of an id.
 pub(super) fn lane(id: &ChunkId, n: usize) -> u64 {
-    let bytes = id.as_bytes()[n * 8..][..8]
-        .try_into()
-        .expect("a slice of 8");
-    u64::from_be_bytes(bytes)
+    u64::from_be_bytes(array_at(id.as_bytes(), n * 8))
 }
 
 /// Words of a block: 64 bytes, one cache line.

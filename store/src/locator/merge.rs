@@ -116,6 +116,7 @@ fn hull(runs: &[Arc<Run>]) -> Option<Span> {
 }
 
 /// The packs of the new run and their numbers in it.
+#[derive(Default)]
 struct Packs {
     list: Vec<PackId>,
     /// For each run, the new numbers of its packs; `None` if the pack is dead.
@@ -125,11 +126,7 @@ struct Packs {
 
 impl Packs {
     fn collect(runs: &[Arc<Run>], live: impl Fn(PackId) -> bool) -> Packs {
-        let mut packs = Packs {
-            list: Vec::new(),
-            numbers: Vec::new(),
-            entries_max: 0,
-        };
+        let mut packs = Packs::default();
         let mut known = HashMap::new();
         for run in runs {
             let mut numbers = Vec::with_capacity(run.tail.packs.len());

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use twox_hash::XxHash3_64;
 
+use crate::fields::{array_at, u32_at};
 use crate::hash::ChunkId;
 
 /// One copy of a chunk, its pack named by its number within the run.
@@ -22,14 +23,12 @@ pub(super) struct Entry {
 
 impl Entry {
     fn decode(bytes: &[u8; ENTRY_LEN]) -> Entry {
-        let number =
-            |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a slice of 4"));
         Entry {
-            id: ChunkId::from_bytes(bytes[..32].try_into().expect("a slice of 32")),
-            pack: number(32),
-            offset: number(36),
-            raw_len: number(40),
-            frame_len: number(44),
+            id: ChunkId::from_bytes(array_at(bytes, 0)),
+            pack: u32_at(bytes, 32),
+            offset: u32_at(bytes, 36),
+            raw_len: u32_at(bytes, 40),
+            frame_len: u32_at(bytes, 44),
         }
     }
 
@@ -82,13 +81,10 @@ impl<'a> Page<'a> {
 
     /// The index range of a chunk's entries.
     pub(super) fn find(&self, id: &ChunkId) -> Range<usize> {
-        let start = self
-            .entries
-            .partition_point(|entry| entry[..32] < id.as_bytes()[..]);
-        let copies = self.entries[start..]
-            .iter()
-            .take_while(|entry| entry[..32] == id.as_bytes()[..]);
-        start..start + copies.count()
+        let (entries, id) = (self.entries, &id.as_bytes()[..]);
+        let start = entries.partition_point(|entry| &entry[..32] < id);
+        let rest = entries[start..].iter();
+        start..start + rest.take_while(|entry| entry.starts_with(id)).count()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::hash::ChunkId;
-use crate::locator::{Location, Locator, LocatorError, LocatorOptions};
+use crate::locator::{Location, Locator, LocatorError};
 use crate::pack_id::PackId;
 
 /// Pack, and offset, raw length and frame length.
@@ -16,7 +16,7 @@ pub struct LocatorProbe(Locator);
 impl LocatorProbe {
     /// Opens the table in `dir` as the store does.
     pub fn open(dir: &Path) -> Result<LocatorProbe, LocatorError> {
-        Locator::open(dir, LocatorOptions::default()).map(LocatorProbe)
+        Locator::open(dir).map(LocatorProbe)
     }
 
     /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance
@@ -28,15 +28,13 @@ impl LocatorProbe {
     ) -> Result<(), LocatorError> {
         let pack = PackId::from_bytes(pack);
         for (id, [offset, raw_len, frame_len]) in entries {
-            self.0.insert(
-                ChunkId::from_bytes(id),
-                Location {
-                    pack,
-                    offset,
-                    raw_len,
-                    frame_len,
-                },
-            );
+            let at = Location {
+                pack,
+                offset,
+                raw_len,
+                frame_len,
+            };
+            self.0.insert(ChunkId::from_bytes(id), at);
         }
         self.0.pack_complete(pack);
         self.0.maintain().map(drop)
@@ -53,10 +51,5 @@ impl LocatorProbe {
     pub fn lookup(&self, id: [u8; 32]) -> Result<Option<ProbedLocation>, LocatorError> {
         let found = self.0.lookup(&ChunkId::from_bytes(id))?;
         Ok(found.map(|at| (*at.pack.as_bytes(), [at.offset, at.raw_len, at.frame_len])))
-    }
-
-    /// Number of entries.
-    pub fn len_estimate(&self) -> u64 {
-        self.0.len_estimate()
     }
 }

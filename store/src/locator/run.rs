@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use twox_hash::XxHash3_64;
 
+use crate::fields::{array_at, u32_at, u64_at};
 use crate::hash::ChunkId;
 use crate::locator::filter::{BLOCK_WORDS, Filter, lane};
 use crate::locator::page::{ENTRIES_PER_PAGE, Entry, PAGE_LEN, Page};
@@ -79,12 +80,10 @@ impl Run {
     /// Opens a run; `None` if it is torn, damaged, unreadable or of another version.
     ///
     /// Reads and checks all but the pages.
-    ///
-    /// **Errors**: If the file cannot be opened, which says nothing about what is in it.
+    /// Fails only if the file cannot be opened.
     pub(super) fn open(path: &Path) -> io::Result<Option<Run>> {
         let file = File::open(path)?;
-        let tail = read_tail(&file).ok().flatten();
-        Ok(tail.map(|tail| Run::new(path.to_owned(), file, tail)))
+        Ok(read_tail(&file).map(|tail| Run::new(path.to_owned(), file, tail)))
     }
 
     /// The first copy of a chunk that `serves` accepts, newest pack first.
@@ -145,32 +144,18 @@ impl Run {
     }
 
     fn location(&self, page: usize, entry: &Entry) -> Result<Location, LocatorError> {
-        let Entry {
-            id: _,
-            pack,
-            offset,
-            raw_len,
-            frame_len,
-        } = *entry;
-        let pack = self
-            .tail
-            .packs
-            .get(pack as usize)
-            .ok_or_else(|| self.damage(page))?
-            .id;
+        let pack = self.tail.packs.get(entry.pack as usize);
         Ok(Location {
-            pack,
-            offset,
-            raw_len,
-            frame_len,
+            pack: pack.ok_or_else(|| self.damage(page))?.id,
+            offset: entry.offset,
+            raw_len: entry.raw_len,
+            frame_len: entry.frame_len,
         })
     }
 
     pub(super) fn damage(&self, page: usize) -> LocatorError {
-        LocatorError::Damaged {
-            path: self.path.clone(),
-            page,
-        }
+        let path = self.path.clone();
+        LocatorError::Damaged { path, page }
     }
 
     pub(super) fn is_damaged(&self) -> bool {
@@ -232,20 +217,17 @@ impl Trailer {
     }
 
     fn decode(bytes: &[u8; TRAILER_LEN]) -> Option<Trailer> {
-        let u64_at =
-            |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a slice of 8"));
-        let u32_at =
-            |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a slice of 4"));
-        let intact = bytes.starts_with(MAGIC) && u64_at(56) == XxHash3_64::oneshot(&bytes[..56]);
+        let intact =
+            bytes.starts_with(MAGIC) && u64_at(bytes, 56) == XxHash3_64::oneshot(&bytes[..56]);
         intact.then(|| Trailer {
-            entries: u64_at(8),
+            entries: u64_at(bytes, 8),
             span: Span {
-                first: u64_at(16),
-                last: u64_at(24),
+                first: u64_at(bytes, 16),
+                last: u64_at(bytes, 24),
             },
-            packs: u32_at(32),
-            filter_blocks: u32_at(36),
-            tail_check: u64_at(48),
+            packs: u32_at(bytes, 32),
+            filter_blocks: u32_at(bytes, 36),
+            tail_check: u64_at(bytes, 48),
         })
     }
 
@@ -263,17 +245,12 @@ impl Trailer {
 }
 
 /// Reads everything but the pages. Allocation is bounded by the file length.
-fn read_tail(file: &File) -> io::Result<Option<Tail>> {
-    let len = file.metadata()?.len();
-    let Some(at) = len.checked_sub(TRAILER_LEN as u64) else {
-        return Ok(None);
-    };
+fn read_tail(file: &File) -> Option<Tail> {
+    let len = file.metadata().ok()?.len();
+    let at = len.checked_sub(TRAILER_LEN as u64)?;
     let mut bytes = [0; TRAILER_LEN];
-    file.read_exact_at(&mut bytes, at)?;
-    let trailer = Trailer::decode(&bytes).filter(|trailer| trailer.file_len() == Some(len));
-    let Some(trailer) = trailer else {
-        return Ok(None);
-    };
+    file.read_exact_at(&mut bytes, at).ok()?;
+    let trailer = Trailer::decode(&bytes).filter(|trailer| trailer.file_len() == Some(len))?;
     let at = trailer.pages() * PAGE_LEN as u64;
     let check = XxHash3_64::with_seed(trailer.span.seed());
     let mut reader = TailReader { file, at, check };
@@ -284,10 +261,10 @@ fn read_tail(file: &File) -> io::Result<Option<Tail>> {
         entries: trailer.entries,
         span: trailer.span,
         fence,
-        filter: Filter::from_words(filter),
+        filter: Filter { words: filter },
         packs,
     };
-    Ok((reader.check.finish() == trailer.tail_check).then_some(tail))
+    (reader.check.finish() == trailer.tail_check).then_some(tail)
 }
 
 /// Reads a tail front to back, a block at a time, and hashes it.
@@ -298,17 +275,14 @@ struct TailReader<'a> {
 }
 
 impl TailReader<'_> {
-    fn words(&mut self, count: usize) -> io::Result<Vec<u64>> {
+    fn words(&mut self, count: usize) -> Option<Vec<u64>> {
         self.items(count, |bytes: &[u8; 8]| u64::from_le_bytes(*bytes))
     }
 
-    fn packs(&mut self, count: usize) -> io::Result<Vec<RunPack>> {
-        self.items(count, |bytes: &[u8; PACK_LEN]| {
-            let (id, entries) = bytes.split_at(16);
-            RunPack {
-                id: PackId::from_bytes(id.try_into().expect("a slice of 16")),
-                entries: u32::from_le_bytes(entries.try_into().expect("a slice of 4")),
-            }
+    fn packs(&mut self, count: usize) -> Option<Vec<RunPack>> {
+        self.items(count, |bytes: &[u8; PACK_LEN]| RunPack {
+            id: PackId::from_bytes(array_at(bytes, 0)),
+            entries: u32_at(bytes, 16),
         })
     }
 
@@ -316,17 +290,17 @@ impl TailReader<'_> {
         &mut self,
         count: usize,
         decode: impl Fn(&[u8; LEN]) -> T,
-    ) -> io::Result<Vec<T>> {
+    ) -> Option<Vec<T>> {
         let mut items = Vec::with_capacity(count);
         let mut block = vec![0; ITEMS_PER_READ * LEN];
         while items.len() < count {
             let bytes = &mut block[..(count - items.len()).min(ITEMS_PER_READ) * LEN];
-            self.file.read_exact_at(bytes, self.at)?;
+            self.file.read_exact_at(bytes, self.at).ok()?;
             self.at += bytes.len() as u64;
             self.check.write(bytes);
             items.extend(bytes.as_chunks::<LEN>().0.iter().map(&decode));
         }
-        Ok(items)
+        Some(items)
     }
 }
 

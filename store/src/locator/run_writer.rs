@@ -111,7 +111,7 @@ impl RunWriter {
             check.write(bytes);
             self.out.write_all(bytes)
         };
-        for word in self.tail.fence.iter().chain(self.tail.filter.words()) {
+        for word in self.tail.fence.iter().chain(&self.tail.filter.words) {
             put(&word.to_le_bytes())?;
         }
         for pack in &self.tail.packs {

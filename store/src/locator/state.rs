@@ -79,14 +79,10 @@ impl State {
     pub(super) fn new(runs: Vec<Arc<Run>>) -> State {
         let packs = runs.iter().flat_map(|run| &run.tail.packs);
         let packs = packs.map(|pack| (pack.id, Standing::Covered)).collect();
-        let next_flush = runs
-            .iter()
-            .map(|run| run.tail.span.last + 1)
-            .max()
-            .unwrap_or(0);
+        let last_flush = runs.iter().map(|run| run.tail.span.last).max();
         State {
             packs,
-            next_flush,
+            next_flush: last_flush.map_or(0, |last| last + 1),
             runs: Arc::new(runs),
             ..State::default()
         }
@@ -105,28 +101,19 @@ impl State {
                 age
             }
         };
-        self.filling.insert(
-            Key {
-                id,
-                age,
-                offset: at.offset,
-            },
-            at,
-        );
+        let offset = at.offset;
+        self.filling.insert(Key { id, age, offset }, at);
     }
 
     pub(super) fn complete_pack(&mut self, pack: PackId) {
         let standing = self.packs.entry(pack).or_insert(Standing::Absent);
         if matches!(standing, Standing::Absent | Standing::Filling { .. }) {
             let mut entries = 0;
-            self.filling.retain(|key, at| {
-                let keep = at.pack != pack;
-                if !keep {
-                    self.complete.insert(*key, *at);
-                    entries += 1;
-                }
-                keep
-            });
+            for (key, at) in self.filling.iter().filter(|(_, at)| at.pack == pack) {
+                self.complete.insert(*key, *at);
+                entries += 1;
+            }
+            self.filling.retain(|_, at| at.pack != pack);
             *standing = Standing::Complete { entries };
             self.release_damaged_runs();
         }
@@ -147,15 +134,9 @@ impl State {
     }
 
     fn remove_dead(&mut self) {
-        let State {
-            packs,
-            filling,
-            forgotten,
-            ..
-        } = self;
-        let live = |pack: &PackId| packs.get(pack) != Some(&Standing::Dead);
-        filling.retain(|_, at| live(&at.pack));
-        forgotten.retain(|(_, pack, _)| live(pack));
+        let live = |pack: &PackId| self.packs.get(pack) != Some(&Standing::Dead);
+        self.filling.retain(|_, at| live(&at.pack));
+        self.forgotten.retain(|(_, pack, _)| live(pack));
         self.removals += 1;
         self.release_damaged_runs();
     }
@@ -170,9 +151,7 @@ impl State {
     }
 
     pub(super) fn is_live(&self, pack: PackId) -> bool {
-        self.packs
-            .get(&pack)
-            .is_some_and(|standing| *standing != Standing::Dead)
+        !matches!(self.packs.get(&pack), None | Some(Standing::Dead))
     }
 
     /// The fully indexed packs.
@@ -195,11 +174,9 @@ impl State {
     pub(super) fn find(&self, id: &ChunkId) -> Result<Location, Snapshot> {
         let frozen = self.frozen.as_ref().map(|batch| &batch.entries);
         let maps = [Some(&self.filling), Some(&self.complete), frozen];
-        let mut copies = maps
-            .into_iter()
+        maps.into_iter()
             .flatten()
-            .flat_map(|entries| copies(entries, *id));
-        copies
+            .flat_map(|entries| copies(entries, *id))
             .find(|at| self.serves(id, at))
             .ok_or_else(|| Snapshot {
                 runs: Arc::clone(&self.runs),
@@ -224,8 +201,8 @@ impl State {
 
     // Runs.
 
-    pub(super) fn runs(&self) -> &Arc<Vec<Arc<Run>>> {
-        &self.runs
+    pub(super) fn sound_runs(&self) -> impl Iterator<Item = &Arc<Run>> {
+        self.runs.iter().filter(|run| !run.is_damaged())
     }
 
     pub(super) fn live_entries(&self, run: &Run) -> u64 {
@@ -277,8 +254,7 @@ impl State {
     /// Ends a flush that failed: its entries stay in memory.
     pub(super) fn thaw(&mut self, batch: &Batch) {
         self.frozen = None;
-        self.complete
-            .extend(batch.entries.iter().map(|(key, at)| (*key, *at)));
+        self.complete.extend(&batch.entries);
     }
 
     /// Replaces adjacent runs with `new`.
@@ -300,11 +276,8 @@ impl State {
     pub(super) fn set_damaged(&mut self, run: &Run) -> bool {
         if !run.is_damaged() {
             run.set_damaged();
-            let sound = self.runs.iter().filter(|run| !run.is_damaged());
-            let sound: HashSet<PackId> = sound
-                .flat_map(|run| &run.tail.packs)
-                .map(|pack| pack.id)
-                .collect();
+            let sound = self.sound_runs().flat_map(|run| &run.tail.packs);
+            let sound: HashSet<PackId> = sound.map(|pack| pack.id).collect();
             for pack in &run.tail.packs {
                 if let Some(standing @ Standing::Covered) = self.packs.get_mut(&pack.id)
                     && !sound.contains(&pack.id)
@@ -344,15 +317,9 @@ impl State {
 impl Batch {
     /// The packs, oldest first, and an upper bound on their entry count.
     pub(super) fn packs(&self) -> (Vec<PackId>, u64) {
-        let ages: BTreeMap<u32, PackId> = self
-            .entries
-            .iter()
-            .map(|(key, at)| (key.age, at.pack))
-            .collect();
-        let mut packs: Vec<PackId> = ages
-            .into_values()
-            .filter(|pack| self.packs.contains(pack))
-            .collect();
+        let ages = self.entries.iter().map(|(key, at)| (key.age, at.pack));
+        let mut packs: Vec<PackId> = BTreeMap::from_iter(ages).into_values().collect();
+        packs.retain(|pack| self.packs.contains(pack));
         let filled: HashSet<PackId> = packs.iter().copied().collect();
         packs.extend(self.packs.iter().filter(|pack| !filled.contains(pack)));
         (packs, self.entries.len() as u64)
@@ -362,19 +329,12 @@ impl Batch {
     pub(super) fn entries(&self, packs: &[PackId]) -> impl Iterator<Item = Entry> {
         let numbers: HashMap<PackId, u32> = packs.iter().copied().zip(0..).collect();
         self.entries.iter().filter_map(move |(key, at)| {
-            let Location {
-                pack,
-                offset,
-                raw_len,
-                frame_len,
-            } = *at;
-            let pack = *numbers.get(&pack)?;
             Some(Entry {
                 id: key.id,
-                pack,
-                offset,
-                raw_len,
-                frame_len,
+                pack: *numbers.get(&at.pack)?,
+                offset: at.offset,
+                raw_len: at.raw_len,
+                frame_len: at.frame_len,
             })
         })
     }
@@ -382,15 +342,7 @@ impl Batch {
 
 /// The copies of a chunk, youngest pack first.
 fn copies(entries: &Entries, id: ChunkId) -> impl Iterator<Item = Location> {
-    let first = Key {
-        id,
-        age: 0,
-        offset: 0,
-    };
-    let last = Key {
-        id,
-        age: u32::MAX,
-        offset: u32::MAX,
-    };
-    entries.range(first..=last).rev().map(|(_, at)| *at)
+    let key = |age, offset| Key { id, age, offset };
+    let copies = entries.range(key(0, 0)..=key(u32::MAX, u32::MAX));
+    copies.rev().map(|(_, at)| *at)
 }

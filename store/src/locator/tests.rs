@@ -12,7 +12,7 @@ use proptest::{prop_assert, prop_assert_eq, proptest};
 use tempfile::TempDir;
 
 use crate::hash::ChunkId;
-use crate::locator::{Location, Locator, LocatorError, LocatorOptions, list, merge};
+use crate::locator::{Location, Locator, LocatorError, list, merge};
 use crate::pack_id::PackId;
 
 /// Ids with shared prefixes, which fences cannot distinguish.
@@ -38,13 +38,19 @@ fn at(pack_number: u32, offset: u32) -> Location {
 }
 
 fn open(dir: &Path) -> Locator {
-    Locator::open(
-        dir,
-        LocatorOptions {
-            memory_entries: 100,
-        },
-    )
-    .expect("opens")
+    open_with(dir, 100)
+}
+
+fn open_with(dir: &Path, memory_entries: usize) -> Locator {
+    let mut locator = Locator::open(dir).expect("opens");
+    locator.memory_entries = memory_entries;
+    locator
+}
+
+fn fresh() -> (TempDir, Locator) {
+    let dir = TempDir::new().expect("directory");
+    let locator = open(dir.path());
+    (dir, locator)
 }
 
 fn fill(locator: &Locator, number: u32, ids: impl IntoIterator<Item = u8>) {
@@ -78,8 +84,7 @@ fn packs(numbers: impl IntoIterator<Item = u32>) -> BTreeSet<PackId> {
 
 #[test]
 fn complete_packs_are_found_and_covered_after_reopening() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     fill(&locator, 1, 0..200);
     fill(&locator, 2, 150..=255);
     locator.flush().expect("flushes");
@@ -100,8 +105,7 @@ fn complete_packs_are_found_and_covered_after_reopening() {
 
 #[test]
 fn pack_being_filled_is_found_but_not_covered_and_not_written() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     locator.insert(id(1), at(1, 1));
     locator.flush().expect("flushes");
     assert_eq!(found(&locator, 1), Some(at(1, 1)));
@@ -112,8 +116,7 @@ fn pack_being_filled_is_found_but_not_covered_and_not_written() {
 
 #[test]
 fn pack_without_chunks_is_covered() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     for number in 0..6 {
         fill_run(&locator, number, []);
     }
@@ -124,8 +127,7 @@ fn pack_without_chunks_is_covered() {
 
 #[test]
 fn many_are_looked_up_in_the_order_asked() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (_dir, locator) = fresh();
     fill_run(&locator, 1, [4]);
     fill(&locator, 2, [2]);
     let found = locator
@@ -136,8 +138,7 @@ fn many_are_looked_up_in_the_order_asked() {
 
 #[test]
 fn older_copy_is_found_when_the_younger_ones_pack_is_dropped() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (_dir, locator) = fresh();
     fill_run(&locator, 1, [5]);
     fill_run(&locator, 2, [5]);
     fill(&locator, 3, [5]);
@@ -151,8 +152,7 @@ fn older_copy_is_found_when_the_younger_ones_pack_is_dropped() {
 
 #[test]
 fn older_copy_is_found_in_a_merged_run() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     (1..=4).for_each(|number| fill_run(&locator, number, [5]));
     settle(&locator);
     assert_eq!(runs(dir.path()).len(), 1);
@@ -165,8 +165,7 @@ fn older_copy_is_found_in_a_merged_run() {
 
 #[test]
 fn complete_or_dropped_pack_takes_no_more_entries() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (_dir, locator) = fresh();
     fill(&locator, 1, [1]);
     fill_run(&locator, 2, [2]);
     locator.drop_pack(pack(3));
@@ -177,16 +176,13 @@ fn complete_or_dropped_pack_takes_no_more_entries() {
 
 #[test]
 fn packs_not_retained_are_gone() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     fill_run(&locator, 1, [1]);
     fill_run(&locator, 2, [2]);
     let locator = open(dir.path());
     locator.retain_packs(&packs([2, 3]));
-    assert_eq!(
-        (found(&locator, 1), found(&locator, 2)),
-        (None, Some(at(2, 2)))
-    );
+    assert_eq!(found(&locator, 1), None);
+    assert_eq!(found(&locator, 2), Some(at(2, 2)));
     assert_eq!(locator.covered(), packs([2]));
     settle(&locator);
     assert_eq!(
@@ -198,8 +194,7 @@ fn packs_not_retained_are_gone() {
 
 #[test]
 fn forgotten_copy_is_not_found_but_others_are() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     locator.forget(&id(1), &at(2, 1));
     fill_run(&locator, 1, [1]);
     fill(&locator, 2, [1]);
@@ -221,8 +216,7 @@ fn forgotten_copy_is_not_found_but_others_are() {
 
 #[test]
 fn merge_keeps_live_packs_only() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     (0..8).for_each(|number| fill_run(&locator, number, 0..100));
     (0..7).for_each(|number| locator.drop_pack(pack(number)));
     settle(&locator);
@@ -239,8 +233,7 @@ fn merge_keeps_live_packs_only() {
 
 #[test]
 fn half_dead_run_is_rewritten_under_its_name() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     fill(&locator, 1, 0..200);
     fill_run(&locator, 2, [201, 202]);
     let before = runs(dir.path());
@@ -254,8 +247,7 @@ fn half_dead_run_is_rewritten_under_its_name() {
 
 #[test]
 fn torn_run_is_deleted_and_its_packs_are_not_covered() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     fill_run(&locator, 1, 0..100);
     fill_run(&locator, 2, 100..110);
     let torn = runs(dir.path()).remove(0);
@@ -265,10 +257,8 @@ fn torn_run_is_deleted_and_its_packs_are_not_covered() {
         let locator = open(dir.path());
         assert!(!torn.exists(), "{len} bytes of {}", whole.len());
         assert_eq!(locator.covered(), packs([2]));
-        assert_eq!(
-            (found(&locator, 5), found(&locator, 105)),
-            (None, Some(at(2, 105)))
-        );
+        assert_eq!(found(&locator, 5), None);
+        assert_eq!(found(&locator, 105), Some(at(2, 105)));
     }
 }
 
@@ -293,8 +283,7 @@ fn run_with_any_byte_behind_its_pages_changed_is_deleted() {
 
 #[test]
 fn damaged_page_is_an_error_until_its_packs_are_inserted_again() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     fill_run(&locator, 1, 0..100);
     fill_run(&locator, 2, 90..110);
     let run = runs(dir.path()).remove(0);
@@ -329,8 +318,7 @@ fn damaged_page_is_an_error_until_its_packs_are_inserted_again() {
 
 #[test]
 fn merge_sets_a_damaged_run_aside_and_goes_on() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     (1..=4).for_each(|number| fill_run(&locator, number, [number as u8]));
     let before = runs(dir.path());
     let mut bytes = fs::read(&before[1]).expect("reads");
@@ -349,8 +337,7 @@ fn merge_sets_a_damaged_run_aside_and_goes_on() {
 
 #[test]
 fn leftovers_of_a_crash_are_deleted_and_other_files_are_not() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+    let (dir, locator) = fresh();
     (1..=4).for_each(|number| fill_run(&locator, number, [number as u8]));
     let replaced: Vec<(PathBuf, Vec<u8>)> = runs(dir.path())
         .into_iter()
@@ -385,9 +372,8 @@ fn flush_that_fails_keeps_the_entries() {
 }
 
 #[test]
-fn merge_told_to_stop_leaves_nothing_behind() {
-    let dir = TempDir::new().expect("directory");
-    let locator = open(dir.path());
+fn stopped_merge_leaves_nothing_behind() {
+    let (dir, locator) = fresh();
     (1..=4).for_each(|number| fill_run(&locator, number, [number as u8]));
     let before = runs(dir.path());
     let sources = locator.planned().expect("a merge is due");
@@ -402,7 +388,7 @@ fn merge_told_to_stop_leaves_nothing_behind() {
 #[test]
 fn chunk_that_moves_from_pack_to_pack_is_never_missed() {
     let dir = TempDir::new().expect("directory");
-    let locator = Locator::open(dir.path(), LocatorOptions { memory_entries: 1 }).expect("opens");
+    let locator = open_with(dir.path(), 1);
     fill_run(&locator, 0, 0..10);
     let moving = AtomicBool::new(true);
     thread::scope(|scope| {
@@ -494,7 +480,7 @@ impl World {
     }
 
     fn open(dir: &Path) -> Locator {
-        Locator::open(dir, LocatorOptions { memory_entries: 20 }).expect("opens")
+        open_with(dir, 20)
     }
 
     fn take(&mut self, step: Step) -> Result<(), TestCaseError> {

@@ -9,6 +9,7 @@ use std::path::Path;
 use twox_hash::XxHash3_64;
 
 use crate::error::{Context, Result, StoreError};
+use crate::fields::{array_at, u64_at};
 use crate::pack::{
     FOOTER_ENTRY_LEN, FooterEntry, HEAD_LEN, PackFile, TAIL_LEN, TAIL_MAGIC, head, intact,
     pack_path,
@@ -23,6 +24,12 @@ pub(crate) struct Contents {
     pub(crate) len: u64,
     /// Whether it ends in a footer.
     pub(crate) sealed: bool,
+}
+
+impl Contents {
+    pub(crate) fn of_kind(&self, kind: RecordKind) -> impl Iterator<Item = &FooterEntry> {
+        self.entries.iter().filter(move |entry| entry.kind == kind)
+    }
 }
 
 /// Lists a pack: by its footer if it has an undamaged one, else record by record.
@@ -59,27 +66,22 @@ fn read_footer(pack: &PackFile) -> Result<Option<Contents>> {
     };
     let mut tail = [0; TAIL_LEN];
     pack.read_exact_at(&mut tail, tail_at)?;
-    let Some(footer_at) = read_tail(&tail)
-        .map(|(at, _)| at)
-        .filter(|at| (HEAD_LEN..tail_at).contains(at))
-    else {
+    let Some((footer_at, _)) = footer_place(&tail, len) else {
         return Ok(None);
     };
     let mut record = vec![0; (tail_at - footer_at) as usize];
     pack.read_exact_at(&mut record, footer_at)?;
-    Ok(
-        decode_footer(&record, footer_at, pack.salt()).map(|entries| Contents {
-            entries,
-            len,
-            sealed: true,
-        }),
-    )
+    let entries = decode_footer(&record, footer_at, &pack.salt);
+    Ok(entries.map(|entries| Contents {
+        entries,
+        len,
+        sealed: true,
+    }))
 }
 
 /// The footer's offset and the salt, from an undamaged tail.
 fn read_tail(tail: &[u8; TAIL_LEN]) -> Option<(u64, PackSalt)> {
-    let offset = u64::from_le_bytes(tail[..8].try_into().expect("8 bytes"));
-    let salt = PackSalt::from_bytes(tail[8..16].try_into().expect("8 bytes"));
+    let (offset, salt) = (u64_at(tail, 0), PackSalt::from_bytes(array_at(tail, 8)));
     let check = XxHash3_64::oneshot(&tail[..16]).to_le_bytes();
     (tail[16..24] == check && tail[24..] == *TAIL_MAGIC).then_some((offset, salt))
 }
@@ -98,32 +100,22 @@ pub(super) fn read_salt(file: &File) -> io::Result<PackSalt> {
     if len >= HEAD_LEN {
         file.read_exact_at(&mut head, 0)?;
     }
-    Ok(PackSalt::from_bytes(
-        head[24..].try_into().expect("8 bytes"),
-    ))
+    Ok(PackSalt::from_bytes(array_at(&head, 24)))
 }
 
-/// Parses the last bytes of a `len`-byte pack into the footer offset, the salt and the tail length.
+/// Parses the last bytes of a `len`-byte pack into the footer offset and the salt.
 /// `None` if they are not the end of a sealed pack.
-pub(crate) fn footer_place(end: &[u8], len: u64) -> Option<(u64, PackSalt, usize)> {
-    let tail = end.last_chunk::<TAIL_LEN>()?;
-    let (footer_at, salt) = read_tail(tail)?;
+pub(crate) fn footer_place(end: &[u8], len: u64) -> Option<(u64, PackSalt)> {
     let tail_at = len.checked_sub(TAIL_LEN as u64)?;
-    (HEAD_LEN..tail_at)
-        .contains(&footer_at)
-        .then_some((footer_at, salt, TAIL_LEN))
+    read_tail(end.last_chunk()?).filter(|(footer_at, _)| (HEAD_LEN..tail_at).contains(footer_at))
 }
 
 /// Decodes the footer record at `footer_at`. `None` if it is damaged.
-pub(crate) fn read_footer_record(
+pub(crate) fn decode_footer(
     record: &[u8],
     footer_at: u64,
     salt: &PackSalt,
 ) -> Option<Vec<FooterEntry>> {
-    decode_footer(record, footer_at, salt)
-}
-
-fn decode_footer(record: &[u8], footer_at: u64, salt: &PackSalt) -> Option<Vec<FooterEntry>> {
     let at = FooterEntry {
         kind: RecordKind::Footer,
         key: [0; 32],
@@ -231,16 +223,9 @@ fn header_at(pack: &PackFile, offset: u64, file_len: u64) -> Result<Option<Foote
         return Ok(None);
     }
     pack.read_exact_at(&mut head, offset)?;
-    let Ok(header) = RecordHeader::decode(&head, pack.salt()) else {
-        return Ok(None);
-    };
-    let (Ok(at), true) = (
-        u32::try_from(offset),
-        offset + header.record_len() <= file_len,
-    ) else {
-        return Ok(None);
-    };
-    Ok(Some(FooterEntry::new(&header, at)))
+    let header = RecordHeader::decode(&head, &pack.salt);
+    let header = header.filter(|header| offset + header.record_len() <= file_len);
+    Ok(header.and_then(|header| Some(FooterEntry::new(&header, offset.try_into().ok()?))))
 }
 
 const SEARCH_LEN: usize = 1 << 20;

@@ -1,11 +1,13 @@
 //! The single writer of a pack.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+use rustix::io::{pwritev, retry_on_intr};
 
 use crate::error::{Context, Result, StoreError};
 use crate::pack::scan::read_salt;
@@ -27,29 +29,18 @@ impl PackWriter {
     /// Creates the pack `id` below `root` and makes its name durable.
     pub(crate) fn create(root: &Path, id: PackId, salt: PackSalt) -> Result<PackWriter> {
         let path = pack_path(root, id);
-        let folder = path
-            .parent()
-            .expect("a pack lies in a folder of its own prefix");
+        let folder = path.parent().expect("a pack lies in a folder");
         let create = || -> io::Result<File> {
             fs::create_dir_all(folder)?;
-            let file = OpenOptions::new()
-                .read(true)
-                .write(true)
-                .create_new(true)
-                .open(&path)?;
+            let file = File::create_new(&path)?;
             file.write_all_at(&head(id, salt), 0)?;
             File::open(folder)?.sync_all()?;
             File::open(root)?.sync_all()?;
             Ok(file)
         };
         let file = create().context("create pack", &path)?;
-        let file = Arc::new(PackFile::new(id, path, file, salt));
-        file.written.store(HEAD_LEN, Ordering::Release);
-        Ok(PackWriter {
-            file,
-            len: HEAD_LEN,
-            entries: Vec::new(),
-        })
+        let file = PackFile::new(id, path, file, salt);
+        Ok(PackWriter::new(file, HEAD_LEN, Vec::new()))
     }
 
     /// Reopens a pack whose writer died, to seal it.
@@ -58,13 +49,14 @@ impl PackWriter {
         let file = OpenOptions::new().read(true).write(true).open(&path);
         let file = file.context("open pack", &path)?;
         let salt = read_salt(&file).context("read pack", &path)?;
-        let file = Arc::new(PackFile::new(id, path, file, salt));
-        file.written.store(contents.len, Ordering::Release);
-        Ok(PackWriter {
-            file,
-            len: contents.len,
-            entries: contents.entries,
-        })
+        let file = PackFile::new(id, path, file, salt);
+        Ok(PackWriter::new(file, contents.len, contents.entries))
+    }
+
+    fn new(file: PackFile, len: u64, entries: Vec<FooterEntry>) -> PackWriter {
+        file.written.store(len, Ordering::Release);
+        let file = Arc::new(file);
+        PackWriter { file, len, entries }
     }
 
     /// The pack, for reading and syncing.
@@ -111,12 +103,8 @@ impl PackWriter {
 
     fn write(&mut self, parts: &[&[u8]]) -> Result<()> {
         let len: usize = parts.iter().map(|part| part.len()).sum();
-        let mut parts: Vec<_> = parts.iter().map(|part| io::IoSlice::new(part)).collect();
-        let mut at = Cursor {
-            file: &self.file.file,
-            offset: self.len,
-        };
-        if let Err(error) = write_all_vectored(&mut at, &mut parts) {
+        let mut parts: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+        if let Err(error) = write_all_at(&self.file.file, &mut parts, self.len) {
             // If even this fails, the torn record is past `len`: overwritten by the next append, and
             // refused by its checks until then.
             let _ = self.file.file.set_len(self.len);
@@ -128,40 +116,15 @@ impl PackWriter {
     }
 }
 
-/// Positioned writes, so that the file's own cursor never matters.
-struct Cursor<'a> {
-    file: &'a File,
-    offset: u64,
-}
-
-impl Write for Cursor<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let len = self.file.write_at(bytes, self.offset)?;
-        self.offset += len as u64;
-        Ok(len)
-    }
-
-    fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        let len = rustix::io::pwritev(self.file, parts, self.offset)?;
-        self.offset += len as u64;
-        Ok(len)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-fn write_all_vectored(out: &mut impl Write, parts: &mut [io::IoSlice<'_>]) -> io::Result<()> {
-    let mut parts = parts;
-    io::IoSlice::advance_slices(&mut parts, 0);
+fn write_all_at(file: &File, mut parts: &mut [IoSlice<'_>], mut offset: u64) -> io::Result<()> {
+    IoSlice::advance_slices(&mut parts, 0);
     while !parts.is_empty() {
-        match out.write_vectored(parts) {
-            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(len) => io::IoSlice::advance_slices(&mut parts, len),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+        let len = retry_on_intr(|| pwritev(file, parts, offset))?;
+        if len == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
         }
+        IoSlice::advance_slices(&mut parts, len);
+        offset += len as u64;
     }
     Ok(())
 }

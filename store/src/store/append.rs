@@ -2,11 +2,11 @@
 
 use crate::error::Result;
 use crate::hash::ChunkId;
-use crate::index::{ManifestAt, SeqRange};
+use crate::index::NarRow;
 use crate::lease::Lease;
 use crate::locator::Location;
-use crate::manifest::Manifest;
-use crate::pack::PackWriter;
+use crate::manifest::{Manifest, ManifestEntry};
+use crate::pack::{FooterEntry, PackWriter};
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, ImportedManifest, RecordHeader, RecordKind, Row};
 use crate::store::{Inner, now};
@@ -31,38 +31,21 @@ impl<'a> Appender<'a> {
     pub(crate) fn chunk(
         &mut self,
         lease: &Lease,
-        id: ChunkId,
-        raw_len: u32,
+        entry: &ManifestEntry,
         frame: &[u8],
+        cap: Cap,
     ) -> Result<(Location, Stored)> {
-        if let Some(at) = self.store.locate(lease, &id)? {
+        if let Some(at) = self.store.locate(lease, &entry.id)? {
             return Ok((at, Stored::Before));
         }
         let len = (HEADER_LEN + frame.len()) as u64;
-        if !self.store.has_room(len)? {
+        if cap == Cap::Enforced && !self.store.has_room(len)? {
             // Return the writer first, so its pack's garbage can be collected too.
             self.check_in();
             self.store.make_room(len)?;
         }
-        self.chunk_copy(Some(lease), id, raw_len, frame)
+        self.chunk_copy(Some(lease), entry.id, entry.raw_len, frame)
             .map(|at| (at, Stored::Now))
-    }
-
-    /// Like [`Appender::chunk`], but ignores the size cap. For chunks needed to complete data that
-    /// is already stored.
-    pub(crate) fn last_chunk(
-        &mut self,
-        lease: &Lease,
-        id: ChunkId,
-        raw_len: u32,
-        frame: &[u8],
-    ) -> Result<(Location, Stored)> {
-        match self.store.locate(lease, &id)? {
-            Some(at) => Ok((at, Stored::Before)),
-            None => self
-                .chunk_copy(Some(lease), id, raw_len, frame)
-                .map(|at| (at, Stored::Now)),
-        }
     }
 
     /// Stores a frame regardless of other copies and the size cap, because collection copies before
@@ -75,19 +58,13 @@ impl<'a> Appender<'a> {
         frame: &[u8],
     ) -> Result<Location> {
         let header = RecordHeader::new(RecordKind::Chunk, *id.as_bytes(), raw_len, frame);
-        let (pack, offset) = self.record(&header, frame)?;
+        let (pack, entry) = self.record(&header, frame)?;
         if let Some(lease) = lease {
             // A pack that is being written is never condemned.
             lease.hold_chunk(&id, pack, || true);
         }
-        let at = Location {
-            pack,
-            offset,
-            raw_len,
-            frame_len: header.body_len,
-        };
-        let record_len = (HEADER_LEN + frame.len()) as u64;
-        self.store.packs.note_chunk(pack, id, record_len);
+        let at = entry.location(pack);
+        self.store.packs.note_chunk(pack, id, entry.record_len());
         self.store.locator.insert(id, at);
         self.seal_if_full()?;
         Ok(at)
@@ -97,15 +74,13 @@ impl<'a> Appender<'a> {
     pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<()> {
         self.store.writable_index()?.make_room(NAR_ROW_LEN)?;
         self.store.timeline.stamp();
-        let (seq, imported_at) = (self.store.next_seq()?, now());
-        let body = ImportedManifest {
-            seq,
-            imported_at,
+        let imported = ImportedManifest {
+            seq: self.store.seq.next()?,
+            imported_at: now(),
             manifest: &manifest.encode(),
-        }
-        .encode();
-        let at = self.manifest_copy(manifest, seq, imported_at, &body)?;
-        self.store.index()?.put_nar(manifest, &at)?;
+        };
+        let row = self.manifest_copy(manifest, &imported)?;
+        self.store.index()?.put_nar(manifest.nar_hash(), row)?;
         self.seal_if_full()
     }
 
@@ -113,22 +88,13 @@ impl<'a> Appender<'a> {
     pub(crate) fn manifest_copy(
         &mut self,
         manifest: &Manifest,
-        seq: u64,
-        imported_at: u64,
-        body: &[u8],
-    ) -> Result<ManifestAt> {
-        let key = *manifest.nar_hash().as_bytes();
-        let header = RecordHeader::new(RecordKind::Manifest, key, body.len() as u32, body);
-        self.note_seq(seq)?;
-        let (pack, offset) = self.record(&header, body)?;
-        let body_len = header.body_len;
-        Ok(ManifestAt {
-            seq,
-            imported_at,
-            pack,
-            offset,
-            body_len,
-        })
+        imported: &ImportedManifest<'_>,
+    ) -> Result<NarRow> {
+        let (key, body) = (*manifest.nar_hash().as_bytes(), imported.encode());
+        let header = RecordHeader::new(RecordKind::Manifest, key, body.len() as u32, &body);
+        self.note_seq(imported.seq)?;
+        let (pack, entry) = self.record(&header, &body)?;
+        Ok(NarRow::new(manifest, imported, pack, &entry))
     }
 
     /// Stores a row. The caller applies it to the index once it is durable, and seals after that.
@@ -142,23 +108,19 @@ impl<'a> Appender<'a> {
 
     /// Seals the pack if it has reached its length. Its rows must have been applied.
     pub(crate) fn seal_if_full(&mut self) -> Result<()> {
-        match self
-            .writer
-            .take_if(|writer| self.store.packs.is_full(writer))
-        {
-            Some(writer) => self.store.seal(writer),
-            None => Ok(()),
-        }
+        let store = self.store;
+        let full = self.writer.take_if(|writer| store.packs.is_full(writer));
+        full.map_or(Ok(()), |writer| store.seal(writer))
     }
 
-    fn record(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(PackId, u32)> {
+    fn record(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(PackId, FooterEntry)> {
         let writer = self.writer()?;
         let pack = writer.file().id;
         let entry = writer.append(header, body)?;
         let len = writer.len();
         self.store.packs.grown(pack, len);
         self.store.size.add(entry.record_len());
-        Ok((pack, entry.offset))
+        Ok((pack, entry))
     }
 
     /// Records the sequence number of a row about to be stored.
@@ -174,9 +136,7 @@ impl<'a> Appender<'a> {
             none => none.insert(self.store.packs.writer()?),
         })
     }
-}
 
-impl Appender<'_> {
     /// Gives the writer back. Its rows must have been applied.
     fn check_in(&mut self) {
         if let Some(writer) = self.writer.take() {
@@ -194,6 +154,13 @@ impl Drop for Appender<'_> {
 /// Bytes that a NAR's row in the index may take.
 const NAR_ROW_LEN: u64 = 256;
 
+/// Whether a write must fit under the size cap. Chunks that complete stored data need not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cap {
+    Enforced,
+    Ignored,
+}
+
 /// Whether a chunk was in the store already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stored {
@@ -204,10 +171,8 @@ pub(crate) enum Stored {
 impl Inner {
     /// Makes all records written so far durable.
     pub(crate) fn sync(&self) -> Result<()> {
-        self.packs
-            .open_files()
-            .iter()
-            .try_for_each(|pack| pack.sync())
+        let packs = self.packs.open_files();
+        packs.iter().try_for_each(|pack| pack.sync())
     }
 
     /// Seals every idle pack.
@@ -233,13 +198,5 @@ impl Inner {
             .mark_applied(pack, self.packs.seqs_of_open(pack))?;
         self.packs.sealed_now(writer);
         Ok(())
-    }
-
-    /// Seals a pack found unsealed after a crash, whose rows were just applied.
-    pub(crate) fn seal_recovered(&self, mut writer: PackWriter, range: SeqRange) -> Result<()> {
-        writer.seal()?;
-        let pack = writer.file().id;
-        self.packs.grown(pack, writer.len());
-        self.index()?.mark_applied(pack, range)
     }
 }

@@ -3,7 +3,7 @@
 //! Opening the index and removing data both need a little space. On a full disk the ballast file is
 //! deleted to provide it, and recreated when there is room.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,9 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::error::{Result, StoreError};
+use crate::store::open_or_create;
 
 /// A ballast file of up to `len` bytes.
-pub(super) struct Ballast {
+pub(crate) struct Ballast {
     path: PathBuf,
     len: u64,
     /// Whether the file may be shorter than `len`.
@@ -43,12 +44,9 @@ impl Ballast {
         if !self.short.load(Ordering::Relaxed) {
             return;
         }
-        let file = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&self.path);
-        let Ok(file) = file else { return };
+        let Ok(file) = open_or_create(&self.path) else {
+            return;
+        };
         let mut len = self.len;
         while len >= LEN_MIN && fallocate(&file, FallocateFlags::empty(), 0, len).is_err() {
             len /= 2;
@@ -63,19 +61,16 @@ impl Ballast {
 
     /// Runs `work`. If it runs out of space, deletes the ballast, retries, and restores as much
     /// ballast as fits.
-    pub(super) fn or_drop<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
-        match work() {
-            Err(StoreError::NoSpace { what, cap, source }) => match fs::remove_file(&self.path) {
-                Ok(()) => {
-                    tracing::warn!(what, "no space left; releasing the ballast");
-                    let outcome = work();
-                    self.take_on();
-                    outcome
-                }
-                Err(_) => Err(StoreError::NoSpace { what, cap, source }),
-            },
-            outcome => outcome,
+    pub(crate) fn or_drop<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+        let mut outcome = work();
+        if let Err(StoreError::NoSpace { what, .. }) = &outcome
+            && fs::remove_file(&self.path).is_ok()
+        {
+            tracing::warn!(what, "no space left; releasing the ballast");
+            outcome = work();
+            self.take_on();
         }
+        outcome
     }
 }
 

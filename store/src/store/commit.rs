@@ -46,16 +46,13 @@ impl Inner {
     fn commit_together(&self, batches: Vec<Batch>) {
         // Sync the chunks and manifests before the rows that depend on them.
         let mut appender = Appender::new(self);
-        let ready = self.make_room_for(&batches).and_then(|()| self.sync());
-        let stored: Vec<Result<Vec<Row>>> = match ready {
-            Ok(()) => batches
-                .iter()
-                .map(|batch| self.store_rows(&mut appender, batch))
-                .collect(),
-            Err(error) => return answer_first(batches, error),
-        };
+        if let Err(error) = self.make_room_for(&batches).and_then(|()| self.sync()) {
+            return fail_all(batches, error);
+        }
+        let store = |batch| self.store_rows(&mut appender, batch);
+        let stored: Vec<Result<Vec<Row>>> = batches.iter().map(store).collect();
         if let Err(error) = self.sync() {
-            return answer_first(batches, error);
+            return fail_all(batches, error);
         }
         for (batch, rows) in batches.iter().zip(stored) {
             let outcome = rows.and_then(|rows| {
@@ -82,20 +79,18 @@ impl Inner {
     }
 
     fn store_rows(&self, out: &mut Appender<'_>, batch: &Batch) -> Result<Vec<Row>> {
-        let number = |change: &Change| {
-            Ok(Row {
-                seq: self.next_seq()?,
-                change: change.clone(),
-            })
-        };
-        let rows: Vec<Row> = batch.changes.iter().map(number).collect::<Result<_>>()?;
+        let mut rows = Vec::with_capacity(batch.changes.len());
+        for change in batch.changes.iter().cloned() {
+            let seq = self.seq.next()?;
+            rows.push(Row { seq, change });
+        }
         rows.iter().try_for_each(|row| out.row(row))?;
         Ok(rows)
     }
 }
 
 /// Sends every caller a copy of the error that failed the whole commit.
-fn answer_first(batches: Vec<Batch>, error: StoreError) {
+fn fail_all(batches: Vec<Batch>, error: StoreError) {
     let again = |error: &StoreError| match error {
         StoreError::NoSpace { what, cap, .. } => StoreError::no_space(what.clone(), *cap),
         other => StoreError::Io {

@@ -7,11 +7,11 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLockWriteGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::error::{Result, StoreError};
+use crate::error::{Context, Result, StoreError};
 use crate::index::{Index, is_in_use};
 use crate::lock::RwLock;
 use crate::store::{Inner, recover};
@@ -34,10 +34,6 @@ impl OpenIndex {
             reserve,
             current: RwLock::new(Some(Arc::new(index))),
         })
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Option<Arc<Index>>> {
-        self.current.read()
     }
 
     /// Locks the index slot once the index has no other users. `None` on timeout.
@@ -64,7 +60,7 @@ impl Inner {
     /// **Errors**: [`StoreError`] if it was closed after a write failed, and cannot be opened
     /// again.
     pub(crate) fn index(&self) -> Result<Arc<Index>> {
-        let current = self.index.read().clone();
+        let current = self.index.current.read().clone();
         current.map_or_else(|| self.reopen_index(), Ok)
     }
 
@@ -92,7 +88,7 @@ impl Inner {
         // Close the database first: it allows only one user.
         drop(current.take());
         let reopen = || open(&self.index.dir, self.index.reserve);
-        let index = self.with_ballast(reopen)?;
+        let index = self.ballast.or_drop(reopen)?;
         recover::catch_up(self, &index)?;
         tracing::info!("the index is writable again");
         Ok(Arc::clone(current.insert(Arc::new(index))))
@@ -116,14 +112,9 @@ fn is_damage(error: &StoreError) -> bool {
         StoreError::IndexRow(_) | StoreError::IndexDamaged(_) => true,
         StoreError::Index(error) if is_in_use(error) => false,
         StoreError::Index(sled::Error::Io(error)) => {
-            !matches!(
-                error.kind(),
-                ErrorKind::PermissionDenied
-                    | ErrorKind::ReadOnlyFilesystem
-                    | ErrorKind::OutOfMemory
-            ) && error
-                .raw_os_error()
-                .is_none_or(|code| !OUT_OF_FILES.contains(&code))
+            use ErrorKind::{OutOfMemory, PermissionDenied, ReadOnlyFilesystem};
+            ![PermissionDenied, ReadOnlyFilesystem, OutOfMemory].contains(&error.kind())
+                && !OUT_OF_FILES.contains(&error.raw_os_error().unwrap_or(0))
         }
         StoreError::Index(_) => true,
         _ => false,
@@ -132,10 +123,8 @@ fn is_damage(error: &StoreError) -> bool {
 
 pub(super) fn remove_dir(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(StoreError::io("remove folder", dir, error))
-        }
-        Ok(()) | Err(_) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.context("remove folder", dir),
     }
 }
 
@@ -189,10 +178,10 @@ mod tests {
             alone.args(["-c", "trap '' XFSZ; exec \"$0\" \"$1\""]);
             alone.arg(env::current_exe().expect("a program")).arg(name);
             let output = alone.env(INSIDE, "1").output().expect("runs");
-            let said = String::from_utf8_lossy(&output.stdout);
+            let text = String::from_utf8_lossy(&output.stdout);
             assert!(
-                output.status.success() && said.contains("1 passed"),
-                "{said}"
+                output.status.success() && text.contains("1 passed"),
+                "{text}"
             );
             return;
         }

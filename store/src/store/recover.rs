@@ -1,13 +1,11 @@
-//! Crash recovery: repairs packs and brings the index up to date.
+//! Crash recovery: repairs packs and updates the index.
 
 use std::collections::BTreeSet;
 
 use crate::error::{Result, StoreError};
 use crate::hash::{ChunkId, NarHash};
-use crate::index::{Index, ManifestAt, SeqRange};
-use crate::locator::Location;
-use crate::manifest::Manifest;
-use crate::pack::{Contents, FooterEntry, HEAD_LEN, PackFile, PackWriter, read_contents, recover};
+use crate::index::{Index, NarRow, SeqRange};
+use crate::pack::{Contents, HEAD_LEN, PackFile, PackWriter, read_contents, recover};
 use crate::pack_id::PackId;
 use crate::record::{ImportedManifest, RecordKind, Row};
 use crate::store::{Inner, now};
@@ -127,10 +125,7 @@ fn take_in(
     if rows_applied {
         return Ok(0);
     }
-    let manifests = contents
-        .entries
-        .iter()
-        .filter(|entry| entry.kind == RecordKind::Manifest);
+    let manifests = contents.of_kind(RecordKind::Manifest);
     nars.extend(manifests.map(|entry| NarHash::from_bytes(entry.key)));
     let file = PackFile::open(store.packs.root(), pack)?;
     let range = apply_rows(&*store.index()?, &file, &contents)?;
@@ -141,13 +136,10 @@ fn take_in(
 /// Inserts the chunks of every sealed pack that the locator lost with a damaged run.
 pub(super) fn locate_again(store: &Inner) -> Result<()> {
     let covered = store.locator.covered();
-    for pack in store
-        .packs
-        .sealed()
-        .into_keys()
-        .filter(|pack| !covered.contains(pack))
-    {
-        if let Some(file) = store.packs.file(pack)? {
+    for pack in store.packs.sealed().into_keys() {
+        if !covered.contains(&pack)
+            && let Some(file) = store.packs.file(pack)?
+        {
             locate(store, pack, &read_contents(&file)?)?;
         }
     }
@@ -156,14 +148,9 @@ pub(super) fn locate_again(store: &Inner) -> Result<()> {
 
 /// Inserts the chunks of a pack that does not change any more.
 fn locate(store: &Inner, pack: PackId, contents: &Contents) -> Result<()> {
-    for entry in contents
-        .entries
-        .iter()
-        .filter(|entry| entry.kind == RecordKind::Chunk)
-    {
-        store
-            .locator
-            .insert(ChunkId::from_bytes(entry.key), location(pack, entry));
+    for entry in contents.of_kind(RecordKind::Chunk) {
+        let id = ChunkId::from_bytes(entry.key);
+        store.locator.insert(id, entry.location(pack));
     }
     store.locator.pack_complete(pack);
     // Bounds memory while many packs are read. A full disk must not keep the store from opening.
@@ -178,10 +165,12 @@ fn seal(store: &Inner, pack: PackId, contents: Contents, range: SeqRange) -> Res
         return store.index()?.mark_applied(pack, range);
     }
     tracing::debug!(%pack, records = contents.entries.len(), "sealing a pack left open");
-    match store.seal_recovered(
-        PackWriter::resume(store.packs.root(), pack, contents)?,
-        range,
-    ) {
+    let mut writer = PackWriter::resume(store.packs.root(), pack, contents)?;
+    let sealed = writer.seal().and_then(|()| {
+        store.packs.grown(pack, writer.len());
+        store.index()?.mark_applied(pack, range)
+    });
+    match sealed {
         // A full disk must not keep the store from opening: the pack is read again next time.
         Err(StoreError::NoSpace { what, .. }) => {
             tracing::warn!(%pack, what, "no space to seal a pack; left as it is");
@@ -191,60 +180,27 @@ fn seal(store: &Inner, pack: PackId, contents: Contents, range: SeqRange) -> Res
     }
 }
 
+/// Applies manifests and rows; damaged ones are skipped, as a re-push heals them.
 fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) -> Result<SeqRange> {
     let mut range = SeqRange::EMPTY;
     for entry in &contents.entries {
-        if let Some(seq) = apply_record(index, pack, entry)? {
-            range = range.with(seq);
+        if entry.kind == RecordKind::Chunk {
+            continue;
+        }
+        let Some((_, body)) = pack.read_record(entry)? else {
+            tracing::error!(pack = %pack.id, offset = entry.offset, "damaged record skipped");
+            continue;
+        };
+        if entry.kind == RecordKind::Row {
+            if let Some(row) = Row::decode(&body) {
+                index.apply(&row)?;
+                range = range.with(row.seq);
+            }
+        } else if let Some((imported, manifest)) = ImportedManifest::decode_whole(&body) {
+            let row = NarRow::new(&manifest, &imported, pack.id, entry);
+            index.put_nar(manifest.nar_hash(), row)?;
+            range = range.with(imported.seq);
         }
     }
     Ok(range)
-}
-
-/// Applies a manifest or row; damaged ones are skipped, as a re-push heals them.
-fn apply_record(index: &Index, pack: &PackFile, entry: &FooterEntry) -> Result<Option<u64>> {
-    if entry.kind == RecordKind::Chunk {
-        return Ok(None);
-    }
-    let Some((_, body)) = pack.read_record(entry)? else {
-        tracing::error!(pack = %pack.id, offset = entry.offset, "damaged record skipped");
-        return Ok(None);
-    };
-    if entry.kind == RecordKind::Row {
-        let Some(row) = Row::decode(&body) else {
-            return Ok(None);
-        };
-        index.apply(&row)?;
-        return Ok(Some(row.seq));
-    }
-    let Some(imported) = ImportedManifest::decode(&body) else {
-        return Ok(None);
-    };
-    let Ok(manifest) = Manifest::decode(imported.manifest) else {
-        return Ok(None);
-    };
-    let at = ManifestAt {
-        seq: imported.seq,
-        imported_at: imported.imported_at,
-        pack: pack.id,
-        offset: entry.offset,
-        body_len: entry.body_len,
-    };
-    index.put_nar(&manifest, &at)?;
-    Ok(Some(imported.seq))
-}
-
-pub(crate) fn location(pack: PackId, entry: &FooterEntry) -> Location {
-    let FooterEntry {
-        offset,
-        raw_len,
-        body_len: frame_len,
-        ..
-    } = *entry;
-    Location {
-        pack,
-        offset,
-        raw_len,
-        frame_len,
-    }
 }

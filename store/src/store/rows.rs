@@ -14,21 +14,18 @@ use crate::index::{Index, NarRow};
 use crate::liveness::{Reach, Uses};
 use crate::lock::Mutex;
 use crate::record::{BlobRow, Change, PathRow, Pin, UploadName};
-use crate::store::{Inner, Store, now};
+use crate::store::{Cap, Inner, Store, now};
 use crate::store_path::StorePathHash;
 
 /// Paths served since access times were last written, and when.
-#[derive(Default)]
-pub(super) struct Touches {
-    pending: Mutex<HashMap<(CacheName, StorePathHash), u64>>,
-}
+pub(super) type Touches = Mutex<HashMap<(CacheName, StorePathHash), u64>>;
 
 /// Maximum access times buffered between flushes. Further accesses are ignored.
 const TOUCHES_MAX: usize = 100_000;
 /// Paths renamed per commit.
 const RENAME_PAGE: usize = 512;
 /// Minimum seconds between persisted access times of a path.
-const TOUCH_GRAIN: u64 = 600;
+pub(super) const TOUCH_GRAIN: u64 = 600;
 /// Paths removed per commit.
 const EXPIRED_AT_ONCE: usize = 1024;
 
@@ -99,11 +96,8 @@ impl Store {
         after: Option<StorePathHash>,
         limit: usize,
     ) -> Result<Vec<PathRow>> {
-        self.inner
-            .index()?
-            .paths(cache, after.as_ref())
-            .take(limit)
-            .collect()
+        let index = self.inner.index()?;
+        index.paths(cache, after.as_ref()).take(limit).collect()
     }
 
     /// Total NAR bytes of a cache's paths, without deduplication and including damaged NARs. The
@@ -129,9 +123,14 @@ impl Store {
             }
         }
         drop(index);
-        self.inner
-            .with_ballast(|| self.inner.commit(changes.clone()))?;
+        self.commit_removals(&changes)?;
         Ok(changes.len())
+    }
+
+    /// Commits even on a full disk.
+    fn commit_removals(&self, changes: &[Change]) -> Result<()> {
+        let commit = || self.inner.commit(changes.to_vec());
+        self.inner.ballast.or_drop(commit)
     }
 
     /// Copies a cache's paths, small objects and pins to `to`, then purges `from`.
@@ -150,7 +149,8 @@ impl Store {
             });
             self.inner.commit(renamed.map(Change::Path).collect())?;
         }
-        for blob in self.inner.blobs_of(from)? {
+        let blobs = self.inner.index()?.blobs(from)?;
+        for blob in blobs {
             let cache = to.clone();
             self.inner
                 .commit(vec![Change::Blob(BlobRow { cache, ..blob })])?;
@@ -165,8 +165,7 @@ impl Store {
 
     /// Drops everything a cache has.
     pub fn purge_cache(&self, cache: &CacheName) -> Result<()> {
-        self.inner
-            .with_ballast(|| self.inner.commit(vec![Change::PurgeCache(cache.clone())]))?;
+        self.commit_removals(&[Change::PurgeCache(cache.clone())])?;
         self.inner.evicted.forget_cache(cache);
         Ok(())
     }
@@ -186,12 +185,10 @@ impl Store {
 
     /// The `.ls` listing of a NAR, as Nix prints it; `None` if it is not here or has none.
     pub fn listing(&self, hash: &NarHash) -> Result<Option<Bytes>> {
-        let Some(manifest) = self.inner.manifest(hash)? else {
+        let manifest = self.inner.manifest(hash)?;
+        let Some(manifest) = manifest.filter(|manifest| !manifest.listing().is_empty()) else {
             return Ok(None);
         };
-        if manifest.listing().is_empty() {
-            return Ok(None);
-        }
         let ids = manifest.listing().iter().map(|entry| entry.id);
         Ok(self.inner.read_small(ids)?.map(Bytes::from))
     }
@@ -241,7 +238,7 @@ impl Store {
     /// Stores a small object of a cache: a log, a build trace. Durable when this returns.
     pub fn put_blob(&self, cache: &CacheName, key: &str, bytes: &[u8]) -> Result<(), ImportError> {
         let lease = self.lease();
-        let entries = self.inner.store_small(&lease, bytes)?;
+        let entries = self.inner.store_small(&lease, bytes, Cap::Enforced)?;
         let row = BlobRow {
             cache: cache.clone(),
             key: key.to_owned(),
@@ -256,10 +253,8 @@ impl Store {
         let Some(row) = self.inner.index()?.blob(cache, key)? else {
             return Ok(None);
         };
-        Ok(self
-            .inner
-            .read_small(row.chunks.into_iter())?
-            .map(Bytes::from))
+        let bytes = self.inner.read_small(row.chunks.into_iter())?;
+        Ok(bytes.map(Bytes::from))
     }
 
     /// Sets a pin and drops its older generations beyond `keep`.
@@ -270,9 +265,7 @@ impl Store {
             .into_iter()
             .filter(|old| old.name == pin.name && old.path != pin.path);
         let surplus = older.skip((pin.keep.max(1) - 1) as usize);
-        let mut changes: Vec<Change> = surplus
-            .map(|old| Change::Unpin(old.cache, old.name, old.path))
-            .collect();
+        let mut changes: Vec<Change> = surplus.map(unpin).collect();
         changes.insert(0, Change::Pin(pin));
         self.inner.commit(changes)
     }
@@ -283,25 +276,17 @@ impl Store {
         let known = self.inner.index()?.pins(cache)?;
         let is_same = |one: &Pin, other: &Pin| (&one.name, &one.path) == (&other.name, &other.path);
         let new = pins.iter().filter(|pin| !known.contains(pin));
-        let gone = known
-            .iter()
-            .filter(|known| !pins.iter().any(|pin| is_same(pin, known)));
-        let gone =
-            gone.map(|pin| Change::Unpin(pin.cache.clone(), pin.name.clone(), pin.path.clone()));
-        let changes: Vec<Change> = new.cloned().map(Change::Pin).chain(gone).collect();
-        match changes.is_empty() {
-            true => Ok(()),
-            false => self.inner.commit(changes),
-        }
+        let is_gone = |known: &&Pin| !pins.iter().any(|pin| is_same(pin, known));
+        let gone = known.iter().filter(is_gone).cloned().map(unpin);
+        let changes = new.cloned().map(Change::Pin).chain(gone);
+        self.inner.commit(changes.collect())
     }
 
     /// Removes a pin with all its generations; returns how many there were.
     pub fn unpin(&self, cache: &CacheName, name: &str) -> Result<usize> {
         let pins = self.inner.index()?.pins(cache)?;
         let pins = pins.into_iter().filter(|pin| pin.name == name);
-        let changes: Vec<Change> = pins
-            .map(|pin| Change::Unpin(pin.cache, pin.name, pin.path))
-            .collect();
+        let changes: Vec<Change> = pins.map(unpin).collect();
         let count = changes.len();
         self.inner.commit(changes)?;
         Ok(count)
@@ -320,7 +305,21 @@ impl Store {
         time: u64,
         reach: Reach,
     ) -> Result<Vec<StorePathHash>> {
-        self.inner.unused_since(cache, time, reach)
+        let mut uses = Uses::default();
+        let index = self.inner.index()?;
+        // Access times before the rebuild are lost, so any path may have been used until then.
+        let used_until = index.rebuilt_at()?;
+        for row in index.paths(cache, None) {
+            let row = row?;
+            let used_at = match self.inner.leases.holds(&row.info.nar_hash) {
+                true => u64::MAX,
+                false => self.inner.accessed_at(&index, &row)?.max(used_until),
+            };
+            let references = row.info.references.iter().map(|path| *path.hash());
+            uses.insert(*row.info.path.hash(), used_at, references);
+        }
+        let pins = index.pins(cache)?;
+        Ok(uses.unused_since(time, reach, pins.iter().map(|pin| *pin.path.hash())))
     }
 
     /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published,
@@ -328,12 +327,11 @@ impl Store {
     /// After an error, some paths may already be removed.
     pub fn expire(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Vec<StorePathHash>> {
         let _alone = self.inner.publishing.write();
-        let unused = self.inner.unused_since(cache, time, reach)?;
+        let unused = self.unused_since(cache, time, reach)?;
         for hashes in unused.chunks(EXPIRED_AT_ONCE) {
             let remove = |hash: &StorePathHash| Change::RemovePath(cache.clone(), *hash);
             let changes: Vec<Change> = hashes.iter().map(remove).collect();
-            self.inner
-                .with_ballast(|| self.inner.commit(changes.clone()))?;
+            self.commit_removals(&changes)?;
         }
         Ok(unused)
     }
@@ -359,7 +357,7 @@ impl Store {
 
     /// Notes that a path was served. Cheap; written out by [`Store::maintain`].
     pub fn touch(&self, cache: &CacheName, hash: &StorePathHash, at: u64) {
-        let mut pending = self.inner.touches.pending.lock();
+        let mut pending = self.inner.touches.lock();
         if pending.len() < TOUCHES_MAX {
             pending.insert((cache.clone(), *hash), at);
         }
@@ -398,58 +396,15 @@ impl Inner {
         Ok(())
     }
 
-    fn blobs_of(&self, cache: &CacheName) -> Result<Vec<BlobRow>> {
-        let mut blobs = Vec::new();
-        for blob in self.index()?.all_blobs() {
-            let blob = blob?;
-            if blob.cache == *cache {
-                blobs.push(blob);
-            }
-        }
-        Ok(blobs)
-    }
-
-    fn unused_since(
-        &self,
-        cache: &CacheName,
-        time: u64,
-        reach: Reach,
-    ) -> Result<Vec<StorePathHash>> {
-        let mut uses = Uses::default();
-        let index = self.index()?;
-        // Access times before the rebuild are lost, so any path may have been used until then.
-        let used_until = index.rebuilt_at()?;
-        for row in index.paths(cache, None) {
-            let row = row?;
-            let used_at = match self.leases.holds(&row.info.nar_hash) {
-                true => u64::MAX,
-                false => self.accessed_at(&index, &row)?.max(used_until),
-            };
-            let references = row.info.references.iter().map(|path| *path.hash());
-            uses.insert(*row.info.path.hash(), used_at, references);
-        }
-        let pins = index.pins(cache)?;
-        Ok(uses.unused_since(time, reach, pins.iter().map(|pin| *pin.path.hash())))
-    }
-
-    /// Persists access times, at most once per path every [`TOUCH_GRAIN`].
-    pub(crate) fn flush_due_touches(&self) -> Result<()> {
-        self.flush_touches_older_than(TOUCH_GRAIN)
-    }
-
-    /// Persists all access times.
-    pub(crate) fn flush_touches(&self) -> Result<()> {
-        self.flush_touches_older_than(0)
-    }
-
-    fn flush_touches_older_than(&self, grain: u64) -> Result<()> {
+    /// Persists access times, at most once per path every `grain` seconds.
+    pub(crate) fn flush_touches(&self, grain: u64) -> Result<()> {
         // Defer access times when space is short.
         let index = self.index()?;
         if index.make_room(0).is_err() {
             return Ok(());
         }
         // Leave the entries pending until written, so concurrent readers still see them.
-        let pending = self.touches.pending.lock().clone();
+        let pending = self.touches.lock().clone();
         let (mut done, now) = (Vec::new(), now());
         for ((cache, hash), at) in pending {
             let known = match index.path(&cache, &hash)? {
@@ -464,7 +419,7 @@ impl Inner {
             }
             done.push(((cache, hash), at));
         }
-        let mut pending = self.touches.pending.lock();
+        let mut pending = self.touches.lock();
         for (path, at) in done {
             if pending.get(&path) == Some(&at) {
                 pending.remove(&path);
@@ -474,17 +429,14 @@ impl Inner {
     }
 
     pub(crate) fn accessed_at(&self, index: &Index, row: &PathRow) -> Result<u64> {
-        let hash = row.info.path.hash();
-        let touched = {
-            let pending = self.touches.pending.lock();
-            pending.get(&(row.cache.clone(), *hash)).copied()
-        };
-        let known = index.accessed(&row.cache, hash)?;
+        let hash = *row.info.path.hash();
+        let touched = self.touches.lock().get(&(row.cache.clone(), hash)).copied();
+        let served = touched.max(index.accessed(&row.cache, &hash)?);
         // A clock that ran ahead must not make a path immortal.
-        Ok(touched
-            .max(known)
-            .unwrap_or(0)
-            .max(row.published_at)
-            .min(now()))
+        Ok(served.unwrap_or(0).max(row.published_at).min(now()))
     }
+}
+
+fn unpin(pin: Pin) -> Change {
+    Change::Unpin(pin.cache, pin.name, pin.path)
 }

@@ -30,9 +30,7 @@ impl Sequence {
     pub(super) fn open(dir: &Path) -> Result<Sequence> {
         let path = dir.join("sequence");
         let next = match fs::read(&path) {
-            Ok(bytes) => std::str::from_utf8(&bytes)
-                .ok()
-                .and_then(|text| text.trim().parse().ok()),
+            Ok(bytes) => String::from_utf8_lossy(&bytes).trim().parse().ok(),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Some(1),
             Err(error) => return Err(StoreError::io("read", &path, error)),
         };

@@ -168,9 +168,7 @@ impl Inner {
         let what = format!("size cap of {cap} bytes reached, and nothing may be evicted");
         Err(StoreError::no_space(what, self.options.size_cap))
     }
-}
 
-impl Inner {
     /// Refuses chunks before the disk is completely full, leaving room for rows and removals.
     pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
         let root = self.packs.root();
@@ -180,11 +178,7 @@ impl Inner {
             self.ballast.make_whole();
             return Ok(());
         }
-        let what = format!(
-            "less than {reserve} bytes free on the disk of {}",
-            root.display()
-        );
-        Err(StoreError::no_space(what, None))
+        Err(StoreError::disk_full(root, reserve))
     }
 }
 

@@ -189,11 +189,8 @@ impl Spans {
 
     /// Marks the current span as used. Returns `true` if it was unused.
     fn stamp(&mut self) -> bool {
-        let current = self.0.last_mut().filter(|span| !span.is_used);
-        current.is_some_and(|span| {
-            span.is_used = true;
-            true
-        })
+        let current = self.0.last_mut();
+        current.is_some_and(|span| !std::mem::replace(&mut span.is_used, true))
     }
 
     /// The latest time by the clock before which nothing is younger than `period`.
@@ -307,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_clock_is_believed() {
+    fn a_steady_clock_is_trusted() {
         let clock = Clock::new(NOW).store().pass(5 * DAY);
         for days in [0, 1, 5, 30, 20_005] {
             assert_eq!(clock.days_back(days), NOW + 5 * DAY - days * DAY);
@@ -363,13 +360,8 @@ mod tests {
         let timeline = Timeline::open(dir.path());
         let mut state = timeline.state.lock();
         let passed = state.passed;
-        state.spans.0.insert(
-            0,
-            Span {
-                begun: Moment { shown: 7, passed },
-                is_used: true,
-            },
-        );
+        let (begun, is_used) = (Moment { shown: 7, passed }, true);
+        state.spans.0.insert(0, Span { begun, is_used });
         drop(state);
         timeline.save();
         let period = Duration::from_secs(DAY);

@@ -12,59 +12,43 @@ use super::super::BucketError;
 use super::failure::{Asked, Failure, innermost, lied, too_late};
 
 /// Adds the requested range to the error for a read past the end of an object.
-pub(super) fn beyond(failure: Failure, range: &Range<u64>) -> Failure {
-    match failure {
-        Failure::Answered(BucketError::Truncated { key, len, .. }) => {
+pub(super) fn beyond(failure: Failure, range: Option<&Range<u64>>) -> Failure {
+    match (failure, range) {
+        (Failure::Answered(BucketError::Truncated { key, len, .. }), Some(range)) => {
             let (len, wanted) = (len.min(range.start), range.end);
             Failure::Answered(BucketError::Truncated { key, len, wanted })
         }
-        failure => failure,
+        (failure, _) => failure,
     }
 }
 
 /// Checks that the response headers describe exactly `range`.
-pub(super) fn held_against(
+pub(super) fn check_range(
     asked: Asked<'_>,
     range: &Range<u64>,
     output: &GetObjectOutput,
 ) -> Result<(), BucketError> {
     let len = content_length(output.content_length());
-    let Some(sent) = output.content_range() else {
+    let reason = match output.content_range().map(parse_content_range) {
         // The server sent the whole object, which may equal the requested range.
-        if range.start == 0 && len == Some(range.end) {
-            return Ok(());
+        None if range.start == 0 && len == Some(range.end) => return Ok(()),
+        None => "it sends something else than the range asked for",
+        Some(None) => "its Content-Range is invalid",
+        Some(Some((sent, total))) if sent != *range => {
+            if sent.start == range.start && sent.end < range.end && total == Some(sent.end) {
+                let (key, len, wanted) = (asked.key.to_owned(), sent.end, range.end);
+                return Err(BucketError::Truncated { key, len, wanted });
+            }
+            "its Content-Range is not the one asked for"
         }
-        return Err(lied(
-            asked,
-            "it sends something else than the range asked for",
-        ));
+        _ if len.is_none_or(|len| len == range.end - range.start) => return Ok(()),
+        _ => "its Content-Length does not fit its Content-Range",
     };
-    let Some((first, end, total)) = parse_content_range(sent) else {
-        return Err(lied(asked, "its Content-Range is invalid"));
-    };
-    if first == range.start && end < range.end && total == Some(end) {
-        let key = asked.key.to_owned();
-        let wanted = range.end;
-        return Err(BucketError::Truncated {
-            key,
-            len: end,
-            wanted,
-        });
-    }
-    if (first, end) != (range.start, range.end) {
-        return Err(lied(asked, "its Content-Range is not the one asked for"));
-    }
-    if len.is_some_and(|len| len != range.end - range.start) {
-        return Err(lied(
-            asked,
-            "its Content-Length does not fit its Content-Range",
-        ));
-    }
-    Ok(())
+    Err(lied(asked, reason))
 }
 
-/// First byte, end and total of `bytes 0-3/10`; the total may be `*`.
-fn parse_content_range(text: &str) -> Option<(u64, u64, Option<u64>)> {
+/// Range and total of `bytes 0-3/10`; the total may be `*`.
+fn parse_content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
     let (range, total) = text.trim().strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
     let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
@@ -73,7 +57,7 @@ fn parse_content_range(text: &str) -> Option<(u64, u64, Option<u64>)> {
         total => Some(total.parse().ok()?),
     };
     let end = last.checked_add(1)?;
-    (first < end && total.is_none_or(|total| end <= total)).then_some((first, end, total))
+    (first < end && total.is_none_or(|total| end <= total)).then_some((first..end, total))
 }
 
 /// Reads a body of exactly `len` bytes. Each piece must arrive within `pause_max`.
@@ -87,17 +71,11 @@ pub(super) async fn collect(
         Failure::Cut(format!("it announced {len} bytes and sent {read}{reason}"))
     };
     let mut read = BytesMut::new();
-    loop {
-        let piece = timeout(pause_max, body.next()).await;
-        let Some(piece) = piece.map_err(|_| too_late(pause_max))? else {
-            break;
-        };
+    let stalled = |_| too_late(pause_max);
+    while let Some(piece) = timeout(pause_max, body.next()).await.map_err(stalled)? {
         let piece = piece.map_err(|error| cut(read.len(), &format!(": {}", innermost(&error))))?;
         if (read.len() + piece.len()) as u64 > len {
-            return Err(Failure::Answered(lied(
-                asked,
-                "it sends more than it announced",
-            )));
+            return Err(lied(asked, "it sends more than it announced").into());
         }
         if read.is_empty() {
             if piece.len() as u64 == len {
@@ -112,6 +90,10 @@ pub(super) async fn collect(
         true => Ok(read.freeze()),
         false => Err(cut(read.len(), "")),
     }
+}
+
+pub(super) fn declared_len(asked: Asked<'_>, len: Option<i64>) -> Result<u64, BucketError> {
+    content_length(len).ok_or_else(|| lied(asked, "the response has no content length"))
 }
 
 pub(super) fn content_length(len: Option<i64>) -> Option<u64> {

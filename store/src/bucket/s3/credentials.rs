@@ -22,13 +22,8 @@ pub struct CredentialsError(#[source] Option<SdkError>);
 impl Credentials {
     /// A fixed key. Surrounding white space is ignored.
     pub fn new(key_id: &str, secret: &str) -> Credentials {
-        let key = aws_credential_types::Credentials::new(
-            key_id.trim(),
-            secret.trim(),
-            None,
-            None,
-            "attic-node",
-        );
+        let (key_id, secret) = (key_id.trim(), secret.trim());
+        let key = aws_credential_types::Credentials::new(key_id, secret, None, None, "attic-node");
         Credentials(SharedCredentialsProvider::new(key))
     }
 
@@ -71,11 +66,8 @@ impl ProvideCredentials for Chain {
                 .build()
         };
         future::ProvideCredentials::new(async move {
-            self.built
-                .get_or_init(build)
-                .await
-                .provide_credentials()
-                .await
+            let chain = self.built.get_or_init(build).await;
+            chain.provide_credentials().await
         })
     }
 }

@@ -29,12 +29,10 @@ pub(super) enum Failure {
     BreakerOpen(String),
     /// Nothing was sent: there was no connection.
     NotSent(String),
-    /// The request was at least partly sent, and the connection closed without a response.
-    Silent(String),
+    /// The request was at least partly sent; the connection closed or the server failed.
+    Broken(String),
     /// The request was at least partly sent, and timed out.
     TooLate(String),
-    /// The server reported an internal error.
-    Broken(String),
     /// The server is throttling.
     Busy {
         /// The `Retry-After` delay.
@@ -48,28 +46,22 @@ pub(super) enum Failure {
     Answered(BucketError),
 }
 
+impl From<BucketError> for Failure {
+    fn from(error: BucketError) -> Failure {
+        Failure::Answered(error)
+    }
+}
+
 impl Failure {
     pub(super) fn is_worth_repeating(&self) -> bool {
-        match self {
-            Failure::NotSent(_)
-            | Failure::Silent(_)
-            | Failure::TooLate(_)
-            | Failure::Broken(_)
-            | Failure::Busy { .. }
-            | Failure::Cut(_) => true,
-            Failure::BreakerOpen(_) | Failure::Answered(_) => false,
-        }
+        !matches!(self, Failure::BreakerOpen(_) | Failure::Answered(_))
     }
 
     /// Whether the request may have been applied, or may still be.
     pub(super) fn may_be_done(&self) -> bool {
         match self {
-            Failure::Silent(_) | Failure::TooLate(_) | Failure::Broken(_) => true,
             Failure::Busy { is_certain, .. } => !is_certain,
-            Failure::BreakerOpen(_)
-            | Failure::NotSent(_)
-            | Failure::Cut(_)
-            | Failure::Answered(_) => false,
+            _ => matches!(self, Failure::TooLate(_) | Failure::Broken(_)),
         }
     }
 
@@ -77,7 +69,6 @@ impl Failure {
     pub(super) fn outage(&self) -> Option<&str> {
         match self {
             Failure::NotSent(reason)
-            | Failure::Silent(reason)
             | Failure::TooLate(reason)
             | Failure::Broken(reason)
             | Failure::Cut(reason) => Some(reason),
@@ -96,22 +87,19 @@ impl Failure {
     /// Converts the last attempt's failure to the caller's error. `may_be_done` covers all
     /// attempts.
     pub(super) fn error(self, asked: Asked<'_>, may_be_done: bool) -> BucketError {
-        let writes = matches!(asked.operation, Operation::Put | Operation::Delete);
+        let is_unclear = asked.operation.writes() && may_be_done;
         let bucket = asked.bucket.to_owned();
         let reason = match self {
             Failure::Answered(error) => return error,
             Failure::Cut(reason) => return lied(asked, &reason),
-            Failure::Busy { .. } if !(writes && may_be_done) => {
-                return BucketError::Busy { bucket };
-            }
+            Failure::Busy { .. } if !is_unclear => return BucketError::Busy { bucket },
             Failure::Busy { .. } => "the server is busy".to_owned(),
             Failure::BreakerOpen(reason)
             | Failure::NotSent(reason)
-            | Failure::Silent(reason)
             | Failure::TooLate(reason)
             | Failure::Broken(reason) => reason,
         };
-        if writes && may_be_done {
+        if is_unclear {
             return BucketError::Unclear {
                 operation: asked.operation,
                 key: asked.key.to_owned(),
@@ -142,13 +130,13 @@ where
             Failure::NotSent("connect timed out".to_owned())
         }
         SdkError::DispatchFailure(_) if was_refused(&error) => Failure::NotSent(innermost(&error)),
-        SdkError::DispatchFailure(_) => Failure::Silent(innermost(&error)),
+        SdkError::DispatchFailure(_) => Failure::Broken(innermost(&error)),
         SdkError::ResponseError(response) if response.raw().status().is_success() => {
-            Failure::Silent(innermost(&error))
+            Failure::Broken(innermost(&error))
         }
         _ => match error.raw_response() {
             Some(response) => classify(asked, ahead, &Answered::of(response, &error)),
-            None => Failure::Silent(innermost(&error)),
+            None => Failure::Broken(innermost(&error)),
         },
     }
 }
@@ -186,42 +174,34 @@ impl Answered {
 }
 
 /// Classifies an error response.
-fn classify(asked: Asked<'_>, ahead: Option<i64>, said: &Answered) -> Failure {
+fn classify(asked: Asked<'_>, ahead: Option<i64>, answer: &Answered) -> Failure {
     let (bucket, key) = (asked.bucket.to_owned(), asked.key.to_owned());
     let is_object = !matches!(asked.operation, Operation::Put | Operation::List);
-    let is_one_of = |codes: &[&str]| codes.contains(&said.code.as_str());
-    if said.status == 429 || is_one_of(&CODES_OF_BUSY) {
-        let is_certain = true;
-        return Failure::Busy {
-            pause: said.retry_after,
-            is_certain,
-        };
+    let is_one_of = |codes: &[&str]| codes.contains(&answer.code.as_str());
+    let pause = answer.retry_after;
+    let is_certain = answer.status == 429 || is_one_of(&CODES_OF_BUSY);
+    if is_certain || (answer.status == 503 && pause.is_some()) {
+        return Failure::Busy { pause, is_certain };
     }
-    if said.status == 503 && said.retry_after.is_some() {
-        return Failure::Busy {
-            pause: said.retry_after,
-            is_certain: false,
-        };
-    }
-    if said.status >= 500 || said.status == 408 || said.code == "RequestTimeout" {
-        return Failure::Broken(said.reason());
+    if answer.status >= 500 || answer.status == 408 || answer.code == "RequestTimeout" {
+        return Failure::Broken(answer.reason());
     }
     let is_skewed = ahead.is_some_and(|ahead| ahead.unsigned_abs() > SKEW_SECONDS_MAX);
-    let is_denied = matches!(said.status, 401 | 403) || is_one_of(&CODES_OF_DENIED);
-    Failure::Answered(match said.status {
-        _ if said.code == "NoSuchBucket" => BucketError::NoBucket { bucket },
-        _ if said.code == "InvalidObjectState" => BucketError::Archived { key },
-        _ if said.code == "RequestTimeTooSkewed" || (is_denied && is_skewed) => {
+    let is_denied = matches!(answer.status, 401 | 403) || is_one_of(&CODES_OF_DENIED);
+    Failure::Answered(match answer.status {
+        _ if answer.code == "NoSuchBucket" => BucketError::NoBucket { bucket },
+        _ if answer.code == "InvalidObjectState" => BucketError::Archived { key },
+        _ if answer.code == "RequestTimeTooSkewed" || (is_denied && is_skewed) => {
             let ahead = skew(ahead);
             BucketError::ClockSkew { bucket, ahead }
         }
         _ if is_denied => {
-            let reason = said.reason();
+            let reason = answer.reason();
             BucketError::Denied { bucket, reason }
         }
         404 if is_object => BucketError::NotFound { key },
-        416 => truncated(asked, said.content_range.as_deref()),
-        _ => other(asked, said.reason()),
+        416 => truncated(asked, answer.content_range.as_deref()),
+        _ => other(asked, answer.reason()),
     })
 }
 
@@ -266,17 +246,10 @@ fn other(asked: Asked<'_>, reason: String) -> BucketError {
 
 /// Whether the connection could not be made, so that nothing was sent.
 fn was_refused(error: &(dyn Error + 'static)) -> bool {
-    causes(error).any(|cause| {
-        let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-        matches!(
-            kind,
-            Some(
-                io::ErrorKind::ConnectionRefused
-                    | io::ErrorKind::HostUnreachable
-                    | io::ErrorKind::NetworkUnreachable
-            )
-        )
-    })
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
+    causes(error)
+        .filter_map(|cause| cause.downcast_ref().map(io::Error::kind))
+        .any(|kind| [ConnectionRefused, HostUnreachable, NetworkUnreachable].contains(&kind))
 }
 
 /// The root cause's message.
@@ -291,11 +264,8 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 /// Sanitizes untrusted text for a log line.
 fn plain(text: &str) -> String {
-    let text = text.chars().map(|c| if c.is_control() { ' ' } else { c });
-    text.take(TEXT_LEN_MAX)
-        .collect::<String>()
-        .trim()
-        .to_owned()
+    let text: String = text.chars().take(TEXT_LEN_MAX).collect();
+    text.replace(char::is_control, " ").trim().to_owned()
 }
 
 /// Error codes that mean throttling, regardless of status.
@@ -338,15 +308,15 @@ mod tests {
     }
 
     /// The caller's error when a single attempt gets this response.
-    fn heard(operation: Operation, status: u16, code: &str, retry_after: Option<u64>) -> String {
-        let words = Answered {
+    fn outcome(operation: Operation, status: u16, code: &str, retry_after: Option<u64>) -> String {
+        let answer = Answered {
             status,
             code: code.to_owned(),
-            message: "as I say".to_owned(),
+            message: "the message".to_owned(),
             retry_after: retry_after.map(Duration::from_secs),
             content_range: None,
         };
-        let failure = classify(asked(operation), Some(3), &words);
+        let failure = classify(asked(operation), Some(3), &answer);
         let repeats = if failure.is_worth_repeating() {
             "again, "
         } else {
@@ -354,11 +324,7 @@ mod tests {
         };
         let may_be_done = failure.may_be_done();
         let error = format!("{:?}", failure.error(asked(operation), may_be_done));
-        let name = error
-            .split([' ', '('])
-            .next()
-            .unwrap_or_default()
-            .to_owned();
+        let name = error.split([' ', '(']).next().unwrap_or_default();
         format!("{repeats}{name}")
     }
 
@@ -393,20 +359,24 @@ mod tests {
             (Put, 507, "", None, "again, Unclear"),
         ];
         for (operation, status, code, retry_after, expected) in rows {
-            let heard = heard(operation, status, code, retry_after);
-            assert_eq!(heard, expected, "{operation} {status} {code}");
+            let outcome = outcome(operation, status, code, retry_after);
+            assert_eq!(outcome, expected, "{operation} {status} {code}");
         }
     }
 
     #[test]
     fn denial_with_a_large_clock_offset_is_clock_skew() {
-        let words = Answered {
+        let answer = Answered {
             status: 403,
             code: "AccessDenied".to_owned(),
             ..Answered::default()
         };
-        let heard = |ahead| classify(asked(Operation::Put), ahead, &words);
-        let text = |ahead| heard(ahead).error(asked(Operation::Put), false).to_string();
+        let outcome = |ahead| classify(asked(Operation::Put), ahead, &answer);
+        let text = |ahead| {
+            outcome(ahead)
+                .error(asked(Operation::Put), false)
+                .to_string()
+        };
         assert!(text(Some(3600)).contains("which is 3600 s behind the server's"));
         assert!(text(Some(-3600)).contains("which is 3600 s ahead of the server's"));
         assert!(text(Some(60)).contains("refuses access: status 403, AccessDenied"));
@@ -415,10 +385,10 @@ mod tests {
 
     #[test]
     fn untrusted_text_is_sanitized() {
-        let said = plain(&format!("  a\r\nb\u{1b}[31m{}", "x".repeat(1000)));
+        let answer = plain(&format!("  a\r\nb\u{1b}[31m{}", "x".repeat(1000)));
         assert!(
-            said.starts_with("a  b [31m") && said.chars().count() <= TEXT_LEN_MAX,
-            "{said}"
+            answer.starts_with("a  b [31m") && answer.chars().count() <= TEXT_LEN_MAX,
+            "{answer}"
         );
     }
 }

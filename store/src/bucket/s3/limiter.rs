@@ -20,8 +20,7 @@ pub(super) struct Place<'a> {
     halvings: u64,
 }
 
-/// The window arithmetic. Pure.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Window {
     len: usize,
     /// Responses counted towards the next slot.
@@ -35,7 +34,10 @@ impl Limiter {
     pub(super) fn new() -> Limiter {
         Limiter {
             places: Semaphore::new(WINDOW_START),
-            window: Mutex::new(Window::new()),
+            window: Mutex::new(Window {
+                len: WINDOW_START,
+                ..Window::default()
+            }),
         }
     }
 
@@ -52,72 +54,45 @@ impl Limiter {
 }
 
 impl Place<'_> {
-    /// Records a response that was not throttled.
+    /// Records a response that was not throttled. A full window of them adds one slot.
     pub(super) fn answered(&self) {
-        let grown = self.limiter.window.lock().answered(self.halvings);
-        self.limiter.places.add_permits(grown);
+        let mut window = self.limiter.window.lock();
+        if self.halvings != window.halvings || window.len >= WINDOW_MAX {
+            return;
+        }
+        window.answers += 1;
+        if window.answers >= window.len {
+            window.answers = 0;
+            window.len += 1;
+            match window.debt {
+                0 => self.limiter.places.add_permits(1),
+                _ => window.debt -= 1,
+            }
+        }
     }
 
+    /// Halves the window, unless it was halved since the request began. Concurrent requests are
+    /// throttled together and count once.
     pub(super) fn throttled(&self) {
         let mut window = self.limiter.window.lock();
-        window.throttled(self.halvings);
-        let taken = self.limiter.places.forget_permits(window.debt);
-        window.debt -= taken;
+        if self.halvings == window.halvings {
+            window.halvings += 1;
+            window.answers = 0;
+            let len = (window.len / 2).max(WINDOW_MIN);
+            window.debt += window.len - len;
+            window.len = len;
+        }
+        window.debt -= self.limiter.places.forget_permits(window.debt);
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let mut window = self.limiter.window.lock();
-        if window.debt > 0 {
+        if let Some(permit) = self.permit.take_if(|_| window.debt > 0) {
             window.debt -= 1;
-            self.permit
-                .take()
-                .into_iter()
-                .for_each(SemaphorePermit::forget);
+            permit.forget();
         }
-    }
-}
-
-impl Window {
-    fn new() -> Window {
-        Window {
-            len: WINDOW_START,
-            answers: 0,
-            debt: 0,
-            halvings: 0,
-        }
-    }
-
-    /// Grows by one slot per full window of responses. Returns the number of permits to add now.
-    fn answered(&mut self, halvings: u64) -> usize {
-        if halvings != self.halvings || self.len >= WINDOW_MAX {
-            return 0;
-        }
-        self.answers += 1;
-        if self.answers < self.len {
-            return 0;
-        }
-        self.answers = 0;
-        self.len += 1;
-        if self.debt > 0 {
-            self.debt -= 1;
-            return 0;
-        }
-        1
-    }
-
-    /// Halves the window, unless it was halved since the request began. Concurrent requests are
-    /// throttled together and count once.
-    fn throttled(&mut self, halvings: u64) {
-        if halvings != self.halvings {
-            return;
-        }
-        self.halvings += 1;
-        self.answers = 0;
-        let len = (self.len / 2).max(WINDOW_MIN);
-        self.debt += self.len - len;
-        self.len = len;
     }
 }
 

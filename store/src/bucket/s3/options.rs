@@ -1,7 +1,6 @@
 //! Bucket options and SDK client setup.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use aws_sdk_s3::Client;
@@ -16,7 +15,7 @@ use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 use thiserror::Error;
 
 use super::super::is_key_prefix;
-use super::clock::{ClockReader, ServerClock};
+use super::clock::ServerClock;
 use super::credentials::Credentials;
 use super::policy::Policy;
 
@@ -64,10 +63,8 @@ pub enum S3OptionsError {
 impl S3Options {
     /// Validates the options without contacting the server.
     pub fn check(&self) -> Result<(), S3OptionsError> {
-        if let Some(endpoint) = self
-            .endpoint
-            .as_ref()
-            .filter(|endpoint| !is_endpoint(endpoint))
+        if let Some(endpoint) = &self.endpoint
+            && !is_endpoint(endpoint)
         {
             return Err(S3OptionsError::Endpoint(endpoint.clone()));
         }
@@ -81,28 +78,22 @@ impl S3Options {
         if !is_key_prefix(&self.prefix) || self.prefix.starts_with('/') {
             return Err(S3OptionsError::Prefix(self.prefix.clone()));
         }
-        match self
-            .region
-            .as_ref()
-            .filter(|region| !is_name(region, 1..64))
-        {
-            Some(region) => Err(S3OptionsError::Region(region.clone())),
-            None => Ok(()),
+        match &self.region {
+            Some(region) if !is_name(region, 1..64) => Err(S3OptionsError::Region(region.clone())),
+            _ => Ok(()),
         }
     }
 }
 
 fn is_endpoint(text: &str) -> bool {
-    let rest = text
-        .strip_prefix("http://")
-        .or_else(|| text.strip_prefix("https://"));
+    let Some(("http" | "https", rest)) = text.split_once("://") else {
+        return false;
+    };
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'@' | b'?' | b'#');
-    rest.is_some_and(|rest| {
-        !rest.is_empty() && !rest.starts_with('/') && rest.bytes().all(is_plain)
-    })
+    !rest.is_empty() && !rest.starts_with('/') && rest.bytes().all(is_plain)
 }
 
-pub(super) fn client(options: &S3Options, clock: &Arc<ServerClock>) -> Client {
+pub(super) fn client(options: &S3Options, clock: &ServerClock) -> Client {
     let region = options.region.clone().unwrap_or_else(|| REGION.to_owned());
 
     let times = TimeoutConfig::builder().connect_timeout(options.policy.connect_time_max);
@@ -118,17 +109,14 @@ pub(super) fn client(options: &S3Options, clock: &Arc<ServerClock>) -> Client {
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
         .http_client(http_client(options))
-        .interceptor(ClockReader(Arc::clone(clock)));
+        .interceptor(clock.clone());
     config.set_endpoint_url(options.endpoint.clone());
     Client::from_conf(config.build())
 }
 
 /// The SDK's HTTP client. Plain HTTP skips the system certificates, which may be missing.
 fn http_client(options: &S3Options) -> SharedHttpClient {
-    let is_plain = options
-        .endpoint
-        .as_ref()
-        .is_some_and(|url| url.starts_with("http://"));
+    let is_plain = matches!(&options.endpoint, Some(url) if url.starts_with("http://"));
     let roots = TrustStore::empty().with_native_roots(!is_plain);
     let context = TlsContext::builder().with_trust_store(roots).build();
     aws_smithy_http_client::Builder::new()

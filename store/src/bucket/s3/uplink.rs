@@ -10,7 +10,7 @@ pub(super) struct Uplink {
 impl Uplink {
     /// Records a successful upload. Small uploads are ignored because latency dominates them.
     pub(super) fn sent(&mut self, len: usize, took: Duration) {
-        if len >= TELLING_LEN {
+        if len >= MEASURED_LEN_MIN {
             let millis = took.as_millis().max(1);
             let speed = len as u128 * 1000 / millis;
             self.bytes_per_second = Some(u64::try_from(speed).unwrap_or(u64::MAX));
@@ -28,7 +28,7 @@ impl Uplink {
     }
 }
 
-const TELLING_LEN: usize = 128 << 10;
+const MEASURED_LEN_MIN: usize = 128 << 10;
 
 #[cfg(test)]
 mod tests {
