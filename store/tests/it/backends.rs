@@ -9,19 +9,25 @@ mod format;
 mod index_damage;
 mod journey;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::frame::FrameEncoder;
 use attic_store::nar::NarWriter;
-use attic_store::record::PathRow;
+use attic_store::record::{PathRow, Pin};
 use attic_store::{
-    CacheName, Imported, Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash,
+    Assembled, CacheName, ChunkId, CollectOptions, CollectReport, Imported, Lease, NarHash,
+    NarReader, Options, PathInfo, Store, StorePath, StorePathHash, VerifyOptions, VerifyReport,
 };
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
+
+const FULL: CollectOptions = CollectOptions {
+    dry_run: false,
+    full: true,
+};
 
 /// A store in a temporary folder, with small packs so that tests see many.
 struct Fixture {
@@ -48,6 +54,15 @@ impl Fixture {
             store: Some(store),
             options,
         }
+    }
+
+    /// With packs of this length, and optionally a cap that leaves `room` bytes for them.
+    fn with_packs(pack_len_target: u64, room: Option<u64>) -> Fixture {
+        Fixture::with(Options {
+            pack_len_target,
+            size_cap: room.map(|room| room + derived_allowance()),
+            ..Options::default()
+        })
     }
 
     fn store(&self) -> &Store {
@@ -78,6 +93,29 @@ impl Fixture {
         row
     }
 
+    /// Publishes paths `0..count`, each with `len` bytes of noise, and returns their NARs.
+    fn publish_noise(&self, count: u8, seed: u64, len: usize) -> Vec<Vec<u8>> {
+        let publish = |index| {
+            let nar = nar_of(&noise(seed + u64::from(index), len));
+            self.publish(index, &nar, &[]);
+            nar
+        };
+        (0..count).map(publish).collect()
+    }
+
+    fn remove(&self, index: u8) {
+        let hashes = [*path(index).hash()];
+        self.store().remove(&cache(), &hashes).expect("removes");
+    }
+
+    fn collect(&self) -> CollectReport {
+        self.store().collect(&FULL).expect("collects")
+    }
+
+    fn paths(&self) -> Vec<PathRow> {
+        self.store().paths(&cache(), None, 1_000).expect("lists")
+    }
+
     /// The whole `.nar.zst` and the whole NAR, if the store has it.
     fn read(&self, hash: &NarHash) -> Option<(Vec<u8>, Vec<u8>)> {
         let reader = self.store().open_nar(hash).expect("opens")?;
@@ -96,10 +134,7 @@ impl Fixture {
     }
 
     fn verify_is_clean(&self) {
-        let report = self
-            .store()
-            .verify(&Default::default(), &mut |_| {})
-            .expect("verifies");
+        let report = verify(self.store(), false);
         assert!(report.is_clean(), "{report:?}");
     }
 
@@ -113,6 +148,65 @@ impl Fixture {
         packs.sort();
         packs
     }
+}
+
+fn verify(store: &Store, repair: bool) -> VerifyReport {
+    let report = store.verify(&VerifyOptions { repair }, &mut |_| {});
+    report.expect("verifies")
+}
+
+fn visible(store: &Store, index: u8) -> bool {
+    let row = store.path(&cache(), path(index).hash());
+    row.expect("reads").is_some()
+}
+
+fn open_nar(store: &Store, hash: &NarHash) -> NarReader {
+    store.open_nar(hash).expect("opens").expect("NAR is here")
+}
+
+fn read_nar(store: &Store, hash: &NarHash) -> Vec<u8> {
+    drain(open_nar(store, hash).plain(0..u64::MAX)).expect("reads")
+}
+
+fn put_chunk(store: &Store, lease: &Lease, chunk: &[u8]) -> ChunkId {
+    let (id, raw_len) = (ChunkId::of(chunk), chunk.len() as u32);
+    let frame = FrameEncoder::new().encode(chunk).expect("encodes");
+    store.put_frame(lease, id, raw_len, &frame).expect("stores");
+    id
+}
+
+fn assemble(store: &Store, lease: &Lease, ids: &[ChunkId]) -> Imported {
+    match store.assemble(lease, ids, &mut |_, _| {}) {
+        Ok(Assembled::Done(imported)) => imported,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn publish(store: &Store, index: u8, nar: &Imported, published_at: u64) {
+    let row = path_row(index, nar, &[], published_at);
+    store.publish(vec![row]).expect("publishes");
+}
+
+fn assert_below_cap(fixture: &Fixture) {
+    let usage = fixture.store().usage();
+    let size = usage.pack_bytes + usage.derived_bytes;
+    let cap = usage.size_cap.expect("a cap");
+    assert!(size <= cap + cap / 100, "{size} of {cap} bytes");
+}
+
+fn pin_of(name: &str, index: u8, keep: u32, created_at: u64) -> Pin {
+    Pin {
+        cache: cache(),
+        name: name.into(),
+        path: path(index),
+        keep,
+        created_at,
+    }
+}
+
+fn truncate(file: &Path, len: u64) {
+    let file = fs::File::options().write(true).open(file);
+    file.and_then(|file| file.set_len(len)).expect("cuts");
 }
 
 fn drain(mut blocks: attic_store::BlockReader) -> Result<Vec<u8>, attic_store::StoreError> {
@@ -145,10 +239,7 @@ fn path_row(index: u8, nar: &Imported, references: &[u8], published_at: u64) -> 
             path: path(index),
             nar_hash: nar.nar_hash,
             nar_size: nar.nar_size,
-            references: references
-                .iter()
-                .map(|index| path(*index))
-                .collect::<BTreeSet<_>>(),
+            references: references.iter().copied().map(path).collect(),
             deriver: None,
             ca: None,
             signatures: Vec::new(),

@@ -10,6 +10,15 @@ use attic_store::bucket::memory::{Chances, Fault, MemoryBucket};
 use attic_store::bucket::{Bucket, BucketError, Operation};
 use bytes::Bytes;
 
+/// Asserts that an outcome is this variant of [`BucketError`].
+macro_rules! assert_fails {
+    ($outcome:expr, $variant:ident) => {
+        let got = $outcome;
+        assert!(matches!(got, Err(BucketError::$variant { .. })), "{got:?}");
+    };
+}
+pub(crate) use assert_fails;
+
 fn body(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
@@ -45,28 +54,11 @@ async fn memory_bucket_passes_the_conformance_suite() {
 async fn a_lost_request_is_never_applied() {
     let bucket = filled().await;
     bucket.script([Some(Fault::RequestLost); 5]);
-    let put = bucket.put("new", body("x")).await;
-    assert!(matches!(put, Err(BucketError::Unclear { .. })), "{put:?}");
-    let delete = bucket.delete("here").await;
-    assert!(
-        matches!(delete, Err(BucketError::Unclear { .. })),
-        "{delete:?}"
-    );
-    let get = bucket.get("here", 10).await;
-    assert!(
-        matches!(get, Err(BucketError::Unreachable { .. })),
-        "{get:?}"
-    );
-    let head = bucket.head("here").await;
-    assert!(
-        matches!(head, Err(BucketError::Unreachable { .. })),
-        "{head:?}"
-    );
-    let list = bucket.list("", None).await;
-    assert!(
-        matches!(list, Err(BucketError::Unreachable { .. })),
-        "{list:?}"
-    );
+    assert_fails!(bucket.put("new", body("x")).await, Unclear);
+    assert_fails!(bucket.delete("here").await, Unclear);
+    assert_fails!(bucket.get("here", 10).await, Unreachable);
+    assert_fails!(bucket.head("here").await, Unreachable);
+    assert_fails!(bucket.list("", None).await, Unreachable);
     assert_eq!(bucket.settle(), 0);
     assert_eq!(keys(&bucket).await, ["here"]);
 }
@@ -75,13 +67,8 @@ async fn a_lost_request_is_never_applied() {
 async fn a_request_whose_answer_is_lost_is_applied() {
     let bucket = filled().await;
     bucket.script([Some(Fault::AnswerLost); 2]);
-    let put = bucket.put("new", body("x")).await;
-    assert!(matches!(put, Err(BucketError::Unclear { .. })), "{put:?}");
-    let delete = bucket.delete("here").await;
-    assert!(
-        matches!(delete, Err(BucketError::Unclear { .. })),
-        "{delete:?}"
-    );
+    assert_fails!(bucket.put("new", body("x")).await, Unclear);
+    assert_fails!(bucket.delete("here").await, Unclear);
     assert_eq!(keys(&bucket).await, ["new"]);
 }
 
@@ -89,11 +76,7 @@ async fn a_request_whose_answer_is_lost_is_applied() {
 async fn a_late_request_is_applied_after_later_ones() {
     let bucket = filled().await;
     bucket.script_next(Operation::Delete, Fault::Late { requests: 2 });
-    let delete = bucket.delete("here").await;
-    assert!(
-        matches!(delete, Err(BucketError::Unclear { .. })),
-        "{delete:?}"
-    );
+    assert_fails!(bucket.delete("here").await, Unclear);
     let other = bucket.beside();
     assert_eq!(other.head("here").await, Ok(Some(6)));
     other
@@ -103,15 +86,14 @@ async fn a_late_request_is_applied_after_later_ones() {
     assert_eq!(other.head("here").await, Ok(None));
 
     bucket.script([Some(Fault::Late { requests: 9 })]);
-    let put = bucket.put("new", body("x")).await;
-    assert!(matches!(put, Err(BucketError::Unclear { .. })), "{put:?}");
+    assert_fails!(bucket.put("new", body("x")).await, Unclear);
     assert_eq!(keys(&bucket).await, Vec::<String>::new());
     assert_eq!(bucket.settle(), 1);
     assert_eq!(keys(&bucket).await, ["new"]);
 }
 
 #[tokio::test]
-async fn a_repeated_write_brings_back_what_was_deleted() {
+async fn a_repeated_write_restores_a_deleted_object() {
     let bucket = MemoryBucket::new();
     bucket.script([Some(Fault::Repeated { requests: 1 })]);
     bucket.put("zombie", body("x")).await.expect("answered");
@@ -123,11 +105,9 @@ async fn a_repeated_write_brings_back_what_was_deleted() {
 async fn a_busy_server_changes_nothing_and_is_counted() {
     let bucket = filled().await;
     bucket.script([Some(Fault::Busy), None, Some(Fault::Busy)]);
-    let put = bucket.put("new", body("x")).await;
-    assert!(matches!(put, Err(BucketError::Busy { .. })), "{put:?}");
+    assert_fails!(bucket.put("new", body("x")).await, Busy);
     assert_eq!(keys(&bucket).await, ["here"]);
-    let get = bucket.get("here", 10).await;
-    assert!(matches!(get, Err(BucketError::Busy { .. })), "{get:?}");
+    assert_fails!(bucket.get("here", 10).await, Busy);
     let counters = bucket.counters();
     assert_eq!((counters.put.throttled, counters.put.failures), (1, 1));
     assert_eq!((counters.get.throttled, counters.get.bytes), (1, 0));

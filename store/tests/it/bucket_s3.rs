@@ -11,6 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::bucket::assert_fails;
+
 /// A scripted reaction to a request.
 #[derive(Clone, Debug)]
 enum Reply {
@@ -45,12 +47,7 @@ impl Script {
     }
 
     fn bucket(&self) -> S3Bucket {
-        let options = S3Options {
-            endpoint: Some(format!("http://{}", self.address)),
-            policy: impatient(),
-            ..options()
-        };
-        S3Bucket::new(options).expect("right options")
+        bucket_at(&self.address, Policy::default().attempt_time_max)
     }
 
     /// First lines of the requests so far.
@@ -132,14 +129,21 @@ fn options() -> S3Options {
     }
 }
 
-/// Minimal backoff. Tests that wait for a timeout shorten it themselves.
-fn impatient() -> Policy {
-    Policy {
+/// A client with minimal backoff.
+fn bucket_at(address: &str, attempt_time_max: Duration) -> S3Bucket {
+    let policy = Policy {
         tries_max: 3,
         pause_first: Duration::from_millis(1),
         pause_max: Duration::from_millis(5),
+        attempt_time_max,
         ..Policy::default()
-    }
+    };
+    let options = S3Options {
+        endpoint: Some(format!("http://{address}")),
+        policy,
+        ..options()
+    };
+    S3Bucket::new(options).expect("right options")
 }
 
 fn reply(status: &str, headers: &str, body: &str) -> Reply {
@@ -149,14 +153,18 @@ fn reply(status: &str, headers: &str, body: &str) -> Reply {
 }
 
 fn error(status: &str, code: &str) -> Reply {
-    let body = format!("<Error><Code>{code}</Code><Message>as I say</Message></Error>");
+    let body = format!("<Error><Code>{code}</Code><Message>the message</Message></Error>");
     reply(status, "", &body)
 }
 
 /// `body` as the part of an object that begins at `first`.
 fn part(first: u64, body: &str, total: &str) -> Reply {
     let last = first + body.len() as u64 - 1;
-    let header = format!("Content-Range: bytes {first}-{last}/{total}\r\n");
+    partial(&format!("bytes {first}-{last}/{total}"), body)
+}
+
+fn partial(range: &str, body: &str) -> Reply {
+    let header = format!("Content-Range: {range}\r\n");
     reply("206 Partial Content", &header, body)
 }
 
@@ -166,16 +174,16 @@ fn raw(text: &str) -> Reply {
 
 fn listing(is_truncated: bool, keys: &[&str]) -> Reply {
     let truncated = format!("<IsTruncated>{is_truncated}</IsTruncated>");
-    listing_that_says(&truncated, keys)
+    listing_with(&truncated, keys)
 }
 
 /// A page without keys that is not the last one.
 fn listing_without_keys(continuation: &str) -> Reply {
     let next = format!("<NextContinuationToken>{continuation}</NextContinuationToken>");
-    listing_that_says(&format!("<IsTruncated>true</IsTruncated>{next}"), &[])
+    listing_with(&format!("<IsTruncated>true</IsTruncated>{next}"), &[])
 }
 
-fn listing_that_says(what: &str, keys: &[&str]) -> Reply {
+fn listing_with(fields: &str, keys: &[&str]) -> Reply {
     let objects: String = keys
         .iter()
         .map(|key| {
@@ -185,7 +193,7 @@ fn listing_that_says(what: &str, keys: &[&str]) -> Reply {
             )
         })
         .collect();
-    let body = format!("<ListBucketResult><Name>attic</Name>{what}{objects}</ListBucketResult>");
+    let body = format!("<ListBucketResult><Name>attic</Name>{fields}{objects}</ListBucketResult>");
     reply("200 OK", "", &body)
 }
 
@@ -230,26 +238,10 @@ async fn a_range_is_exactly_what_was_asked_for_or_an_error() {
         reply("200 OK", "", "abcdefghi"),
         reply("200 OK", "", "cdef"),
         // A length that does not fit the range.
-        reply(
-            "206 Partial Content",
-            "Content-Range: bytes 2-5/9\r\n",
-            "cdefg",
-        ),
-        reply(
-            "206 Partial Content",
-            "Content-Range: bytes 2-5/9\r\n",
-            "cde",
-        ),
-        reply(
-            "206 Partial Content",
-            "Content-Range: everything\r\n",
-            "cdef",
-        ),
-        reply(
-            "206 Partial Content",
-            "Content-Range: bytes 5-2/9\r\n",
-            "cdef",
-        ),
+        partial("bytes 2-5/9", "cdefg"),
+        partial("bytes 2-5/9", "cde"),
+        partial("everything", "cdef"),
+        partial("bytes 5-2/9", "cdef"),
     ];
     for lie in lies {
         let (got, requests) = range_read(vec![lie.clone()]).await;
@@ -271,8 +263,8 @@ async fn a_truncated_body_is_retried_and_then_an_error() {
     let (got, requests) = range_read(vec![cut]).await;
     let error = got.expect_err("never whole");
     assert!(matches!(error, BucketError::Lied { .. }), "{error:?}");
-    let said = error.to_string();
-    assert!(said.contains("announced 4 bytes and sent 2"), "{said}");
+    let text = error.to_string();
+    assert!(text.contains("announced 4 bytes and sent 2"), "{text}");
     assert_eq!(requests, 3);
 }
 
@@ -292,8 +284,7 @@ async fn no_more_of_an_object_is_read_than_was_asked_for() {
     let unknown =
         raw("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
     let script = Script::new(vec![unknown]).await;
-    let got = script.bucket().get("k", 1 << 20).await;
-    assert!(matches!(got, Err(BucketError::Lied { .. })), "{got:?}");
+    assert_fails!(script.bucket().get("k", 1 << 20).await, Lied);
 }
 
 #[tokio::test]
@@ -321,7 +312,7 @@ async fn writes_are_never_retried() {
     let script = Script::new(vec![error("503 Slow Down", "SlowDown")]).await;
     let bucket = script.bucket();
     let got = bucket.put("k", Bytes::from_static(b"body")).await;
-    assert!(matches!(got, Err(BucketError::Busy { .. })), "{got:?}");
+    assert_fails!(got, Busy);
     assert_eq!(script.seen().len(), 1);
     let counted = bucket.counters().put;
     assert_eq!(
@@ -333,23 +324,10 @@ async fn writes_are_never_retried() {
 #[tokio::test]
 async fn a_write_without_an_answer_in_time_is_unclear() {
     let script = Script::new(vec![Reply::Silence]).await;
-    let policy = Policy {
-        attempt_time_max: Duration::from_millis(50),
-        ..impatient()
-    };
-    let bucket = S3Bucket::new(S3Options {
-        endpoint: Some(format!("http://{}", script.address)),
-        policy,
-        ..options()
-    });
-    let bucket = bucket.expect("right options");
+    let bucket = bucket_at(&script.address, Duration::from_millis(50));
     let got = bucket.put("k", Bytes::from_static(b"body")).await;
-    assert!(matches!(got, Err(BucketError::Unclear { .. })), "{got:?}");
-    let got = bucket.get("k", 10).await;
-    assert!(
-        matches!(got, Err(BucketError::Unreachable { .. })),
-        "{got:?}"
-    );
+    assert_fails!(got, Unclear);
+    assert_fails!(bucket.get("k", 10).await, Unreachable);
 }
 
 /// Regression: a stalled body got the timeout of a whole transfer over a slow link.
@@ -357,22 +335,9 @@ async fn a_write_without_an_answer_in_time_is_unclear() {
 async fn an_answer_that_stops_is_noticed_soon() {
     let begun = b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\nabc".to_vec();
     let script = Script::new(vec![Reply::Stall(begun)]).await;
-    let policy = Policy {
-        attempt_time_max: Duration::from_millis(50),
-        ..impatient()
-    };
-    let bucket = S3Bucket::new(S3Options {
-        endpoint: Some(format!("http://{}", script.address)),
-        policy,
-        ..options()
-    });
-    let bucket = bucket.expect("right options");
+    let bucket = bucket_at(&script.address, Duration::from_millis(50));
     let got = timeout(Duration::from_secs(60), bucket.get("k", 1 << 30)).await;
-    let got = got.expect("not after hours");
-    assert!(
-        matches!(got, Err(BucketError::Unreachable { .. })),
-        "{got:?}"
-    );
+    assert_fails!(got.expect("not after hours"), Unreachable);
 }
 
 #[tokio::test]
@@ -381,31 +346,26 @@ async fn reads_and_deletions_are_retried() {
     let (got, requests) = range_read(vec![slow(), Reply::Close, part(2, "cdef", "9")]).await;
     assert_eq!((got, requests), (Ok(Bytes::from_static(b"cdef")), 3));
     let (got, requests) = range_read(vec![slow()]).await;
-    assert!(matches!(got, Err(BucketError::Busy { .. })), "{got:?}");
+    assert_fails!(got, Busy);
     assert_eq!(requests, 3);
     let (got, requests) = range_read(vec![error("500 Oops", "InternalError")]).await;
-    assert!(
-        matches!(got, Err(BucketError::Unreachable { .. })),
-        "{got:?}"
-    );
+    assert_fails!(got, Unreachable);
     assert_eq!(requests, 3);
 
     let script = Script::new(vec![Reply::Close, reply("204 No Content", "", "")]).await;
     assert_eq!(script.bucket().delete("k").await, Ok(()));
     // The first attempt may still be applied, although the retries were refused.
     let script = Script::new(vec![Reply::Close, slow()]).await;
-    let got = script.bucket().delete("k").await;
-    assert!(matches!(got, Err(BucketError::Unclear { .. })), "{got:?}");
+    assert_fails!(script.bucket().delete("k").await, Unclear);
     let script = Script::new(vec![error("404 Not Found", "NoSuchKey")]).await;
     assert_eq!(script.bucket().delete("k").await, Ok(()));
     let script = Script::new(vec![error("404 Not Found", "NoSuchBucket")]).await;
-    let got = script.bucket().delete("k").await;
-    assert!(matches!(got, Err(BucketError::NoBucket { .. })), "{got:?}");
+    assert_fails!(script.bucket().delete("k").await, NoBucket);
 }
 
 /// Deleted objects still take space in a versioned bucket.
 #[tokio::test]
-async fn a_deletion_tells_whether_old_versions_are_kept() {
+async fn a_deletion_shows_whether_old_versions_are_kept() {
     let keeps_versions = async |headers: &str| {
         let script = Script::new(vec![reply("204 No Content", headers, "")]).await;
         let bucket = script.bucket();
@@ -424,42 +384,25 @@ async fn breaker_opens_after_five_connection_failures() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("bind");
     let address = listener.local_addr().expect("bound");
     drop(listener);
-    let bucket = S3Bucket::new(S3Options {
-        endpoint: Some(format!("http://{address}")),
-        policy: impatient(),
-        ..options()
-    });
-    let bucket = bucket.expect("right options");
-    let got = bucket.put("k", Bytes::new()).await;
-    assert!(
-        matches!(got, Err(BucketError::Unreachable { .. })),
-        "{got:?}"
-    );
+    let bucket = bucket_at(&address.to_string(), Policy::default().attempt_time_max);
+    assert_fails!(bucket.put("k", Bytes::new()).await, Unreachable);
     assert_eq!(
         bucket.head("k").await.map_err(|error| error.is_passing()),
         Err(true)
     );
     assert_eq!(bucket.health().breaker_open_until, None);
-    let got = bucket.head("k").await;
-    assert!(
-        matches!(got, Err(BucketError::Unreachable { .. })),
-        "{got:?}"
-    );
+    assert_fails!(bucket.head("k").await, Unreachable);
     let health = bucket.health();
     assert!(health.breaker_open_until.is_some() && health.failing_since.is_some());
-    let said = health.last_error.expect("it failed");
+    let text = health.last_error.expect("it failed");
     assert!(
-        said.contains(&format!("attic at http://{address}")),
-        "{said}"
+        text.contains(&format!("attic at http://{address}")),
+        "{text}"
     );
-    assert!(said.contains("refused"), "{said}");
+    assert!(text.contains("refused"), "{text}");
     let before = bucket.counters();
     for _ in 0..10 {
-        let got = bucket.put("k", Bytes::new()).await;
-        assert!(
-            matches!(got, Err(BucketError::Unreachable { .. })),
-            "{got:?}"
-        );
+        assert_fails!(bucket.put("k", Bytes::new()).await, Unreachable);
     }
     assert_eq!(bucket.counters().put.requests, before.put.requests);
 }
@@ -533,10 +476,13 @@ async fn denials_give_the_cause_without_leaking_the_secret() {
     let script = Script::new(vec![error("403 Forbidden", "SignatureDoesNotMatch")]).await;
     let bucket = script.bucket();
     let got = bucket.get("k", 10).await.expect_err("refused");
-    let said = format!("{got} {got:?} {bucket:?} {:?}", bucket.health());
-    assert!(matches!(got, BucketError::Denied { .. }), "{said}");
-    assert!(said.contains("SignatureDoesNotMatch: as I say"), "{said}");
-    assert!(!said.contains("the-secret"), "{said}");
+    let text = format!("{got} {got:?} {bucket:?} {:?}", bucket.health());
+    assert!(matches!(got, BucketError::Denied { .. }), "{text}");
+    assert!(
+        text.contains("SignatureDoesNotMatch: the message"),
+        "{text}"
+    );
+    assert!(!text.contains("the-secret"), "{text}");
     assert_eq!(script.seen().len(), 1);
 
     // A denial from a server with a skewed clock.
@@ -544,12 +490,11 @@ async fn denials_give_the_cause_without_leaking_the_secret() {
     let date = "Date: Thu, 01 Jan 2015 00:00:00 GMT\r\n";
     let script = Script::new(vec![reply("403 Forbidden", date, body)]).await;
     let bucket = script.bucket();
-    let got = bucket.get("k", 10).await;
-    assert!(matches!(got, Err(BucketError::ClockSkew { .. })), "{got:?}");
+    assert_fails!(bucket.get("k", 10).await, ClockSkew);
     let ahead = bucket
         .health()
         .clock_ahead_seconds
-        .expect("it said the time");
+        .expect("the response has a date");
     assert!(ahead < -86_400 * 365, "{ahead}");
 }
 

@@ -58,7 +58,7 @@ pub fn dir_len(dir: &Path) -> Result<u64, Box<dyn Error>> {
     Ok(len)
 }
 
-/// Brings every file below `dir` into the page cache.
+/// Reads every file below `dir` into the page cache.
 pub fn warm(dir: &Path) -> Result<(), Box<dyn Error>> {
     for entry in read_dir(dir)? {
         let path = entry?.path();

@@ -2,15 +2,10 @@
 
 use std::io::Read;
 
+use attic_store::ChunkId;
 use attic_store::record::{Change, PackSalt, RecordHeader, RecordKind, Row};
-use attic_store::{Assembled, ChunkId, CollectOptions, VerifyOptions};
 
 use super::*;
-
-const FULL: CollectOptions = CollectOptions {
-    dry_run: false,
-    full: true,
-};
 
 fn one_large_pack() -> Options {
     Options {
@@ -18,13 +13,6 @@ fn one_large_pack() -> Options {
         upload_grace: Duration::ZERO,
         ..Options::default()
     }
-}
-
-fn visible(store: &Store, index: u8) -> bool {
-    store
-        .path(&cache(), path(index).hash())
-        .expect("reads")
-        .is_some()
 }
 
 /// A valid zstd frame that is not ours: raw blocks and a window of `1 << window_log` bytes.
@@ -95,9 +83,7 @@ fn records_inside_an_upload_are_not_taken_for_records() {
         .windows(forged.len())
         .position(|window| window == forged)
         .expect("verbatim");
-    let torn = fs::File::options().write(true).open(&pack).expect("opens");
-    torn.set_len((at + forged.len() + 5_000) as u64)
-        .expect("cuts");
+    truncate(&pack, (at + forged.len() + 5_000) as u64);
     fixture.reopen();
     assert!(!visible(fixture.store(), 9) && visible(fixture.store(), 1));
 }
@@ -112,7 +98,7 @@ fn a_removed_path_stays_removed_over_collection_and_crash() {
         let store = fixture.store();
         // The slow import has the pack with the row checked out while the path is removed.
         let act = Box::new(|| {
-            store.remove(&cache(), &[*path(1).hash()]).expect("removes");
+            fixture.remove(1);
             store.collect(&FULL).expect("collects");
             store.collect(&FULL).expect("collects");
         });
@@ -137,12 +123,9 @@ fn a_publish_after_collection_and_kill_holds() {
     for _ in 0..5 {
         fixture.publish(1, &nar, &[]);
     }
-    fixture
-        .store()
-        .remove(&cache(), &[*path(1).hash()])
-        .expect("removes");
-    fixture.store().collect(&FULL).expect("collects");
-    fixture.store().collect(&FULL).expect("collects");
+    fixture.remove(1);
+    fixture.collect();
+    fixture.collect();
     let image = tempfile::tempdir().expect("temporary folder");
     copy_dir(fixture.dir.path(), image.path());
     let store = Store::open(image.path(), one_large_pack()).expect("opens");
@@ -150,18 +133,12 @@ fn a_publish_after_collection_and_kill_holds() {
     assert_eq!(store.nar(&hash_of(&nar)).expect("reads"), None);
     let lease = store.lease();
     let imported = store.import(&lease, &mut &nar[..]).expect("imports");
-    store
-        .publish(vec![path_row(1, &imported, &[], 5)])
-        .expect("publishes");
+    publish(&store, 1, &imported, 5);
     assert!(visible(&store, 1));
-    let reader = store
-        .open_nar(&hash_of(&nar))
-        .expect("opens")
-        .expect("here");
-    assert!(drain(reader.plain(0..u64::MAX)).expect("reads") == nar);
+    assert!(read_nar(&store, &hash_of(&nar)) == nar);
 }
 
-/// G2: what is stored and served does not depend on how an uploader framed a chunk.
+/// G2: the stored and served bytes do not depend on how an uploader framed a chunk.
 #[test]
 fn foreign_frames_are_reencoded() {
     let theirs = Fixture::with(one_large_pack());
@@ -187,9 +164,7 @@ fn foreign_frames_are_reencoded() {
     };
     let lease = store.lease();
     let imported = store.import(&lease, &mut racing).expect("imports");
-    store
-        .publish(vec![path_row(1, &imported, &[], 5)])
-        .expect("publishes");
+    publish(store, 1, &imported, 5);
     theirs.assert_reads_back(&nar);
     assert_eq!(
         ours.import(&ours.store().lease(), &nar).file_hash,
@@ -219,15 +194,10 @@ fn a_slow_reader_does_not_hide_a_healed_nar() {
     }
     fixture.reopen();
     let store = fixture.store();
-    let reader = store
-        .open_nar(&hash_of(&nar))
-        .expect("opens")
-        .expect("here");
+    let reader = open_nar(store, &hash_of(&nar));
     let mut slow = reader.plain(0..u64::MAX);
     slow.next_block().expect("reads");
-    store
-        .verify(&VerifyOptions { repair: true }, &mut |_| {})
-        .expect("verifies");
+    verify(store, true);
     assert!(!visible(store, 1));
     let lease = store.lease();
     let frame = foreign_frame(late, 20);
@@ -235,15 +205,8 @@ fn a_slow_reader_does_not_hide_a_healed_nar() {
         .put_frame(&lease, ChunkId::of(late), late.len() as u32, &frame)
         .expect("stores");
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
-    let assembled = store
-        .assemble(&lease, &ids, &mut |_, _| {})
-        .expect("assembles");
-    let Assembled::Done(imported) = assembled else {
-        panic!("chunks missing")
-    };
-    store
-        .publish(vec![path_row(1, &imported, &[], 5)])
-        .expect("publishes");
+    let imported = assemble(store, &lease, &ids);
+    publish(store, 1, &imported, 5);
     while let Ok(Some(_)) = slow.next_block() {}
     assert!(visible(store, 1));
     fixture.assert_reads_back(&nar);

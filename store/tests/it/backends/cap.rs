@@ -1,6 +1,5 @@
 //! Near the size cap, pushes succeed and evict no more than necessary.
 
-use attic_store::record::Pin;
 use attic_store::{CollectOptions, ImportError, StoreError};
 
 use super::*;
@@ -25,24 +24,13 @@ fn push(fixture: &Fixture, closure: &[(u8, &[u8], &[u8])], time: u64) -> Result<
     Ok(())
 }
 
-fn assert_below_cap(fixture: &Fixture) {
-    let usage = fixture.store().usage();
-    let size = usage.pack_bytes + usage.derived_bytes;
-    let cap = usage.size_cap.expect("a cap");
-    assert!(size <= cap + cap / 100, "{size} of {cap} bytes");
-}
-
 /// G7: two closures that fit only one at a time are pushed alternately. Regression: the second
 /// shared a pack with the evicted data, so eviction freed nothing, removed every path, and the push
 /// failed.
 #[test]
 fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
     for pack_len_target in [256 << 10, 1 << 20, 64 << 20] {
-        let fixture = Fixture::with(Options {
-            pack_len_target,
-            size_cap: Some((12 << 20) + derived_allowance()),
-            ..Options::default()
-        });
+        let fixture = Fixture::with_packs(pack_len_target, Some(12 << 20));
         let large = nar_of(&noise(400, 8 << 20));
         let (leaf, root) = (nar_of(&noise(401, 3 << 20)), nar_of(&noise(402, 5 << 20)));
         let first: &[(u8, &[u8], &[u8])] = &[(0, &large, &[])];
@@ -64,11 +52,7 @@ fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
 /// G7: many small closures that share packs, in turn and under one lease each.
 #[test]
 fn g7_small_closures_push_out_no_more_than_they_need() {
-    let fixture = Fixture::with(Options {
-        pack_len_target: 64 << 20,
-        size_cap: Some((8 << 20) + derived_allowance()),
-        ..Options::default()
-    });
+    let fixture = Fixture::with_packs(64 << 20, Some(8 << 20));
     let nars: Vec<Vec<u8>> = (0..120).map(|n| nar_of(&noise(500 + n, 200_000))).collect();
     for (turn, nar) in nars.iter().enumerate() {
         let index = turn as u8;
@@ -81,11 +65,7 @@ fn g7_small_closures_push_out_no_more_than_they_need() {
 
 /// A store near its cap whose oldest path is the largest.
 fn nearly_full() -> (Fixture, Vec<u8>) {
-    let fixture = Fixture::with(Options {
-        pack_len_target: 1 << 20,
-        size_cap: Some((8 << 20) + derived_allowance()),
-        ..Options::default()
-    });
+    let fixture = Fixture::with_packs(1 << 20, Some(8 << 20));
     let oldest = nar_of(&noise(800, 3 << 20));
     push(&fixture, &[(0, &oldest, &[])], 1_000).expect("fits");
     (fixture, oldest)
@@ -139,32 +119,23 @@ fn g7_a_reader_does_not_block_writes_at_the_cap() {
 /// written before the cap.
 #[test]
 fn g7_a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
-    let mut fixture = Fixture::with(Options {
-        pack_len_target: 64 << 20,
-        ..Options::default()
-    });
+    let mut fixture = Fixture::with_packs(64 << 20, None);
     let nars: Vec<Vec<u8>> = (0..20).map(|n| nar_of(&noise(700 + n, 1 << 20))).collect();
     for (index, nar) in (0..).zip(&nars) {
         let references = (index % 10 > 0).then(|| index - 1);
         let references: Vec<u8> = references.into_iter().collect();
-        push(
-            &fixture,
-            &[(index, nar, &references)],
-            10_000 * (1 + u64::from(index)),
-        )
-        .expect("no cap");
+        let time = 10_000 * (1 + u64::from(index));
+        push(&fixture, &[(index, nar, &references)], time).expect("no cap");
     }
     fixture.options.size_cap = Some((14 << 20) + derived_allowance());
     fixture.reopen();
-    let options = CollectOptions::default();
-    let foreseen = fixture
-        .store()
-        .collect(&CollectOptions {
-            dry_run: true,
-            ..options
-        })
-        .unwrap();
-    let report = fixture.store().collect(&options).unwrap();
+    let [foreseen, report] = [true, false].map(|dry_run| {
+        let options = CollectOptions {
+            dry_run,
+            full: false,
+        };
+        fixture.store().collect(&options).unwrap()
+    });
     assert_eq!(report.evicted_paths, 10, "{report:?}");
     assert_eq!(foreseen.evicted_paths, 10, "{foreseen:?}");
     assert_below_cap(&fixture);
@@ -177,19 +148,10 @@ fn g7_a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
 /// G6: with a pin as well.
 #[test]
 fn g7_a_cap_below_what_is_stored_is_reached_around_a_pin() {
-    let mut fixture = Fixture::with(Options {
-        pack_len_target: 64 << 20,
-        ..Options::default()
-    });
+    let mut fixture = Fixture::with_packs(64 << 20, None);
     let (kept, other) = (nar_of(&noise(800, 8 << 20)), nar_of(&noise(801, 8 << 20)));
     push(&fixture, &[(0, &kept, &[]), (1, &other, &[])], 10_000).expect("no cap");
-    let pin = Pin {
-        cache: cache(),
-        name: "kept".to_owned(),
-        path: path(0),
-        keep: 1,
-        created_at: 10_000,
-    };
+    let pin = pin_of("kept", 0, 1, 10_000);
     fixture.store().pin(pin).unwrap();
     fixture.options.size_cap = Some((10 << 20) + derived_allowance());
     fixture.reopen();
@@ -232,13 +194,11 @@ fn assert_missed_until_it_is_back(fixture: &Fixture, oldest: &[u8]) {
         Err(StoreError::ReferenceEvicted { reference, .. }) => assert_eq!(reference, path(0)),
         other => panic!("{other:?}"),
     }
-    let found = fixture.store().path(&cache(), path(251).hash()).unwrap();
-    assert!(found.is_none(), "nothing was changed");
+    assert!(!visible(fixture.store(), 251), "nothing was changed");
     publish(fixture, &[251, 252], &[]).expect("252 never was there");
     publish(fixture, &[0, 252], &[0]).expect("it is elsewhere");
     push(fixture, &[(0, oldest, &[])], 60_000).expect("fits");
     publish(fixture, &[0, 252], &[]).expect("it is back");
-    let hash = *path(0).hash();
-    fixture.store().remove(&cache(), &[hash]).unwrap();
+    fixture.remove(0);
     publish(fixture, &[0, 251], &[]).expect("it was removed, not evicted");
 }

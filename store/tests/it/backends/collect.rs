@@ -2,16 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use attic_store::frame::FrameEncoder;
-use attic_store::record::Pin;
-use attic_store::{Assembled, ChunkId, CollectOptions, CollectProgress, ImportError, StoreError};
+use attic_store::{ChunkId, CollectOptions, CollectProgress, ImportError, StoreError};
 use proptest::prelude::*;
 
 use super::*;
 
-const FULL: CollectOptions = CollectOptions {
-    dry_run: false,
-    full: true,
+const FULL_DRY_RUN: CollectOptions = CollectOptions {
+    dry_run: true,
+    ..FULL
 };
 
 #[test]
@@ -22,36 +20,25 @@ fn removing_a_path_frees_only_what_it_did_not_share() {
     let second = nar_of(&[&shared[..], &noise(52, 1_500_000)].concat());
     fixture.publish(1, &first, &[]);
     fixture.publish(2, &second, &[]);
-    fixture
-        .store()
-        .remove(&cache(), &[*path(1).hash()])
-        .expect("removes");
+    fixture.remove(1);
     let before = pack_bytes(&fixture);
-    let plan = fixture
-        .store()
-        .collect(&CollectOptions {
-            dry_run: true,
-            full: true,
-        })
-        .expect("plans");
+    let plan = fixture.store().collect(&FULL_DRY_RUN).expect("plans");
     assert_eq!(pack_bytes(&fixture), before, "a dry run changes nothing");
     assert!(
         plan.dropped_nars == 1 && plan.freed_bytes > 800_000,
         "{plan:?}"
     );
-    let report = fixture.store().collect(&FULL).expect("collects");
+    let report = fixture.collect();
     let freed = before - pack_bytes(&fixture);
     assert!((1_000_000..1_900_000).contains(&freed), "{report:?}");
-    let (progress, packs) = (
-        fixture.store().collect_progress(),
-        report.deleted_packs + report.rewritten_packs,
-    );
+    let progress = fixture.store().collect_progress();
+    let packs = report.deleted_packs + report.rewritten_packs;
     let all = CollectProgress {
         packs_done: packs,
         packs,
         freed_bytes: report.freed_bytes,
     };
-    assert_eq!(progress, all, "G6: it is told how far a collection is");
+    assert_eq!(progress, all, "G6: a collection reports its progress");
     assert!(fixture.read(&hash_of(&first)).is_none());
     fixture.assert_reads_back(&second);
     fixture.verify_is_clean();
@@ -60,41 +47,31 @@ fn removing_a_path_frees_only_what_it_did_not_share() {
 #[test]
 fn nothing_is_left_when_everything_is_removed() {
     let fixture = Fixture::new();
-    for index in 0..5 {
-        fixture.publish(index, &nar_of(&noise(60 + u64::from(index), 400_000)), &[]);
-    }
+    fixture.publish_noise(5, 60, 400_000);
     fixture.store().purge_cache(&cache()).expect("purges");
-    fixture.store().collect(&FULL).expect("collects");
-    assert!(
-        pack_bytes(&fixture) < 4_096,
-        "{} bytes left",
-        pack_bytes(&fixture)
-    );
+    fixture.collect();
+    let left = pack_bytes(&fixture);
+    assert!(left < 4_096, "{left} bytes left");
 }
 
 /// Regression: packs with both old rows and tombstones kept each other's tombstones alive.
 #[test]
 fn one_full_collection_takes_removal_records_along() {
-    let mut fixture = Fixture::with(Options {
-        pack_len_target: 64 << 10,
-        ..Options::default()
-    });
+    let mut fixture = Fixture::with_packs(64 << 10, None);
     for index in 0..60 {
         fixture.publish(index, &nar_of(&noise(900 + u64::from(index), 20_000)), &[]);
         if index % 2 == 1 {
-            let gone = [*path(index - 1).hash()];
-            fixture.store().remove(&cache(), &gone).expect("removes");
+            fixture.remove(index - 1);
         }
     }
     let rest: Vec<_> = (0..60).map(|index| *path(index).hash()).collect();
     fixture.store().remove(&cache(), &rest).expect("removes");
-    fixture.store().collect(&FULL).expect("collects");
+    fixture.collect();
     let usage = fixture.store().usage();
     assert_eq!((usage.pack_bytes, usage.packs, usage.chunks), (0, 0, 0));
     fixture.reopen();
     for index in 0..60 {
-        let row = fixture.store().path(&cache(), path(index).hash());
-        assert!(row.expect("reads").is_none(), "{index} is back");
+        assert!(!visible(fixture.store(), index), "{index} is back");
     }
 }
 
@@ -107,32 +84,23 @@ fn a_lease_keeps_chunks_that_no_path_needs() {
     });
     let nar = nar_of(&noise(53, 500_000));
     let row = fixture.publish(1, &nar, &[]);
-    fixture
-        .store()
-        .remove(&cache(), &[*path(1).hash()])
-        .expect("removes");
+    fixture.remove(1);
     let lease = fixture.store().lease();
     // The re-push finds its chunks and sends nothing; then the collector runs.
     let again = fixture.import(&lease, &nar);
     assert_eq!(again.new_bytes, 0);
-    let report = fixture.store().collect(&FULL).expect("collects");
+    let report = fixture.collect();
     assert!(report.freed_bytes < 4_096, "{report:?}");
-    fixture
-        .store()
-        .publish(vec![path_row(1, &again, &[], 0)])
-        .expect("publishes");
+    publish(fixture.store(), 1, &again, 0);
     drop(lease);
-    fixture.store().collect(&FULL).expect("collects");
+    fixture.collect();
     fixture.assert_reads_back(&nar);
     assert_eq!(row.info.nar_hash, again.nar_hash);
 }
 
 #[test]
 fn an_upload_is_collected_after_its_grace() {
-    let keep = Fixture::with(Options {
-        pack_len_target: 1 << 20,
-        ..Options::default()
-    });
+    let keep = Fixture::with_packs(1 << 20, None);
     let nar = nar_of(&noise(54, 100_000));
     let imported = keep.import(&keep.store().lease(), &nar);
     keep.store().collect(&FULL).expect("collects");
@@ -144,58 +112,29 @@ fn a_reader_finishes_although_its_path_is_collected() {
     let fixture = Fixture::new();
     let nar = nar_of(&noise(55, 3_000_000));
     let row = fixture.publish(1, &nar, &[]);
-    let reader = fixture
-        .store()
-        .open_nar(&row.info.nar_hash)
-        .expect("opens")
-        .expect("here");
+    let reader = open_nar(fixture.store(), &row.info.nar_hash);
     let mut blocks = reader.plain(0..u64::MAX);
-    let mut plain = blocks
-        .next_block()
-        .expect("reads")
-        .expect("a block")
-        .to_vec();
-    fixture
-        .store()
-        .remove(&cache(), &[*path(1).hash()])
-        .expect("removes");
-    fixture.store().collect(&FULL).expect("collects");
-    while let Some(block) = blocks.next_block().expect("reads") {
-        plain.extend_from_slice(&block);
-    }
-    assert!(plain == nar);
+    let first = blocks.next_block().expect("reads").expect("a block");
+    fixture.remove(1);
+    fixture.collect();
+    assert!([first.to_vec(), drain(blocks).expect("reads")].concat() == nar);
 }
 
 /// G6, G7 (cap): least recently used closures go first, pins stay, the cap holds.
 #[test]
 fn the_size_cap_evicts_the_least_recently_used() {
     let cap = 6 << 20;
-    let fixture = Fixture::with(Options {
-        pack_len_target: 256 << 10,
-        size_cap: Some(cap + derived_allowance()),
-        ..Options::default()
-    });
-    let pin = Pin {
-        cache: cache(),
-        name: "keep".into(),
-        path: path(1),
-        keep: 1,
-        created_at: 0,
-    };
+    let fixture = Fixture::with_packs(256 << 10, Some(cap));
+    let pin = pin_of("keep", 1, 1, 0);
     fixture.publish(0, &nar_of(&noise(70, 300_000)), &[]);
     fixture.publish(1, &nar_of(&noise(71, 300_000)), &[0]);
     fixture.store().pin(pin).expect("pins");
     for index in 2..40u8 {
         fixture.publish(index, &nar_of(&noise(70 + u64::from(index), 300_000)), &[]);
-        let usage = fixture.store().usage();
-        let size = usage.pack_bytes + usage.derived_bytes;
-        let cap = usage.size_cap.expect("a cap");
-        assert!(size <= cap + cap / 100, "{size} of {cap} bytes");
+        assert_below_cap(&fixture);
     }
     let left: Vec<u8> = fixture
-        .store()
-        .paths(&cache(), None, 100)
-        .expect("lists")
+        .paths()
         .iter()
         .map(|row| row.info.path.hash().as_bytes()[0])
         .collect();
@@ -217,23 +156,15 @@ fn the_size_cap_evicts_the_least_recently_used() {
 #[test]
 fn g7_ties_are_evicted_in_publish_order() {
     for hash_of_turn in [|turn: u8| turn, |turn: u8| 39 - turn] {
-        let fixture = Fixture::with(Options {
-            pack_len_target: 256 << 10,
-            size_cap: Some((6 << 20) + derived_allowance()),
-            ..Options::default()
-        });
+        let fixture = Fixture::with_packs(256 << 10, Some(6 << 20));
         let store = fixture.store();
         for turn in 0..40u8 {
             let lease = store.lease();
             let nar = nar_of(&noise(600 + u64::from(turn), 300_000));
             let imported = fixture.import(&lease, &nar);
-            let row = path_row(hash_of_turn(turn), &imported, &[], 1_000);
-            store.publish(vec![row]).expect("publishes");
+            publish(store, hash_of_turn(turn), &imported, 1_000);
         }
-        let is_there = |turn: &u8| {
-            let row = store.path(&cache(), path(hash_of_turn(*turn)).hash());
-            row.expect("reads").is_some()
-        };
+        let is_there = |turn: &u8| visible(store, hash_of_turn(*turn));
         let left: Vec<u8> = (0..40).filter(is_there).collect();
         assert!((3..38).contains(&left.len()), "{left:?}");
         let youngest: Vec<u8> = (40 - left.len() as u8..40).collect();
@@ -245,20 +176,17 @@ fn g7_ties_are_evicted_in_publish_order() {
 #[test]
 fn g6_a_dry_run_foresees_evictions() {
     let mut fixture = Fixture::new();
-    for index in 0..20u8 {
-        fixture.publish(index, &nar_of(&noise(170 + u64::from(index), 300_000)), &[]);
-    }
+    fixture.publish_noise(20, 170, 300_000);
     fixture.options.size_cap = Some((4 << 20) + derived_allowance());
     fixture.reopen();
-    let dry = CollectOptions {
-        dry_run: true,
-        full: true,
-    };
     let before = pack_bytes(&fixture);
-    let foreseen = fixture.store().collect(&dry).expect("plans");
+    let foreseen = fixture.store().collect(&FULL_DRY_RUN).expect("plans");
     assert_eq!(pack_bytes(&fixture), before, "a dry run changes nothing");
-    assert_eq!(fixture.store().collect(&dry).expect("plans"), foreseen);
-    let done = fixture.store().collect(&FULL).expect("collects");
+    assert_eq!(
+        fixture.store().collect(&FULL_DRY_RUN).expect("plans"),
+        foreseen
+    );
+    let done = fixture.collect();
     assert!(done.evicted_paths > 3, "{done:?}");
     let near = |foreseen: u64, done: u64| foreseen.abs_diff(done) <= 1 + done / 5;
     assert!(
@@ -272,10 +200,7 @@ fn g6_a_dry_run_foresees_evictions() {
 /// G7: a recently used path and its closure are kept, however old they are.
 #[test]
 fn g7_a_path_in_use_outlives_younger_ones() {
-    let mut fixture = Fixture::with(Options {
-        pack_len_target: 256 << 10,
-        ..Options::default()
-    });
+    let mut fixture = Fixture::with_packs(256 << 10, None);
     for index in 0..20u8 {
         // Path 2 refers to path 1.
         let references: &[u8] = if index == 2 { &[1] } else { &[] };
@@ -286,32 +211,19 @@ fn g7_a_path_in_use_outlives_younger_ones() {
     fixture.store().close().expect("closes");
     fixture.options.size_cap = Some((4 << 20) + derived_allowance());
     fixture.reopen();
-    fixture.store().collect(&FULL).expect("collects");
-    let here = |index| {
-        let row = fixture.store().path(&cache(), path(index).hash());
-        row.expect("reads").is_some()
-    };
-    assert!(here(1) && here(2), "it and what it refers to are in use");
+    fixture.collect();
+    let here = |index| visible(fixture.store(), index);
+    assert!(here(1) && here(2), "it and its reference are in use");
     assert!(!here(0) && !here(3) && here(19), "the others go by age");
 }
 
 /// G7: with everything pinned the cap refuses instead of evicting.
 #[test]
 fn a_full_store_refuses_and_goes_on_serving() {
-    let fixture = Fixture::with(Options {
-        pack_len_target: 256 << 10,
-        size_cap: Some((1 << 20) + derived_allowance()),
-        ..Options::default()
-    });
+    let fixture = Fixture::with_packs(256 << 10, Some(1 << 20));
     let nar = nar_of(&noise(80, 900_000));
     fixture.publish(1, &nar, &[]);
-    let pin = Pin {
-        cache: cache(),
-        name: "keep".into(),
-        path: path(1),
-        keep: 1,
-        created_at: 0,
-    };
+    let pin = pin_of("keep", 1, 1, 0);
     fixture.store().pin(pin).expect("pins");
     let lease = fixture.store().lease();
     let outcome = fixture
@@ -326,19 +238,14 @@ fn a_full_store_refuses_and_goes_on_serving() {
 /// G7: paths published by a push in flight are kept while leased: evicting them would free nothing.
 #[test]
 fn g7_paths_of_a_push_in_flight_are_not_evicted() {
-    let fixture = Fixture::with(Options {
-        pack_len_target: 256 << 10,
-        size_cap: Some((6 << 20) + derived_allowance()),
-        ..Options::default()
-    });
+    let fixture = Fixture::with_packs(256 << 10, Some(6 << 20));
     let lease = fixture.store().lease();
     let mut published = Vec::new();
     for index in 0..40u8 {
         let nar = nar_of(&noise(300 + u64::from(index), 300_000));
         match fixture.store().import(&lease, &mut &nar[..]) {
             Ok(imported) => {
-                let row = path_row(index, &imported, &[], 0);
-                fixture.store().publish(vec![row]).expect("publishes");
+                publish(fixture.store(), index, &imported, 0);
                 published.push(index);
             }
             Err(ImportError::Store(StoreError::NoSpace { .. })) => break,
@@ -347,8 +254,7 @@ fn g7_paths_of_a_push_in_flight_are_not_evicted() {
     }
     assert!((15..40).contains(&published.len()), "{published:?}");
     for index in published {
-        let row = fixture.store().path(&cache(), path(index).hash());
-        assert!(row.expect("reads").is_some(), "{index} was evicted");
+        assert!(visible(fixture.store(), index), "{index} was evicted");
     }
     drop(lease);
     fixture.publish(50, &nar_of(&noise(350, 300_000)), &[]);
@@ -356,15 +262,10 @@ fn g7_paths_of_a_push_in_flight_are_not_evicted() {
 
 /// Interleaves the chunks of two NARs in the same packs, then imports both.
 fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [Imported; 2] {
-    let mut encoder = FrameEncoder::new();
     let chunks = nars.map(chunks_of);
     for turn in 0..chunks[0].len().max(chunks[1].len()) {
         for chunk in chunks.iter().filter_map(|chunks| chunks.get(turn)) {
-            let frame = encoder.encode(chunk).expect("encodes");
-            fixture
-                .store()
-                .put_frame(lease, ChunkId::of(chunk), chunk.len() as u32, &frame)
-                .expect("stores");
+            put_chunk(fixture.store(), lease, chunk);
         }
     }
     nars.map(|nar| fixture.import(lease, nar))
@@ -381,18 +282,14 @@ fn g7_garbage_between_leased_chunks_is_freed() {
     let missing = fixture.store().missing(&lease, &ids).expect("looks");
     assert!(!missing.contains(&true));
     // No path refers to either: both NARs are dropped.
-    let report = fixture.store().collect(&FULL).expect("collects");
+    let report = fixture.collect();
     assert_eq!((report.dropped_nars, report.leased_packs), (2, 0));
     assert!(
         (2 << 20..5 << 19).contains(&pack_bytes(&fixture)),
         "{report:?}"
     );
-    let assembled = fixture.store().assemble(&lease, &ids, &mut |_, _| {});
-    let Assembled::Done(imported) = assembled.expect("assembles") else {
-        panic!("chunks are gone");
-    };
-    let row = path_row(1, &imported, &[], 0);
-    fixture.store().publish(vec![row]).expect("publishes");
+    let imported = assemble(fixture.store(), &lease, &ids);
+    publish(fixture.store(), 1, &imported, 0);
     drop(lease);
     fixture.assert_reads_back(&wanted);
     fixture.verify_is_clean();
@@ -436,22 +333,14 @@ impl Upload {
     /// Sends the missing chunks and publishes. The chunks found earlier must still exist.
     fn finish(self, fixture: &Fixture, index: u8) {
         let chunks = chunks_of(&nar_of(&contents(self.content)));
-        let mut encoder = FrameEncoder::new();
         for chunk in &chunks {
-            let (id, raw_len) = (ChunkId::of(chunk), chunk.len() as u32);
-            if !self.found.contains(&id) {
-                let frame = encoder.encode(chunk).expect("encodes");
-                let stored = fixture.store().put_frame(&self.lease, id, raw_len, &frame);
-                stored.expect("stores");
+            if !self.found.contains(&ChunkId::of(chunk)) {
+                put_chunk(fixture.store(), &self.lease, chunk);
             }
         }
         let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
-        let assembled = fixture.store().assemble(&self.lease, &ids, &mut |_, _| {});
-        let Assembled::Done(imported) = assembled.expect("assembles") else {
-            panic!("what was found is gone");
-        };
-        let row = path_row(index, &imported, &[], 1_000);
-        fixture.store().publish(vec![row]).expect("publishes");
+        let imported = assemble(fixture.store(), &self.lease, &ids);
+        publish(fixture.store(), index, &imported, 1_000);
     }
 }
 
@@ -514,7 +403,7 @@ proptest! {
                     fixture.reopen();
                 }
             }
-            let rows = fixture.store().paths(&cache(), None, 100).expect("lists");
+            let rows = fixture.paths();
             let listed: Vec<u8> = rows.iter().map(|row| row.info.path.hash().as_bytes()[0]).collect();
             prop_assert_eq!(listed, model.keys().copied().collect::<Vec<_>>());
             for content in model.values() {
@@ -524,8 +413,8 @@ proptest! {
         drop(upload);
         fixture.verify_is_clean();
         fixture.store().purge_cache(&cache()).expect("purges");
-        fixture.store().collect(&FULL).expect("collects");
-        fixture.store().collect(&FULL).expect("collects");
+        fixture.collect();
+        fixture.collect();
         prop_assert!(pack_bytes(&fixture) < 4_096, "{} bytes left", pack_bytes(&fixture));
     }
 }

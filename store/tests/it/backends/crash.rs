@@ -6,16 +6,8 @@ use super::*;
 /// path has its NAR and the store keeps working.
 #[test]
 fn a_torn_tail_loses_only_what_was_last() {
-    let fixture = Fixture::with(Options {
-        pack_len_target: 64 << 20,
-        ..Options::default()
-    });
-    let nars: Vec<Vec<u8>> = (0..4)
-        .map(|seed| nar_of(&noise(40 + seed, 60_000)))
-        .collect();
-    for (index, nar) in nars.iter().enumerate() {
-        fixture.publish(index as u8, nar, &[]);
-    }
+    let fixture = Fixture::with_packs(64 << 20, None);
+    let nars = fixture.publish_noise(4, 40, 60_000);
     let pack = fixture.packs().remove(0);
     let relative = pack.strip_prefix(fixture.dir.path()).expect("below");
     let len = fs::metadata(&pack).expect("stat").len();
@@ -26,21 +18,11 @@ fn a_torn_tail_loses_only_what_was_last() {
             &fixture.dir.path().join("packs"),
             &image.path().join("packs"),
         );
-        let torn = image.path().join(relative);
-        fs::File::options()
-            .write(true)
-            .open(&torn)
-            .expect("opens")
-            .set_len(cut)
-            .expect("cuts");
+        truncate(&image.path().join(relative), cut);
         let store = Store::open(image.path(), Options::default()).expect("recovers");
         let rows = store.paths(&cache(), None, 10).expect("lists");
         for row in &rows {
-            let reader = store
-                .open_nar(&row.info.nar_hash)
-                .expect("opens")
-                .expect("NAR of a row");
-            let plain = drain(reader.plain(0..u64::MAX)).expect("reads");
+            let plain = read_nar(&store, &row.info.nar_hash);
             assert_eq!(hash_of(&plain), row.info.nar_hash);
         }
         assert!(
@@ -48,12 +30,7 @@ fn a_torn_tail_loses_only_what_was_last() {
             "a longer pack has no fewer paths"
         );
         visible_before = rows.len();
-        assert!(
-            store
-                .verify(&Default::default(), &mut |_| {})
-                .expect("verifies")
-                .is_clean()
-        );
+        assert!(verify(&store, false).is_clean());
     }
     assert_eq!(visible_before, nars.len());
 }
@@ -65,31 +42,23 @@ fn an_image_taken_at_any_moment_has_all_that_was_acknowledged() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let acknowledged = std::sync::Mutex::new(Vec::new());
-    let done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| {
+        let writer = scope.spawn(|| {
             for index in 0..60u8 {
                 let nar = nar_of(&noise(100 + u64::from(index), 80_000));
                 fixture.publish(index, &nar, &[]);
                 acknowledged.lock().expect("lock").push(hash_of(&nar));
                 if index % 5 == 4 {
-                    let full = attic_store::CollectOptions {
-                        full: true,
-                        ..Default::default()
-                    };
-                    store
-                        .remove(&cache(), &[*path(index - 2).hash()])
-                        .expect("removes");
+                    fixture.remove(index - 2);
                     acknowledged.lock().expect("lock").retain(|hash| {
                         *hash != hash_of(&nar_of(&noise(100 + u64::from(index - 2), 80_000)))
                     });
-                    store.collect(&full).expect("collects");
+                    store.collect(&FULL).expect("collects");
                 }
             }
-            done.store(true, std::sync::atomic::Ordering::SeqCst);
         });
         let mut images = 0;
-        while !done.load(std::sync::atomic::Ordering::SeqCst) || images == 0 {
+        while !writer.is_finished() || images == 0 {
             images += 1;
             image_holds(&fixture, &acknowledged);
         }
@@ -119,13 +88,6 @@ fn image_holds(fixture: &Fixture, acknowledged: &std::sync::Mutex<Vec<NarHash>>)
     }
     let store = Store::open(image.path(), Options::default()).expect("recovers");
     for hash in promised.iter().filter(|hash| still.contains(hash)) {
-        let reader = store
-            .open_nar(hash)
-            .expect("opens")
-            .expect("an acknowledged NAR");
-        assert_eq!(
-            hash_of(&drain(reader.plain(0..u64::MAX)).expect("reads")),
-            *hash
-        );
+        assert_eq!(hash_of(&read_nar(&store, hash)), *hash);
     }
 }

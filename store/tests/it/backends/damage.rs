@@ -1,6 +1,6 @@
 //! Corrupt packs and lost indexes: bad data is never served, and a re-push heals it.
 
-use attic_store::VerifyOptions;
+use attic_store::StoreError;
 
 use super::*;
 
@@ -34,13 +34,7 @@ fn a_flipped_bit_is_never_served_and_a_re_push_heals() {
         }
         fixture.publish(1, &nar, &[]);
         fixture.assert_reads_back(&nar);
-        assert!(
-            fixture
-                .store()
-                .path(&cache(), path(1).hash())
-                .expect("reads")
-                .is_some()
-        );
+        assert!(visible(fixture.store(), 1));
         fixture.reopen();
         fixture.assert_reads_back(&nar);
     }
@@ -55,51 +49,22 @@ fn verify_finds_damage_and_repair_hides_it() {
     fixture.publish(2, &nar_of(b"sound"), &[]);
     fixture.store().close().expect("closes");
     let large = |pack: &PathBuf| fs::metadata(pack).expect("stat").len() > 100_000;
-    flip(
-        fixture
-            .packs()
-            .iter()
-            .find(|pack| large(pack))
-            .expect("a large pack"),
-        50_000,
-    );
+    let pack = fixture.packs().into_iter().find(large);
+    flip(&pack.expect("a large pack"), 50_000);
     fixture.reopen();
-    let look = fixture
-        .store()
-        .verify(&VerifyOptions::default(), &mut |_| {})
-        .expect("verifies");
+    let look = verify(fixture.store(), false);
     assert!(
         look.damaged_records >= 1 && look.damaged_nars.len() == 1,
         "{look:?}"
     );
     assert_eq!(look.damaged_nars[0].paths, [format!("main/{}", path(1))]);
-    let repair = VerifyOptions { repair: true };
-    fixture
-        .store()
-        .verify(&repair, &mut |_| {})
-        .expect("verifies");
-    assert_eq!(
-        fixture
-            .store()
-            .path(&cache(), path(1).hash())
-            .expect("reads"),
-        None
-    );
-    assert!(
-        fixture
-            .store()
-            .path(&cache(), path(2).hash())
-            .expect("reads")
-            .is_some()
-    );
+    verify(fixture.store(), true);
+    assert!(!visible(fixture.store(), 1));
+    assert!(visible(fixture.store(), 2));
     fixture.publish(1, &nar, &[]);
     fixture.assert_reads_back(&nar);
-    let full = attic_store::CollectOptions {
-        full: true,
-        ..Default::default()
-    };
     fixture.store().close().expect("closes");
-    fixture.store().collect(&full).expect("collects");
+    fixture.collect();
     fixture.verify_is_clean();
     fixture.assert_reads_back(&nar);
 }
@@ -108,51 +73,24 @@ fn verify_finds_damage_and_repair_hides_it() {
 #[test]
 fn everything_is_rebuilt_from_packs() {
     let mut fixture = Fixture::new();
-    let nars: Vec<Vec<u8>> = (0..6)
-        .map(|seed| nar_of(&noise(30 + seed, 150_000)))
-        .collect();
-    for (index, nar) in nars.iter().enumerate() {
-        fixture.publish(index as u8, nar, &[]);
-    }
-    fixture
-        .store()
-        .remove(&cache(), &[*path(3).hash()])
-        .expect("removes");
+    let nars = fixture.publish_noise(6, 30, 150_000);
+    fixture.remove(3);
     fixture
         .store()
         .put_blob(&cache(), "log/a.drv", b"log")
         .expect("blob");
-    let full = attic_store::CollectOptions {
-        full: true,
-        ..Default::default()
-    };
-    fixture.store().collect(&full).expect("collects");
-    let before = fixture.store().paths(&cache(), None, 100).expect("lists");
+    fixture.collect();
+    let before = fixture.paths();
     assert_eq!(before.len(), 5);
     fixture.store = None;
     Store::forget_index(fixture.dir.path()).expect("forgets");
     fixture.reopen();
-    assert_eq!(
-        fixture.store().paths(&cache(), None, 100).expect("lists"),
-        before
-    );
-    assert_eq!(
-        fixture
-            .store()
-            .blob(&cache(), "log/a.drv")
-            .expect("reads")
-            .expect("here"),
-        "log"
-    );
+    assert_eq!(fixture.paths(), before);
+    let blob = fixture.store().blob(&cache(), "log/a.drv");
+    assert_eq!(blob.expect("reads").expect("here"), "log");
     for (index, nar) in nars.iter().enumerate().filter(|(index, _)| *index != 3) {
-        assert_eq!(
-            before
-                .iter()
-                .filter(|row| row.info.nar_hash == hash_of(nar))
-                .count(),
-            1,
-            "{index}"
-        );
+        let has_it = |row: &&PathRow| row.info.nar_hash == hash_of(nar);
+        assert_eq!(before.iter().filter(has_it).count(), 1, "{index}");
         fixture.assert_reads_back(nar);
     }
     fixture.verify_is_clean();
@@ -161,28 +99,13 @@ fn everything_is_rebuilt_from_packs() {
 /// A damaged header in a pack without a footer hides its own record, not those after it.
 #[test]
 fn records_after_a_damaged_header_are_found() {
-    let mut fixture = Fixture::with(Options {
-        pack_len_target: 64 << 20,
-        ..Options::default()
-    });
-    let nars: Vec<Vec<u8>> = (0..3)
-        .map(|seed| nar_of(&noise(35 + seed, 60_000)))
-        .collect();
-    for (index, nar) in nars.iter().enumerate() {
-        fixture.publish(index as u8, nar, &[]);
-    }
+    let mut fixture = Fixture::with_packs(64 << 20, None);
+    let nars = fixture.publish_noise(3, 35, 60_000);
     fixture.store = None;
     // The first record starts after the 32-byte head.
     flip(&fixture.packs()[0].clone(), 40);
     fixture.reopen();
-    assert_eq!(
-        fixture
-            .store()
-            .paths(&cache(), None, 10)
-            .expect("lists")
-            .len(),
-        3
-    );
+    assert_eq!(fixture.paths().len(), 3);
     assert!(fixture.read(&hash_of(&nars[0])).is_none());
     fixture.assert_reads_back(&nars[1]);
     fixture.assert_reads_back(&nars[2]);
@@ -198,10 +121,7 @@ fn a_broken_index_is_rebuilt_at_open() {
         fs::write(fixture.dir.path().join("index").join(file), b"garbage").expect("writes");
     }
     fixture.reopen();
-    assert_eq!(
-        fixture.store().paths(&cache(), None, 10).expect("lists"),
-        [row]
-    );
+    assert_eq!(fixture.paths(), [row]);
     fixture.assert_reads_back(&nar);
 }
 
@@ -209,29 +129,18 @@ fn a_broken_index_is_rebuilt_at_open() {
 fn a_second_process_and_a_foreign_format_are_refused() {
     let fixture = Fixture::new();
     let again = Store::open(fixture.dir.path(), Options::default());
-    assert!(matches!(
-        again.err(),
-        Some(attic_store::StoreError::Locked(_))
-    ));
+    assert!(matches!(again.err(), Some(StoreError::Locked(_))));
     let other = tempfile::tempdir().expect("temporary folder");
     fs::write(other.path().join("format"), "attic-node store 99\n").expect("writes");
     let outcome = Store::open(other.path(), Options::default());
-    assert!(matches!(
-        outcome.err(),
-        Some(attic_store::StoreError::Format { .. })
-    ));
+    assert!(matches!(outcome.err(), Some(StoreError::Format { .. })));
 }
 
 /// A damaged locator run is rebuilt from the packs without losing a chunk.
 #[test]
 fn a_damaged_locator_run_is_rebuilt_from_the_packs() {
     let mut fixture = Fixture::new();
-    let nars: Vec<Vec<u8>> = (0..4)
-        .map(|seed| nar_of(&noise(90 + seed, 600_000)))
-        .collect();
-    for (index, nar) in nars.iter().enumerate() {
-        fixture.publish(index as u8, nar, &[]);
-    }
+    let nars = fixture.publish_noise(4, 90, 600_000);
     fixture.store().close().expect("closes");
     fixture.store = None;
     let folder = fixture.dir.path().join("locator");

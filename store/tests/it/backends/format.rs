@@ -17,13 +17,7 @@ fn nars() -> [Vec<u8>; 3] {
 }
 
 fn pin() -> Pin {
-    Pin {
-        cache: cache(),
-        name: "app".into(),
-        path: path(2),
-        keep: 3,
-        created_at: 5,
-    }
+    pin_of("app", 2, 3, 5)
 }
 
 fn upload() -> UploadName {
@@ -44,17 +38,13 @@ fn fill(fixture: &Fixture) {
     fixture.publish(3, &third, &[2]);
     fixture.publish(4, &first, &[]);
     let store = fixture.store();
-    store.remove(&cache(), &[*path(4).hash()]).expect("removes");
+    fixture.remove(4);
     store
         .put_blob(&cache(), "log/x.drv", b"built")
         .expect("blob");
     store.set_upload_name(upload()).expect("upload name");
     store.pin(pin()).expect("pins");
-    let gone = Pin {
-        name: "gone".into(),
-        ..pin()
-    };
-    store.pin(gone).expect("pins");
+    store.pin(pin_of("gone", 2, 3, 5)).expect("pins");
     store.unpin(&cache(), "gone").expect("unpins");
     let other: CacheName = "other".parse().expect("cache name");
     store.put_blob(&other, "log/y.drv", b"gone").expect("blob");

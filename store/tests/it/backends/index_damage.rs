@@ -28,7 +28,7 @@ impl Copied {
             }
         }
         fixture.publish(50, &nar, &[]);
-        let rows = fixture.store().paths(&cache(), None, 100).expect("lists");
+        let rows = fixture.paths();
         if is_closed {
             fixture.store().close().expect("closes");
             fixture.store = None;
@@ -57,11 +57,7 @@ impl Copied {
                 "{} paths at the {start} start",
                 rows.len()
             );
-            let nar = store
-                .open_nar(&hash_of(&self.nar))
-                .expect("reads")
-                .expect("is there");
-            assert!(drain(nar.plain(0..u64::MAX)).expect("reads") == self.nar);
+            assert!(read_nar(&store, &hash_of(&self.nar)) == self.nar);
             store.close().expect("closes");
         }
     }
@@ -109,10 +105,7 @@ fn g8_truncated_or_incomplete_index_is_rebuilt() {
     let copied = Copied::new(true);
     copied.check(|index| fs::remove_file(index.join("db")).expect("removes"));
     copied.check(|index| fs::remove_dir_all(index).expect("removes"));
-    copied.check(|index| {
-        let file = fs::File::options().write(true).open(index.join("db"));
-        file.and_then(|file| file.set_len(10_000)).expect("cuts");
-    });
+    copied.check(|index| truncate(&index.join("db"), 10_000));
 }
 
 const TRIES: u64 = 6;

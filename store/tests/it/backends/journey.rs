@@ -2,7 +2,6 @@
 
 use attic_store::frame::{FrameDecoder, FrameEncoder};
 use attic_store::manifest::ManifestEntry;
-use attic_store::record::Pin;
 use attic_store::{Assembled, ChunkId, ImportError, StoreError};
 use sha2::{Digest, Sha256};
 
@@ -52,10 +51,10 @@ fn s9_import_reports_chunks_once_readable() {
 
     // A truncated stream reports some chunks but stores no NAR.
     let cut = nar_of(&noise(6, 5_000_000));
-    let mut told = 0;
+    let mut reported = 0;
     let mut source = &cut[..cut.len() - 100];
-    let outcome = store.import_watched(&lease, &mut source, &mut |_| told += 1);
-    assert!(outcome.is_err() && told > 0, "{told} {outcome:?}");
+    let outcome = store.import_watched(&lease, &mut source, &mut |_| reported += 1);
+    assert!(outcome.is_err() && reported > 0, "{reported} {outcome:?}");
     assert!(fixture.read(&hash_of(&cut)).is_none());
 }
 
@@ -66,11 +65,7 @@ fn ranges_are_slices_of_the_whole() {
     let nar = nar_of(&noise(3, 3_000_000));
     let row = fixture.publish(1, &nar, &[]);
     let (frames, plain) = fixture.read(&row.info.nar_hash).expect("here");
-    let reader = fixture
-        .store()
-        .open_nar(&row.info.nar_hash)
-        .expect("opens")
-        .expect("here");
+    let reader = open_nar(fixture.store(), &row.info.nar_hash);
     let size = frames.len() as u64;
     for (start, end) in [
         (0, 1),
@@ -128,16 +123,8 @@ fn both_ways_in_give_the_same_frames() {
     let expected = streamed.import(&streamed.store().lease(), &nar);
     let store = assembled.store();
     let lease = store.lease();
-    let mut encoder = FrameEncoder::new();
-    let mut ids = Vec::new();
-    for chunk in chunks_of(&nar) {
-        let id = ChunkId::of(&chunk);
-        let frame = encoder.encode(&chunk).expect("encodes");
-        store
-            .put_frame(&lease, id, chunk.len() as u32, &frame)
-            .expect("stores");
-        ids.push(id);
-    }
+    let put = |chunk: Vec<u8>| put_chunk(store, &lease, &chunk);
+    let ids: Vec<ChunkId> = chunks_of(&nar).into_iter().map(put).collect();
     assert_eq!(
         store.missing(&lease, &ids).expect("looks"),
         vec![false; ids.len()]
@@ -163,9 +150,7 @@ fn assemble_names_what_is_missing_and_stores_nothing() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let lease = store.lease();
-    let ids = [ChunkId::of(b"a"), ChunkId::of(b"b")];
-    let frame = FrameEncoder::new().encode(b"b").expect("encodes");
-    store.put_frame(&lease, ids[1], 1, &frame).expect("stores");
+    let ids = [ChunkId::of(b"a"), put_chunk(store, &lease, b"b")];
     let outcome = store
         .assemble(&lease, &ids, &mut |_, _| {})
         .expect("assembles");
@@ -183,35 +168,19 @@ fn bad_uploads_are_refused_and_invisible() {
     let lease = store.lease();
     let import = |bytes: &[u8]| store.import(&lease, &mut &bytes[..]);
     let nar = nar_of(b"content");
-    assert!(matches!(import(b"no nar"), Err(ImportError::Nar(_))));
-    assert!(matches!(
-        import(&nar[..nar.len() - 8]),
-        Err(ImportError::Nar(_))
-    ));
-    assert!(matches!(
-        import(&[&nar[..], b"trailing"].concat()),
-        Err(ImportError::Nar(_))
-    ));
-    assert!(matches!(
-        import(&nar_of(&noise(7, 1_000_001))),
-        Err(ImportError::TooLarge(1_000_000))
-    ));
+    let trailing = [&nar[..], b"trailing"].concat();
+    for bytes in [&b"no nar"[..], &nar[..nar.len() - 8], &trailing] {
+        assert!(matches!(import(bytes), Err(ImportError::Nar(_))));
+    }
+    let large = import(&nar_of(&noise(7, 1_000_001)));
+    assert!(matches!(large, Err(ImportError::TooLarge(1_000_000))));
     let id = ChunkId::of(b"right");
     let frame = FrameEncoder::new().encode(b"wrong").expect("encodes");
-    assert!(matches!(
-        store.put_frame(&lease, id, 5, &frame),
-        Err(ImportError::WrongChunk(_))
-    ));
-    assert!(matches!(
-        store.put_frame(&lease, id, 6, &frame),
-        Err(ImportError::Frame { .. })
-    ));
+    let put = |raw_len| store.put_frame(&lease, id, raw_len, &frame);
+    assert!(matches!(put(5), Err(ImportError::WrongChunk(_))));
+    assert!(matches!(put(6), Err(ImportError::Frame { .. })));
     assert_eq!(store.missing(&lease, &[id]).expect("looks"), [true]);
-    let garbage = FrameEncoder::new().encode(b"not a nar").expect("encodes");
-    let id = ChunkId::of(b"not a nar");
-    store
-        .put_frame(&lease, id, 9, &garbage)
-        .expect("a chunk need not be a NAR");
+    let id = put_chunk(store, &lease, b"not a nar");
     let outcome = store.assemble(&lease, &[id], &mut |_, _| {});
     assert!(matches!(outcome, Err(ImportError::Nar(_))));
     let absent = attic_store::Imported {
@@ -233,36 +202,17 @@ fn rows_survive_a_restart() {
         .store()
         .put_blob(&cache(), "log/x.drv", &noise(8, 400_000))
         .expect("blob");
-    let pin = Pin {
-        cache: cache(),
-        name: "app".into(),
-        path: path(1),
-        keep: 1,
-        created_at: 5,
-    };
+    let pin = pin_of("app", 1, 1, 5);
     fixture.store().pin(pin.clone()).expect("pins");
     fixture.publish(2, &nar_of(b"gone"), &[]);
-    assert_eq!(
-        fixture
-            .store()
-            .remove(&cache(), &[*path(2).hash(), *path(3).hash()])
-            .expect("removes"),
-        1
-    );
+    let gone = [*path(2).hash(), *path(3).hash()];
+    assert_eq!(fixture.store().remove(&cache(), &gone).expect("removes"), 1);
     for restart in [Fixture::crash, Fixture::reopen] {
         restart(&mut fixture);
         let store = fixture.store();
-        assert_eq!(
-            store.paths(&cache(), None, 10).expect("lists"),
-            std::slice::from_ref(&row)
-        );
-        assert_eq!(
-            store
-                .blob(&cache(), "log/x.drv")
-                .expect("reads")
-                .expect("here"),
-            noise(8, 400_000)
-        );
+        assert_eq!(fixture.paths(), std::slice::from_ref(&row));
+        let blob = store.blob(&cache(), "log/x.drv").expect("reads");
+        assert_eq!(blob.expect("here"), noise(8, 400_000));
         assert_eq!(
             store.pins(&cache()).expect("pins"),
             std::slice::from_ref(&pin)
@@ -277,18 +227,12 @@ fn rows_survive_a_restart() {
 }
 
 #[test]
-fn a_pin_keeps_as_many_generations_as_it_was_told() {
+fn a_pin_keeps_the_requested_number_of_generations() {
     let fixture = Fixture::new();
     let pin = |index: u8, keep: u32| {
         // Equal timestamps: pins are ordered by insertion, not by the clock.
         let created_at = 7;
-        let pin = Pin {
-            cache: cache(),
-            name: "app".into(),
-            path: path(index),
-            keep,
-            created_at,
-        };
+        let pin = pin_of("app", index, keep, created_at);
         fixture.store().pin(pin).expect("pins");
         let pins = fixture.store().pins(&cache()).expect("pins");
         pins.iter()
@@ -308,19 +252,10 @@ fn a_purged_cache_can_be_filled_again() {
     let mut fixture = Fixture::new();
     fixture.publish(1, &nar_of(b"one"), &[]);
     fixture.store().purge_cache(&cache()).expect("purges");
-    assert!(
-        fixture
-            .store()
-            .paths(&cache(), None, 10)
-            .expect("lists")
-            .is_empty()
-    );
+    assert!(fixture.paths().is_empty());
     let row = fixture.publish(2, &nar_of(b"two"), &[]);
     fixture.crash();
-    assert_eq!(
-        fixture.store().paths(&cache(), None, 10).expect("lists"),
-        [row]
-    );
+    assert_eq!(fixture.paths(), [row]);
 }
 
 /// G9: each concurrent publish is durable when it returns.
@@ -346,7 +281,7 @@ fn five_hundred_concurrent_publishes_all_hold() {
         }
     });
     fixture.crash();
-    let rows = fixture.store().paths(&cache(), None, 1_000).expect("lists");
+    let rows = fixture.paths();
     assert_eq!(rows.len(), 500);
     for row in rows {
         assert!(fixture.read(&row.info.nar_hash).is_some());
