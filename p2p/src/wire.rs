@@ -42,7 +42,6 @@ use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 mod credit;
 mod decoder;
 mod encode;
-mod header;
 mod payload;
 mod segments;
 
@@ -266,29 +265,11 @@ pub enum Frame {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum WireError {
     /// A payload longer than its type allows.
-    #[error("frame of type {kind} with {len} bytes of payload")]
-    Length {
-        /// Type of the frame.
-        kind: u8,
-        /// Bytes it claims.
-        len: u32,
-    },
+    #[error("frame of type {0} with {1} bytes of payload")]
+    Length(u8, u32),
     /// A payload that is invalid for its type.
-    #[error("malformed frame of type {kind}")]
-    Malformed {
-        /// Type of the frame.
-        kind: u8,
-    },
-}
-
-impl Priority {
-    fn from_byte(byte: u8) -> Option<Priority> {
-        match byte {
-            0 => Some(Priority::Client),
-            1 => Some(Priority::Background),
-            _ => None,
-        }
-    }
+    #[error("malformed frame of type {0}")]
+    Malformed(u8),
 }
 
 impl ErrorCode {
@@ -332,6 +313,9 @@ mod kind {
     pub(super) const OTHERS: u8 = 15;
     pub(super) const CACHE: u8 = 16;
 }
+
+/// Type, flags and request number of a frame.
+type Header = (u8, u8, RequestNumber);
 
 /// Flag of [`Frame::Data`].
 const FLAG_LAST: u8 = 1;

@@ -3,8 +3,7 @@
 use bytes::{Buf, BytesMut};
 
 use crate::ids::CacheId;
-use crate::wire::header::Header;
-use crate::wire::payload::{len_max, read, read_cache};
+use crate::wire::payload::{len_max, read};
 use crate::wire::{Frame, HEADER_LEN, WireError, kind};
 
 /// Reads frames from a stream that arrives in pieces.
@@ -40,9 +39,6 @@ impl Decoder {
     /// The next whole frame; `None` until more bytes are fed.
     ///
     /// Payloads share the read buffer and are not copied.
-    ///
-    /// # Errors
-    /// Any [`WireError`], again on every later call.
     // Not an iterator: `None` means "not yet".
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<Frame>, WireError> {
@@ -55,44 +51,37 @@ impl Decoder {
         }
     }
 
-    /// Whether a frame is partly received. If this lasts, the peer is stalling the stream.
-    pub fn is_partial(&self) -> bool {
-        self.skip > 0 || !self.buffer.is_empty()
-    }
-
     fn read_known(&mut self) -> Result<Option<Frame>, WireError> {
         loop {
             let Some(header) = self.buffer.first_chunk::<HEADER_LEN>() else {
                 return Ok(None);
             };
-            let header = Header::read(header);
-            let known = len_max(header.kind);
-            if header.len as usize > known.unwrap_or(super::PAYLOAD_LEN_MAX) {
-                return Err(WireError::Length {
-                    kind: header.kind,
-                    len: header.len,
-                });
+            let mut header = &header[..];
+            let (kind, flags) = (header.get_u8(), header.get_u8());
+            let (req, payload_len) = (header.get_u32(), header.get_u32());
+            let known = len_max(kind);
+            if payload_len as usize > known.unwrap_or(super::PAYLOAD_LEN_MAX) {
+                return Err(WireError::Length(kind, payload_len));
             }
+            let len = HEADER_LEN + payload_len as usize;
+            let missing = len.saturating_sub(self.buffer.len());
             if known.is_none() {
-                self.buffer.advance(HEADER_LEN);
-                self.skip = header.len as usize;
-                let here = self.skip.min(self.buffer.len());
-                self.buffer.advance(here);
-                self.skip -= here;
+                self.buffer.advance(len - missing);
+                self.skip = missing;
                 continue;
             }
-            let len = HEADER_LEN + header.len as usize;
-            if self.buffer.len() < len {
-                self.buffer.reserve(len - self.buffer.len());
+            if missing > 0 {
+                self.buffer.reserve(missing);
                 return Ok(None);
             }
-            let payload = self.buffer.split_to(len).split_off(HEADER_LEN).freeze();
-            let malformed = WireError::Malformed { kind: header.kind };
-            if header.kind == kind::CACHE {
-                self.cache = Some(read_cache(payload).ok_or(malformed)?);
+            let mut payload = self.buffer.split_to(len).split_off(HEADER_LEN).freeze();
+            let malformed = WireError::Malformed(kind);
+            if kind == kind::CACHE {
+                let id = payload[..].try_into().map_err(|_| malformed)?;
+                self.cache = Some(CacheId::from_bytes(id));
                 continue;
             }
-            let frame = read(header, self.cache.take(), payload);
+            let frame = read((kind, flags, req), self.cache.take(), &mut payload);
             return frame.ok_or(malformed).map(Some);
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{CACHE_LEN, FLAG_LAST, Frame, HEADER_LEN, Have, Object, kind};
+use super::{CACHE_LEN, FLAG_LAST, Frame, HEADER_LEN, Have, Header, Object, kind};
 use crate::ids::CacheId;
 
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
@@ -44,9 +44,9 @@ impl Frame {
         let start = out.len();
         out.put_bytes(0, HEADER_LEN);
         let mut body = Bytes::new();
-        let named = self.put(&mut out, &mut body);
+        let header = self.put(&mut out, &mut body);
         let len = out.len() - start - HEADER_LEN + body.len();
-        put_header(&mut out[start..], named, len);
+        put_header(&mut out[start..], header, len);
         Encoded {
             head: out.freeze(),
             body,
@@ -64,8 +64,8 @@ impl Frame {
         }
     }
 
-    /// Appends the payload; returns type, flags and number.
-    fn put(&self, out: &mut BytesMut, body: &mut Bytes) -> (u8, u8, u32) {
+    /// Appends the payload.
+    fn put(&self, out: &mut BytesMut, body: &mut Bytes) -> Header {
         match self {
             Frame::Hello(hello) => {
                 out.put_u16(hello.protocol);
@@ -131,18 +131,6 @@ impl Frame {
                 *body = bytes.clone();
                 (kind::MANIFEST, 0, *req)
             }
-            Frame::Busy { .. }
-            | Frame::NotFound { .. }
-            | Frame::Cancel { .. }
-            | Frame::Error { .. }
-            | Frame::Credit { .. }
-            | Frame::ManifestQuery { .. } => self.put_short(out),
-        }
-    }
-
-    /// Encodes the frames with at most one payload field.
-    fn put_short(&self, out: &mut BytesMut) -> (u8, u8, u32) {
-        match self {
             Frame::Busy { req, retry } => {
                 put_millis(out, *retry);
                 (kind::BUSY, 0, *req)
@@ -164,21 +152,11 @@ impl Frame {
                 (kind::MANIFEST_QUERY, 0, *req)
             }
             Frame::Cancel { req } => (kind::CANCEL, 0, *req),
-            Frame::Hello(_)
-            | Frame::HaveQuery { .. }
-            | Frame::Have { .. }
-            | Frame::HaveDelta { .. }
-            | Frame::Others { .. }
-            | Frame::Get { .. }
-            | Frame::GetMany { .. }
-            | Frame::Data { .. }
-            | Frame::Manifest { .. } => self.put(out, &mut Bytes::new()),
         }
     }
 }
 
-/// Type, flags and number, and the length of the payload.
-fn put_header(mut out: impl BufMut, (kind, flags, req): (u8, u8, u32), len: usize) {
+fn put_header(mut out: impl BufMut, (kind, flags, req): Header, len: usize) {
     out.put_u8(kind);
     out.put_u8(flags);
     out.put_u32(req);

@@ -9,11 +9,10 @@ use attic_store::manifest::CHUNKS_MAX;
 use bytes::{Buf, Bytes};
 
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
-use crate::wire::header::Header;
 use crate::wire::segments::bitmap_len;
 use crate::wire::{
     CACHE_LEN, ChunkRange, DELTA_MAX, ErrorCode, FLAG_LAST, Frame, GET_HEAD_LEN, HAVE_HEAD_LEN,
-    HELLO_LEN, Have, Hello, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN,
+    HELLO_LEN, Have, Header, Hello, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN,
     OBJECTS_MAX, OTHERS_MAX, Object, Priority, RANGE_LEN, RANGES_MAX, SegmentSet, kind,
 };
 
@@ -37,46 +36,55 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
     }
 }
 
-/// The cache that the next frame is about; `None` if the payload does not fit it exactly.
-pub(super) fn read_cache(mut payload: Bytes) -> Option<CacheId> {
-    let cache = CacheId::from_bytes(array(&mut payload)?);
-    payload.is_empty().then_some(cache)
-}
-
 /// Decodes a frame of a known type, with the `cache` from the preceding frame. `None` unless the
 /// payload fits exactly.
-pub(super) fn read(header: Header, cache: Option<CacheId>, mut payload: Bytes) -> Option<Frame> {
-    let req = header.req;
+pub(super) fn read(header: Header, cache: Option<CacheId>, payload: &mut Bytes) -> Option<Frame> {
+    let (kind, flags, req) = header;
     let object = |payload: &mut Bytes| object(payload, cache);
-    let frame = match header.kind {
-        kind::HELLO => Frame::Hello(hello(&mut payload)?),
+    let frame = match kind {
+        kind::HELLO => Frame::Hello(Hello {
+            protocol: payload.try_get_u16().ok()?,
+            capabilities: payload.try_get_u32().ok()?,
+            window: payload.try_get_u32().ok()?,
+            cluster: ClusterId::from_bytes(array(payload)?),
+        }),
         kind::HAVE_QUERY => Frame::HaveQuery {
             req,
-            object: object(&mut payload)?,
+            object: object(payload)?,
         },
         kind::HAVE => Frame::Have {
             req,
-            have: have(&mut payload)?,
+            have: have(payload)?,
         },
         kind::HAVE_DELTA => Frame::HaveDelta {
             req,
-            segments: list(&mut payload, |bytes| bytes.try_get_u32().ok())?,
+            segments: list(payload, |bytes| bytes.try_get_u32().ok())?,
         },
-        kind::GET => get(req, object(&mut payload)?, &mut payload)?,
+        kind::GET => Frame::Get {
+            req,
+            object: object(payload)?,
+            priority: match payload.try_get_u8().ok()? {
+                0 => Priority::Client,
+                1 => Priority::Background,
+                _ => return None,
+            },
+            deadline: millis(payload)?,
+            ranges: list(payload, range)?,
+        },
         kind::GET_MANY => Frame::GetMany {
             // Every object has a number of its own.
             req: req.checked_add(OBJECTS_MAX as u32).map(|_| req)?,
-            objects: list(&mut payload, object)?,
+            objects: list(payload, object)?,
         },
         kind::DATA => Frame::Data {
             req,
             chunk: payload.try_get_u32().ok()?,
-            last: header.flags & FLAG_LAST != 0,
-            bytes: rest(&mut payload)?,
+            last: flags & FLAG_LAST != 0,
+            bytes: rest(payload)?,
         },
         kind::BUSY => Frame::Busy {
             req,
-            retry: millis(&mut payload)?,
+            retry: millis(payload)?,
         },
         kind::NOT_FOUND if payload.is_empty() => Frame::NotFound { req, chunk: None },
         kind::NOT_FOUND => Frame::NotFound {
@@ -93,37 +101,16 @@ pub(super) fn read(header: Header, cache: Option<CacheId>, mut payload: Bytes) -
         },
         kind::MANIFEST_QUERY => Frame::ManifestQuery {
             req,
-            object: object(&mut payload)?,
+            object: object(payload)?,
         },
-        kind::MANIFEST => manifest(req, &mut payload)?,
+        kind::MANIFEST => manifest(req, payload)?,
         kind::OTHERS => Frame::Others {
             req,
-            nodes: list(&mut payload, |bytes| {
-                Some(NodeId::from_bytes(array(bytes)?))
-            })?,
+            nodes: list(payload, |bytes| array(bytes).map(NodeId::from_bytes))?,
         },
         _ => return None,
     };
     payload.is_empty().then_some(frame)
-}
-
-fn hello(payload: &mut Bytes) -> Option<Hello> {
-    Some(Hello {
-        protocol: payload.try_get_u16().ok()?,
-        capabilities: payload.try_get_u32().ok()?,
-        window: payload.try_get_u32().ok()?,
-        cluster: ClusterId::from_bytes(array(payload)?),
-    })
-}
-
-fn get(req: u32, object: Object, payload: &mut Bytes) -> Option<Frame> {
-    Some(Frame::Get {
-        req,
-        object,
-        priority: Priority::from_byte(payload.try_get_u8().ok()?)?,
-        deadline: millis(payload)?,
-        ranges: list(payload, range)?,
-    })
 }
 
 fn manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {

@@ -12,6 +12,8 @@ use thiserror::Error;
 /// Both ends derive it from the manifest, so segment numbers mean the same everywhere. A segment is
 /// a run of chunks of at least a 256th of the NAR, but at least [`SEGMENT_LEN_MIN`] and at most
 /// [`SEGMENT_LEN_MAX`] bytes up to the chunk that crosses the mark; the last may be shorter.
+///
+/// The methods panic for a chunk or segment that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// The start of each chunk, then the end of the last chunk.
@@ -41,9 +43,6 @@ pub enum LayoutError {
 
 impl Layout {
     /// The layout of chunks whose frames have these lengths.
-    ///
-    /// # Errors
-    /// Any [`LayoutError`].
     pub fn new(frame_lens: impl IntoIterator<Item = u32>) -> Result<Layout, LayoutError> {
         let mut offsets = vec![0];
         let mut end = 0;
@@ -83,9 +82,6 @@ impl Layout {
     }
 
     /// The layout of a NAR.
-    ///
-    /// # Errors
-    /// [`LayoutError::Empty`] for a manifest without chunks.
     pub fn of(manifest: &Manifest) -> Result<Layout, LayoutError> {
         Layout::new(manifest.chunks().iter().map(|entry| entry.frame_len))
     }
@@ -106,33 +102,25 @@ impl Layout {
     }
 
     /// The offset of a chunk's frame, or the total length if `chunk` is the chunk count.
-    ///
-    /// # Panics
-    /// Beyond that.
     pub fn offset(&self, chunk: u32) -> u64 {
         self.offsets[chunk as usize]
     }
 
     /// Bytes of a chunk's frame.
-    ///
-    /// # Panics
-    /// If there is no such chunk.
     pub fn chunk_len(&self, chunk: u32) -> u64 {
         self.offset(chunk + 1) - self.offset(chunk)
     }
 
+    pub(crate) fn len_of(&self, chunks: &[u32]) -> u64 {
+        chunks.iter().map(|chunk| self.chunk_len(*chunk)).sum()
+    }
+
     /// The segment of a chunk.
-    ///
-    /// # Panics
-    /// If there is no such chunk.
     pub fn segment_of(&self, chunk: u32) -> u32 {
         self.segments[chunk as usize]
     }
 
     /// The chunks of a segment.
-    ///
-    /// # Panics
-    /// If there is no such segment.
     pub fn chunks_of(&self, segment: u32) -> Range<u32> {
         self.firsts[segment as usize]..self.firsts[segment as usize + 1]
     }

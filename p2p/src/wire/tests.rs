@@ -27,6 +27,8 @@ fn have() -> impl Strategy<Value = Have> {
 
 fn short_frame() -> impl Strategy<Value = Frame> {
     let req = || any::<u32>();
+    let object = || any::<u8>().prop_map(object);
+    let code = any::<u16>().prop_map(ErrorCode::from_number);
     prop_oneof![
         (any::<(u16, u32, u32, [u8; 16])>()).prop_map(|(protocol, capabilities, window, id)| {
             let cluster = ClusterId::from_bytes(id);
@@ -37,21 +39,12 @@ fn short_frame() -> impl Strategy<Value = Frame> {
                 cluster,
             })
         }),
-        (req(), any::<u8>()).prop_map(|(req, seed)| Frame::HaveQuery {
-            req,
-            object: object(seed)
-        }),
-        (req(), any::<u8>()).prop_map(|(req, seed)| Frame::ManifestQuery {
-            req,
-            object: object(seed)
-        }),
+        (req(), object()).prop_map(|(req, object)| Frame::HaveQuery { req, object }),
+        (req(), object()).prop_map(|(req, object)| Frame::ManifestQuery { req, object }),
         (req(), millis()).prop_map(|(req, retry)| Frame::Busy { req, retry }),
         (req(), any::<Option<u32>>()).prop_map(|(req, chunk)| Frame::NotFound { req, chunk }),
         req().prop_map(|req| Frame::Cancel { req }),
-        (req(), any::<u16>()).prop_map(|(req, code)| Frame::Error {
-            req,
-            code: ErrorCode::from_number(code)
-        }),
+        (req(), code).prop_map(|(req, code)| Frame::Error { req, code }),
         any::<u32>().prop_map(|bytes| Frame::Credit { bytes }),
     ]
 }
@@ -62,23 +55,15 @@ fn frame() -> impl Strategy<Value = Frame> {
     let bytes = prop::collection::vec(any::<u8>(), 1..2_000).prop_map(Bytes::from);
     let priority = prop_oneof![Just(Priority::Client), Just(Priority::Background)];
     let objects = prop::collection::vec(any::<u8>().prop_map(object), 1..=OBJECTS_MAX);
+    let segments = prop::collection::vec(any::<u32>(), 1..=DELTA_MAX);
+    let node = any::<[u8; 32]>().prop_map(NodeId::from_bytes);
+    let nodes = prop::collection::vec(node, 1..=OTHERS_MAX);
     let part = (any::<u32>(), 0u32..1 << 20, 0u32..1 << 20, bytes.clone());
     prop_oneof![
         short_frame(),
         (any::<u32>(), have()).prop_map(|(req, have)| Frame::Have { req, have }),
-        (
-            any::<u32>(),
-            prop::collection::vec(any::<u32>(), 1..=DELTA_MAX)
-        )
-            .prop_map(|(req, segments)| Frame::HaveDelta { req, segments }),
-        (
-            any::<u32>(),
-            prop::collection::vec(
-                any::<[u8; 32]>().prop_map(NodeId::from_bytes),
-                1..=OTHERS_MAX
-            )
-        )
-            .prop_map(|(req, nodes)| Frame::Others { req, nodes }),
+        (any::<u32>(), segments).prop_map(|(req, segments)| Frame::HaveDelta { req, segments }),
+        (any::<u32>(), nodes).prop_map(|(req, nodes)| Frame::Others { req, nodes }),
         (any::<u32>(), any::<u8>(), ranges, priority, millis()).prop_map(
             |(req, seed, ranges, priority, deadline)| {
                 Frame::Get {
@@ -136,11 +121,8 @@ fn unknown_types_are_skipped_by_length() {
         bytes.resize(HEADER_LEN + 1_000, kind);
         bytes.extend(cancel.encode().to_vec());
         for step in [1, 9, 500, 5_000] {
-            assert_eq!(
-                decode(&bytes, step),
-                Ok(vec![cancel.clone()]),
-                "{kind} {step}"
-            );
+            let frames = decode(&bytes, step);
+            assert_eq!(frames, Ok(vec![cancel.clone()]), "{kind} {step}");
         }
     }
 }
@@ -149,23 +131,16 @@ fn unknown_types_are_skipped_by_length() {
 /// later requests.
 #[test]
 fn cache_frame_applies_only_to_the_next_request() {
-    let of_cache = Frame::ManifestQuery {
-        req: 1,
-        object: object(1),
-    };
-    let of_none = Frame::ManifestQuery {
-        req: 1,
-        object: Object {
-            cache: None,
-            ..object(1)
-        },
-    };
+    let [of_cache, of_none] = [object(1).cache, None].map(|cache| {
+        let object = Object { cache, ..object(1) };
+        Frame::ManifestQuery { req: 1, object }
+    });
     let (with, without) = (of_cache.encode().to_vec(), of_none.encode().to_vec());
     assert_eq!(&with[HEADER_LEN + CACHE_LEN..], &without[..]);
     let both = [with, without].concat();
     assert_eq!(decode(&both, 5), Ok(vec![of_cache, of_none]));
     let cut = [header(kind::CACHE, 15), vec![0; 15]].concat();
-    let malformed = WireError::Malformed { kind: kind::CACHE };
+    let malformed = WireError::Malformed(kind::CACHE);
     assert_eq!(decode(&cut, 100), Err(malformed));
 }
 
@@ -174,14 +149,11 @@ fn a_length_is_refused_before_its_bytes_arrive() {
     for kind in 0..=255 {
         let len = payload::len_max(kind).unwrap_or(PAYLOAD_LEN_MAX);
         let len = u32::try_from(len + 1).unwrap();
-        let error = WireError::Length { kind, len };
+        let error = WireError::Length(kind, len);
         assert_eq!(decode(&header(kind, len), 1), Err(error));
         assert!(payload::len_max(kind).unwrap_or(0) <= PAYLOAD_LEN_MAX);
     }
-    let error = WireError::Length {
-        kind: 7,
-        len: u32::MAX,
-    };
+    let error = WireError::Length(7, u32::MAX);
     assert_eq!(decode(&header(7, u32::MAX), 3), Err(error));
 }
 
@@ -209,6 +181,7 @@ fn fields_out_of_bounds_are_malformed() {
         total,
         bytes: Bytes::from_static(b"1234"),
     };
+    let many = |req, objects| Frame::GetMany { req, objects };
     let wrong = [
         get(0, 0),
         get(u32::MAX, 1),
@@ -223,14 +196,8 @@ fn fields_out_of_bounds_are_malformed() {
             req: 1,
             nodes: vec![],
         },
-        Frame::GetMany {
-            req: 1,
-            objects: vec![],
-        },
-        Frame::GetMany {
-            req: u32::MAX - 3,
-            objects: vec![object(1)],
-        },
+        many(1, vec![]),
+        many(u32::MAX - 3, vec![object(1)]),
         Frame::Data {
             req: 1,
             chunk: 1,
@@ -240,10 +207,8 @@ fn fields_out_of_bounds_are_malformed() {
     ];
     for frame in wrong {
         let outcome = decode(&frame.encode().to_vec(), 1 << 20);
-        assert!(
-            matches!(outcome, Err(WireError::Malformed { .. })),
-            "{frame:?} {outcome:?}"
-        );
+        let is_malformed = matches!(outcome, Err(WireError::Malformed(_)));
+        assert!(is_malformed, "{frame:?} {outcome:?}");
     }
 }
 
