@@ -7,15 +7,14 @@
 //! - A client reads in order, so the [`WINDOW`] of segments at the reader comes first and in order.
 //!   Everything behind it, up to the read-ahead the caller allows, comes rarest first with ties
 //!   broken by the seed: so that nodes fetching the same NAR hold different pieces and can trade.
-//! - Requests are for blocks of one segment. How much is under way at a peer is bounded by what fills
-//!   the way to it ([`PeerTable`]), at how many peers by [`ACTIVE_MAX`]. Of two sources drawn by
-//!   lot the better one is asked: the same news at many nodes must not send all to the same peer.
-//! - A request that is late while the reader needs it is asked of a second source, within
-//!   [`HEDGE_PERCENT`] of the NAR's bytes. A source that makes no progress loses its requests and is
-//!   avoided for a while; one that lied is banned.
-//! - In a crowd, when at least as many peers are fetching as hold everything, each segment nobody is
-//!   known to have but the holders is fetched from them by one node, chosen by rendezvous; the
-//!   others wait for it to appear, and take its place if nothing moves.
+//! - A request covers a block of one segment. [`PeerTable`] bounds the bytes in flight per peer, and
+//!   [`ACTIVE_MAX`] the number of peers. The better of two random sources gets the request, so that
+//!   nodes with the same information do not all choose the same peer.
+//! - A late request that the reader needs is repeated at a second source, within [`HEDGE_PERCENT`]
+//!   of the NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of
+//!   wrong bytes is banned.
+//! - In a crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one
+//!   node to fetch each scarce segment. The others wait, and take over if nothing moves.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be under way.
@@ -41,10 +40,10 @@ use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
 use crate::wire::{Have, Layout, SegmentSet};
 
-use chunks::{ChunkMap, Held};
+use chunks::ChunkMap;
 use crowd::Crowd;
 use random::Random;
-use requests::Requests;
+use requests::{Requests, Settled};
 use sources::Sources;
 
 pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tier};
@@ -101,6 +100,8 @@ pub struct Fetch {
     starved_since: Option<Duration>,
     searched: Option<Duration>,
     over: bool,
+    /// The result of the current call.
+    actions: Vec<Action>,
 }
 
 impl Fetch {
@@ -116,7 +117,7 @@ impl Fetch {
             sources: Sources::new(options.nar, layout.segments()),
             requests: Requests::default(),
             crowd: Crowd::new(now),
-            random: Random::new(options.seed),
+            random: Random(options.seed),
             layout,
             reader: 0,
             hedge_left,
@@ -126,6 +127,7 @@ impl Fetch {
             starved_since: None,
             searched: None,
             over: false,
+            actions: Vec::new(),
         }
     }
 
@@ -137,27 +139,22 @@ impl Fetch {
         }
     }
 
-    /// Takes in what happened; returns what to do, in order.
-    ///
-    /// After [`Action::Done`] or [`Action::Failed`] nothing is ever done.
+    /// Handles an event and returns the actions to run, in order; none once the download is over.
     pub fn handle(&mut self, now: Duration, event: Event, peers: &mut PeerTable) -> Vec<Action> {
-        let mut actions = Vec::new();
         if self.over {
-            return actions;
+            return Vec::new();
         }
-        let may_ask = self.apply(now, event, peers, &mut actions);
-        let watch = self
-            .watched
-            .is_none_or(|watched| now >= watched + WATCH_EVERY);
+        let may_ask = self.apply(now, event, peers);
+        let watch = self.watched.is_none_or(|at| now >= at + WATCH_EVERY);
         if watch {
             self.watched = Some(now);
-            self.watch(now, peers, &mut actions);
+            self.watch(now, peers);
         }
         if may_ask || watch {
-            self.schedule(now, peers, &mut actions);
+            self.schedule(now, peers);
         }
-        self.conclude(now, peers, &mut actions);
-        actions
+        self.conclude(now, peers);
+        std::mem::take(&mut self.actions)
     }
 
     /// When to send [`Event::Tick`] if nothing else happens before; `None` once it is over.
@@ -169,17 +166,16 @@ impl Fetch {
         })
     }
 
-    /// Gives up: withdraws all requests.
+    /// Ends the download and cancels all requests.
     pub fn stop(&mut self, peers: &mut PeerTable) -> Vec<Action> {
-        let mut actions = Vec::new();
-        self.withdraw_all(peers, &mut actions);
+        self.withdraw_all(peers);
         self.over = true;
-        actions
+        std::mem::take(&mut self.actions)
     }
 
     /// The segments of which every chunk is held.
     pub fn held(&self) -> &SegmentSet {
-        self.chunks.held()
+        &self.chunks.held
     }
 
     /// The cost of the download so far.
@@ -187,33 +183,33 @@ impl Fetch {
         self.stats
     }
 
-    /// Takes in one event; returns whether there may be something new to ask for.
-    fn apply(
-        &mut self,
-        now: Duration,
-        event: Event,
-        peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
-    ) -> bool {
+    /// Applies an event. Returns whether new requests may be possible.
+    fn apply(&mut self, now: Duration, event: Event, peers: &mut PeerTable) -> bool {
         match event {
-            Event::Source { node, tier, have } => {
-                self.source(now, node, tier, have, peers, actions)
-            }
+            Event::Source { node, .. } if node == self.me || peers.standing(now, &node).banned => {}
+            Event::Source { node, tier, have } => match self.segments(have) {
+                Some(have) => {
+                    self.sources.set(node, tier, have);
+                    self.crowd.moved = now;
+                }
+                None => {
+                    self.withdraw(node, peers);
+                    self.sources.remove(node);
+                }
+            },
             Event::Gained { node, segments } => self.gained(now, node, &segments),
             Event::Gone { node } => self.lose(node, peers),
             Event::Arrived {
                 node,
                 request,
                 chunk,
-            } => {
-                return self.arrived(now, node, request, chunk, peers, actions);
-            }
-            Event::Present { chunk } => self.obtained(now, chunk, peers, actions),
+            } => return self.arrived(now, node, request, chunk, peers),
+            Event::Present { chunk } => self.obtained(now, chunk, peers),
             Event::Bad { node } => {
                 // Chunks that were in flight at the ban do not count as a second offence.
-                if peers.banned_until(now, &node).is_none() {
+                if !peers.standing(now, &node).banned {
                     let (time, why) = (peers.ban(now, node), BanReason::WrongBytes);
-                    actions.push(Action::Ban { node, time, why });
+                    self.actions.push(Action::Ban { node, time, why });
                 }
                 self.lose(node, peers);
             }
@@ -231,7 +227,15 @@ impl Fetch {
                 node,
                 request,
                 chunk,
-            } => self.not_found(node, request, chunk, peers),
+            } => match chunk.filter(|chunk| *chunk < self.layout.chunks()) {
+                Some(chunk) => {
+                    self.sources.lose(node, self.layout.segment_of(chunk));
+                    if self.requests.settle(request, node, chunk).is_some() {
+                        self.released(node, &[chunk], peers);
+                    }
+                }
+                None => self.lose(node, peers),
+            },
             Event::Error { node, request } => {
                 if self.drop_request(node, request, peers) {
                     self.erred(now, node, peers);
@@ -243,33 +247,13 @@ impl Fetch {
         true
     }
 
-    fn source(
-        &mut self,
-        now: Duration,
-        node: NodeId,
-        tier: Tier,
-        have: Have,
-        peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
-    ) {
-        if node == self.me || peers.standing(now, &node).banned {
-            return;
+    /// The segments that a peer announced; `None` if the peer is no source.
+    fn segments(&self, have: Have) -> Option<SegmentSet> {
+        match have {
+            Have::Complete => Some(SegmentSet::full(self.layout.segments())),
+            Have::Partial(have) if have.len() == self.layout.segments() => Some(have),
+            Have::Partial(_) | Have::Nothing => None,
         }
-        let all = self.layout.segments();
-        let (have, complete) = match have {
-            Have::Complete => (SegmentSet::full(all), true),
-            Have::Partial(have) if have.len() == all => {
-                let complete = have.is_full();
-                (have, complete)
-            }
-            Have::Partial(_) | Have::Nothing => {
-                self.withdraw(node, peers, actions);
-                self.sources.remove(node);
-                return;
-            }
-        };
-        self.sources.set(node, tier, have, complete);
-        self.crowd.moved(now);
     }
 
     fn gained(&mut self, now: Duration, node: NodeId, segments: &[u32]) {
@@ -277,7 +261,7 @@ impl Fetch {
             let was_scarce = self.sources.is_scarce(segment);
             self.sources.gain(node, segment);
             if was_scarce && !self.sources.is_scarce(segment) && !self.held().contains(segment) {
-                self.crowd.moved(now);
+                self.crowd.moved = now;
             }
         }
     }
@@ -290,18 +274,22 @@ impl Fetch {
         request: RequestId,
         chunk: u32,
         peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
     ) -> bool {
         if chunk >= self.layout.chunks() {
             return false;
         }
         let len = self.layout.chunk_len(chunk);
-        if let Some(first_after) = self.requests.first_answer(now, request, node) {
-            peers.observe_rtt(node, first_after);
+        if let Some(request) = self.requests.get_mut(request, node)
+            && std::mem::take(&mut request.measures_rtt)
+        {
+            peers.observe_rtt(node, now.saturating_sub(request.issued));
         }
         peers.arrived(now, node, len);
-        let tier = self.sources.heard(now, node);
-        if self.requests.answered(now, request, node, chunk, tier) {
+        let tier = self.sources.delivered(now, node);
+        if let Some(settled) = self.requests.settle(request, node, chunk) {
+            if let (Settled::Request { issued }, Some(tier)) = (settled, tier) {
+                self.requests.took(tier, now.saturating_sub(issued));
+            }
             self.sources.owes_less(node, len);
             self.chunks.release(chunk);
         }
@@ -309,69 +297,40 @@ impl Fetch {
             self.stats.wasted += len;
         } else {
             self.stats.arrived += len;
-            self.obtained(now, chunk, peers, actions);
+            self.obtained(now, chunk, peers);
         }
-        let standing = peers.standing(now, &node);
-        schedule::has_room(&standing)
+        schedule::has_room(&peers.standing(now, &node))
     }
 
-    /// A chunk is held now: other requests for it are cancelled.
-    fn obtained(
-        &mut self,
-        now: Duration,
-        chunk: u32,
-        peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
-    ) {
-        if chunk >= self.layout.chunks() {
+    /// Marks a chunk as held and cancels other requests for it.
+    fn obtained(&mut self, now: Duration, chunk: u32, peers: &mut PeerTable) {
+        if chunk >= self.layout.chunks() || self.chunks.is_held(chunk) {
             return;
         }
-        let twice = self.chunks.is_asked(chunk);
-        match self.chunks.hold(chunk) {
-            Held::Before => return,
-            Held::Now => {}
-            Held::Segment(segment) => actions.push(Action::Complete { segment }),
+        let twice = self.chunks.asks(chunk) > 0;
+        if let Some(segment) = self.chunks.hold(chunk) {
+            self.actions.push(Action::Complete { segment });
         }
         self.progressed = now;
         if twice {
-            let len = self.layout.chunk_len(chunk);
-            for (node, request, over) in self.requests.unask(chunk) {
-                peers.abandoned(node, len);
-                self.sources.owes_less(node, len);
-                if over {
-                    actions.push(Action::Cancel { node, request });
+            for (request, node) in self.requests.matching(|other| other.waits_for(chunk)) {
+                self.released(node, &[chunk], peers);
+                if let Some(Settled::Request { .. }) = self.requests.settle(request, node, chunk) {
+                    self.actions.push(Action::Cancel { node, request });
                 }
             }
-        }
-    }
-
-    fn not_found(
-        &mut self,
-        node: NodeId,
-        request: RequestId,
-        chunk: Option<u32>,
-        peers: &mut PeerTable,
-    ) {
-        match chunk.filter(|chunk| *chunk < self.layout.chunks()) {
-            Some(chunk) => {
-                self.sources.lose(node, self.layout.segment_of(chunk));
-                if self.requests.refused(request, node, chunk) {
-                    self.released(node, &[chunk], peers);
-                }
-            }
-            None => self.lose(node, peers),
         }
     }
 
     /// A source is gone, with everything asked of it.
     fn lose(&mut self, node: NodeId, peers: &mut PeerTable) {
-        for (_, chunks) in self.requests.of(node) {
-            self.released(node, &chunks, peers);
+        for (request, _) in self.requests.matching(|request| request.node == node) {
+            self.drop_request(node, request, peers);
         }
         self.sources.remove(node);
     }
 
-    /// Repeated errors make a source wait longer, then none.
+    /// Backs off from a source after an error, and drops it after several.
     fn erred(&mut self, now: Duration, node: NodeId, peers: &mut PeerTable) {
         match self.sources.erred(node) {
             errors if errors >= ERRORS_MAX => self.lose(node, peers),
@@ -379,7 +338,7 @@ impl Fetch {
         }
     }
 
-    /// Forgets a request that its source ended; whether it was one.
+    /// Forgets a request. Returns whether it was in flight.
     fn drop_request(&mut self, node: NodeId, request: RequestId, peers: &mut PeerTable) -> bool {
         let dropped = self.requests.take(request, node);
         let known = dropped.is_some();
@@ -388,16 +347,16 @@ impl Fetch {
     }
 
     /// Takes back everything asked of a source.
-    fn withdraw(&mut self, node: NodeId, peers: &mut PeerTable, actions: &mut Vec<Action>) {
-        for (request, chunks) in self.requests.of(node) {
-            actions.push(Action::Cancel { node, request });
-            self.released(node, &chunks, peers);
+    fn withdraw(&mut self, node: NodeId, peers: &mut PeerTable) {
+        for (request, _) in self.requests.matching(|request| request.node == node) {
+            self.actions.push(Action::Cancel { node, request });
+            self.drop_request(node, request, peers);
         }
     }
 
-    fn withdraw_all(&mut self, peers: &mut PeerTable, actions: &mut Vec<Action>) {
+    fn withdraw_all(&mut self, peers: &mut PeerTable) {
         for node in self.sources.nodes() {
-            self.withdraw(node, peers, actions);
+            self.withdraw(node, peers);
         }
     }
 
@@ -411,27 +370,25 @@ impl Fetch {
         }
     }
 
-    /// Ends the download if there is nothing left to do, or to hope for.
-    fn conclude(&mut self, now: Duration, peers: &mut PeerTable, actions: &mut Vec<Action>) {
-        if self.chunks.all_held() {
+    /// Ends the download if it is complete or has starved.
+    fn conclude(&mut self, now: Duration, peers: &mut PeerTable) {
+        if self.held().is_full() {
             self.over = true;
-            actions.push(Action::Done);
-            return;
-        }
-        let failed = self.starved(now, actions);
-        if let Some(error) = failed {
-            self.withdraw_all(peers, actions);
+            self.actions.push(Action::Done);
+        } else if let Some(error) = self.starved(now) {
+            self.withdraw_all(peers);
             self.over = true;
-            actions.push(Action::Failed(error));
+            self.actions.push(Action::Failed(error));
         }
     }
 
-    /// Notes when nobody has what is needed, asks for more sources, says when to give up.
-    fn starved(&mut self, now: Duration, actions: &mut Vec<Action>) -> Option<FetchError> {
+    /// Looks for more sources while no request is in flight. Returns an error if that lasts too long.
+    fn starved(&mut self, now: Duration) -> Option<FetchError> {
+        let waited = now.saturating_sub(self.progressed);
+        let no_progress = (waited >= NO_PROGRESS_AFTER).then_some(FetchError::NoProgress);
         if !self.requests.is_empty() {
             self.starved_since = None;
-            let waited = now.saturating_sub(self.progressed);
-            return (waited >= NO_PROGRESS_AFTER).then_some(FetchError::NoProgress);
+            return no_progress;
         }
         if self.watched != Some(now) {
             return None;
@@ -441,20 +398,15 @@ impl Fetch {
             (self.starved_since, self.progressed) = (None, now);
             return None;
         }
-        let hopeless = self
-            .needed()
-            .all(|segment| self.sources.holders(segment) == 0);
+        let hopeless = !self.needed().any(|segment| self.sources.offer(segment));
         let since = *self.starved_since.get_or_insert(now);
-        let searched = self
-            .searched
-            .is_none_or(|searched| now >= searched + SEARCH_EVERY);
-        if searched && (hopeless || now >= since + SEARCH_AFTER) {
+        let may_search = self.searched.is_none_or(|at| now >= at + SEARCH_EVERY);
+        if may_search && (hopeless || now >= since + SEARCH_AFTER) {
             self.searched = Some(now);
-            actions.push(Action::FindSources);
+            self.actions.push(Action::FindSources);
         }
         if !hopeless {
-            let waited = now.saturating_sub(self.progressed);
-            return (waited >= NO_PROGRESS_AFTER).then_some(FetchError::NoProgress);
+            return no_progress;
         }
         (now >= since + NO_SOURCE_AFTER).then_some(FetchError::NoSource)
     }
@@ -466,7 +418,7 @@ const WATCH_EVERY: Duration = Duration::from_millis(20);
 const IDLE_WATCH_EVERY: Duration = Duration::from_millis(100);
 /// The least hedging budget of a NAR: a small one is worth a second request.
 const HEDGE_LEFT_MIN: u64 = 512 << 10;
-/// Bounds of what a busy peer may tell us to wait.
+/// Bounds of the retry delay of a busy peer.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 const RETRY_AFTER_ERROR: Duration = Duration::from_millis(500);

@@ -9,18 +9,17 @@ use crate::ids::NodeId;
 
 /// Maximum tracked peers. The least recently used is evicted, unbanned peers first.
 pub const PEERS_MAX: usize = 1024;
-/// Lower bound of a peer's in-flight limit, in bytes.
-pub const IN_FLIGHT_MIN: u64 = 1 << 20;
-/// Upper bound of a peer's in-flight limit, in bytes.
-pub const IN_FLIGHT_MAX: u64 = 32 << 20;
+/// Bounds of a peer's in-flight limit, in bytes.
+const IN_FLIGHT_MIN: u64 = 1 << 20;
+const IN_FLIGHT_MAX: u64 = 32 << 20;
 /// How long a peer that made no progress is avoided.
 pub const DEMOTED_FOR: Duration = Duration::from_secs(30);
 /// Duration of a peer's first ban.
 pub const BANNED_FOR: Duration = Duration::from_secs(600);
 /// Maximum ban duration. Each strike doubles the duration.
-pub const BANNED_FOR_MAX: Duration = Duration::from_secs(6 * 3600);
+const BANNED_FOR_MAX: Duration = Duration::from_secs(6 * 3600);
 /// A strike expires after this long without another.
-pub const STRIKE_DECAY: Duration = Duration::from_secs(3600);
+const STRIKE_DECAY: Duration = Duration::from_secs(3600);
 
 /// Statistics for up to [`PEERS_MAX`] peers.
 #[derive(Debug, Default)]
@@ -31,38 +30,19 @@ pub struct PeerTable {
     next_use: u64,
 }
 
-/// One peer's statistics, for display and metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerSummary {
-    /// The peer.
-    pub node: NodeId,
-    /// Bytes per second while requests were in flight; 0 when unknown.
-    pub goodput: u64,
-    /// The shortest time to a first answer.
-    pub rtt: Option<Duration>,
-    /// Bytes in flight.
-    pub outstanding: u64,
-    /// Avoided until then.
-    pub demoted_until: Option<Duration>,
-    /// When the ban ends.
-    pub banned_until: Option<Duration>,
-}
-
 /// A snapshot of a peer, for source selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// Bytes in flight, over all downloads.
-    pub outstanding: u64,
+    pub(crate) outstanding: u64,
     /// The in-flight limit in bytes: twice the bandwidth-delay product.
-    pub in_flight_max: u64,
+    pub(crate) in_flight_max: u64,
     /// Preference for the next request; higher is better.
-    pub score: u64,
+    pub(crate) score: u64,
     /// Bytes per second while asked; 0 when unknown.
-    pub goodput: u64,
-    /// Whether the peer is demoted.
-    pub demoted: bool,
-    /// Whether the peer is banned.
-    pub banned: bool,
+    pub(crate) goodput: u64,
+    pub(crate) demoted: bool,
+    pub(crate) banned: bool,
 }
 
 #[derive(Debug, Default)]
@@ -71,18 +51,13 @@ struct Peer {
     goodput: u64,
     rtt: Option<Duration>,
     outstanding: u64,
-    window: Window,
+    /// Start and bytes of the goodput sample that is being taken.
+    window_start: Duration,
+    window_bytes: u64,
     demoted_until: Option<Duration>,
     banned_until: Option<Duration>,
     strikes: u32,
     last_strike: Duration,
-}
-
-/// Arrivals since a moment, until they make a sample of goodput.
-#[derive(Debug, Default)]
-struct Window {
-    start: Duration,
-    bytes: u64,
 }
 
 impl PeerTable {
@@ -95,10 +70,7 @@ impl PeerTable {
     pub fn requested(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         if peer.outstanding == 0 {
-            peer.window = Window {
-                start: now,
-                bytes: 0,
-            };
+            (peer.window_start, peer.window_bytes) = (now, 0);
         }
         peer.outstanding += bytes;
     }
@@ -107,7 +79,7 @@ impl PeerTable {
     pub fn arrived(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
-        peer.window.bytes += bytes;
+        peer.window_bytes += bytes;
         peer.sample(now);
     }
 
@@ -168,15 +140,8 @@ impl PeerTable {
     }
 
     /// All peers, by id.
-    pub fn summaries(&self, now: Duration) -> impl Iterator<Item = PeerSummary> + '_ {
-        self.peers.iter().map(move |(node, peer)| PeerSummary {
-            node: *node,
-            goodput: peer.goodput,
-            rtt: peer.rtt,
-            outstanding: peer.outstanding,
-            demoted_until: peer.demoted_until.filter(|until| *until > now),
-            banned_until: peer.banned_until.filter(|until| *until > now),
-        })
+    pub fn summaries(&self, now: Duration) -> impl Iterator<Item = Standing> + '_ {
+        self.peers.keys().map(move |node| self.standing(now, node))
     }
 
     fn touch(&mut self, node: NodeId) -> &mut Peer {
@@ -193,10 +158,7 @@ impl PeerTable {
 
     /// Evicts the least recently used peer, preferring unbanned peers.
     fn forget_one(&mut self) {
-        let unbanned = |node: &&NodeId| {
-            let peer = self.peers.get(*node);
-            peer.is_some_and(|peer| peer.banned_until.is_none())
-        };
+        let unbanned = |node: &&NodeId| self.peers[*node].banned_until.is_none();
         let forgotten = self.uses.values().find(unbanned);
         if let Some(node) = forgotten.or_else(|| self.uses.values().next()).copied()
             && let Some(peer) = self.peers.remove(&node)
@@ -230,12 +192,12 @@ impl Peer {
 
     /// Takes a goodput sample once arrivals span more than a burst or no bytes are in flight.
     fn sample(&mut self, now: Duration) {
-        let span = now.saturating_sub(self.window.start);
+        let span = now.saturating_sub(self.window_start);
         let enough = span >= SAMPLE_SPAN.max(2 * self.rtt.unwrap_or_default());
         if span.is_zero() || !(enough || self.outstanding == 0) {
             return;
         }
-        let rate = u128::from(self.window.bytes) * 1_000_000_000 / span.as_nanos();
+        let rate = u128::from(self.window_bytes) * 1_000_000_000 / span.as_nanos();
         let rate = u64::try_from(rate).unwrap_or(u64::MAX).max(1);
         // Rise quickly, so that long fat pipes fill within seconds, and fall slowly.
         self.goodput = match self.goodput {
@@ -243,10 +205,7 @@ impl Peer {
             known if rate > known => known + (rate - known).div_ceil(2),
             known => known - (known - rate) / 8,
         };
-        self.window = Window {
-            start: now,
-            bytes: 0,
-        };
+        (self.window_start, self.window_bytes) = (now, 0);
     }
 }
 
@@ -287,11 +246,8 @@ mod tests {
             now += rtt.max(Duration::from_micros(asked * 1_000_000 / rate));
             table.arrived(now, peer, asked);
         }
-        assert!(
-            table.standing(now, &peer).in_flight_max >= 10 << 20,
-            "{:?}",
-            table.standing(now, &peer).in_flight_max
-        );
+        let in_flight = table.standing(now, &peer).in_flight_max;
+        assert!(in_flight >= 10 << 20, "{in_flight}");
     }
 
     #[test]

@@ -31,7 +31,7 @@ use crate::wire::{
     ChunkRange, ErrorCode, Frame, Have, MANIFEST_PART_LEN_MAX, Object, Priority, RequestNumber,
 };
 
-use asker::{Asker, Item, Job};
+use asker::{Asker, Job, Piece};
 
 pub use event::{Action, Event, Holding, JobId, ProviderStats};
 
@@ -70,6 +70,8 @@ pub struct Provider {
     /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
     stats: ProviderStats,
+    /// The result of the current call.
+    actions: Vec<Action>,
 }
 
 #[derive(Debug)]
@@ -80,16 +82,24 @@ struct Lookup {
     wanted: Wanted,
 }
 
+impl Lookup {
+    fn new(peer: NodeId, req: RequestNumber, object: Object, wanted: Wanted) -> Lookup {
+        Lookup {
+            peer,
+            req,
+            object,
+            wanted,
+        }
+    }
+}
+
 #[derive(Debug)]
 enum Wanted {
     Have,
     Manifest,
     Whole,
-    Chunks {
-        ranges: Vec<ChunkRange>,
-        priority: Priority,
-        expires: Duration,
-    },
+    /// With the time at which the request expires.
+    Chunks(Vec<ChunkRange>, Priority, Duration),
 }
 
 #[derive(Debug)]
@@ -108,25 +118,24 @@ impl Provider {
 
     /// Handles an event and returns the actions to run, in order.
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
-        let mut actions = Vec::new();
         match event {
-            Event::Frame { peer, frame } => self.frame(now, peer, frame, &mut actions),
+            Event::Frame { peer, frame } => self.frame(now, peer, frame),
             Event::Gone { peer } => self.gone(peer),
-            Event::Found { job, holding } => self.found(now, job, &holding, &mut actions),
-            Event::Absent { job } => self.absent(job, &mut actions),
-            Event::Forbidden { job } => self.forbidden(job, &mut actions),
-            Event::Begun { object } => self.begun(&object, &mut actions),
-            Event::Read { job, bytes } => self.read(job, bytes, &mut actions),
+            Event::Found { job, holding } => self.found(now, job, holding),
+            Event::Absent { job } => self.absent(job),
+            Event::Forbidden { job } => self.forbidden(job),
+            Event::Begun { object } => self.begun(&object),
+            Event::Read { job, bytes } => self.read(job, bytes),
             Event::Sent { peer, bytes } => {
                 if let Some(asker) = self.askers.get_mut(&peer) {
                     asker.unsent = asker.unsent.saturating_sub(bytes);
                 }
             }
-            Event::Gained { object, segments } => self.gained(object, &segments, &mut actions),
-            Event::Tick => self.expire(now, &mut actions),
+            Event::Gained { object, segments } => self.gained(object, &segments),
+            Event::Tick => self.expire(now),
         }
-        self.serve(now, &mut actions);
-        actions
+        self.serve(now);
+        std::mem::take(&mut self.actions)
     }
 
     /// Current load and totals.
@@ -138,11 +147,11 @@ impl Provider {
         }
     }
 
-    fn frame(&mut self, now: Duration, peer: NodeId, frame: Frame, actions: &mut Vec<Action>) {
+    fn frame(&mut self, now: Duration, peer: NodeId, frame: Frame) {
         match frame {
-            Frame::HaveQuery { req, object } => self.watch(peer, req, object, actions),
+            Frame::HaveQuery { req, object } => self.watch(peer, req, object),
             Frame::ManifestQuery { req, object } => {
-                self.admit(now, peer, req, object, Wanted::Manifest, actions);
+                self.admit(now, Lookup::new(peer, req, object, Wanted::Manifest));
             }
             Frame::Get {
                 req,
@@ -151,31 +160,19 @@ impl Provider {
                 priority,
                 deadline,
             } => {
-                let expires = now + deadline;
-                let wanted = Wanted::Chunks {
-                    ranges,
-                    priority,
-                    expires,
-                };
-                self.admit(now, peer, req, object, wanted, actions);
+                let wanted = Wanted::Chunks(ranges, priority, now + deadline);
+                self.admit(now, Lookup::new(peer, req, object, wanted));
             }
             Frame::GetMany { req, objects } => {
                 for (index, object) in (0..).zip(objects) {
                     let req = req.wrapping_add(index);
-                    self.admit(now, peer, req, object, Wanted::Whole, actions);
+                    self.admit(now, Lookup::new(peer, req, object, Wanted::Whole));
                 }
             }
             Frame::Cancel { req } => self.cancel(peer, req),
             Frame::Credit { bytes } => self.asker(peer).credited(bytes),
-            Frame::Hello(_)
-            | Frame::Have { .. }
-            | Frame::HaveDelta { .. }
-            | Frame::Others { .. }
-            | Frame::Data { .. }
-            | Frame::Busy { .. }
-            | Frame::NotFound { .. }
-            | Frame::Error { .. }
-            | Frame::Manifest { .. } => {}
+            // Greetings and responses.
+            _ => {}
         }
     }
 
@@ -183,39 +180,31 @@ impl Provider {
         self.askers.entry(peer).or_default()
     }
 
+    fn send(&mut self, peer: NodeId, frame: Frame) {
+        self.actions.push(Action::Send { peer, frame });
+    }
+
+    /// The response for both absent and forbidden objects.
+    fn not_found(&mut self, peer: NodeId, req: RequestNumber) {
+        self.send(peer, Frame::NotFound { req, chunk: None });
+    }
+
     /// Peers with requests under way.
     fn slots(&self) -> usize {
-        self.askers
-            .values()
-            .filter(|asker| asker.requests() > 0)
-            .count()
+        let askers = self.askers.values();
+        askers.filter(|asker| asker.requests() > 0).count()
     }
 
     /// Looks a requested object up, or refuses.
-    fn admit(
-        &mut self,
-        now: Duration,
-        peer: NodeId,
-        req: RequestNumber,
-        object: Object,
-        wanted: Wanted,
-        actions: &mut Vec<Action>,
-    ) {
-        let background = matches!(
-            &wanted,
-            Wanted::Chunks {
-                priority: Priority::Background,
-                ..
-            }
-        );
+    fn admit(&mut self, now: Duration, lookup: Lookup) {
+        let Lookup { peer, req, .. } = lookup;
+        let background = matches!(lookup.wanted, Wanted::Chunks(_, Priority::Background, _));
         if !self.has_slot(now, peer, background) {
             self.stats.refused += 1;
-            let frame = Frame::Busy { req, retry: RETRY };
-            actions.push(Action::Send { peer, frame });
-            return;
+            return self.send(peer, Frame::Busy { req, retry: RETRY });
         }
         self.asker(peer).looked_up += 1;
-        self.look_up(peer, req, object, wanted, actions);
+        self.look_up(lookup);
     }
 
     /// Whether one more request of a peer is taken on.
@@ -223,43 +212,24 @@ impl Provider {
         let slots = self.slots();
         let contested = self.refused_at.is_some_and(|at| now < at + CONTESTED_FOR);
         let asker = self.asker(peer);
-        let serving = asker.requests() > 0;
-        if serving {
+        if asker.requests() > 0 {
             let turn_over = contested && asker.sent_in_turn >= TURN_LEN;
             return !turn_over && asker.requests() < REQUESTS_MAX;
         }
         asker.sent_in_turn = 0;
-        let free = slots
-            < if background {
-                BACKGROUND_SLOTS_MAX
-            } else {
-                SLOTS_MAX
-            };
-        if !free && !background {
+        if background {
+            return slots < BACKGROUND_SLOTS_MAX;
+        }
+        if slots >= SLOTS_MAX {
             self.refused_at = Some(now);
         }
-        free
+        slots < SLOTS_MAX
     }
 
-    fn look_up(
-        &mut self,
-        peer: NodeId,
-        req: RequestNumber,
-        object: Object,
-        wanted: Wanted,
-        actions: &mut Vec<Action>,
-    ) {
-        let job = self.job();
-        self.lookups.insert(
-            job,
-            Lookup {
-                peer,
-                req,
-                object,
-                wanted,
-            },
-        );
-        actions.push(Action::LookUp { job, peer, object });
+    fn look_up(&mut self, lookup: Lookup) {
+        let (job, peer, object) = (self.job(), lookup.peer, lookup.object);
+        self.lookups.insert(job, lookup);
+        self.actions.push(Action::LookUp { job, peer, object });
     }
 
     fn job(&mut self) -> JobId {
@@ -272,8 +242,8 @@ impl Provider {
             return;
         };
         asker.jobs.retain(|job| job.req != req);
-        if let Some(object) = asker.unwatch(req) {
-            self.unwatch(peer, req, &object);
+        if let Some(watch) = asker.watches.remove(&req) {
+            self.unwatch(peer, req, &watch.object);
         }
         let cancelled = |lookup: &Lookup| lookup.peer == peer && lookup.req == req;
         let of = self.lookups.iter().filter(|(_, lookup)| cancelled(lookup));
@@ -283,166 +253,142 @@ impl Provider {
     }
 
     fn gone(&mut self, peer: NodeId) {
-        for (req, object) in self
-            .askers
-            .remove(&peer)
-            .into_iter()
-            .flat_map(Asker::watches)
-        {
-            self.unwatch(peer, req, &object);
+        for (req, watch) in self.askers.remove(&peer).unwrap_or_default().watches {
+            self.unwatch(peer, req, &watch.object);
         }
         self.lookups.retain(|_, lookup| lookup.peer != peer);
         self.reads.retain(|_, read| read.peer != peer);
         self.turns.retain(|turn| *turn != peer);
     }
 
-    fn absent(&mut self, job: JobId, actions: &mut Vec<Action>) {
+    fn absent(&mut self, job: JobId) {
         let Some(lookup) = self.take_lookup(job) else {
             return;
         };
         let (peer, req) = (lookup.peer, lookup.req);
         match lookup.wanted {
             // More follows if this node begins to fetch it.
-            Wanted::Have => self.answer_watch(peer, req, Have::Nothing, actions),
-            Wanted::Manifest | Wanted::Whole | Wanted::Chunks { .. } => {
-                not_found(peer, req, actions);
-            }
+            Wanted::Have => self.answer_watch(peer, req, Have::Nothing),
+            Wanted::Manifest | Wanted::Whole | Wanted::Chunks(..) => self.not_found(peer, req),
         }
     }
 
     /// Responds as if the object did not exist, and sends no later updates.
-    fn forbidden(&mut self, job: JobId, actions: &mut Vec<Action>) {
+    fn forbidden(&mut self, job: JobId) {
         let Some(lookup) = self.take_lookup(job) else {
             return;
         };
         let (peer, req) = (lookup.peer, lookup.req);
         if let Wanted::Have = lookup.wanted {
-            self.asker(peer).unwatch(req);
+            self.asker(peer).watches.remove(&req);
             self.unwatch(peer, req, &lookup.object);
         }
-        not_found(peer, req, actions);
+        self.not_found(peer, req);
     }
 
     fn take_lookup(&mut self, job: JobId) -> Option<Lookup> {
         let lookup = self.lookups.remove(&job)?;
-        if lookup.is_request() {
+        // Only lookups that lead to a transfer count as requests.
+        if !matches!(lookup.wanted, Wanted::Have) {
             self.asker(lookup.peer).looked_up -= 1;
         }
         Some(lookup)
     }
 
-    fn found(&mut self, now: Duration, job: JobId, holding: &Holding, actions: &mut Vec<Action>) {
+    fn found(&mut self, now: Duration, job: JobId, holding: Holding) {
         let Some(lookup) = self.take_lookup(job) else {
             return;
         };
         let (peer, req) = (lookup.peer, lookup.req);
-        let everything = [ChunkRange {
-            first: 0,
-            count: holding.layout.chunks(),
-        }];
-        let small = holding.layout.bytes() <= SMALL_LEN_MAX;
+        let count = holding.layout.chunks();
         let in_bounds = |range: &ChunkRange| {
             let end = range.first.checked_add(range.count);
-            end.is_some_and(|end| end <= holding.layout.chunks())
+            end.is_some_and(|end| end <= count)
         };
-        let job = |priority, expires| {
-            let layout = holding.layout.clone();
-            Job::new(req, lookup.object, layout, priority, expires)
+        let mut job = Job {
+            req,
+            object: lookup.object,
+            layout: holding.layout,
+            priority: Priority::Client,
+            expires: now + UNHURRIED,
+            manifest: Bytes::new(),
+            manifest_sent: 0,
+            ranges: VecDeque::new(),
+            reading: 0,
         };
-        let client = || job(Priority::Client, now + UNHURRIED);
-        let job = match lookup.wanted {
-            Wanted::Have => {
-                let have = holding.have.clone();
-                return self.answer_watch(peer, req, have, actions);
+        match lookup.wanted {
+            Wanted::Have => return self.answer_watch(peer, req, holding.have),
+            Wanted::Manifest => job.manifest = holding.manifest,
+            Wanted::Whole if job.layout.bytes() <= SMALL_LEN_MAX => {
+                job.manifest = holding.manifest;
+                job.ranges.push_back(ChunkRange { first: 0, count });
             }
-            Wanted::Manifest => client().with_manifest(holding.manifest.clone()),
-            Wanted::Whole if small => client()
-                .with_manifest(holding.manifest.clone())
-                .with_chunks(&everything),
-            Wanted::Chunks {
-                ranges,
-                priority,
-                expires,
-            } if ranges.iter().all(in_bounds) => job(priority, expires).with_chunks(&ranges),
-            Wanted::Whole | Wanted::Chunks { .. } => {
+            Wanted::Chunks(ranges, priority, expires) if ranges.iter().all(in_bounds) => {
+                (job.ranges, job.priority, job.expires) = (ranges.into(), priority, expires);
+            }
+            Wanted::Whole | Wanted::Chunks(..) => {
                 let code = ErrorCode::Malformed;
-                let frame = Frame::Error { req, code };
-                actions.push(Action::Send { peer, frame });
-                return;
+                return self.send(peer, Frame::Error { req, code });
             }
-        };
+        }
         self.asker(peer).jobs.push_back(job);
         if !self.turns.contains(&peer) {
             self.turns.push_back(peer);
         }
     }
 
-    fn read(&mut self, id: JobId, bytes: Option<Bytes>, actions: &mut Vec<Action>) {
+    fn read(&mut self, id: JobId, bytes: Option<Bytes>) {
         let Some(read) = self.reads.remove(&id) else {
             return;
         };
         let (peer, req, chunk) = (read.peer, read.req, read.chunk);
         let asker = self.asker(peer);
-        let wanted = asker.read_done(req);
-        let frame = match (wanted, bytes) {
-            (Some(last), Some(bytes)) => {
-                // Account for the actual length.
-                asker.unsent = (asker.unsent + bytes.len() as u64).saturating_sub(read.len);
-                asker.sent_in_turn += bytes.len() as u64;
-                self.stats.sent += bytes.len() as u64;
-                Frame::Data {
-                    req,
-                    chunk,
-                    last,
-                    bytes,
-                }
-            }
-            (wanted, _) => {
-                asker.refund(read.len);
-                match wanted {
-                    Some(_) => Frame::NotFound {
-                        req,
-                        chunk: Some(chunk),
-                    },
-                    None => return,
-                }
-            }
+        let Some(last) = asker.read_done(req) else {
+            return asker.refund(read.len);
         };
-        actions.push(Action::Send { peer, frame });
+        let Some(bytes) = bytes else {
+            asker.refund(read.len);
+            let chunk = Some(chunk);
+            return self.send(peer, Frame::NotFound { req, chunk });
+        };
+        // Account for the actual length.
+        asker.unsent = (asker.unsent + bytes.len() as u64).saturating_sub(read.len);
+        asker.sent_in_turn += bytes.len() as u64;
+        self.stats.sent += bytes.len() as u64;
+        let frame = Frame::Data {
+            req,
+            chunk,
+            last,
+            bytes,
+        };
+        self.send(peer, frame);
     }
 
-    fn expire(&mut self, now: Duration, actions: &mut Vec<Action>) {
+    fn expire(&mut self, now: Duration) {
         for (peer, asker) in &mut self.askers {
-            for job in asker.jobs.extract_if_expired(now) {
+            for job in asker.jobs.iter().filter(|job| job.expires <= now) {
                 let (req, code) = (job.req, ErrorCode::Expired);
                 let frame = Frame::Error { req, code };
-                actions.push(Action::Send { peer: *peer, frame });
+                self.actions.push(Action::Send { peer: *peer, frame });
             }
+            asker.jobs.retain(|job| job.expires > now);
         }
-        self.turns.retain(|peer| {
-            self.askers
-                .get(peer)
-                .is_some_and(|asker| !asker.jobs.is_empty())
-        });
+        let has_jobs = |peer: &NodeId| self.askers.get(peer).is_some_and(Asker::has_jobs);
+        self.turns.retain(has_jobs);
     }
 
     /// Serves peers in turn until all are blocked.
-    fn serve(&mut self, now: Duration, actions: &mut Vec<Action>) {
+    fn serve(&mut self, now: Duration) {
         for priority in [Priority::Client, Priority::Background] {
             let mut blocked = 0;
-            while blocked < self.turns.len() {
-                let Some(peer) = self.turns.pop_front() else {
-                    return;
-                };
-                match self.serve_one(now, peer, priority, actions) {
+            while blocked < self.turns.len()
+                && let Some(peer) = self.turns.pop_front()
+            {
+                match self.serve_one(now, peer, priority) {
                     true => blocked = 0,
                     false => blocked += 1,
                 }
-                if self
-                    .askers
-                    .get(&peer)
-                    .is_some_and(|asker| !asker.jobs.is_empty())
-                {
+                if self.askers.get(&peer).is_some_and(Asker::has_jobs) {
                     self.turns.push_back(peer);
                 }
             }
@@ -450,38 +396,16 @@ impl Provider {
     }
 
     /// A quantum for one peer; whether anything was done.
-    fn serve_one(
-        &mut self,
-        now: Duration,
-        peer: NodeId,
-        priority: Priority,
-        actions: &mut Vec<Action>,
-    ) -> bool {
+    fn serve_one(&mut self, now: Duration, peer: NodeId, priority: Priority) -> bool {
         let mut given = 0;
-        while given < QUANTUM {
-            let Some(asker) = self.askers.get_mut(&peer) else {
-                break;
-            };
-            let Some((req, object, item)) = asker.next(now, priority) else {
-                break;
-            };
-            match item {
-                Item::Part {
-                    offset,
-                    total,
-                    bytes,
-                } => {
-                    given += bytes.len() as u64;
-                    let frame = Frame::Manifest {
-                        req,
-                        offset,
-                        total,
-                        bytes,
-                    };
-                    actions.push(Action::Send { peer, frame });
-                }
-                Item::Chunk { chunk, len } => {
-                    given += len;
+        while given < QUANTUM
+            && let Some(asker) = self.askers.get_mut(&peer)
+            && let Some((piece, len)) = asker.next(now, priority)
+        {
+            given += len;
+            match piece {
+                Piece::Manifest(frame) => self.send(peer, frame),
+                Piece::Chunk(req, object, chunk) => {
                     let job = self.job();
                     let read = ReadUnderWay {
                         peer,
@@ -490,25 +414,12 @@ impl Provider {
                         len,
                     };
                     self.reads.insert(job, read);
-                    actions.push(Action::Read { job, object, chunk });
+                    self.actions.push(Action::Read { job, object, chunk });
                 }
             }
         }
         given > 0
     }
-}
-
-impl Lookup {
-    /// Whether the lookup leads to a transfer and so counts as a request.
-    fn is_request(&self) -> bool {
-        !matches!(self.wanted, Wanted::Have)
-    }
-}
-
-/// The response for both absent and forbidden objects.
-fn not_found(peer: NodeId, req: RequestNumber, actions: &mut Vec<Action>) {
-    let frame = Frame::NotFound { req, chunk: None };
-    actions.push(Action::Send { peer, frame });
 }
 
 /// Bytes for one peer before the next is served.

@@ -16,18 +16,7 @@ pub(super) struct ChunkMap {
     missing: Vec<u32>,
     /// Chunks of each segment that are open.
     open: Vec<u32>,
-    held: SegmentSet,
-}
-
-/// The result of marking a chunk as held.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Held {
-    /// Already held.
-    Before,
-    /// Newly held.
-    Now,
-    /// Newly held, which completes this segment.
-    Segment(u32),
+    pub(super) held: SegmentSet,
 }
 
 impl ChunkMap {
@@ -44,20 +33,8 @@ impl ChunkMap {
         }
     }
 
-    pub(super) fn held(&self) -> &SegmentSet {
-        &self.held
-    }
-
-    pub(super) fn all_held(&self) -> bool {
-        self.held.is_full()
-    }
-
     pub(super) fn is_held(&self, chunk: u32) -> bool {
         self.asked[chunk as usize] == HELD
-    }
-
-    pub(super) fn is_asked(&self, chunk: u32) -> bool {
-        self.asks(chunk) > 0
     }
 
     /// Number of requests for the chunk.
@@ -78,24 +55,16 @@ impl ChunkMap {
         (self.open_in(segment) as usize) < self.layout.chunks_of(segment).len()
     }
 
-    /// Marks a chunk as held. An out-of-range chunk counts as already held.
-    pub(super) fn hold(&mut self, chunk: u32) -> Held {
-        match self.asked.get(chunk as usize).copied() {
-            None | Some(HELD) => return Held::Before,
-            Some(0) => self.open[self.layout.segment_of(chunk) as usize] -= 1,
-            Some(_) => {}
+    /// Marks a chunk as held, unless it is out of range. Returns the segment that this completes.
+    pub(super) fn hold(&mut self, chunk: u32) -> Option<u32> {
+        let asks = std::mem::replace(self.asked.get_mut(chunk as usize)?, HELD);
+        if asks == HELD {
+            return None;
         }
-        self.asked[chunk as usize] = HELD;
         let segment = self.layout.segment_of(chunk);
-        let missing = &mut self.missing[segment as usize];
-        *missing -= 1;
-        match *missing {
-            0 => {
-                self.held.insert(segment);
-                Held::Segment(segment)
-            }
-            _ => Held::Now,
-        }
+        self.open[segment as usize] -= u32::from(asks == 0);
+        self.missing[segment as usize] -= 1;
+        (self.missing[segment as usize] == 0 && self.held.insert(segment)).then_some(segment)
     }
 
     /// Adds a request for the chunk, which must not be held.
@@ -143,13 +112,10 @@ impl ChunkMap {
 /// Ascending chunks as runs.
 pub(super) fn ranges(chunks: &[u32]) -> Vec<ChunkRange> {
     let mut ranges: Vec<ChunkRange> = Vec::new();
-    for &chunk in chunks {
+    for &first in chunks {
         match ranges.last_mut() {
-            Some(range) if range.first + range.count == chunk => range.count += 1,
-            _ => ranges.push(ChunkRange {
-                first: chunk,
-                count: 1,
-            }),
+            Some(range) if range.first + range.count == first => range.count += 1,
+            _ => ranges.push(ChunkRange { first, count: 1 }),
         }
     }
     ranges

@@ -10,23 +10,16 @@ use crate::peer_stats::PeerTable;
 #[derive(Debug)]
 pub(super) struct Crowd {
     /// When a scarce segment last came into circulation, or the crowd changed.
-    moved: Duration,
+    pub(super) moved: Duration,
     /// Version of the sources the ranks are of.
     version: u64,
     /// How many fetching nodes come before this one for each segment.
     ranks: Vec<u16>,
-    rule: Rule,
-    /// Whether this node comes first for some scarce segment.
-    has_own: bool,
-}
-
-/// The segments that may be requested from complete sources.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rule {
-    /// Anything: there is no crowd, or everything is in circulation.
-    Anything,
-    /// Scarce segments for which at most `rank_max` nodes come before this one.
-    Scarce { rank_max: u16 },
+    /// Limits requests at complete sources to scarce segments of at most this rank. `None` if there
+    /// is no crowd, or everything is in circulation.
+    rank_max: Option<u16>,
+    /// Whether this node comes first for some scarce segment, so that the crowd waits for it.
+    pub(super) has_own: bool,
 }
 
 impl Crowd {
@@ -35,55 +28,42 @@ impl Crowd {
             moved: now,
             version: u64::MAX,
             ranks: Vec::new(),
-            rule: Rule::Anything,
+            rank_max: None,
             has_own: false,
         }
-    }
-
-    /// Whether the crowd waits for this node to fetch a segment from a complete source.
-    pub(super) fn counts_on_us(&self) -> bool {
-        self.has_own
-    }
-
-    /// A scarce segment came into circulation, or the crowd changed.
-    pub(super) fn moved(&mut self, now: Duration) {
-        self.moved = now;
     }
 }
 
 impl Fetch {
     /// Sets the rule for complete sources. Called before every choice.
     pub(super) fn update_crowd(&mut self, now: Duration, peers: &PeerTable) {
-        (self.crowd.rule, self.crowd.has_own) = (Rule::Anything, false);
+        (self.crowd.rank_max, self.crowd.has_own) = (None, false);
         let (complete, fetching) = self.sources.census();
         if complete == 0 || fetching < complete {
             return;
         }
-        if self.crowd.version != self.sources.version() {
-            self.crowd.version = self.sources.version();
+        if self.crowd.version != self.sources.version {
+            self.crowd.version = self.sources.version;
             self.crowd.ranks = self.sources.ranks(&self.me);
         }
         // Behind a slow line the others are as slow as this node, and have not failed.
         let turn = TURN.max(2 * self.segment_time(now, peers));
         let idle = now.saturating_sub(self.crowd.moved);
-        let own = |segment: &u32| self.crowd.ranks[*segment as usize] == 0;
-        let mut scarce = self.scarce().peekable();
-        if scarce.peek().is_none() {
+        if self.scarce().next().is_none() {
             return;
         }
         // A node finishes its own segments before it takes over those of others.
-        let has_own = scarce.any(|segment| own(&segment));
+        let is_own = |segment| self.crowd.ranks[segment as usize] == 0;
+        let has_own = self.scarce().any(is_own);
         let rank_max = match has_own {
             true => 0,
             false => idle.as_millis() / turn.as_millis(),
         };
-        drop(scarce);
         self.crowd.has_own = has_own;
         // A node that got nothing at all for so long is not served by its crowd.
         let outcast = now.saturating_sub(self.progressed) >= OUTCAST_AFTER.max(2 * turn);
         if !outcast {
-            let rank_max = u16::try_from(rank_max).unwrap_or(u16::MAX);
-            self.crowd.rule = Rule::Scarce { rank_max };
+            self.crowd.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
         }
     }
 
@@ -100,13 +80,10 @@ impl Fetch {
 
     /// Whether the crowd lets this node ask `source` for `segment`.
     pub(super) fn crowd_allows(&self, source: &Source, segment: u32) -> bool {
-        match self.crowd.rule {
-            Rule::Scarce { rank_max } if source.complete => {
-                let rank = self.crowd.ranks[segment as usize];
-                self.sources.is_scarce(segment) && rank <= rank_max
-            }
-            Rule::Anything | Rule::Scarce { .. } => true,
-        }
+        let rank_max = self.crowd.rank_max.filter(|_| source.complete);
+        rank_max.is_none_or(|max| {
+            self.sources.is_scarce(segment) && self.crowd.ranks[segment as usize] <= max
+        })
     }
 
     /// Missing segments that complete sources alone hold.

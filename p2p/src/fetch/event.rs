@@ -185,6 +185,4 @@ pub struct FetchStats {
     pub hedged: u64,
     /// Bytes that arrived although they were held already.
     pub wasted: u64,
-    /// Times a source lost its requests for making no progress.
-    pub stalls: u32,
 }

@@ -2,25 +2,19 @@
 
 /// SplitMix64 (Steele, Lea, Flood 2014), good enough for tie-breaking and sampling.
 #[derive(Clone, Debug)]
-pub(super) struct Random {
-    state: u64,
-}
+pub(super) struct Random(pub(super) u64);
 
 impl Random {
-    pub(super) fn new(seed: u64) -> Random {
-        Random { state: seed }
-    }
-
     /// A number below `bound`, or 0 if `bound` is 0.
     pub(super) fn below(&mut self, bound: usize) -> usize {
-        self.state = self.state.wrapping_add(GOLDEN);
-        let wide = u128::from(mix(self.state)) * bound as u128;
+        self.0 = self.0.wrapping_add(GOLDEN);
+        let wide = u128::from(mix(self.0)) * bound as u128;
         (wide >> 64) as usize
     }
 
     /// A tie-breaker derived from the current state and `index`. Does not advance the state.
     pub(super) fn tie(&self, index: u32) -> u64 {
-        mix(self.state ^ u64::from(index).wrapping_mul(GOLDEN))
+        mix(self.0 ^ u64::from(index).wrapping_mul(GOLDEN))
     }
 }
 

@@ -16,23 +16,9 @@ struct Open {
     block: u64,
 }
 
-/// Priority of a segment beyond the window, lowest first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
-    /// Started segments come first, since only complete segments can be shared.
-    Started(u16, u64),
-    /// Rarest first, with random tie-breaking.
-    Rare(u16, u64),
-}
-
 impl Fetch {
     /// Sends requests until the sources are saturated.
-    pub(super) fn schedule(
-        &mut self,
-        now: Duration,
-        peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn schedule(&mut self, now: Duration, peers: &mut PeerTable) {
         self.update_crowd(now, peers);
         loop {
             let open = self.open_sources(now, peers);
@@ -46,7 +32,7 @@ impl Fetch {
                 return;
             };
             let chunks = self.chunks.block(segment, chosen.block);
-            self.request(now, chosen.node, chunks, false, peers, actions);
+            self.request(now, chosen.node, chunks, false, peers);
         }
     }
 
@@ -64,17 +50,13 @@ impl Fetch {
         chunks: Vec<u32>,
         hedge: bool,
         peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
     ) {
         let Some(&first) = chunks.first() else {
             return;
         };
-        let bytes = chunks
-            .iter()
-            .map(|chunk| self.layout.chunk_len(*chunk))
-            .sum();
+        let bytes = self.layout.len_of(&chunks);
         chunks.iter().for_each(|chunk| self.chunks.ask(*chunk));
-        let times_way = peers.standing(now, &node).outstanding == 0;
+        let measures_rtt = peers.standing(now, &node).outstanding == 0;
         peers.requested(now, node, bytes);
         self.sources.owes_more(now, node, bytes);
         let ranges = ranges(&chunks);
@@ -83,11 +65,10 @@ impl Fetch {
             segment: self.layout.segment_of(first),
             chunks,
             issued: now,
-            expires: now + DEADLINE,
             hedged: hedge,
-            times_way,
+            measures_rtt,
         });
-        actions.push(Action::Request {
+        self.actions.push(Action::Request {
             node,
             request,
             ranges,
@@ -103,19 +84,16 @@ impl Fetch {
 
     fn within_reach(&self, segment: u32) -> bool {
         let begin = self.layout.offset(self.layout.chunks_of(segment).start);
-        let limit = self
-            .layout
-            .offset(self.reader)
-            .saturating_add(self.read_ahead);
-        begin < limit || segment == self.reader_segment()
+        let reader = self.layout.offset(self.reader);
+        begin < reader.saturating_add(self.read_ahead) || segment == self.reader_segment()
     }
 
     /// Sources that can take a request. At the limit of active sources, no idle source is added;
     /// silent sources do not count. One slot is reserved for a complete source while a crowd relies
     /// on this node to fetch from one.
     fn open_sources(&self, now: Duration, peers: &PeerTable) -> Vec<Open> {
-        let reserved = usize::from(self.crowd.counts_on_us());
-        let at_work = |source: &&Source| source.owed > 0 && now < source.heard + SILENT_AFTER;
+        let reserved = usize::from(self.crowd.has_own);
+        let at_work = |source: &&Source| source.owed > 0 && now < source.active_at + SILENT_AFTER;
         let active = |complete: bool| {
             let sources = self.sources.iter().map(|(_, source)| source);
             let of_kind = sources.filter(|source| source.complete == complete);
@@ -140,50 +118,38 @@ impl Fetch {
     /// The most urgent segment with open chunks that a source in `open` can serve.
     fn next_segment(&self, now: Duration, open: &[Open]) -> Option<u32> {
         let head = self.reader_segment();
-        let window = head..head.saturating_add(WINDOW);
-        let askable = |segment: &u32| {
-            self.chunks.open_in(*segment) > 0
-                && self.within_reach(*segment)
-                && open
-                    .iter()
-                    .any(|open| self.may_ask(now, &open.node, *segment))
+        let window = head..head.saturating_add(WINDOW).min(self.layout.segments());
+        let askable = |&segment: &u32| {
+            self.chunks.open_in(segment) > 0
+                && self.within_reach(segment)
+                && open.iter().any(|open| self.may_ask(now, open, segment))
         };
-        let in_window = window.start..window.end.min(self.layout.segments());
-        if let Some(segment) = in_window.clone().find(askable) {
-            return Some(segment);
-        }
-        let others = (0..self.layout.segments()).filter(|segment| !in_window.contains(segment));
-        others
-            .filter(askable)
-            .min_by_key(|segment| self.urgency(*segment))
+        window.clone().find(askable).or_else(|| {
+            let others = (0..window.start).chain(window.end..self.layout.segments());
+            others.filter(askable).min_by_key(|at| self.urgency(*at))
+        })
     }
 
-    fn urgency(&self, segment: u32) -> Urgency {
+    /// Priority of a segment beyond the window, lowest first. Started segments lead, since only
+    /// complete ones can be shared; then the rarest, with random tie-breaking.
+    fn urgency(&self, segment: u32) -> (bool, u16, u64) {
+        let untouched = !self.chunks.is_started(segment);
         let holders = self.sources.usable_holders(segment);
-        let tie = self.random.tie(segment);
-        match self.chunks.is_started(segment) {
-            true => Urgency::Started(holders, tie),
-            false => Urgency::Rare(holders, tie),
-        }
+        (untouched, holders, self.random.tie(segment))
     }
 
     /// The better of two randomly chosen sources.
     fn choose<'a>(&mut self, now: Duration, segment: u32, open: &'a [Open]) -> Option<&'a Open> {
-        let mut fit: Vec<&Open> = open
-            .iter()
-            .filter(|open| self.may_ask(now, &open.node, segment))
-            .collect();
-        let one = (!fit.is_empty()).then(|| fit.swap_remove(self.random.below(fit.len())))?;
-        let other = (!fit.is_empty()).then(|| fit.swap_remove(self.random.below(fit.len())));
-        match other {
-            Some(other) if other.score > one.score => Some(other),
-            _ => Some(one),
-        }
+        let fit = open.iter().filter(|open| self.may_ask(now, open, segment));
+        let mut fit: Vec<&Open> = fit.collect();
+        let mut draw = || (!fit.is_empty()).then(|| fit.swap_remove(self.random.below(fit.len())));
+        let one = draw()?;
+        draw().filter(|other| other.score > one.score).or(Some(one))
     }
 
     /// Whether a source holds a segment and is the kind of source to ask for it.
-    pub(super) fn may_ask(&self, now: Duration, node: &NodeId, segment: u32) -> bool {
-        let Some(source) = self.sources.get(node) else {
+    fn may_ask(&self, now: Duration, open: &Open, segment: u32) -> bool {
+        let Some(source) = self.sources.get(&open.node) else {
             return false;
         };
         let usable = !source.demoted || self.sources.usable_holders(segment) == 0;
@@ -195,16 +161,10 @@ impl Fetch {
 
     /// Whether no nearer source could be asked for the segment, now or once it has room.
     fn is_nearest(&self, now: Duration, source: &Source, segment: u32) -> bool {
-        if source.tier == Tier::Lan {
-            return true;
-        }
         let nearer = |other: &Source| {
-            other.tier < source.tier
-                && !other.demoted
-                && other.retry_at <= now
-                && other.have.contains(segment)
+            other.tier < source.tier && other.is_ready(now) && other.have.contains(segment)
         };
-        !self.sources.iter().any(|(_, other)| nearer(other))
+        source.tier == Tier::Lan || !self.sources.iter().any(|(_, other)| nearer(other))
     }
 }
 
@@ -228,4 +188,4 @@ const BLOCK_MAX: u64 = 4 << 20;
 /// A source with outstanding requests stops counting as active after this much silence.
 const SILENT_AFTER: Duration = Duration::from_millis(100);
 /// The request timeout. Far longer than stall detection takes.
-const DEADLINE: Duration = Duration::from_secs(15);
+pub(super) const DEADLINE: Duration = Duration::from_secs(15);

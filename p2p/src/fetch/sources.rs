@@ -21,7 +21,7 @@ pub(super) struct Source {
     /// Bytes that this download has in flight from the source.
     pub(super) owed: u64,
     /// When the source last sent a chunk, or got a request while idle.
-    pub(super) heard: Duration,
+    pub(super) active_at: Duration,
     /// No requests are sent before this time.
     pub(super) retry_at: Duration,
     /// Used only for segments that no other source has.
@@ -31,6 +31,17 @@ pub(super) struct Source {
     errors: u32,
     /// Its weight in rendezvous, before the segment is mixed in.
     key: u64,
+}
+
+impl Source {
+    pub(super) fn is_ready(&self, now: Duration) -> bool {
+        !self.demoted && self.retry_at <= now
+    }
+
+    /// Whether the source owes chunks and has sent none for `time`.
+    pub(super) fn is_silent(&self, now: Duration, time: Duration) -> bool {
+        self.owed > 0 && now >= self.active_at + time
+    }
 }
 
 /// All sources of one NAR, at most [`SOURCES_MAX`].
@@ -43,7 +54,7 @@ pub(super) struct Sources {
     /// Of these, how many are fetching themselves.
     fetching: Vec<u16>,
     /// Incremented whenever the set of sources changes.
-    version: u64,
+    pub(super) version: u64,
 }
 
 impl Sources {
@@ -57,22 +68,22 @@ impl Sources {
         }
     }
 
-    pub(super) fn set(&mut self, node: NodeId, tier: Tier, have: SegmentSet, complete: bool) {
+    pub(super) fn set(&mut self, node: NodeId, tier: Tier, have: SegmentSet) {
         if self.map.len() >= SOURCES_MAX && !self.map.contains_key(&node) {
             return;
         }
-        let key = placement::weight(self.nar.as_bytes(), &node);
+        let complete = have.is_full();
         let source = self.map.entry(node).or_insert_with(|| Source {
             tier,
             have: SegmentSet::empty(0),
             complete,
             owed: 0,
-            heard: Duration::ZERO,
+            active_at: Duration::ZERO,
             retry_at: Duration::ZERO,
             demoted: false,
             slow_since: None,
             errors: 0,
-            key,
+            key: placement::weight(self.nar.as_bytes(), &node),
         });
         (source.tier, source.have, source.complete) = (tier, have, complete);
         self.recount();
@@ -137,9 +148,9 @@ impl Sources {
     }
 
     /// Records a chunk from `node` and returns its tier.
-    pub(super) fn heard(&mut self, now: Duration, node: NodeId) -> Option<Tier> {
+    pub(super) fn delivered(&mut self, now: Duration, node: NodeId) -> Option<Tier> {
         let source = self.map.get_mut(&node)?;
-        source.heard = now;
+        source.active_at = now;
         source.errors = 0;
         Some(source.tier)
     }
@@ -147,7 +158,7 @@ impl Sources {
     pub(super) fn owes_more(&mut self, now: Duration, node: NodeId, bytes: u64) {
         if let Some(source) = self.map.get_mut(&node) {
             if source.owed == 0 {
-                source.heard = now;
+                source.active_at = now;
             }
             source.owed += bytes;
         }
@@ -179,12 +190,9 @@ impl Sources {
         self.holders[segment as usize]
     }
 
-    /// How many sources hold a segment.
-    pub(super) fn holders(&self, segment: u32) -> usize {
-        let holders = self.map.values();
-        holders
-            .filter(|source| source.have.contains(segment))
-            .count()
+    /// Whether any source holds a segment.
+    pub(super) fn offer(&self, segment: u32) -> bool {
+        self.iter().any(|(_, source)| source.have.contains(segment))
     }
 
     /// Whether complete sources alone hold a segment.
@@ -195,30 +203,20 @@ impl Sources {
     /// Counts the complete sources, and the fetching sources no farther away than the nearest of
     /// them.
     pub(super) fn census(&self) -> (usize, usize) {
-        let usable = || self.map.values().filter(|source| !source.demoted);
         // A demoted source that is the only complete one is still asked, so the crowd still shares it.
-        let has_usable = usable().any(|source| source.complete);
+        let has_usable = usable(&self.map).any(|source| source.complete);
         let is_asked = |source: &&Source| source.complete && !(source.demoted && has_usable);
         let complete = self.map.values().filter(is_asked);
         let nearest = complete.clone().map(|source| source.tier).min();
         let near = |source: &&Source| !source.complete && Some(source.tier) <= nearest;
-        (complete.count(), usable().filter(near).count())
-    }
-
-    /// Changes whenever the set of sources changes.
-    pub(super) fn version(&self) -> u64 {
-        self.version
+        (complete.count(), usable(&self.map).filter(near).count())
     }
 
     /// How many of the fetching sources come before `me` for each segment.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
-        let keys: Vec<u64> = self
-            .map
-            .values()
-            .filter(|source| !source.complete && !source.demoted)
-            .map(|source| source.key)
-            .collect();
+        let fetching = usable(&self.map).filter(|source| !source.complete);
+        let keys: Vec<u64> = fetching.map(|source| source.key).collect();
         let rank = |segment: u64| {
             let weight = |key: u64| mix(key ^ mix(segment));
             let own = weight(mine);
@@ -229,16 +227,11 @@ impl Sources {
 
     fn recount(&mut self) {
         self.version += 1;
-        let (_, _) = (self.holders.fill(0), self.fetching.fill(0));
-        let nearest = self
-            .map
-            .values()
-            .filter(|source| source.complete && !source.demoted);
-        let nearest = nearest
-            .map(|source| source.tier)
-            .min()
-            .unwrap_or(Tier::Origin);
-        for source in self.map.values().filter(|source| !source.demoted) {
+        self.holders.fill(0);
+        self.fetching.fill(0);
+        let complete = usable(&self.map).filter(|source| source.complete);
+        let nearest = complete.fold(Tier::Origin, |tier, source| tier.min(source.tier));
+        for source in usable(&self.map) {
             let fetching = u16::from(!source.complete && source.tier <= nearest);
             for segment in source.have.iter() {
                 self.holders[segment as usize] += 1;
@@ -246,4 +239,8 @@ impl Sources {
             }
         }
     }
+}
+
+fn usable(sources: &BTreeMap<NodeId, Source>) -> impl Iterator<Item = &Source> {
+    sources.values().filter(|source| !source.demoted)
 }

@@ -54,26 +54,26 @@ fn asked(actions: &[Action]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
 
 /// Answers every request at once until nothing is asked for; returns all chunks in order of asking.
 fn answer_all(fetch: &mut Fetch, peers: &mut PeerTable, mut actions: Vec<Action>) -> Vec<u32> {
-    let (mut order, mut now) = (Vec::new(), 1);
-    while let Some((node, request, chunks)) = asked(&actions).first().cloned() {
-        actions.remove(
-            actions
-                .iter()
-                .position(|a| matches!(a, Action::Request { .. }))
-                .unwrap(),
-        );
+    let order = answer(fetch, peers, &mut actions);
+    assert!(actions.contains(&Action::Done), "{actions:?}");
+    order
+}
+
+/// Like `answer_all`, for a download that need not complete. Appends the resulting actions.
+fn answer(fetch: &mut Fetch, peers: &mut PeerTable, actions: &mut Vec<Action>) -> Vec<u32> {
+    let (mut order, mut answered) = (Vec::new(), 0);
+    while let Some((node, request, chunks)) = asked(actions).into_iter().nth(answered) {
+        answered += 1;
         for chunk in chunks {
-            now += 1;
             order.push(chunk);
             let event = Event::Arrived {
                 node,
                 request,
                 chunk,
             };
-            actions.extend(fetch.handle(at(now), event, peers));
+            actions.extend(fetch.handle(at(1 + order.len() as u64), event, peers));
         }
     }
-    assert!(actions.contains(&Action::Done), "{actions:?}");
     order
 }
 
@@ -94,22 +94,10 @@ fn nothing_beyond_the_read_ahead_is_asked_for() {
     let (mut fetch, mut peers) = fetch(200, 0);
     let mut actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let segment = fetch.layout.chunks_of(0);
-    let mut got = Vec::new();
-    while let Some((node, request, chunks)) = asked(&actions).pop() {
-        actions.clear();
-        for chunk in chunks {
-            got.push(chunk);
-            let event = Event::Arrived {
-                node,
-                request,
-                chunk,
-            };
-            actions.extend(fetch.handle(at(1), event, &mut peers));
-        }
-    }
+    let got = answer(&mut fetch, &mut peers, &mut actions);
     assert_eq!(got, segment.clone().collect::<Vec<_>>());
     let event = Event::Reader { chunk: segment.end };
-    assert!(!asked(&fetch.handle(at(2), event, &mut peers)).is_empty());
+    assert!(!asked(&fetch.handle(at(10), event, &mut peers)).is_empty());
 }
 
 #[test]
@@ -170,10 +158,7 @@ fn without_sources_more_are_looked_for_and_then_it_fails() {
     let mut searches = 0;
     for now in (0..10_000).step_by(100) {
         let actions = fetch.handle(at(now), Event::Tick, &mut peers);
-        searches += actions
-            .iter()
-            .filter(|a| **a == Action::FindSources)
-            .count();
+        searches += usize::from(actions.contains(&Action::FindSources));
         if actions.contains(&Action::Failed(FetchError::NoSource)) {
             assert_eq!(at(now), NO_SOURCE_AFTER);
             assert!((3..=6).contains(&searches), "{searches}");
@@ -208,11 +193,8 @@ fn held_chunks_are_not_requested() {
     let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     assert_eq!(asked(&actions)[0].2, [19]);
     let actions = fetch.handle(at(1), Event::Present { chunk: 19 }, &mut peers);
-    assert!(
-        actions
-            .iter()
-            .any(|action| matches!(action, Action::Cancel { .. }))
-    );
+    let cancels = |action: &Action| matches!(action, Action::Cancel { .. });
+    assert!(actions.iter().any(cancels));
     assert_eq!(actions.last(), Some(&Action::Done));
 }
 
@@ -260,7 +242,7 @@ proptest! {
                 prop_assert!(!chunks.is_empty());
             }
             let mut owed = std::collections::BTreeMap::new();
-            for (_, request) in fetch.requests.iter() {
+            for request in fetch.requests.live.values() {
                 let bytes = request.chunks.len() as u64 * u64::from(CHUNK_LEN);
                 *owed.entry(request.node).or_insert(0) += bytes;
             }

@@ -1,45 +1,40 @@
 //! Handles late and unanswered requests.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::requests::Request;
+use super::schedule::DEADLINE;
 use super::sources::Source;
 use super::{Action, Fetch, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, Tier, WINDOW};
 use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
 
 impl Fetch {
-    /// Looks at everything under way.
-    pub(super) fn watch(
-        &mut self,
-        now: Duration,
-        peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
-    ) {
+    /// Checks all requests in flight.
+    pub(super) fn watch(&mut self, now: Duration, peers: &mut PeerTable) {
         self.sources
             .refresh(|node| peers.standing(now, node).demoted);
         for node in self.stalled(now, peers) {
-            self.stats.stalls += 1;
             peers.demote(now, node);
-            self.withdraw(node, peers, actions);
+            self.withdraw(node, peers);
         }
         for node in self.suspects(now, peers) {
-            self.stats.stalls += 1;
-            self.withdraw(node, peers, actions);
+            self.withdraw(node, peers);
             match self.sources.erred(node) {
                 1 => self.sources.avoid(node, now + SUSPECTED_FOR),
                 _ => peers.demote(now, node),
             }
         }
-        for (id, node) in self.expired(now) {
-            actions.push(Action::Cancel { node, request: id });
+        for (id, node) in self.requests.matching(|sent| sent.issued + DEADLINE <= now) {
+            self.actions.push(Action::Cancel { node, request: id });
             self.drop_request(node, id, peers);
             self.erred(now, node, peers);
         }
         self.sources
             .refresh(|node| peers.standing(now, node).demoted);
-        for id in self.late(now) {
-            self.hedge(now, id, peers, actions);
+        for (id, node) in self.late(now) {
+            self.hedge(now, id, node, peers);
         }
     }
 
@@ -54,10 +49,10 @@ impl Fetch {
             };
             let slow = goodput > 0 && median.is_some_and(|median| goodput < median / SLOW_FRACTION);
             source.slow_since = slow.then(|| source.slow_since.unwrap_or(now));
-            let slow = source
-                .slow_since
-                .is_some_and(|since| now >= since + SLOW_FOR);
-            if slow || now >= source.heard + patience(goodput) {
+            let slow = source.slow_since.is_some_and(|at| now >= at + SLOW_FOR);
+            // A source that is known to be slow gets the time that its chunks take.
+            let patience = chunk_time(goodput).clamp(STALLED_AFTER, STALLED_AFTER_MAX);
+            if slow || source.is_silent(now, patience) {
                 source.slow_since = None;
                 stalled.push(node);
             }
@@ -70,11 +65,7 @@ impl Fetch {
     /// asked for twice.
     fn suspects(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let lively = |(node, source): (&NodeId, &Source)| {
-            let silent = source.owed > 0 && now >= source.heard + HEDGE_AFTER_MIN;
-            !silent
-                && !source.demoted
-                && source.retry_at <= now
-                && peers.standing(now, node).goodput > 0
+            is_responsive(source, now) && peers.standing(now, node).goodput > 0
         };
         if !self.sources.iter().any(lively) {
             return Vec::new();
@@ -84,8 +75,7 @@ impl Fetch {
             let chunk = chunk_time(peers.standing(now, node).goodput);
             // The origin is asked only for segments that no peer can send instead.
             source.tier != Tier::Origin
-                && source.owed > 0
-                && now >= source.heard + SUSPECTED_AFTER.max(usual).max(chunk)
+                && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
         };
         let silent = self.sources.iter().filter(silent);
         silent.map(|(node, _)| *node).collect()
@@ -106,26 +96,14 @@ impl Fetch {
         (goodputs.len() >= 2).then(|| goodputs[goodputs.len() / 2])
     }
 
-    fn expired(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
-        let expired = self
-            .requests
-            .iter()
-            .filter(|(_, request)| request.expires <= now);
-        expired.map(|(id, request)| (id, request.node)).collect()
-    }
-
     /// Requests the reader will need soon and that take longer than usual, at quiet sources.
-    fn late(&self, now: Duration) -> Vec<RequestId> {
+    fn late(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
         let head = self.reader_segment();
-        let end_game = !self
-            .needed()
-            .any(|segment| self.chunks.open_in(segment) > 0);
-        let late = |request: &Request| {
+        let end_game = self.needed().all(|at| self.chunks.open_in(at) == 0);
+        self.requests.matching(|request| {
             let soon = (head..head.saturating_add(WINDOW)).contains(&request.segment);
             (soon || end_game) && !request.hedged && self.is_late(now, request)
-        };
-        let late = self.requests.iter().filter(|(_, request)| late(request));
-        late.map(|(id, _)| id).collect()
+        })
     }
 
     fn is_late(&self, now: Duration, request: &Request) -> bool {
@@ -134,84 +112,49 @@ impl Fetch {
         };
         let usual = self.requests.usual(source.tier).max(HEDGE_AFTER_MIN);
         let age = now.saturating_sub(request.issued);
-        let quiet = now.saturating_sub(source.heard) >= HEDGE_AFTER_MIN;
+        let quiet = now.saturating_sub(source.active_at) >= HEDGE_AFTER_MIN;
         age > usual * if quiet { 1 } else { LATE_THOUGH_BUSY }
     }
 
-    /// Asks a second source for what a request has not brought, as far as the budget goes.
-    fn hedge(
-        &mut self,
-        now: Duration,
-        id: RequestId,
-        peers: &mut PeerTable,
-        actions: &mut Vec<Action>,
-    ) {
-        let Some(request) = self.requests.get_mut(id) else {
-            return;
-        };
-        let (segment, first_asked) = (request.segment, request.node);
+    /// Asks a second source for the outstanding chunks of a request, as far as the budget goes.
+    fn hedge(&mut self, now: Duration, id: RequestId, first: NodeId, peers: &mut PeerTable) {
+        let request = &self.requests.live[&id];
         let mut bytes = 0;
         let affordable = |chunk: &u32| {
             bytes += self.layout.chunk_len(*chunk);
             bytes <= self.hedge_left
         };
-        let single = request
-            .chunks
-            .iter()
-            .copied()
-            .filter(|chunk| self.chunks.asks(*chunk) == 1);
+        let outstanding = request.chunks.iter().copied();
+        let single = outstanding.filter(|chunk| self.chunks.asks(*chunk) == 1);
         let chunks: Vec<u32> = single.take_while(affordable).collect();
-        let Some(second) = self.second_source(now, segment, first_asked, peers) else {
-            return;
-        };
-        if chunks.is_empty() {
-            return;
-        }
-        if let Some(request) = self.requests.get_mut(id) {
+        if !chunks.is_empty()
+            && let Some(second) = self.second_source(now, request, peers)
+            && let Some(request) = self.requests.get_mut(id, first)
+        {
             request.hedged = true;
+            let bytes = self.layout.len_of(&chunks);
+            self.hedge_left -= bytes;
+            self.stats.hedged += bytes;
+            self.request(now, second, chunks, true, peers);
         }
-        let bytes: u64 = chunks
-            .iter()
-            .map(|chunk| self.layout.chunk_len(*chunk))
-            .sum();
-        self.hedge_left -= bytes;
-        self.stats.hedged += bytes;
-        self.request(now, second, chunks, true, peers, actions);
     }
 
     /// The best other source that is not quiet itself, rather one that has shown that it answers.
-    fn second_source(
-        &self,
-        now: Duration,
-        segment: u32,
-        first: NodeId,
-        peers: &PeerTable,
-    ) -> Option<NodeId> {
+    fn second_source(&self, now: Duration, late: &Request, peers: &PeerTable) -> Option<NodeId> {
         let fit = |(node, source): &(&NodeId, &Source)| {
-            let quiet = source.owed > 0 && now >= source.heard + HEDGE_AFTER_MIN;
-            **node != first
-                && !quiet
-                && !source.demoted
-                && source.retry_at <= now
-                && source.have.contains(segment)
+            **node != late.node && is_responsive(source, now) && source.have.contains(late.segment)
         };
         let fit = self.sources.iter().filter(fit);
         let standings = fit.map(|(node, source)| (source.tier, peers.standing(now, node), *node));
         let standings = standings.filter(|(_, standing, _)| !standing.banned);
-        let best = standings
-            .max_by_key(|(tier, standing, _)| (rank(*tier), standing.goodput > 0, standing.score));
+        let best =
+            standings.max_by_key(|(tier, peer, _)| (Reverse(*tier), peer.goodput > 0, peer.score));
         best.map(|(_, _, node)| node)
     }
 }
 
-/// Nearer is higher.
-fn rank(tier: Tier) -> u8 {
-    u8::MAX - tier as u8
-}
-
-/// How long a source may be silent: one known to be slow gets the time its chunks take.
-fn patience(goodput: u64) -> Duration {
-    chunk_time(goodput).clamp(STALLED_AFTER, STALLED_AFTER_MAX)
+fn is_responsive(source: &Source, now: Duration) -> bool {
+    source.is_ready(now) && !source.is_silent(now, HEDGE_AFTER_MIN)
 }
 
 /// How long a large chunk takes from a source of known goodput; nothing for others.
@@ -222,13 +165,13 @@ fn chunk_time(goodput: u64) -> Duration {
     }
 }
 
-/// Less than this part of its like's goodput is slow,
+/// Less than this part of the median goodput is slow,
 const SLOW_FRACTION: u64 = 10;
 /// and for so long it counts as stalled.
 const SLOW_FOR: Duration = Duration::from_secs(2);
 /// A request at a source that does send is late only after this many times the usual time.
 const LATE_THOUGH_BUSY: u32 = 4;
-/// A source that is silent for so long while there are better ones is relieved of what it owes,
+/// A source that is silent for so long while there are better ones loses its requests,
 const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
 /// and not asked for so long; the second time in a row it is demoted.
 const SUSPECTED_FOR: Duration = Duration::from_secs(1);

@@ -7,6 +7,10 @@ use crate::ids::ManifestId;
 use crate::wire::{CREDIT_WINDOW, Have, Layout, OTHERS_MAX, SegmentSet};
 
 const CHUNK_LEN: u32 = 100_000;
+const BUSY: Frame = Frame::Busy {
+    req: 1,
+    retry: RETRY,
+};
 
 fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
@@ -18,6 +22,20 @@ fn object() -> Object {
         manifest: ManifestId::from_bytes([2; 32]),
         cache: None,
     }
+}
+
+fn query(req: u32) -> Frame {
+    let object = object();
+    Frame::HaveQuery { req, object }
+}
+
+fn have(req: u32, have: Have) -> Frame {
+    Frame::Have { req, have }
+}
+
+fn gained(segment: u32) -> Event {
+    let (object, segments) = (object(), vec![segment]);
+    Event::Gained { object, segments }
 }
 
 /// A provider with idle streams and a store that holds one object.
@@ -84,11 +102,10 @@ impl Served {
             priority,
             deadline: Duration::from_secs(5),
         };
-        let peer = node(peer);
-        self.feed(Event::Frame { peer, frame });
+        self.receive(peer, frame);
     }
 
-    fn tell(&mut self, peer: u8, frame: Frame) {
+    fn receive(&mut self, peer: u8, frame: Frame) {
         let peer = node(peer);
         self.feed(Event::Frame { peer, frame });
     }
@@ -122,11 +139,8 @@ fn unsent_bytes_are_bounded() {
     served.ask(1, 5, 0, 100, Priority::Client);
     let bound = (UNSENT_MAX / u64::from(CHUNK_LEN) + 1) as usize;
     assert_eq!(served.data(1).len(), bound);
-    let bytes = u64::from(CHUNK_LEN);
-    served.feed(Event::Sent {
-        peer: node(1),
-        bytes,
-    });
+    let (peer, bytes) = (node(1), u64::from(CHUNK_LEN));
+    served.feed(Event::Sent { peer, bytes });
     assert_eq!(served.data(1).len(), bound + 1);
 }
 
@@ -136,12 +150,8 @@ fn credit_bounds_what_is_sent() {
     served.ask(1, 5, 0, 1_000, Priority::Client);
     let bound = (CREDIT_WINDOW / CHUNK_LEN) as usize;
     assert_eq!(served.data(1).len(), bound);
-    served.tell(
-        1,
-        Frame::Credit {
-            bytes: 2 * CHUNK_LEN,
-        },
-    );
+    let bytes = 2 * CHUNK_LEN;
+    served.receive(1, Frame::Credit { bytes });
     assert_eq!(served.data(1).len(), bound + 2);
 }
 
@@ -153,14 +163,8 @@ fn beyond_the_slots_peers_are_refused_and_later_served() {
         served.ask(peer, 1, 0, 50, Priority::Client);
     }
     served.ask(99, 1, 0, 1, Priority::Client);
-    assert_eq!(
-        served.last(),
-        &Frame::Busy {
-            req: 1,
-            retry: RETRY
-        }
-    );
-    served.tell(0, Frame::Cancel { req: 1 });
+    assert_eq!(served.last(), &BUSY);
+    served.receive(0, Frame::Cancel { req: 1 });
     served.ask(99, 2, 0, 1, Priority::Client);
     assert_eq!(served.data(99), [(0, true)]);
 }
@@ -172,13 +176,7 @@ fn replication_leaves_slots_to_clients() {
     for peer in 0..=BACKGROUND_SLOTS_MAX as u8 {
         served.ask(peer, 1, 0, 50, Priority::Background);
     }
-    assert_eq!(
-        served.last(),
-        &Frame::Busy {
-            req: 1,
-            retry: RETRY
-        }
-    );
+    assert_eq!(served.last(), &BUSY);
     served.ask(99, 1, 0, 1, Priority::Client);
     assert_eq!(served.data(99), [(0, true)]);
 }
@@ -209,10 +207,8 @@ fn an_expired_request_is_not_answered() {
     served.feed(Event::Tick);
     let code = ErrorCode::Expired;
     assert_eq!(served.last(), &Frame::Error { req: 5, code });
-    served.feed(Event::Sent {
-        peer: node(1),
-        bytes: 1 << 20,
-    });
+    let (peer, bytes) = (node(1), 1 << 20);
+    served.feed(Event::Sent { peer, bytes });
     assert_eq!(served.data(1).len(), before);
     assert_eq!(served.provider.stats().slots, 0);
 }
@@ -221,110 +217,49 @@ fn an_expired_request_is_not_answered() {
 fn small_nars_come_whole_and_large_ones_do_not() {
     let mut served = Served::new(3);
     let objects = vec![object(), object()];
-    served.tell(
-        1,
-        Frame::GetMany {
-            req: 10,
-            objects: objects.clone(),
-        },
-    );
+    let request = Frame::GetMany { req: 10, objects };
+    served.receive(1, request.clone());
     assert_eq!(served.data(1).len(), 6);
-    let parts = served
-        .sent
-        .iter()
-        .filter(|(_, frame)| matches!(frame, Frame::Manifest { .. }));
+    let frames = served.sent.iter();
+    let parts = frames.filter(|(_, frame)| matches!(frame, Frame::Manifest { .. }));
     assert_eq!(parts.count(), 2 * 600_000usize.div_ceil(PART_LEN));
     let mut served = Served::new(100);
-    served.tell(1, Frame::GetMany { req: 10, objects });
+    served.receive(1, request);
     assert!(served.data(1).is_empty());
 }
 
 #[test]
 fn watchers_receive_gains_until_they_cancel() {
     let mut served = Served::new(100);
-    let gained = || Event::Gained {
-        object: object(),
-        segments: vec![3],
-    };
-    served.tell(
-        1,
-        Frame::HaveQuery {
-            req: 9,
-            object: object(),
-        },
-    );
-    served.feed(gained());
-    assert_eq!(
-        served.last(),
-        &Frame::HaveDelta {
-            req: 9,
-            segments: vec![3]
-        }
-    );
-    served.tell(1, Frame::Cancel { req: 9 });
+    served.receive(1, query(9));
+    served.feed(gained(3));
+    let segments = vec![3];
+    assert_eq!(served.last(), &Frame::HaveDelta { req: 9, segments });
+    served.receive(1, Frame::Cancel { req: 9 });
     let before = served.sent.len();
-    served.feed(gained());
+    served.feed(gained(3));
     assert_eq!(served.sent.len(), before);
     assert!(served.provider.watchers.is_empty());
 }
 
 #[test]
 fn gains_before_the_answer_follow_it() {
-    let mut provider = Provider::new();
-    let (peer, now) = (node(1), Duration::ZERO);
-    let frame = Frame::HaveQuery {
-        req: 9,
-        object: object(),
-    };
-    let asked = provider.handle(now, Event::Frame { peer, frame });
-    let [Action::LookUp { job, .. }] = asked[..] else {
-        panic!("{asked:?}");
-    };
-    let gained = Event::Gained {
-        object: object(),
-        segments: vec![4],
-    };
-    assert!(provider.handle(now, gained).is_empty());
-    let told = provider.handle(now, Event::Absent { job });
-    assert!(
-        matches!(
-            &told[..],
-            [
-                Action::Send {
-                    frame: Frame::Have {
-                        have: Have::Nothing,
-                        ..
-                    },
-                    ..
-                },
-                Action::Send {
-                    frame: Frame::HaveDelta { .. },
-                    ..
-                },
-            ]
-        ),
-        "{told:?}"
-    );
+    let mut asked = Asked::default();
+    let job = asked.ask(1, 9);
+    assert!(asked.feed(gained(4)).is_empty());
+    let (req, segments) = (9, vec![4]);
+    let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, segments }];
+    assert_eq!(sent(asked.feed(Event::Absent { job })), expected);
 }
 
 #[test]
 fn asking_again_before_the_answer_costs_nothing() {
-    let mut provider = Provider::new();
-    let (peer, now) = (node(1), Duration::ZERO);
-    let frame = Frame::HaveQuery {
-        req: 9,
-        object: object(),
-    };
+    let mut asked = Asked::default();
     for _ in 0..1_000 {
-        provider.handle(
-            now,
-            Event::Frame {
-                peer,
-                frame: frame.clone(),
-            },
-        );
+        let (peer, frame) = (node(1), query(9));
+        asked.feed(Event::Frame { peer, frame });
     }
-    assert_eq!(provider.lookups.len(), 1);
+    assert_eq!(asked.provider.lookups.len(), 1);
 }
 
 #[test]
@@ -332,13 +267,7 @@ fn disconnect_clears_peer_state() {
     let mut served = Served::new(100);
     served.leaves = false;
     served.ask(1, 5, 0, 100, Priority::Client);
-    served.tell(
-        1,
-        Frame::HaveQuery {
-            req: 9,
-            object: object(),
-        },
-    );
+    served.receive(1, query(9));
     served.feed(Event::Gone { peer: node(1) });
     let provider = &served.provider;
     assert!(provider.askers.is_empty() && provider.watchers.is_empty());
@@ -346,6 +275,7 @@ fn disconnect_clears_peer_state() {
 }
 
 /// A provider whose lookups the test answers by hand.
+#[derive(Default)]
 struct Asked {
     provider: Provider,
 }
@@ -353,9 +283,7 @@ struct Asked {
 impl Asked {
     /// Sends a query and returns the resulting lookup.
     fn ask(&mut self, peer: u8, req: u32) -> JobId {
-        let object = object();
-        let frame = Frame::HaveQuery { req, object };
-        let peer = node(peer);
+        let (peer, frame) = (node(peer), query(req));
         match self.feed(Event::Frame { peer, frame })[..] {
             [Action::LookUp { job, .. }] => job,
             ref other => panic!("{other:?}"),
@@ -377,11 +305,6 @@ impl Asked {
     }
 }
 
-fn asked() -> Asked {
-    let provider = Provider::new();
-    Asked { provider }
-}
-
 fn sent(actions: Vec<Action>) -> Vec<Frame> {
     let frame = |action| match action {
         Action::Send { frame, .. } => frame,
@@ -392,11 +315,8 @@ fn sent(actions: Vec<Action>) -> Vec<Frame> {
 
 #[test]
 fn query_response_lists_other_fetchers() {
-    let mut asked = asked();
-    let have = || Frame::Have {
-        req: 1,
-        have: Have::Complete,
-    };
+    let mut asked = Asked::default();
+    let have = || have(1, Have::Complete);
     let others = |nodes: &[u8]| Frame::Others {
         req: 1,
         nodes: nodes.iter().copied().map(node).collect(),
@@ -404,8 +324,8 @@ fn query_response_lists_other_fetchers() {
     let first = asked.ask(5, 1);
     let second = asked.ask(2, 1);
     assert_eq!(asked.find(second, Have::Complete), [have()]);
-    let told = asked.find(first, Have::Complete);
-    assert_eq!(told, [have(), others(&[2])]);
+    let frames = asked.find(first, Have::Complete);
+    assert_eq!(frames, [have(), others(&[2])]);
     // Peers are listed once each, in ring order after the requester.
     let again = asked.ask(2, 7);
     asked.find(again, Have::Complete);
@@ -421,61 +341,51 @@ fn query_response_lists_other_fetchers() {
 
 #[test]
 fn fetcher_list_fits_one_frame() {
-    let mut asked = asked();
+    let mut asked = Asked::default();
     for peer in 0..=OTHERS_MAX as u8 {
         let job = asked.ask(peer, 1);
         asked.find(job, Have::Complete);
     }
     let job = asked.ask(200, 1);
-    let told = asked.find(job, Have::Complete);
-    let [_, Frame::Others { nodes, .. }] = &told[..] else {
-        panic!("{told:?}");
+    let frames = asked.find(job, Have::Complete);
+    let [_, Frame::Others { nodes, .. }] = &frames[..] else {
+        panic!("{frames:?}");
     };
     assert_eq!(nodes.len(), OTHERS_MAX);
 }
 
 #[test]
 fn forbidden_peer_gets_no_updates_and_is_not_listed() {
-    let mut asked = asked();
+    let mut asked = Asked::default();
     let job = asked.ask(1, 9);
-    let told = sent(asked.feed(Event::Forbidden { job }));
+    let frames = sent(asked.feed(Event::Forbidden { job }));
     let chunk = None;
-    assert_eq!(told, [Frame::NotFound { req: 9, chunk }]);
-    let gained = Event::Gained {
-        object: object(),
-        segments: vec![1],
-    };
-    assert!(asked.feed(gained).is_empty());
+    assert_eq!(frames, [Frame::NotFound { req: 9, chunk }]);
+    assert!(asked.feed(gained(1)).is_empty());
     let job = asked.ask(2, 1);
     assert_eq!(asked.find(job, Have::Complete).len(), 1);
 }
 
 #[test]
 fn watchers_are_notified_when_a_fetch_starts() {
-    let mut asked = asked();
+    let mut asked = Asked::default();
     let job = asked.ask(1, 9);
-    let nothing = Frame::Have {
-        req: 9,
-        have: Have::Nothing,
-    };
+    let nothing = have(9, Have::Nothing);
     assert_eq!(sent(asked.feed(Event::Absent { job })), [nothing]);
     let begun = || Event::Begun { object: object() };
     let [Action::LookUp { job, .. }] = asked.feed(begun())[..] else {
-        panic!("it is looked up anew");
+        panic!("it is looked up again");
     };
     let partial = Have::Partial(SegmentSet::empty(1));
-    let told = asked.find(job, partial.clone());
-    let have = Frame::Have {
-        req: 9,
-        have: partial.clone(),
-    };
-    assert_eq!(told, std::slice::from_ref(&have));
+    let frames = asked.find(job, partial.clone());
+    let have = have(9, partial.clone());
+    assert_eq!(frames, std::slice::from_ref(&have));
 
     // A lookup that started before the fetch is repeated.
     let job = asked.ask(1, 9);
     assert!(asked.feed(begun()).is_empty());
     let [Action::LookUp { job, .. }] = asked.feed(Event::Absent { job })[..] else {
-        panic!("it is looked up anew");
+        panic!("it is looked up again");
     };
     assert_eq!(asked.find(job, partial), [have]);
 }

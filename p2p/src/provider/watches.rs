@@ -1,30 +1,32 @@
 //! Subscriptions of fetching peers to the segments that this node gains.
 
-use std::ops::Bound;
+use std::ops::Bound::{Excluded, Unbounded};
 
-use super::{Action, Provider, Wanted, not_found};
+use super::asker::Watch;
+use super::{Lookup, Provider, WATCHES_MAX, Wanted};
 use crate::ids::NodeId;
 use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
 
 impl Provider {
     /// Answers a query and subscribes the peer to the object's new segments.
-    pub(super) fn watch(
-        &mut self,
-        peer: NodeId,
-        req: RequestNumber,
-        object: Object,
-        actions: &mut Vec<Action>,
-    ) {
-        if self.asker(peer).early(req).is_some() {
+    pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: Object) {
+        let watches = &mut self.asker(peer).watches;
+        let answered = match watches.get(&req) {
             // Asked again before it was answered: one answer serves both.
-            return;
-        }
-        if !self.asker(peer).watch(req, object) {
-            not_found(peer, req, actions);
-            return;
-        }
+            Some(watch) if watch.early.is_some() => return,
+            Some(watch) if watch.object == object => watch.answered,
+            None if watches.len() < WATCHES_MAX => false,
+            _ => return self.not_found(peer, req),
+        };
+        let watch = Watch {
+            object,
+            early: Some(Vec::new()),
+            stale: false,
+            answered,
+        };
+        watches.insert(req, watch);
         self.watchers.entry(object).or_default().insert((peer, req));
-        self.look_up(peer, req, object, Wanted::Have, actions);
+        self.look_up(Lookup::new(peer, req, object, Wanted::Have));
     }
 
     pub(super) fn unwatch(&mut self, peer: NodeId, req: RequestNumber, object: &Object) {
@@ -38,42 +40,33 @@ impl Provider {
 
     /// Sends the held segments, then the segments gained during the lookup, then the other
     /// watchers.
-    pub(super) fn answer_watch(
-        &mut self,
-        peer: NodeId,
-        req: RequestNumber,
-        have: Have,
-        actions: &mut Vec<Action>,
-    ) {
-        let Some((object, stale)) = self.asker(peer).looked_up_watch(req) else {
+    pub(super) fn answer_watch(&mut self, peer: NodeId, req: RequestNumber, have: Have) {
+        let Some(watch) = self.asker(peer).watches.get_mut(&req) else {
             return;
         };
-        if stale {
-            return self.look_up(peer, req, object, Wanted::Have, actions);
+        let object = watch.object;
+        if std::mem::take(&mut watch.stale) {
+            return self.look_up(Lookup::new(peer, req, object, Wanted::Have));
         }
-        let frame = Frame::Have { req, have };
-        actions.push(Action::Send { peer, frame });
-        let early = self.asker(peer).answered_watch(req);
-        send_delta(peer, req, &early, actions);
+        watch.answered = true;
+        let early = watch.early.take().unwrap_or_default();
+        self.send(peer, Frame::Have { req, have });
+        self.send_delta(peer, req, &early);
         let nodes = self.others(peer, &object);
         if !nodes.is_empty() {
-            let frame = Frame::Others { req, nodes };
-            actions.push(Action::Send { peer, frame });
+            self.send(peer, Frame::Others { req, nodes });
         }
     }
 
     /// Refreshes all watches of an object that this node started fetching.
-    pub(super) fn begun(&mut self, object: &Object, actions: &mut Vec<Action>) {
-        let watchers: Vec<_> = self
-            .watchers
-            .get(object)
-            .into_iter()
-            .flatten()
-            .copied()
-            .collect();
-        for (peer, req) in watchers {
-            if self.asker(peer).begun(req) {
-                self.look_up(peer, req, *object, Wanted::Have, actions);
+    pub(super) fn begun(&mut self, object: &Object) {
+        for (peer, req) in self.watchers.get(object).cloned().unwrap_or_default() {
+            if let Some(watch) = self.asker(peer).watches.get_mut(&req) {
+                watch.stale = watch.early.is_some();
+                if !watch.stale {
+                    watch.early = Some(Vec::new());
+                    self.look_up(Lookup::new(peer, req, *object, Wanted::Have));
+                }
             }
         }
     }
@@ -84,46 +77,31 @@ impl Provider {
         let Some(watchers) = self.watchers.get(object) else {
             return Vec::new();
         };
-        let behind = (
-            Bound::Excluded((peer, RequestNumber::MAX)),
-            Bound::Unbounded,
-        );
+        let behind = (Excluded((peer, RequestNumber::MAX)), Unbounded);
         let circle = watchers.range(behind).chain(watchers.range(..(peer, 0)));
-        let told = |(node, req): &&(NodeId, RequestNumber)| {
-            let asker = self.askers.get(node);
-            asker.is_some_and(|asker| asker.is_told(*req))
-        };
-        let mut others: Vec<NodeId> = Vec::new();
-        for (node, _) in circle.filter(told) {
-            if others.len() == OTHERS_MAX {
-                break;
-            }
-            if others.last() != Some(node) {
-                others.push(*node);
-            }
-        }
-        others
+        let answered = circle.filter_map(|(node, req)| {
+            let watch = self.askers.get(node)?.watches.get(req)?;
+            watch.answered.then_some(*node)
+        });
+        let mut last = None;
+        let distinct = answered.filter(|node| last.replace(*node) != Some(*node));
+        distinct.take(OTHERS_MAX).collect()
     }
 
     /// Announces an object's new segments to its watchers.
-    pub(super) fn gained(&mut self, object: Object, segments: &[u32], actions: &mut Vec<Action>) {
-        for &(peer, req) in self.watchers.get(&object).into_iter().flatten() {
-            let waiting = self
-                .askers
-                .get_mut(&peer)
-                .and_then(|asker| asker.early(req));
-            match waiting {
+    pub(super) fn gained(&mut self, object: Object, segments: &[u32]) {
+        for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
+            let watch = self.asker(peer).watches.get_mut(&req);
+            match watch.and_then(|watch| watch.early.as_mut()) {
                 Some(early) => early.extend_from_slice(segments),
-                None => send_delta(peer, req, segments, actions),
+                None => self.send_delta(peer, req, segments),
             }
         }
     }
-}
 
-fn send_delta(peer: NodeId, req: RequestNumber, segments: &[u32], actions: &mut Vec<Action>) {
-    for part in segments.chunks(DELTA_MAX) {
-        let segments = part.to_vec();
-        let frame = Frame::HaveDelta { req, segments };
-        actions.push(Action::Send { peer, frame });
+    fn send_delta(&mut self, peer: NodeId, req: RequestNumber, segments: &[u32]) {
+        for segments in segments.chunks(DELTA_MAX).map(<[u32]>::to_vec) {
+            self.send(peer, Frame::HaveDelta { req, segments });
+        }
     }
 }
