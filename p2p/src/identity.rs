@@ -20,21 +20,17 @@ use crate::signed::Signer;
 
 /// A node's key pair. `Debug` shows the public name only.
 #[derive(Clone)]
-pub struct Identity {
-    keypair: Keypair,
-}
+pub struct Identity(Keypair);
 
 impl Identity {
     /// Reads the identity in `file`, or makes one there when the file does not exist.
     ///
     /// A new identity is durable before this returns, and an existing file is never replaced: of
     /// two processes that start at once, one creates and both read the same key.
-    ///
-    /// **Errors**: as [`Identity::load`], and [`IdentityError::Io`] when it cannot be written.
     pub fn load_or_create(file: &Path) -> Result<Identity, IdentityError> {
         match Identity::load(file) {
-            Err(IdentityError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                create(file).map_err(|source| IdentityError::io("create", file, source))?;
+            Err(IdentityError::Io(.., source)) if source.kind() == io::ErrorKind::NotFound => {
+                create(file).map_err(|source| IdentityError::Io("create", file.into(), source))?;
                 Identity::load(file)
             }
             loaded => loaded,
@@ -43,9 +39,7 @@ impl Identity {
 
     /// Generates an identity without saving it.
     pub fn generate() -> Identity {
-        Identity {
-            keypair: Keypair::generate_ed25519(),
-        }
+        Identity(Keypair::generate_ed25519())
     }
 
     /// Durably replaces the identity in `file` with this identity.
@@ -54,46 +48,33 @@ impl Identity {
     /// failed.
     pub fn replace(&self, file: &Path) -> Result<(), IdentityError> {
         let draft = draft_path(file);
-        let replaced = encode(&self.keypair)
+        let replaced = encode(&self.0)
             .and_then(|text| write_new(&draft, &text))
             .and_then(|()| fs::rename(&draft, file))
             .and_then(|()| sync_dir_of(file));
-        replaced.map_err(|source| IdentityError::io("replace", file, source))
+        replaced.map_err(|source| IdentityError::Io("replace", file.into(), source))
     }
 
-    /// Reads the identity in `file`.
-    ///
-    /// **Errors**: [`IdentityError::Mode`] when other users may open the file,
-    /// [`IdentityError::Key`] when it holds anything but one ed25519 key, [`IdentityError::Io`]
-    /// when it cannot be read. The file is never changed.
+    /// Reads the identity in `file`, which only its owner may access. Never changes the file.
     pub fn load(file: &Path) -> Result<Identity, IdentityError> {
         let text = read_private(file)?;
-        let keypair = decode(&text).map_err(|reason| IdentityError::Key {
-            file: file.to_owned(),
-            reason,
-        })?;
-        Ok(Identity { keypair })
+        let keypair = decode(&text).map_err(|reason| IdentityError::Key(file.into(), reason))?;
+        Ok(Identity(keypair))
     }
 
     /// The node's public name.
     pub fn peer_id(&self) -> PeerId {
-        self.keypair.public().to_peer_id()
+        self.0.public().to_peer_id()
     }
 
     /// The key pair, for the transport that proves this identity to peers.
     pub fn keypair(&self) -> &Keypair {
-        &self.keypair
-    }
-
-    /// The identity with this key pair; `None` unless it is an ed25519 one.
-    pub fn from_keypair(keypair: Keypair) -> Option<Identity> {
-        (keypair.key_type() == KeyType::Ed25519).then_some(Identity { keypair })
+        &self.0
     }
 
     /// Derives an identity from `seed`, for tests and simulations.
     pub fn from_seed(seed: [u8; 32]) -> Identity {
-        let keypair = Keypair::ed25519_from_bytes(seed).expect("every 32 bytes are a seed");
-        Identity { keypair }
+        Identity(Keypair::ed25519_from_bytes(seed).expect("every 32 bytes are a seed"))
     }
 
     /// The node's id in records.
@@ -105,7 +86,7 @@ impl Identity {
     ///
     /// The secret reveals nothing about the key. `context` must be a hard-coded constant.
     pub fn derive_secret(&self, context: &str) -> [u8; 32] {
-        let pair = self.keypair.clone().try_into_ed25519();
+        let pair = self.0.clone().try_into_ed25519();
         let secret = pair.expect("the key is an ed25519 one").secret();
         blake3::derive_key(context, secret.as_ref())
     }
@@ -117,7 +98,7 @@ impl Signer for Identity {
     }
 
     fn sign(&self, bytes: &[u8]) -> [u8; 64] {
-        let signature = self.keypair.sign(bytes).expect("ed25519 signs everything");
+        let signature = self.0.sign(bytes).expect("ed25519 signs everything");
         signature
             .try_into()
             .expect("ed25519 signatures are 64 bytes")
@@ -134,57 +115,26 @@ impl Debug for Identity {
 #[derive(Debug, Error)]
 pub enum IdentityError {
     /// The file cannot be opened, read or written.
-    #[error("{action} identity {}", file.display())]
-    Io {
-        /// `read`, `create` or `replace`.
-        action: &'static str,
-        /// The identity file.
-        file: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
+    #[error("{0} identity {1}")]
+    Io(&'static str, PathBuf, #[source] io::Error),
     /// Other users can access the file, so the key must be considered exposed.
-    #[error("identity {} has mode {mode:04o}, wanted 0600", file.display())]
-    Mode {
-        /// The identity file.
-        file: PathBuf,
-        /// Its permission bits.
-        mode: u32,
-    },
-    /// The file does not hold an ed25519 key.
+    #[error("identity {0} has mode {1:04o}, wanted 0600")]
+    Mode(PathBuf, u32),
+    /// The file does not hold an ed25519 key. The reason never contains key material.
     #[error(
-        "identity {} holds no usable key ({reason}): put back a copy of it, or delete it to make this another node, \
-         which has to join its cluster again",
-        file.display()
+        "identity {0} holds no usable key ({1}): put back a copy of it, or delete it to make this another node, \
+         which has to join its cluster again"
     )]
-    Key {
-        /// The identity file.
-        file: PathBuf,
-        /// The defect. Never contains key material.
-        reason: &'static str,
-    },
-}
-
-impl IdentityError {
-    fn io(action: &'static str, file: &Path, source: io::Error) -> IdentityError {
-        IdentityError::Io {
-            action,
-            file: file.to_owned(),
-            source,
-        }
-    }
+    Key(PathBuf, &'static str),
 }
 
 /// Reads a small file after checking that only its owner can access it.
 fn read_private(file: &Path) -> Result<String, IdentityError> {
-    let io = |source| IdentityError::io("read", file, source);
+    let io = |source| IdentityError::Io("read", file.into(), source);
     let opened = File::open(file).map_err(io)?;
     let mode = opened.metadata().map_err(io)?.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 && keeps_modes(file) {
-        return Err(IdentityError::Mode {
-            file: file.to_owned(),
-            mode,
-        });
+        return Err(IdentityError::Mode(file.into(), mode));
     }
     let mut text = String::new();
     match opened.take(FILE_LEN_MAX).read_to_string(&mut text) {
@@ -216,11 +166,7 @@ fn create(file: &Path) -> io::Result<()> {
     let draft = draft_path(file);
     let written =
         write_new(&draft, &encode(&Keypair::generate_ed25519())?).and_then(|()| link(&draft, file));
-    let removed = match fs::remove_file(&draft) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    };
-    written.and(removed)?;
+    written.and(remove_if_present(&draft))?;
     sync_dir_of(file)
 }
 
@@ -250,11 +196,15 @@ pub fn keeps_modes(file: &Path) -> bool {
     mode.map_or(true, |probe| probe.permissions().mode() & 0o077 == 0)
 }
 
-fn write_new(file: &Path, text: &str) -> io::Result<()> {
+fn remove_if_present(file: &Path) -> io::Result<()> {
     match fs::remove_file(file) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
+}
+
+fn write_new(file: &Path, text: &str) -> io::Result<()> {
+    remove_if_present(file)?;
     let mut new = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -280,9 +230,14 @@ mod tests {
 
     use super::*;
 
-    fn file_with(text: &[u8], mode: u32) -> (tempfile::TempDir, PathBuf) {
+    fn place() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("identity.key");
+        (dir, file)
+    }
+
+    fn file_with(text: &[u8], mode: u32) -> (tempfile::TempDir, PathBuf) {
+        let (dir, file) = place();
         fs::write(&file, text).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
         (dir, file)
@@ -290,13 +245,10 @@ mod tests {
 
     #[test]
     fn a_created_identity_is_private_and_stays() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("identity.key");
+        let (dir, file) = place();
         let first = Identity::load_or_create(&file).unwrap();
-        assert_eq!(
-            fs::metadata(&file).unwrap().permissions().mode() & 0o7777,
-            0o600
-        );
+        let mode = fs::metadata(&file).unwrap().permissions().mode();
+        assert_eq!(mode & 0o7777, 0o600);
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "drafts are removed");
         let again = Identity::load_or_create(&file).unwrap();
         assert_eq!(first.peer_id(), again.peer_id());
@@ -317,23 +269,16 @@ mod tests {
 
     #[test]
     fn a_missing_identity_is_not_created_by_load() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("identity.key");
-        assert!(matches!(
-            Identity::load(&file),
-            Err(IdentityError::Io { .. })
-        ));
+        let (_dir, file) = place();
+        assert!(matches!(Identity::load(&file), Err(IdentityError::Io(..))));
         assert!(!file.exists());
     }
 
     #[test]
     fn a_readable_identity_is_refused_and_kept() {
         let (_dir, file) = file_with(b"x", 0o640);
-        let error = Identity::load_or_create(&file).unwrap_err();
-        assert!(
-            error.to_string().ends_with("has mode 0640, wanted 0600"),
-            "{error}"
-        );
+        let error = Identity::load_or_create(&file).unwrap_err().to_string();
+        assert!(error.ends_with("has mode 0640, wanted 0600"), "{error}");
         assert_eq!(fs::read(&file).unwrap(), b"x");
     }
 
@@ -351,18 +296,14 @@ mod tests {
         for text in rows {
             let (_dir, file) = file_with(text, 0o600);
             let error = Identity::load_or_create(&file).unwrap_err();
-            assert!(
-                matches!(error, IdentityError::Key { .. }),
-                "{text:?}: {error}"
-            );
+            assert!(matches!(error, IdentityError::Key(..)), "{text:?}: {error}");
             assert_eq!(fs::read(&file).unwrap(), text);
         }
     }
 
     #[test]
     fn a_key_that_wins_the_race_is_the_one_used() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("identity.key");
+        let (_dir, file) = place();
         let winner = Identity::load_or_create(&file).unwrap();
         create(&file).unwrap();
         assert_eq!(Identity::load(&file).unwrap().peer_id(), winner.peer_id());
@@ -375,8 +316,7 @@ mod tests {
 
     #[test]
     fn debug_does_not_show_the_key() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("identity.key");
+        let (_dir, file) = place();
         let identity = Identity::load_or_create(&file).unwrap();
         let secret = fs::read_to_string(&file).unwrap();
         assert!(!format!("{identity:?}").contains(secret.trim_end()));

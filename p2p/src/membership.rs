@@ -34,7 +34,7 @@ pub mod address;
 mod bounded;
 pub mod certificate;
 #[cfg(test)]
-mod fixture;
+pub(crate) mod fixture;
 pub mod gate;
 pub mod genesis;
 pub mod hello;

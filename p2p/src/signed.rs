@@ -56,9 +56,7 @@ impl<T: Statement> Signed<T> {
         &self.value
     }
 
-    /// The statement, if `signer` signed it.
-    ///
-    /// **Errors**: [`SignedError::Signature`]. Weak keys verify nothing.
+    /// The statement, if `signer` signed it. Weak keys verify nothing.
     pub fn verify(&self, signer: &NodeId) -> Result<&T, SignedError> {
         let key = VerifyingKey::from_bytes(signer.as_bytes());
         let key = key.map_err(|_| SignedError::Signature)?;
@@ -74,8 +72,6 @@ impl<T: Statement> Signed<T> {
     }
 
     /// Reads what [`Signed::encode`] wrote. Nothing is verified.
-    ///
-    /// **Errors**: [`SignedError::Length`], [`SignedError::Malformed`].
     pub fn decode(bytes: &[u8]) -> Result<Signed<T>, SignedError> {
         let (signature, body) = bytes.split_first_chunk().ok_or(SignedError::Length)?;
         if body.len() > T::LEN_MAX {
@@ -133,8 +129,6 @@ pub enum SignedError {
 
 #[cfg(test)]
 mod tests {
-    use libp2p_identity::Keypair;
-
     use super::*;
     use crate::identity::Identity;
 
@@ -154,13 +148,9 @@ mod tests {
         const LEN_MAX: usize = 64;
     }
 
-    fn identity() -> Identity {
-        Identity::from_keypair(Keypair::generate_ed25519()).unwrap()
-    }
-
     #[test]
     fn a_statement_verifies_under_its_signer_alone() {
-        let (me, other) = (identity(), identity());
+        let (me, other) = (Identity::generate(), Identity::generate());
         let promise = Signed::new(Promise("cake".into()), &me);
         let read = Signed::<Promise>::decode(&promise.encode()).unwrap();
         assert_eq!(read, promise);
@@ -170,7 +160,7 @@ mod tests {
 
     #[test]
     fn domains_separate_statement_kinds() {
-        let me = identity();
+        let me = Identity::generate();
         let promise = Signed::new(Promise("cake".into()), &me);
         let threat = Signed::<Threat>::decode(&promise.encode()).unwrap();
         assert_eq!(threat.verify(&me.node_id()), Err(SignedError::Signature));
@@ -178,7 +168,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_noticed() {
-        let me = identity();
+        let me = Identity::generate();
         let bytes = Signed::new(Promise("cake".into()), &me).encode();
         for bit in 0..bytes.len() * 8 {
             let mut bent = bytes.clone();
@@ -191,21 +181,15 @@ mod tests {
 
     #[test]
     fn lengths_are_bounded() {
-        let long = [0; 64 + 64 + 1];
-        assert_eq!(Signed::<Promise>::decode(&long), Err(SignedError::Length));
-        assert_eq!(
-            Signed::<Promise>::decode(&long[..63]),
-            Err(SignedError::Length)
-        );
-        assert_eq!(
-            Signed::<Promise>::decode(&long[..64]),
-            Err(SignedError::Malformed)
-        );
+        let decode = |len| Signed::<Promise>::decode(&vec![0; len]);
+        assert_eq!(decode(64 + 64 + 1), Err(SignedError::Length));
+        assert_eq!(decode(63), Err(SignedError::Length));
+        assert_eq!(decode(64), Err(SignedError::Malformed));
     }
 
     #[test]
     fn fields_of_a_newer_version_survive() {
-        let me = identity();
+        let me = Identity::generate();
         let mut body = postcard::to_stdvec(&Promise("cake".into())).unwrap();
         body.push(7);
         let signature = me.sign(&covered::<Promise>(&body));

@@ -11,7 +11,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::{Certificate, Delegation, Holder, Issuer};
-use attic_p2p::membership::gate::{GateView, Judgement, Standing, check_hello, check_reply};
+use attic_p2p::membership::gate::{Decision, GateView, Standing, check_hello, check_reply};
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Hello, Reply};
 use attic_p2p::membership::revocation::{Revocation, Revocations};
@@ -49,10 +49,10 @@ fuzz_target!(|bytes: &[u8]| {
 
 fn admits_nobody(view: &GateView, stranger: NodeId, hello: &Hello) {
     // `Redeem` is decided by the ticket table, which is empty here.
-    let judged = check_hello(view, NOW, stranger, hello);
+    let decision = check_hello(view, NOW, stranger, hello);
     assert!(
-        matches!(judged, Err(_) | Ok(Judgement::Redeem { .. })),
-        "{judged:?}"
+        matches!(decision, Err(_) | Ok(Decision::Redeem(..))),
+        "{decision:?}"
     );
 }
 

@@ -25,18 +25,12 @@ impl Address {
     /// Longest multiaddr, in bytes.
     pub const LEN_MAX: usize = 128;
 
-    /// The address `multiaddr` of `node`.
-    ///
-    /// **Errors** when the text has another shape. Dialability is not checked.
+    /// The address `multiaddr` of `node`. Dialability is not checked.
     pub fn new(multiaddr: &str, node: NodeId) -> Result<Address, AddressError> {
         let plain = multiaddr.bytes().all(|byte| byte.is_ascii_graphic());
-        if multiaddr.len() > Address::LEN_MAX || !plain || !multiaddr.starts_with('/') {
-            return Err(AddressError);
-        }
-        Ok(Address {
-            multiaddr: multiaddr.to_owned(),
-            node,
-        })
+        let fits = plain && multiaddr.len() <= Address::LEN_MAX && multiaddr.starts_with('/');
+        let multiaddr = fits.then(|| multiaddr.to_owned()).ok_or(AddressError)?;
+        Ok(Address { multiaddr, node })
     }
 
     /// The text to dial.
@@ -101,11 +95,8 @@ mod tests {
         ] {
             assert_eq!(Address::new(text, node).is_ok(), good, "{text:?}");
             let wire = postcard::to_stdvec(&(text, node)).unwrap();
-            assert_eq!(
-                postcard::from_bytes::<Address>(&wire).is_ok(),
-                good,
-                "{text:?}"
-            );
+            let read = postcard::from_bytes::<Address>(&wire);
+            assert_eq!(read.is_ok(), good, "{text:?}");
         }
     }
 }

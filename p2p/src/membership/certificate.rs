@@ -21,7 +21,7 @@ use super::{Role, VERSION};
 use crate::ids::{ClusterId, NodeId};
 use crate::signed::{Signed, Statement};
 
-/// A random number that tells two statements of equal content apart.
+/// A random number that distinguishes statements of equal content.
 pub type Serial = [u8; 16];
 
 /// Makes `node` a member of `cluster`. Untrusted until its chain is checked.
@@ -131,8 +131,6 @@ impl Signed<Certificate> {
     /// The certificate, if it chains to the cluster key of `genesis`.
     ///
     /// Ignores expiry and revocations, so the result never changes.
-    ///
-    /// **Errors**: every [`CertificateError`] but [`CertificateError::Expired`].
     pub fn verify_chain(&self, genesis: &Genesis) -> Result<&Certificate, CertificateError> {
         let certificate = self.value();
         require_ours(certificate.version, certificate.cluster, genesis)?;
@@ -140,7 +138,13 @@ impl Signed<Certificate> {
             Issuer::Cluster => genesis.cluster_key,
             Issuer::Delegate(delegation) => {
                 let delegation = delegation.verify_chain(genesis)?;
-                delegation.require_covers(certificate)?;
+                let is_within = certificate.scopes.within(&delegation.scopes);
+                if certificate.role > delegation.role || !is_within {
+                    return Err(CertificateError::Rights);
+                }
+                if certificate.not_after > delegation.not_after {
+                    return Err(CertificateError::Lifetime);
+                }
                 delegation.key
             }
         };
@@ -155,8 +159,7 @@ impl Signed<Certificate> {
     ///
     /// The time of issue is not checked, since the issuer's clock may run ahead.
     ///
-    /// **Errors**: any [`CertificateError`]. Expiry is reported only for an otherwise valid
-    /// certificate.
+    /// Expiry is reported only for an otherwise valid certificate.
     pub fn check(
         &self,
         genesis: &Genesis,
@@ -164,9 +167,7 @@ impl Signed<Certificate> {
     ) -> Result<&Certificate, CertificateError> {
         let certificate = self.verify_chain(genesis)?;
         if now > certificate.not_after {
-            return Err(CertificateError::Expired {
-                not_after: certificate.not_after,
-            });
+            return Err(CertificateError::Expired(certificate.not_after));
         }
         Ok(certificate)
     }
@@ -202,18 +203,6 @@ pub enum DelegationUse {
     Issuer,
 }
 
-impl Delegation {
-    fn require_covers(&self, certificate: &Certificate) -> Result<(), CertificateError> {
-        if certificate.role > self.role || !certificate.scopes.within(&self.scopes) {
-            return Err(CertificateError::Rights);
-        }
-        if certificate.not_after > self.not_after {
-            return Err(CertificateError::Lifetime);
-        }
-        Ok(())
-    }
-}
-
 impl Statement for Delegation {
     const DOMAIN: &'static str = "attic-node delegation 1";
     const LEN_MAX: usize = 2048;
@@ -221,9 +210,6 @@ impl Statement for Delegation {
 
 impl Signed<Delegation> {
     /// The delegation, if the cluster key of `genesis` signed it. Ignores expiry.
-    ///
-    /// **Errors**: [`CertificateError::Version`], [`CertificateError::Cluster`],
-    /// [`CertificateError::Signature`].
     pub fn verify_chain(&self, genesis: &Genesis) -> Result<&Delegation, CertificateError> {
         let delegation = self.value();
         require_ours(delegation.version, delegation.cluster, genesis)?;
@@ -238,10 +224,10 @@ fn require_ours(
     genesis: &Genesis,
 ) -> Result<(), CertificateError> {
     if version != VERSION {
-        return Err(CertificateError::Version { found: version });
+        return Err(CertificateError::Version(version));
     }
     if cluster != genesis.cluster_id() {
-        return Err(CertificateError::Cluster { found: cluster });
+        return Err(CertificateError::Cluster(cluster));
     }
     Ok(())
 }
@@ -250,17 +236,11 @@ fn require_ours(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum CertificateError {
     /// The version is unsupported.
-    #[error("certificate has version {found}, expected {VERSION}")]
-    Version {
-        /// The version it claims.
-        found: u8,
-    },
+    #[error("certificate has version {0}, expected {VERSION}")]
+    Version(u8),
     /// Issued for another cluster.
-    #[error("certificate of another cluster, {found}")]
-    Cluster {
-        /// The cluster it names.
-        found: ClusterId,
-    },
+    #[error("certificate of another cluster, {0}")]
+    Cluster(ClusterId),
     /// A signature in the chain is invalid.
     #[error("certificate not signed by the cluster or its delegate")]
     Signature,
@@ -271,11 +251,8 @@ pub enum CertificateError {
     #[error("certificate lives longer than its issuer may make it")]
     Lifetime,
     /// Expired, but otherwise valid.
-    #[error("certificate expired at {not_after}")]
-    Expired {
-        /// The last second of validity.
-        not_after: UnixTime,
-    },
+    #[error("certificate expired at {0}")]
+    Expired(UnixTime),
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A small cluster for this module's tests.
+//! A small cluster for tests.
 
 use super::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use super::genesis::{ClusterKey, Genesis};
@@ -12,30 +12,30 @@ use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::signed::{Signed, Signer};
 
-pub(super) const NOW: UnixTime = UnixTime(1_800_000_000);
-pub(super) const DAY: u64 = 86_400;
+pub(crate) const NOW: UnixTime = UnixTime(1_800_000_000);
+pub(crate) const DAY: u64 = 86_400;
 
-pub(super) fn cluster_key() -> ClusterKey {
+pub(crate) fn cluster_key() -> ClusterKey {
     ClusterKey::from_seed([1; 32])
 }
 
-pub(super) fn genesis() -> Genesis {
+pub(crate) fn genesis() -> Genesis {
     cluster_key().found("office".parse().unwrap(), [2; 16])
 }
 
-pub(super) fn identity(number: u8) -> Identity {
+pub(crate) fn identity(number: u8) -> Identity {
     Identity::from_seed([number; 32])
 }
 
-pub(super) fn node(number: u8) -> NodeId {
+pub(crate) fn node(number: u8) -> NodeId {
     identity(number).node_id()
 }
 
-pub(super) fn invite_key() -> InviteKey {
+pub(crate) fn invite_key() -> InviteKey {
     InviteKey::from_seed([77; 32])
 }
 
-pub(super) fn holder(number: u8, scopes: Scopes) -> Holder {
+pub(crate) fn holder(number: u8, scopes: Scopes) -> Holder {
     Holder {
         node: node(number),
         sealing_key: OpeningKey::of(&identity(number)).sealing_key(),
@@ -45,19 +45,14 @@ pub(super) fn holder(number: u8, scopes: Scopes) -> Holder {
 }
 
 /// A plain member's certificate, directly from the cluster.
-pub(super) fn certificate(number: u8) -> Certificate {
+pub(crate) fn certificate(number: u8) -> Certificate {
     let holder = holder(number, Scopes::read_all());
-    Certificate::new(
-        genesis().cluster_id(),
-        holder,
-        Issuer::Cluster,
-        NOW,
-        [4; 16],
-    )
+    let cluster = genesis().cluster_id();
+    Certificate::new(cluster, holder, Issuer::Cluster, NOW, [4; 16])
 }
 
 /// Reads everything, writes `team-*`, for ten days.
-pub(super) fn delegation(key: NodeId, usage: DelegationUse) -> Delegation {
+pub(crate) fn delegation(key: NodeId, usage: DelegationUse) -> Delegation {
     Delegation {
         version: VERSION,
         cluster: genesis().cluster_id(),
@@ -71,13 +66,13 @@ pub(super) fn delegation(key: NodeId, usage: DelegationUse) -> Delegation {
 }
 
 /// A certificate under [`delegation`], with all the rights it can give.
-pub(super) fn delegated(number: u8, delegation: Signed<Delegation>) -> Certificate {
+pub(crate) fn delegated(number: u8, delegation: Signed<Delegation>) -> Certificate {
     let holder = holder(number, delegation.value().scopes.clone());
     let issuer = Issuer::Delegate(Box::new(delegation));
     Certificate::new(genesis().cluster_id(), holder, issuer, NOW, [8; 16])
 }
 
-pub(super) fn terms() -> Terms {
+pub(crate) fn terms() -> Terms {
     Terms {
         role: Role::Member,
         scopes: Scopes::read_all(),
@@ -85,13 +80,13 @@ pub(super) fn terms() -> Terms {
     }
 }
 
-pub(super) fn revocation(subject: Subject) -> Signed<Revocation> {
+pub(crate) fn revocation(subject: Subject) -> Signed<Revocation> {
     let revocation = Revocation::new(genesis().cluster_id(), subject, NOW);
     Signed::new(revocation, &cluster_key())
 }
 
 /// The widest scopes there are: as many and as long patterns as may be.
-pub(super) fn widest_scopes() -> Scopes {
+pub(crate) fn widest_scopes() -> Scopes {
     let patterns = |right: &str| {
         let text = |i| format!("{right}{i:02}{}", "x".repeat(47));
         (0..Scopes::PATTERNS_MAX)
@@ -102,7 +97,7 @@ pub(super) fn widest_scopes() -> Scopes {
 }
 
 /// The widest delegation to `signer`.
-pub(super) fn widest_delegation(signer: &impl Signer) -> Signed<Delegation> {
+pub(crate) fn widest_delegation(signer: &impl Signer) -> Signed<Delegation> {
     let widest = Delegation {
         role: Role::Keeper,
         scopes: widest_scopes(),
@@ -113,7 +108,7 @@ pub(super) fn widest_delegation(signer: &impl Signer) -> Signed<Delegation> {
 }
 
 /// The longest certificate there is.
-pub(super) fn longest_certificate(number: u8) -> Signed<Certificate> {
+pub(crate) fn longest_certificate(number: u8) -> Signed<Certificate> {
     let issuer = identity(200);
     let mut longest = delegated(number, widest_delegation(&issuer));
     longest.issued_at = UnixTime(u64::MAX - 1);

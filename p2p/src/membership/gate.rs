@@ -65,34 +65,22 @@ pub enum Standing {
 
 /// The outcome of a hello that is not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Judgement {
+pub enum Decision {
     /// Admit the dialer.
     Admit,
-    /// Renew the dialer's certificate. If that fails, `otherwise` applies.
-    Renew {
-        /// The subject and rights of the new certificate.
-        holder: Holder,
-        /// Admitted with the certificate it has, or refused.
-        otherwise: Result<(), Refusal>,
-    },
-    /// Admit the dialer if this ticket has a use left.
-    Redeem {
-        /// The public half of the ticket's key.
-        invite: NodeId,
-        /// The sealing key for the dialer's certificate.
-        sealing_key: SealingKey,
-    },
+    /// Renew the dialer's certificate. If that fails, the result for its old one applies.
+    Renew(Holder, Result<(), Refusal>),
+    /// Admit the dialer, with this sealing key, if the ticket with this public key has a use left.
+    Redeem(NodeId, SealingKey),
 }
 
 /// Checks the hello of `remote`, which the handshake has authenticated.
-///
-/// **Errors**: the reason for refusal.
 pub fn check_hello(
     view: &GateView,
     now: UnixTime,
     remote: NodeId,
     hello: &Hello,
-) -> Result<Judgement, Refusal> {
+) -> Result<Decision, Refusal> {
     match &hello.credential {
         Credential::Member(certificate) => check_member(view, now, remote, certificate),
         Credential::Join(join) => check_join(view, remote, join),
@@ -104,7 +92,7 @@ fn check_member(
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
-) -> Result<Judgement, Refusal> {
+) -> Result<Decision, Refusal> {
     let certificate = certificate.verify_chain(&view.genesis)?;
     if certificate.node != remote {
         return Err(Refusal::NotAMember);
@@ -119,16 +107,13 @@ fn check_member(
     };
     let due = certificate.renew_after() <= now && now <= not_after.plus(RENEWAL_GRACE);
     if view.issues && due {
-        let holder = certificate.holder();
-        return Ok(Judgement::Renew { holder, otherwise });
+        return Ok(Decision::Renew(certificate.holder(), otherwise));
     }
-    otherwise.map(|()| Judgement::Admit)
+    otherwise.map(|()| Decision::Admit)
 }
 
 /// Checks a renewal request from the connected member `remote`. `None` if renewal is not due or
 /// this node is not an issuer.
-///
-/// **Errors**: the reason for refusal.
 pub fn check_renewal(
     view: &GateView,
     now: UnixTime,
@@ -136,14 +121,12 @@ pub fn check_renewal(
     certificate: &Signed<Certificate>,
 ) -> Result<Option<Holder>, Refusal> {
     match check_member(view, now, remote, certificate)? {
-        Judgement::Renew { holder, .. } => Ok(Some(holder)),
-        Judgement::Admit | Judgement::Redeem { .. } => Ok(None),
+        Decision::Renew(holder, ..) => Ok(Some(holder)),
+        Decision::Admit | Decision::Redeem(..) => Ok(None),
     }
 }
 
 /// Checks a renewed certificate before this node adopts it.
-///
-/// **Errors**: the reason for refusal.
 pub fn judge_renewed<'a>(
     view: &GateView,
     now: UnixTime,
@@ -156,7 +139,7 @@ pub fn judge_renewed<'a>(
     }
 }
 
-fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Judgement, Refusal> {
+fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Decision, Refusal> {
     let proof = join.proof.verify(&join.invite);
     let proof = proof.map_err(|_| Refusal::BadProof)?;
     if proof.cluster != view.genesis.cluster_id() {
@@ -173,36 +156,20 @@ fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Judgement,
     }
     if !view.issues {
         let issuers = view.issuers.iter().take(Refusal::ISSUERS_MAX);
-        return Err(Refusal::NotAnIssuer {
-            issuers: issuers.cloned().collect(),
-        });
+        let issuers = issuers.cloned().collect();
+        return Err(Refusal::NotAnIssuer { issuers });
     }
-    Ok(Judgement::Redeem {
-        invite: join.invite,
-        sealing_key: proof.sealing_key,
-    })
+    Ok(Decision::Redeem(join.invite, proof.sealing_key))
 }
 
-/// The verified contents of a reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Accepted {
-    /// The listener's certificate.
-    pub certificate: Signed<Certificate>,
-    /// The dialer's new certificate.
-    pub granted: Option<Signed<Certificate>>,
-    /// Revocations of this cluster, each checked; some may be known already.
-    pub revocations: Vec<Signed<Revocation>>,
-}
-
-/// Checks the reply of `remote`, which the handshake has authenticated.
-///
-/// **Errors**: why either side refused the other.
+/// Verifies the reply of `remote`, which the handshake has authenticated. Fails if either side
+/// refuses the other.
 pub fn check_reply(
     view: &GateView,
     now: UnixTime,
     remote: NodeId,
     reply: Reply,
-) -> Result<Accepted, Refusal> {
+) -> Result<Admission, Refusal> {
     let admission = match reply {
         Reply::Admitted(admission) => *admission,
         Reply::Refused(refusal) => return Err(refusal),
@@ -217,35 +184,23 @@ pub fn check_reply(
     if now > not_after && !renewable {
         return Err(Refusal::Expired { not_after });
     }
-    let mut learnt = Revocations::default();
+    let mut received = Revocations::default();
     for revocation in &admission.revocations {
-        let inserted = learnt.insert(revocation.clone(), &view.genesis);
+        let inserted = received.insert(revocation.clone(), &view.genesis);
         inserted.map_err(|_| Refusal::Malformed)?;
     }
     let revoked = |certificate: &Certificate| {
-        let known = [&view.revocations, &learnt];
-        known
-            .iter()
-            .any(|set| set.concerning(certificate).is_some())
+        let known = view.revocations.concerning(certificate);
+        known.or(received.concerning(certificate)).is_some()
     };
     if revoked(certificate) {
         return Err(Refusal::Revoked);
     }
     match &admission.granted {
-        Some(granted) => {
-            let granted = require_for_us(view, now, granted)?;
-            if revoked(granted) {
-                return Err(Refusal::Revoked);
-            }
-        }
-        None if matches!(view.standing, Standing::Joining(_)) => return Err(Refusal::Malformed),
-        None => {}
+        Some(granted) if revoked(require_for_us(view, now, granted)?) => Err(Refusal::Revoked),
+        None if matches!(view.standing, Standing::Joining(_)) => Err(Refusal::Malformed),
+        _ => Ok(admission),
     }
-    Ok(Accepted {
-        certificate: admission.certificate,
-        granted: admission.granted,
-        revocations: admission.revocations,
-    })
 }
 
 /// The certificate, if this node should adopt it.
@@ -324,12 +279,7 @@ impl<S: GateState> MemberGate<S> {
         MemberGate { state }
     }
 
-    async fn admit(
-        &self,
-        remote: NodeId,
-        hello: Result<Hello, Refusal>,
-    ) -> Result<Admission, Refusal> {
-        let hello = hello?;
+    async fn admit(&self, remote: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
         let view = self.state.view();
         let Standing::Member(certificate) = &view.standing else {
             return Err(Refusal::NotJoined);
@@ -338,19 +288,13 @@ impl<S: GateState> MemberGate<S> {
             Credential::Member(shown) => Some(shown),
             Credential::Join(_) => None,
         };
-        let granted = match check_hello(&view, self.state.now(), remote, &hello)? {
-            Judgement::Admit => None,
-            Judgement::Renew { holder, otherwise } => {
-                let renewed = self.state.renew(holder).await;
-                if renewed.is_none() {
-                    otherwise?;
-                }
-                renewed
-            }
-            Judgement::Redeem {
-                invite,
-                sealing_key,
-            } => Some(self.state.redeem(invite, remote, sealing_key).await?),
+        let granted = match check_hello(&view, self.state.now(), remote, hello)? {
+            Decision::Admit => None,
+            Decision::Renew(holder, otherwise) => match self.state.renew(holder).await {
+                None => otherwise.map(|()| None)?,
+                renewed => renewed,
+            },
+            Decision::Redeem(invite, key) => Some(self.state.redeem(invite, remote, key).await?),
         };
         if let Some(latest) = granted.as_ref().or(shown) {
             self.state.met(latest.value());
@@ -374,16 +318,6 @@ impl<S: GateState> MemberGate<S> {
             Credential::Join(_) => revocations.signed(Subject::Node(remote)),
         };
         found.cloned()
-    }
-
-    /// Stores a valid revocation attached to a refusal, regardless of the sender.
-    fn receive_refusal(&self, reply: &[u8]) {
-        let Some(revocation) = Reply::revocation_in(reply) else {
-            return;
-        };
-        if revocation.check(&self.state.view().genesis).is_ok() {
-            self.state.learn(vec![revocation]);
-        }
     }
 
     fn take(&self, remote: NodeId, reply: Reply) -> Result<(), Refusal> {
@@ -421,37 +355,38 @@ impl<S: GateState> Gate for MemberGate<S> {
     fn answer(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, Answer> {
         let hello = Hello::decode(hello);
         Box::pin(async move {
-            let shown = hello.as_ref().ok().map(|hello| hello.credential.clone());
-            let refusal = match self.admit(remote, hello).await {
-                Ok(admission) => {
-                    let reply = Reply::Admitted(Box::new(admission)).encode();
-                    return Answer { reply, admit: true };
-                }
-                Err(refusal) => refusal,
+            let admitted = match &hello {
+                Ok(hello) => self.admit(remote, hello).await,
+                Err(refusal) => Err(refusal.clone()),
             };
-            let proof = shown
-                .filter(|_| refusal == Refusal::Revoked)
-                .and_then(|shown| self.revocation_of(remote, &shown));
-            let reply = match proof {
-                Some(revocation) => Reply::encode_revoked(&revocation),
-                None => Reply::Refused(refusal).encode(),
+            let proof = match (&admitted, &hello) {
+                (Err(Refusal::Revoked), Ok(hello)) => self.revocation_of(remote, &hello.credential),
+                _ => None,
             };
-            Answer {
-                reply,
-                admit: false,
-            }
+            let admit = admitted.is_ok();
+            let reply = match (admitted, proof) {
+                (Ok(admission), _) => Reply::Admitted(Box::new(admission)).encode(),
+                (Err(_), Some(revocation)) => Reply::encode_revoked(&revocation),
+                (Err(refusal), None) => Reply::Refused(refusal).encode(),
+            };
+            Answer { reply, admit }
         })
     }
 
     fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), gate::Refusal> {
-        let said = Reply::decode(reply);
-        let by = match &said {
+        let decoded = Reply::decode(reply);
+        let by = match &decoded {
             Ok(Reply::Refused(_)) => RefusedBy::Listener,
             Ok(Reply::Admitted(_)) | Err(_) => RefusedBy::Us,
         };
-        let taken = said.and_then(|said| self.take(remote, said));
+        let taken = decoded.and_then(|decoded| self.take(remote, decoded));
         taken.map_err(|refusal| {
-            self.receive_refusal(reply);
+            // A valid revocation attached to a refusal counts, regardless of the sender.
+            if let Some(revocation) = Reply::revocation_in(reply)
+                && revocation.check(&self.state.view().genesis).is_ok()
+            {
+                self.state.learn(vec![revocation]);
+            }
             self.state.refused(remote, &refusal, by);
             gate::Refusal::new(refusal)
         })

@@ -23,16 +23,13 @@ pub struct Genesis {
     pub version: u8,
     /// The cluster's root public key.
     pub cluster_key: NodeId,
-    /// Random: tells apart clusters founded with one key and name.
+    /// Random: distinguishes clusters founded with one key and name.
     pub nonce: [u8; 16],
     /// The cluster's display name.
     pub name: ClusterName,
 }
 
 impl Genesis {
-    /// Longest encoding, in bytes.
-    pub const LEN_MAX: usize = 1 + 32 + 16 + 1 + ClusterName::LEN_MAX;
-
     /// The id: the first half of a BLAKE3 over a fixed prefix and the encoding.
     pub fn cluster_id(&self) -> ClusterId {
         let hash = blake3::Hasher::new()
@@ -43,19 +40,16 @@ impl Genesis {
         ClusterId::from_bytes(*half)
     }
 
-    /// **Shape**: postcard, at most [`Genesis::LEN_MAX`] bytes.
+    /// **Shape**: postcard.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("a genesis is plain data")
     }
 
     /// Accepts only the canonical output of [`Genesis::encode`], so that a record has exactly one
     /// id.
-    ///
-    /// **Errors**: [`GenesisError::Version`], [`GenesisError::Malformed`].
     pub fn decode(bytes: &[u8]) -> Result<Genesis, GenesisError> {
-        match bytes.first() {
-            Some(&found) if found > VERSION => return Err(GenesisError::Version { found }),
-            _ => {}
+        if let Some(&found) = bytes.first().filter(|found| **found > VERSION) {
+            return Err(GenesisError::Version(found));
         }
         let genesis: Genesis = postcard::from_bytes(bytes).map_err(|_| GenesisError::Malformed)?;
         if genesis.version != VERSION || genesis.encode() != bytes {
@@ -69,7 +63,7 @@ impl Genesis {
 ///
 /// **Shape**: a letter or digit, then up to 63 of `[a-zA-Z0-9 ._-]`. Serialised as this text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct ClusterName(Box<str>);
 
 impl ClusterName {
@@ -115,12 +109,6 @@ impl TryFrom<String> for ClusterName {
     }
 }
 
-impl From<ClusterName> for String {
-    fn from(name: ClusterName) -> String {
-        name.0.into()
-    }
-}
-
 /// The secret key of a cluster, which controls membership.
 ///
 /// **Shape** of the text form: `attic-node-cluster-key-1:` and the 32 bytes of the seed in padded
@@ -140,9 +128,7 @@ impl ClusterKey {
         format!("{KEY_TEXT_PREFIX}{}", BASE64.encode(self.0.as_bytes()))
     }
 
-    /// The secret key for [`SealingKey::of_cluster`].
-    ///
-    /// [`SealingKey::of_cluster`]: crate::membership::sealing::SealingKey::of_cluster
+    /// The X25519 secret that opens data sealed to the cluster.
     pub(super) fn opening_secret(&self) -> [u8; 32] {
         self.0.to_scalar_bytes()
     }
@@ -179,19 +165,12 @@ impl FromStr for ClusterKey {
 
     /// Takes exactly what [`ClusterKey::to_text`] gives: no spaces, no line end, no other padding.
     fn from_str(text: &str) -> Result<ClusterKey, GenesisError> {
-        let digits = text
-            .strip_prefix(KEY_TEXT_PREFIX)
-            .ok_or(GenesisError::Key)?;
-        let seed = BASE64
-            .decode(digits.as_bytes())
-            .map_err(|_| GenesisError::Key)?;
-        let seed: [u8; 32] = seed.try_into().map_err(|_| GenesisError::Key)?;
-        let key = ClusterKey::from_seed(seed);
-        // The decoder also accepts concatenated padded texts.
-        if key.to_text() != text {
-            return Err(GenesisError::Key);
-        }
-        Ok(key)
+        let digits = text.strip_prefix(KEY_TEXT_PREFIX);
+        let seed = digits.and_then(|digits| BASE64.decode(digits.as_bytes()).ok()?.try_into().ok());
+        seed.map(ClusterKey::from_seed)
+            // The decoder also accepts concatenated padded texts.
+            .filter(|key| key.to_text() == text)
+            .ok_or(GenesisError::Key)
     }
 }
 
@@ -199,11 +178,8 @@ impl FromStr for ClusterKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum GenesisError {
     /// Written by a newer version of the program.
-    #[error("genesis record has version {found}, newer than {VERSION}")]
-    Version {
-        /// The version it claims.
-        found: u8,
-    },
+    #[error("genesis record has version {0}, newer than {VERSION}")]
+    Version(u8),
     /// Not the encoding of a genesis record.
     #[error("not a genesis record")]
     Malformed,
@@ -223,29 +199,15 @@ const KEY_TEXT_PREFIX: &str = "attic-node-cluster-key-1:";
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn genesis() -> Genesis {
-        ClusterKey::from_seed([1; 32]).found("office".parse().unwrap(), [2; 16])
-    }
+    use crate::membership::fixture::genesis;
 
     #[test]
     fn the_id_covers_every_field() {
         let base = genesis();
-        let key = NodeId::from_bytes([9; 32]);
-        let others = [
-            Genesis {
-                cluster_key: key,
-                ..base.clone()
-            },
-            Genesis {
-                nonce: [3; 16],
-                ..base.clone()
-            },
-            Genesis {
-                name: "Office".parse().unwrap(),
-                ..base.clone()
-            },
-        ];
+        let mut others = [genesis(), genesis(), genesis()];
+        others[0].cluster_key = NodeId::from_bytes([9; 32]);
+        others[1].nonce = [3; 16];
+        others[2].name = "Office".parse().unwrap();
         for other in others {
             assert_ne!(other.cluster_id(), base.cluster_id(), "{other:?}");
         }
@@ -253,20 +215,11 @@ mod tests {
 
     #[test]
     fn the_id_is_stable() {
-        assert_eq!(genesis().cluster_id(), genesis().cluster_id());
-        let expected = {
-            let mut bytes = b"attic-node cluster 1".to_vec();
-            bytes.push(1);
-            bytes.extend(genesis().cluster_key.as_bytes());
-            bytes.extend([2; 16]);
-            bytes.push(6);
-            bytes.extend(b"office");
-            blake3::hash(&bytes)
-        };
-        assert_eq!(
-            genesis().cluster_id().as_bytes()[..],
-            expected.as_bytes()[..16]
-        );
+        let (id, key) = (genesis().cluster_id(), genesis().cluster_key);
+        assert_eq!(id, genesis().cluster_id());
+        let record = [&[1][..], key.as_bytes(), &[2; 16], &[6], b"office"].concat();
+        let expected = blake3::hash(&[&b"attic-node cluster 1"[..], &record].concat());
+        assert_eq!(id.as_bytes()[..], expected.as_bytes()[..16]);
     }
 
     #[test]
@@ -288,10 +241,7 @@ mod tests {
     fn a_newer_version_is_named() {
         let mut bytes = genesis().encode();
         bytes[0] = 2;
-        assert_eq!(
-            Genesis::decode(&bytes),
-            Err(GenesisError::Version { found: 2 })
-        );
+        assert_eq!(Genesis::decode(&bytes), Err(GenesisError::Version(2)));
     }
 
     #[test]
@@ -334,11 +284,8 @@ mod tests {
             &format!("{KEY_TEXT_PREFIX}QQ==QUJD"),
             &format!("{text}QUJD"),
         ] {
-            assert_eq!(
-                wrong.parse::<ClusterKey>().err(),
-                Some(GenesisError::Key),
-                "{wrong}"
-            );
+            let error = wrong.parse::<ClusterKey>().err();
+            assert_eq!(error, Some(GenesisError::Key), "{wrong}");
         }
     }
 

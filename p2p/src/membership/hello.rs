@@ -74,14 +74,11 @@ impl Join {
 /// The statement signed with the key of a counted ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinProof {
-    /// The cluster to join.
-    pub cluster: ClusterId,
-    /// The dialer.
-    pub joiner: NodeId,
-    /// The listener.
-    pub listener: NodeId,
-    /// The dialer's sealing key, for its certificate.
-    pub sealing_key: SealingKey,
+    pub(super) cluster: ClusterId,
+    pub(super) joiner: NodeId,
+    pub(super) listener: NodeId,
+    /// The joiner's sealing key, for its certificate.
+    pub(super) sealing_key: SealingKey,
 }
 
 impl Statement for JoinProof {
@@ -96,8 +93,6 @@ impl Hello {
     }
 
     /// Reads what [`Hello::encode`] wrote. No signature is verified.
-    ///
-    /// **Errors**: [`Refusal::VersionTooNew`], [`Refusal::Malformed`].
     pub fn decode(bytes: &[u8]) -> Result<Hello, Refusal> {
         decode(bytes)
     }
@@ -148,8 +143,6 @@ impl Reply {
     }
 
     /// Reads what [`Reply::encode`] wrote. No signature is verified.
-    ///
-    /// **Errors**: [`Refusal::VersionTooNew`], [`Refusal::Malformed`].
     pub fn decode(bytes: &[u8]) -> Result<Reply, Refusal> {
         decode(bytes)
     }

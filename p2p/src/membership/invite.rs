@@ -4,7 +4,6 @@
 //! file on the node that created the ticket. The table records which nodes redeemed it, so a node
 //! whose reply was lost can retry without consuming another use.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -81,11 +80,9 @@ impl Invite {
     pub const USES_MAX: u32 = 1024;
 
     /// Creates an unused invitation for `uses` nodes.
-    ///
-    /// **Errors**: [`InviteError::Uses`].
     pub fn new(key: NodeId, terms: Terms, uses: u32) -> Result<Invite, InviteError> {
         if !(1..=Invite::USES_MAX).contains(&uses) {
-            return Err(InviteError::Uses { found: uses });
+            return Err(InviteError::Uses(uses));
         }
         Ok(Invite {
             key,
@@ -132,8 +129,6 @@ impl Invites {
 
     /// Adds `invite`. Expired invitations are dropped only when the table is full, so that a late
     /// joiner gets an accurate error.
-    ///
-    /// **Errors**: [`InviteError::Full`], [`InviteError::Known`]; no open invitation is lost.
     pub fn add(&mut self, invite: Invite, now: UnixTime) -> Result<(), InviteError> {
         if self.by_key.len() >= Invites::COUNT_MAX {
             self.by_key.retain(|_, known| now <= known.terms.not_after);
@@ -141,22 +136,21 @@ impl Invites {
         if self.by_key.len() >= Invites::COUNT_MAX {
             return Err(InviteError::Full);
         }
-        match self.by_key.entry(invite.key) {
-            Entry::Occupied(_) => Err(InviteError::Known),
-            Entry::Vacant(place) => {
-                place.insert(invite);
-                Ok(())
-            }
+        self.insert(invite)
+    }
+
+    fn insert(&mut self, invite: Invite) -> Result<(), InviteError> {
+        if self.by_key.contains_key(&invite.key) {
+            return Err(InviteError::Known);
         }
+        self.by_key.insert(invite.key, invite);
+        Ok(())
     }
 
     /// Redeems the invitation `key` for `node` and returns its terms.
     ///
     /// A node that was counted before is not counted again. The answer must not leave this node
-    /// before the table is durable.
-    ///
-    /// **Errors**: [`Refusal::TicketUnknown`], [`Refusal::TicketExpired`],
-    /// [`Refusal::TicketUsedUp`]; the table is as before.
+    /// before the table is durable. A refusal leaves the table unchanged.
     pub fn redeem(&mut self, key: NodeId, node: NodeId, now: UnixTime) -> Result<&Terms, Refusal> {
         let invite = self.by_key.get_mut(&key).ok_or(Refusal::TicketUnknown)?;
         let not_after = invite.terms.not_after;
@@ -199,16 +193,13 @@ impl TryFrom<RawInvites> for Invites {
     type Error = InviteError;
 
     fn try_from(raw: RawInvites) -> Result<Invites, InviteError> {
-        let mut by_key = BTreeMap::new();
-        for invite in raw.0 {
-            if !(1..=Invite::USES_MAX).contains(&invite.uses) {
-                return Err(InviteError::Uses { found: invite.uses });
-            }
-            if by_key.insert(invite.key, invite).is_some() {
-                return Err(InviteError::Known);
-            }
+        let mut invites = Invites::default();
+        for read in raw.0 {
+            let mut invite = Invite::new(read.key, read.terms, read.uses)?;
+            invite.redeemed = read.redeemed;
+            invites.insert(invite)?;
         }
-        Ok(Invites { by_key })
+        Ok(invites)
     }
 }
 
@@ -216,11 +207,8 @@ impl TryFrom<RawInvites> for Invites {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum InviteError {
     /// The number of uses is zero or too large.
-    #[error("invitation for {found} nodes, not 1 to {max}", max = Invite::USES_MAX)]
-    Uses {
-        /// The number asked for.
-        found: u32,
-    },
+    #[error("invitation for {0} nodes, not 1 to {max}", max = Invite::USES_MAX)]
+    Uses(u32),
     /// The table is full of unexpired invitations.
     #[error("{max} invitations are open already: revoke some", max = Invites::COUNT_MAX)]
     Full,
@@ -258,21 +246,21 @@ mod tests {
     #[test]
     fn a_use_is_counted_once_per_node() {
         let mut invites = table(2);
-        for (who, expected) in [
+        for (joiner, expected) in [
             (node(10), Ok(())),
             (node(10), Ok(())),
             (node(11), Ok(())),
             (node(12), Err(Refusal::TicketUsedUp)),
             (node(10), Ok(())),
         ] {
-            let outcome = invites.redeem(KEY, who, DAY).map(|_| ());
-            assert_eq!(outcome, expected, "{who}");
+            let outcome = invites.redeem(KEY, joiner, DAY).map(|_| ());
+            assert_eq!(outcome, expected, "{joiner}");
         }
         assert_eq!(invites.list().next().unwrap().uses_left(), 0);
     }
 
     #[test]
-    fn unknown_and_expired_tickets_are_told_apart() {
+    fn unknown_and_expired_tickets_get_different_refusals() {
         let mut invites = table(1);
         let after = UnixTime(DAY.0 + 1);
         let unknown = invites.redeem(node(9), node(10), after);
@@ -320,7 +308,7 @@ mod tests {
         let terms = invite(KEY, 1).terms;
         for uses in [0, Invite::USES_MAX + 1] {
             let outcome = Invite::new(KEY, terms.clone(), uses);
-            assert_eq!(outcome, Err(InviteError::Uses { found: uses }));
+            assert_eq!(outcome, Err(InviteError::Uses(uses)));
         }
     }
 

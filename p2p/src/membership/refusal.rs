@@ -78,12 +78,12 @@ impl Refusal {
 impl From<CertificateError> for Refusal {
     fn from(error: CertificateError) -> Refusal {
         match error {
-            CertificateError::Version { found } if found > VERSION => {
+            CertificateError::Version(found) if found > VERSION => {
                 Refusal::VersionTooNew { known: VERSION }
             }
-            CertificateError::Version { .. } => Refusal::Malformed,
-            CertificateError::Cluster { .. } => Refusal::OtherCluster,
-            CertificateError::Expired { not_after } => Refusal::Expired { not_after },
+            CertificateError::Version(..) => Refusal::Malformed,
+            CertificateError::Cluster(..) => Refusal::OtherCluster,
+            CertificateError::Expired(not_after) => Refusal::Expired { not_after },
             CertificateError::Signature | CertificateError::Rights | CertificateError::Lifetime => {
                 Refusal::NotAMember
             }

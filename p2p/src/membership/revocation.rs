@@ -15,7 +15,6 @@
 //! received log could revive an ended cache.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -73,19 +72,13 @@ impl Statement for Revocation {
 
 impl Signed<Revocation> {
     /// The revocation, if the cluster key of `genesis` made it.
-    ///
-    /// **Errors**: every [`RevocationError`].
     pub fn check(&self, genesis: &Genesis) -> Result<&Revocation, RevocationError> {
         let revocation = self.value();
         if revocation.version != VERSION {
-            return Err(RevocationError::Version {
-                found: revocation.version,
-            });
+            return Err(RevocationError::Version(revocation.version));
         }
         if revocation.cluster != genesis.cluster_id() {
-            return Err(RevocationError::Cluster {
-                found: revocation.cluster,
-            });
+            return Err(RevocationError::Cluster(revocation.cluster));
         }
         self.verify(&genesis.cluster_key)
             .map_err(|_| RevocationError::Signature)
@@ -108,29 +101,18 @@ impl Revocations {
     /// Most subjects that are kept; about 300 bytes each.
     pub const COUNT_MAX: usize = 16_384;
 
-    /// Inserts `revocation`. Returns whether the set changed.
-    ///
-    /// **Errors** if it is not valid for this cluster. The set is unchanged.
+    /// Verifies and inserts `revocation`. Returns whether the set changed.
     pub fn insert(
         &mut self,
         revocation: Signed<Revocation>,
         genesis: &Genesis,
     ) -> Result<bool, RevocationError> {
         let subject = revocation.check(genesis)?.subject;
-        if matches!(subject, Subject::Cache(_)) {
+        let is_as_strict = |known| strictness(known) <= strictness(&revocation);
+        if matches!(subject, Subject::Cache(_)) || self.signed(subject).is_some_and(is_as_strict) {
             return Ok(false);
         }
-        match self.by_subject.entry(subject) {
-            Entry::Occupied(known) if strictness(known.get()) <= strictness(&revocation) => {
-                return Ok(false);
-            }
-            Entry::Occupied(mut known) => {
-                known.insert(revocation);
-            }
-            Entry::Vacant(place) => {
-                place.insert(revocation);
-            }
-        }
+        self.by_subject.insert(subject, revocation);
         if self.by_subject.len() > Revocations::COUNT_MAX {
             let dropped = self.by_subject.pop_last();
             return Ok(dropped.is_none_or(|(last, _)| last != subject));
@@ -163,26 +145,11 @@ impl Revocations {
         })
     }
 
-    /// All revocations, ordered by subject.
-    pub fn iter(&self) -> impl Iterator<Item = &Signed<Revocation>> {
-        self.by_subject.values()
-    }
-
     /// The `count` newest revocations, which a peer most likely lacks.
     pub fn latest(&self, count: usize) -> Vec<Signed<Revocation>> {
         let mut all: Vec<_> = self.by_subject.values().collect();
         all.sort_by_key(|revocation| std::cmp::Reverse(revocation.value().at));
         all.into_iter().take(count).cloned().collect()
-    }
-
-    /// How many subjects are revoked.
-    pub fn len(&self) -> usize {
-        self.by_subject.len()
-    }
-
-    /// Whether nothing is revoked.
-    pub fn is_empty(&self) -> bool {
-        self.by_subject.is_empty()
     }
 
     /// Equal on two nodes exactly if they know the same revocations. Hashes all of them.
@@ -208,17 +175,11 @@ fn strictness(revocation: &Signed<Revocation>) -> (u64, Vec<u8>) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RevocationError {
     /// The version is unsupported.
-    #[error("revocation has version {found}, expected {VERSION}")]
-    Version {
-        /// The version it claims.
-        found: u8,
-    },
+    #[error("revocation has version {0}, expected {VERSION}")]
+    Version(u8),
     /// Issued for another cluster.
-    #[error("revocation of another cluster, {found}")]
-    Cluster {
-        /// The cluster it names.
-        found: ClusterId,
-    },
+    #[error("revocation of another cluster, {0}")]
+    Cluster(ClusterId),
     /// Not signed by the cluster key.
     #[error("revocation not signed by the cluster")]
     Signature,

@@ -31,16 +31,12 @@ impl Scopes {
     pub const PATTERNS_MAX: usize = 16;
 
     /// Creates scopes, ignoring order and duplicates.
-    ///
-    /// **Errors** when a list is longer than [`Scopes::PATTERNS_MAX`].
     pub fn new(mut read: Vec<Pattern>, mut write: Vec<Pattern>) -> Result<Scopes, ScopesError> {
         for patterns in [&mut read, &mut write] {
             patterns.sort_unstable();
             patterns.dedup();
             if patterns.len() > Scopes::PATTERNS_MAX {
-                return Err(ScopesError::Count {
-                    found: patterns.len(),
-                });
+                return Err(ScopesError::Count(patterns.len()));
             }
         }
         Ok(Scopes { read, write })
@@ -86,12 +82,9 @@ impl Scopes {
     ///
     /// Conservative: each pattern must be within a single pattern of `outer`.
     pub fn within(&self, outer: &Scopes) -> bool {
-        let covered = |inner: &[Pattern], outer: &[Pattern]| {
-            inner
-                .iter()
-                .all(|pattern| outer.iter().any(|wide| pattern.within(wide)))
-        };
-        covered(&self.read, &outer.read) && covered(&self.write, &outer.write)
+        let covers = |outer: &[Pattern], own: &Pattern| outer.iter().any(|wide| own.within(wide));
+        self.read.iter().all(|own| covers(&outer.read, own))
+            && self.write.iter().all(|own| covers(&outer.write, own))
     }
 }
 
@@ -115,7 +108,7 @@ impl TryFrom<RawScopes> for Scopes {
 ///
 /// **Shape**: 1 to [`CacheName::LEN_MAX`] of `[A-Za-z0-9-_+*]`. Serialised as this text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct Pattern(Box<str>);
 
 impl Pattern {
@@ -185,11 +178,11 @@ impl FromStr for Pattern {
 
     fn from_str(text: &str) -> Result<Pattern, ScopesError> {
         if text.is_empty() || text.len() > CacheName::LEN_MAX {
-            return Err(ScopesError::Length { found: text.len() });
+            return Err(ScopesError::Length(text.len()));
         }
         let foreign = |c: &char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '+' | '*');
         match text.chars().find(foreign) {
-            Some(found) => Err(ScopesError::Character { found }),
+            Some(found) => Err(ScopesError::Character(found)),
             None => Ok(Pattern(text.into())),
         }
     }
@@ -203,33 +196,18 @@ impl TryFrom<String> for Pattern {
     }
 }
 
-impl From<Pattern> for String {
-    fn from(pattern: Pattern) -> String {
-        pattern.0.into()
-    }
-}
-
 /// Why scopes are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ScopesError {
     /// Too many patterns for one right.
-    #[error("{found} cache patterns, not at most {max}", max = Scopes::PATTERNS_MAX)]
-    Count {
-        /// How many there were.
-        found: usize,
-    },
+    #[error("{0} cache patterns, not at most {max}", max = Scopes::PATTERNS_MAX)]
+    Count(usize),
     /// A pattern is empty or longer than a cache name.
-    #[error("cache pattern has {found} characters, not 1 to {max}", max = CacheName::LEN_MAX)]
-    Length {
-        /// Length in bytes.
-        found: usize,
-    },
+    #[error("cache pattern has {0} characters, not 1 to {max}", max = CacheName::LEN_MAX)]
+    Length(usize),
     /// A character outside `[A-Za-z0-9-_+*]`.
-    #[error("cache pattern contains {found:?}")]
-    Character {
-        /// The first invalid character.
-        found: char,
-    },
+    #[error("cache pattern contains {0:?}")]
+    Character(char),
 }
 
 #[cfg(test)]
@@ -301,7 +279,7 @@ mod tests {
     fn lists_are_bounded_when_made_and_when_read() {
         let many: Vec<Pattern> = (0..17).map(|i| pattern(&format!("c{i}"))).collect();
         let error = Scopes::new(many.clone(), Vec::new());
-        assert_eq!(error, Err(ScopesError::Count { found: 17 }));
+        assert_eq!(error, Err(ScopesError::Count(17)));
         let wire = postcard::to_stdvec(&(many, Vec::<Pattern>::new())).unwrap();
         assert!(postcard::from_bytes::<Scopes>(&wire).is_err());
     }

@@ -68,8 +68,8 @@ impl SealingKey {
         let message_key = StaticSecret::from(random);
         let message_public = PublicKey::from(&message_key);
         let shared = message_key.diffie_hellman(&PublicKey::from(self.0));
-        let cipher = agreed_cipher(&shared, message_public.as_bytes(), self)?;
-        let encrypted = encrypt(&cipher, &ONLY_NONCE, secret, &context.encode());
+        let key = agreed_key(&shared, message_public.as_bytes(), self)?;
+        let encrypted = encrypt(&key, &ONLY_NONCE, secret, &context.encode());
         Ok([&message_public.as_bytes()[..], &encrypted].concat())
     }
 }
@@ -81,9 +81,7 @@ pub struct OpeningKey(StaticSecret);
 impl OpeningKey {
     /// The key of the node with this identity.
     pub fn of(identity: &Identity) -> OpeningKey {
-        OpeningKey(StaticSecret::from(
-            identity.derive_secret(OPENING_KEY_CONTEXT),
-        ))
+        OpeningKey(identity.derive_secret(OPENING_KEY_CONTEXT).into())
     }
 
     /// The opening key derived from the cluster key.
@@ -97,9 +95,6 @@ impl OpeningKey {
     }
 
     /// Opens a secret sealed to [`OpeningKey::sealing_key`] in the same context.
-    ///
-    /// **Errors**: [`SealError::Length`], [`SealError::Key`]; [`SealError::Opens`] for another
-    /// recipient, another context and damage alike.
     pub fn open(
         &self,
         context: &SecretContext,
@@ -111,8 +106,8 @@ impl OpeningKey {
             return Err(SealError::Length);
         }
         let shared = self.0.diffie_hellman(&PublicKey::from(*message_public));
-        let cipher = agreed_cipher(&shared, message_public, &self.sealing_key())?;
-        decrypt(&cipher, &ONLY_NONCE, encrypted, &context.encode()).map(Zeroizing::new)
+        let key = agreed_key(&shared, message_public, &self.sealing_key())?;
+        decrypt(&key, &ONLY_NONCE, encrypted, &context.encode()).map(Zeroizing::new)
     }
 }
 
@@ -135,12 +130,8 @@ pub struct SecretContext {
 
 impl SecretContext {
     fn encode(&self) -> Vec<u8> {
-        [
-            &self.cluster.as_bytes()[..],
-            self.cache.as_bytes(),
-            self.recipient.as_bytes(),
-        ]
-        .concat()
+        let (cluster, cache) = (self.cluster.as_bytes(), self.cache.as_bytes());
+        [&cluster[..], cache, self.recipient.as_bytes()].concat()
     }
 }
 
@@ -164,26 +155,23 @@ impl ScopeKey {
     ///
     /// **Shape**: the body encrypted, 16 bytes of tag. The nonce is not part of it.
     pub fn seal(&self, context: &RecordContext, nonce: &[u8; NONCE_LEN], body: &[u8]) -> Vec<u8> {
-        encrypt(&self.cipher(), nonce, body, &context.encode())
+        encrypt(&self.record_key(), nonce, body, &context.encode())
     }
 
     /// Decrypts the body of a record.
     ///
     /// Allocates as much as `encrypted` is long: the caller bounds that.
-    ///
-    /// **Errors**: [`SealError::Opens`] for another key, another context and damage alike.
     pub fn open(
         &self,
         context: &RecordContext,
         nonce: &[u8; NONCE_LEN],
         encrypted: &[u8],
     ) -> Result<Vec<u8>, SealError> {
-        decrypt(&self.cipher(), nonce, encrypted, &context.encode())
+        decrypt(&self.record_key(), nonce, encrypted, &context.encode())
     }
 
-    fn cipher(&self) -> XChaCha20Poly1305 {
-        let key = Zeroizing::new(blake3::derive_key(RECORD_KEY_CONTEXT, &self.0[..]));
-        cipher(&key)
+    fn record_key(&self) -> Key {
+        Zeroizing::new(blake3::derive_key(RECORD_KEY_CONTEXT, &self.0[..]))
     }
 }
 
@@ -208,13 +196,9 @@ pub struct RecordContext {
 
 impl RecordContext {
     fn encode(&self) -> Vec<u8> {
-        [
-            &self.cluster.as_bytes()[..],
-            self.cache.as_bytes(),
-            &self.epoch.to_be_bytes(),
-            self.author.as_bytes(),
-        ]
-        .concat()
+        let (cluster, cache) = (self.cluster.as_bytes(), self.cache.as_bytes());
+        let epoch = self.epoch.to_be_bytes();
+        [&cluster[..], cache, &epoch, self.author.as_bytes()].concat()
     }
 }
 
@@ -244,39 +228,31 @@ const OPENING_KEY_CONTEXT: &str = "attic-node sealing key 1";
 const AGREED_KEY_CONTEXT: &str = "attic-node sealed secret 1";
 const RECORD_KEY_CONTEXT: &str = "attic-node sealed record 1";
 
-/// The cipher of one message. Both public keys go into its key, so it belongs to this pair alone.
-fn agreed_cipher(
-    shared: &SharedSecret,
-    message_public: &[u8; 32],
-    recipient: &SealingKey,
-) -> Result<XChaCha20Poly1305, SealError> {
+type Key = Zeroizing<[u8; 32]>;
+
+/// The key of one message. Both public keys go into it, so it belongs to this pair alone.
+fn agreed_key(shared: &SharedSecret, from: &[u8; 32], to: &SealingKey) -> Result<Key, SealError> {
     if !shared.was_contributory() {
         return Err(SealError::Key);
     }
     let mut hasher = blake3::Hasher::new_derive_key(AGREED_KEY_CONTEXT);
-    hasher.update(shared.as_bytes());
-    hasher.update(message_public);
-    hasher.update(&recipient.0);
-    Ok(cipher(&Zeroizing::new(*hasher.finalize().as_bytes())))
+    hasher.update(shared.as_bytes()).update(from).update(&to.0);
+    Ok(Zeroizing::new(*hasher.finalize().as_bytes()))
 }
 
-fn cipher(key: &[u8; 32]) -> XChaCha20Poly1305 {
+fn encrypt(key: &[u8; 32], nonce: &[u8; NONCE_LEN], msg: &[u8], aad: &[u8]) -> Vec<u8> {
     XChaCha20Poly1305::new(key.into())
-}
-
-fn encrypt(cipher: &XChaCha20Poly1305, nonce: &[u8; NONCE_LEN], msg: &[u8], aad: &[u8]) -> Vec<u8> {
-    cipher
         .encrypt(&XNonce::from(*nonce), Payload { msg, aad })
         .expect("messages are far below the cipher's 256 GiB")
 }
 
 fn decrypt(
-    cipher: &XChaCha20Poly1305,
+    key: &[u8; 32],
     nonce: &[u8; NONCE_LEN],
     msg: &[u8],
     aad: &[u8],
 ) -> Result<Vec<u8>, SealError> {
-    cipher
+    XChaCha20Poly1305::new(key.into())
         .decrypt(&XNonce::from(*nonce), Payload { msg, aad })
         .map_err(|_| SealError::Opens)
 }
@@ -330,20 +306,11 @@ mod tests {
     fn secret_is_bound_to_its_context() {
         let mine = opening_key(1);
         let sealed = mine.sealing_key().seal(&HERE, b"secret", [7; 32]).unwrap();
-        for elsewhere in [
-            SecretContext {
-                cluster: ClusterId::from_bytes([9; 16]),
-                ..HERE
-            },
-            SecretContext {
-                cache: CacheId::from_bytes([9; 16]),
-                ..HERE
-            },
-            SecretContext {
-                recipient: NodeId::from_bytes([9; 32]),
-                ..HERE
-            },
-        ] {
+        let mut others = [HERE; 3];
+        others[0].cluster = ClusterId::from_bytes([9; 16]);
+        others[1].cache = CacheId::from_bytes([9; 16]);
+        others[2].recipient = NodeId::from_bytes([9; 32]);
+        for elsewhere in others {
             assert_eq!(mine.open(&elsewhere, &sealed), Err(SealError::Opens));
         }
     }
@@ -391,29 +358,15 @@ mod tests {
         assert_eq!(key.open(&RECORD, &[6; 24], &sealed), Ok(b"record".to_vec()));
         assert_eq!(key.open(&RECORD, &[7; 24], &sealed), Err(SealError::Opens));
         let other = ScopeKey::from_bytes([8; 32]);
-        assert_eq!(
-            other.open(&RECORD, &[6; 24], &sealed),
-            Err(SealError::Opens)
-        );
-        for elsewhere in [
-            RecordContext {
-                cluster: ClusterId::from_bytes([9; 16]),
-                ..RECORD
-            },
-            RecordContext {
-                cache: CacheId::from_bytes([9; 16]),
-                ..RECORD
-            },
-            RecordContext { epoch: 2, ..RECORD },
-            RecordContext {
-                author: NodeId::from_bytes([9; 32]),
-                ..RECORD
-            },
-        ] {
-            assert_eq!(
-                key.open(&elsewhere, &[6; 24], &sealed),
-                Err(SealError::Opens)
-            );
+        let refused = Err(SealError::Opens);
+        assert_eq!(other.open(&RECORD, &[6; 24], &sealed), refused);
+        let mut others = [RECORD; 4];
+        others[0].cluster = ClusterId::from_bytes([9; 16]);
+        others[1].cache = CacheId::from_bytes([9; 16]);
+        others[2].epoch = 2;
+        others[3].author = NodeId::from_bytes([9; 32]);
+        for elsewhere in others {
+            assert_eq!(key.open(&elsewhere, &[6; 24], &sealed), refused);
         }
     }
 

@@ -12,7 +12,6 @@
 //! 32 (`a-z2-7`, no padding), so a double click selects all of it. The hash only detects copying
 //! errors and provides no security.
 
-use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::str::FromStr;
 use std::sync::LazyLock;
 
@@ -31,7 +30,7 @@ use crate::ids::NodeId;
 use crate::signed::Signed;
 
 /// The joining node's side of an invitation. `Debug` omits the secret key; there is no `Display`.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Ticket {
     genesis: Genesis,
     addresses: Vec<Address>,
@@ -95,11 +94,6 @@ impl Ticket {
         &self.key
     }
 
-    /// How the ticket is redeemed.
-    pub fn kind(&self) -> &TicketKind {
-        &self.kind
-    }
-
     /// The terms of membership.
     pub fn terms(&self) -> Terms {
         match &self.kind {
@@ -116,8 +110,6 @@ impl Ticket {
     }
 
     /// Checks that the ticket has not expired.
-    ///
-    /// **Errors**: [`TicketError::Expired`].
     pub fn check(&self, now: UnixTime) -> Result<(), TicketError> {
         let not_after = self.terms().not_after;
         if now > not_after {
@@ -195,17 +187,6 @@ impl FromStr for Ticket {
         }
         let key = InviteKey::from_seed(payload.seed);
         Ticket::new(payload.genesis, payload.addresses, key, payload.kind)
-    }
-}
-
-impl Debug for Ticket {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.debug_struct("Ticket")
-            .field("genesis", &self.genesis)
-            .field("addresses", &self.addresses)
-            .field("key", &self.key)
-            .field("kind", &self.kind)
-            .finish()
     }
 }
 

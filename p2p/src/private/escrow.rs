@@ -78,16 +78,9 @@ pub fn open_escrow(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::fixture::{cluster_key as key, genesis as cluster};
 
     const SEED: [u8; 32] = [4; 32];
-
-    fn key() -> ClusterKey {
-        ClusterKey::from_seed([1; 32])
-    }
-
-    fn cluster() -> Genesis {
-        key().found("office".parse().unwrap(), [2; 16])
-    }
 
     fn genesis(owner_seed: [u8; 32]) -> CacheGenesis {
         CacheGenesis {
@@ -109,9 +102,9 @@ mod tests {
         assert!(open_escrow(&grant, &other, cluster.cluster_id()).is_none());
         let elsewhere = ClusterId::from_bytes([9; 16]);
         assert!(open_escrow(&grant, &key(), elsewhere).is_none());
-        let said = grant.encode();
+        let encoded = grant.encode();
         for secret in [&b"vault"[..], &SEED] {
-            let is_there = said.windows(secret.len()).any(|part| part == secret);
+            let is_there = encoded.windows(secret.len()).any(|part| part == secret);
             assert!(!is_there, "{secret:?} lies open");
         }
     }
@@ -128,24 +121,17 @@ mod tests {
     #[test]
     fn c7_escrow_with_a_wrong_owner_key_is_refused() {
         let (cluster, thief) = (cluster(), [5; 32]);
-        let opens = |grant: &Signed<Grant>| {
-            let found = open_escrow(grant, &key(), cluster.cluster_id());
-            found.is_some()
-        };
+        let opens = |grant| open_escrow(grant, &key(), cluster.cluster_id()).is_some();
         let foreign = put_into_escrow(&thief, &genesis(SEED), 1, &cluster, [6; 32]).unwrap();
         assert!(!opens(&foreign), "another's cache");
         let own = put_into_escrow(&thief, &genesis(thief), 1, &cluster, [6; 32]).unwrap();
         assert!(opens(&own));
-        let passed_off = Grant {
-            cache: genesis(SEED).cache_id(),
-            ..own.value().clone()
-        };
+        let mut passed_off = own.value().clone();
+        passed_off.cache = genesis(SEED).cache_id();
         let passed_off = Signed::new(passed_off, &Identity::from_seed(thief));
         assert!(!opens(&passed_off), "the id of another's cache");
-        let right = Grant {
-            right: Right::Read,
-            ..own.value().clone()
-        };
+        let mut right = own.value().clone();
+        right.right = Right::Read;
         let right = Signed::new(right, &Identity::from_seed(thief));
         assert!(!opens(&right), "another right");
     }

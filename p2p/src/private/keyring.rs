@@ -50,8 +50,6 @@ impl Keyring {
     /// Seals a record of `author` for the readers of `cache`, with the newest key.
     ///
     /// `nonce` must be random, and fresh for every call.
-    ///
-    /// **Errors**: [`SealRecordError`].
     pub fn seal(
         &self,
         author: NodeId,

@@ -40,17 +40,15 @@ impl Secret {
         opening_key: &OpeningKey,
         cluster: ClusterId,
     ) -> Option<Secret> {
-        let Grant {
-            cache, node, right, ..
-        } = *grant.value();
+        let Grant { cache, node, .. } = *grant.value();
+        if grant.value().right != wanted {
+            return None;
+        }
         let context = SecretContext {
             cluster,
             cache,
             recipient: node,
         };
-        if right != wanted {
-            return None;
-        }
         let plain = opening_key.open(&context, &grant.value().sealed).ok()?;
         let (secret, _) = postcard::take_from_bytes::<Secret>(&plain).ok()?;
         let is_owners =
@@ -104,21 +102,15 @@ pub fn open_read_grant(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::Role;
-    use crate::membership::certificate::{Holder, Issuer};
-    use crate::membership::scopes::Scopes;
-    use crate::membership::time::UnixTime;
+    use crate::membership::fixture::{self, identity};
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 
-    fn certificate(identity: &Identity) -> Certificate {
-        let holder = Holder {
-            node: identity.node_id(),
-            sealing_key: OpeningKey::of(identity).sealing_key(),
-            role: Role::Member,
-            scopes: Scopes::read_all(),
-        };
-        Certificate::new(CLUSTER, holder, Issuer::Cluster, UnixTime(1), [0; 16])
+    fn certificate(number: u8) -> Certificate {
+        Certificate {
+            cluster: CLUSTER,
+            ..fixture::certificate(number)
+        }
     }
 
     fn genesis(owner: &Identity) -> CacheGenesis {
@@ -131,10 +123,10 @@ mod tests {
 
     #[test]
     fn only_the_reader_opens_its_grant() {
-        let [owner, reader, other] = [1, 2, 3].map(|seed| Identity::from_seed([seed; 32]));
+        let [owner, reader, other] = [1, 2, 3].map(identity);
         let key = EpochKey::derive(&[4; 32], 5).unwrap();
         let genesis = genesis(&owner);
-        let grant = grant_read(&owner, &genesis, &key, &certificate(&reader), [6; 32]).unwrap();
+        let grant = grant_read(&owner, &genesis, &key, &certificate(2), [6; 32]).unwrap();
         let (found, opened) = open_read_grant(&grant, &OpeningKey::of(&reader), CLUSTER).unwrap();
         assert_eq!((&found, opened.to_bytes()), (&genesis, key.to_bytes()));
         assert!(open_read_grant(&grant, &OpeningKey::of(&other), CLUSTER).is_none());
@@ -147,28 +139,23 @@ mod tests {
 
     #[test]
     fn only_the_owner_grants_read_access() {
-        let [owner, thief, reader] = [1, 2, 3].map(|seed| Identity::from_seed([seed; 32]));
+        let [owner, thief, reader] = [1, 2, 3].map(identity);
         let key = EpochKey::derive(&[4; 32], 5).unwrap();
         let reader_key = OpeningKey::of(&reader);
-        let reader = certificate(&reader);
+        let reader = certificate(3);
         // A grant not signed by the cache's owner.
         let stolen = grant_read(&thief, &genesis(&owner), &key, &reader, [6; 32]).unwrap();
         assert!(open_read_grant(&stolen, &reader_key, CLUSTER).is_none());
         // The thief's own cache under the id of another.
         let own = grant_read(&thief, &genesis(&thief), &key, &reader, [6; 32]).unwrap();
-        let grant = Grant {
-            cache: genesis(&owner).cache_id(),
-            ..own.value().clone()
-        };
+        let mut grant = own.value().clone();
+        grant.cache = genesis(&owner).cache_id();
         let passed_off = Signed::new(grant, &thief);
         assert!(open_read_grant(&passed_off, &reader_key, CLUSTER).is_none());
         // A right of another kind.
         let good = grant_read(&owner, &genesis(&owner), &key, &reader, [6; 32]).unwrap();
-        let right = Right::Sign;
-        let grant = Grant {
-            right,
-            ..good.value().clone()
-        };
+        let mut grant = good.value().clone();
+        grant.right = Right::Sign;
         let other_right = Signed::new(grant, &owner);
         assert!(open_read_grant(&other_right, &reader_key, CLUSTER).is_none());
     }

@@ -1,6 +1,6 @@
 //! Admission and refusal between two nodes.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use attic_p2p::gate::{Answer, Gate};
 use attic_p2p::identity::Identity;
@@ -33,25 +33,25 @@ const NEWCOMER: u8 = 3;
 
 /// An in-memory node whose operations complete immediately.
 struct Node {
-    now: Mutex<UnixTime>,
-    view: Mutex<GateView>,
-    invites: Mutex<Invites>,
-    disk_full: Mutex<bool>,
-    met: Mutex<Vec<Certificate>>,
-    refusals: Mutex<Vec<Refusal>>,
-    refused_by: Mutex<Vec<RefusedBy>>,
+    now: UnixTime,
+    view: GateView,
+    invites: Invites,
+    disk_full: bool,
+    met: Vec<Certificate>,
+    refusals: Vec<Refusal>,
+    refused_by: Vec<RefusedBy>,
 }
 
 #[derive(Clone)]
-struct Handle(Arc<Node>);
+struct Handle(Arc<Mutex<Node>>);
 
 impl GateState for Handle {
     fn now(&self) -> UnixTime {
-        *self.0.now.lock().unwrap()
+        self.lock().now
     }
 
     fn view(&self) -> Arc<GateView> {
-        Arc::new(self.0.view.lock().unwrap().clone())
+        Arc::new(self.lock().view.clone())
     }
 
     fn redeem(
@@ -60,11 +60,11 @@ impl GateState for Handle {
         joiner: NodeId,
         sealing_key: SealingKey,
     ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
-        if *self.0.disk_full.lock().unwrap() {
+        if self.lock().disk_full {
             return ready(Err(Refusal::Unavailable)).boxed();
         }
-        let mut invites = self.0.invites.lock().unwrap();
-        let terms = invites.redeem(invite, joiner, self.now()).cloned();
+        let now = self.now();
+        let terms = self.lock().invites.redeem(invite, joiner, now).cloned();
         let certificate = terms.map(|terms| {
             let holder = Holder {
                 node: joiner,
@@ -78,28 +78,28 @@ impl GateState for Handle {
     }
 
     fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
-        let able = !*self.0.disk_full.lock().unwrap();
+        let able = !self.lock().disk_full;
         ready(able.then(|| by_cluster(holder, self.now()))).boxed()
     }
 
     fn learn(&self, revocations: Vec<Signed<Revocation>>) {
-        let mut view = self.0.view.lock().unwrap();
+        let view = &mut self.lock().view;
         for revocation in revocations {
             view.revocations.insert(revocation, &genesis()).unwrap();
         }
     }
 
     fn adopt(&self, certificate: Signed<Certificate>) {
-        self.0.view.lock().unwrap().standing = Standing::Member(certificate);
+        self.lock().view.standing = Standing::Member(certificate);
     }
 
     fn met(&self, certificate: &Certificate) {
-        self.0.met.lock().unwrap().push(certificate.clone());
+        self.lock().met.push(certificate.clone());
     }
 
     fn refused(&self, _: NodeId, refusal: &Refusal, by: RefusedBy) {
-        self.0.refusals.lock().unwrap().push(refusal.clone());
-        self.0.refused_by.lock().unwrap().push(by);
+        self.lock().refusals.push(refusal.clone());
+        self.lock().refused_by.push(by);
     }
 }
 
@@ -114,15 +114,19 @@ impl Handle {
             issues: number == ISSUER,
             issuers: Vec::new(),
         };
-        Handle(Arc::new(Node {
-            now: Mutex::new(NOW),
-            view: Mutex::new(view),
-            invites: Mutex::default(),
-            disk_full: Mutex::default(),
-            met: Mutex::default(),
-            refusals: Mutex::default(),
-            refused_by: Mutex::default(),
-        }))
+        Handle(Arc::new(Mutex::new(Node {
+            now: NOW,
+            view,
+            invites: Invites::default(),
+            disk_full: false,
+            met: Vec::new(),
+            refusals: Vec::new(),
+            refused_by: Vec::new(),
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Node> {
+        self.0.lock().unwrap()
     }
 
     fn member(number: u8) -> Handle {
@@ -143,35 +147,23 @@ impl Handle {
             not_after: UnixTime(NOW.0 + DAY),
         };
         let invite = Invite::new(invite_key().id(), terms, uses).unwrap();
-        issuer.0.invites.lock().unwrap().add(invite, NOW).unwrap();
+        issuer.lock().invites.add(invite, NOW).unwrap();
         issuer
     }
 
     fn certificate(&self) -> Option<Certificate> {
-        match &self.0.view.lock().unwrap().standing {
+        match &self.lock().view.standing {
             Standing::Member(certificate) => Some(certificate.value().clone()),
             Standing::Joining(_) => None,
         }
     }
 
-    fn refused_by(&self) -> Vec<RefusedBy> {
-        self.0.refused_by.lock().unwrap().clone()
-    }
-
     fn knows(&self, subject: Subject) -> bool {
-        let view = self.0.view.lock().unwrap();
-        view.revocations.of(subject).is_some()
-    }
-
-    /// With a certificate of its own that is made now.
-    fn renewed(self) -> Handle {
-        let certificate = by_cluster(holder(ISSUER), self.now());
-        self.0.view.lock().unwrap().standing = Standing::Member(certificate);
-        self
+        self.view().revocations.of(subject).is_some()
     }
 
     fn at(self, now: UnixTime) -> Handle {
-        *self.0.now.lock().unwrap() = now;
+        self.lock().now = now;
         self
     }
 }
@@ -216,7 +208,8 @@ fn revocation(subject: Subject) -> Signed<Revocation> {
     Signed::new(revocation, &cluster_key())
 }
 
-fn open_ticket() -> Ticket {
+/// The certificate that a node issues to itself with an open ticket.
+fn by_ticket(number: u8) -> Signed<Certificate> {
     let delegation = Delegation {
         version: VERSION,
         cluster: genesis().cluster_id(),
@@ -228,12 +221,13 @@ fn open_ticket() -> Ticket {
         not_after: UnixTime(NOW.0 + DAY),
     };
     let kind = TicketKind::Open(Box::new(Signed::new(delegation, &cluster_key())));
-    Ticket::new(genesis(), Vec::new(), invite_key(), kind).unwrap()
+    let ticket = Ticket::new(genesis(), Vec::new(), invite_key(), kind).unwrap();
+    let certificate = ticket.certify(node(number), sealing_key(number), NOW, [0; 16]);
+    certificate.unwrap()
 }
 
 fn with_open_ticket(number: u8) -> Handle {
-    let certificate = open_ticket().certify(node(number), sealing_key(number), NOW, [0; 16]);
-    Handle::new(number, Standing::Member(certificate.unwrap()))
+    Handle::new(number, Standing::Member(by_ticket(number)))
 }
 
 fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> Answer {
@@ -248,32 +242,23 @@ fn meet(dialer: &Handle, listener: &Handle) -> Result<(), Refusal> {
     let (from, to) = (dialer.view().node, listener.view().node);
     let gate = MemberGate::new(dialer.clone());
     let answer = answer(listener, from, &gate.hello(to));
-    let heard = dialer.0.refusals.lock().unwrap().len();
-    match gate.accept(to, &answer.reply) {
-        Ok(()) => {
-            assert!(answer.admit, "both sides agree");
-            Ok(())
-        }
-        Err(refusal) => {
-            let heard = dialer.0.refusals.lock().unwrap()[heard].clone();
-            assert_eq!(refusal.to_string(), heard.to_string());
-            Err(heard)
-        }
-    }
+    let Err(refusal) = gate.accept(to, &answer.reply) else {
+        assert!(answer.admit, "both sides agree");
+        return Ok(());
+    };
+    let reported = dialer.lock().refusals.pop().unwrap();
+    assert_eq!(refusal.to_string(), reported.to_string());
+    Err(reported)
 }
 
 /// The response of `listener` to this hello from `remote`.
-fn told(listener: &Handle, remote: u8, hello: &Hello) -> Result<(), Refusal> {
+fn reply_of(listener: &Handle, remote: u8, hello: &Hello) -> Result<(), Refusal> {
     let answer = answer(listener, node(remote), &hello.encode());
-    match Reply::decode(&answer.reply).unwrap() {
-        Reply::Admitted(_) => {
-            assert!(answer.admit);
-            Ok(())
-        }
-        Reply::Refused(refusal) => {
-            assert!(!answer.admit);
-            Err(refusal)
-        }
+    let reply = Reply::decode(&answer.reply).unwrap();
+    assert_eq!(answer.admit, matches!(reply, Reply::Admitted(_)));
+    match reply {
+        Reply::Admitted(_) => Ok(()),
+        Reply::Refused(refusal) => Err(refusal),
     }
 }
 
@@ -286,13 +271,8 @@ fn showing(certificate: Signed<Certificate>) -> Hello {
 
 fn proving(key: &InviteKey, joiner: u8, listener: u8) -> Hello {
     let cluster = genesis().cluster_id();
-    let join = Join::new(
-        key,
-        cluster,
-        node(joiner),
-        node(listener),
-        sealing_key(joiner),
-    );
+    let (from, to) = (node(joiner), node(listener));
+    let join = Join::new(key, cluster, from, to, sealing_key(joiner));
     Hello {
         credential: Credential::Join(join),
         revocations_digest: [0; 32],
@@ -301,10 +281,8 @@ fn proving(key: &InviteKey, joiner: u8, listener: u8) -> Hello {
 
 #[test]
 fn members_let_each_other_in() {
-    assert_eq!(
-        meet(&Handle::member(MEMBER), &Handle::member(NEWCOMER)),
-        Ok(())
-    );
+    let outcome = meet(&Handle::member(MEMBER), &Handle::member(NEWCOMER));
+    assert_eq!(outcome, Ok(()));
 }
 
 #[test]
@@ -351,7 +329,7 @@ fn an_unknown_ticket_is_named() {
 #[test]
 fn an_issuer_that_cannot_write_promises_nothing() {
     let issuer = Handle::issuer(1);
-    *issuer.0.disk_full.lock().unwrap() = true;
+    issuer.lock().disk_full = true;
     let newcomer = Handle::newcomer(NEWCOMER);
     assert_eq!(meet(&newcomer, &issuer), Err(Refusal::Unavailable));
     assert_eq!(newcomer.certificate(), None);
@@ -361,7 +339,7 @@ fn an_issuer_that_cannot_write_promises_nothing() {
 fn a_member_sends_a_counted_ticket_to_the_issuers() {
     let member = Handle::member(MEMBER);
     let issuer = Address::new("/ip4/192.0.2.1/tcp/4001", node(ISSUER)).unwrap();
-    member.0.view.lock().unwrap().issuers = vec![issuer.clone(); 9];
+    member.lock().view.issuers = vec![issuer.clone(); 9];
     let outcome = meet(&Handle::newcomer(NEWCOMER), &member);
     let issuers = vec![issuer; Refusal::ISSUERS_MAX];
     assert_eq!(outcome, Err(Refusal::NotAnIssuer { issuers }));
@@ -386,7 +364,7 @@ fn borrowed_and_self_signed_certificates_are_refused() {
     let own_word = by_cluster(holder(NEWCOMER), NOW).value().clone();
     let own_word = Signed::new(own_word, &Identity::from_seed([NEWCOMER; 32]));
     for wrong in [by_cluster(holder(ISSUER), NOW), own_word] {
-        let outcome = told(&member, NEWCOMER, &showing(wrong));
+        let outcome = reply_of(&member, NEWCOMER, &showing(wrong));
         assert_eq!(outcome, Err(Refusal::NotAMember));
     }
 }
@@ -399,11 +377,11 @@ fn members_of_another_cluster_are_named() {
     let certificate = Certificate::new(id, holder(NEWCOMER), Issuer::Cluster, NOW, [0; 16]);
     let certificate = Signed::new(certificate, &key);
     let member = Handle::member(MEMBER);
-    let outcome = told(&member, NEWCOMER, &showing(certificate.clone()));
+    let outcome = reply_of(&member, NEWCOMER, &showing(certificate.clone()));
     assert_eq!(outcome, Err(Refusal::OtherCluster));
     // The refusal applies in both directions.
     let stranger = Handle::new(NEWCOMER, Standing::Member(certificate));
-    stranger.0.view.lock().unwrap().genesis = foreign;
+    stranger.lock().view.genesis = foreign;
     assert_eq!(meet(&stranger, &member), Err(Refusal::OtherCluster));
     assert_eq!(meet(&member, &stranger), Err(Refusal::OtherCluster));
 }
@@ -412,29 +390,27 @@ fn members_of_another_cluster_are_named() {
 fn a_ticket_of_another_cluster_is_named() {
     let newcomer = Handle::newcomer(NEWCOMER);
     let foreign = ClusterKey::from_seed([99; 32]).found("office".parse().unwrap(), [0; 16]);
-    newcomer.0.view.lock().unwrap().genesis = foreign;
-    assert_eq!(
-        meet(&newcomer, &Handle::issuer(1)),
-        Err(Refusal::OtherCluster)
-    );
+    newcomer.lock().view.genesis = foreign;
+    let outcome = meet(&newcomer, &Handle::issuer(1));
+    assert_eq!(outcome, Err(Refusal::OtherCluster));
 }
 
 #[test]
 fn a_proof_is_good_for_its_two_ends_alone() {
     let issuer = Handle::issuer(5);
     let good = proving(&invite_key(), NEWCOMER, ISSUER);
-    assert_eq!(told(&issuer, NEWCOMER, &good), Ok(()));
+    assert_eq!(reply_of(&issuer, NEWCOMER, &good), Ok(()));
     // Replayed by an eavesdropper, or forwarded by its recipient.
-    let overheard = told(&issuer, MEMBER, &good);
-    assert_eq!(overheard, Err(Refusal::BadProof));
-    let sent_on = told(&issuer, NEWCOMER, &proving(&invite_key(), NEWCOMER, MEMBER));
+    let replayed = reply_of(&issuer, MEMBER, &good);
+    assert_eq!(replayed, Err(Refusal::BadProof));
+    let sent_on = reply_of(&issuer, NEWCOMER, &proving(&invite_key(), NEWCOMER, MEMBER));
     assert_eq!(sent_on, Err(Refusal::BadProof));
     // Under the name of a ticket whose key is not known.
     let mut forged = proving(&InviteKey::from_seed([98; 32]), NEWCOMER, ISSUER);
     if let Credential::Join(join) = &mut forged.credential {
         join.invite = invite_key().id();
     }
-    assert_eq!(told(&issuer, NEWCOMER, &forged), Err(Refusal::BadProof));
+    assert_eq!(reply_of(&issuer, NEWCOMER, &forged), Err(Refusal::BadProof));
 }
 
 #[test]
@@ -444,8 +420,8 @@ fn the_revoked_stay_out_on_both_sides() {
     member.learn(vec![revocation(Subject::Node(node(NEWCOMER)))]);
     assert_eq!(meet(&revoked, &member), Err(Refusal::Revoked));
     assert_eq!(meet(&member, &revoked), Err(Refusal::Revoked));
-    assert_eq!(revoked.refused_by(), [RefusedBy::Listener]);
-    assert_eq!(member.refused_by(), [RefusedBy::Us]);
+    assert_eq!(revoked.lock().refused_by, [RefusedBy::Listener]);
+    assert_eq!(member.lock().refused_by, [RefusedBy::Us]);
 }
 
 /// A refused node accepts its revocation only with a valid proof.
@@ -454,9 +430,9 @@ fn revoked_node_receives_the_proof() {
     let subject = Subject::Node(node(NEWCOMER));
     let member = Handle::member(MEMBER);
     member.learn(vec![revocation(subject)]);
-    let told = Handle::member(NEWCOMER);
-    assert_eq!(meet(&told, &member), Err(Refusal::Revoked));
-    assert!(told.knows(subject));
+    let revoked = Handle::member(NEWCOMER);
+    assert_eq!(meet(&revoked, &member), Err(Refusal::Revoked));
+    assert!(revoked.knows(subject));
     let joining = Handle::newcomer(NEWCOMER);
     assert_eq!(meet(&joining, &member), Err(Refusal::Revoked));
     assert!(joining.knows(subject));
@@ -472,17 +448,15 @@ fn revoked_node_receives_the_proof() {
         assert!(gate.accept(node(MEMBER), &reply).is_err());
         assert!(!lied_to.knows(subject));
     }
-    assert_eq!(lied_to.refused_by(), [RefusedBy::Listener; 2]);
+    assert_eq!(lied_to.lock().refused_by, [RefusedBy::Listener; 2]);
 }
 
 #[test]
 fn a_revoked_node_does_not_come_back_with_a_ticket() {
     let issuer = Handle::issuer(5);
     issuer.learn(vec![revocation(Subject::Node(node(NEWCOMER)))]);
-    assert_eq!(
-        meet(&Handle::newcomer(NEWCOMER), &issuer),
-        Err(Refusal::Revoked)
-    );
+    let outcome = meet(&Handle::newcomer(NEWCOMER), &issuer);
+    assert_eq!(outcome, Err(Refusal::Revoked));
 }
 
 #[test]
@@ -526,9 +500,9 @@ fn an_expired_member_is_refused_by_members_and_renewed_by_issuers() {
     assert_eq!(meet(&laptop, &member), Err(Refusal::Expired { not_after }));
     assert_eq!(meet(&member, &laptop), Err(Refusal::Expired { not_after }));
     // An issuer that cannot make one refuses too.
-    *issuer.0.disk_full.lock().unwrap() = true;
+    issuer.lock().disk_full = true;
     assert_eq!(meet(&laptop, &issuer), Err(Refusal::Expired { not_after }));
-    *issuer.0.disk_full.lock().unwrap() = false;
+    issuer.lock().disk_full = false;
     // The issuer that dials connects, so that it can be asked.
     assert_eq!(meet(&issuer, &laptop), Ok(()));
     assert_eq!(laptop.certificate().unwrap().issued_at, NOW);
@@ -545,7 +519,7 @@ fn renewal_is_refused_after_the_grace_period() {
     let issuer = Handle::issuer(1).at(late);
     let laptop = Handle::member(NEWCOMER).at(late);
     assert_eq!(meet(&laptop, &issuer), Err(Refusal::Expired { not_after }));
-    let issuer = issuer.renewed();
+    issuer.adopt(by_cluster(holder(ISSUER), late));
     assert_eq!(meet(&issuer, &laptop), Err(Refusal::Expired { not_after }));
 }
 
@@ -564,7 +538,7 @@ fn a_certificate_is_renewed_after_two_thirds_and_not_before() {
 fn an_issuer_that_cannot_renew_still_lets_a_valid_member_in() {
     let now = UnixTime(NOW.0 + 25 * DAY);
     let issuer = Handle::issuer(1).at(now);
-    *issuer.0.disk_full.lock().unwrap() = true;
+    issuer.lock().disk_full = true;
     let member = Handle::member(MEMBER).at(now);
     assert_eq!(meet(&member, &issuer), Ok(()));
     assert_eq!(member.certificate().unwrap().issued_at, NOW);
@@ -574,40 +548,31 @@ fn an_issuer_that_cannot_renew_still_lets_a_valid_member_in() {
 #[test]
 fn a_connected_member_is_renewed_by_the_rules_of_the_gate() {
     let due = UnixTime(NOW.0 + 20 * DAY);
-    let view = |handle: &Handle| handle.0.view.lock().unwrap().clone();
+    let view = |handle: &Handle| handle.lock().view.clone();
     let issuer = view(&Handle::issuer(1));
-    let ask = |issuer: &GateView, now, remote, certificate: &Signed<Certificate>| {
-        check_renewal(issuer, now, node(remote), certificate)
-    };
     let certificate = by_cluster(holder(MEMBER), NOW);
+    let ask = |view, now, remote| check_renewal(view, now, node(remote), &certificate);
     let renewed = Ok(Some(holder(MEMBER)));
     let expired = UnixTime(NOW.0 + 31 * DAY);
-    assert_eq!(ask(&issuer, due, MEMBER, &certificate), renewed);
-    assert_eq!(ask(&issuer, expired, MEMBER, &certificate), renewed);
-    assert_eq!(ask(&issuer, NOW, MEMBER, &certificate), Ok(None));
+    assert_eq!(ask(&issuer, due, MEMBER), renewed);
+    assert_eq!(ask(&issuer, expired, MEMBER), renewed);
+    assert_eq!(ask(&issuer, NOW, MEMBER), Ok(None));
     let member = view(&Handle::member(NEWCOMER));
-    assert_eq!(ask(&member, due, MEMBER, &certificate), Ok(None));
-    assert_eq!(
-        ask(&issuer, due, NEWCOMER, &certificate),
-        Err(Refusal::NotAMember)
-    );
+    assert_eq!(ask(&member, due, MEMBER), Ok(None));
+    assert_eq!(ask(&issuer, due, NEWCOMER), Err(Refusal::NotAMember));
     let mut revoking = issuer.clone();
     let revocation = revocation(Subject::Node(node(MEMBER)));
     revoking.revocations.insert(revocation, &genesis()).unwrap();
-    assert_eq!(
-        ask(&revoking, due, MEMBER, &certificate),
-        Err(Refusal::Revoked)
-    );
+    assert_eq!(ask(&revoking, due, MEMBER), Err(Refusal::Revoked));
 }
 
 #[test]
 fn a_member_adopts_only_a_renewal_of_an_issuer_for_its_own_keys() {
-    let view = Handle::member(NEWCOMER).0.view.lock().unwrap().clone();
-    let by_ticket = open_ticket().certify(node(NEWCOMER), sealing_key(NEWCOMER), NOW, [0; 16]);
+    let view = Handle::member(NEWCOMER).view();
     let good = by_cluster(holder(NEWCOMER), NOW);
     assert_eq!(judge_renewed(&view, NOW, &good), Ok(good.value()));
     for (what, offered) in [
-        ("made with an open ticket", by_ticket.unwrap()),
+        ("made with an open ticket", by_ticket(NEWCOMER)),
         ("of another node", by_cluster(holder(MEMBER), NOW)),
         ("expired", by_cluster(holder(NEWCOMER), UnixTime(0))),
     ] {
@@ -622,7 +587,7 @@ fn both_ends_receive_the_latest_certificates() {
     let member = Handle::member(MEMBER).at(due);
     let issuer = Handle::issuer(1).at(due);
     meet(&member, &issuer).unwrap();
-    let met = |handle: &Handle| handle.0.met.lock().unwrap().clone();
+    let met = |handle: &Handle| handle.lock().met.clone();
     assert_eq!(met(&issuer), [member.certificate().unwrap()]);
     assert_eq!(met(&member), [issuer.certificate().unwrap()]);
 }
@@ -645,14 +610,12 @@ fn accepts(
 
 #[test]
 fn invalid_granted_certificates_are_refused() {
-    let ticket = open_ticket();
-    let by_ticket = ticket.certify(node(NEWCOMER), sealing_key(NEWCOMER), NOW, [0; 16]);
     let other_keys = Holder {
         sealing_key: sealing_key(MEMBER),
         ..holder(NEWCOMER)
     };
     for (what, granted) in [
-        ("made with an open ticket by a stranger", by_ticket.unwrap()),
+        ("made with a stranger's open ticket", by_ticket(NEWCOMER)),
         ("with another's sealing key", by_cluster(other_keys, NOW)),
         ("of another node", by_cluster(holder(MEMBER), NOW)),
         ("expired", by_cluster(holder(NEWCOMER), UnixTime(0))),

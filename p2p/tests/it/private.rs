@@ -50,20 +50,24 @@ impl Node {
     }
 
     fn take_all(mut self, writers: &[&Writer]) -> Node {
-        for writer in writers {
-            writer
-                .segments
-                .iter()
-                .for_each(|segment| self.take(segment));
+        for segment in writers.iter().flat_map(|writer| &writer.segments) {
+            self.take(segment);
         }
         self
     }
 
     fn has(&self, cluster: &Cluster, number: u32) -> bool {
-        let found = self
-            .directory
-            .path(&self.log, cluster.cache(), path_hash(number));
+        let (cache, hash) = (cluster.cache(), path_hash(number));
+        let found = self.directory.path(&self.log, cache, hash);
         found.unwrap().is_some()
+    }
+
+    /// How many of the records in a checkpoint of `author`'s log are `wanted`.
+    fn restates(&self, author: NodeId, wanted: impl Fn(&Record) -> bool) -> usize {
+        let live = self.directory.live_records(author, &self.log).unwrap();
+        let records = live.records.iter();
+        let records = records.map(|live| Record::decode(&live.encoded).unwrap());
+        records.filter(wanted).count()
     }
 }
 
@@ -78,17 +82,14 @@ fn private_log(cluster: &Cluster) -> Writer {
         path: cluster.path(7).info.path,
         keep: 1,
     };
-    writer.append_sealed(
-        &keyring,
-        cache,
-        &[
-            cluster.private_config(1),
-            Record::Path(cluster.path(7)),
-            Record::Path(cluster.path(8)),
-            Record::Hold(vec![tag(7), tag(8)]),
-            Record::Pin(pin),
-        ],
-    );
+    let records = [
+        cluster.private_config(1),
+        Record::Path(cluster.path(7)),
+        Record::Path(cluster.path(8)),
+        Record::Hold(vec![tag(7), tag(8)]),
+        Record::Pin(pin),
+    ];
+    writer.append_sealed(&keyring, cache, &records);
     let eighth = Dot {
         node: writer.node(),
         seq: 2,
@@ -152,12 +153,8 @@ fn c10_removal_spares_a_republished_sealed_path() {
     assert_eq!(reader.directory.dots(cache, path_hash(7)), [new]);
     let outsider = Node::new(&cluster).take_all(&[&one, &two]);
     assert_eq!(outsider.directory.digest(), reader.directory.digest());
-    assert_eq!(
-        outsider
-            .directory
-            .announced_at(new.node, cache, path_hash(7)),
-        None
-    );
+    let directory = outsider.directory;
+    assert_eq!(directory.announced_at(new.node, cache, path_hash(7)), None);
 }
 
 /// Sealed caches must not use up an author's quota of public caches, or nodes with and without keys
@@ -201,11 +198,8 @@ fn c10_an_outsiders_log_has_no_name_and_no_hash() {
         path.file_hash.as_bytes(),
         b"cache-1",
     ];
-    let said = writer
-        .segments
-        .iter()
-        .map(|segment| segment.bytes().clone());
-    let said: Vec<u8> = said.collect::<Vec<_>>().concat();
+    let segments = writer.segments.iter();
+    let log: Vec<u8> = segments.flat_map(|one| one.bytes().to_vec()).collect();
     let mut open = cluster.writer(2);
     open.append(&[
         cluster.private_config(1),
@@ -216,7 +210,7 @@ fn c10_an_outsiders_log_has_no_name_and_no_hash() {
     for secret in secrets {
         let is_in = |bytes: &[u8]| bytes.windows(secret.len()).any(|window| window == secret);
         assert!(is_in(open), "{secret:?} is not looked for in the right way");
-        assert!(!is_in(&said), "{secret:?}");
+        assert!(!is_in(&log), "{secret:?}");
     }
 }
 
@@ -229,10 +223,8 @@ fn c10_late_key_opens_earlier_records() {
     assert!(!late.get_keys(cluster.keyring(1)).is_empty());
     check_reader(&late, &cluster, &writer);
     assert_eq!(late.directory.digest(), digest);
-    assert!(
-        late.get_keys(cluster.keyring(1)).is_empty(),
-        "nothing is left"
-    );
+    let again = late.get_keys(cluster.keyring(1));
+    assert!(again.is_empty(), "nothing is left");
     // And after a restart with the key.
     let keyring = Arc::new(cluster.keyring(1));
     late.directory = Directory::load(cluster.genesis.clone(), keyring, &mut late.log).unwrap();
@@ -250,8 +242,8 @@ fn c10_later_epoch_opens_earlier_epochs() {
     assert!(current.has(&cluster, 7) && current.has(&cluster, 9));
     assert!(!current.has(&cluster, 8));
     let mut former = Node::with_keys(&cluster, 1).take_all(&[&writer]);
-    assert!(former.has(&cluster, 7), "what it could read before");
-    assert!(!former.has(&cluster, 9), "what was said after");
+    assert!(former.has(&cluster, 7), "sealed with the old key");
+    assert!(!former.has(&cluster, 9), "sealed with the new key");
     assert!(former.directory.holders(tag(9)).is_empty());
     former.get_keys(cluster.keyring(2));
     assert!(former.has(&cluster, 9), "as a reader again");
@@ -278,12 +270,8 @@ fn c10_sealed_record_is_invalid_in_another_log() {
 fn c10_sealed_record_must_concern_its_private_cache() {
     let cluster = Cluster::new();
     let mut writer = cluster.writer(1);
-    let open = cluster.config(1);
-    let records = [
-        open,
-        cluster.read_grant(2, 1, cluster.owner()),
-        del(Vec::new()),
-    ];
+    let grant = cluster.read_grant(2, 1, cluster.owner());
+    let records = [cluster.config(1), grant, del(Vec::new())];
     writer.append_sealed(&cluster.keyring(1), cluster.cache(), &records);
     let reader = Node::with_keys(&cluster, 1).take_all(&[&writer]);
     assert!(reader.directory.caches().is_empty(), "a public one");
@@ -316,20 +304,13 @@ fn c10_reader_ignores_forged_grants() {
     keyring.insert(cluster.cache(), key.clone());
     node.get_keys(keyring);
     check_reader(&node, &cluster, &owner);
-    // Once the cache is known the directory tells them apart as well.
+    // Once the cache is known the directory distinguishes them as well.
     let granted = node.directory.granted(cluster.cache(), Right::Read);
     assert_eq!(granted.len(), 1);
     assert_eq!(granted[0].value().epoch, 1);
     // And a checkpoint of the owner's log keeps the good one.
-    let live = node
-        .directory
-        .live_records(owner.node(), &node.log)
-        .unwrap();
-    let kept = live
-        .records
-        .iter()
-        .filter(|live| matches!(Record::decode(&live.encoded), Ok(Record::Grant(_))));
-    assert_eq!(kept.count(), 1);
+    let kept = node.restates(owner.node(), |record| matches!(record, Record::Grant(_)));
+    assert_eq!(kept, 1);
 }
 
 /// Only the owner's escrow record counts. It survives the loss of all nodes once a keeper declares
@@ -352,15 +333,9 @@ fn c7_only_the_owner_can_escrow_a_cache() {
     reader.take(&keeper.append(std::slice::from_ref(&word)));
     assert!(reader.directory.is_durable(dot));
     // Checkpoints keep both.
-    for (node, kept) in [
-        (owner.node(), cluster.escrow(201, 2)),
-        (keeper.node(), word),
-    ] {
-        let live = reader.directory.live_records(node, &reader.log).unwrap();
-        let mut records = live.records.iter();
-        let kept = kept.encode().unwrap();
-        assert!(records.any(|live| live.encoded == kept), "{node}");
-    }
+    let escrow = cluster.escrow(201, 2);
+    assert!(reader.restates(owner.node(), |record| *record == escrow) > 0);
+    assert!(reader.restates(keeper.node(), |record| *record == word) > 0);
 }
 
 #[test]
@@ -375,18 +350,13 @@ fn c10_node_without_key_restates_removals_of_sealed_records() {
     };
     remover.append(&[del(vec![seventh])]);
     let blind = Node::new(&cluster).take_all(&[&writer, &remover]);
-    let live = blind.directory.live_records(remover.node(), &blind.log);
-    let live = live.unwrap();
-    let restated = live
-        .records
-        .iter()
-        .map(|live| Record::decode(&live.encoded));
-    let dels = restated.filter(|record| matches!(record, Ok(Record::Del(_))));
-    assert_eq!(dels.count(), 1, "or the path would come back");
+    let dels = blind.restates(remover.node(), |record| matches!(record, Record::Del(_)));
+    assert_eq!(dels, 1, "or the path would come back");
 }
 
 #[derive(Clone, Debug)]
 enum Deed {
+    Config,
     Path(u32),
     Hold(Vec<u32>),
     Release(Vec<u32>),
@@ -446,39 +416,28 @@ proptest! {
         author.take(&writer.segments[0]);
         let mut outsider = Node::new(&cluster);
         outsider.take(&writer.segments[0]);
-        let mut deeds = deeds.into_iter();
-        let mut next = Some(None);
-        while let Some(deed) = next {
+        for deed in [Deed::Config].into_iter().chain(deeds) {
             let keyring = cluster.keyring(epoch);
             let tags = |numbers: Vec<u32>| numbers.into_iter().map(tag).collect();
             let first_new = writer.segments.len();
             let before = known(&author, &cluster, &writer);
-            let mut is_checkpoint = false;
-            let sealed = match deed {
-                None => Some(cluster.private_config(1)),
-                Some(Deed::Path(number)) => Some(Record::Path(cluster.path(number))),
-                Some(Deed::Hold(numbers)) => Some(Record::Hold(tags(numbers))),
-                Some(Deed::Release(numbers)) => Some(Record::Release(tags(numbers))),
-                Some(Deed::Remove(number)) => {
-                    let dots = author.directory.dots(cache, path_hash(number));
-                    drop(writer.append(&[del(dots)]));
-                    None
+            let is_checkpoint = matches!(deed, Deed::Checkpoint);
+            let mut seal = |record| drop(writer.append_sealed(&keyring, cache, &[record]));
+            match deed {
+                Deed::Config => seal(cluster.private_config(1)),
+                Deed::Path(number) => seal(Record::Path(cluster.path(number))),
+                Deed::Hold(numbers) => seal(Record::Hold(tags(numbers))),
+                Deed::Release(numbers) => seal(Record::Release(tags(numbers))),
+                Deed::Remove(number) => {
+                    writer.append(&[del(author.directory.dots(cache, path_hash(number)))]);
                 }
-                Some(Deed::OpenHold(number)) => {
-                    drop(writer.append(&[Record::Hold(vec![tag(number)])]));
-                    None
-                }
-                Some(Deed::OpenRelease(number)) => {
-                    drop(writer.append(&[Record::Release(vec![tag(number)])]));
-                    None
-                }
-                Some(Deed::Epoch) => {
+                Deed::OpenHold(nar) => drop(writer.append(&[Record::Hold(vec![tag(nar)])])),
+                Deed::OpenRelease(nar) => drop(writer.append(&[Record::Release(vec![tag(nar)])])),
+                Deed::Epoch => {
                     epoch += 1;
                     author.get_keys(cluster.keyring(epoch));
-                    None
                 }
-                Some(Deed::Checkpoint) => {
-                    is_checkpoint = true;
+                Deed::Checkpoint => {
                     let node = writer.node();
                     let live = author.directory.live_records(node, &author.log).unwrap();
                     let certificate = Record::Member(cluster.certificate(1, Scopes::all()));
@@ -489,11 +448,7 @@ proptest! {
                         (live.seq, live.index, Record::decode(&live.encoded).unwrap())
                     }));
                     writer.checkpoint(&entries);
-                    None
                 }
-            };
-            if let Some(record) = sealed {
-                writer.append_sealed(&keyring, cache, &[record]);
             }
             for segment in &writer.segments[first_new..] {
                 author.take(segment);
@@ -504,7 +459,6 @@ proptest! {
             }
             prop_assert_eq!(outsider.directory.digest(), author.directory.digest());
             prop_assert!(outsider.directory.paths(cache, None, 1).is_empty());
-            next = deeds.next().map(Some);
         }
         outsider.get_keys(cluster.keyring(epoch));
         let late = known(&outsider, &cluster, &writer);

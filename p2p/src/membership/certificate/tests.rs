@@ -65,17 +65,13 @@ fn only_the_named_issuer_counts() {
 #[test]
 fn a_delegate_gives_no_more_than_it_has() {
     let later = UnixTime(NOW.0 + 10 * DAY + 1);
-    let all: Scopes = Scopes::all();
+    let keeper = by_ticket(|c| c.role = Role::Keeper);
+    let wider = by_ticket(|c| c.scopes = Scopes::all());
+    let longer = by_ticket(|c| c.not_after = later);
     for (wrong, expected) in [
-        (
-            by_ticket(|c| c.role = Role::Keeper),
-            CertificateError::Rights,
-        ),
-        (by_ticket(|c| c.scopes = all), CertificateError::Rights),
-        (
-            by_ticket(|c| c.not_after = later),
-            CertificateError::Lifetime,
-        ),
+        (keeper, CertificateError::Rights),
+        (wider, CertificateError::Rights),
+        (longer, CertificateError::Lifetime),
     ] {
         assert_eq!(check(&wrong), Err(expected), "{wrong:?}");
     }
@@ -88,7 +84,7 @@ fn another_cluster_is_named() {
     let found = other.cluster_id();
     let mut foreign = certificate(10);
     foreign.cluster = found;
-    let expected = Err(CertificateError::Cluster { found });
+    let expected = Err(CertificateError::Cluster(found));
     assert_eq!(check(&by_cluster(foreign)), expected);
     // A ticket's key, delegated by another cluster, signs for ours.
     let mut foreign = open_delegation().value().clone();
@@ -115,7 +111,7 @@ fn expiry_depends_on_the_clock_and_the_chain_does_not() {
     let not_after = certificate.value().not_after;
     assert!(certificate.check(&genesis(), not_after).is_ok());
     let late = certificate.check(&genesis(), UnixTime(not_after.0 + 1));
-    assert_eq!(late, Err(CertificateError::Expired { not_after }));
+    assert_eq!(late, Err(CertificateError::Expired(not_after)));
     assert!(certificate.verify_chain(&genesis()).is_ok());
     assert!(certificate.check(&genesis(), UnixTime(0)).is_ok());
 }
@@ -125,7 +121,7 @@ fn unknown_versions_are_named() {
     for found in [0, 2] {
         let mut other = certificate(10);
         other.version = found;
-        let expected = Err(CertificateError::Version { found });
+        let expected = Err(CertificateError::Version(found));
         assert_eq!(check(&by_cluster(other)), expected);
     }
 }

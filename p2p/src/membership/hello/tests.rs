@@ -30,14 +30,9 @@ fn join_hello() -> Hello {
 }
 
 fn revocations(count: usize) -> Vec<Signed<Revocation>> {
-    let revocation = Revocation {
-        upto_seq: Some(u64::MAX),
-        ..Revocation::new(
-            genesis().cluster_id(),
-            Subject::Node(node(11)),
-            UnixTime(u64::MAX),
-        )
-    };
+    let (cluster, subject) = (genesis().cluster_id(), Subject::Node(node(11)));
+    let mut revocation = Revocation::new(cluster, subject, UnixTime(u64::MAX));
+    revocation.upto_seq = Some(u64::MAX);
     vec![Signed::new(revocation, &cluster_key()); count]
 }
 
@@ -127,11 +122,8 @@ fn every_refusal_has_one_line_of_its_own() {
 fn every_cut_of_a_hello_is_refused() {
     let bytes = join_hello().encode();
     for len in 0..bytes.len() {
-        assert_eq!(
-            Hello::decode(&bytes[..len]),
-            Err(Refusal::Malformed),
-            "{len}"
-        );
+        let read = Hello::decode(&bytes[..len]);
+        assert_eq!(read, Err(Refusal::Malformed), "{len}");
     }
 }
 
@@ -144,22 +136,13 @@ fn no_flipped_bit_makes_another_proof() {
         let Ok(hello) = Hello::decode(&bent) else {
             continue;
         };
-        match &hello.credential {
-            Credential::Join(join) if join.invite == invite_key().id() => {
-                // The only other field is the digest, which does not affect admission.
-                let same = hello.credential == join_hello().credential;
-                assert!(
-                    same || join.proof.verify(&join.invite).is_err(),
-                    "bit {bit}"
-                );
-            }
-            Credential::Join(join) => {
-                assert!(join.proof.verify(&join.invite).is_err(), "bit {bit}");
-            }
-            Credential::Member(certificate) => {
-                assert!(certificate.verify_chain(&genesis()).is_err(), "bit {bit}");
-            }
-        }
+        let verifies = match &hello.credential {
+            Credential::Join(join) => join.proof.verify(&join.invite).is_ok(),
+            Credential::Member(certificate) => certificate.verify_chain(&genesis()).is_ok(),
+        };
+        // The only other field is the digest, which does not affect admission.
+        let same = hello.credential == join_hello().credential;
+        assert!(same || !verifies, "bit {bit}");
     }
 }
 

@@ -30,27 +30,18 @@ fn the_cluster_alone_revokes() {
     let foreign = stranger
         .found("office".parse().unwrap(), [2; 16])
         .cluster_id();
-    let newer = Revocation {
-        version: 2,
-        ..revocation(subject).value().clone()
-    };
-    for (wrong, expected) in [
-        (
-            Signed::new(revocation(subject).value().clone(), &stranger),
-            RevocationError::Signature,
-        ),
-        (
-            Signed::new(Revocation::new(foreign, subject, NOW), &cluster_key()),
-            RevocationError::Cluster { found: foreign },
-        ),
-        (
-            Signed::new(newer, &cluster_key()),
-            RevocationError::Version { found: 2 },
-        ),
+    let good = revocation(subject).value().clone();
+    let (mut other, mut newer) = (good.clone(), good.clone());
+    (other.cluster, newer.version) = (foreign, 2);
+    for (wrong, key, expected) in [
+        (good, stranger, RevocationError::Signature),
+        (other, cluster_key(), RevocationError::Cluster(foreign)),
+        (newer, cluster_key(), RevocationError::Version(2)),
     ] {
+        let wrong = Signed::new(wrong, &key);
         let mut set = Revocations::default();
         assert_eq!(set.insert(wrong, &genesis()), Err(expected));
-        assert!(set.is_empty());
+        assert!(set.by_subject.is_empty());
     }
 }
 
@@ -61,7 +52,7 @@ fn insert_is_idempotent() {
     assert_eq!(set.insert(revocation.clone(), &genesis()), Ok(true));
     let digest = set.digest();
     assert_eq!(set.insert(revocation, &genesis()), Ok(false));
-    assert_eq!((set.len(), set.digest()), (1, digest));
+    assert_eq!((set.by_subject.len(), set.digest()), (1, digest));
 }
 
 #[test]
@@ -96,11 +87,8 @@ fn revoking_a_delegate_revokes_its_certificates() {
         (Subject::Invite(node(10)), &certificate(10), false),
     ] {
         let set = all(&[revocation(subject)]);
-        assert_eq!(
-            set.concerning(certificate).is_some(),
-            concerned,
-            "{subject:?}"
-        );
+        let found = set.concerning(certificate);
+        assert_eq!(found.is_some(), concerned, "{subject:?}");
     }
 }
 
@@ -129,7 +117,7 @@ fn a_full_set_keeps_the_lowest_subjects() {
     let beyond = numbered(Revocations::COUNT_MAX + 1);
     assert_eq!(set.insert(beyond, &genesis), Ok(false));
     assert_eq!(set.insert(numbered(0), &genesis), Ok(true));
-    assert_eq!(set.len(), Revocations::COUNT_MAX);
+    assert_eq!(set.by_subject.len(), Revocations::COUNT_MAX);
     let last = numbered(Revocations::COUNT_MAX).value().subject;
     assert_eq!(set.of(last), None);
 }
@@ -145,7 +133,7 @@ fn the_longest_revocation_can_be_read() {
 fn handshake_omits_cache_revocations() {
     let ended = cutting(Subject::Cache(CacheId::from_bytes([7; 16])), None, 1);
     assert_eq!(Signed::decode(&ended.encode()), Ok(ended.clone()));
-    assert!(all(&[ended]).is_empty());
+    assert!(all(&[ended]).by_subject.is_empty());
 }
 
 /// A few subjects and a few ways to revoke them, so that they collide.
@@ -166,12 +154,12 @@ proptest! {
 
     #[test]
     fn order_and_repetition_mean_nothing(
-        (told, shuffled) in prop::collection::vec(some_revocation(), 0..12)
-            .prop_flat_map(|told| (Just(told.clone()), Just(told).prop_shuffle())),
+        (list, shuffled) in prop::collection::vec(some_revocation(), 0..12)
+            .prop_flat_map(|list| (Just(list.clone()), Just(list).prop_shuffle())),
     ) {
-        let repeated = [&shuffled[..], &told].concat();
-        prop_assert_eq!(all(&told).digest(), all(&repeated).digest());
-        prop_assert_eq!(all(&told), all(&repeated));
+        let repeated = [&shuffled[..], &list].concat();
+        prop_assert_eq!(all(&list).digest(), all(&repeated).digest());
+        prop_assert_eq!(all(&list), all(&repeated));
     }
 
     #[test]

@@ -30,10 +30,7 @@ fn parse(text: &str) -> Result<(), TicketError> {
 
 /// The text of a payload with a correct hash.
 fn text_of(payload: &[u8]) -> String {
-    format!(
-        "{PREFIX}{}",
-        BASE32.encode(&[payload, &checksum(payload)].concat())
-    )
+    PREFIX.to_owned() + &BASE32.encode(&[payload, &checksum(payload)].concat())
 }
 
 fn payload(ticket: &Ticket) -> Vec<u8> {
@@ -50,7 +47,7 @@ fn a_ticket_survives_its_text() {
         assert_eq!(read.genesis(), ticket.genesis());
         assert_eq!(read.addresses(), ticket.addresses());
         assert_eq!(read.key().seed(), ticket.key().seed());
-        assert_eq!(read.kind(), ticket.kind());
+        assert_eq!(read.kind, ticket.kind);
     }
 }
 
@@ -100,21 +97,17 @@ fn each_kind_of_wrong_text_has_its_own_reason() {
     newer[0] = 2;
     let mut ancient = payload(&counted());
     ancient[0] = 0;
+    let endless = format!("attic1{}", "a".repeat(9000));
+    let upper_case = text.to_uppercase().replace("ATTIC1", "attic1");
     for (wrong, expected) in [
         ("", TicketError::NotATicket),
         ("hello", TicketError::NotATicket),
         ("attic", TicketError::NotATicket),
         ("attic-node", TicketError::NotATicket),
-        (
-            &format!("attic1{}", "a".repeat(9000)),
-            TicketError::NotATicket,
-        ),
+        (&endless, TicketError::NotATicket),
         ("attic1", TicketError::Damaged),
         (&text[..text.len() - 8], TicketError::Damaged),
-        (
-            &text.to_uppercase().replace("ATTIC1", "attic1"),
-            TicketError::Damaged,
-        ),
+        (&upper_case, TicketError::Damaged),
         (&text.replace("attic1", "attic2"), TicketError::Newer),
         (&text_of(&newer), TicketError::Newer),
         (&text_of(&ancient), TicketError::Forged),
@@ -176,7 +169,7 @@ fn expired_ticket_fails_and_yields_an_expired_certificate() {
         .certify(node(10), sealing_key, late, [9; 16])
         .unwrap();
     let not_after = open().terms().not_after;
-    let expected = Err(CertificateError::Expired { not_after });
+    let expected = Err(CertificateError::Expired(not_after));
     assert_eq!(certificate.check(&genesis(), late), expected);
 }
 
