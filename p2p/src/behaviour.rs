@@ -1,10 +1,12 @@
 //! The protocols of the mesh and their settings.
 
+use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use libp2p::connection_limits::{self, ConnectionLimits};
+use libp2p::core::transport::ListenerId;
 use libp2p::gossipsub::{
     self, ConfigBuilder, IdentTopic, IdentityTransform, MaxCountSubscriptionFilter,
     MessageAuthenticity, MessageId, PeerScoreParams, PeerScoreThresholds, TopicScoreParams,
@@ -12,18 +14,17 @@ use libp2p::gossipsub::{
 };
 use libp2p::swarm::NetworkBehaviour;
 use libp2p::swarm::behaviour::toggle::Toggle;
-use libp2p::{
-    PeerId, allow_block_list, autonat, dcutr, identify, mdns, memory_connection_limits, ping, relay,
-};
+use libp2p::swarm::behaviour::{FromSwarm, NewListenAddr, NewListener};
+use libp2p::{Multiaddr, PeerId, allow_block_list, autonat, dcutr, identify, mdns, ping, relay};
 
+use crate::dialer::is_circuit;
 use crate::identity::Identity;
 use crate::network::error::StartError;
 use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
 use crate::probe::Probe;
 use crate::{bulk, control};
 
-/// Identifies the protocol generation. It is followed by a number that differs for each start: see
-/// [`Peers::runs_as`](crate::swarm::peers::Peers::runs_as).
+/// Identifies the protocol generation. A number follows that lets peers detect a restart.
 const PROTOCOL_VERSION: &str = "/attic/1";
 
 /// Connections that peers opened.
@@ -83,6 +84,9 @@ const RELAY_ASKED_EVERY: Duration = Duration::from_millis(100);
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Per address family.
+const MDNS_RECORDS_MAX: usize = 256;
+
 type Gossipsub = gossipsub::Behaviour<
     IdentityTransform,
     MaxCountSubscriptionFilter<WhitelistSubscriptionFilter>,
@@ -92,15 +96,14 @@ type Gossipsub = gossipsub::Behaviour<
 #[derive(NetworkBehaviour)]
 pub(crate) struct Behaviour {
     limits: connection_limits::Behaviour,
-    memory: Toggle<memory_connection_limits::Behaviour>,
     pub(crate) blocked: allow_block_list::Behaviour<allow_block_list::BlockedPeers>,
     pub(crate) gossip: Gossipsub,
     identify: identify::Behaviour,
     ping: ping::Behaviour,
     pub(crate) control: control::Behaviour,
     pub(crate) bulk: bulk::Behaviour,
-    pub(crate) mdns4: Toggle<mdns::tokio::Behaviour>,
-    pub(crate) mdns6: Toggle<mdns::tokio::Behaviour>,
+    mdns4: Toggle<mdns::tokio::Behaviour>,
+    mdns6: Toggle<mdns::tokio::Behaviour>,
     circuits: Toggle<relay::client::Behaviour>,
     relay: Toggle<relay::Behaviour>,
     punch: Toggle<dcutr::Behaviour>,
@@ -110,8 +113,6 @@ pub(crate) struct Behaviour {
 
 impl Behaviour {
     /// Builds the protocols that `options` enables.
-    ///
-    /// **Errors**: [`StartError::Gossip`]. mDNS that cannot start is left out, with a warning.
     pub(crate) fn new(
         identity: &Identity,
         options: &NetworkOptions,
@@ -129,36 +130,57 @@ impl Behaviour {
             .with_max_established_incoming(Some(INBOUND_MAX + reserving))
             .with_max_established_outgoing(Some(OUTBOUND_MAX))
             .with_max_established_per_peer(Some(PER_PEER_MAX));
-        let memory = options
-            .memory_bytes_max
-            .map(memory_connection_limits::Behaviour::with_max_bytes);
         // Seeded by the operating system.
         let start = RandomState::new().hash_one(identity.node_id());
         let version = format!("{PROTOCOL_VERSION} {start:016x}");
+        let agent = match options.agent.as_str() {
+            "" => concat!("attic-node/", env!("CARGO_PKG_VERSION")),
+            agent => agent,
+        };
         let identify = identify::Config::new(version, identity.keypair().public())
-            .with_agent_version(options.agent.clone())
+            .with_agent_version(agent.to_owned())
             .with_push_listen_addr_updates(true)
             .with_cache_size(0);
         let ping = ping::Config::new()
             .with_interval(PING_INTERVAL)
             .with_timeout(PING_TIMEOUT);
+        let mdns = |v6| options.mdns.then(|| discovery(peer_id, v6)).flatten();
         Ok(Behaviour {
             limits: connection_limits::Behaviour::new(limits),
-            memory: memory.into(),
             blocked: allow_block_list::Behaviour::default(),
-            gossip: gossip(identity, options)?,
+            gossip: gossip(identity, options)
+                .map_err(|error| StartError::Gossip(error.to_string()))?,
             identify: identify::Behaviour::new(identify),
             ping: ping::Behaviour::new(ping),
             control: control::behaviour(),
             bulk: bulk::Behaviour::default(),
-            mdns4: discovery(peer_id, options, false),
-            mdns6: discovery(peer_id, options, true),
+            mdns4: mdns(false).into(),
+            mdns6: mdns(true).into(),
             circuits: circuits.into(),
             relay: relay.into(),
             punch: punch.into(),
             probe: options.autonat.then(Default::default).into(),
             probed: options.autonat.then(Default::default).into(),
         })
+    }
+
+    /// Resets mDNS when it has implausibly many records, since libp2p keeps and scans each untrusted
+    /// record until it expires. Real nodes reappear with the next query.
+    pub(crate) fn cap_discovery(&mut self, me: PeerId, listening: &[Multiaddr]) {
+        for (mdns, v6) in [(&mut self.mdns4, false), (&mut self.mdns6, true)] {
+            let records = mdns.as_ref().map_or(0, |on| on.discovered_nodes().len());
+            if records <= MDNS_RECORDS_MAX {
+                continue;
+            }
+            tracing::warn!(records, "too many nodes found by mDNS; forgotten");
+            *mdns = discovery(me, v6).into();
+            for addr in listening.iter().filter(|address| !is_circuit(address)) {
+                let listener_id = ListenerId::next();
+                let listens = NewListenAddr { listener_id, addr };
+                mdns.on_swarm_event(FromSwarm::NewListener(NewListener { listener_id }));
+                mdns.on_swarm_event(FromSwarm::NewListenAddr(listens));
+            }
+        }
     }
 }
 
@@ -187,28 +209,19 @@ fn relay_server(me: PeerId) -> relay::Behaviour {
     relay
 }
 
-/// mDNS over IPv4 or IPv6, unless it is disabled or fails to start.
-pub(crate) fn discovery(
-    me: PeerId,
-    options: &NetworkOptions,
-    enable_ipv6: bool,
-) -> Toggle<mdns::tokio::Behaviour> {
-    if !options.mdns {
-        return None.into();
-    }
+/// mDNS over IPv4 or IPv6, unless it fails to start.
+fn discovery(me: PeerId, enable_ipv6: bool) -> Option<mdns::tokio::Behaviour> {
     let config = mdns::Config {
         ttl: Duration::from_secs(120),
         query_interval: Duration::from_secs(30),
         enable_ipv6,
     };
-    let behaviour = mdns::tokio::Behaviour::new(config, me);
-    behaviour
+    mdns::tokio::Behaviour::new(config, me)
         .inspect_err(|error| tracing::warn!(%error, enable_ipv6, "no mDNS"))
         .ok()
-        .into()
 }
 
-fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, StartError> {
+fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, Box<dyn Error>> {
     let topics: Vec<_> = (options.topics.iter())
         .map(|topic| IdentTopic::new(topic.as_str()))
         .collect();
@@ -234,27 +247,18 @@ fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, St
         .validation_mode(ValidationMode::Strict)
         .validate_messages()
         .message_id_fn(|message| MessageId::new(&blake3::hash(&message.data).as_bytes()[..16]))
-        .build()
-        .map_err(|error| StartError::Gossip(error.to_string()))?;
+        .build()?;
     let filter = MaxCountSubscriptionFilter {
         filter: WhitelistSubscriptionFilter(topics.iter().map(IdentTopic::hash).collect()),
         max_subscribed_topics: TOPICS_MAX,
         max_subscriptions_per_request: 2 * TOPICS_MAX,
     };
-    let mut gossip = Gossipsub::new_with_subscription_filter(
-        MessageAuthenticity::Signed(identity.keypair().clone()),
-        config,
-        filter,
-    )
-    .map_err(|error| StartError::Gossip(error.to_owned()))?;
+    let author = MessageAuthenticity::Signed(identity.keypair().clone());
+    let mut gossip = Gossipsub::new_with_subscription_filter(author, config, filter)?;
     let (params, thresholds) = scores(&topics);
-    gossip
-        .with_peer_score(params, thresholds)
-        .map_err(StartError::Gossip)?;
+    gossip.with_peer_score(params, thresholds)?;
     for topic in &topics {
-        gossip
-            .subscribe(topic)
-            .map_err(|error| StartError::Gossip(error.to_string()))?;
+        gossip.subscribe(topic)?;
     }
     Ok(gossip)
 }

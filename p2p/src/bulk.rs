@@ -42,6 +42,7 @@ const FIRST_WRITE_LEN: usize = 16 * 1024;
 /// An open bulk stream. Dropping it closes both directions and loses buffered frames. To ensure
 /// delivery, call [`BulkSender::finish`] and wait for the peer to finish.
 pub struct BulkStream {
+    node: NodeId,
     sender: BulkSender,
     receiver: BulkReceiver,
 }
@@ -51,15 +52,14 @@ impl BulkStream {
         let (reader, writer) = stream.split();
         let slot = Arc::new(slot);
         BulkStream {
+            node,
             sender: BulkSender {
-                node,
                 writer,
                 first: BytesMut::new(),
                 whole: true,
                 _slot: Arc::clone(&slot),
             },
             receiver: BulkReceiver {
-                node,
                 reader,
                 part: Part::Length([0; 4]),
                 filled: 0,
@@ -71,7 +71,7 @@ impl BulkStream {
 
     /// The remote node.
     pub fn node(&self) -> NodeId {
-        self.sender.node
+        self.node
     }
 
     /// Splits the stream for use by two tasks. It closes when both halves are dropped.
@@ -88,7 +88,6 @@ impl Debug for BulkStream {
 
 /// The outgoing direction.
 pub struct BulkSender {
-    node: NodeId,
     writer: WriteHalf<Stream>,
     /// The length and the beginning of the frame that is being sent.
     first: BytesMut,
@@ -98,11 +97,6 @@ pub struct BulkSender {
 }
 
 impl BulkSender {
-    /// The remote node.
-    pub fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// Sends one frame, which is `head` then `body`: two slices save a copy where the frame is a
     /// header and a chunk.
     ///
@@ -121,9 +115,8 @@ impl BulkSender {
         if !self.whole {
             return Err(BulkError::Torn);
         }
-        let prefix = u32::try_from(len).map_err(|_| BulkError::Length(len))?;
         self.first.clear();
-        self.first.extend_from_slice(&prefix.to_be_bytes());
+        self.first.extend_from_slice(&(len as u32).to_be_bytes());
         self.first.extend_from_slice(head);
         let room = FIRST_WRITE_LEN.saturating_sub(self.first.len());
         let (early, late) = body.split_at(room.min(body.len()));
@@ -136,8 +129,6 @@ impl BulkSender {
     }
 
     /// Closes the outgoing direction. The incoming direction stays open.
-    ///
-    /// **Errors**: [`BulkError::Io`] when the peer or the connection is gone.
     pub async fn finish(mut self) -> Result<(), BulkError> {
         Ok(self.writer.close().await?)
     }
@@ -145,7 +136,6 @@ impl BulkSender {
 
 /// The incoming direction.
 pub struct BulkReceiver {
-    node: NodeId,
     reader: ReadHalf<Stream>,
     part: Part,
     /// Bytes of `part` that have arrived.
@@ -162,11 +152,6 @@ enum Part {
 }
 
 impl BulkReceiver {
-    /// The remote node.
-    pub fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// The next frame; `None` when the peer has finished.
     ///
     /// Waits for ever for a frame to begin, and [`FRAME_DEADLINE`] for it to end.

@@ -3,7 +3,6 @@
 //! **Shape** on the wire, both ways: a big-endian `u32`, then that many bytes.
 
 use std::io;
-use std::iter;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,7 +34,7 @@ pub(crate) fn behaviour() -> Behaviour {
     let config = request_response::Config::default()
         .with_request_timeout(REQUEST_DEADLINE)
         .with_max_concurrent_streams(STREAMS_MAX);
-    request_response::Behaviour::new(iter::once((PROTOCOL, ProtocolSupport::Full)), config)
+    request_response::Behaviour::new([(PROTOCOL, ProtocolSupport::Full)], config)
 }
 
 #[derive(Clone, Default)]
@@ -60,43 +59,31 @@ impl request_response::Codec for Codec {
         read(io, RESPONSE_LEN_MAX).await
     }
 
-    async fn write_request<T>(
+    async fn write_request<T: AsyncWrite + Unpin + Send>(
         &mut self,
         _: &StreamProtocol,
         io: &mut T,
         body: Bytes,
-    ) -> io::Result<()>
-    where
-        T: AsyncWrite + Unpin + Send,
-    {
+    ) -> io::Result<()> {
         write(io, &body, REQUEST_LEN_MAX).await
     }
 
-    async fn write_response<T>(
+    async fn write_response<T: AsyncWrite + Unpin + Send>(
         &mut self,
         _: &StreamProtocol,
         io: &mut T,
         body: Bytes,
-    ) -> io::Result<()>
-    where
-        T: AsyncWrite + Unpin + Send,
-    {
+    ) -> io::Result<()> {
         write(io, &body, RESPONSE_LEN_MAX).await
     }
 }
 
-async fn read<T>(io: &mut T, len_max: usize) -> io::Result<Bytes>
-where
-    T: AsyncRead + Unpin + Send,
-{
+async fn read(io: &mut (impl AsyncRead + Unpin), len_max: usize) -> io::Result<Bytes> {
     let mut len = [0; 4];
     io.read_exact(&mut len).await?;
     let len = u32::from_be_bytes(len);
-    if usize::try_from(len).map_or(true, |len| len > len_max) {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("message of {len} bytes is too long"),
-        ));
+    if len as usize > len_max {
+        return Err(too_long(io::ErrorKind::InvalidData, len as usize));
     }
     // Allocate as bytes arrive instead of trusting the length prefix.
     let mut body = Vec::new();
@@ -107,20 +94,17 @@ where
     Ok(body.into())
 }
 
-async fn write<T>(io: &mut T, body: &[u8], len_max: usize) -> io::Result<()>
-where
-    T: AsyncWrite + Unpin + Send,
-{
-    let len = u32::try_from(body.len()).ok();
-    let Some(len) = len.filter(|_| body.len() <= len_max) else {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!("message of {} bytes is too long", body.len()),
-        ));
-    };
-    io.write_all(&len.to_be_bytes()).await?;
+async fn write(io: &mut (impl AsyncWrite + Unpin), body: &[u8], len_max: usize) -> io::Result<()> {
+    if body.len() > len_max {
+        return Err(too_long(io::ErrorKind::InvalidInput, body.len()));
+    }
+    io.write_all(&(body.len() as u32).to_be_bytes()).await?;
     io.write_all(body).await?;
     io.close().await
+}
+
+fn too_long(kind: io::ErrorKind, len: usize) -> io::Error {
+    io::Error::new(kind, format!("message of {len} bytes is too long"))
 }
 
 #[cfg(test)]

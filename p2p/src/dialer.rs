@@ -14,10 +14,10 @@ use libp2p::multiaddr::Protocol;
 use crate::ids::NodeId;
 
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
-pub const TARGETS_MAX: usize = 512;
+pub(crate) const TARGETS_MAX: usize = 512;
 
 /// Maximum addresses per node. When full, the oldest is evicted.
-pub const ADDRESSES_MAX: usize = 8;
+pub(crate) const ADDRESSES_MAX: usize = 8;
 
 /// Longest address, in bytes of its binary form.
 pub const ADDRESS_LEN_MAX: usize = 128;
@@ -54,7 +54,7 @@ const STRANGER_PAUSE: Duration = Duration::from_millis(100);
 
 /// How an address became known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// From the configuration or a ticket. Never evicted.
     Configured,
     /// Worked before, or was announced by the peer itself.
@@ -63,37 +63,36 @@ pub enum Origin {
     /// member.
     Discovered,
     /// Reported by a peer for another node. Never evicts an address.
-    Told,
+    Reported,
 }
 
-impl Origin {
-    /// Whether a third party may have forged the address.
-    fn is_hearsay(self) -> bool {
-        matches!(self, Origin::Discovered | Origin::Told)
-    }
-}
-
-/// A dial target.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Target {
-    /// A node by its id.
+pub(crate) enum Target {
     Node(NodeId),
     /// Any node at this address.
     Address(Multiaddr),
 }
 
+impl Target {
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        match self {
+            Target::Node(node) => Some(*node),
+            Target::Address(_) => None,
+        }
+    }
+}
+
 /// An attempt to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dial {
-    /// The target to dial.
-    pub target: Target,
+pub(crate) struct Dial {
+    pub(crate) target: Target,
     /// Its addresses, without a trailing `/p2p`. Never empty.
-    pub addresses: Vec<Multiaddr>,
+    pub(crate) addresses: Vec<Multiaddr>,
 }
 
 /// Keeps addresses and decides about attempts.
 #[derive(Debug)]
-pub struct Dialer {
+pub(crate) struct Dialer {
     me: NodeId,
     seed: u64,
     targets: BTreeMap<Target, Entry>,
@@ -128,7 +127,7 @@ enum State {
 
 impl Dialer {
     /// Creates an empty dialer. `seed` determines the jitter and should differ between nodes.
-    pub fn new(me: NodeId, seed: u64) -> Dialer {
+    pub(crate) fn new(me: NodeId, seed: u64) -> Dialer {
         Dialer {
             me,
             seed,
@@ -141,7 +140,7 @@ impl Dialer {
     ///
     /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port,
     /// unspecified IP).
-    pub fn learn(&mut self, now: Instant, address: &Multiaddr, origin: Origin) {
+    pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: Origin) {
         let Some((node, address)) = split(address) else {
             return;
         };
@@ -152,29 +151,25 @@ impl Dialer {
         if node.is_none() && is_circuit(&address) {
             return;
         }
-        let target = match node {
-            Some(node) => Target::Node(node),
-            None => Target::Address(address.clone()),
-        };
+        let target = node.map_or_else(|| Target::Address(address.clone()), Target::Node);
         if let Some(entry) = self.targets.get_mut(&target) {
             if entry.addresses.contains(&address) {
                 entry.configured |= origin == Origin::Configured;
                 if origin == Origin::Discovered {
-                    self.try_again(now, &target);
+                    let first = self.first_dial(now, &target, origin);
+                    self.targets
+                        .entry(target)
+                        .and_modify(|entry| entry.advance(first));
                 }
                 return;
             }
-            if origin == Origin::Told && entry.addresses.len() == ADDRESSES_MAX {
+            if origin == Origin::Reported && entry.addresses.len() == ADDRESSES_MAX {
                 return;
             }
-        }
-        if !self.targets.contains_key(&target) && !self.make_room(origin) {
+        } else if !self.make_room(origin) {
             return;
         }
-        let mut first = now + self.delay_first(&target, origin);
-        if origin.is_hearsay() {
-            first = first.max(self.turn_of_stranger(now));
-        }
+        let first = self.first_dial(now, &target, origin);
         let entry = self.targets.entry(target).or_insert_with(|| Entry {
             addresses: Vec::new(),
             configured: false,
@@ -190,14 +185,14 @@ impl Dialer {
         }
         entry.addresses.push(address);
         // A new address triggers a retry, except after a refusal.
-        entry.bring_forward(first);
+        entry.advance(first);
     }
 
     /// Records a connection to `node`. `target` is set if this node dialed.
     ///
     /// If `node` was unreachable for a while, a partition may have healed, so all other unreachable
     /// targets are retried immediately.
-    pub fn connected(&mut self, now: Instant, node: NodeId, target: Option<&Target>) {
+    pub(crate) fn connected(&mut self, now: Instant, node: NodeId, target: Option<&Target>) {
         let mut was_lost = false;
         for target in [Some(&Target::Node(node)), target].into_iter().flatten() {
             if let Some(entry) = self.targets.get_mut(target) {
@@ -208,25 +203,15 @@ impl Dialer {
             }
         }
         if was_lost {
-            let seed = self.seed;
             for (target, entry) in &mut self.targets {
-                entry.bring_forward(now + jitter(seed, target, 0, SPREAD));
+                entry.advance(now + jitter(self.seed, target, 0, SPREAD));
             }
         }
     }
 
-    /// Retries a target whose known address was discovered again.
-    fn try_again(&mut self, now: Instant, target: &Target) {
-        let first = now + self.delay_first(target, Origin::Discovered);
-        let first = first.max(self.turn_of_stranger(now));
-        if let Some(entry) = self.targets.get_mut(target) {
-            entry.bring_forward(first);
-        }
-    }
-
     /// The last connection to `node` is gone.
-    pub fn disconnected(&mut self, now: Instant, node: NodeId) {
-        let delay = PAUSE_FIRST.mul_f64(0.5) + self.jitter(&Target::Node(node), 0, SPREAD);
+    pub(crate) fn disconnected(&mut self, now: Instant, node: NodeId) {
+        let delay = PAUSE_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, SPREAD);
         for entry in self.targets.values_mut() {
             if entry.state == State::Connected(node) {
                 entry.state = State::Waiting(now + delay);
@@ -236,41 +221,37 @@ impl Dialer {
     }
 
     /// Records that `target` was unreachable.
-    pub fn failed(&mut self, now: Instant, target: &Target) {
+    pub(crate) fn failed(&mut self, now: Instant, target: &Target) {
         self.postpone(now, target, false);
     }
 
     /// Records that either side refused the connection to `target`.
-    pub fn refused(&mut self, now: Instant, target: &Target) {
+    pub(crate) fn refused(&mut self, now: Instant, target: &Target) {
         self.postpone(now, target, true);
     }
 
     /// Retries all targets after the machine woke up or its addresses changed.
-    pub fn network_changed(&mut self, now: Instant) {
-        let seed = self.seed;
+    pub(crate) fn network_changed(&mut self, now: Instant) {
         for (target, entry) in &mut self.targets {
             if let State::Waiting(at) = &mut entry.state {
-                *at = (now + jitter(seed, target, 0, SPREAD)).min(*at);
+                *at = (now + jitter(self.seed, target, 0, SPREAD)).min(*at);
                 (entry.failures, entry.refused) = (0, false);
             }
         }
     }
 
     /// Returns up to `room` due dials and marks them as in flight.
-    pub fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
+    pub(crate) fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
         let busy = (self.targets.values())
             .filter(|entry| entry.state == State::Dialing)
             .count();
         let room = room.min(DIALS_MAX.saturating_sub(busy));
         let mut due: Vec<_> = (self.targets.iter_mut())
-            .filter_map(|(target, entry)| match entry.state {
-                State::Waiting(at) if at <= now => Some((at, target, entry)),
-                _ => None,
-            })
+            .filter(|(_, entry)| entry.next_dial().is_some_and(|at| at <= now))
             .collect();
-        due.sort_by_key(|(at, ..)| *at);
+        due.sort_by_key(|(_, entry)| entry.next_dial());
         (due.into_iter().take(room))
-            .map(|(_, target, entry)| {
+            .map(|(target, entry)| {
                 entry.state = State::Dialing;
                 Dial {
                     target: target.clone(),
@@ -281,47 +262,34 @@ impl Dialer {
     }
 
     /// When [`Dialer::due`] next returns a dial, absent other events.
-    pub fn next_wake(&self) -> Option<Instant> {
-        let waiting = self.targets.values().filter_map(|entry| match entry.state {
-            State::Waiting(at) => Some(at),
-            State::Dialing | State::Connected(_) => None,
-        });
-        waiting.min()
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.targets.values().filter_map(Entry::next_dial).min()
     }
 
     /// Whether every target has connected or finished one dial attempt.
-    pub fn has_tried_all(&self) -> bool {
+    pub(crate) fn has_tried_all(&self) -> bool {
         self.targets.values().all(|entry| entry.tried)
     }
 
-    /// The addresses known for `node`.
-    pub fn addresses(&self, node: NodeId) -> &[Multiaddr] {
-        let entry = self.targets.get(&Target::Node(node));
-        entry.map_or(&[], |entry| &entry.addresses)
-    }
-
-    /// All known addresses, in the form that [`Dialer::learn`] takes.
-    pub fn known(&self) -> impl Iterator<Item = (Multiaddr, Origin)> {
+    /// All known addresses, in the form that [`Dialer::add`] takes.
+    pub(crate) fn known(&self) -> impl Iterator<Item = (Multiaddr, Origin)> {
         self.targets.iter().flat_map(|(target, entry)| {
             let origin = match entry.configured {
                 true => Origin::Configured,
                 false => Origin::Remembered,
             };
-            (entry.addresses.iter()).map(move |address| (whole(target, address), origin))
+            (entry.addresses.iter()).map(move |address| (join(target.node(), address), origin))
         })
     }
 
     fn postpone(&mut self, now: Instant, target: &Target, refused: bool) {
-        let seed = self.seed;
         let is_lost =
             |entry: &&Entry| entry.lost.is_some() && !matches!(entry.state, State::Connected(_));
         let lost_count = self.targets.values().filter(is_lost).count() as u32;
-        let Some(entry) = self.targets.get_mut(target) else {
+        let entry = self.targets.get_mut(target);
+        let Some(entry) = entry.filter(|entry| entry.state == State::Dialing) else {
             return;
         };
-        if entry.state != State::Dialing {
-            return;
-        }
         entry.tried = true;
         if refused != entry.refused {
             (entry.failures, entry.refused) = (0, refused);
@@ -329,18 +297,16 @@ impl Dialer {
         entry.failures = entry.failures.saturating_add(1);
         let crowd = LOST_PAUSE * lost_count;
         let ago = entry.lost.map(|lost| now.saturating_duration_since(lost));
-        let of_lost = |ago| PAUSES_MAX.iter().find(|(lately, _)| ago < *lately);
-        let (first, max) = match refused {
-            true => (PAUSE_REFUSED, PAUSE_MAX),
-            false => {
-                let max = ago.and_then(of_lost).map(|(_, max)| crowd.max(*max));
-                (PAUSE_FIRST, max.unwrap_or(PAUSE_MAX).min(PAUSE_MAX))
-            }
+        let of_lost = |ago| PAUSES_MAX.iter().find(|(within, _)| ago < *within);
+        let (first, max) = match ago.and_then(of_lost) {
+            _ if refused => (PAUSE_REFUSED, PAUSE_MAX),
+            Some((_, max)) => (PAUSE_FIRST, crowd.clamp(*max, PAUSE_MAX)),
+            None => (PAUSE_FIRST, PAUSE_MAX),
         };
         let doublings = (entry.failures - 1).min(DOUBLINGS_MAX);
         let pause = first.saturating_mul(1 << doublings).min(max);
         // Between half of the pause and one and a half.
-        let pause = pause / 2 + jitter(seed, target, entry.failures, pause);
+        let pause = pause / 2 + jitter(self.seed, target, entry.failures, pause);
         entry.state = State::Waiting(now + pause);
     }
 
@@ -349,10 +315,11 @@ impl Dialer {
         if self.targets.len() < TARGETS_MAX {
             return true;
         }
+        let is_verified = matches!(origin, Origin::Configured | Origin::Remembered);
         let worst = (self.targets.iter())
             .filter(|(_, entry)| !entry.configured && matches!(entry.state, State::Waiting(_)))
             // An unverified address only evicts targets that have failed.
-            .filter(|(_, entry)| !origin.is_hearsay() || entry.failures > 0)
+            .filter(|(_, entry)| is_verified || entry.failures > 0)
             .max_by_key(|(_, entry)| (entry.refused, entry.failures))
             .map(|(target, _)| target.clone());
         worst.is_some_and(|target| self.targets.remove(&target).is_some())
@@ -370,24 +337,30 @@ impl Dialer {
         turn
     }
 
-    fn delay_first(&self, target: &Target, origin: Origin) -> Duration {
+    /// When to dial an address that has just been added or discovered again.
+    fn first_dial(&mut self, now: Instant, target: &Target, origin: Origin) -> Instant {
+        let soon = now + jitter(self.seed, target, 0, SPREAD);
         match (origin, target) {
-            (Origin::Configured, _) => Duration::ZERO,
-            (Origin::Discovered | Origin::Told, Target::Node(node)) if *node < self.me => {
-                COURTESY + self.jitter(target, 0, SPREAD)
+            (Origin::Configured, _) => now,
+            (Origin::Remembered, _) => soon,
+            (_, Target::Node(node)) if *node < self.me => {
+                self.turn_of_stranger(now).max(soon + COURTESY)
             }
-            _ => self.jitter(target, 0, SPREAD),
+            _ => self.turn_of_stranger(now).max(soon),
         }
-    }
-
-    fn jitter(&self, target: &Target, round: u32, below: Duration) -> Duration {
-        jitter(self.seed, target, round, below)
     }
 }
 
 impl Entry {
+    fn next_dial(&self) -> Option<Instant> {
+        match self.state {
+            State::Waiting(at) => Some(at),
+            State::Dialing | State::Connected(_) => None,
+        }
+    }
+
     /// Moves the next dial to `to` if that is earlier, except after a refusal.
-    fn bring_forward(&mut self, to: Instant) {
+    fn advance(&mut self, to: Instant) {
         if let State::Waiting(at) = &mut self.state
             && !self.refused
         {
@@ -408,12 +381,8 @@ fn jitter(seed: u64, target: &Target, round: u32, below: Duration) -> Duration {
         Target::Node(node) => hasher.update(node.as_bytes()),
         Target::Address(address) => hasher.update(address.as_ref()),
     };
-    let bytes = hasher.finalize();
-    let share = u32::from(u16::from_le_bytes([
-        bytes.as_bytes()[0],
-        bytes.as_bytes()[1],
-    ]));
-    below * share / (1 << 16)
+    let [low, high, ..] = *hasher.finalize().as_bytes();
+    below * u32::from(u16::from_le_bytes([low, high])) / (1 << 16)
 }
 
 /// Splits off a trailing `/p2p`. `None` if it is not a valid node id.
@@ -428,14 +397,11 @@ pub(crate) fn split(address: &Multiaddr) -> Option<(Option<NodeId>, Multiaddr)> 
     }
 }
 
-/// Appends the target's node id, if any, to the address.
-fn whole(target: &Target, address: &Multiaddr) -> Multiaddr {
-    match target {
-        Target::Node(node) => match node.peer_id() {
-            Some(peer) => address.clone().with(Protocol::P2p(peer)),
-            None => address.clone(),
-        },
-        Target::Address(address) => address.clone(),
+/// The inverse of [`split`].
+pub(crate) fn join(node: Option<NodeId>, address: &Multiaddr) -> Multiaddr {
+    match node.and_then(|node| node.peer_id()) {
+        Some(peer) => address.clone().with(Protocol::P2p(peer)),
+        None => address.clone(),
     }
 }
 

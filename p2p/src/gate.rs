@@ -57,14 +57,10 @@ impl Refusal {
 
     /// A refusal for `reason`.
     pub fn new(reason: impl Display) -> Refusal {
-        let mut text = String::new();
-        for c in reason.to_string().chars().filter(|c| !c.is_control()) {
-            if text.len() + c.len_utf8() > Refusal::LEN_MAX {
-                break;
-            }
-            text.push(c);
-        }
-        Refusal(text)
+        let text = reason.to_string().replace(char::is_control, "");
+        let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= Refusal::LEN_MAX;
+        let kept = text.char_indices().take_while(fits);
+        Refusal(kept.map(|(_, c)| c).collect())
     }
 }
 

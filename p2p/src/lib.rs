@@ -14,7 +14,7 @@
 //! - each keeper writes a **journal** ([`journal`]) to the bucket, and a **collector**
 //!   ([`collector`]) deletes unreferenced packs;
 //! - the records of a **private** cache are encrypted for its readers ([`private`]);
-//! - a **fetch** ([`mod@fetch`]) gets one NAR from several peers at once, a [`provider`] serves such
+//! - a **fetch** ([`mod@fetch`]) gets one NAR from several peers at once, a [`provider`] serves its
 //!   requests, in the frames of [`wire`];
 //! - the [`network`] is the one task that owns all connections.
 //!

@@ -20,12 +20,14 @@ use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::network::command::Command;
-use crate::supervisor;
+use crate::supervisor::Supervisor;
+use crate::swarm::durable::Durable;
 
 pub use crate::network::error::{DialError, PublishError, RequestError, StartError};
-pub use crate::network::event::{Direction, GossipToken, Misbehaviour, NetworkEvent, Verdict};
+pub use crate::network::event::{Direction, GossipToken, Misbehaviour, NetworkEvent};
 pub use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX, Topic};
 pub use crate::network::status::{BanInfo, Counters, PeerInfo, Status};
+pub use crate::replica::Verdict;
 pub(crate) mod command;
 pub(crate) mod error;
 pub(crate) mod event;
@@ -50,8 +52,6 @@ pub struct Network {
 
 impl Network {
     /// Starts the network, in the tokio runtime this is called in.
-    ///
-    /// **Errors**: [`StartError`]: nothing runs then.
     pub fn start(
         options: NetworkOptions,
         gate: Arc<dyn Gate>,
@@ -59,35 +59,32 @@ impl Network {
     ) -> Result<(Network, mpsc::Receiver<NetworkEvent>), StartError> {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
         let (events, outbox) = mpsc::channel(EVENTS_MAX);
-        let (status, watched) = watch::channel(Arc::default());
-        supervisor::start(options, gate, identity, inbox, events, status)?;
-        let network = Network {
-            commands,
-            status: watched,
+        let (publisher, status) = watch::channel(Arc::default());
+        let durable = Durable::new(options, identity.node_id(), events, publisher);
+        let supervisor = Supervisor {
+            gate,
+            identity,
+            durable,
+            inbox,
         };
-        Ok((network, outbox))
+        supervisor.start()?;
+        Ok((Network { commands, status }, outbox))
     }
 
     /// Gossips a message to all subscribers of the topic.
-    ///
-    /// **Errors**: [`PublishError`]; the message is not sent.
     pub async fn publish(&self, topic: &Topic, bytes: Bytes) -> Result<(), PublishError> {
         if bytes.len() > GOSSIP_LEN_MAX {
             return Err(PublishError::Length(bytes.len()));
         }
         let topic = topic.clone();
-        let published = self.ask(|reply| Command::Publish {
-            topic,
-            bytes,
-            reply,
-        });
+        let published = self.ask(|reply| Command::Publish(topic, bytes, reply));
         published.await.unwrap_or(Err(PublishError::Unavailable))
     }
 
     /// Reports the verdict on a gossip message. Has no effect after about ten seconds or after a
     /// restart.
     pub async fn report(&self, token: GossipToken, verdict: Verdict) {
-        let _ = self.commands.send(Command::Report { token, verdict }).await;
+        let _ = self.commands.send(Command::Report(token, verdict)).await;
     }
 
     /// Sends a control request and waits for the response, at most [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
@@ -97,38 +94,29 @@ impl Network {
         if bytes.len() > REQUEST_LEN_MAX {
             return Err(RequestError::Length(bytes.len()));
         }
-        let asked = self.ask(|reply| Command::Request { node, bytes, reply });
+        let asked = self.ask(|reply| Command::Request(node, bytes, reply));
         asked.await.unwrap_or(Err(RequestError::Unavailable))
     }
 
     /// Opens a bulk stream to a node that is connected without a relay.
-    ///
-    /// **Errors**: [`OpenError`].
     pub async fn open_bulk(&self, node: NodeId) -> Result<BulkStream, OpenError> {
-        let opened = self.ask(|reply| Command::OpenBulk { node, reply });
+        let opened = self.ask(|reply| Command::OpenBulk(node, reply));
         opened.await.unwrap_or(Err(OpenError::Unavailable))
     }
 
     /// Dials `address` now and returns the node's id.
     ///
-    /// Makes one attempt of up to about ten seconds; use [`Network::learn`] for retries. With a
+    /// Makes one attempt of up to about ten seconds; use [`NetworkOptions::peers`] for retries. With a
     /// trailing `/p2p/…`, only that node is accepted and an existing connection is reused.
-    ///
-    /// **Errors**: [`DialError`], with the reason of a peer that refuses us.
     pub async fn dial(&self, address: Multiaddr) -> Result<NodeId, DialError> {
-        let dialed = self.ask(|reply| Command::Dial { address, reply });
+        let dialed = self.ask(|reply| Command::Dial(address, reply));
         dialed.await.unwrap_or(Err(DialError::Unavailable))
-    }
-
-    /// Adds addresses to stay connected to, like [`NetworkOptions::peers`].
-    pub async fn learn(&self, addresses: Vec<Multiaddr>) {
-        let _ = self.commands.send(Command::Learn { addresses }).await;
     }
 
     /// Dials addresses reported by a peer, ignoring any without `/p2p/…`. They never evict other
     /// addresses and are evicted first.
     pub async fn suggest(&self, addresses: Vec<Multiaddr>) {
-        let _ = self.commands.send(Command::Suggest { addresses }).await;
+        let _ = self.commands.send(Command::Suggest(addresses)).await;
     }
 
     /// Immediately redials all known disconnected nodes, as after a network change. Includes nodes
@@ -141,12 +129,7 @@ impl Network {
     /// 1,024 bans are kept: beyond, the one that ends first is lifted.
     pub async fn ban(&self, node: NodeId, time: Duration, why: impl Into<String> + Send) {
         let why = why.into();
-        let _ = self.commands.send(Command::Ban { node, time, why }).await;
-    }
-
-    /// Closes all connections to `node`. It may come back, and we may dial it again.
-    pub async fn disconnect(&self, node: NodeId) {
-        let _ = self.commands.send(Command::Disconnect { node }).await;
+        let _ = self.commands.send(Command::Ban(node, time, why)).await;
     }
 
     /// The network's status, at most a second old.

@@ -17,8 +17,8 @@ use libp2p::autonat::v2::client;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::swarm::{
-    ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, NewExternalAddrCandidate,
-    THandler, THandlerInEvent, THandlerOutEvent, ToSwarm,
+    ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, THandler, THandlerInEvent,
+    THandlerOutEvent, ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -54,9 +54,8 @@ impl Probe {
         while let Some(next) = self.held.first_entry() {
             let (until, id) = *next.key();
             if until > Instant::now() {
-                let timer = self
-                    .timer
-                    .get_or_insert_with(|| Box::pin(sleep_until(until)));
+                let new = || Box::pin(sleep_until(until));
+                let timer = self.timer.get_or_insert_with(new);
                 timer.as_mut().reset(until);
                 if timer.poll_unpin(cx).is_pending() {
                     return;
@@ -94,12 +93,8 @@ impl NetworkBehaviour for Probe {
     }
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
-        if let FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr }) = event
-            && !self.admits(addr)
-        {
-            return;
-        }
         match event {
+            FromSwarm::NewExternalAddrCandidate(new) if !self.admits(new.addr) => return,
             FromSwarm::ConnectionEstablished(made) if made.endpoint.is_dialer() => {
                 let until = Instant::now() + SURPLUS_AFTER + SLACK;
                 self.young.insert(made.connection_id, until);
@@ -146,18 +141,20 @@ pub(crate) const SURPLUS_AFTER: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
+    use libp2p::swarm::NewExternalAddrCandidate;
+
     use super::*;
 
     #[test]
     fn candidates_are_bounded() {
         let mut probe = Probe::default();
-        let mut tell = |text: String| {
+        let mut report = |text: String| {
             let addr: Multiaddr = text.parse().unwrap();
             let event = NewExternalAddrCandidate { addr: &addr };
             probe.on_swarm_event(FromSwarm::NewExternalAddrCandidate(event));
         };
-        tell("/ip4/192.0.2.1/udp/1".to_owned());
-        (1..10_000).for_each(|port| tell(format!("/ip4/192.0.2.1/tcp/{port}")));
+        report("/ip4/192.0.2.1/udp/1".to_owned());
+        (1..10_000).for_each(|port| report(format!("/ip4/192.0.2.1/tcp/{port}")));
         assert_eq!(probe.candidates.len(), CANDIDATES_MAX);
         let [first, later] = [1, 9_999].map(|port| format!("/ip4/192.0.2.1/tcp/{port}"));
         assert!(probe.admits(&first.parse().unwrap()), "known before");

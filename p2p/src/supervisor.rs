@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use libp2p::core::transport::{ListenerId, TransportError};
+use libp2p::core::transport::TransportError;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::{self, Swarm};
 use libp2p::{Multiaddr, relay};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -27,9 +27,6 @@ use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::network::command::Command;
 use crate::network::error::StartError;
-use crate::network::event::NetworkEvent;
-use crate::network::options::NetworkOptions;
-use crate::network::status::Status;
 use crate::swarm::durable::Durable;
 use crate::swarm::{End, Task};
 use crate::upgrade;
@@ -50,33 +47,11 @@ const CONNECTION_BUFFER: usize = 64;
 /// Inbound streams of a connection whose protocol is not yet agreed on.
 const NEGOTIATING_MAX: usize = 64;
 
-/// Starts the supervisor. It ends on [`Command::Shutdown`] or when all handles are dropped.
-pub(crate) fn start(
-    options: NetworkOptions,
-    gate: Arc<dyn Gate>,
-    identity: Identity,
-    inbox: mpsc::Receiver<Command>,
-    events: mpsc::Sender<NetworkEvent>,
-    status: watch::Sender<Arc<Status>>,
-) -> Result<(), StartError> {
-    let durable = Durable::new(options, identity.node_id(), events, status);
-    let mut supervisor = Supervisor {
-        gate,
-        identity,
-        durable,
-        inbox,
-    };
-    let first = supervisor.build()?;
-    // Its end is awaited through the inbox, which it owns: see `Network::shutdown`.
-    tokio::spawn(async move { supervisor.run(first).await });
-    Ok(())
-}
-
-struct Supervisor {
-    gate: Arc<dyn Gate>,
-    identity: Identity,
-    durable: Durable,
-    inbox: mpsc::Receiver<Command>,
+pub(crate) struct Supervisor {
+    pub(crate) gate: Arc<dyn Gate>,
+    pub(crate) identity: Identity,
+    pub(crate) durable: Durable,
+    pub(crate) inbox: mpsc::Receiver<Command>,
 }
 
 /// A swarm and the tasks that libp2p started for it.
@@ -90,6 +65,14 @@ struct Generation {
 }
 
 impl Supervisor {
+    /// Spawns the supervisor. It ends on [`Command::Shutdown`] or when all handles are dropped.
+    pub(crate) fn start(mut self) -> Result<(), StartError> {
+        let first = self.build()?;
+        // Its end is awaited through the inbox, which it owns: see `Network::shutdown`.
+        tokio::spawn(self.run(first));
+        Ok(())
+    }
+
     async fn run(mut self, first: Generation) {
         let mut generation = Some(first);
         let mut rest = REST_FIRST;
@@ -120,24 +103,15 @@ impl Supervisor {
 
     /// One life of the swarm. All of its tasks have ended when this returns.
     async fn live(&mut self, generation: Generation) -> End {
-        let Generation {
-            swarm,
-            tasks,
-            stop,
-            failed,
-        } = generation;
-        let task = Task::new(swarm, &mut self.durable);
+        let task = Task::new(generation.swarm, &mut self.durable);
         let life = AssertUnwindSafe(task.run(&mut self.inbox)).catch_unwind();
         let end = tokio::select! {
-            outcome = life => match outcome {
-                Ok(end) => end,
-                Err(_) => End::Broken,
-            },
-            () = failed.cancelled() => End::Broken,
+            outcome = life => outcome.unwrap_or(End::Broken),
+            () = generation.failed.cancelled() => End::Broken,
         };
-        stop.cancel();
-        tasks.close();
-        tasks.wait().await;
+        generation.stop.cancel();
+        generation.tasks.close();
+        generation.tasks.wait().await;
         end
     }
 
@@ -177,7 +151,8 @@ impl Supervisor {
         let me = self.identity.peer_id();
         let relays = self.durable.options.uses_relays();
         let (circuits, client) = relays.then(|| relay::client::new(me)).unzip();
-        let transport = upgrade::transport(&self.identity, Arc::clone(&self.gate), circuits)
+        let gate = Arc::clone(&self.gate);
+        let transport = upgrade::with_streams(&self.identity, gate, circuits, upgrade::STREAMS_MAX)
             .map_err(|error| StartError::Identity(error.into()))?;
         let behaviour = Behaviour::new(&self.identity, &self.durable.options, client)?;
         let mut swarm = Swarm::new(transport, behaviour, me, config);
@@ -191,11 +166,14 @@ impl Supervisor {
         };
         // Check all addresses before listening on any: an IPv6 socket may also claim the IPv4 port.
         for address in &self.durable.options.listen {
-            look(address).map_err(|source| refused(address, source))?;
+            require_free(address).map_err(|source| refused(address, source))?;
         }
         for (index, address) in self.durable.options.listen.iter().enumerate() {
-            let listening = listen(&mut swarm, address);
-            let listener = listening.map_err(|source| refused(address, source))?;
+            let listening = swarm.listen_on(address.clone());
+            let listener = listening.map_err(|error| match error {
+                TransportError::Other(source) => refused(address, source),
+                _ => refused(address, io::ErrorKind::Unsupported.into()),
+            })?;
             self.durable.listeners.insert(listener, index);
         }
         Ok(Generation {
@@ -211,7 +189,7 @@ impl Supervisor {
 ///
 /// libp2p enables port reuse, so two programs of one user would split the connections between them.
 /// Binding without reuse shows whether the port is free.
-fn look(address: &Multiaddr) -> io::Result<()> {
+fn require_free(address: &Multiaddr) -> io::Result<()> {
     let mut parts = address.iter();
     let ip: IpAddr = match parts.next() {
         Some(Protocol::Ip4(ip)) => ip.into(),
@@ -224,11 +202,4 @@ fn look(address: &Multiaddr) -> io::Result<()> {
         drop(TcpListener::bind((ip, port))?);
     }
     Ok(())
-}
-
-fn listen(swarm: &mut Swarm<Behaviour>, address: &Multiaddr) -> io::Result<ListenerId> {
-    (swarm.listen_on(address.clone())).map_err(|error| match error {
-        TransportError::Other(error) => error,
-        TransportError::MultiaddrNotSupported(_) => io::ErrorKind::Unsupported.into(),
-    })
 }

@@ -3,42 +3,41 @@
 //!
 //! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use libp2p::core::ConnectedPoint;
-use libp2p::gossipsub::{self, FailedMessages, IdentTopic, MessageAcceptance, MessageId};
+use libp2p::gossipsub::{self, IdentTopic, MessageAcceptance, MessageId};
 use libp2p::multiaddr::Protocol;
 use libp2p::request_response::{
     InboundFailure, Message, OutboundFailure, OutboundRequestId, ResponseChannel,
 };
 use libp2p::swarm::{ConnectionId, Swarm, SwarmEvent};
-use libp2p::{Multiaddr, identify, mdns, ping};
+use libp2p::{Multiaddr, identify, mdns};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::behaviour::{Behaviour, BehaviourEvent};
-use crate::bulk;
+use crate::bulk::{self, OpenError};
 use crate::control::{self, REQUEST_DEADLINE, REQUESTS_PER_PEER_MAX};
-use crate::dialer::{Origin, is_circuit, is_dialable, split};
+use crate::dialer::{Origin, is_circuit, is_dialable, join, split};
 use crate::ids::NodeId;
-use crate::network::command::Command;
+use crate::network::command::{Command, Reply};
 use crate::network::error::{PublishError, RequestError};
-use crate::network::event::{Direction, GossipToken, NetworkEvent, Verdict};
+use crate::network::event::{Direction, GossipToken, NetworkEvent};
 use crate::network::options::Topic;
+use crate::replica::Verdict;
 use crate::swarm::conduct::{Act, Ruling};
 use crate::swarm::dialing::Attempt;
 use crate::swarm::durable::Durable;
-use crate::swarm::peers::{Connection, Peers};
+use crate::swarm::peers::{Connection, Peer};
 use crate::swarm::relays::Reservation;
 
 pub(crate) mod conduct;
 mod dialing;
-mod discovery;
 pub(crate) mod durable;
 mod peers;
 mod relays;
@@ -64,7 +63,7 @@ pub(crate) enum End {
 pub(crate) struct Task<'a> {
     swarm: Swarm<Behaviour>,
     durable: &'a mut Durable,
-    peers: Peers,
+    peers: BTreeMap<NodeId, Peer>,
     listen_addresses: Vec<Multiaddr>,
     /// Other addresses at which this node is reachable.
     external_addresses: Vec<Multiaddr>,
@@ -74,7 +73,7 @@ pub(crate) struct Task<'a> {
     /// Attempts whose host names are being resolved.
     lookups: FuturesUnordered<BoxFuture<'static, (Attempt, Vec<Multiaddr>)>>,
     /// Our requests that wait for a response.
-    requests: HashMap<OutboundRequestId, (NodeId, oneshot::Sender<RequestOutcome>)>,
+    requests: HashMap<OutboundRequestId, (NodeId, Reply<Bytes, RequestError>)>,
     /// Peers' requests that wait for the node.
     replies: FuturesUnordered<BoxFuture<'static, (ResponseChannel<Bytes>, Option<Bytes>)>>,
     /// When the dialer has something to do.
@@ -83,21 +82,17 @@ pub(crate) struct Task<'a> {
     clocks: (Instant, SystemTime),
 }
 
-type RequestOutcome = Result<Bytes, RequestError>;
-
 impl<'a> Task<'a> {
     pub(crate) fn new(mut swarm: Swarm<Behaviour>, durable: &'a mut Durable) -> Task<'a> {
-        for node in durable.bans.keys() {
-            if let Some(peer) = node.peer_id() {
-                swarm.behaviour_mut().blocked.block_peer(peer);
-            }
+        for peer in durable.bans.keys().filter_map(NodeId::peer_id) {
+            swarm.behaviour_mut().blocked.block_peer(peer);
         }
         Task {
             swarm,
             reservations: Reservation::of_all(&durable.options.relays),
             external_addresses: durable.options.external.clone(),
             durable,
-            peers: Peers::default(),
+            peers: BTreeMap::new(),
             listen_addresses: Vec::new(),
             attempts: HashMap::new(),
             lookups: FuturesUnordered::new(),
@@ -141,33 +136,25 @@ impl<'a> Task<'a> {
 
     fn on_command(&mut self, command: Command) {
         match command {
-            Command::Publish {
-                topic,
-                bytes,
-                reply,
-            } => {
+            Command::Publish(topic, bytes, reply) => {
                 let _ = reply.send(self.publish(&topic, bytes));
             }
-            Command::Report { token, verdict } => self.report(&token, verdict),
-            Command::Request { node, bytes, reply } => self.request(node, bytes, reply),
-            Command::OpenBulk { node, reply } => self.swarm.behaviour_mut().bulk.open(node, reply),
-            Command::Dial { address, reply } => self.dial_for(&address, reply),
-            Command::Learn { addresses } => {
-                self.durable.learn(&addresses);
-                self.dial_due();
+            Command::Report(token, verdict) => self.report(&token, verdict),
+            Command::Request(node, bytes, reply) => self.request(node, bytes, reply),
+            Command::OpenBulk(node, reply) => {
+                let direct = self.peers.get(&node).and_then(Peer::direct);
+                match node.peer_id().zip(direct) {
+                    Some((peer, via)) => self.swarm.behaviour_mut().bulk.open(peer, via.id, reply),
+                    None => drop(reply.send(Err(OpenError::NotConnected))),
+                }
             }
-            Command::Suggest { addresses } => {
+            Command::Dial(address, reply) => self.dial_for(&address, reply),
+            Command::Suggest(addresses) => {
                 self.durable.suggest(&addresses);
                 self.dial_due();
             }
             Command::Retry => self.on_network_change(),
-            Command::Ban { node, time, why } => self.ban(node, time, why),
-            Command::Disconnect { node } => {
-                if let Some(peer) = node.peer_id() {
-                    // Whether it was connected makes no difference.
-                    let _ = self.swarm.disconnect_peer_id(peer);
-                }
-            }
+            Command::Ban(node, time, why) => self.ban(node, time, why),
             // The loop ends before it gets here.
             Command::Shutdown => {}
             #[cfg(test)]
@@ -177,7 +164,7 @@ impl<'a> Task<'a> {
 
     fn on_swarm_event(&mut self, event: SwarmEvent<BehaviourEvent>) -> Option<End> {
         match event {
-            SwarmEvent::Behaviour(event) => self.on_behaviour_event(event),
+            SwarmEvent::Behaviour(event) => self.on_behaviour_event(event)?,
             SwarmEvent::ConnectionEstablished {
                 peer_id,
                 connection_id,
@@ -185,20 +172,7 @@ impl<'a> Task<'a> {
                 ..
             } => {
                 let node = NodeId::from_peer_id(&peer_id)?;
-                let direction = match endpoint.is_dialer() {
-                    true => Direction::Outbound,
-                    false => Direction::Inbound,
-                };
-                let address = match &endpoint {
-                    // For a relayed peer, only the relay's address is known.
-                    ConnectedPoint::Listener { local_addr, .. } if endpoint.is_relayed() => {
-                        local_addr
-                    }
-                    _ => endpoint.get_remote_address(),
-                };
-                let address = address.clone();
-                let connection = Connection::new(connection_id, direction, bare(address));
-                self.on_connected(node, connection);
+                self.on_connected(node, Connection::new(connection_id, &endpoint));
             }
             SwarmEvent::ConnectionClosed {
                 peer_id,
@@ -208,7 +182,11 @@ impl<'a> Task<'a> {
             } => {
                 let node = NodeId::from_peer_id(&peer_id)?;
                 tracing::debug!(%node, ?cause, "connection closed");
-                self.on_closed(node, connection_id);
+                let connections = &mut self.peers.get_mut(&node)?.connections;
+                connections.retain(|connection| connection.id != connection_id);
+                if connections.is_empty() {
+                    self.on_disconnected(node);
+                }
             }
             SwarmEvent::OutgoingConnectionError {
                 connection_id,
@@ -235,14 +213,14 @@ impl<'a> Task<'a> {
                 address,
             } => {
                 tracing::debug!(%address, "listening");
-                self.tell_as_relay(&address);
+                self.announce_as_relay(&address);
                 self.durable.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
-                self.durable.outbox.tell(NetworkEvent::Listening(address));
+                self.durable.outbox.send(NetworkEvent::Listening(address));
                 self.on_network_change();
             }
             SwarmEvent::ExpiredListenAddr { address, .. } => {
-                self.tell_not_as_relay(&address);
+                self.withdraw_as_relay(&address);
                 self.listen_addresses.retain(|other| *other != address);
                 self.on_network_change();
             }
@@ -265,40 +243,37 @@ impl<'a> Task<'a> {
         None
     }
 
-    fn on_behaviour_event(&mut self, event: BehaviourEvent) {
+    /// `None` if the event concerns no connected node.
+    fn on_behaviour_event(&mut self, event: BehaviourEvent) -> Option<()> {
         match event {
             BehaviourEvent::Gossip(gossipsub::Event::Message {
                 propagation_source,
                 message_id,
                 message,
             }) => {
-                if let Some(from) = NodeId::from_peer_id(&propagation_source) {
-                    self.on_gossip(from, message_id, message);
-                }
+                let from = NodeId::from_peer_id(&propagation_source)?;
+                self.on_gossip(from, message_id, message);
             }
             BehaviourEvent::Gossip(gossipsub::Event::SlowPeer {
                 peer_id,
                 failed_messages,
             }) => {
-                if let Some(node) = NodeId::from_peer_id(&peer_id) {
-                    self.on_gossip_unsent(node, &failed_messages);
-                }
+                let node = NodeId::from_peer_id(&peer_id)?;
+                let messages = failed_messages.priority + failed_messages.non_priority;
+                tracing::info!(%node, messages, "gossip dropped: the peer is too slow");
+                self.durable.counters.gossip_unsent += messages as u64;
+                let unsent = NetworkEvent::GossipUnsent { node };
+                self.durable.outbox.offer(unsent);
             }
             BehaviourEvent::Identify(identify::Event::Received { peer_id, info, .. }) => {
-                if let Some(node) = NodeId::from_peer_id(&peer_id) {
-                    self.on_identified(node, &info);
-                }
+                self.on_identified(NodeId::from_peer_id(&peer_id)?, &info);
             }
-            BehaviourEvent::Ping(ping::Event {
-                peer,
-                connection,
-                result,
-            }) => {
-                if let Some(node) = NodeId::from_peer_id(&peer)
-                    && self.peers.pinged(node, connection, &result)
-                {
+            BehaviourEvent::Ping(ping) => {
+                let node = NodeId::from_peer_id(&ping.peer)?;
+                let peer = self.peers.get_mut(&node)?;
+                if peer.pinged(ping.connection, &ping.result) {
                     tracing::info!(%node, "peer does not answer any more");
-                    self.swarm.close_connection(connection);
+                    self.swarm.close_connection(ping.connection);
                 }
             }
             BehaviourEvent::Control(event) => self.on_control(event),
@@ -318,7 +293,7 @@ impl<'a> Task<'a> {
                 let now = Instant::now();
                 for (peer, address) in found {
                     let address = bare(address).with(Protocol::P2p(peer));
-                    self.durable.dialer.learn(now, &address, Origin::Discovered);
+                    self.durable.dialer.add(now, &address, Origin::Discovered);
                 }
                 self.dial_due();
             }
@@ -327,6 +302,7 @@ impl<'a> Task<'a> {
             // Subscriptions, sent identifications and expiries need no action.
             _ => {}
         }
+        Some(())
     }
 
     fn on_connected(&mut self, node: NodeId, connection: Connection) {
@@ -336,19 +312,20 @@ impl<'a> Task<'a> {
         let now = Instant::now();
         let attempt = self.attempts.remove(&id);
         let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
-        if direction == Direction::Outbound
-            && let Some(peer) = node.peer_id()
-        {
-            let whole = address.clone().with(Protocol::P2p(peer));
-            (self.durable.dialer).learn(Instant::now(), &whole, Origin::Remembered);
+        if direction == Direction::Outbound {
+            let whole = join(Some(node), &address);
+            self.durable.dialer.add(now, &whole, Origin::Remembered);
         }
         self.durable.dialer.connected(now, node, target);
         if direction == Direction::Inbound {
             self.durable.may(node, Act::Connection);
         }
-        if self.peers.opened(node, connection) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.connections.push(connection);
+        } else {
+            self.peers.insert(node, Peer::new(connection));
             tracing::debug!(%node, %address, "peer up");
-            self.durable.outbox.tell(NetworkEvent::PeerUp {
+            self.durable.outbox.send(NetworkEvent::PeerUp {
                 node,
                 address: address.clone(),
                 direction,
@@ -365,26 +342,27 @@ impl<'a> Task<'a> {
         // After a simultaneous dial, the node with the lower id picks the connection to keep. A
         // second connection to an established peer is a reachability probe, whose result may need
         // the first.
-        if self.durable.me < node && self.peers.is_fresh(node, now) {
-            self.close_all_but_best(node);
+        if self.durable.me < node && self.peers[&node].is_fresh(now) {
+            for id in self.peers[&node].all_but_best() {
+                self.swarm.close_connection(id);
+            }
         }
     }
 
-    fn on_closed(&mut self, node: NodeId, id: ConnectionId) {
-        if self.peers.closed(node, id) {
-            tracing::debug!(%node, "peer down");
-            self.durable.outbox.tell(NetworkEvent::PeerDown { node });
-            self.durable.dialer.disconnected(Instant::now(), node);
-            self.show();
-            self.dial_due();
-        }
+    fn on_disconnected(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+        tracing::debug!(%node, "peer down");
+        self.durable.outbox.send(NetworkEvent::PeerDown { node });
+        self.durable.dialer.disconnected(Instant::now(), node);
+        self.show();
+        self.dial_due();
     }
 
     fn on_identified(&mut self, node: NodeId, info: &identify::Info) {
-        let Some(near) = self.peers.is_on_this_host(node) else {
+        let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
-        if self.peers.runs_as(node, &info.protocol_version) {
+        if peer.runs_as(&info.protocol_version) {
             tracing::debug!(%node, "peer restarted, reconnecting");
             if let Some(peer) = node.peer_id() {
                 // Both sides dial again.
@@ -392,6 +370,7 @@ impl<'a> Task<'a> {
             }
             return;
         }
+        let near = peer.is_on_this_host();
         let uses_relays = self.durable.options.uses_relays();
         let listening = (info.listen_addrs.iter())
             .take(LISTEN_ADDRESSES_MAX)
@@ -403,13 +382,11 @@ impl<'a> Task<'a> {
             .filter(|address| is_dialable(address) && (near || !peers::is_loopback(address)))
             .filter(|address| uses_relays || !is_circuit(address));
         let listening: Vec<_> = listening.collect();
-        if let Some(peer) = node.peer_id() {
-            for address in &listening {
-                let whole = address.clone().with(Protocol::P2p(peer));
-                (self.durable.dialer).learn(Instant::now(), &whole, Origin::Remembered);
-            }
+        for address in &listening {
+            let whole = join(Some(node), address);
+            (self.durable.dialer).add(Instant::now(), &whole, Origin::Remembered);
         }
-        self.peers.identified(node, &info.agent_version, listening);
+        peer.identified(&info.agent_version, listening);
     }
 
     fn on_gossip(&mut self, from: NodeId, id: MessageId, message: gossipsub::Message) {
@@ -422,7 +399,7 @@ impl<'a> Task<'a> {
             from,
         };
         let taken = match topic {
-            Some(topic) if self.peers.contains(from) && may == Ruling::Fine => {
+            Some(topic) if self.peers.contains_key(&from) && may == Ruling::Fine => {
                 let taken = self.durable.outbox.offer(NetworkEvent::Gossip {
                     from,
                     topic: topic.clone(),
@@ -444,56 +421,21 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// Reports the gossip dropped since the last heartbeat.
-    fn on_gossip_unsent(&mut self, node: NodeId, failed: &FailedMessages) {
-        let messages = failed.priority + failed.non_priority;
-        tracing::info!(%node, messages, "gossip dropped: the peer is too slow");
-        self.durable.counters.gossip_unsent += messages as u64;
-        self.durable
-            .outbox
-            .offer(NetworkEvent::GossipUnsent { node });
-    }
-
     fn on_control(&mut self, event: control::Event) {
         match event {
-            control::Event::Message {
-                peer,
-                message:
-                    Message::Request {
-                        request, channel, ..
-                    },
-                ..
-            } => {
-                let Some(from) = NodeId::from_peer_id(&peer) else {
-                    return;
-                };
-                if self.durable.may(from, Act::Request) != Ruling::Fine {
-                    self.durable.counters.requests_limited += 1;
-                    return;
+            control::Event::Message { peer, message, .. } => match message {
+                Message::Request {
+                    request, channel, ..
+                } => {
+                    if let Some(from) = NodeId::from_peer_id(&peer) {
+                        self.on_request(from, request, channel);
+                    }
                 }
-                let (reply, answer) = oneshot::channel();
-                let event = NetworkEvent::Request {
-                    from,
-                    bytes: request,
-                    reply,
-                };
-                if self.durable.outbox.offer(event) {
-                    self.replies.push(Box::pin(async move {
-                        let answer = timeout(REQUEST_DEADLINE, answer).await;
-                        (channel, answer.ok().and_then(Result::ok))
-                    }));
-                } else {
-                    self.durable.counters.requests_dropped += 1;
-                }
-            }
-            control::Event::Message {
-                message:
-                    Message::Response {
-                        request_id,
-                        response,
-                    },
-                ..
-            } => self.answer(request_id, Ok(response)),
+                Message::Response {
+                    request_id,
+                    response,
+                } => self.answer(request_id, Ok(response)),
+            },
             control::Event::OutboundFailure {
                 request_id, error, ..
             } => {
@@ -515,6 +457,21 @@ impl<'a> Task<'a> {
         }
     }
 
+    fn on_request(&mut self, from: NodeId, bytes: Bytes, channel: ResponseChannel<Bytes>) {
+        let (reply, answer) = oneshot::channel();
+        let event = NetworkEvent::Request { from, bytes, reply };
+        if self.durable.may(from, Act::Request) != Ruling::Fine {
+            self.durable.counters.requests_limited += 1;
+        } else if self.durable.outbox.offer(event) {
+            self.replies.push(Box::pin(async move {
+                let answer = timeout(REQUEST_DEADLINE, answer).await;
+                (channel, answer.ok().and_then(Result::ok))
+            }));
+        } else {
+            self.durable.counters.requests_dropped += 1;
+        }
+    }
+
     fn on_tick(&mut self) {
         let now = (Instant::now(), SystemTime::now());
         let ran = now.0.duration_since(self.clocks.0);
@@ -527,11 +484,14 @@ impl<'a> Task<'a> {
         for node in self.durable.ended_bans() {
             self.lift_ban(node);
         }
-        for node in self.peers.with_old_surplus(now.0) {
-            self.close_all_but_best(node);
+        let settled = self.peers.values().filter(|peer| peer.is_settled(now.0));
+        for id in settled.flat_map(Peer::all_but_best) {
+            self.swarm.close_connection(id);
         }
         self.reserve_due(now.0);
-        self.cap_discovery();
+        let me = *self.swarm.local_peer_id();
+        let behaviour = self.swarm.behaviour_mut();
+        behaviour.cap_discovery(me, &self.listen_addresses);
         self.show();
     }
 
@@ -568,8 +528,8 @@ impl<'a> Task<'a> {
         }
     }
 
-    fn request(&mut self, node: NodeId, bytes: Bytes, reply: oneshot::Sender<RequestOutcome>) {
-        let Some(waiting) = self.peers.requests(node) else {
+    fn request(&mut self, node: NodeId, bytes: Bytes, reply: Reply<Bytes, RequestError>) {
+        let Some(waiting) = self.peers.get_mut(&node).map(|peer| &mut peer.requests) else {
             let _ = reply.send(Err(RequestError::NotConnected));
             return;
         };
@@ -583,10 +543,10 @@ impl<'a> Task<'a> {
         self.requests.insert(id, (node, reply));
     }
 
-    fn answer(&mut self, id: OutboundRequestId, outcome: RequestOutcome) {
+    fn answer(&mut self, id: OutboundRequestId, outcome: Result<Bytes, RequestError>) {
         if let Some((node, reply)) = self.requests.remove(&id) {
-            if let Some(waiting) = self.peers.requests(node) {
-                *waiting = waiting.saturating_sub(1);
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.requests = peer.requests.saturating_sub(1);
             }
             let _ = reply.send(outcome);
         }
@@ -608,22 +568,12 @@ impl<'a> Task<'a> {
         }
     }
 
-    fn close_all_but_best(&mut self, node: NodeId) {
-        for id in self.peers.all_but_best(node) {
-            self.swarm.close_connection(id);
-        }
-    }
-
     fn show(&mut self) {
-        let peers = self.peers.infos();
-        let mut addresses = self.listen_addresses.clone();
+        let peers = self.peers.iter().map(|(node, peer)| peer.info(*node));
         let others = self.external_addresses.iter();
-        addresses.extend(
-            others
-                .filter(|other| !self.listen_addresses.contains(other))
-                .cloned(),
-        );
-        self.durable.show(peers, addresses);
+        let others = others.filter(|other| !self.listen_addresses.contains(other));
+        let addresses = self.listen_addresses.iter().chain(others).cloned();
+        self.durable.show(peers.collect(), addresses.collect());
     }
 }
 

@@ -14,7 +14,6 @@
 //!   1       (one byte: accepted) →
 //! ```
 
-use std::future::Future;
 use std::io;
 use std::iter;
 use std::panic::AssertUnwindSafe;
@@ -52,7 +51,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 ///
 /// Peers that keep to the limits of the protocols above use at most 52: 32 control requests, 12
 /// bulk streams, and 8 of gossip, ping and identify. Each may hold 256 KiB in flight.
-const STREAMS_MAX: usize = 64;
+pub(crate) const STREAMS_MAX: usize = 64;
 
 /// The dialer's acceptance byte.
 const ACCEPTED: u8 = 1;
@@ -65,21 +64,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 #[cfg(target_os = "linux")]
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
-/// Builds a node's transport. Every connection passes `gate`. Relays require `circuits`.
-///
-/// **Errors**: [`noise::Error`] when the identity cannot sign.
-pub(crate) fn transport(
-    identity: &Identity,
-    gate: Arc<dyn Gate>,
-    circuits: Option<relay::client::Transport>,
-) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
-    with_streams(identity, gate, circuits, STREAMS_MAX)
-}
-
-/// Builds a transport with a custom stream limit, for testing a node against peers that ignore
-/// limits.
-///
-/// **Errors**: [`noise::Error`] when the identity cannot sign.
+/// Builds a node's transport, with `streams_max` streams per connection. Every connection passes
+/// `gate`. Relays require `circuits`. Fails if the identity cannot sign.
 pub fn with_streams(
     identity: &Identity,
     gate: Arc<dyn Gate>,
@@ -135,10 +121,7 @@ impl UpgradeInfo for Secured {
     }
 }
 
-impl<T> InboundConnectionUpgrade<T> for Secured
-where
-    T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<T> for Secured {
     type Output = (PeerId, noise::Output<T>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
@@ -146,16 +129,26 @@ where
     fn upgrade_inbound(self, socket: T, info: Self::Info) -> Self::Future {
         guarded(async move {
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;
-            listen(&*self.gate, node_of(&peer)?, &mut channel).await?;
+            let remote = node_of(&peer)?;
+            let hello = receive(&mut channel).await?;
+            let answer = self.gate.answer(remote, &hello).await;
+            send(&mut channel, &answer.reply).await?;
+            if !answer.admit {
+                // The dialer reads the reply before it sees the end.
+                channel.close().await?;
+                return Err(UpgradeError::Denied);
+            }
+            let mut verdict = [0];
+            channel.read_exact(&mut verdict).await?;
+            if verdict != [ACCEPTED] {
+                return Err(UpgradeError::NotAccepted);
+            }
             Ok((peer, channel))
         })
     }
 }
 
-impl<T> OutboundConnectionUpgrade<T> for Secured
-where
-    T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<T> for Secured {
     type Output = (PeerId, noise::Output<T>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
@@ -163,7 +156,13 @@ where
     fn upgrade_outbound(self, socket: T, info: Self::Info) -> Self::Future {
         guarded(async move {
             let (peer, mut channel) = self.noise.upgrade_outbound(socket, info).await?;
-            dial(&*self.gate, node_of(&peer)?, &mut channel).await?;
+            let remote = node_of(&peer)?;
+            send(&mut channel, &self.gate.hello(remote)).await?;
+            let reply = receive(&mut channel).await?;
+            let accepted = self.gate.accept(remote, &reply);
+            accepted.map_err(UpgradeError::Refused)?;
+            channel.write_all(&[ACCEPTED]).await?;
+            channel.flush().await?;
             Ok((peer, channel))
         })
     }
@@ -175,58 +174,17 @@ where
     F: Future<Output = Result<O, UpgradeError>> + Send + 'static,
 {
     let caught = AssertUnwindSafe(timeout(UPGRADE_DEADLINE, upgrade)).catch_unwind();
-    async move {
-        match caught.await {
-            Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) => Err(UpgradeError::Deadline),
-            Err(_) => Err(UpgradeError::Panicked),
-        }
-    }
-    .boxed()
+    Box::pin(async move {
+        let timed = caught.await.map_err(|_| UpgradeError::Panicked)?;
+        timed.map_err(|_| UpgradeError::Deadline)?
+    })
 }
 
 fn node_of(peer: &PeerId) -> Result<NodeId, UpgradeError> {
     NodeId::from_peer_id(peer).ok_or(UpgradeError::KeyType)
 }
 
-/// The dialer's half of the conversation.
-async fn dial<C>(gate: &dyn Gate, remote: NodeId, channel: &mut C) -> Result<(), UpgradeError>
-where
-    C: AsyncRead + AsyncWrite + Unpin,
-{
-    send(channel, &gate.hello(remote)).await?;
-    let reply = receive(channel).await?;
-    gate.accept(remote, &reply).map_err(UpgradeError::Refused)?;
-    channel.write_all(&[ACCEPTED]).await?;
-    channel.flush().await?;
-    Ok(())
-}
-
-/// The listener's half of the conversation.
-async fn listen<C>(gate: &dyn Gate, remote: NodeId, channel: &mut C) -> Result<(), UpgradeError>
-where
-    C: AsyncRead + AsyncWrite + Unpin,
-{
-    let hello = receive(channel).await?;
-    let answer = gate.answer(remote, &hello).await;
-    send(channel, &answer.reply).await?;
-    if !answer.admit {
-        // The dialer reads the reply before it sees the end.
-        channel.close().await?;
-        return Err(UpgradeError::Denied);
-    }
-    let mut verdict = [0];
-    channel.read_exact(&mut verdict).await?;
-    if verdict != [ACCEPTED] {
-        return Err(UpgradeError::NotAccepted);
-    }
-    Ok(())
-}
-
-async fn send<C>(channel: &mut C, message: &[u8]) -> Result<(), UpgradeError>
-where
-    C: AsyncWrite + Unpin,
-{
+async fn send<C: AsyncWrite + Unpin>(channel: &mut C, message: &[u8]) -> Result<(), UpgradeError> {
     let len = u16::try_from(message.len()).ok();
     let len = len.filter(|len| usize::from(*len) <= GATE_MESSAGE_LEN_MAX);
     let len = len.ok_or(UpgradeError::Length(message.len()))?;
@@ -236,10 +194,7 @@ where
     Ok(())
 }
 
-async fn receive<C>(channel: &mut C) -> Result<Vec<u8>, UpgradeError>
-where
-    C: AsyncRead + Unpin,
-{
+async fn receive<C: AsyncRead + Unpin>(channel: &mut C) -> Result<Vec<u8>, UpgradeError> {
     let mut len = [0; 2];
     channel.read_exact(&mut len).await?;
     let len = usize::from(u16::from_be_bytes(len));

@@ -3,24 +3,20 @@
 //! Inbound streams reach the node as ordinary events, so they are never lost. A stream over the
 //! peer's limit is reset on arrival.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::fmt::{Debug, Formatter, Result as FmtResult};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::core::upgrade::ReadyUpgrade;
-use libp2p::swarm::handler::{
-    ConnectionEvent, ConnectionHandler, ConnectionHandlerEvent, FullyNegotiatedInbound,
-    FullyNegotiatedOutbound,
-};
+use libp2p::swarm::handler::{ConnectionEvent, ConnectionHandler, ConnectionHandlerEvent};
 use libp2p::swarm::{
     ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, NotifyHandler, SubstreamProtocol,
-    THandler, THandlerInEvent, THandlerOutEvent, ToSwarm,
+    ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId, StreamProtocol};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{BulkStream, OpenError, STREAMS_IN_MAX, STREAMS_OUT_MAX};
 use crate::dialer::is_circuit;
@@ -41,23 +37,16 @@ pub(crate) enum Event {
 
 #[derive(Default)]
 pub(crate) struct Behaviour {
-    /// Open direct connections, oldest first.
-    connections: BTreeMap<NodeId, Vec<ConnectionId>>,
-    events: VecDeque<ToSwarm<Event, Open>>,
+    events: VecDeque<ToSwarm<Event, Opener>>,
 }
 
 impl Behaviour {
-    /// Opens a stream on the newest direct connection to `node` and sends the result to `opener`.
-    pub(crate) fn open(&mut self, node: NodeId, opener: Opener) {
-        let newest = self.connections.get(&node).and_then(|ids| ids.last());
-        let (Some(id), Some(peer_id)) = (newest, node.peer_id()) else {
-            let _ = opener.send(Err(OpenError::NotConnected));
-            return;
-        };
+    /// Opens a stream on a direct connection.
+    pub(crate) fn open(&mut self, peer_id: PeerId, connection: ConnectionId, opener: Opener) {
         self.events.push_back(ToSwarm::NotifyHandler {
             peer_id,
-            handler: NotifyHandler::One(*id),
-            event: Open(opener),
+            handler: NotifyHandler::One(connection),
+            event: opener,
         });
     }
 }
@@ -65,12 +54,18 @@ impl Behaviour {
 /// Creates a connection handler. Relayed connections accept no bulk streams, to save their byte
 /// budget.
 fn handler(peer: PeerId, address: &Multiaddr) -> Result<Handler, ConnectionDenied> {
-    let node = NodeId::from_peer_id(&peer).ok_or_else(|| ConnectionDenied::new(NoNode))?;
+    // The transport already rejects other keys.
+    let no_node = || ConnectionDenied::new("the peer's key is not a node key");
     let inbound = match is_circuit(address) {
         true => 0,
         false => STREAMS_IN_MAX,
     };
-    Ok(Handler::new(node, inbound))
+    Ok(Handler {
+        node: NodeId::from_peer_id(&peer).ok_or_else(no_node)?,
+        outbound: Arc::new(Semaphore::new(STREAMS_OUT_MAX)),
+        inbound: Arc::new(Semaphore::new(inbound)),
+        events: VecDeque::new(),
+    })
 }
 
 impl NetworkBehaviour for Behaviour {
@@ -83,7 +78,7 @@ impl NetworkBehaviour for Behaviour {
         peer: PeerId,
         local: &Multiaddr,
         _: &Multiaddr,
-    ) -> Result<THandler<Self>, ConnectionDenied> {
+    ) -> Result<Handler, ConnectionDenied> {
         handler(peer, local)
     }
 
@@ -94,62 +89,18 @@ impl NetworkBehaviour for Behaviour {
         remote: &Multiaddr,
         _: Endpoint,
         _: PortUse,
-    ) -> Result<THandler<Self>, ConnectionDenied> {
+    ) -> Result<Handler, ConnectionDenied> {
         handler(peer, remote)
     }
 
-    fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
-        match event {
-            FromSwarm::ConnectionEstablished(made) if made.endpoint.is_relayed() => {}
-            FromSwarm::ConnectionEstablished(made) => {
-                if let Some(node) = NodeId::from_peer_id(&made.peer_id) {
-                    let ids = self.connections.entry(node).or_default();
-                    ids.push(made.connection_id);
-                }
-            }
-            FromSwarm::ConnectionClosed(closed) => {
-                if let Some(node) = NodeId::from_peer_id(&closed.peer_id)
-                    && let Some(ids) = self.connections.get_mut(&node)
-                {
-                    ids.retain(|id| *id != closed.connection_id);
-                    if ids.is_empty() {
-                        self.connections.remove(&node);
-                    }
-                }
-            }
-            // Addresses and failed attempts make no difference here.
-            _ => {}
-        }
-    }
+    fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}
 
-    fn on_connection_handler_event(
-        &mut self,
-        _: PeerId,
-        _: ConnectionId,
-        event: THandlerOutEvent<Self>,
-    ) {
+    fn on_connection_handler_event(&mut self, _: PeerId, _: ConnectionId, event: Event) {
         self.events.push_back(ToSwarm::GenerateEvent(event));
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Event, THandlerInEvent<Self>>> {
-        match self.events.pop_front() {
-            Some(event) => Poll::Ready(event),
-            None => Poll::Pending,
-        }
-    }
-}
-
-/// The peer's key is not a node key. The transport already rejects these peers.
-#[derive(Debug, thiserror::Error)]
-#[error("the peer's key is not a node key")]
-struct NoNode;
-
-/// Asks a connection for a stream.
-pub(crate) struct Open(Opener);
-
-impl Debug for Open {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.write_str("Open")
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Event, Opener>> {
+        self.events.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -159,35 +110,23 @@ pub(crate) struct Handler {
     outbound: Arc<Semaphore>,
     inbound: Arc<Semaphore>,
     /// At most one event per accepted or requested stream.
-    events: VecDeque<ConnectionHandlerEvent<ReadyUpgrade<StreamProtocol>, Pending, Event>>,
+    events: VecDeque<HandlerEvent>,
 }
 
 /// A stream that is being negotiated, with the slot it takes.
-pub(crate) struct Pending {
-    opener: Opener,
-    slot: tokio::sync::OwnedSemaphorePermit,
-}
-
-impl Handler {
-    fn new(node: NodeId, inbound: usize) -> Handler {
-        Handler {
-            node,
-            outbound: Arc::new(Semaphore::new(STREAMS_OUT_MAX)),
-            inbound: Arc::new(Semaphore::new(inbound)),
-            events: VecDeque::new(),
-        }
-    }
-}
+type Pending = (Opener, OwnedSemaphorePermit);
+type Upgrade = ReadyUpgrade<StreamProtocol>;
+type HandlerEvent = ConnectionHandlerEvent<Upgrade, Pending, Event>;
 
 impl ConnectionHandler for Handler {
-    type FromBehaviour = Open;
+    type FromBehaviour = Opener;
     type ToBehaviour = Event;
-    type InboundProtocol = ReadyUpgrade<StreamProtocol>;
-    type OutboundProtocol = ReadyUpgrade<StreamProtocol>;
+    type InboundProtocol = Upgrade;
+    type OutboundProtocol = Upgrade;
     type InboundOpenInfo = ();
     type OutboundOpenInfo = Pending;
 
-    fn listen_protocol(&self) -> SubstreamProtocol<Self::InboundProtocol> {
+    fn listen_protocol(&self) -> SubstreamProtocol<Upgrade> {
         SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), ())
     }
 
@@ -195,56 +134,39 @@ impl ConnectionHandler for Handler {
         true
     }
 
-    fn on_behaviour_event(&mut self, Open(opener): Open) {
-        match Arc::clone(&self.outbound).try_acquire_owned() {
-            Ok(slot) => {
-                let protocol =
-                    SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), Pending { opener, slot });
-                self.events
-                    .push_back(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
-            }
-            Err(_) => {
-                let _ = opener.send(Err(OpenError::TooMany));
-            }
-        }
+    fn on_behaviour_event(&mut self, opener: Opener) {
+        let Ok(slot) = Arc::clone(&self.outbound).try_acquire_owned() else {
+            let _ = opener.send(Err(OpenError::TooMany));
+            return;
+        };
+        let protocol = SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), (opener, slot));
+        self.events
+            .push_back(HandlerEvent::OutboundSubstreamRequest { protocol });
     }
 
-    fn on_connection_event(
-        &mut self,
-        event: ConnectionEvent<'_, Self::InboundProtocol, Self::OutboundProtocol, (), Pending>,
-    ) {
+    fn on_connection_event(&mut self, event: ConnectionEvent<'_, Upgrade, Upgrade, (), Pending>) {
         match event {
-            ConnectionEvent::FullyNegotiatedInbound(FullyNegotiatedInbound {
-                protocol, ..
-            }) => {
+            ConnectionEvent::FullyNegotiatedInbound(stream) => {
                 let event = match Arc::clone(&self.inbound).try_acquire_owned() {
-                    Ok(slot) => Event::Opened(BulkStream::new(self.node, protocol, slot)),
+                    Ok(slot) => Event::Opened(BulkStream::new(self.node, stream.protocol, slot)),
                     Err(_) => Event::Surplus(self.node),
                 };
-                self.events
-                    .push_back(ConnectionHandlerEvent::NotifyBehaviour(event));
+                self.events.push_back(HandlerEvent::NotifyBehaviour(event));
             }
-            ConnectionEvent::FullyNegotiatedOutbound(FullyNegotiatedOutbound {
-                protocol,
-                info: Pending { opener, slot },
-            }) => {
-                let _ = opener.send(Ok(BulkStream::new(self.node, protocol, slot)));
+            ConnectionEvent::FullyNegotiatedOutbound(stream) => {
+                let (opener, slot) = stream.info;
+                let _ = opener.send(Ok(BulkStream::new(self.node, stream.protocol, slot)));
             }
             ConnectionEvent::DialUpgradeError(error) => {
-                let _ = error.info.opener.send(Err(OpenError::Unsupported));
+                let (opener, _) = error.info;
+                let _ = opener.send(Err(OpenError::Unsupported));
             }
             // Addresses and protocols of the peer make no difference here.
             _ => {}
         }
     }
 
-    fn poll(
-        &mut self,
-        _: &mut Context<'_>,
-    ) -> Poll<ConnectionHandlerEvent<Self::OutboundProtocol, Pending, Event>> {
-        match self.events.pop_front() {
-            Some(event) => Poll::Ready(event),
-            None => Poll::Pending,
-        }
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<HandlerEvent> {
+        self.events.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
 }

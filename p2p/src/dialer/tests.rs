@@ -17,6 +17,24 @@ fn dialer() -> (Dialer, Instant) {
     (Dialer::new(node(0), 7), Instant::now())
 }
 
+/// A dialer with an address for each of the nodes 1 to `count`.
+fn knowing(count: u8, origin: Origin) -> (Dialer, Instant) {
+    let (mut dialer, now) = dialer();
+    for seed in 1..=count {
+        dialer.add(now, &named(1, node(seed)), origin);
+    }
+    (dialer, now)
+}
+
+fn having_lost(count: u8) -> (Dialer, Instant) {
+    let (mut dialer, now) = knowing(count, Origin::Remembered);
+    for seed in 1..=count {
+        dialer.connected(now, node(seed), None);
+        dialer.disconnected(now, node(seed));
+    }
+    (dialer, now)
+}
+
 /// Fails every dial that is due within `time`. Returns their number.
 fn fail_for(dialer: &mut Dialer, start: Instant, time: Duration) -> usize {
     let mut count = 0;
@@ -31,9 +49,8 @@ fn fail_for(dialer: &mut Dialer, start: Instant, time: Duration) -> usize {
 
 #[test]
 fn a_configured_address_is_dialed_at_once_and_not_twice() {
-    let (mut dialer, now) = dialer();
-    dialer.learn(now, &named(1, node(1)), Origin::Configured);
-    dialer.learn(now, &named(2, node(1)), Origin::Configured);
+    let (mut dialer, now) = knowing(1, Origin::Configured);
+    dialer.add(now, &named(2, node(1)), Origin::Configured);
     let due = dialer.due(now, 10);
     assert_eq!(due.len(), 1);
     assert_eq!(due[0].target, Target::Node(node(1)));
@@ -44,8 +61,7 @@ fn a_configured_address_is_dialed_at_once_and_not_twice() {
 
 #[test]
 fn pauses_grow_and_are_bounded() {
-    let (mut dialer, now) = dialer();
-    dialer.learn(now, &named(1, node(1)), Origin::Configured);
+    let (mut dialer, now) = knowing(1, Origin::Configured);
     let first_minute = fail_for(&mut dialer, now, Duration::from_secs(60));
     assert!((4..=8).contains(&first_minute), "{first_minute}");
     let day = Duration::from_secs(24 * 3600);
@@ -56,19 +72,18 @@ fn pauses_grow_and_are_bounded() {
 
 #[test]
 fn refused_dial_is_not_retried_within_half_a_minute() {
-    let (mut dialer, now) = dialer();
-    dialer.learn(now, &named(1, node(1)), Origin::Configured);
+    let (mut dialer, now) = knowing(1, Origin::Configured);
     let due = dialer.due(now, 1);
     dialer.refused(now, &due[0].target);
     assert!(dialer.next_wake().unwrap() >= now + PAUSE_REFUSED / 2);
-    dialer.learn(now, &named(2, node(1)), Origin::Discovered);
+    dialer.add(now, &named(2, node(1)), Origin::Discovered);
     assert!(dialer.next_wake().unwrap() >= now + PAUSE_REFUSED / 2);
 }
 
 #[test]
 fn a_lost_peer_is_dialed_again_within_a_second() {
     let (mut dialer, now) = dialer();
-    dialer.learn(now, &at(1), Origin::Configured);
+    dialer.add(now, &at(1), Origin::Configured);
     let due = dialer.due(now, 1);
     dialer.connected(now, node(1), Some(&due[0].target));
     assert_eq!(dialer.next_wake(), None);
@@ -79,41 +94,22 @@ fn a_lost_peer_is_dialed_again_within_a_second() {
 /// After a ten-minute partition, peers are retried within seconds, or immediately once one returns.
 #[test]
 fn c9_lost_peers_are_found_soon_after_a_partition_heals() {
-    let (mut dialer, now) = dialer();
-    for seed in 1..=4 {
-        dialer.learn(now, &named(1, node(seed)), Origin::Remembered);
-        dialer.connected(now, node(seed), None);
-        dialer.disconnected(now, node(seed));
-    }
+    let (mut dialer, now) = having_lost(4);
     // A node that was never connected.
-    dialer.learn(now, &named(1, node(5)), Origin::Remembered);
+    dialer.add(now, &named(1, node(5)), Origin::Remembered);
     fail_for(&mut dialer, now, Duration::from_secs(600));
     let healed = now + Duration::from_secs(600);
-    let mut waits = Vec::new();
     for seed in 1..=4 {
         let entry = &dialer.targets[&Target::Node(node(seed))];
-        let State::Waiting(at) = entry.state else {
-            panic!("it is waited for");
-        };
-        waits.push(at.saturating_duration_since(healed));
+        assert!(entry.next_dial().unwrap() <= healed + PAUSE_LOST_MAX.mul_f64(1.5));
     }
-    assert!(
-        waits
-            .iter()
-            .all(|wait| *wait <= PAUSE_LOST_MAX.mul_f64(1.5))
-    );
     dialer.connected(healed, node(1), None);
     assert_eq!(dialer.due(healed + SPREAD, 100).len(), 4);
 }
 
 #[test]
 fn a_node_that_refuses_is_not_tried_again_because_another_one_is_back() {
-    let (mut dialer, now) = dialer();
-    for seed in 1..=2 {
-        dialer.learn(now, &named(1, node(seed)), Origin::Remembered);
-        dialer.connected(now, node(seed), None);
-        dialer.disconnected(now, node(seed));
-    }
+    let (mut dialer, now) = having_lost(2);
     let second = now + Duration::from_secs(1);
     let due = dialer.due(second, 10);
     assert_eq!(due.len(), 2);
@@ -132,10 +128,7 @@ fn a_node_that_refuses_is_not_tried_again_because_another_one_is_back() {
 
 #[test]
 fn a_changed_network_makes_everybody_due() {
-    let (mut dialer, now) = dialer();
-    for seed in 1..=8 {
-        dialer.learn(now, &named(1, node(seed)), Origin::Configured);
-    }
+    let (mut dialer, now) = knowing(8, Origin::Configured);
     fail_for(&mut dialer, now, Duration::from_secs(3600));
     let later = now + Duration::from_secs(3600);
     dialer.network_changed(later);
@@ -147,7 +140,7 @@ fn of_two_nodes_that_discover_each_other_one_waits() {
     let now = Instant::now();
     let first = |me: u8, other: u8| {
         let mut dialer = Dialer::new(node(me), 7);
-        dialer.learn(now, &named(1, node(other)), Origin::Discovered);
+        dialer.add(now, &named(1, node(other)), Origin::Discovered);
         dialer.next_wake().unwrap() - now
     };
     let (one, two) = (first(1, 2), first(2, 1));
@@ -169,38 +162,39 @@ fn invalid_addresses_are_ignored() {
         "/dns4/host",
         "/p2p/QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N",
     ] {
-        dialer.learn(now, &text.parse().unwrap(), Origin::Configured);
+        dialer.add(now, &text.parse().unwrap(), Origin::Configured);
     }
-    dialer.learn(now, &named(1, node(0)), Origin::Configured);
+    dialer.add(now, &named(1, node(0)), Origin::Configured);
     let long = format!("/dns4/{}/tcp/1", "a".repeat(ADDRESS_LEN_MAX));
-    dialer.learn(now, &long.parse().unwrap(), Origin::Configured);
+    dialer.add(now, &long.parse().unwrap(), Origin::Configured);
     assert_eq!(dialer.known().count(), 0);
 }
 
 #[test]
 fn discovery_does_not_evict_configured_or_new_targets() {
-    let (mut dialer, now) = dialer();
-    dialer.learn(now, &named(1, node(1)), Origin::Configured);
+    let (mut dialer, now) = knowing(1, Origin::Configured);
     for port in 1..=2 * u16::try_from(TARGETS_MAX).unwrap() {
-        dialer.learn(now, &at(port), Origin::Discovered);
+        dialer.add(now, &at(port), Origin::Discovered);
     }
     assert_eq!(dialer.targets.len(), TARGETS_MAX);
     assert!(dialer.targets.contains_key(&Target::Node(node(1))));
     for port in 1..=100 {
-        dialer.learn(now, &named(port, node(1)), Origin::Remembered);
+        dialer.add(now, &named(port, node(1)), Origin::Remembered);
     }
-    assert_eq!(dialer.addresses(node(1)).len(), ADDRESSES_MAX);
+    assert_eq!(
+        dialer.targets[&Target::Node(node(1))].addresses.len(),
+        ADDRESSES_MAX
+    );
 }
 
 #[test]
 fn known_addresses_round_trip() {
-    let (mut dialer, now) = dialer();
-    dialer.learn(now, &named(1, node(1)), Origin::Configured);
-    dialer.learn(now, &named(2, node(2)), Origin::Remembered);
-    dialer.learn(now, &at(3), Origin::Configured);
+    let (mut dialer, now) = knowing(1, Origin::Configured);
+    dialer.add(now, &named(2, node(2)), Origin::Remembered);
+    dialer.add(now, &at(3), Origin::Configured);
     let mut again = Dialer::new(node(0), 7);
     for (address, origin) in dialer.known() {
-        again.learn(now, &address, origin);
+        again.add(now, &address, origin);
     }
     assert!(again.known().eq(dialer.known()));
 }
@@ -209,7 +203,7 @@ fn known_addresses_round_trip() {
 fn attempts_at_a_time_are_bounded() {
     let (mut dialer, now) = dialer();
     for port in 1..=100 {
-        dialer.learn(now, &at(port), Origin::Configured);
+        dialer.add(now, &at(port), Origin::Configured);
     }
     assert_eq!(dialer.due(now, 3).len(), 3);
     assert_eq!(dialer.due(now, 100).len(), DIALS_MAX - 3);
@@ -225,7 +219,7 @@ fn discovered_nodes_are_dialed_a_few_at_a_time() {
         seed[..4].copy_from_slice(&number.to_be_bytes());
         let peer = Identity::from_seed(seed).peer_id();
         let address = format!("/ip4/10.1.2.3/tcp/7746/p2p/{peer}");
-        dialer.learn(now, &address.parse().unwrap(), Origin::Discovered);
+        dialer.add(now, &address.parse().unwrap(), Origin::Discovered);
     }
     let mut dialed = |after: u64| {
         let now = now + Duration::from_secs(after);
@@ -258,17 +252,16 @@ fn made_up_nodes_delay_others_by_a_minute_at_most() {
 fn reported_address_evicts_no_other() {
     let (mut dialer, now) = dialer();
     for port in 1..=ADDRESSES_MAX as u16 {
-        dialer.learn(now, &named(port, node(1)), Origin::Remembered);
+        dialer.add(now, &named(port, node(1)), Origin::Remembered);
     }
-    let known = dialer.addresses(node(1)).to_vec();
-    dialer.learn(now, &named(99, node(1)), Origin::Told);
-    assert_eq!(dialer.addresses(node(1)), known);
+    let known = dialer.targets[&Target::Node(node(1))].addresses.to_vec();
+    dialer.add(now, &named(99, node(1)), Origin::Reported);
+    assert_eq!(dialer.targets[&Target::Node(node(1))].addresses, known);
 }
 
 #[test]
 fn reported_node_is_dialed() {
-    let (mut dialer, now) = dialer();
-    dialer.learn(now, &named(1, node(1)), Origin::Told);
+    let (mut dialer, now) = knowing(1, Origin::Reported);
     let due = dialer.due(now + COURTESY + SPREAD, 10);
     assert_eq!(due.len(), 1);
     assert_eq!(due[0].target, Target::Node(node(1)));
@@ -280,7 +273,7 @@ fn all_were_tried_once_each_is_connected_or_has_failed() {
     let (mut dialer, now) = dialer();
     assert!(dialer.has_tried_all(), "there is nobody");
     for seed in 1..=3 {
-        dialer.learn(now, &named(1, node(seed)), Origin::Configured);
+        dialer.add(now, &named(1, node(seed)), Origin::Configured);
     }
     assert_eq!(dialer.due(now, 10).len(), 3);
     dialer.connected(now, node(1), None);

@@ -9,49 +9,23 @@ use tokio::sync::oneshot;
 use crate::bulk::{BulkStream, OpenError};
 use crate::ids::NodeId;
 use crate::network::error::{DialError, PublishError, RequestError};
-use crate::network::event::{GossipToken, Verdict};
+use crate::network::event::GossipToken;
 use crate::network::options::Topic;
+use crate::replica::Verdict;
+
+pub(crate) type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 
 /// A command for the network task. If it is dropped unanswered, the caller gets `Unavailable`.
 #[derive(Debug)]
 pub(crate) enum Command {
-    Publish {
-        topic: Topic,
-        bytes: Bytes,
-        reply: oneshot::Sender<Result<(), PublishError>>,
-    },
-    Report {
-        token: GossipToken,
-        verdict: Verdict,
-    },
-    Request {
-        node: NodeId,
-        bytes: Bytes,
-        reply: oneshot::Sender<Result<Bytes, RequestError>>,
-    },
-    OpenBulk {
-        node: NodeId,
-        reply: oneshot::Sender<Result<BulkStream, OpenError>>,
-    },
-    Dial {
-        address: Multiaddr,
-        reply: oneshot::Sender<Result<NodeId, DialError>>,
-    },
-    Learn {
-        addresses: Vec<Multiaddr>,
-    },
-    Suggest {
-        addresses: Vec<Multiaddr>,
-    },
+    Publish(Topic, Bytes, Reply<(), PublishError>),
+    Report(GossipToken, Verdict),
+    Request(NodeId, Bytes, Reply<Bytes, RequestError>),
+    OpenBulk(NodeId, Reply<BulkStream, OpenError>),
+    Dial(Multiaddr, Reply<NodeId, DialError>),
+    Suggest(Vec<Multiaddr>),
     Retry,
-    Ban {
-        node: NodeId,
-        time: Duration,
-        why: String,
-    },
-    Disconnect {
-        node: NodeId,
-    },
+    Ban(NodeId, Duration, String),
     Shutdown,
     #[cfg(test)]
     Panic,

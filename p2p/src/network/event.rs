@@ -9,7 +9,6 @@ use tokio::sync::oneshot;
 use crate::bulk::BulkStream;
 use crate::ids::NodeId;
 use crate::network::options::Topic;
-use crate::replica;
 
 /// An event from the network. At most [`super::EVENTS_MAX`] are queued. Drops are counted in [`super::Counters`].
 #[derive(Debug)]
@@ -114,25 +113,4 @@ pub enum Direction {
 pub struct GossipToken {
     pub(crate) id: MessageId,
     pub(crate) from: NodeId,
-}
-
-/// The result of validating a gossip message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Valid: forward the message.
-    Accept,
-    /// Drop the message without penalty.
-    Ignore,
-    /// Invalid: penalise the forwarding peer, which is ignored after a few rejections.
-    Reject,
-}
-
-impl From<replica::Verdict> for Verdict {
-    fn from(verdict: replica::Verdict) -> Verdict {
-        match verdict {
-            replica::Verdict::Accept => Verdict::Accept,
-            replica::Verdict::Ignore => Verdict::Ignore,
-            replica::Verdict::Reject => Verdict::Reject,
-        }
-    }
 }

@@ -1,12 +1,11 @@
 //! The settings of a network.
 
-use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::sync::Arc;
 
 use libp2p::Multiaddr;
 
 /// Options for starting the network.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct NetworkOptions {
     /// Listen addresses, like `/ip4/0.0.0.0/tcp/0`. TCP only.
     pub listen: Vec<Multiaddr>,
@@ -31,34 +30,10 @@ pub struct NetworkOptions {
     pub autonat: bool,
     /// Gossip topics, at most [`TOPICS_MAX`]. Other topics are not forwarded.
     pub topics: Vec<Topic>,
-    /// Name and version shown to peers.
+    /// Name and version shown to peers; if empty, those of this program.
     pub agent: String,
-    /// Memory of the process beyond which new connections are denied, in bytes.
-    pub memory_bytes_max: Option<usize>,
     /// Decides jitter; different for every node and start.
     pub seed: u64,
-}
-
-impl Default for NetworkOptions {
-    /// No peers and no listen addresses.
-    fn default() -> NetworkOptions {
-        NetworkOptions {
-            listen: Vec::new(),
-            peers: Vec::new(),
-            remembered: Vec::new(),
-            mdns: false,
-            external: Vec::new(),
-            relay_client: false,
-            relays: Vec::new(),
-            relay_server: false,
-            hole_punching: false,
-            autonat: false,
-            topics: Vec::new(),
-            agent: concat!("attic-node/", env!("CARGO_PKG_VERSION")).to_owned(),
-            memory_bytes_max: None,
-            seed: 0,
-        }
-    }
 }
 
 impl NetworkOptions {
@@ -81,12 +56,6 @@ impl Topic {
     /// Its name.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl Display for Topic {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.write_str(&self.0)
     }
 }
 

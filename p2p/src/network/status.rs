@@ -62,8 +62,6 @@ pub struct Counters {
     pub inbound_failed: u64,
     /// Dials that reached no node.
     pub dials_failed: u64,
-    /// Dials that either side refused.
-    pub dials_refused: u64,
     /// Gossip messages dropped because the node did not take them in time.
     pub gossip_dropped: u64,
     /// Gossip messages dropped because their sender sent too many.
@@ -84,6 +82,4 @@ pub struct Counters {
     pub circuits_carried: u64,
     /// Successful hole punches.
     pub punched: u64,
-    /// Failed hole punches.
-    pub punches_failed: u64,
 }

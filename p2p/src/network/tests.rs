@@ -27,11 +27,12 @@ struct Node {
     events: mpsc::Receiver<NetworkEvent>,
 }
 
-async fn start(seed: u8) -> Node {
+async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
     let identity = Identity::from_seed([seed; 32]);
     let id = identity.node_id();
     let options = NetworkOptions {
         listen: vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()],
+        peers,
         ..NetworkOptions::default()
     };
     let (network, mut events) = Network::start(options, Arc::new(Everybody), identity).unwrap();
@@ -60,9 +61,16 @@ async fn wait<T>(node: &mut Node, pick: impl Fn(NetworkEvent) -> Option<T>) -> T
     waited.await.expect("an event in time")
 }
 
+fn bulk(event: NetworkEvent) -> Option<BulkStream> {
+    match event {
+        NetworkEvent::Bulk { stream, .. } => Some(stream),
+        _ => None,
+    }
+}
+
 /// Asserts that `victim` still serves another peer.
 async fn assert_serves(victim: &mut Node) {
-    let other = start(99).await;
+    let other = start(99, Vec::new()).await;
     let (id, address) = (victim.id, victim.address.clone());
     assert_eq!(other.network.dial(address).await, Ok(id));
     let question = Bytes::from_static(b"well?");
@@ -111,19 +119,15 @@ async fn node_survives_a_thousand_streams() {
     let complete = negotiated("/attic-node/bulk/1", b"");
     // Streams that finish protocol negotiation, and streams that stall in it.
     for (seed, begin, bulk_max) in [(2, complete, 8), (3, b"\x13/multi".to_vec(), 0)] {
-        let mut victim = start(1).await;
+        let mut victim = start(1, Vec::new()).await;
         let muxer = connect(seed, victim.address.clone()).await;
         let (opened, mut watched) = watch::channel(0);
         let hostile = tokio::spawn(hold_streams(muxer, 1000, begin, opened));
         // All are open, or the connection is over.
         let all = watched.wait_for(|opened| *opened == 1000);
         let _ = timeout(PATIENCE, all).await.expect("an end in time");
-        let mut bulk = Vec::new();
-        while let Ok(event) = victim.events.try_recv() {
-            if let NetworkEvent::Bulk { stream, .. } = event {
-                bulk.push(stream);
-            }
-        }
+        let events = std::iter::from_fn(|| victim.events.try_recv().ok());
+        let bulk: Vec<_> = events.filter_map(bulk).collect();
         assert!(bulk.len() <= bulk_max, "{} bulk streams", bulk.len());
         assert_serves(&mut victim).await;
         assert_eq!(victim.network.status().counters.restarts, 0);
@@ -133,19 +137,13 @@ async fn node_survives_a_thousand_streams() {
 
 #[tokio::test]
 async fn surplus_bulk_streams_are_reset_and_the_others_live() {
-    let mut victim = start(1).await;
+    let mut victim = start(1, Vec::new()).await;
     let muxer = connect(2, victim.address.clone()).await;
     let begin = negotiated("/attic-node/bulk/1", b"");
     let hostile = tokio::spawn(hold_streams(muxer, 20, begin, watch::channel(0).0));
     let mut streams = Vec::new();
     for _ in 0..8 {
-        streams.push(
-            wait(&mut victim, |event| match event {
-                NetworkEvent::Bulk { stream, .. } => Some(stream),
-                _ => None,
-            })
-            .await,
-        );
+        streams.push(wait(&mut victim, bulk).await);
     }
     assert_serves(&mut victim).await;
     // Shown within a second.
@@ -158,7 +156,7 @@ async fn surplus_bulk_streams_are_reset_and_the_others_live() {
 
 #[tokio::test]
 async fn node_survives_garbage_on_streams() {
-    let mut victim = start(1).await;
+    let mut victim = start(1, Vec::new()).await;
     let oversized = [0xff; 64];
     for (seed, first) in [
         (2, vec![0xff; 200]),
@@ -175,15 +173,11 @@ async fn node_survives_garbage_on_streams() {
 
 #[tokio::test]
 async fn an_oversized_frame_is_refused_before_it_is_read() {
-    let mut victim = start(1).await;
+    let mut victim = start(1, Vec::new()).await;
     let muxer = connect(2, victim.address.clone()).await;
     let begin = negotiated("/attic-node/bulk/1", &[0xff; 64]);
     let hostile = tokio::spawn(hold_streams(muxer, 1, begin, watch::channel(0).0));
-    let stream = wait(&mut victim, |event| match event {
-        NetworkEvent::Bulk { stream, .. } => Some(stream),
-        _ => None,
-    });
-    let (_, mut receiver) = stream.await.split();
+    let (_, mut receiver) = wait(&mut victim, bulk).await.split();
     let received = timeout(PATIENCE, receiver.receive()).await.unwrap();
     assert!(
         matches!(received, Err(crate::bulk::BulkError::Length(0xffff_ffff))),
@@ -194,7 +188,7 @@ async fn an_oversized_frame_is_refused_before_it_is_read() {
 
 #[tokio::test]
 async fn node_survives_garbage_on_the_socket() {
-    let mut victim = start(1).await;
+    let mut victim = start(1, Vec::new()).await;
     let port = victim.address.iter().find_map(|part| match part {
         libp2p::multiaddr::Protocol::Tcp(port) => Some(port),
         _ => None,
@@ -217,9 +211,8 @@ async fn node_survives_garbage_on_the_socket() {
 
 #[tokio::test]
 async fn network_restarts_after_a_panic() {
-    let mut a = start(1).await;
-    let mut b = start(2).await;
-    b.network.learn(vec![a.address.clone()]).await;
+    let mut a = start(1, Vec::new()).await;
+    let mut b = start(2, vec![a.address.clone()]).await;
     let up = |event| matches!(event, NetworkEvent::PeerUp { .. }).then_some(());
     let down = |event| matches!(event, NetworkEvent::PeerDown { .. }).then_some(());
     wait(&mut a, up).await;

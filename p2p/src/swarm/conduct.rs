@@ -5,7 +5,7 @@
 //! Accounts outlive connections, so reconnecting does not reset them.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::ids::NodeId;
 use crate::network::event::Misbehaviour;
@@ -23,55 +23,11 @@ pub(crate) enum Act {
 /// The result of a rate limit check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ruling {
-    /// Allowed.
     Fine,
     /// Over the rate limit.
     TooMany,
     /// A flood that must be reported to the node.
     Misbehaves(Misbehaviour),
-}
-
-/// Token bucket parameters.
-#[derive(Clone, Copy, Debug)]
-struct Allowance {
-    burst: f64,
-    per_second: f64,
-}
-
-impl Act {
-    /// The limit above which actions are dropped.
-    fn allowance(self) -> Allowance {
-        let (burst, per_second) = match self {
-            Act::Gossip => (1024.0, 256.0),
-            Act::Request => (2048.0, 1024.0),
-            // The caller has refused it already.
-            Act::Surplus => (0.0, 0.0),
-            Act::Connection => (f64::MAX, 0.0),
-        };
-        Allowance { burst, per_second }
-    }
-
-    /// The limit above which a peer misbehaves. An honest peer forwards only the gossip it accepts
-    /// from its eight neighbours, requests no more than a fast client does, and reconnects at most
-    /// once a second.
-    fn patience(self) -> Allowance {
-        let (burst, per_second) = match self {
-            Act::Gossip => (8192.0, 2048.0),
-            Act::Request => (65_536.0, 4096.0),
-            Act::Surplus => (256.0, 8.0),
-            Act::Connection => (120.0, 1.0),
-        };
-        Allowance { burst, per_second }
-    }
-
-    fn misbehaviour(self) -> Misbehaviour {
-        match self {
-            Act::Gossip => Misbehaviour::GossipFlood,
-            Act::Request => Misbehaviour::RequestFlood,
-            Act::Surplus => Misbehaviour::StreamFlood,
-            Act::Connection => Misbehaviour::ConnectionFlood,
-        }
-    }
 }
 
 /// The peers' token buckets, at most [`ACCOUNTS_MAX`]. Refilled accounts are dropped, so roughly
@@ -81,43 +37,35 @@ pub(crate) struct Conduct {
     accounts: BTreeMap<(NodeId, Act), Account>,
 }
 
-/// Two buckets, as of `then`.
-#[derive(Clone, Copy, Debug)]
-struct Account {
-    allowance: f64,
-    patience: f64,
-    then: Instant,
-}
-
 impl Conduct {
     /// Charges a peer for an act.
-    pub(crate) fn judge(&mut self, now: Instant, node: NodeId, act: Act) -> Ruling {
+    pub(crate) fn charge(&mut self, now: Instant, node: NodeId, act: Act) -> Ruling {
         if self.accounts.len() >= ACCOUNTS_MAX && !self.accounts.contains_key(&(node, act)) {
             self.forget_full(now);
         }
         let full = Account::full(act, now);
         let account = self.accounts.entry((node, act)).or_insert(full);
-        account.fill(act, now);
-        let fine = take(&mut account.allowance);
-        match take(&mut account.patience) {
-            false => Ruling::Misbehaves(act.misbehaviour()),
+        account.fill(now);
+        let fine = account.allowance.take();
+        match account.patience.take() {
+            false => Ruling::Misbehaves(account.offence),
             true if fine => Ruling::Fine,
             true => Ruling::TooMany,
         }
     }
 
     /// Refills the large bucket after a report, so that the next report takes another flood.
-    pub(crate) fn told(&mut self, now: Instant, node: NodeId, act: Act) {
+    pub(crate) fn reported(&mut self, node: NodeId, act: Act) {
         if let Some(account) = self.accounts.get_mut(&(node, act)) {
-            account.patience = Account::full(act, now).patience;
+            account.patience.level = account.patience.burst;
         }
     }
 
     /// Drops refilled accounts, or all accounts if that makes no room.
     fn forget_full(&mut self, now: Instant) {
-        self.accounts.retain(|(_, act), account| {
-            account.fill(*act, now);
-            account.patience < act.patience().burst
+        self.accounts.retain(|_, account| {
+            account.fill(now);
+            account.patience.level < account.patience.burst
         });
         if self.accounts.len() >= ACCOUNTS_MAX {
             self.accounts.clear();
@@ -125,33 +73,65 @@ impl Conduct {
     }
 }
 
+/// Two buckets, as of `then`.
+#[derive(Debug)]
+struct Account {
+    allowance: Bucket,
+    patience: Bucket,
+    offence: Misbehaviour,
+    then: Instant,
+}
+
 impl Account {
+    /// Limits are (burst, per second): acts beyond `allowance` are dropped, beyond `patience`
+    /// reported. An honest peer forwards only the gossip it accepts from its eight neighbours,
+    /// requests no more than a fast client does, and reconnects at most once a second.
     fn full(act: Act, then: Instant) -> Account {
+        use Misbehaviour::{ConnectionFlood, GossipFlood, RequestFlood, StreamFlood};
+        let (allowance, patience, offence) = match act {
+            Act::Gossip => ((1024.0, 256.0), (8192.0, 2048.0), GossipFlood),
+            Act::Request => ((2048.0, 1024.0), (65_536.0, 4096.0), RequestFlood),
+            // The caller has refused it already.
+            Act::Surplus => ((0.0, 0.0), (256.0, 8.0), StreamFlood),
+            Act::Connection => ((f64::MAX, 0.0), (120.0, 1.0), ConnectionFlood),
+        };
+        let full = |(burst, per_second)| Bucket {
+            level: burst,
+            burst,
+            per_second,
+        };
         Account {
-            allowance: act.allowance().burst,
-            patience: act.patience().burst,
+            allowance: full(allowance),
+            patience: full(patience),
+            offence,
             then,
         }
     }
 
-    fn fill(&mut self, act: Act, now: Instant) {
-        let passed = now.saturating_duration_since(self.then);
-        self.allowance = filled(self.allowance, act.allowance(), passed);
-        self.patience = filled(self.patience, act.patience(), passed);
+    fn fill(&mut self, now: Instant) {
+        let passed = now.saturating_duration_since(self.then).as_secs_f64();
+        for bucket in [&mut self.allowance, &mut self.patience] {
+            bucket.level = (bucket.level + passed * bucket.per_second).min(bucket.burst);
+        }
         self.then = now;
     }
 }
 
-fn filled(level: f64, of: Allowance, passed: Duration) -> f64 {
-    (level + passed.as_secs_f64() * of.per_second).min(of.burst)
+#[derive(Debug)]
+struct Bucket {
+    level: f64,
+    burst: f64,
+    per_second: f64,
 }
 
-fn take(level: &mut f64) -> bool {
-    let enough = *level >= 1.0;
-    if enough {
-        *level -= 1.0;
+impl Bucket {
+    fn take(&mut self) -> bool {
+        let enough = self.level >= 1.0;
+        if enough {
+            self.level -= 1.0;
+        }
+        enough
     }
-    enough
 }
 
 /// Four for each connection there can be, and as many for peers that have gone.
@@ -159,6 +139,8 @@ const ACCOUNTS_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const PEER: NodeId = NodeId::from_bytes([1; 32]);
@@ -166,7 +148,7 @@ mod tests {
     fn count(conduct: &mut Conduct, now: Instant, act: Act, acts: usize) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..acts {
-            let ruling = match conduct.judge(now, PEER, act) {
+            let ruling = match conduct.charge(now, PEER, act) {
                 Ruling::Fine => 0,
                 Ruling::TooMany => 1,
                 Ruling::Misbehaves(_) => 2,
@@ -182,12 +164,9 @@ mod tests {
         let start = Instant::now();
         let counts = count(&mut conduct, start, Act::Gossip, 8193);
         assert_eq!(counts, [1024, 7168, 1]);
-        conduct.told(start, PEER, Act::Gossip);
-        assert_eq!(
-            conduct.judge(start, PEER, Act::Gossip),
-            Ruling::TooMany,
-            "it is told once"
-        );
+        conduct.reported(PEER, Act::Gossip);
+        let next = conduct.charge(start, PEER, Act::Gossip);
+        assert_eq!(next, Ruling::TooMany, "it is reported once");
         let later = start + Duration::from_secs(2);
         let counts = count(&mut conduct, later, Act::Gossip, 600);
         assert_eq!(counts, [512, 88, 0]);
@@ -228,7 +207,7 @@ mod tests {
             let mut bytes = [2; 32];
             bytes[..8].copy_from_slice(&number.to_be_bytes());
             let now = later + Duration::from_millis(number);
-            conduct.judge(now, NodeId::from_bytes(bytes), Act::Connection);
+            conduct.charge(now, NodeId::from_bytes(bytes), Act::Connection);
             assert!(conduct.accounts.len() <= ACCOUNTS_MAX);
         }
         assert!(conduct.accounts.contains_key(&(PEER, Act::Surplus)));

@@ -1,16 +1,17 @@
 //! Outbound connection attempts.
 
+use std::error::Error;
+use std::io;
 use std::time::Instant;
 
 use libp2p::Multiaddr;
 use libp2p::swarm::DialError as Failure;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
-use tokio::sync::oneshot;
 
 use crate::behaviour::{OUTBOUND_MAX, PENDING_MAX};
 use crate::dialer::{Target, is_circuit, is_dialable, split};
-use crate::gate::Refusal;
 use crate::ids::NodeId;
+use crate::network::command::Reply;
 use crate::network::error::DialError;
 use crate::swarm::resolve::{is_named, resolve};
 use crate::swarm::{TICK, Task};
@@ -25,7 +26,7 @@ pub(super) struct Attempt {
     /// Fallback addresses.
     rest: Vec<Multiaddr>,
     /// Returns the result to the caller.
-    pub(super) reply: Option<oneshot::Sender<Result<NodeId, DialError>>>,
+    pub(super) reply: Option<Reply<NodeId, DialError>>,
 }
 
 impl Task<'_> {
@@ -35,13 +36,9 @@ impl Task<'_> {
         let pending = self.attempts.len() + self.lookups.len();
         let room = (OUTBOUND_MAX as usize).saturating_sub(self.peers.len() + pending);
         for dial in self.durable.dialer.due(now, room) {
-            let node = match &dial.target {
-                Target::Node(node) => Some(*node),
-                Target::Address(_) => None,
-            };
             let attempt = Attempt {
+                node: dial.target.node(),
                 target: Some(dial.target),
-                node,
                 rest: Vec::new(),
                 reply: None,
             };
@@ -53,102 +50,69 @@ impl Task<'_> {
     }
 
     /// Makes an attempt the node asked for.
-    pub(super) fn dial_for(
-        &mut self,
-        address: &Multiaddr,
-        reply: oneshot::Sender<Result<NodeId, DialError>>,
-    ) {
+    pub(super) fn dial_for(&mut self, address: &Multiaddr, reply: Reply<NodeId, DialError>) {
         let pending = self.attempts.len() + self.lookups.len();
-        let parts = split(address).filter(|(_, address)| is_dialable(address));
-        let refused = match &parts {
-            None => Some(Err(DialError::Address(address.clone()))),
-            Some((Some(node), _)) if *node == self.durable.me => Some(Err(DialError::Myself)),
-            Some((Some(node), _)) if self.peers.contains(*node) => Some(Ok(*node)),
-            Some(_) if pending >= PENDING_MAX as usize => Some(Err(DialError::Denied)),
-            Some(_) => None,
-        };
-        match (refused, parts) {
-            (None, Some((node, address))) => {
+        let outcome = match split(address).filter(|(_, address)| is_dialable(address)) {
+            None => Err(DialError::Address(address.clone())),
+            Some((Some(node), _)) if node == self.durable.me => Err(DialError::Myself),
+            Some((Some(node), _)) if self.peers.contains_key(&node) => Ok(node),
+            Some(_) if pending >= PENDING_MAX as usize => Err(DialError::Denied),
+            Some((node, address)) => {
                 let attempt = Attempt {
                     target: None,
                     node,
                     rest: Vec::new(),
                     reply: Some(reply),
                 };
-                self.look_up(attempt, vec![address]);
+                return self.look_up(attempt, vec![address]);
             }
-            (Some(outcome), _) => {
-                let _ = reply.send(outcome);
-            }
-            // Without parts it was refused.
-            (None, None) => {}
-        }
+        };
+        let _ = reply.send(outcome);
     }
 
     /// Resolves host names, if there are any, then dials.
     fn look_up(&mut self, attempt: Attempt, addresses: Vec<Multiaddr>) {
         if addresses.iter().any(is_named) {
-            self.lookups.push(Box::pin(async move {
-                let resolved = resolve(&addresses).await;
-                (attempt, resolved)
-            }));
+            let lookup = async move { (attempt, resolve(&addresses).await) };
+            self.lookups.push(Box::pin(lookup));
         } else {
             self.dial(attempt, addresses);
         }
     }
 
     pub(super) fn dial(&mut self, mut attempt: Attempt, mut addresses: Vec<Multiaddr>) {
+        let peer = attempt.node.and_then(|node| node.peer_id());
+        if peer.is_some() {
+            let uses_relays = self.durable.options.uses_relays();
+            addresses.retain(|address| uses_relays || !is_circuit(address));
+            // Relays are only a fallback.
+            if !addresses.iter().all(is_circuit) {
+                (attempt.rest, addresses) = addresses.into_iter().partition(is_circuit);
+            }
+        }
         if addresses.is_empty() {
-            self.on_dial_failed(attempt, &Failure::NoAddresses);
-            return;
+            return self.on_dial_failed(attempt, &Failure::NoAddresses);
         }
         if attempt.node.is_none() && self.listen_addresses.contains(&addresses[0]) {
             let address = addresses.remove(0);
-            self.on_dial_failed(attempt, &Failure::LocalPeerId { address });
-            return;
-        }
-        let peer = attempt.node.and_then(|node| node.peer_id());
-        if peer.is_some() {
-            // Relays are only a fallback.
-            let circuits;
-            (addresses, circuits) = addresses
-                .into_iter()
-                .partition(|address| !is_circuit(address));
-            let circuits = if self.durable.options.uses_relays() {
-                circuits
-            } else {
-                Vec::new()
-            };
-            match addresses.is_empty() {
-                true => addresses = circuits,
-                false => attempt.rest = circuits,
-            }
-            if addresses.is_empty() {
-                self.on_dial_failed(attempt, &Failure::NoAddresses);
-                return;
-            }
+            return self.on_dial_failed(attempt, &Failure::LocalPeerId { address });
         }
         // For hole punching, the relay must see our listen port.
         let keep_port = self.durable.options.hole_punching
             && (attempt.node).is_some_and(|node| self.durable.is_relay(node));
         let opts = match peer {
-            Some(peer) if keep_port => DialOpts::peer_id(peer)
-                .condition(PeerCondition::Disconnected)
-                .addresses(addresses)
-                .build(),
-            Some(peer) => DialOpts::peer_id(peer)
-                .condition(PeerCondition::Disconnected)
-                .addresses(addresses)
-                .allocate_new_port()
-                .build(),
+            Some(peer) => {
+                let opts = DialOpts::peer_id(peer).condition(PeerCondition::Disconnected);
+                match keep_port {
+                    true => opts.addresses(addresses).build(),
+                    false => opts.addresses(addresses).allocate_new_port().build(),
+                }
+            }
             // libp2p accepts only one address for an unknown peer.
             None => {
-                let first = addresses.remove(0);
+                let opts = DialOpts::unknown_peer_id().address(addresses.remove(0));
                 attempt.rest = addresses;
-                DialOpts::unknown_peer_id()
-                    .address(first)
-                    .allocate_new_port()
-                    .build()
+                opts.allocate_new_port().build()
             }
         };
         let id = opts.connection_id();
@@ -178,14 +142,11 @@ impl Task<'_> {
             (None, _) => {}
         }
         if let Some(Target::Node(node)) = attempt.target
-            && self.peers.contains(node)
+            && self.peers.contains_key(&node)
         {
             self.durable.dialer.connected(now, node, None);
         }
-        match wanted {
-            true => self.durable.counters.dials_failed += 1,
-            false => self.durable.counters.dials_refused += 1,
-        }
+        self.durable.counters.dials_failed += u64::from(wanted);
         if let Some(reply) = attempt.reply {
             let _ = reply.send(Err(error));
         }
@@ -208,24 +169,17 @@ fn dial_error(failure: &Failure) -> DialError {
             DialError::Denied
         }
         Failure::Transport(errors) => {
-            let refusal = (errors.iter()).find_map(|(_, error)| refusal(error));
-            refusal.map_or_else(
-                || DialError::Unreachable(unreachable_text(errors)),
-                DialError::Refused,
-            )
+            for cause in errors.iter().flat_map(|(_, error)| causes(error)) {
+                if let Some(UpgradeError::Refused(refusal)) = cause.downcast_ref() {
+                    return DialError::Refused(refusal.clone());
+                }
+            }
+            DialError::Unreachable(unreachable_text(errors))
         }
     }
 }
 
-type TransportError = libp2p::core::transport::TransportError<std::io::Error>;
-
-/// The gate's refusal, if that ended the attempt.
-fn refusal(error: &TransportError) -> Option<Refusal> {
-    causes(error).find_map(|cause| match cause.downcast_ref::<UpgradeError>() {
-        Some(UpgradeError::Refused(refusal)) => Some(refusal.clone()),
-        _ => None,
-    })
-}
+type TransportError = libp2p::core::transport::TransportError<io::Error>;
 
 /// Lists the root cause for each address.
 fn unreachable_text(errors: &[(Multiaddr, TransportError)]) -> String {
@@ -238,16 +192,13 @@ fn unreachable_text(errors: &[(Multiaddr, TransportError)]) -> String {
 
 /// An error's causes, outermost first. libp2p wraps errors into I/O errors, whose `source` skips
 /// what they wrap.
-fn causes(error: &TransportError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    let outermost: Option<&(dyn std::error::Error + 'static)> = match error {
+fn causes(error: &TransportError) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    let outermost: Option<&(dyn Error + 'static)> = match error {
         TransportError::Other(error) => Some(error),
         TransportError::MultiaddrNotSupported(_) => None,
     };
-    std::iter::successors(outermost, |error| {
-        match error
-            .downcast_ref::<std::io::Error>()
-            .and_then(|error| error.get_ref())
-        {
+    std::iter::successors(outermost, |&error| {
+        match error.downcast_ref().and_then(io::Error::get_ref) {
             Some(inner) => Some(inner),
             None => error.source(),
         }

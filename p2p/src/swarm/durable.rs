@@ -28,18 +28,13 @@ pub(crate) struct Durable {
     pub(crate) listeners: HashMap<ListenerId, usize>,
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
-    pub(crate) bans: BTreeMap<NodeId, Ban>,
+    pub(crate) bans: BTreeMap<NodeId, BanInfo>,
     pub(crate) counters: Counters,
     conduct: Conduct,
     pub(crate) outbox: Outbox,
     /// See [`Status::tried_all`].
     pub(crate) tried_all: bool,
     status: watch::Sender<Arc<Status>>,
-}
-
-pub(crate) struct Ban {
-    pub(crate) until: Instant,
-    why: String,
 }
 
 impl Durable {
@@ -52,10 +47,10 @@ impl Durable {
         let now = Instant::now();
         let mut dialer = Dialer::new(me, options.seed);
         for address in options.peers.iter().chain(&options.relays) {
-            dialer.learn(now, address, Origin::Configured);
+            dialer.add(now, address, Origin::Configured);
         }
         for address in &options.remembered {
-            dialer.learn(now, address, Origin::Remembered);
+            dialer.add(now, address, Origin::Remembered);
         }
         Durable {
             options,
@@ -80,13 +75,13 @@ impl Durable {
         self.counters.restarts += 1;
         let gone = Arc::clone(&self.status.borrow());
         for peer in &gone.peers {
-            self.outbox.tell(NetworkEvent::PeerDown { node: peer.node });
+            self.outbox.send(NetworkEvent::PeerDown { node: peer.node });
         }
         // Reset the dialer's connection state but keep its addresses.
         let now = Instant::now();
         let mut dialer = Dialer::new(self.me, self.options.seed);
         for (address, origin) in self.dialer.known() {
-            dialer.learn(now, &address, origin);
+            dialer.add(now, &address, origin);
         }
         self.dialer = dialer;
         self.show(Vec::new(), Vec::new());
@@ -95,26 +90,18 @@ impl Durable {
     /// Whether `node` is one of this node's configured relays.
     pub(crate) fn is_relay(&self, node: NodeId) -> bool {
         let mut relays = self.options.relays.iter();
-        relays.any(|relay| split(relay).is_some_and(|(who, _)| who == Some(node)))
+        relays.any(|relay| split(relay).is_some_and(|(relay, _)| relay == Some(node)))
     }
 
     /// Handles a command while there is no swarm: stores its effect if possible, or refuses it.
     pub(crate) fn keep(&mut self, command: Command) {
         match command {
-            Command::Learn { addresses } => self.learn(&addresses),
-            Command::Suggest { addresses } => self.suggest(&addresses),
-            Command::Ban { node, time, why } => {
+            Command::Suggest(addresses) => self.suggest(&addresses),
+            Command::Ban(node, time, why) => {
                 self.ban(node, time, why);
             }
             // Dropping their replies refuses them.
             _ => {}
-        }
-    }
-
-    pub(crate) fn learn(&mut self, addresses: &[Multiaddr]) {
-        let now = Instant::now();
-        for address in addresses {
-            self.dialer.learn(now, address, Origin::Configured);
         }
     }
 
@@ -124,7 +111,7 @@ impl Durable {
         for address in addresses {
             let is_named = split(address).is_some_and(|(node, _)| node.is_some());
             if is_named && (uses_relays || !is_circuit(address)) {
-                self.dialer.learn(now, address, Origin::Told);
+                self.dialer.add(now, address, Origin::Reported);
             }
         }
     }
@@ -135,12 +122,11 @@ impl Durable {
         if self.bans.get(&node).is_some_and(|ban| ban.until >= until) {
             return None;
         }
-        self.bans.insert(node, Ban { until, why });
+        self.bans.insert(node, BanInfo { node, until, why });
         if self.bans.len() <= BANS_MAX {
             return None;
         }
-        let first = self.bans.iter().min_by_key(|(_, ban)| ban.until);
-        let first = first.map(|(node, _)| *node)?;
+        let first = self.bans.values().min_by_key(|ban| ban.until)?.node;
         self.bans.remove(&first);
         Some(first)
     }
@@ -150,59 +136,43 @@ impl Durable {
         let now = Instant::now();
         let ended = self.bans.iter().filter(|(_, ban)| ban.until <= now);
         let ended: Vec<_> = ended.map(|(node, _)| *node).collect();
-        for node in &ended {
-            self.bans.remove(node);
-        }
+        self.bans.retain(|_, ban| ban.until > now);
         ended
     }
 
     /// Rate-limits a peer's action and reports floods to the node.
     pub(crate) fn may(&mut self, node: NodeId, act: Act) -> Ruling {
-        let now = Instant::now();
-        let ruling = self.conduct.judge(now, node, act);
+        let ruling = self.conduct.charge(Instant::now(), node, act);
         if let Ruling::Misbehaves(what) = ruling
             && self.outbox.offer(NetworkEvent::Misbehaved { node, what })
         {
-            self.conduct.told(now, node, act);
+            self.conduct.reported(node, act);
         }
         ruling
     }
 
     /// A listener got this address: its port is kept for the next swarm.
     pub(crate) fn keep_port(&mut self, listener: ListenerId, address: &Multiaddr) {
-        let port = |address: &Multiaddr| {
-            address.iter().find_map(|part| match part {
-                Protocol::Tcp(port) => Some(port),
-                _ => None,
-            })
-        };
-        let wanted = self.listeners.get(&listener);
-        let wanted = wanted.and_then(|index| self.options.listen.get_mut(*index));
-        if let (Some(wanted), Some(got)) = (wanted, port(address))
-            && port(wanted) == Some(0)
+        if let Some(&index) = self.listeners.get(&listener)
+            && let Some(Protocol::Tcp(port)) = address.iter().nth(1)
         {
-            *wanted = (wanted.iter())
-                .map(|part| match part {
-                    Protocol::Tcp(_) => Protocol::Tcp(got),
-                    other => other,
-                })
-                .collect();
+            let wanted = &mut self.options.listen[index];
+            let fixed = wanted.iter().map(|part| match part {
+                Protocol::Tcp(0) => Protocol::Tcp(port),
+                other => other,
+            });
+            *wanted = fixed.collect();
         }
     }
 
     /// Publishes the network status.
     pub(crate) fn show(&mut self, peers: Vec<PeerInfo>, listen_addresses: Vec<Multiaddr>) {
-        let bans = self.bans.iter().map(|(node, ban)| BanInfo {
-            node: *node,
-            until: ban.until,
-            why: ban.why.clone(),
-        });
         self.tried_all |= self.dialer.has_tried_all();
         self.status.send_replace(Arc::new(Status {
             tried_all: self.tried_all,
             peers,
             listen_addresses,
-            bans: bans.collect(),
+            bans: self.bans.values().cloned().collect(),
             counters: self.counters,
         }));
     }
@@ -218,20 +188,22 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     /// Delivers an event now or as soon as the queue has room.
-    pub(crate) fn tell(&mut self, event: NetworkEvent) {
+    pub(crate) fn send(&mut self, event: NetworkEvent) {
         match &event {
             NetworkEvent::PeerDown { node: gone } => {
-                let untold = self.backlog.iter().rposition(
+                let undelivered = self.backlog.iter().rposition(
                     |event| matches!(event, NetworkEvent::PeerUp { node, .. } if node == gone),
                 );
-                if let Some(index) = untold {
+                if let Some(index) = undelivered {
                     self.backlog.remove(index);
                     return;
                 }
             }
             NetworkEvent::Listening(address) => {
-                let told = |event: &NetworkEvent| matches!(event, NetworkEvent::Listening(other) if other == address);
-                if self.backlog.iter().any(told) {
+                let mut waiting = self.backlog.iter();
+                if waiting
+                    .any(|event| matches!(event, NetworkEvent::Listening(at) if at == address))
+                {
                     return;
                 }
             }
@@ -256,11 +228,7 @@ impl Outbox {
             return std::future::pending().await;
         }
         match self.events.reserve().await {
-            Ok(room) => {
-                if let Some(event) = self.backlog.pop_front() {
-                    room.send(event);
-                }
-            }
+            Ok(room) => room.send(self.backlog.pop_front().expect("checked above")),
             // The receiver was dropped.
             Err(_) => self.backlog.clear(),
         }
@@ -296,27 +264,27 @@ mod tests {
     async fn ups_and_downs_survive_a_full_queue_in_order() {
         let (mut outbox, mut queue) = outbox(1);
         for event in [up(1), down(1), up(2), up(3), down(2), up(1)] {
-            outbox.tell(event);
+            outbox.send(event);
         }
         assert!(!outbox.offer(down(9)));
-        let mut told = Vec::new();
+        let mut delivered = Vec::new();
         while let Ok(event) = queue.try_recv() {
-            told.push(format!("{event:?}"));
+            delivered.push(format!("{event:?}"));
             if !outbox.backlog.is_empty() {
                 outbox.flush().await;
             }
         }
         let wanted = [up(1), down(1), up(3), up(1)];
-        assert_eq!(told, wanted.map(|event| format!("{event:?}")));
+        assert_eq!(delivered, wanted.map(|event| format!("{event:?}")));
     }
 
     #[test]
     fn a_peer_that_flaps_does_not_fill_the_backlog() {
         let (mut outbox, _queue) = outbox(1);
-        outbox.tell(up(9));
+        outbox.send(up(9));
         for _ in 0..1000 {
-            outbox.tell(up(1));
-            outbox.tell(down(1));
+            outbox.send(up(1));
+            outbox.send(down(1));
         }
         assert!(outbox.backlog.len() <= 2, "{}", outbox.backlog.len());
     }

@@ -1,9 +1,9 @@
 //! Connected peers and their connections.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use libp2p::Multiaddr;
+use libp2p::core::ConnectedPoint;
 use libp2p::multiaddr::Protocol;
 use libp2p::ping::Failure;
 use libp2p::swarm::ConnectionId;
@@ -13,6 +13,7 @@ use crate::ids::NodeId;
 use crate::network::event::Direction;
 use crate::network::status::PeerInfo;
 use crate::probe::SURPLUS_AFTER;
+use crate::swarm::bare;
 
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;
@@ -34,12 +35,21 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(id: ConnectionId, direction: Direction, address: Multiaddr) -> Connection {
+    pub(super) fn new(id: ConnectionId, endpoint: &ConnectedPoint) -> Connection {
+        let direction = match endpoint.is_dialer() {
+            true => Direction::Outbound,
+            false => Direction::Inbound,
+        };
+        let address = match endpoint {
+            // For a relayed peer, only the relay's address is known.
+            ConnectedPoint::Listener { local_addr, .. } if endpoint.is_relayed() => local_addr,
+            _ => endpoint.get_remote_address(),
+        };
         Connection {
             id,
             direction,
-            relayed: is_circuit(&address),
-            address,
+            relayed: is_circuit(address),
+            address: bare(address.clone()),
             since: Instant::now(),
             rtt: None,
             pings_missed: 0,
@@ -47,178 +57,106 @@ impl Connection {
     }
 }
 
-/// The connected nodes. As many as the connection limits allow.
-#[derive(Default)]
-pub(super) struct Peers {
-    peers: BTreeMap<NodeId, Peer>,
-}
-
-struct Peer {
+pub(super) struct Peer {
     /// In the order in which they were made; never empty.
-    connections: Vec<Connection>,
+    pub(super) connections: Vec<Connection>,
     since: Instant,
     /// The peer's start id, once it has identified itself.
     start: Option<String>,
     agent: String,
     listening: Vec<Multiaddr>,
     /// Requests in flight to the peer.
-    requests: usize,
+    pub(super) requests: usize,
 }
 
-impl Peers {
-    pub(super) fn len(&self) -> usize {
-        self.peers.len()
-    }
-
-    pub(super) fn contains(&self, node: NodeId) -> bool {
-        self.peers.contains_key(&node)
-    }
-
-    /// Notes a connection; whether it is the only one to its peer.
-    pub(super) fn opened(&mut self, node: NodeId, connection: Connection) -> bool {
-        let now = connection.since;
-        let peer = self.peers.entry(node).or_insert_with(|| Peer {
-            connections: Vec::new(),
-            since: now,
+impl Peer {
+    pub(super) fn new(first: Connection) -> Peer {
+        Peer {
+            since: first.since,
+            connections: vec![first],
             start: None,
             agent: String::new(),
             listening: Vec::new(),
             requests: 0,
-        });
-        peer.connections.push(connection);
-        peer.connections.len() == 1
+        }
     }
 
-    /// Forgets a connection; whether it was the last one to its peer.
-    pub(super) fn closed(&mut self, node: NodeId, id: ConnectionId) -> bool {
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return false;
-        };
-        peer.connections.retain(|connection| connection.id != id);
-        peer.connections.is_empty() && self.peers.remove(&node).is_some()
-    }
-
-    /// Notes a ping; whether the connection is dead.
-    pub(super) fn pinged(
-        &mut self,
-        node: NodeId,
-        id: ConnectionId,
-        result: &Result<Duration, Failure>,
-    ) -> bool {
-        let peer = self.peers.get_mut(&node);
-        let connection = peer.and_then(|peer| {
-            let mut connections = peer.connections.iter_mut();
-            connections.find(|connection| connection.id == id)
-        });
-        let Some(connection) = connection else {
+    /// Records a ping. Returns whether the connection is dead.
+    pub(super) fn pinged(&mut self, id: ConnectionId, result: &Result<Duration, Failure>) -> bool {
+        let Some(connection) = self.connections.iter_mut().find(|other| other.id == id) else {
             return false;
         };
         match result {
-            Ok(rtt) => {
-                connection.rtt = Some(*rtt);
-                connection.pings_missed = 0;
-            }
+            Ok(rtt) => (connection.rtt, connection.pings_missed) = (Some(*rtt), 0),
             Err(Failure::Unsupported) => {}
             Err(Failure::Timeout | Failure::Other { .. }) => connection.pings_missed += 1,
         }
         connection.pings_missed >= PINGS_MISSED_MAX
     }
 
-    /// Records a peer's start id. Returns whether it changed.
+    /// Records the peer's start id. Returns whether it changed.
     ///
     /// This happens when a machine loses power and returns before its old connection times out. The
     /// new process has then missed the state sent on first connect, like our topic subscriptions.
-    pub(super) fn runs_as(&mut self, node: NodeId, start: &str) -> bool {
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return false;
-        };
+    pub(super) fn runs_as(&mut self, start: &str) -> bool {
         let start = start.chars().take(START_LEN_MAX).collect();
-        let before = peer.start.replace(start);
-        before.is_some() && before != peer.start
+        let before = self.start.replace(start);
+        before.is_some() && before != self.start
     }
 
-    pub(super) fn identified(&mut self, node: NodeId, agent: &str, listening: Vec<Multiaddr>) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            let agent = agent.chars().filter(|c| !c.is_control());
-            peer.agent = agent.take(AGENT_LEN_MAX).collect();
-            peer.listening = listening;
+    pub(super) fn identified(&mut self, agent: &str, listening: Vec<Multiaddr>) {
+        let agent = agent.chars().filter(|c| !c.is_control());
+        self.agent = agent.take(AGENT_LEN_MAX).collect();
+        self.listening = listening;
+    }
+
+    pub(super) fn is_on_this_host(&self) -> bool {
+        let mut connections = self.connections.iter();
+        connections.any(|connection| !connection.relayed && is_loopback(&connection.address))
+    }
+
+    /// The newest connection without a relay.
+    pub(super) fn direct(&self) -> Option<&Connection> {
+        self.connections.iter().rfind(|other| !other.relayed)
+    }
+
+    fn newest(&self) -> &Connection {
+        self.connections.last().expect("never empty")
+    }
+
+    fn best(&self) -> &Connection {
+        self.direct().unwrap_or(self.newest())
+    }
+
+    pub(super) fn all_but_best(&self) -> impl Iterator<Item = ConnectionId> {
+        let ids = self.connections.iter().map(|connection| connection.id);
+        ids.filter(|id| *id != self.best().id)
+    }
+
+    /// Whether all connections were made just now.
+    pub(super) fn is_fresh(&self, now: Instant) -> bool {
+        now.duration_since(self.connections[0].since) <= SURPLUS_AFTER
+    }
+
+    /// Whether no connection was made just now.
+    pub(super) fn is_settled(&self, now: Instant) -> bool {
+        now.duration_since(self.newest().since) > SURPLUS_AFTER
+    }
+
+    pub(super) fn info(&self, node: NodeId) -> PeerInfo {
+        let best = self.best();
+        let others = self.listening.iter().filter(|at| **at != best.address);
+        PeerInfo {
+            node,
+            addresses: [&best.address].into_iter().chain(others).cloned().collect(),
+            direction: best.direction,
+            since: self.since,
+            rtt: best.rtt,
+            agent: self.agent.clone(),
+            connections: self.connections.len(),
+            relayed: best.relayed,
         }
     }
-
-    /// Whether a peer is connected without a relay.
-    pub(super) fn is_direct(&self, node: NodeId) -> bool {
-        let peer = self.peers.get(&node);
-        peer.is_some_and(|peer| {
-            peer.connections
-                .iter()
-                .any(|connection| !connection.relayed)
-        })
-    }
-
-    /// Whether a peer is on this machine; `None` if it is not connected.
-    pub(super) fn is_on_this_host(&self, node: NodeId) -> Option<bool> {
-        let peer = self.peers.get(&node)?;
-        let mut connections = peer.connections.iter();
-        Some(connections.any(|connection| !connection.relayed && is_loopback(&connection.address)))
-    }
-
-    /// The number of requests that wait for a peer; `None` if it is not connected.
-    pub(super) fn requests(&mut self, node: NodeId) -> Option<&mut usize> {
-        self.peers.get_mut(&node).map(|peer| &mut peer.requests)
-    }
-
-    /// The connections to a peer that a better one replaces: a newer one, or one without a relay.
-    pub(super) fn all_but_best(&self, node: NodeId) -> Vec<ConnectionId> {
-        let peer = self.peers.get(&node);
-        let connections = peer.map_or(&[][..], |peer| &peer.connections);
-        let best = best(connections).map(|connection| connection.id);
-        let ids = connections.iter().map(|connection| connection.id);
-        ids.filter(|id| Some(*id) != best).collect()
-    }
-
-    /// Whether all connections to a peer were made just now.
-    pub(super) fn is_fresh(&self, node: NodeId, now: Instant) -> bool {
-        let peer = self.peers.get(&node);
-        let oldest = peer.and_then(|peer| peer.connections.first());
-        oldest.is_some_and(|oldest| now.duration_since(oldest.since) <= SURPLUS_AFTER)
-    }
-
-    /// The peers that have had a duplicate connection for too long.
-    pub(super) fn with_old_surplus(&self, now: Instant) -> Vec<NodeId> {
-        let surplus = self.peers.iter().filter(|(_, peer)| {
-            peer.connections.len() > 1
-                && (peer.connections.last())
-                    .is_some_and(|newest| now.duration_since(newest.since) > SURPLUS_AFTER)
-        });
-        surplus.map(|(node, _)| *node).collect()
-    }
-
-    /// The status of each peer, ordered by node.
-    pub(super) fn infos(&self) -> Vec<PeerInfo> {
-        let infos = self.peers.iter().filter_map(|(node, peer)| {
-            let best = best(&peer.connections)?;
-            let mut addresses = vec![best.address.clone()];
-            let others = peer.listening.iter();
-            addresses.extend(others.filter(|other| **other != best.address).cloned());
-            Some(PeerInfo {
-                node: *node,
-                addresses,
-                direction: best.direction,
-                since: peer.since,
-                rtt: best.rtt,
-                agent: peer.agent.clone(),
-                connections: peer.connections.len(),
-                relayed: best.relayed,
-            })
-        });
-        infos.collect()
-    }
-}
-
-/// The newest without a relay, or else the newest.
-fn best(connections: &[Connection]) -> Option<&Connection> {
-    let direct = connections.iter().rfind(|connection| !connection.relayed);
-    direct.or(connections.last())
 }
 
 pub(super) fn is_loopback(address: &Multiaddr) -> bool {

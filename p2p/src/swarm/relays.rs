@@ -9,7 +9,7 @@ use libp2p::{Multiaddr, dcutr, relay};
 use crate::dialer::{is_circuit, split};
 use crate::ids::NodeId;
 use crate::network::event::NetworkEvent;
-use crate::swarm::peers::is_loopback;
+use crate::swarm::peers::{Peer, is_loopback};
 use crate::swarm::{Task, bare};
 
 /// A reservation with a configured relay.
@@ -18,16 +18,10 @@ pub(super) struct Reservation {
     relay: NodeId,
     /// The relay's address, including its peer id.
     address: Multiaddr,
-    state: State,
+    /// Set while the reservation is requested or granted.
+    listener: Option<ListenerId>,
+    retry_at: Option<Instant>,
     failures: u32,
-}
-
-#[derive(Debug)]
-enum State {
-    /// Requested at this time, if the relay is connected.
-    Resting(Option<Instant>),
-    /// Requested or granted.
-    Held(ListenerId),
 }
 
 impl Reservation {
@@ -38,7 +32,8 @@ impl Reservation {
             Some(Reservation {
                 relay: relay?,
                 address: address.clone(),
-                state: State::Resting(None),
+                listener: None,
+                retry_at: None,
                 failures: 0,
             })
         });
@@ -48,7 +43,7 @@ impl Reservation {
     fn rest(&mut self, now: Instant) {
         let pause = PAUSE_FIRST.saturating_mul(1 << self.failures.min(6));
         self.failures = self.failures.saturating_add(1);
-        self.state = State::Resting(Some(now + pause.min(PAUSE_MAX)));
+        (self.listener, self.retry_at) = (None, Some(now + pause.min(PAUSE_MAX)));
     }
 }
 
@@ -58,16 +53,14 @@ impl Task<'_> {
     /// The dialer connects to the other relays.
     pub(super) fn reserve_due(&mut self, now: Instant) {
         for reservation in &mut self.reservations {
-            let due = match reservation.state {
-                State::Resting(at) => at.is_none_or(|at| at <= now),
-                State::Held(_) => false,
-            };
-            if !due || !self.peers.is_direct(reservation.relay) {
+            let due = reservation.listener.is_none() && reservation.retry_at <= Some(now);
+            let direct = self.peers.get(&reservation.relay).and_then(Peer::direct);
+            if !due || direct.is_none() {
                 continue;
             }
             let circuit = reservation.address.clone().with(Protocol::P2pCircuit);
             match self.swarm.listen_on(circuit) {
-                Ok(listener) => reservation.state = State::Held(listener),
+                Ok(listener) => reservation.listener = Some(listener),
                 Err(error) => {
                     tracing::warn!(relay = %reservation.address, %error, "no reservation");
                     reservation.rest(now);
@@ -78,7 +71,7 @@ impl Task<'_> {
 
     /// Announces a listen address of this relay. Clients cannot reserve with a relay that has no
     /// address.
-    pub(super) fn tell_as_relay(&mut self, address: &Multiaddr) {
+    pub(super) fn announce_as_relay(&mut self, address: &Multiaddr) {
         let options = &self.durable.options;
         let only_here = options.listen.iter().all(is_loopback);
         let of_use = match address.iter().next() {
@@ -90,8 +83,8 @@ impl Task<'_> {
         }
     }
 
-    /// Reverts [`Task::tell_as_relay`].
-    pub(super) fn tell_not_as_relay(&mut self, address: &Multiaddr) {
+    /// Reverts [`Task::announce_as_relay`].
+    pub(super) fn withdraw_as_relay(&mut self, address: &Multiaddr) {
         let options = &self.durable.options;
         if options.relay_server && !options.external.contains(address) {
             self.swarm.remove_external_address(address);
@@ -102,9 +95,8 @@ impl Task<'_> {
     /// configured address is known to work.
     pub(super) fn on_reserved(&mut self, listener: ListenerId, address: Multiaddr) {
         let address = bare(address);
-        let mut held = self.reservations.iter_mut();
-        let held = held.find(|other| matches!(other.state, State::Held(id) if id == listener));
-        let Some(reservation) = held else {
+        let mut all = self.reservations.iter_mut();
+        let Some(reservation) = all.find(|other| other.listener == Some(listener)) else {
             return;
         };
         reservation.failures = 0;
@@ -112,23 +104,21 @@ impl Task<'_> {
         if self.listen_addresses.contains(&configured) {
             return;
         }
-        tracing::info!(address = %configured, told = %address, "reachable through a relay");
+        tracing::info!(address = %configured, reported = %address, "reachable through a relay");
         let address = configured;
         self.listen_addresses.push(address.clone());
-        self.durable.outbox.tell(NetworkEvent::Listening(address));
+        self.durable.outbox.send(NetworkEvent::Listening(address));
         self.show();
     }
 
     /// Handles a closed listener. Returns whether it was a reservation, which is then retried.
     pub(super) fn on_unreserved(&mut self, listener: ListenerId) -> bool {
-        let now = Instant::now();
-        let lost = (self.reservations.iter_mut())
-            .find(|other| matches!(other.state, State::Held(id) if id == listener));
-        let Some(reservation) = lost else {
+        let mut all = self.reservations.iter_mut();
+        let Some(reservation) = all.find(|other| other.listener == Some(listener)) else {
             return false;
         };
         tracing::info!(relay = %reservation.address, "not reachable through a relay any more");
-        reservation.rest(now);
+        reservation.rest(Instant::now());
         let relay = reservation.relay.peer_id();
         self.listen_addresses.retain(|address| {
             let mut parts = address.iter();
@@ -178,7 +168,6 @@ impl Task<'_> {
             }
             Err(error) => {
                 tracing::info!(%node, %error, "hole punching failed, staying on the relay");
-                self.durable.counters.punches_failed += 1;
             }
         }
     }

@@ -24,25 +24,10 @@ pub(super) fn is_named(address: &Multiaddr) -> bool {
 
 /// Replaces host names with their IP addresses, dropping names that do not resolve.
 pub(super) async fn resolve(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
-    let mut resolved: Vec<_> = (addresses.iter())
-        .filter(|address| !is_named(address))
-        .cloned()
-        .collect();
-    let names = addresses.iter().filter_map(name);
+    let (named, mut resolved): (Vec<_>, Vec<_>) = addresses.iter().cloned().partition(is_named);
     let lookups = async {
-        for (host, port, family, rest) in names {
-            match lookup_host((host.as_str(), port)).await {
-                Ok(found) => resolved.extend(
-                    (found.filter(|found| family.admits(found)))
-                        .take(RESOLVED_MAX)
-                        .map(|found| {
-                            let head =
-                                Multiaddr::from(found.ip()).with(Protocol::Tcp(found.port()));
-                            rest.iter().fold(head, Multiaddr::with)
-                        }),
-                ),
-                Err(error) => tracing::debug!(host, %error, "resolve"),
-            }
+        for address in &named {
+            resolved.extend(look_up(address).await.unwrap_or_default());
         }
     };
     if timeout(DEADLINE, lookups).await.is_err() {
@@ -51,33 +36,16 @@ pub(super) async fn resolve(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     resolved
 }
 
-enum Family {
-    Four,
-    Six,
-    Both,
-}
-
-impl Family {
-    fn admits(&self, address: &SocketAddr) -> bool {
-        match self {
-            Family::Four => address.is_ipv4(),
-            Family::Six => address.is_ipv6(),
-            Family::Both => true,
-        }
-    }
-}
-
-/// Splits a DNS address into host, port, family and any relay suffix.
-fn name(address: &Multiaddr) -> Option<(String, u16, Family, Multiaddr)> {
-    let mut parts = address.iter();
-    let (host, family) = match parts.next()? {
-        Protocol::Dns(host) => (host.into_owned(), Family::Both),
-        Protocol::Dns4(host) => (host.into_owned(), Family::Four),
-        Protocol::Dns6(host) => (host.into_owned(), Family::Six),
+async fn look_up(address: &Multiaddr) -> Option<Vec<Multiaddr>> {
+    let (host, is_wanted): (_, fn(&SocketAddr) -> bool) = match address.iter().next()? {
+        Protocol::Dns(host) => (host, |_| true),
+        Protocol::Dns4(host) => (host, SocketAddr::is_ipv4),
+        Protocol::Dns6(host) => (host, SocketAddr::is_ipv6),
         _ => return None,
     };
-    match parts.next()? {
-        Protocol::Tcp(port) => Some((host, port, family, parts.collect())),
-        _ => None,
-    }
+    let found = lookup_host((&*host, 0)).await;
+    let found = found.inspect_err(|error| tracing::debug!(host = &*host, %error, "resolve"));
+    let found = found.ok()?.filter(is_wanted).take(RESOLVED_MAX);
+    let with_ip = |found: SocketAddr| address.replace(0, |_| Some(found.ip().into()));
+    found.map(with_ip).collect()
 }

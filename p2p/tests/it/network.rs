@@ -9,8 +9,8 @@ use attic_p2p::gate::{Answer, Gate, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{
-    DialError, GOSSIP_LEN_MAX, Network, NetworkEvent, NetworkOptions, PublishError, RequestError,
-    StartError, Topic, Verdict,
+    DialError, GOSSIP_LEN_MAX, GossipToken, Network, NetworkEvent, NetworkOptions, PublishError,
+    RequestError, StartError, Topic, Verdict,
 };
 use attic_p2p::upgrade::with_streams;
 use bytes::Bytes;
@@ -18,7 +18,6 @@ use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt, join, ready};
 use libp2p::Multiaddr;
 use libp2p::gossipsub::{self, IdentTopic};
-use libp2p::identity::Keypair;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::{self, Swarm, SwarmEvent};
 use tokio::io::copy_bidirectional;
@@ -139,9 +138,48 @@ impl Node {
         }
     }
 
-    async fn gossip(&mut self) -> NetworkEvent {
-        self.until(|event| matches!(event, NetworkEvent::Gossip { .. }))
-            .await
+    async fn gossip(&mut self) -> (NodeId, Bytes, GossipToken) {
+        loop {
+            if let NetworkEvent::Gossip {
+                from, bytes, token, ..
+            } = next(&mut self.events).await
+            {
+                return (from, bytes, token);
+            }
+        }
+    }
+
+    async fn request(&mut self) -> (NodeId, Bytes, oneshot::Sender<Bytes>) {
+        loop {
+            if let NetworkEvent::Request { from, bytes, reply } = next(&mut self.events).await {
+                return (from, bytes, reply);
+            }
+        }
+    }
+
+    /// Sends a request to `other`, which replies with `answer` or not at all.
+    pub(crate) async fn ask(
+        &self,
+        other: &mut Node,
+        answer: Option<Bytes>,
+    ) -> Result<Bytes, RequestError> {
+        let asked = self.network.request(other.id, "hello".into());
+        let answering = async {
+            let (from, bytes, reply) = other.request().await;
+            assert_eq!((from, bytes), (self.id, "hello".into()));
+            if let Some(answer) = answer {
+                reply.send(answer).unwrap();
+            }
+        };
+        join(asked, answering).await.0
+    }
+
+    /// Dials an address at which no node answers. Returns the reason.
+    pub(crate) async fn fails_to_reach(&self, address: Multiaddr) -> String {
+        match self.network.dial(address).await {
+            Err(DialError::Unreachable(reason)) => reason,
+            dialed => panic!("{dialed:?}"),
+        }
     }
 
     pub(crate) async fn bulk(&mut self) -> BulkStream {
@@ -165,28 +203,19 @@ impl Node {
         .await;
     }
 
-    fn echo(self) -> tokio::task::JoinHandle<()> {
-        self.answer_by(|bytes| bytes)
+    async fn echo(mut self) {
+        loop {
+            let (_, bytes, reply) = self.request().await;
+            let _ = reply.send(bytes);
+        }
     }
+}
 
-    pub(crate) fn answer_all(self, answer: Bytes) -> tokio::task::JoinHandle<()> {
-        self.answer_by(move |_| answer.clone())
-    }
-
-    fn answer_by(
-        self,
-        answer: impl Fn(Bytes) -> Bytes + Send + 'static,
-    ) -> tokio::task::JoinHandle<()> {
-        tokio::spawn(async move {
-            // Capture the whole node: dropping its network would stop it.
-            let mut node = self;
-            while let Some(event) = node.events.recv().await {
-                if let NetworkEvent::Request { bytes, reply, .. } = event {
-                    let _ = reply.send(answer(bytes));
-                }
-            }
-        })
-    }
+/// Two connected nodes.
+async fn pair() -> (Node, Node) {
+    let (mut a, mut b) = (Node::start(1).await, Node::start(2).await);
+    a.meet(&mut b).await;
+    (a, b)
 }
 
 /// Long messages that fit into the window of a stream, so that they are sent without a pause.
@@ -211,20 +240,16 @@ impl Gossiper {
     async fn meet(seed: u8, other: &mut Node) -> Gossiper {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
-        let keypair = Keypair::ed25519_from_bytes([seed; 32]).unwrap();
-        let peer = keypair.public().to_peer_id();
         let transport = with_streams(&identity, Arc::new(Word("word")), None, 64).unwrap();
-        let author = gossipsub::MessageAuthenticity::Signed(keypair);
+        let author = gossipsub::MessageAuthenticity::Signed(identity.keypair().clone());
         let config = gossipsub::Config::default();
         let mut gossip = gossipsub::Behaviour::new(author, config).unwrap();
         gossip
             .subscribe(&IdentTopic::new(topic().as_str()))
             .unwrap();
-        let config = swarm::Config::with_executor(|task| {
-            tokio::spawn(task);
-        });
+        let config = swarm::Config::with_tokio_executor();
         let config = config.with_idle_connection_timeout(PATIENCE);
-        let mut swarm = Swarm::new(transport, gossip, peer, config);
+        let mut swarm = Swarm::new(transport, gossip, identity.peer_id(), config);
         swarm.dial(other.address.clone()).unwrap();
         let subscribed = async {
             loop {
@@ -271,8 +296,7 @@ pub(crate) async fn eventually(mut is_so: impl AsyncFnMut() -> bool) {
 
 #[tokio::test]
 async fn admitted_nodes_are_peers_of_each_other() {
-    let (mut a, mut b) = (Node::start(1).await, Node::start(2).await);
-    a.meet(&mut b).await;
+    let (a, mut b) = pair().await;
     for (node, peer) in [(&a, &b), (&b, &a)] {
         eventually(async || {
             let peers = node.network.peers();
@@ -298,16 +322,10 @@ async fn admitted_nodes_are_peers_of_each_other() {
 async fn fragile_way_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (mut way, mut target_port) = (Multiaddr::empty(), 0);
-    for part in target {
-        match part {
-            Protocol::Tcp(real) => {
-                target_port = real;
-                way.push(Protocol::Tcp(port));
-            }
-            part => way.push(part),
-        }
-    }
+    let Some(Protocol::Tcp(target_port)) = target.iter().nth(1) else {
+        panic!("no port in {target}");
+    };
+    let way = target.replace(1, |_| Some(Protocol::Tcp(port))).unwrap();
     let (cut, is_cut) = oneshot::channel();
     tokio::spawn(async move {
         let (mut near, _) = listener.accept().await.unwrap();
@@ -333,13 +351,13 @@ async fn gossip_resumes_after_an_unnoticed_restart() {
     eventually(async || a.network.peers().iter().any(|b| !b.agent.is_empty())).await;
     cut.send(()).unwrap();
     b.network.shutdown().await;
-    assert_eq!(a.network.peers().len(), 1, "nobody told it");
+    assert_eq!(a.network.peers().len(), 1, "the loss goes unnoticed");
 
     let mut again = Node::start(2).await;
     assert_eq!(again.network.dial(a.address.clone()).await, Ok(a.id));
-    again.publish("from who came back").await;
+    again.publish("from the restarted node").await;
     a.gossip().await;
-    a.publish("to who came back").await;
+    a.publish("to the restarted node").await;
     again.gossip().await;
 }
 
@@ -370,11 +388,7 @@ async fn a_dialer_may_refuse_a_listener() {
 async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
     let a = Node::with(1, options(), Arc::new(Picky)).await;
     let b = Node::start(2).await;
-    let dialed = b.network.dial(a.address.clone()).await;
-    assert!(
-        matches!(dialed, Err(DialError::Unreachable(_))),
-        "{dialed:?}"
-    );
+    b.fails_to_reach(a.address.clone()).await;
     assert_eq!(a.network.status().counters.restarts, 0);
 }
 
@@ -382,29 +396,22 @@ async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
 async fn dial_errors_name_the_cause() {
     let (a, b) = (Node::start(1).await, Node::start(2).await);
     b.network.shutdown().await;
-    let dialed = a.network.dial(b.address).await;
-    assert!(
-        matches!(&dialed, Err(DialError::Unreachable(text)) if text.contains("refused")),
-        "{dialed:?}"
-    );
+    let reason = a.fails_to_reach(b.address).await;
+    assert!(reason.contains("refused"), "{reason}");
     let mine = a.address.clone();
     assert_eq!(a.network.dial(mine.clone()).await, Err(DialError::Myself));
     let mut nameless = mine.clone();
     nameless.pop();
-    assert_eq!(
-        a.network.dial(nameless.clone()).await,
-        Err(DialError::Myself)
-    );
+    let dialed = a.network.dial(nameless.clone()).await;
+    assert_eq!(dialed, Err(DialError::Myself));
     let c = Node::start(3).await;
     let wrong = nameless.with(Protocol::P2p(c.id.peer_id().unwrap()));
     assert_eq!(c.network.dial(wrong.clone()).await, Err(DialError::Myself));
     let d = Node::start(4).await;
     assert_eq!(d.network.dial(wrong).await, Err(DialError::Other(a.id)));
     let udp: Multiaddr = "/ip4/127.0.0.1/udp/1".parse().unwrap();
-    assert_eq!(
-        a.network.dial(udp.clone()).await,
-        Err(DialError::Address(udp))
-    );
+    let dialed = a.network.dial(udp.clone()).await;
+    assert_eq!(dialed, Err(DialError::Address(udp)));
 }
 
 #[tokio::test]
@@ -441,31 +448,20 @@ async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
     assert_eq!(dials.await, (Ok(b.id), Ok(a.id)));
     let (a_network, b_network, b_id) = (a.network.clone(), b.network.clone(), b.id);
     b.up(a.id).await;
-    let _echo = b.echo();
+    tokio::spawn(b.echo());
     let question = Bytes::from_static(b"still there?");
     // A request in flight on the closing connection fails and may be retried.
-    eventually(async || a_network.request(b_id, question.clone()).await == Ok(question.clone()))
-        .await;
-    eventually(async || {
-        let one = |network: &Network| {
-            let peers = network.peers();
-            peers.len() == 1 && peers[0].connections == 1
-        };
-        one(&a_network) && one(&b_network)
-    })
-    .await;
-    assert_eq!(
-        a_network.request(b_id, question.clone()).await,
-        Ok(question)
-    );
+    let echoes = async || a_network.request(b_id, question.clone()).await == Ok(question.clone());
+    eventually(&echoes).await;
+    let one = |network: &Network| matches!(&network.peers()[..], [peer] if peer.connections == 1);
+    eventually(async || one(&a_network) && one(&b_network)).await;
+    assert!(echoes().await);
 }
 
 #[tokio::test]
 async fn gossip_goes_on_only_when_it_is_accepted() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
+    let (a, mut b) = pair().await;
     let mut c = Node::start(3).await;
-    a.meet(&mut b).await;
     c.meet(&mut b).await;
     for (text, verdict) in [
         ("bad", Verdict::Reject),
@@ -473,18 +469,11 @@ async fn gossip_goes_on_only_when_it_is_accepted() {
         ("good", Verdict::Accept),
     ] {
         a.publish(text).await;
-        let NetworkEvent::Gossip {
-            from, bytes, token, ..
-        } = b.gossip().await
-        else {
-            unreachable!()
-        };
+        let (from, bytes, token) = b.gossip().await;
         assert_eq!((from, &bytes[..]), (a.id, text.as_bytes()));
         b.network.report(token, verdict).await;
     }
-    let NetworkEvent::Gossip { from, bytes, .. } = c.gossip().await else {
-        unreachable!()
-    };
+    let (from, bytes, _) = c.gossip().await;
     assert_eq!((from, &bytes[..]), (b.id, &b"good"[..]));
 }
 
@@ -501,7 +490,7 @@ async fn gossip_has_bounds() {
     assert_eq!(published, Err(PublishError::Length(GOSSIP_LEN_MAX + 1)));
     let longest = Bytes::from(vec![7; GOSSIP_LEN_MAX]);
     eventually(async || a.network.publish(&topic, longest.clone()).await.is_ok()).await;
-    assert!(matches!(b.gossip().await, NetworkEvent::Gossip { bytes, .. } if bytes == longest));
+    assert!(b.gossip().await.1 == longest);
     let again = a.network.publish(&topic, longest.clone()).await;
     assert_eq!(again, Err(PublishError::Duplicate));
 }
@@ -518,9 +507,7 @@ async fn long_gossip_may_come_in_a_burst() {
     let peer = tokio::spawn(peer.run());
     let mut missing: BTreeSet<Bytes> = (0..BURST).map(long).collect();
     while !missing.is_empty() {
-        let NetworkEvent::Gossip { bytes, .. } = a.gossip().await else {
-            unreachable!()
-        };
+        let (_, bytes, _) = a.gossip().await;
         assert!(missing.remove(&bytes), "nothing else, and nothing twice");
     }
     peer.abort();
@@ -549,9 +536,7 @@ async fn unsent_gossip_is_counted_and_reported() {
 
 #[tokio::test]
 async fn a_flood_of_gossip_is_cut_off() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
-    a.meet(&mut b).await;
+    let (a, mut b) = pair().await;
     a.publish("first").await;
     b.gossip().await;
     // Exceed the peer's burst limit while the receiver keeps draining events.
@@ -574,8 +559,7 @@ async fn a_flood_of_gossip_is_cut_off() {
 async fn requests_are_answered_or_fail_in_time() {
     let mut a = Node::start(1).await;
     let mut b = Node::start(2).await;
-    let hello = Bytes::from_static(b"hello");
-    let nobody = a.network.request(b.id, hello.clone()).await;
+    let nobody = a.network.request(b.id, "hello".into()).await;
     assert_eq!(nobody, Err(RequestError::NotConnected));
     a.meet(&mut b).await;
 
@@ -584,82 +568,38 @@ async fn requests_are_answered_or_fail_in_time() {
     assert_eq!(asked, Err(RequestError::Length(REQUEST_LEN_MAX + 1)));
 
     let answer = Bytes::from(vec![9; RESPONSE_LEN_MAX]);
-    let (asked, ()) = join(a.network.request(b.id, hello.clone()), async {
-        let event = b.until(|event| matches!(event, NetworkEvent::Request { .. }));
-        let NetworkEvent::Request { from, bytes, reply } = event.await else {
-            unreachable!()
-        };
-        assert_eq!((from, &bytes), (a.id, &hello));
-        reply.send(answer.clone()).unwrap();
-    })
-    .await;
-    assert_eq!(asked, Ok(answer));
+    assert_eq!(a.ask(&mut b, Some(answer.clone())).await, Ok(answer));
 
     // An answer that is too long, and one that is not given.
-    for reply_with in [Some(vec![0; RESPONSE_LEN_MAX + 1]), None] {
-        let (asked, ()) = join(a.network.request(b.id, hello.clone()), async {
-            let event = b.until(|event| matches!(event, NetworkEvent::Request { .. }));
-            let NetworkEvent::Request { reply, .. } = event.await else {
-                unreachable!()
-            };
-            if let Some(bytes) = reply_with {
-                reply.send(bytes.into()).unwrap();
-            }
-        })
-        .await;
-        assert_eq!(asked, Err(RequestError::Failed));
+    for answer in [Some(vec![0; RESPONSE_LEN_MAX + 1].into()), None] {
+        assert_eq!(a.ask(&mut b, answer).await, Err(RequestError::Failed));
     }
 }
 
 #[tokio::test]
 async fn requests_to_one_peer_are_bounded_and_time_out() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
-    a.meet(&mut b).await;
+    let (a, b) = pair().await;
     let asks = (0..20).map(|_| a.network.request(b.id, Bytes::from_static(b"well?")));
     let outcomes = futures::future::join_all(asks).await;
-    let count = |error| {
-        outcomes
-            .iter()
-            .filter(|outcome| **outcome == Err(error))
-            .count()
-    };
+    let count = |error| outcomes.iter().filter(|got| **got == Err(error)).count();
     assert_eq!(count(RequestError::TooMany), 4, "{outcomes:?}");
     // The peer's node never took the requests out of its queue.
-    assert_eq!(
-        count(RequestError::Deadline) + count(RequestError::Failed),
-        16
-    );
+    let unanswered = count(RequestError::Deadline) + count(RequestError::Failed);
+    assert_eq!(unanswered, 16);
 }
 
 #[tokio::test]
 async fn bulk_streams_carry_frames_whole_and_in_order() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
-    a.meet(&mut b).await;
+    let (a, mut b) = pair().await;
     let (mut there, _back) = a.network.open_bulk(b.id).await.unwrap().split();
     let (_back, mut here) = b.bulk().await.split();
     // 64 MiB in frames of all lengths, checked by their contents.
-    let lengths = [
-        0,
-        1,
-        4,
-        16 * 1024 - 4,
-        16 * 1024,
-        65_537,
-        500_000,
-        FRAME_LEN_MAX,
-    ];
+    let lengths = [0, 1, 4, 16_380, 16_384, 65_537, 500_000, FRAME_LEN_MAX];
     let mut total = 0;
-    let lengths = std::iter::from_fn({
-        let mut cycle = lengths.into_iter().cycle();
-        move || {
-            (total < 64 * 1024 * 1024).then(|| {
-                let len = cycle.next().unwrap();
-                total += len;
-                len
-            })
-        }
+    let lengths = lengths.into_iter().cycle().take_while(|len| {
+        let before = total;
+        total += len;
+        before < 64 << 20
     });
     let lengths: Vec<usize> = lengths.collect();
     let frame = |index: usize, len: usize| -> Vec<u8> {
@@ -704,9 +644,7 @@ async fn bulk_streams_to_one_peer_are_bounded_and_given_back() {
 
 #[tokio::test]
 async fn a_bulk_stream_ends_with_its_peer() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
-    a.meet(&mut b).await;
+    let (mut a, mut b) = pair().await;
     let (mut sender, mut receiver) = a.network.open_bulk(b.id).await.unwrap().split();
     let _theirs = b.bulk().await;
     b.network.shutdown().await;
@@ -740,10 +678,8 @@ async fn a_peer_that_restarts_is_found_again() {
 
 #[tokio::test]
 async fn a_banned_node_stays_out_until_its_time_is_over() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
-    a.meet(&mut b).await;
-    a.network.ban(b.id, Duration::from_secs(2), "lies").await;
+    let (mut a, mut b) = pair().await;
+    a.network.ban(b.id, Duration::from_secs(5), "lies").await;
     a.down(b.id).await;
     b.down(a.id).await;
     let bans = a.network.status().bans.clone();
@@ -751,10 +687,8 @@ async fn a_banned_node_stays_out_until_its_time_is_over() {
     // The transport admits the connection on both sides. A behaviour then denies it.
     let _ = b.network.dial(a.address.clone()).await;
     assert!(a.network.peers().is_empty());
-    assert_eq!(
-        a.network.dial(b.address.clone()).await,
-        Err(DialError::Denied)
-    );
+    let dialed = a.network.dial(b.address.clone()).await;
+    assert_eq!(dialed, Err(DialError::Denied));
     eventually(async || a.network.status().bans.is_empty()).await;
     a.meet(&mut b).await;
 }

@@ -49,18 +49,20 @@ async fn behind(relay: &Node, seed: u8, gate: impl Gate, punching: bool) -> (Nod
         ..options()
     };
     let node = Node::with(seed, options, Arc::new(gate)).await;
-    let mut circuit = None;
-    eventually(async || {
-        let addresses = node.network.listen_addresses();
-        let is_circuit =
-            |address: &Multiaddr| address.iter().any(|part| part == Protocol::P2pCircuit);
-        circuit = addresses.into_iter().find(is_circuit);
-        circuit.is_some()
-    })
-    .await;
+    let circuit = relay.address.clone().with(Protocol::P2pCircuit);
+    eventually(async || node.network.listen_addresses().contains(&circuit)).await;
     let peer = node.id.peer_id().unwrap();
-    let circuit = circuit.unwrap().with(Protocol::P2p(peer));
-    (node, circuit)
+    (node, circuit.with(Protocol::P2p(peer)))
+}
+
+/// A relay, and two nodes that met through it.
+async fn relayed_pair(punching: bool) -> (Node, Node, Node) {
+    let relay = relay().await;
+    let (mut a, address) = behind(&relay, 2, Word("word"), punching).await;
+    let (b, _) = behind(&relay, 3, Word("word"), punching).await;
+    assert_eq!(b.network.dial(address).await, Ok(a.id));
+    a.up(b.id).await;
+    (relay, a, b)
 }
 
 fn is_relayed(node: &Node, peer: NodeId) -> Option<bool> {
@@ -71,27 +73,12 @@ fn is_relayed(node: &Node, peer: NodeId) -> Option<bool> {
 
 #[tokio::test]
 async fn nodes_meet_through_a_relay_and_bulk_stays_out() {
-    let relay = relay().await;
-    let (mut a, address) = behind(&relay, 2, Word("word"), false).await;
-    let (b, _) = behind(&relay, 3, Word("word"), false).await;
-    assert_eq!(b.network.dial(address).await, Ok(a.id));
-    a.up(b.id).await;
+    let (relay, mut a, b) = relayed_pair(false).await;
     for (node, peer) in [(&a, b.id), (&b, a.id)] {
         eventually(async || is_relayed(node, peer) == Some(true)).await;
         assert_eq!(is_relayed(node, relay.id), Some(false));
     }
-    let asked = tokio::spawn({
-        let (network, a) = (b.network.clone(), a.id);
-        async move { network.request(a, Bytes::from_static(b"hello")).await }
-    });
-    let event = a
-        .until(|event| matches!(event, NetworkEvent::Request { .. }))
-        .await;
-    let NetworkEvent::Request { bytes, reply, .. } = event else {
-        unreachable!();
-    };
-    reply.send(bytes).unwrap();
-    assert_eq!(asked.await.unwrap(), Ok(Bytes::from_static(b"hello")));
+    assert_eq!(b.ask(&mut a, Some("hi".into())).await, Ok("hi".into()));
     let opened = b.network.open_bulk(a.id).await;
     assert!(matches!(opened, Err(OpenError::NotConnected)), "{opened:?}");
     eventually(async || relay.network.status().counters.circuits_carried == 1).await;
@@ -120,24 +107,13 @@ async fn a_stranger_gets_no_further_through_a_relay_than_without() {
 /// There is no NAT here, so this tests only the hole-punching protocol.
 #[tokio::test]
 async fn nodes_that_met_through_a_relay_do_without_it_when_they_can() {
-    let relay = relay().await;
-    let (mut a, address) = behind(&relay, 2, Word("word"), true).await;
-    let (b, _) = behind(&relay, 3, Word("word"), true).await;
-    assert_eq!(b.network.dial(address).await, Ok(a.id));
-    a.up(b.id).await;
+    let (_relay, a, b) = relayed_pair(true).await;
     for (node, peer) in [(&a, b.id), (&b, a.id)] {
         eventually(async || is_relayed(node, peer) == Some(false)).await;
     }
     eventually(async || b.network.open_bulk(a.id).await.is_ok()).await;
-    eventually(async || {
-        let counters = [&a, &b].map(|node| node.network.status().counters);
-        counters
-            .iter()
-            .map(|counters| counters.punched)
-            .sum::<u64>()
-            >= 1
-    })
-    .await;
+    let punched = |node: &Node| node.network.status().counters.punched;
+    eventually(async || punched(&a) + punched(&b) >= 1).await;
 }
 
 /// A node without relays fails a circuit dial without attempting it.
@@ -146,11 +122,7 @@ async fn circuits_are_off_unless_asked_for() {
     let relay = relay().await;
     let (_a, address) = behind(&relay, 2, Word("word"), false).await;
     let plain = Node::with(3, options(), Arc::new(Word("word"))).await;
-    let dialed = plain.network.dial(address).await;
-    assert!(
-        matches!(dialed, Err(DialError::Unreachable(_))),
-        "{dialed:?}"
-    );
+    plain.fails_to_reach(address).await;
     assert_eq!(relay.network.status().counters.circuits_carried, 0);
 }
 
@@ -165,10 +137,8 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
     for [asker, asked] in [[1, 2], [2, 1]] {
         let mut asker = Node::with(asker, options(), Arc::new(Word("word"))).await;
         let asked = Node::with(asked, options(), Arc::new(Word("word"))).await;
-        assert_eq!(
-            asker.network.dial(asked.address.clone()).await,
-            Ok(asked.id)
-        );
+        let dialed = asker.network.dial(asked.address.clone()).await;
+        assert_eq!(dialed, Ok(asked.id));
         asker.up(asked.id).await;
         eventually(async || asker.network.status().counters.confirmed > 0).await;
         for (node, peer) in [(&asker, asked.id), (&asked, asker.id)] {
@@ -196,11 +166,7 @@ async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
     for seed in 100..170 {
         let off = Identity::from_seed([seed; 32]).peer_id();
         let circuit = relay.address.clone().with(Protocol::P2pCircuit);
-        let dialed = b.network.dial(circuit.with(Protocol::P2p(off))).await;
-        assert!(
-            matches!(dialed, Err(DialError::Unreachable(_))),
-            "{dialed:?}"
-        );
+        b.fails_to_reach(circuit.with(Protocol::P2p(off))).await;
     }
     assert_eq!(b.network.dial(address).await, Ok(a.id));
 }
@@ -208,16 +174,10 @@ async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
 /// Circuits ended after 4 MiB, both directions together: less than a log that a new member fetches.
 #[tokio::test]
 async fn a_relay_carries_long_logs() {
-    let relay = relay().await;
-    let (a, address) = behind(&relay, 2, Word("word"), false).await;
-    let (mut b, _) = behind(&relay, 3, Word("word"), false).await;
-    assert_eq!(b.network.dial(address).await, Ok(a.id));
-    b.up(a.id).await;
-    let (answer, a_id) = (Bytes::from(vec![7; RESPONSE_LEN_MAX]), a.id);
-    let answering = a.answer_all(answer.clone());
+    let (_relay, mut a, b) = relayed_pair(false).await;
+    let answer = Bytes::from(vec![7; RESPONSE_LEN_MAX]);
     for _ in 0..(16 << 20) / RESPONSE_LEN_MAX {
-        let answered = b.network.request(a_id, Bytes::from_static(b"more")).await;
+        let answered = b.ask(&mut a, Some(answer.clone())).await;
         assert!(answered.as_ref() == Ok(&answer), "{:?}", answered.err());
     }
-    answering.abort();
 }
