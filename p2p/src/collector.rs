@@ -49,7 +49,7 @@ use attic_store::PackId;
 
 use crate::collector::replaced::Found;
 use crate::ids::{Dot, NodeId};
-use crate::journal::{Condemnations, condemnations_key, newest_condemnations};
+use crate::journal::{Condemnations, condemnations_key, read_condemnations_key};
 
 pub use crate::collector::reading::Unreadable;
 
@@ -100,15 +100,8 @@ pub struct Idle {
 pub struct Write {
     version: u64,
     sets: Condemnations,
-    then: Then,
-}
-
-/// The state after the write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Then {
-    Look,
-    Delete,
-    Idle,
+    /// Whether the version records the outcome of a search for references.
+    is_decided: bool,
 }
 
 /// The next step is reading the journals for references to condemned packs.
@@ -144,11 +137,7 @@ impl Collector {
         if sets == Condemnations::default() {
             return Collector::Idle(Idle { version });
         }
-        Collector::Write(Write {
-            version: version + 1,
-            sets,
-            then: Then::Look,
-        })
+        write_after(version, sets, false)
     }
 }
 
@@ -165,14 +154,8 @@ impl Idle {
         if condemned.is_empty() {
             return Collector::Idle(self);
         }
-        Collector::Write(Write {
-            version: self.version + 1,
-            sets: Condemnations {
-                condemned,
-                doomed: BTreeSet::new(),
-            },
-            then: Then::Look,
-        })
+        let doomed = BTreeSet::new();
+        write_after(self.version, Condemnations { condemned, doomed }, false)
     }
 }
 
@@ -194,20 +177,16 @@ impl Write {
 
     /// Advances after the bucket acknowledged the write.
     pub fn written(self) -> Collector {
-        let Write {
-            version,
-            sets,
-            then,
-        } = self;
-        match then {
-            Then::Look if sets.condemned.is_empty() => doom(version, sets, &BTreeSet::new()),
-            Then::Look => Collector::Look(Look { version, sets }),
-            Then::Delete => Collector::Delete(Delete {
+        let Write { version, sets, .. } = self;
+        match self.is_decided {
+            false if sets.condemned.is_empty() => write_after(version, sets, true),
+            false => Collector::Look(Look { version, sets }),
+            true if sets.doomed.is_empty() => Collector::Idle(Idle { version }),
+            true => Collector::Delete(Delete {
                 version,
                 left: sets.doomed.clone(),
                 doomed: sets.doomed,
             }),
-            Then::Idle => Collector::Idle(Idle { version }),
         }
     }
 }
@@ -222,40 +201,28 @@ impl Look {
     /// cover all journals, from listings started after the version was written.
     pub fn looked(self, references: &References, life: impl FnMut(&Dot) -> Life) -> Collector {
         let claims = references.claims(&self.sets, life);
-        let Look { version, sets } = self;
-        let found = Found {
-            version,
-            sets,
-            claims,
-        };
-        found.compare()
+        Found { look: self, claims }.compare()
     }
 
     /// Saves all condemned packs, because an unreadable journal object may refer to them.
     pub fn unreadable(self) -> Collector {
         let all = self.sets.condemned.clone();
-        doom(self.version, self.sets, &all)
+        self.doom(&all)
+    }
+
+    /// Dooms the condemned packs that are not in `saved`.
+    fn doom(mut self, saved: &BTreeSet<PackId>) -> Collector {
+        let condemned = std::mem::take(&mut self.sets.condemned);
+        self.sets.doomed.extend(condemned.difference(saved));
+        write_after(self.version, self.sets, true)
     }
 }
 
-/// Dooms the condemned packs that are not in `saved`.
-fn doom(version: u64, sets: Condemnations, saved: &BTreeSet<PackId>) -> Collector {
-    let Condemnations {
-        condemned,
-        mut doomed,
-    } = sets;
-    doomed.extend(condemned.difference(saved));
-    let then = match doomed.is_empty() {
-        true => Then::Idle,
-        false => Then::Delete,
-    };
+fn write_after(version: u64, sets: Condemnations, is_decided: bool) -> Collector {
     Collector::Write(Write {
         version: version + 1,
-        sets: Condemnations {
-            condemned: BTreeSet::new(),
-            doomed,
-        },
-        then,
+        sets,
+        is_decided,
     })
 }
 
@@ -277,37 +244,25 @@ impl Delete {
         if !self.left.is_empty() {
             return Collector::Delete(self);
         }
-        Collector::Write(Write {
-            version: self.version + 1,
-            sets: Condemnations::default(),
-            then: Then::Idle,
-        })
+        write_after(self.version, Condemnations::default(), true)
     }
 }
 
 /// The keys of obsolete versions of `keeper`. The two highest versions are kept, since another
 /// keeper may have listed them and be about to read them.
 pub fn outdated<'a>(keeper: &NodeId, keys: &[&'a str]) -> Vec<&'a str> {
-    let own = |key: &&&'a str| {
-        crate::journal::read_condemnations_key(key).is_some_and(|(whose, _)| whose == *keeper)
-    };
-    let own: Vec<&'a str> = keys.iter().filter(own).copied().collect();
-    let mut old = own.clone();
-    for _ in 0..KEPT_VERSIONS {
-        let newest = newest_condemnations(old.iter().copied());
-        let Some(newest) = newest.get(keeper) else {
-            return Vec::new();
-        };
-        let newest = newest.keys.clone();
-        old.retain(|key| !newest.contains(key));
-    }
-    old
+    let own = keys.iter().filter_map(|key| {
+        let (writer, version) = read_condemnations_key(key)?;
+        (writer == *keeper).then_some((version, *key))
+    });
+    let versions: BTreeSet<u64> = own.clone().map(|(version, _)| version).collect();
+    let oldest_kept = versions.into_iter().nth_back(1).unwrap_or(0);
+    let old = own.filter(|(version, _)| *version < oldest_kept);
+    old.map(|(_, key)| key).collect()
 }
 
 /// Maximum packs that a keeper condemns at once. Writers read the whole list before each batch.
 pub const CONDEMNED_MAX: usize = 16_384;
-
-const KEPT_VERSIONS: usize = 2;
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use attic_store::PackId;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Claims {
     /// Condemned packs needed by records without an alternative.
-    saved: BTreeSet<PackId>,
+    pub(super) saved: BTreeSet<PackId>,
     open: Vec<Claim>,
     /// The packs that `open` names, by their numbers.
     packs: BTreeMap<u32, PackId>,
@@ -30,17 +30,8 @@ impl Claims {
     pub(super) fn new(open: Vec<Claim>, pack: impl Fn(u32) -> PackId) -> Claims {
         let packs = open.iter().flat_map(Claim::packs);
         let packs = packs.map(|number| (number, pack(number))).collect();
-        let claims = Claims {
-            saved: BTreeSet::new(),
-            open,
-            packs,
-        };
-        claims.settle()
-    }
-
-    /// The packs that are definitely saved.
-    pub(super) fn saved(&self) -> &BTreeSet<PackId> {
-        &self.saved
+        let saved = BTreeSet::new();
+        Claims { saved, open, packs }.settle()
     }
 
     /// The packs of all alternatives.
@@ -52,11 +43,9 @@ impl Claims {
 
     /// Drops alternatives that rely on one of these packs.
     pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> Claims {
-        for claim in &mut self.open {
-            let is_reliable = |number: &u32| !unreliable.contains(&self.packs[number]);
-            claim
-                .alternatives
-                .retain(|packs| packs.iter().all(is_reliable));
+        let is_reliable = |number: &u32| !unreliable.contains(&self.packs[number]);
+        for Claim { alternatives, .. } in &mut self.open {
+            alternatives.retain(|packs| packs.iter().all(is_reliable));
         }
         self.settle()
     }

@@ -186,31 +186,65 @@ pub struct Totals {
 
 impl Plan {
     /// Builds a plan. Calls `life` once per referenced record.
-    pub fn new(input: PlanInput<'_>, life: impl FnMut(&Dot) -> Life) -> Plan {
+    pub fn new(input: PlanInput<'_>, mut life: impl FnMut(&Dot) -> Life) -> Plan {
         let mut listed = input.listed.to_vec();
         listed.sort_unstable_by_key(|listed| listed.pack);
         listed.dedup_by_key(|listed| listed.pack);
-        let tallies = Tallies::new(&listed, &input, life);
-        let fates = { listed.iter().zip(&tallies.packs) }
-            .map(|(listed, tally)| (*listed, fate(listed, tally, &input)));
+        let place = |pack: &PackId| listed.binary_search_by_key(pack, |listed| listed.pack).ok();
+        let places = input.references.packs.values.iter().map(place).collect();
+        let listing = Listing { listed, places };
+
+        // The first pass counts all references, which shows the packs that are worth rewriting.
+        let mut unreliable: HashSet<PackId> = input.spoilt.iter().copied().collect();
+        let (mut usage, mut lives) = (listing.tallies(), Vec::new());
+        let (mut broken, mut lost) = (Vec::new(), 0);
+        input.references.each_record(|dot, all| {
+            let life = life(&dot);
+            lives.push(life);
+            let is_whole = |needs: &&[Need]| listing.is_whole(needs, &unreliable);
+            if matches!(life, Life::Live | Life::Durable) && !all.iter().any(is_whole) {
+                broken.push(dot);
+                lost += usize::from(life == Life::Durable);
+            }
+            if !life.is_over() {
+                listing.count(&mut usage, all.concat(), life);
+            }
+        });
+        broken.sort_unstable();
+
+        // The second counts only the best whole reference of each record, if there is one. All of
+        // its packs are kept, so two packs never replace each other.
+        unreliable.extend(input.condemned);
+        let (mut kept, mut lives) = (listing.tallies(), lives.into_iter());
+        input.references.each_record(|_, all| {
+            let Some(life) = lives.next().filter(|life| !life.is_over()) else {
+                return;
+            };
+            // An empty reference would imply that the record needs no packs.
+            let whole = all.iter().filter(|needs| !needs.is_empty());
+            let whole = whole.filter(|needs| listing.is_whole(needs, &unreliable));
+            let best = whole.min_by_key(|needs| listing.rank(needs, &usage));
+            let needs = best.map_or_else(|| all.concat(), |needs| needs.to_vec());
+            listing.count(&mut kept, needs, life);
+            for (_, place) in all.iter().flat_map(|needs| listing.find(needs)) {
+                kept[place].is_replaced = true;
+            }
+        });
+
+        let fates = listing.listed.iter().zip(&kept);
+        let fates = fates.map(|(listed, tally)| (*listed, fate(listed, tally, &input)));
         let packs: Vec<(Listed, Fate)> = fates.collect();
-        let totals = totals(&packs);
         Plan {
-            stops: stops(&input, &packs, tallies.lost),
+            stops: stops(&input, &packs, lost),
+            totals: totals(&packs),
             packs,
-            broken: tallies.broken,
-            totals,
+            broken,
         }
     }
 
-    /// The packs to condemn, ascending.
-    ///
-    /// **Errors**: the first reason to collect nothing.
+    /// The packs to condemn, ascending, or the first reason to collect nothing.
     pub fn going(&self) -> Result<impl Iterator<Item = PackId>, &Stop> {
-        match self.stops.first() {
-            Some(stop) => Err(stop),
-            None => Ok(self.would_go()),
-        }
+        self.stops.first().map_or(Ok(self.would_go()), Err)
     }
 
     /// The packs to delete, ignoring stops, ascending.
@@ -222,15 +256,11 @@ impl Plan {
     /// The packs worth rewriting, ascending. All records that need them are known to be live and
     /// have no better reference.
     pub fn repack(&self) -> impl Iterator<Item = (PackId, Repack)> {
-        self.packs.iter().filter_map(|(listed, fate)| {
-            let Fate::Stays(Blocked::Live {
-                len_max,
-                mixed: false,
-            }) = fate
-            else {
-                return None;
-            };
-            Some((listed.pack, Repack::of(listed, *len_max)?))
+        self.packs.iter().filter_map(|(listed, fate)| match *fate {
+            Fate::Stays(Blocked::Live { len_max, mixed }) if !mixed => {
+                Some((listed.pack, Repack::of(listed, len_max)?))
+            }
+            _ => None,
         })
     }
 }
@@ -238,14 +268,11 @@ impl Plan {
 impl Repack {
     /// The reason to rewrite a pack with at most `live_len` needed bytes, if any.
     fn of(listed: &Listed, live_len: u64) -> Option<Repack> {
-        match () {
-            // Exclude the framing, or a tiny pack would be rewritten forever.
-            () if live_len.saturating_mul(2) < listed.len.saturating_sub(FRAME_LEN) => {
-                Some(Repack::Sparse)
-            }
-            () if listed.len < SMALL_LEN => Some(Repack::Small),
-            () => None,
+        // Exclude the framing, or a tiny pack would be rewritten forever.
+        if live_len.saturating_mul(2) < listed.len.saturating_sub(FRAME_LEN) {
+            return Some(Repack::Sparse);
         }
+        (listed.len < SMALL_LEN).then_some(Repack::Small)
     }
 }
 
@@ -261,84 +288,40 @@ struct Tally {
     is_replaced: bool,
 }
 
-/// Usage of all packs, in listing order.
-struct Tallies {
-    packs: Vec<Tally>,
-    broken: Vec<Dot>,
-    /// The number of durable records in `broken`.
-    lost: usize,
+/// The packs of the bucket, ascending.
+struct Listing {
+    listed: Vec<Listed>,
+    /// The index into `listed` of each referenced pack, by its number.
+    places: Vec<Option<usize>>,
 }
 
-impl Tallies {
-    fn new(
-        listed: &[Listed],
-        input: &PlanInput<'_>,
-        mut life: impl FnMut(&Dot) -> Life,
-    ) -> Tallies {
-        let place = |pack: &PackId| listed.binary_search_by_key(pack, |listed| listed.pack).ok();
-        let references = input.references;
-        let places: Vec<Option<usize>> = references.packs().iter().map(place).collect();
-        let mut tallies = Tallies::named(listed, &places);
-        let spoilt: HashSet<PackId> = input.spoilt.iter().copied().collect();
-        let mut lives = Vec::new();
-        let mut needs = Vec::new();
-        references.each_record(|dot, all| {
-            let life = life(&dot);
-            lives.push(life);
-            if life.is_over() {
-                return;
-            }
-            let is_there = |need: &Need| {
-                let place = places[need.pack as usize];
-                place.is_some_and(|place| !spoilt.contains(&listed[place].pack))
-            };
-            let is_whole = all.iter().any(|needs| needs.iter().all(is_there));
-            if !is_whole && matches!(life, Life::Live | Life::Durable) {
-                tallies.broken.push(dot);
-                tallies.lost += usize::from(life == Life::Durable);
-            }
-            needs.clear();
-            needs.extend(all.iter().flat_map(|needs| needs.iter()).copied());
-            tallies.count(&mut needs, &places, life);
-        });
-        tallies.broken.sort_unstable();
-        let choice = Choice {
-            listed,
-            places: &places,
-            unreliable: spoilt
-                .into_iter()
-                .chain(input.condemned.iter().copied())
-                .collect(),
-            tallies: &tallies.packs,
-        };
-        let packs = choice.packs(references, &lives);
-        Tallies { packs, ..tallies }
+impl Listing {
+    /// A tally per listed pack, with only `is_named` set.
+    fn tallies(&self) -> Vec<Tally> {
+        let mut tallies = vec![Tally::default(); self.listed.len()];
+        for place in self.places.iter().flatten() {
+            tallies[*place].is_named = true;
+        }
+        tallies
     }
 
-    /// Tallies with only `is_named` set.
-    fn named(listed: &[Listed], places: &[Option<usize>]) -> Tallies {
-        let mut packs = vec![Tally::default(); listed.len()];
-        for place in places.iter().flatten() {
-            packs[*place].is_named = true;
-        }
-        Tallies {
-            packs,
-            broken: Vec::new(),
-            lost: 0,
-        }
+    /// The needs whose packs exist, each with its index into `listed`.
+    fn find(&self, needs: &[Need]) -> impl Iterator<Item = (Need, usize)> {
+        let found = |need: &Need| Some((*need, self.places[need.pack as usize]?));
+        needs.iter().filter_map(found)
     }
 
-    /// Adds the needs of one record's references, counting each pack once.
-    fn count(&mut self, needs: &mut [Need], places: &[Option<usize>], life: Life) {
-        needs.sort_unstable_by_key(|need| (need.pack, need.len));
-        for same in needs.chunk_by(|one, next| one.pack == next.pack) {
-            let Some((need, place)) = same.last().and_then(|need| {
-                let place = places[need.pack as usize]?;
-                Some((need, place))
-            }) else {
-                continue;
-            };
-            let tally = &mut self.packs[place];
+    fn is_whole(&self, needs: &[Need], unreliable: &HashSet<PackId>) -> bool {
+        let packs = self.find(needs).map(|(_, place)| &self.listed[place].pack);
+        packs.filter(|pack| !unreliable.contains(pack)).count() == needs.len()
+    }
+
+    /// Adds the needs of one record. Each pack counts once, with its largest need.
+    fn count(&self, tallies: &mut [Tally], mut needs: Vec<Need>, life: Life) {
+        needs.sort_unstable_by_key(|need| (need.pack, Reverse(need.len)));
+        needs.dedup_by_key(|need| need.pack);
+        for (need, place) in self.find(&needs) {
+            let tally = &mut tallies[place];
             match life {
                 Life::Live | Life::Durable => {
                     tally.is_live = true;
@@ -350,110 +333,38 @@ impl Tallies {
             }
         }
     }
-}
 
-/// Chooses the reference to keep for a record that has several.
-///
-/// All packs of the chosen reference are kept, so two packs never replace each other. The choice is
-/// independent of the keeper and of the order in which journals were read.
-struct Choice<'a> {
-    listed: &'a [Listed],
-    places: &'a [Option<usize>],
-    /// Packs that are spoilt or condemned.
-    unreliable: HashSet<PackId>,
-    /// Usage counting all references.
-    tallies: &'a [Tally],
-}
-
-impl Choice<'_> {
-    /// Usage of each pack, counting only the kept references.
-    fn packs(&self, references: &References, lives: &[Life]) -> Vec<Tally> {
-        let mut kept = Tallies::named(self.listed, self.places);
-        let mut lives = lives.iter();
-        let mut needs = Vec::new();
-        references.each_record(|_, all| {
-            let Some(life) = lives.next().filter(|life| !life.is_over()) else {
-                return;
-            };
-            needs.clear();
-            match self.whole(all) {
-                Some(one) => needs.extend_from_slice(one),
-                None => needs.extend(all.iter().flat_map(|needs| needs.iter()).copied()),
+    /// Orders references, best first: the fewest bytes in packs worth rewriting, then the newest
+    /// pack, since the last write was meant to replace earlier writes. The order is independent of
+    /// the keeper and of the order in which journals were read.
+    fn rank(&self, needs: &[Need], usage: &[Tally]) -> impl Ord + use<> {
+        let (mut wasteful_len, mut newest, mut packs) = (0, UnixTime(0), Vec::new());
+        for (need, place) in self.find(needs) {
+            let listed = &self.listed[place];
+            if Repack::of(listed, usage[place].live_len).is_some() {
+                wasteful_len += u64::from(need.len);
             }
-            kept.count(&mut needs, self.places, *life);
-            for need in all.iter().flat_map(|needs| needs.iter()) {
-                if let Some(place) = self.places[need.pack as usize] {
-                    kept.packs[place].is_replaced = true;
-                }
-            }
-        });
-        kept.packs
-    }
-
-    /// The best whole reference: the fewest bytes in packs worth rewriting, then the newest pack,
-    /// since the last write was meant to replace earlier writes.
-    fn whole<'a>(&self, all: &[&'a [Need]]) -> Option<&'a [Need]> {
-        let is_reliable = |need: &Need| {
-            let listed = self.listed(need);
-            listed.is_some_and(|listed| !self.unreliable.contains(&listed.pack))
-        };
-        let whole = all.iter().copied().filter(|needs| {
-            // An empty reference would imply that the record needs no packs.
-            !needs.is_empty() && needs.iter().all(is_reliable)
-        });
-        whole.min_by_key(|needs| {
-            let packs = needs.iter().filter_map(|need| self.listed(need));
-            let newest = packs.clone().map(|listed| listed.modified).max();
-            let mut packs: Vec<PackId> = packs.map(|listed| listed.pack).collect();
-            packs.sort_unstable();
-            (self.wasteful_len(needs), Reverse(newest), Reverse(packs))
-        })
-    }
-
-    /// Bytes in packs that are worth rewriting.
-    fn wasteful_len(&self, needs: &[Need]) -> u64 {
-        let len = |need: &Need| {
-            let place = self.places[need.pack as usize]?;
-            Repack::of(&self.listed[place], self.tallies[place].live_len)?;
-            Some(u64::from(need.len))
-        };
-        needs.iter().filter_map(len).sum()
-    }
-
-    fn listed(&self, need: &Need) -> Option<&Listed> {
-        Some(&self.listed[self.places[need.pack as usize]?])
+            newest = newest.max(listed.modified);
+            packs.push(listed.pack);
+        }
+        packs.sort_unstable();
+        (wasteful_len, Reverse(newest), Reverse(packs))
     }
 }
 
 fn fate(listed: &Listed, tally: &Tally, input: &PlanInput<'_>) -> Fate {
-    let Tally {
-        live_len,
-        is_named,
-        is_live,
-        is_lingering,
-        is_unknown,
-        is_replaced,
-    } = *tally;
-    if is_live {
-        return Fate::Stays(Blocked::Live {
-            len_max: live_len.min(listed.len),
-            mixed: is_lingering || is_unknown,
-        });
-    }
-    if is_unknown {
-        return Fate::Stays(Blocked::Unknown);
-    }
-    if is_lingering {
-        return Fate::Stays(Blocked::Lingering);
-    }
     let age = input.now.server.since(listed.modified);
-    if !is_named && age < input.limits.unnamed_age {
-        return Fate::Stays(Blocked::Young);
-    }
-    match is_named {
-        true if is_replaced => Fate::Replaced,
-        true => Fate::Dead,
-        false => Fate::Unnamed,
+    match () {
+        () if tally.is_live => Fate::Stays(Blocked::Live {
+            len_max: tally.live_len.min(listed.len),
+            mixed: tally.is_lingering || tally.is_unknown,
+        }),
+        () if tally.is_unknown => Fate::Stays(Blocked::Unknown),
+        () if tally.is_lingering => Fate::Stays(Blocked::Lingering),
+        () if tally.is_replaced => Fate::Replaced,
+        () if tally.is_named => Fate::Dead,
+        () if age < input.limits.unnamed_age => Fate::Stays(Blocked::Young),
+        () => Fate::Unnamed,
     }
 }
 

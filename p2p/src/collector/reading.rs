@@ -9,69 +9,46 @@ use crate::ids::NodeId;
 use crate::journal::{CONDEMNATIONS, Condemnations, newest_condemnations, read_condemnations_key};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Reading {
-    Next(Unread),
-    /// All objects were read. Holds the queried packs that they list.
-    Done(BTreeSet<PackId>),
-}
-
-/// Condemnations left to read.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Unread {
-    next: (NodeId, String),
-    then: VecDeque<(NodeId, String)>,
-    condemned: BTreeSet<PackId>,
+pub(super) struct Reading {
+    /// The keepers and keys of the objects left to read.
+    unread: VecDeque<(NodeId, String)>,
+    /// The queried packs that the objects read so far list.
+    pub(super) condemned: BTreeSet<PackId>,
 }
 
 impl Reading {
     /// Begins with all keys below [`CONDEMNATIONS`].
-    ///
-    /// **Errors**: [`Unreadable`].
-    pub(super) fn listed<'a>(
-        keys: impl IntoIterator<Item = &'a str>,
-    ) -> Result<Reading, Unreadable> {
-        let keys: Vec<&str> = keys.into_iter().collect();
+    pub(super) fn listed(keys: Vec<&str>) -> Result<Reading, Unreadable> {
         // Tools that show directories make objects for them.
         let is_directory = |key: &str| key.starts_with(CONDEMNATIONS) && key.ends_with('/');
         let is_known = |key: &str| read_condemnations_key(key).is_some() || is_directory(key);
         if let Some(key) = keys.iter().find(|key| !is_known(key)) {
             return Err(Unreadable((*key).to_owned()));
         }
-        let newest = newest_condemnations(keys);
-        let to_read = newest.into_iter().flat_map(|(keeper, newest)| {
-            let keys = newest.keys.into_iter();
-            keys.map(move |key| (keeper, key.to_owned()))
-        });
-        Ok(Reading::of(to_read.collect(), BTreeSet::new()))
+        let unread = newest_condemnations(keys)
+            .into_iter()
+            .flat_map(|(keeper, newest)| {
+                let keys = newest.keys.into_iter();
+                keys.map(move |key| (keeper, key.to_owned()))
+            });
+        let (unread, condemned) = (unread.collect(), BTreeSet::new());
+        Ok(Reading { unread, condemned })
     }
 
-    fn of(mut to_read: VecDeque<(NodeId, String)>, condemned: BTreeSet<PackId>) -> Reading {
-        match to_read.pop_front() {
-            Some(next) => Reading::Next(Unread {
-                next,
-                then: to_read,
-                condemned,
-            }),
-            None => Reading::Done(condemned),
-        }
+    pub(super) fn is_done(&self) -> bool {
+        self.unread.is_empty()
     }
-}
 
-impl Unread {
-    /// The keeper and key of the next object to read.
+    /// The keeper and key of the next object. The reading must not be done.
     pub(super) fn next(&self) -> (&NodeId, &str) {
-        (&self.next.0, &self.next.1)
+        let (keeper, key) = &self.unread[0];
+        (keeper, key)
     }
 
-    /// Records which of `packs` the object lists, and advances.
-    pub(super) fn read(
-        mut self,
-        condemnations: &Condemnations,
-        packs: impl Iterator<Item = PackId>,
-    ) -> Reading {
-        let named = packs.filter(|pack| condemnations.names(pack));
-        self.condemned.extend(named);
-        Reading::of(self.then, self.condemned)
+    /// Records which of `packs` the next object lists, and advances.
+    pub(super) fn read(&mut self, sets: &Condemnations, packs: impl Iterator<Item = PackId>) {
+        self.condemned.extend(packs.filter(|pack| sets.names(pack)));
+        self.unread.pop_front();
     }
 }
 

@@ -1,6 +1,7 @@
 //! The packs that each record needs, according to the journals.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::hash::Hash;
 
 use attic_store::PackId;
 use thiserror::Error;
@@ -15,10 +16,8 @@ use crate::journal::{Condemnations, Reference};
 /// **Memory**: 16 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
 pub struct References {
-    nodes: Vec<NodeId>,
-    node_numbers: BTreeMap<NodeId, u16>,
-    packs: Vec<PackId>,
-    pack_numbers: HashMap<PackId, u32>,
+    nodes: Numbered<NodeId, u16>,
+    pub(super) packs: Numbered<PackId, u32>,
     rows: Vec<Row>,
     needs: Vec<Need>,
 }
@@ -34,11 +33,9 @@ struct Row {
     count: u32,
 }
 
-/// A dot, with the node replaced by its number.
-type RecordKey = (u16, u32, u16);
-
 impl Row {
-    fn record(&self) -> RecordKey {
+    /// The dot, with the node replaced by its number.
+    fn record(&self) -> (u16, u32, u16) {
         (self.node, self.seq, self.index)
     }
 }
@@ -82,19 +79,17 @@ pub struct ReferencesFull;
 impl References {
     /// Adds a reference from a journal entry. The author is not checked: anyone who can forge a
     /// reference can write to the bucket, and could delete from it directly.
-    ///
-    /// **Errors**: [`ReferencesFull`].
     pub fn add(&mut self, reference: &Reference) -> Result<(), ReferencesFull> {
         let Dot { node, seq, index } = reference.dot;
         // No record has a sequence number this large, but the packs still count as referenced.
         let Ok(seq) = u32::try_from(seq) else {
             let mut packs = reference.packs.iter();
-            return packs.try_for_each(|(pack, _)| self.number(*pack).map(|_| ()));
+            return packs.try_for_each(|(pack, _)| self.packs.number(*pack).map(drop));
         };
-        let node = self.node_number(node)?;
+        let node = self.nodes.number(node)?;
         let first = u32::try_from(self.needs.len()).map_err(|_| ReferencesFull)?;
         for (pack, len) in &reference.packs {
-            let pack = self.number(*pack)?;
+            let pack = self.packs.number(*pack)?;
             self.needs.push(Need { pack, len: *len });
         }
         let count = self.needs.len() - first as usize;
@@ -109,16 +104,6 @@ impl References {
         Ok(())
     }
 
-    /// Number of references.
-    pub fn len(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Whether there are no references.
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
-    }
-
     /// The condemned packs that possibly live records need, and these records' alternative
     /// references, which use no pack in `sets`.
     pub(super) fn claims(
@@ -128,43 +113,30 @@ impl References {
     ) -> Claims {
         let condemned = self.numbers(&sets.condemned);
         let doomed = self.numbers(&sets.doomed);
-        let is_condemned = |need: &&Need| condemned.contains(&need.pack);
-        let mut records: BTreeMap<RecordKey, Vec<&Row>> = BTreeMap::new();
-        for row in &self.rows {
-            let needs_one = self.needs_of(row).iter().any(|need| is_condemned(&need));
-            if needs_one && !life(&self.dot(row)).is_over() {
+        let mut records: BTreeMap<_, Vec<Vec<u32>>> = BTreeMap::new();
+        for row in self.rows_needing(&condemned) {
+            if !life(&self.dot(row)).is_over() {
                 records.entry(row.record()).or_default();
             }
         }
         for row in &self.rows {
-            if let Some(rows) = records.get_mut(&row.record()) {
-                rows.push(row);
+            if let Some(all) = records.get_mut(&row.record()) {
+                all.push(self.needs_of(row).iter().map(|need| need.pack).collect());
             }
         }
-        let claim = |rows: Vec<&Row>| {
-            let all = rows.iter().map(|row| self.needs_of(row));
-            let condemned_ones: BTreeSet<u32> = all
-                .clone()
-                .flatten()
-                .filter(is_condemned)
-                .map(|need| need.pack)
-                .collect();
+        let is_free = |pack: &u32| !condemned.contains(pack) && !doomed.contains(pack);
+        let claim = |mut alternatives: Vec<Vec<u32>>| {
+            let named: BTreeSet<u32> = alternatives.iter().flatten().copied().collect();
+            let needs = named.into_iter().filter(|pack| condemned.contains(pack));
             // An empty reference would imply that the record needs no packs.
-            let is_free = |needs: &&[Need]| {
-                let mut packs = needs.iter().map(|need| need.pack);
-                !needs.is_empty()
-                    && !packs.any(|pack| condemned.contains(&pack) || doomed.contains(&pack))
-            };
-            let alternatives = all.filter(is_free);
+            alternatives.retain(|packs| !packs.is_empty() && packs.iter().all(is_free));
             Claim {
-                needs: condemned_ones.into_iter().collect(),
-                alternatives: alternatives
-                    .map(|needs| needs.iter().map(|need| need.pack).collect())
-                    .collect(),
+                needs: needs.collect(),
+                alternatives,
             }
         };
         let open = records.into_values().map(claim).collect();
-        Claims::new(open, |number| self.packs[number as usize])
+        Claims::new(open, |number| self.packs.values[number as usize])
     }
 
     /// The records, dead or live, that need any of `packs`. Once the packs are doomed, their
@@ -172,12 +144,7 @@ impl References {
     /// authority.
     pub fn records_of(&self, packs: &BTreeSet<PackId>) -> BTreeSet<Dot> {
         let numbers = self.numbers(packs);
-        let needs_one = |row: &&Row| {
-            self.needs_of(row)
-                .iter()
-                .any(|need| numbers.contains(&need.pack))
-        };
-        let rows = self.rows.iter().filter(needs_one);
+        let rows = self.rows_needing(&numbers);
         rows.map(|row| self.dot(row)).collect()
     }
 
@@ -186,23 +153,24 @@ impl References {
         let mut order: Vec<u32> = (0..self.rows.len() as u32).collect();
         let key = |row: &u32| self.rows[*row as usize].record();
         order.sort_unstable_by_key(key);
+        let mut needs = Vec::new();
         for group in order.chunk_by(|one, next| key(one) == key(next)) {
             let rows = group.iter().map(|row| &self.rows[*row as usize]);
-            let needs: Vec<&[Need]> = rows.clone().map(|row| self.needs_of(row)).collect();
-            if let Some(row) = rows.into_iter().next() {
-                look(self.dot(row), &needs);
-            }
+            needs.clear();
+            needs.extend(rows.map(|row| self.needs_of(row)));
+            look(self.dot(&self.rows[group[0] as usize]), &needs);
         }
     }
 
-    /// The referenced packs, indexed by number.
-    pub(super) fn packs(&self) -> &[PackId] {
-        &self.packs
+    fn rows_needing(&self, packs: &HashSet<u32>) -> impl Iterator<Item = &Row> {
+        let is_one = |need: &Need| packs.contains(&need.pack);
+        let rows = self.rows.iter();
+        rows.filter(move |row| self.needs_of(row).iter().any(is_one))
     }
 
     /// The numbers of the referenced packs among `packs`.
     fn numbers(&self, packs: &BTreeSet<PackId>) -> HashSet<u32> {
-        let numbers = packs.iter().filter_map(|pack| self.pack_numbers.get(pack));
+        let numbers = packs.iter().filter_map(|pack| self.packs.numbers.get(pack));
         numbers.copied().collect()
     }
 
@@ -213,29 +181,35 @@ impl References {
 
     fn dot(&self, row: &Row) -> Dot {
         Dot {
-            node: self.nodes[usize::from(row.node)],
+            node: self.nodes.values[usize::from(row.node)],
             seq: u64::from(row.seq),
             index: row.index,
         }
     }
+}
 
-    fn node_number(&mut self, node: NodeId) -> Result<u16, ReferencesFull> {
-        if let Some(number) = self.node_numbers.get(&node) {
-            return Ok(*number);
-        }
-        let number = u16::try_from(self.nodes.len()).map_err(|_| ReferencesFull)?;
-        self.nodes.push(node);
-        self.node_numbers.insert(node, number);
-        Ok(number)
+/// Values, numbered in first-seen order.
+#[derive(Debug)]
+pub(super) struct Numbered<T, N> {
+    pub(super) values: Vec<T>,
+    numbers: HashMap<T, N>,
+}
+
+impl<T, N> Default for Numbered<T, N> {
+    fn default() -> Self {
+        let (values, numbers) = Default::default();
+        Numbered { values, numbers }
     }
+}
 
-    fn number(&mut self, pack: PackId) -> Result<u32, ReferencesFull> {
-        if let Some(number) = self.pack_numbers.get(&pack) {
+impl<T: Copy + Eq + Hash, N: Copy + TryFrom<usize>> Numbered<T, N> {
+    fn number(&mut self, value: T) -> Result<N, ReferencesFull> {
+        if let Some(number) = self.numbers.get(&value) {
             return Ok(*number);
         }
-        let number = u32::try_from(self.packs.len()).map_err(|_| ReferencesFull)?;
-        self.packs.push(pack);
-        self.pack_numbers.insert(pack, number);
+        let number = N::try_from(self.values.len()).map_err(|_| ReferencesFull)?;
+        self.values.push(value);
+        self.numbers.insert(value, number);
         Ok(number)
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use attic_store::PackId;
 
 use crate::collector::claims::Claims;
-use crate::collector::reading::{Reading, Unread};
-use crate::collector::{Collector, doom};
+use crate::collector::reading::Reading;
+use crate::collector::{Collector, Look};
 use crate::ids::NodeId;
 use crate::journal::Condemnations;
 
@@ -20,7 +20,7 @@ pub struct ListCondemnations {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadCondemnations {
     found: Found,
-    unread: Unread,
+    reading: Reading,
 }
 
 /// The next step is checking that the replacement packs exist.
@@ -30,11 +30,10 @@ pub struct SeekPacks {
     packs: BTreeSet<PackId>,
 }
 
-/// The claims found in the journals on the packs that `version` condemns.
+/// The claims found in the journals on the condemned packs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Found {
-    pub(super) version: u64,
-    pub(super) sets: Condemnations,
+    pub(super) look: Look,
     pub(super) claims: Claims,
 }
 
@@ -48,19 +47,17 @@ impl Found {
     }
 
     fn read(mut self, reading: Reading) -> Collector {
-        match reading {
-            Reading::Next(unread) => Collector::Read(ReadCondemnations {
+        if !reading.is_done() {
+            return Collector::Read(ReadCondemnations {
                 found: self,
-                unread,
-            }),
-            Reading::Done(condemned) => {
-                self.claims = self.claims.without(&condemned);
-                let packs = self.claims.alternatives();
-                match packs.is_empty() {
-                    true => self.doom(),
-                    false => Collector::Seek(SeekPacks { found: self, packs }),
-                }
-            }
+                reading,
+            });
+        }
+        self.claims = self.claims.without(&reading.condemned);
+        let packs = self.claims.alternatives();
+        match packs.is_empty() {
+            true => self.doom(),
+            false => Collector::Seek(SeekPacks { found: self, packs }),
         }
     }
 
@@ -72,7 +69,7 @@ impl Found {
     }
 
     fn doom(self) -> Collector {
-        doom(self.version, self.sets, self.claims.saved())
+        self.look.doom(&self.claims.saved)
     }
 }
 
@@ -81,7 +78,7 @@ impl ListCondemnations {
     /// listing started after the journals were read. An unrecognised key saves all referenced
     /// packs.
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Collector {
-        match Reading::listed(keys) {
+        match Reading::listed(keys.into_iter().collect()) {
             Ok(reading) => self.found.read(reading),
             Err(_) => self.found.without_alternatives(),
         }
@@ -91,14 +88,14 @@ impl ListCondemnations {
 impl ReadCondemnations {
     /// The keeper and key of the next object to read. Includes this keeper's own.
     pub fn next(&self) -> (&NodeId, &str) {
-        self.unread.next()
+        self.reading.next()
     }
 
     /// Continues with the object's content.
-    pub fn read(self, condemnations: &Condemnations) -> Collector {
+    pub fn read(mut self, condemnations: &Condemnations) -> Collector {
         let packs = self.found.claims.alternatives();
-        let reading = self.unread.read(condemnations, packs.into_iter());
-        self.found.read(reading)
+        self.reading.read(condemnations, packs.into_iter());
+        self.found.read(self.reading)
     }
 
     /// Saves all referenced packs, because the object is damaged or was replaced by a newer

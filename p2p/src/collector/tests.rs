@@ -30,10 +30,18 @@ fn keeper(seed: u8) -> NodeId {
 #[track_caller]
 fn written(collector: Collector) -> (u64, Condemnations, Collector) {
     let Collector::Write(write) = collector else {
-        panic!("nothing is to be written: {collector:?}");
+        panic!("no write is due: {collector:?}");
     };
     let sets = write.condemnations().clone();
     (write.version(), sets, write.written())
+}
+
+/// A restarted collector that has restated `own`.
+fn looking(own: &Condemnations) -> Look {
+    match written(Collector::resume(1, [own])).2 {
+        Collector::Look(look) => look,
+        other => panic!("{other:?}"),
+    }
 }
 
 #[test]
@@ -41,15 +49,15 @@ fn a_collection_condemns_looks_dooms_deletes_and_forgets() {
     let Collector::Idle(idle) = Collector::resume(6, []) else {
         panic!("there is something to go on with");
     };
-    let (version, said, collector) = written(idle.condemn(packs([1, 2, 3])));
-    assert_eq!((version, said), (7, sets([1, 2, 3], [])));
+    let (version, content, collector) = written(idle.condemn(packs([1, 2, 3])));
+    assert_eq!((version, content), (7, sets([1, 2, 3], [])));
     let Collector::Look(look) = collector else {
         panic!("{collector:?}");
     };
     assert_eq!(look.condemned(), &packs([1, 2, 3]));
-    let references = said_by(&[reference(1, [2, 9]), reference(2, [3])]);
-    let (version, said, collector) = written(look.looked(&references, one_lives));
-    assert_eq!((version, said), (8, sets([], [1, 3])));
+    let references = journalled(&[reference(1, [2, 9]), reference(2, [3])]);
+    let (version, content, collector) = written(look.looked(&references, one_lives));
+    assert_eq!((version, content), (8, sets([], [1, 3])));
     let Collector::Delete(delete) = collector else {
         panic!("{collector:?}");
     };
@@ -61,29 +69,23 @@ fn a_collection_condemns_looks_dooms_deletes_and_forgets() {
         (delete.left(), delete.doomed()),
         (&packs([3]), &packs([1, 3]))
     );
-    let (version, said, collector) = written(delete.looked(|_| false));
-    assert_eq!((version, said), (9, sets([], [])));
+    let (version, content, collector) = written(delete.looked(|_| false));
+    assert_eq!((version, content), (9, sets([], [])));
     assert!(matches!(collector, Collector::Idle(_)));
 }
 
 #[test]
 fn referenced_packs_are_no_longer_condemned() {
-    let (_, _, collector) = written(Collector::resume(1, [&sets([1], [])]));
-    let Collector::Look(look) = collector else {
-        panic!("{collector:?}");
-    };
+    let look = looking(&sets([1], []));
     let unreadable = look.clone().unreadable();
-    let looked = look.looked(&said_by(&[reference(1, [1])]), one_lives);
-    assert_eq!(
-        looked, unreadable,
-        "what cannot be read may refer to it, too"
-    );
-    let (version, said, collector) = written(looked);
-    assert_eq!((version, said), (3, sets([], [])));
+    let looked = look.looked(&journalled(&[reference(1, [1])]), one_lives);
+    assert_eq!(looked, unreadable, "an unread entry may be a reference");
+    let (version, content, collector) = written(looked);
+    assert_eq!((version, content), (3, sets([], [])));
     assert!(matches!(collector, Collector::Idle(_)));
 }
 
-fn said_by(all: &[Reference]) -> References {
+fn journalled(all: &[Reference]) -> References {
     let mut references = References::default();
     for reference in all {
         references.add(reference).unwrap();
@@ -102,15 +104,11 @@ fn one_lives(dot: &Dot) -> Life {
 /// Runs a collector. Returns the doomed packs and the numbers of listings, reads and checked packs.
 fn released(
     own: &Condemnations,
-    said: &[Reference],
+    content: &[Reference],
     others: &[Condemnations],
     there: &BTreeSet<PackId>,
 ) -> (BTreeSet<PackId>, [usize; 3]) {
-    let (_, _, collector) = written(Collector::resume(1, [own]));
-    let Collector::Look(look) = collector else {
-        panic!("{collector:?}");
-    };
-    let mut collector = look.looked(&said_by(said), one_lives);
+    let mut collector = looking(own).looked(&journalled(content), one_lives);
     let keys = (0..others.len()).map(|n| condemnations_key(&keeper(n as u8 + 1), 1, 7));
     let keys: Vec<String> = keys.collect();
     let mut asked = [0; 3];
@@ -142,8 +140,8 @@ fn record_with_another_whole_reference_saves_no_packs() {
     let own = sets([1, 2], [3]);
     let two = [reference(1, [1, 5]), reference(1, [6, 7])];
     let all = packs([1, 2, 3, 5, 6, 7, 8]);
-    let check = |said: &[Reference], others: &[Condemnations], there: &BTreeSet<PackId>| {
-        released(&own, said, others, there)
+    let check = |content: &[Reference], others: &[Condemnations], there: &BTreeSet<PackId>| {
+        released(&own, content, others, there)
     };
     let saved = packs([2, 3]);
     let gone = packs([1, 2, 3]);
@@ -185,21 +183,18 @@ fn record_with_another_whole_reference_saves_no_packs() {
 
 #[test]
 fn unreadable_condemnations_prevent_replacement() {
-    let (_, _, collector) = written(Collector::resume(1, [&sets([1, 2], [])]));
-    let Collector::Look(look) = collector else {
-        panic!("{collector:?}");
-    };
-    let references = said_by(&[reference(1, [1]), reference(1, [6])]);
+    let look = looking(&sets([1, 2], []));
+    let references = journalled(&[reference(1, [1]), reference(1, [6])]);
     let Collector::List(list) = look.looked(&references, one_lives) else {
         panic!("there is another reference");
     };
     let key = condemnations_key(&keeper(1), 1, 7);
     let Collector::Read(read) = list.clone().listed([key.as_str()]) else {
-        panic!("it is to be read");
+        panic!("a read is due");
     };
     for collector in [list.listed([key.as_str(), "gc/other"]), read.unreadable()] {
-        let (_, said, _) = written(collector);
-        assert_eq!(said, sets([], [2]));
+        let (_, content, _) = written(collector);
+        assert_eq!(content, sets([], [2]));
     }
 }
 
@@ -222,8 +217,8 @@ fn resume_continues_from_the_highest_version() {
             assert!(matches!(collector, Collector::Idle(_)), "{found:?}");
             continue;
         };
-        let (version, said, _) = written(collector);
-        assert_eq!((version, said), (5, expected), "{found:?}");
+        let (version, content, _) = written(collector);
+        assert_eq!((version, content), (5, expected), "{found:?}");
     }
 }
 
@@ -243,9 +238,9 @@ fn a_keeper_condemns_a_bounded_number_at_once() {
     };
     let many = (0..CONDEMNED_MAX as u128 + 5).map(|n| PackId::from_bytes(n.to_le_bytes()));
     let mut many = many.collect::<Vec<_>>().into_iter();
-    let (_, said, _) = written(idle.clone().condemn(many.by_ref()));
-    assert_eq!(said.condemned.len(), CONDEMNED_MAX);
-    assert_eq!(many.len(), 5, "what is left is for the next time");
+    let (_, content, _) = written(idle.clone().condemn(many.by_ref()));
+    assert_eq!(content.condemned.len(), CONDEMNED_MAX);
+    assert_eq!(many.len(), 5, "the rest waits for the next run");
     assert_eq!(idle.clone().condemn([]), Collector::Idle(idle));
 }
 
@@ -282,14 +277,8 @@ fn reference<const N: usize>(seq: u64, packs: [u8; N]) -> Reference {
     }
 }
 
-#[test]
-fn record_is_durable_if_its_packs_exist_uncondemned() {
-    let references = vec![
-        reference(1, [1, 2]),
-        reference(2, [2, 3]),
-        reference(3, [4]),
-        reference(4, [1, 5]),
-    ];
+/// A writer that has written `references`.
+fn listing(references: Vec<Reference>) -> List {
     let Writer::Refer(refer) = Writer::new(references.clone()) else {
         panic!("references come first");
     };
@@ -297,6 +286,17 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
     let Writer::List(list) = refer.written() else {
         panic!("then condemnations are listed");
     };
+    list
+}
+
+#[test]
+fn record_is_durable_if_its_packs_exist_uncondemned() {
+    let list = listing(vec![
+        reference(1, [1, 2]),
+        reference(2, [2, 3]),
+        reference(3, [4]),
+        reference(4, [1, 5]),
+    ]);
     let (one, two) = (keeper(1), keeper(2));
     let keys = [
         condemnations_key(&one, 1, 7),
@@ -341,12 +341,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
 #[test]
 fn unreadable_condemnations_block_durability() {
     for odd in ["gc/other", "gc/v2/x-1", "gc/v2/0000000000000001-00000001"] {
-        let Writer::Refer(refer) = Writer::new(vec![reference(1, [1])]) else {
-            panic!("references come first");
-        };
-        let Writer::List(list) = refer.written() else {
-            panic!("then condemnations are listed");
-        };
+        let list = listing(vec![reference(1, [1])]);
         assert_eq!(list.listed([odd]), Err(Unreadable(odd.to_owned())));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
-use crate::collector::reading::{Reading, Unread, Unreadable};
+use crate::collector::reading::{Reading, Unreadable};
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
 
@@ -43,7 +43,7 @@ pub struct List {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Read {
     references: Vec<Reference>,
-    unread: Unread,
+    reading: Reading,
 }
 
 /// The next step is checking that the packs exist.
@@ -87,38 +87,40 @@ impl Refer {
 impl List {
     /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a
     /// listing started after the references were written.
-    ///
-    /// **Errors**: [`Unreadable`].
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Result<Writer, Unreadable> {
-        Ok(read(self.references, Reading::listed(keys)?))
+        let reading = Reading::listed(keys.into_iter().collect())?;
+        Ok(read(self.references, reading))
     }
 }
 
 impl Read {
     /// The keeper and key of the next object to read.
     pub fn next(&self) -> (&NodeId, &str) {
-        self.unread.next()
+        self.reading.next()
     }
 
     /// Continues with the object's content. If it is missing, a newer version replaced it: drop the
     /// writer.
-    pub fn read(self, condemnations: &Condemnations) -> Writer {
-        let reading = self.unread.read(condemnations, packs(&self.references));
-        read(self.references, reading)
+    pub fn read(mut self, condemnations: &Condemnations) -> Writer {
+        self.reading.read(condemnations, packs(&self.references));
+        read(self.references, self.reading)
     }
 }
 
 fn read(references: Vec<Reference>, reading: Reading) -> Writer {
-    match reading {
-        Reading::Next(unread) => Writer::Read(Read { references, unread }),
-        Reading::Done(condemned) => Writer::Seek(Seek {
-            packs: packs(&references)
-                .filter(|pack| !condemned.contains(pack))
-                .collect(),
+    if !reading.is_done() {
+        return Writer::Read(Read {
             references,
-            condemned,
-        }),
+            reading,
+        });
     }
+    let condemned = reading.condemned;
+    let unchecked = packs(&references).filter(|pack| !condemned.contains(pack));
+    Writer::Seek(Seek {
+        packs: unchecked.collect(),
+        references,
+        condemned,
+    })
 }
 
 impl Seek {

@@ -15,13 +15,9 @@ fn pack(n: u8) -> PackId {
     PackId::from_bytes([n; 16])
 }
 
-fn node(n: u8) -> NodeId {
-    NodeId::from_bytes([n; 32])
-}
-
 fn dot(n: u64) -> Dot {
     Dot {
-        node: node(n as u8 % 3),
+        node: NodeId::from_bytes([n as u8 % 3; 32]),
         seq: n,
         index: 0,
     }
@@ -35,9 +31,9 @@ fn listed(n: u8, len: u64, age: u64) -> Listed {
     }
 }
 
-fn references(said: &[(u64, &[(u8, u32)])]) -> References {
+fn references(entries: &[(u64, &[(u8, u32)])]) -> References {
     let mut references = References::default();
-    for (record, packs) in said {
+    for (record, packs) in entries {
         let reference = Reference {
             dot: dot(*record),
             packs: packs.iter().map(|(n, len)| (pack(*n), *len)).collect(),
@@ -81,7 +77,7 @@ const MIB: u64 = 1 << 20;
 
 #[test]
 fn each_pack_stays_or_goes_for_a_reason() {
-    let said = references(&[
+    let entries = references(&[
         (1, &[(1, 100), (2, 7)]),
         (1, &[(1, 120)]),
         (11, &[(1, 50)]),
@@ -91,26 +87,12 @@ fn each_pack_stays_or_goes_for_a_reason() {
         (41, &[(5, 9), (6, 9), (7, 9)]),
         (u64::MAX, &[(10, 9)]),
     ]);
-    let ages = [
-        (1, 0),
-        (2, 0),
-        (3, 0),
-        (4, 0),
-        (5, 0),
-        (6, 0),
-        (7, 0),
-        (8, 2 * DAY - 1),
-        (9, 2 * DAY),
-        (10, 0),
-    ];
-    let packs = ages.map(|(n, age)| listed(n, 16 * MIB, age));
-    let plan = Plan::new(
-        PlanInput {
-            condemned: &[pack(7), pack(1)],
-            ..input(&packs, &said)
-        },
-        life,
-    );
+    let ages = [0, 0, 0, 0, 0, 0, 0, 2 * DAY - 1, 2 * DAY, 0];
+    let packs = (1..).zip(ages).map(|(n, age)| listed(n, 16 * MIB, age));
+    let (packs, condemned) = (Vec::from_iter(packs), [pack(7), pack(1)]);
+    let mut input = input(&packs, &entries);
+    input.condemned = &condemned;
+    let plan = Plan::new(input, life);
     let fates: Vec<Fate> = plan.packs.iter().map(|(_, fate)| *fate).collect();
     let live = |len_max, mixed| Fate::Stays(Blocked::Live { len_max, mixed });
     assert_eq!(
@@ -147,32 +129,35 @@ fn each_pack_stays_or_goes_for_a_reason() {
 #[test]
 fn sparse_and_small_packs_are_rewritten() {
     let half = u32::try_from((16 * MIB - FRAME_LEN) / 2).unwrap();
-    let said = references(&[(1, &[(1, half), (2, half - 1), (3, 3 << 20), (4, 4 << 20)])]);
+    let entries = references(&[(1, &[(1, half), (2, half - 1), (3, 3 << 20), (4, 4 << 20)])]);
     let packs = [
         listed(1, 16 * MIB, 0),
         listed(2, 16 * MIB, 0),
         listed(3, 4 * MIB - 1, 0),
         listed(4, 4 * MIB, 0),
     ];
-    let plan = Plan::new(input(&packs, &said), life);
-    let anew: Vec<_> = plan.repack().collect();
-    assert_eq!(anew, [(pack(2), Repack::Sparse), (pack(3), Repack::Small)]);
+    let plan = Plan::new(input(&packs, &entries), life);
+    let rewritten: Vec<_> = plan.repack().collect();
+    assert_eq!(
+        rewritten,
+        [(pack(2), Repack::Sparse), (pack(3), Repack::Small)]
+    );
 }
 
 /// The fates of 16 MiB packs written in numeric order, and the packs worth rewriting.
 fn replaced(
-    said: &[(u64, &[(u8, u32)])],
+    entries: &[(u64, &[(u8, u32)])],
     condemned_elsewhere: &[u8],
     numbers: &[u8],
 ) -> (Vec<Fate>, Vec<PackId>) {
-    let said = references(said);
+    let entries = references(entries);
     let packs: Vec<Listed> = { numbers.iter() }
         .map(|n| listed(*n, 16 * MIB, 100 - u64::from(*n)))
         .collect();
     let condemned: Vec<PackId> = condemned_elsewhere.iter().map(|n| pack(*n)).collect();
     let input = PlanInput {
         condemned: &condemned,
-        ..input(&packs, &said)
+        ..input(&packs, &entries)
     };
     let plan = Plan::new(input, life);
     let fates = plan.packs.iter().map(|(_, fate)| *fate).collect();
@@ -188,11 +173,15 @@ fn pack_is_deleted_once_all_its_records_are_rewritten() {
         })
     };
     let (much, little) = (9 << 20, 1 << 20);
-    let check = |said: &[(u64, &[(u8, u32)])], elsewhere: &[u8], fates: &[Fate], anew: &[u8]| {
-        let numbers: Vec<u8> = (1..=fates.len() as u8).collect();
-        let anew: Vec<PackId> = anew.iter().map(|n| pack(*n)).collect();
-        assert_eq!(replaced(said, elsewhere, &numbers), (fates.to_vec(), anew));
-    };
+    let check =
+        |entries: &[(u64, &[(u8, u32)])], elsewhere: &[u8], fates: &[Fate], rewritten: &[u8]| {
+            let numbers: Vec<u8> = (1..=fates.len() as u8).collect();
+            let rewritten: Vec<PackId> = rewritten.iter().map(|n| pack(*n)).collect();
+            assert_eq!(
+                replaced(entries, elsewhere, &numbers),
+                (fates.to_vec(), rewritten)
+            );
+        };
     // The full pack stays, regardless of age and reference order.
     let (sparse, full): (&[_], &[_]) = (&[(1, little)], &[(2, little)]);
     let rest: &[_] = &[(2, much)];
@@ -232,7 +221,7 @@ fn pack_is_deleted_once_all_its_records_are_rewritten() {
 
 #[test]
 fn records_without_a_whole_reference_are_reported() {
-    let said = references(&[
+    let entries = references(&[
         (1, &[(1, 1), (9, 1)]),
         (1, &[(1, 1)]),
         (2, &[(9, 1)]),
@@ -241,12 +230,8 @@ fn records_without_a_whole_reference_are_reported() {
         (41, &[(8, 1)]),
     ]);
     let packs = [listed(1, MIB, 0)];
-    let plan = Plan::new(input(&packs, &said), life);
-    assert_eq!(plan.broken, {
-        let mut broken = vec![dot(2), dot(11)];
-        broken.sort();
-        broken
-    });
+    let plan = Plan::new(input(&packs, &entries), life);
+    assert_eq!(plan.broken, [dot(2), dot(11)]);
     assert_eq!(plan.stops, [Stop::Lost { records: 1 }], "one is durable");
 }
 
@@ -254,11 +239,11 @@ fn records_without_a_whole_reference_are_reported() {
 #[test]
 fn record_in_damaged_pack_is_lost_until_rewritten() {
     let packs = [listed(1, 16 * MIB, 0), listed(2, 16 * MIB, 0)];
-    let plan = |said: &[(u64, &[(u8, u32)])]| {
-        let said = references(said);
+    let plan = |entries: &[(u64, &[(u8, u32)])]| {
+        let entries = references(entries);
         let input = PlanInput {
             spoilt: &[pack(1)],
-            ..input(&packs, &said)
+            ..input(&packs, &entries)
         };
         Plan::new(input, life)
     };
@@ -267,25 +252,26 @@ fn record_in_damaged_pack_is_lost_until_rewritten() {
     assert_eq!(lost.broken, [dot(1)]);
     assert_eq!(lost.stops, [Stop::Lost { records: 1 }]);
     assert_eq!(lost.would_go().count(), 0, "some of it may be good");
-    let anew = plan(&[(1, &[(1, much)]), (1, &[(2, much)]), (2, &[(2, much)])]);
-    assert_eq!((anew.broken, anew.stops), (vec![], vec![]));
-    assert_eq!(anew.packs[0].1, Fate::Replaced);
+    let rewritten = plan(&[(1, &[(1, much)]), (1, &[(2, much)]), (2, &[(2, much)])]);
+    assert_eq!((rewritten.broken, rewritten.stops), (vec![], vec![]));
+    assert_eq!(rewritten.packs[0].1, Fate::Replaced);
 }
 
 /// Rewriting small packs replaces nearly all of a young bucket without risking data.
 #[test]
 fn share_limit_exempts_replaced_and_allowed_packs() {
-    let said: Vec<(u64, Vec<(u8, u32)>)> = (1..=9)
+    let entries: Vec<(u64, Vec<(u8, u32)>)> = (1..=9)
         .flat_map(|n| [(n, vec![(n as u8, 100)]), (n, vec![(10, 100)])])
         .collect();
-    let said: Vec<(u64, &[(u8, u32)])> = said.iter().map(|(n, needs)| (*n, &needs[..])).collect();
-    let said = references(&said);
+    let entries: Vec<(u64, &[(u8, u32)])> =
+        entries.iter().map(|(n, needs)| (*n, &needs[..])).collect();
+    let entries = references(&entries);
     let packs: Vec<Listed> = (1..=10)
         .map(|n| listed(n, 16 * MIB, 100 - u64::from(n)))
         .collect();
     let input = PlanInput {
         limits: Limits::default(),
-        ..input(&packs, &said)
+        ..input(&packs, &entries)
     };
     let replaced = Plan::new(input, life);
     assert_eq!((replaced.would_go().count(), replaced.stops), (9, vec![]));
@@ -304,9 +290,9 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
 
 #[test]
 fn safety_checks_stop_collection() {
-    let said = References::default();
+    let entries = References::default();
     let packs: Vec<Listed> = (0..10).map(|n| listed(n, MIB, 3 * DAY)).collect();
-    let few = input(&packs, &said);
+    let few = input(&packs, &entries);
     let check = |input: PlanInput<'_>, expected: Option<Stop>| {
         let plan = Plan::new(input, |_| Life::Dead);
         assert_eq!(plan.stops.first(), expected.as_ref());
@@ -319,21 +305,10 @@ fn safety_checks_stop_collection() {
         packs: 10,
         max_percent: 20,
     };
-    check(
-        PlanInput {
-            limits: Limits::default(),
-            ..few
-        },
-        Some(too_many),
-    );
-    let key = "log/x".to_owned();
-    check(
-        PlanInput {
-            damaged: std::slice::from_ref(&key),
-            ..few
-        },
-        Some(Stop::Damaged { key: key.clone() }),
-    );
+    let limits = Limits::default();
+    check(PlanInput { limits, ..few }, Some(too_many));
+    let (damaged, key) = (&["log/x".to_owned()], "log/x".to_owned());
+    check(PlanInput { damaged, ..few }, Some(Stop::Damaged { key }));
     let hour = 60 * 60;
     for (own, is_wrong) in [
         (NOW.0 - hour, false),
@@ -356,7 +331,7 @@ fn safety_checks_stop_collection() {
             .collect();
         let input = PlanInput {
             limits: Limits::default(),
-            ..input(&packs, &said)
+            ..input(&packs, &entries)
         };
         Plan::new(input, |_| Life::Dead).stops.len()
     };
@@ -374,9 +349,9 @@ fn any_life() -> impl Strategy<Value = Life> {
     ]
 }
 
-type Said = Vec<(u64, Vec<(u8, u32)>)>;
+type Entries = Vec<(u64, Vec<(u8, u32)>)>;
 
-fn any_said() -> impl Strategy<Value = Said> {
+fn any_entries() -> impl Strategy<Value = Entries> {
     let needs = prop::collection::vec((0..24_u8, any::<u32>()), 0..5);
     prop::collection::vec((0..12_u64, needs), 0..40)
 }
@@ -384,26 +359,26 @@ fn any_said() -> impl Strategy<Value = Said> {
 proptest! {
     #[test]
     fn needed_packs_are_never_deleted(
-        said in any_said(),
+        entries in any_entries(),
         lives in prop::collection::vec(any_life(), 12),
         ages in prop::collection::vec((0..24_u8, 0..5 * DAY), 0..30),
         others in prop::collection::btree_set((0..24_u8).prop_map(pack), 0..6),
     ) {
         let borrowed: Vec<(u64, &[(u8, u32)])> =
-            said.iter().map(|(record, needs)| (*record, &needs[..])).collect();
-        let said_all = references(&borrowed);
+            entries.iter().map(|(record, needs)| (*record, &needs[..])).collect();
+        let references = references(&borrowed);
         let packs: Vec<Listed> = ages.iter().map(|(n, age)| listed(*n, 5 * MIB, *age)).collect();
         let condemned: Vec<PackId> = others.iter().copied().collect();
         let others = Condemnations { condemned: others, doomed: BTreeSet::new() };
         let life = |dot: &Dot| lives[dot.seq as usize];
-        let plan = Plan::new(PlanInput { condemned: &condemned, ..input(&packs, &said_all) }, life);
+        let plan = Plan::new(PlanInput { condemned: &condemned, ..input(&packs, &references) }, life);
 
         let going: BTreeSet<PackId> = plan.would_go().collect();
         let there: BTreeSet<PackId> = packs.iter().map(|listed| listed.pack).collect();
         let is_condemned = |pack: &PackId| others.names(pack);
         // References of records that are not dead, and whether all their packs are there and reliable.
         let mut living: BTreeMap<u64, Vec<(BTreeSet<PackId>, bool)>> = BTreeMap::new();
-        for (record, needs) in said.iter().filter(|(record, _)| !life(&dot(*record)).is_over()) {
+        for (record, needs) in entries.iter().filter(|(record, _)| !life(&dot(*record)).is_over()) {
             let needs: BTreeSet<PackId> = needs.iter().map(|(n, _)| pack(*n)).collect();
             let is_reliable = |pack: &PackId| there.contains(pack) && !is_condemned(pack);
             let is_whole = !needs.is_empty() && needs.iter().all(is_reliable);
@@ -422,7 +397,7 @@ proptest! {
         };
         for (listed, fate) in &plan.packs {
             let is_needed = living.values().any(|all| is_in(&listed.pack, all));
-            let is_named = said.iter().any(|(_, needs)| needs.iter().any(|(n, _)| pack(*n) == listed.pack));
+            let is_named = entries.iter().any(|(_, needs)| needs.iter().any(|(n, _)| pack(*n) == listed.pack));
             let is_old = NOW.since(listed.modified) >= Limits::default().unnamed_age;
             match (is_needed, is_named) {
                 (true, _) => prop_assert!(matches!(fate, Fate::Replaced | Fate::Stays(_))),
@@ -432,11 +407,11 @@ proptest! {
         }
         // The collector's own check agrees with the plan. If all packs are condemned, there are no
         // replacements.
-        prop_assert_eq!(doomed(&going, &said_all, life, &others, &there), going);
+        prop_assert_eq!(doomed(&going, &references, life, &others, &there), going);
         let all: BTreeSet<PackId> = (0..24).map(pack).collect();
         let kept: BTreeSet<PackId> = living.values().flatten().flat_map(|(needs, _)| needs).copied().collect();
         let expected: BTreeSet<PackId> = all.difference(&kept).copied().collect();
-        prop_assert_eq!(doomed(&all, &said_all, life, &others, &there), expected);
+        prop_assert_eq!(doomed(&all, &references, life, &others, &there), expected);
     }
 }
 
@@ -477,14 +452,7 @@ fn doomed(
 /// A pack with one manifest is mostly framing, so rewriting it gains nothing.
 #[test]
 fn framing_does_not_make_a_tiny_pack_sparse() {
-    let of = |len: u64, live_len: u64| {
-        let listed = Listed {
-            pack: PackId::from_bytes([1; 16]),
-            len,
-            modified: UnixTime(0),
-        };
-        Repack::of(&listed, live_len)
-    };
+    let of = |len, live_len| Repack::of(&listed(1, len, 0), live_len);
     assert_eq!(of(320, 143), Some(Repack::Small));
     assert_eq!(of(1 << 20, 400_000), Some(Repack::Sparse));
     assert_eq!(of(1 << 20, 600_000), Some(Repack::Small));
