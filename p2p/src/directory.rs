@@ -24,17 +24,17 @@ use std::sync::{Arc, Mutex};
 use attic_store::StorePathHash;
 
 pub use crate::directory::check::Refused;
-pub use crate::directory::digest::{SHARDS, Terms};
+pub use crate::directory::digest::{SHARDS, TERMS};
 pub use crate::directory::fold::Folded;
 pub use crate::directory::live::{Live, LiveRecord};
 pub use crate::directory::query::{CacheView, PinView, told_apart};
 pub use crate::directory::uses::{Outlived, PathUse};
 
-use crate::directory::author::{Author, Spot, Tip};
+use crate::directory::author::{Author, Spot};
+use crate::directory::fold::Changes;
 use crate::directory::holders::Holders;
 use crate::directory::statements::{Sticky, Versions};
 use crate::directory::table::Table;
-use crate::directory::trust::Verified;
 use crate::directory::uses::TouchRow;
 use crate::ids::{CacheId, ClusterId, Dot, NodeId};
 use crate::log::{Log, LogError};
@@ -88,11 +88,15 @@ pub struct Directory {
     has_new_cut: bool,
     /// Nodes whose checkpoint took effect since the last `settle`.
     enacted: BTreeSet<NodeId>,
+    /// The changes since the last `settle`.
+    changes: Changes,
     ignored: u64,
     /// Nodes with stored segments that cannot be folded yet, because an earlier segment is damaged
     /// or another log must be folded first.
     unfolded: BTreeSet<NodeId>,
-    verified: Mutex<Verified>,
+    /// Successful path signature checks. Each hash covers the path and the keys, so a key change
+    /// cannot make an entry stale.
+    verified: Mutex<BTreeSet<[u8; 16]>>,
 }
 
 /// Opens records of private caches.
@@ -198,6 +202,7 @@ impl Directory {
             revocations: Sticky::default(),
             has_new_cut: false,
             enacted: BTreeSet::new(),
+            changes: Changes::default(),
             ignored: 0,
             unfolded: BTreeSet::new(),
             verified: Mutex::default(),
@@ -208,8 +213,6 @@ impl Directory {
     ///
     /// Signatures are not checked again, since segments are verified on arrival. Folding a log
     /// stops at an unreadable segment and resumes once that segment is received from a peer.
-    ///
-    /// **Errors**: the log cannot be read or cut.
     pub fn load<L: Log>(
         genesis: Genesis,
         unseal: Arc<dyn Unseal>,
@@ -227,11 +230,11 @@ impl Directory {
     /// **Errors**: the log cannot be read. The directory is unchanged.
     pub(crate) fn refold<L: Log>(&mut self, log: &mut L) -> Result<bool, LogError> {
         let unseal = Arc::clone(&self.unseal);
-        let mut anew = Directory::load(self.genesis.clone(), unseal, log)?;
-        anew.take_uncarried(self, log)?;
-        let is_whole = anew.tips() == self.tips();
+        let mut fresh = Directory::load(self.genesis.clone(), unseal, log)?;
+        fresh.inherit(self, log)?;
+        let is_whole = fresh.tips() == self.tips();
         if is_whole {
-            *self = anew;
+            *self = fresh;
         }
         Ok(is_whole)
     }
@@ -243,19 +246,13 @@ impl Directory {
 
     /// How far the log of `node` is folded; 0 if not at all.
     pub fn seq(&self, node: NodeId) -> u64 {
-        self.author(node).map_or(0, |author| author.head().seq)
+        self.author(node).map_or(0, |author| author.head.seq)
     }
 
     /// The segment with which the log of `node` ends.
     pub fn tip(&self, node: NodeId) -> LogTip {
-        let tip = self
-            .author(node)
-            .map_or(Tip::before_first(&self.cluster), Author::head);
-        LogTip {
-            node,
-            seq: tip.seq,
-            id: tip.id,
-        }
+        let head = self.author(node).map(|author| author.head);
+        head.unwrap_or_else(|| LogTip::before_first(node, &self.cluster))
     }
 
     /// The number of the next segment of `node` to fetch.
@@ -269,7 +266,7 @@ impl Directory {
 
     /// The first segment that a peer needs to fold the log of `node`.
     pub fn first_needed(&self, node: NodeId) -> u64 {
-        let base = self.author(node).and_then(Author::base);
+        let base = self.author(node).and_then(|author| author.base.as_ref());
         base.map_or(1, |run| run.start)
     }
 
@@ -292,15 +289,11 @@ impl Directory {
 
     /// Sizes, for metrics.
     pub fn stats(&self) -> Stats {
+        let sealed: usize = self.sealed_holders.values().map(Holders::len).sum();
         Stats {
             logs: self.authors.len(),
             paths: self.paths.len(),
-            held_nars: self.holders.len()
-                + self
-                    .sealed_holders
-                    .values()
-                    .map(Holders::len)
-                    .sum::<usize>(),
+            held_nars: self.holders.len() + sealed,
             removals: self.removals.len(),
             durable: self.durable.len(),
             touches: self.touches.len(),
@@ -320,6 +313,11 @@ impl Directory {
         revocations
             .filter_map(|revocation| revocation.upto_seq)
             .min()
+    }
+
+    /// The author's number and the spot of a record, if both can exist.
+    fn place(&self, dot: &Dot) -> Option<(u16, Spot)> {
+        self.nodes.number(&dot.node).zip(Spot::of(dot))
     }
 
     fn dot(&self, author: u16, spot: Spot) -> Dot {
@@ -393,18 +391,6 @@ struct Removal {
     spot: Spot,
     by: u16,
     reason: DelReason,
-}
-
-impl Removal {
-    /// Less than or equal to each removal of this record.
-    fn first_of((author, spot): (u16, Spot)) -> Removal {
-        Removal {
-            author,
-            spot,
-            by: 0,
-            reason: DelReason::Expired,
-        }
-    }
 }
 
 /// A claim, by node `by`, that the data of the record at `spot` of `author` is in the bucket.

@@ -116,7 +116,7 @@ pub fn condemnations_key(keeper: &NodeId, version: u64, random: u32) -> String {
 
 /// Parses a condemnation key into keeper and version. `None` for other keys. Versions are below
 /// 2^63, so incrementing cannot overflow.
-pub fn read_condemnations_key(key: &str) -> Option<(NodeId, u64)> {
+pub(crate) fn read_condemnations_key(key: &str) -> Option<(NodeId, u64)> {
     let read = read_key(key.strip_prefix(CONDEMNATIONS)?);
     read.filter(|(_, version)| version >> 63 == 0)
 }
@@ -125,12 +125,8 @@ pub fn read_condemnations_key(key: &str) -> Option<(NodeId, u64)> {
 fn read_key(rest: &str) -> Option<(NodeId, u64)> {
     let (keeper, name) = rest.split_once('/')?;
     let (number, random) = name.split_once('-')?;
-    let is_hex = |text: &str, len| {
-        text.len() == len
-            && text
-                .bytes()
-                .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
-    };
+    let is_digit = |digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
+    let is_hex = |text: &str, len| text.len() == len && text.bytes().all(is_digit);
     if !is_hex(number, 16) || !is_hex(random, 8) {
         return None;
     }
@@ -138,7 +134,7 @@ fn read_key(rest: &str) -> Option<(NodeId, u64)> {
 }
 
 /// A keeper's highest version.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Newest<'a> {
     /// The version number.
     pub version: u64,
@@ -155,13 +151,10 @@ pub fn newest_condemnations<'a>(
         let Some((keeper, version)) = read_condemnations_key(key) else {
             continue;
         };
-        let keys = Vec::new();
-        let known = newest.entry(keeper).or_insert(Newest { version, keys });
+        let known = newest.entry(keeper).or_default();
         if known.version < version {
-            *known = Newest {
-                version,
-                keys: Vec::new(),
-            };
+            known.version = version;
+            known.keys.clear();
         }
         if known.version == version {
             known.keys.push(key);
@@ -183,8 +176,6 @@ pub enum JournalError {
 
 impl Signed<Entry> {
     /// The entry, if the keeper whose journal it is in wrote it.
-    ///
-    /// **Errors**: any [`JournalError`].
     pub fn check(&self, cluster: &ClusterId, keeper: &NodeId) -> Result<&Entry, JournalError> {
         let entry = self.verify(keeper).map_err(|_| JournalError::Damaged)?;
         match entry.cluster == *cluster && entry.keeper == *keeper {
@@ -227,20 +218,16 @@ impl Restore {
 
     /// Verifies and adds a segment. Of two conflicting segments, the first is kept.
     pub fn add(&mut self, bytes: Bytes) {
-        let segment = Segment::decode(bytes).ok();
-        let segment = segment
-            .filter(|segment| segment.head().cluster == self.cluster && segment.verify().is_ok());
+        let segment = Segment::verified(bytes).ok();
+        let segment = segment.filter(|segment| segment.head().cluster == self.cluster);
         let Some(segment) = segment else {
             self.refused += 1;
             return;
         };
         let log = self.logs.entry(segment.head().node).or_default();
-        let kept = log
-            .entry(segment.head().seq)
-            .or_insert_with(|| segment.clone());
-        if kept.bytes() != segment.bytes() {
-            self.refused += 1;
-        }
+        let bytes = segment.bytes().clone();
+        let kept = log.entry(segment.head().seq).or_insert(segment);
+        self.refused += usize::from(*kept.bytes() != bytes);
     }
 
     /// The latest escrow of each cache, including destroyed caches.
@@ -249,14 +236,10 @@ impl Restore {
         let segments = self.logs.values().flat_map(BTreeMap::values);
         let records = segments.flat_map(|segment| segment.entries().map(|entry| entry.record));
         for record in records.filter(|record| record.kind == kind::GRANT) {
-            let Record::Grant(grant) = record.read() else {
-                continue;
-            };
-            let Some(found) = open_escrow(&grant, key, self.cluster) else {
-                continue;
-            };
-            let known = newest.get(&found.cache).map(|known| known.epoch);
-            if known < Some(found.epoch) {
+            if let Record::Grant(grant) = record.read()
+                && let Some(found) = open_escrow(&grant, key, self.cluster)
+                && newest.get(&found.cache).map(|known| known.epoch) < Some(found.epoch)
+            {
                 newest.insert(found.cache, found);
             }
         }
@@ -295,31 +278,20 @@ fn newest_run(segments: &BTreeMap<u64, Segment>) -> Vec<&Segment> {
         let follows = run
             .last()
             .is_some_and(|last| last.head().seq + 1 == head.seq && last.id() == head.prev);
-        let begins = head.seq == 1 || matches!(head.kind, SegmentKind::Checkpoint { part: 0, .. });
         if !follows {
             run.clear();
-            if !begins {
+            if head.seq != 1 && !head.kind.begins_checkpoint() {
                 continue;
             }
         }
         run.push(segment);
         // A later run replaces an earlier run only once its checkpoint is complete.
-        if says_enough(&run) {
-            best.clone_from(&run);
+        match run[0].head().kind {
+            SegmentKind::Checkpoint { parts, .. } if run.len() < parts as usize => {}
+            _ => best.clone_from(&run),
         }
     }
     best
-}
-
-/// Whether a run is self-contained: it starts at the first segment or with a complete checkpoint.
-fn says_enough(run: &[&Segment]) -> bool {
-    let Some(first) = run.first() else {
-        return false;
-    };
-    match first.head().kind {
-        SegmentKind::Append => true,
-        SegmentKind::Checkpoint { parts, .. } => run.len() as u64 >= u64::from(parts),
-    }
 }
 
 #[cfg(test)]
@@ -372,18 +344,10 @@ mod tests {
     #[test]
     fn segments_in_any_order_make_a_log() {
         let all = segments(5, None);
-        let (range, restored_all) = restored(&all);
-        assert_eq!(range, Some((1, 5)));
-        assert_eq!(
-            restored_all,
-            Restored {
-                logs: 1,
-                segments: 5,
-                refused: 0,
-                left_out: 0
-            }
-        );
-        assert_eq!(restored(&all[1..]).0, None, "what began it is missing");
+        let (range, whole) = restored(&all);
+        assert_eq!((range, whole.logs, whole.segments), (Some((1, 5)), 1, 5));
+        assert_eq!((whole.refused, whole.left_out), (0, 0));
+        assert_eq!(restored(&all[1..]).0, None, "the first segment is missing");
         let gap = [&all[..2], &all[3..]].concat();
         let (range, cut) = restored(&gap);
         assert_eq!((range, cut.left_out), (Some((1, 2)), 2));

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use crate::ids::NodeId;
+use crate::segment::Segment;
 
 /// Stores the segments of all nodes.
 ///
@@ -22,8 +23,6 @@ use crate::ids::NodeId;
 /// earlier appends *for the same node* are. This node's own segments must be durable when `append`
 /// returns, or it could reuse a number and fork its log. Other nodes' segments may be lost and are
 /// fetched again.
-///
-/// **Cancellation**: calls are not asynchronous.
 pub trait Log {
     /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
     ///
@@ -61,6 +60,17 @@ pub trait Log {
 
     /// Approximate size of the stored segments of `node`, in bytes.
     fn len_bytes(&self, node: NodeId) -> u64;
+
+    /// The end of [`Log::range`], or 0.
+    fn last_seq(&self, node: NodeId) -> u64 {
+        self.range(node).map_or(0, |(_, last)| last)
+    }
+
+    /// Reads and decodes a segment. `None` if it is missing or damaged.
+    fn segment(&self, node: NodeId, seq: u64) -> Result<Option<Segment>, LogError> {
+        let bytes = self.read(node, seq)?;
+        Ok(bytes.and_then(|bytes| Segment::decode(bytes).ok()))
+    }
 }
 
 /// A log storage failure.
@@ -75,6 +85,13 @@ pub struct LogError {
     pub source: io::Error,
 }
 
+impl LogError {
+    pub(crate) fn damaged(node: NodeId, seq: u64) -> LogError {
+        let source = io::ErrorKind::InvalidData.into();
+        LogError { node, seq, source }
+    }
+}
+
 /// A log in memory, for simulations and tests.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLog {
@@ -84,23 +101,6 @@ pub struct MemoryLog {
 }
 
 impl MemoryLog {
-    /// Overwrites a segment without checks, to simulate disk corruption.
-    pub fn bend(&mut self, node: NodeId, seq: u64, bytes: Bytes) {
-        self.insert(node, seq, bytes);
-    }
-
-    /// Bytes of all segments.
-    pub fn total_len_bytes(&self) -> u64 {
-        self.lens.values().sum()
-    }
-
-    /// Replaces any existing segment.
-    fn insert(&mut self, node: NodeId, seq: u64, bytes: Bytes) {
-        self.remove(node, seq);
-        *self.lens.entry(node).or_default() += bytes.len() as u64;
-        self.segments.insert((node, seq), bytes);
-    }
-
     fn remove(&mut self, node: NodeId, seq: u64) {
         if let Some(bytes) = self.segments.remove(&(node, seq)) {
             *self.lens.entry(node).or_default() -= bytes.len() as u64;
@@ -114,8 +114,7 @@ impl Log for MemoryLog {
             let source = io::Error::from(io::ErrorKind::AlreadyExists);
             return Err(LogError { node, seq, source });
         }
-        self.insert(node, seq, bytes);
-        Ok(())
+        self.mend(node, seq, bytes)
     }
 
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {
@@ -123,7 +122,9 @@ impl Log for MemoryLog {
     }
 
     fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        self.insert(node, seq, bytes);
+        self.remove(node, seq);
+        *self.lens.entry(node).or_default() += bytes.len() as u64;
+        self.segments.insert((node, seq), bytes);
         Ok(())
     }
 
@@ -137,10 +138,8 @@ impl Log for MemoryLog {
     }
 
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
-        while let Some((_, last)) = self.range(node)
-            && last > seq
-        {
-            self.remove(node, last);
+        while self.last_seq(node) > seq {
+            self.remove(node, self.last_seq(node));
         }
         Ok(())
     }

@@ -60,7 +60,7 @@ pub enum Ask {
     Shards {
         /// The hash of all log tips. States are comparable only if it matches.
         summary: u64,
-        /// Must also match, see [`Terms`](crate::directory::Terms).
+        /// Must also match, see [`TERMS`](crate::directory::TERMS).
         terms: u64,
         /// The first shard, a multiple of [`SHARDS_PER_ASK`].
         first: u8,
@@ -166,13 +166,10 @@ impl Summary {
 }
 
 /// The ends of the logs in `buckets`, as many as a response takes, and the buckets left over.
-pub fn tips_in(tips: &[LogTip], buckets: u64) -> (Vec<TipHint>, u64) {
+pub(crate) fn tips_in(tips: &[LogTip], buckets: u64) -> (Vec<TipHint>, u64) {
     let mut hints = Vec::new();
     let mut left = 0;
-    for number in 0..BUCKETS {
-        if buckets & 1 << number == 0 {
-            continue;
-        }
+    for number in (0..BUCKETS).filter(|number| buckets & 1 << number != 0) {
         let of_bucket = tips.iter().filter(|tip| bucket(&tip.node) == number);
         let before = hints.len();
         hints.extend(of_bucket.map(TipHint::from));
@@ -205,19 +202,13 @@ fn first_u64(hasher: &blake3::Hasher) -> u64 {
 impl Ask {
     /// The wire form.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        out.extend(postcard::to_stdvec(self).expect("plain data"));
+        let out = postcard::to_extend(self, vec![VERSION]).expect("plain data");
         out.into()
     }
 
     /// Reads a request.
-    ///
-    /// **Errors**: every [`MessageError`].
     pub fn decode(bytes: &[u8]) -> Result<Ask, MessageError> {
-        if bytes.len() > ASK_LEN_MAX {
-            return Err(MessageError::Length);
-        }
-        let (ask, _) = postcard::take_from_bytes(versioned(bytes)?)?;
+        let (ask, _) = postcard::take_from_bytes(payload(bytes, ASK_LEN_MAX)?)?;
         match &ask {
             Ask::Pull { ranges } if ranges.len() > RANGES_MAX => Err(MessageError::Length),
             Ask::Shards { first, .. } if first % SHARDS_PER_ASK != 0 => {
@@ -228,81 +219,49 @@ impl Ask {
     }
 }
 
-/// [`Answer`] without the segments, which follow it.
+/// [`Answer`] with the lengths of the segments, which follow it.
 #[derive(Serialize, Deserialize)]
 enum AnswerHead {
-    Hello {
-        yours: u64,
-        buckets: Option<Vec<u64>>,
-    },
-    Tips {
-        tips: Vec<TipHint>,
-        left: u64,
-    },
-    Segments {
-        lengths: Vec<u16>,
-    },
-    Shards {
-        digests: Option<Vec<u64>>,
-    },
+    Hello(u64, Option<Vec<u64>>),
+    Tips(Vec<TipHint>, u64),
+    Segments(Vec<u16>),
+    Shards(Option<Vec<u64>>),
 }
 
 impl Answer {
     /// The wire form.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
+        let len = |segment: &Bytes| segment.len() as u16;
         let head = match self {
-            Answer::Hello { yours, buckets } => AnswerHead::Hello {
-                yours: *yours,
-                buckets: buckets.clone(),
-            },
-            Answer::Tips { tips, left } => AnswerHead::Tips {
-                tips: tips.clone(),
-                left: *left,
-            },
-            Answer::Segments(segments) => AnswerHead::Segments {
-                lengths: segments
-                    .iter()
-                    .map(|segment| segment.len() as u16)
-                    .collect(),
-            },
-            Answer::Shards(digests) => AnswerHead::Shards {
-                digests: digests.clone(),
-            },
+            Answer::Hello { yours, buckets } => AnswerHead::Hello(*yours, buckets.clone()),
+            Answer::Tips { tips, left } => AnswerHead::Tips(tips.clone(), *left),
+            Answer::Segments(segments) => AnswerHead::Segments(segments.iter().map(len).collect()),
+            Answer::Shards(digests) => AnswerHead::Shards(digests.clone()),
         };
-        out.extend(postcard::to_stdvec(&head).expect("plain data"));
+        let mut out = postcard::to_extend(&head, vec![VERSION]).expect("plain data");
         if let Answer::Segments(segments) = self {
-            segments
-                .iter()
-                .for_each(|segment| out.extend_from_slice(segment));
+            for segment in segments {
+                out.extend_from_slice(segment);
+            }
         }
         out.into()
     }
 
     /// Reads a response; segments are slices of it.
-    ///
-    /// **Errors**: every [`MessageError`].
     pub fn decode(bytes: &Bytes) -> Result<Answer, MessageError> {
-        if bytes.len() > ANSWER_LEN_MAX {
-            return Err(MessageError::Length);
-        }
-        let (head, rest) = postcard::take_from_bytes(versioned(bytes)?)?;
+        let (head, rest) = postcard::take_from_bytes(payload(bytes, ANSWER_LEN_MAX)?)?;
+        let exactly = |len: usize, hashes: Option<Vec<u64>>| match hashes {
+            Some(hashes) if hashes.len() != len => Err(MessageError::Malformed),
+            hashes => Ok(hashes),
+        };
         Ok(match head {
-            AnswerHead::Hello { yours, buckets } => match buckets {
-                Some(buckets) if buckets.len() != BUCKETS => return Err(MessageError::Malformed),
-                buckets => Answer::Hello { yours, buckets },
+            AnswerHead::Hello(yours, buckets) => Answer::Hello {
+                yours,
+                buckets: exactly(BUCKETS, buckets)?,
             },
-            AnswerHead::Tips { tips, left } => Answer::Tips { tips, left },
-            AnswerHead::Shards { digests } => match digests {
-                Some(digests) if digests.len() != usize::from(SHARDS_PER_ASK) => {
-                    return Err(MessageError::Malformed);
-                }
-                digests => Answer::Shards(digests),
-            },
-            AnswerHead::Segments { lengths } => {
-                let at = bytes.len() - rest.len();
-                Answer::Segments(slices(bytes.slice(at..), &lengths)?)
-            }
+            AnswerHead::Tips(tips, left) => Answer::Tips { tips, left },
+            AnswerHead::Shards(digests) => Answer::Shards(exactly(SHARDS_PER_ASK.into(), digests)?),
+            AnswerHead::Segments(lens) => Answer::Segments(slices(bytes.slice_ref(rest), &lens)?),
         })
     }
 }
@@ -319,8 +278,9 @@ fn slices(mut bytes: Bytes, lengths: &[u16]) -> Result<Vec<Bytes>, MessageError>
     Ok(segments)
 }
 
-fn versioned(bytes: &[u8]) -> Result<&[u8], MessageError> {
-    match bytes.split_first() {
+/// The bytes after the version.
+fn payload(bytes: &[u8], len_max: usize) -> Result<&[u8], MessageError> {
+    match bytes.split_first().filter(|_| bytes.len() <= len_max) {
         Some((&VERSION, rest)) => Ok(rest),
         Some((version, _)) => Err(MessageError::Version(*version)),
         None => Err(MessageError::Length),

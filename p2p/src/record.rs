@@ -16,12 +16,11 @@ use crate::membership::certificate::Certificate;
 use crate::membership::revocation::Revocation;
 use crate::membership::time::UnixTime;
 use crate::segment::ForkProof;
-use crate::signed::{Signed, Statement};
-
-pub use crate::record::raw::{PathRecordError, RECORD_LEN_MAX, RawRecord, RecordError};
+use crate::signed::Signed;
 
 pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
 pub use crate::record::path::PathRecord;
+pub use crate::record::raw::{RECORD_LEN_MAX, RawRecord, RecordError};
 
 mod cache;
 mod path;
@@ -202,18 +201,15 @@ impl Record {
     ///
     /// **Errors**: [`RecordError::Length`] when it does not fit a segment.
     pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
-        let body = self.body();
+        let (kind, body) = self.parts();
         if body.len() > RECORD_LEN_MAX {
             return Err(RecordError::Length);
         }
-        let kind = self.kind();
         Ok(RawRecord { kind, body: &body }.encode())
     }
 
-    /// Reads one record that fills `bytes`.
-    ///
-    /// **Errors**: [`RecordError::Length`] and [`RecordError::Malformed`]. An unreadable body is
-    /// not an error, see [`RawRecord::read`].
+    /// Reads one record that fills `bytes`. An unreadable body is not an error, see
+    /// [`RawRecord::read`].
     pub fn decode(bytes: &[u8]) -> Result<Record, RecordError> {
         let (raw, rest) = RawRecord::take(bytes)?;
         if !rest.is_empty() {
@@ -222,63 +218,47 @@ impl Record {
         Ok(raw.read())
     }
 
-    /// The number of its kind.
+    /// The number of its kind. Costs as much as encoding the record.
     pub fn kind(&self) -> u8 {
-        match self {
-            Record::Member(_) => kind::MEMBER,
-            Record::Revoke(_) => kind::REVOKE,
-            Record::Cache(_) => kind::CACHE,
-            Record::Grant(_) => kind::GRANT,
-            Record::Path(_) => kind::PATH,
-            Record::Hold(_) => kind::HOLD,
-            Record::Release(_) => kind::RELEASE,
-            Record::Touch(_) => kind::TOUCH,
-            Record::Pin(_) => kind::PIN,
-            Record::Unpin(_) => kind::UNPIN,
-            Record::Del(_) => kind::DEL,
-            Record::Sealed(_) => kind::SEALED,
-            Record::Fork(_) => kind::FORK,
-            Record::After(_) => kind::AFTER,
-            Record::Left(_) => kind::LEFT,
-            Record::Durable(_) => kind::DURABLE,
-            Record::RevokedTokens(_) => kind::REVOKED_TOKENS,
-            Record::Unknown { kind, .. } => *kind,
-        }
+        self.parts().0
     }
 
-    fn body(&self) -> Vec<u8> {
+    /// The kind and the encoded body.
+    fn parts(&self) -> (u8, Vec<u8>) {
         match self {
-            Record::Member(signed) => signed.encode(),
-            Record::Revoke(signed) => signed.encode(),
-            Record::Cache(signed) => signed.encode(),
-            Record::Grant(signed) => signed.encode(),
-            Record::Path(path) => path.encode(),
-            Record::Hold(tags) | Record::Release(tags) => plain(tags),
-            Record::Touch(touch) => plain(touch),
-            Record::Pin(pin) => plain(pin),
-            Record::Unpin(dots) | Record::Durable(dots) => plain(&group(dots)),
-            Record::Del(del) => plain(&(group(&del.dots), del.reason)),
-            Record::Sealed(sealed) => plain(sealed),
-            Record::Fork(proof) => plain(proof),
-            Record::After(frontiers) => plain(frontiers),
-            Record::Left(left) => plain(left),
-            Record::RevokedTokens(tokens) => plain(tokens),
-            Record::Unknown { body, .. } => body.to_vec(),
+            Record::Member(signed) => (kind::MEMBER, signed.encode()),
+            Record::Revoke(signed) => (kind::REVOKE, signed.encode()),
+            Record::Cache(signed) => (kind::CACHE, signed.encode()),
+            Record::Grant(signed) => (kind::GRANT, signed.encode()),
+            Record::Path(path) => (kind::PATH, path.encode()),
+            Record::Hold(tags) => (kind::HOLD, plain(tags)),
+            Record::Release(tags) => (kind::RELEASE, plain(tags)),
+            Record::Touch(touch) => (kind::TOUCH, plain(touch)),
+            Record::Pin(pin) => (kind::PIN, plain(pin)),
+            Record::Unpin(dots) => (kind::UNPIN, plain(&group(dots))),
+            Record::Del(del) => (kind::DEL, plain(&(group(&del.dots), del.reason))),
+            Record::Sealed(sealed) => (kind::SEALED, plain(sealed)),
+            Record::Fork(proof) => (kind::FORK, plain(proof)),
+            Record::After(frontiers) => (kind::AFTER, plain(frontiers)),
+            Record::Left(left) => (kind::LEFT, plain(left)),
+            Record::Durable(dots) => (kind::DURABLE, plain(&group(dots))),
+            Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, plain(tokens)),
+            Record::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
 }
 
-fn read_known(kind: u8, body: &[u8]) -> Result<Record, RecordError> {
-    Ok(match kind {
-        kind::MEMBER => Record::Member(signed(body)?),
-        kind::REVOKE => Record::Revoke(signed(body)?),
-        kind::CACHE => Record::Cache(signed(body)?),
-        kind::GRANT => Record::Grant(signed(body)?),
+fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
+    Some(match kind {
+        kind::MEMBER => Record::Member(Signed::decode(body).ok()?),
+        kind::REVOKE => Record::Revoke(Signed::decode(body).ok()?),
+        kind::CACHE => Record::Cache(Signed::decode(body).ok()?),
+        kind::GRANT => Record::Grant(Signed::decode(body).ok()?),
         kind::PATH => Record::Path(PathRecord::decode(body)?),
         kind::HOLD => Record::Hold(read(body)?),
         kind::RELEASE => Record::Release(read(body)?),
         kind::TOUCH => Record::Touch(read(body)?),
-        kind::PIN => Record::Pin(read_pin(body)?),
+        kind::PIN => Record::Pin(read::<Pin>(body).filter(|pin| pin.name.len() <= PIN_NAME_MAX)?),
         kind::UNPIN => Record::Unpin(ungroup(read(body)?)),
         kind::DEL => {
             let (dots, reason) = read(body)?;
@@ -291,24 +271,12 @@ fn read_known(kind: u8, body: &[u8]) -> Result<Record, RecordError> {
         kind::LEFT => Record::Left(read(body)?),
         kind::DURABLE => Record::Durable(ungroup(read(body)?)),
         kind::REVOKED_TOKENS => Record::RevokedTokens(read(body)?),
-        _ => return Err(RecordError::Malformed),
+        _ => return None,
     })
 }
 
-fn read_pin(body: &[u8]) -> Result<Pin, RecordError> {
-    let pin: Pin = read(body)?;
-    if pin.name.len() > PIN_NAME_LEN_MAX {
-        return Err(RecordError::Length);
-    }
-    Ok(pin)
-}
-
-fn signed<T: Statement>(body: &[u8]) -> Result<Signed<T>, RecordError> {
-    Signed::decode(body).map_err(RecordError::Signed)
-}
-
-fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, RecordError> {
-    Ok(postcard::take_from_bytes(body)?.0)
+fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Option<T> {
+    Some(postcard::take_from_bytes(body).ok()?.0)
 }
 
 fn plain(value: &impl Serialize) -> Vec<u8> {
@@ -319,15 +287,9 @@ fn plain(value: &impl Serialize) -> Vec<u8> {
 type Groups = Vec<(NodeId, Vec<(u64, u16)>)>;
 
 fn group(dots: &[Dot]) -> Groups {
-    let mut groups = Groups::new();
-    for dot in dots {
-        let place = (dot.seq, dot.index);
-        match groups.last_mut() {
-            Some((node, places)) if *node == dot.node => places.push(place),
-            Some(_) | None => groups.push((dot.node, vec![place])),
-        }
-    }
-    groups
+    let places = |run: &[Dot]| run.iter().map(|dot| (dot.seq, dot.index)).collect();
+    let runs = dots.chunk_by(|one, next| one.node == next.node);
+    runs.map(|run| (run[0].node, places(run))).collect()
 }
 
 fn ungroup(groups: Groups) -> Vec<Dot> {
@@ -362,14 +324,14 @@ pub(crate) mod kind {
 impl RawRecord<'_> {
     /// Decodes the body. Returns [`Record::Unknown`] if this version cannot read it.
     pub fn read(&self) -> Record {
-        read_known(self.kind, self.body).unwrap_or_else(|_| Record::Unknown {
+        read_known(self.kind, self.body).unwrap_or_else(|| Record::Unknown {
             kind: self.kind,
             body: self.body.into(),
         })
     }
 }
 
-const PIN_NAME_LEN_MAX: usize = 256;
+const PIN_NAME_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {

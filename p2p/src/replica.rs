@@ -74,6 +74,8 @@ pub struct Replica<L> {
     /// The value of `unexamined_bytes` that triggers the next scan.
     examine_after: usize,
     wake: Option<Millis>,
+    /// The output of the event being handled.
+    actions: Vec<Action>,
 }
 
 /// The parameters of a replica.
@@ -229,21 +231,10 @@ enum Phase {
 
 impl<L: Log> Replica<L> {
     /// Creates a replica by folding the stored log.
-    ///
-    /// **Errors**: the log cannot be read.
     pub fn new(setup: Setup<L>) -> Result<Replica<L>, LogError> {
-        let Setup {
-            identity,
-            genesis,
-            certificate,
-            unseal,
-            mut log,
-            log_len_max,
-            seed,
-        } = setup;
-        let me = identity.node_id();
-        let last = log.range(me).map_or(0, |(_, last)| last);
-        let directory = Directory::load(genesis, unseal, &mut log)?;
+        let (me, mut log) = (setup.identity.node_id(), setup.log);
+        let last = log.last_seq(me);
+        let directory = Directory::load(setup.genesis, setup.unseal, &mut log)?;
         let phase = Phase::Starting {
             since: None,
             goes_to: last,
@@ -251,22 +242,23 @@ impl<L: Log> Replica<L> {
         };
         Ok(Replica {
             me,
-            identity,
-            certificate,
+            identity: setup.identity,
+            certificate: setup.certificate,
             directory,
             log,
             phase,
             outbox: Outbox::default(),
             waiting: Waiting::default(),
-            sync: Sync::new(seed),
+            sync: Sync::new(setup.seed),
             lags: Lags::default(),
-            log_len_max,
+            log_len_max: setup.log_len_max,
             too_long: BTreeMap::new(),
             repair: Repair::default(),
             has_written: false,
             unexamined_bytes: 0,
             examine_after: checkpoint::EXAMINE_BYTES_MIN,
             wake: None,
+            actions: Vec::new(),
         })
     }
 
@@ -275,27 +267,22 @@ impl<L: Log> Replica<L> {
     /// May block on the log. Work per call is bounded, with two exceptions: writing a checkpoint,
     /// and a full refold after a mismatch with a peer (at most once an hour).
     pub fn handle(&mut self, now: Millis, event: Event) -> Vec<Action> {
-        let mut actions = Vec::new();
         match event {
-            Event::Local(records) => self.say(now, records, &mut actions),
-            Event::Gossip { from, bytes } => self.hear(now, from, bytes, &mut actions),
-            Event::Request { from, id, bytes } => {
-                self.answer(now, from, id, &bytes, &mut actions);
-            }
-            Event::Response { from, id, bytes } => {
-                self.learn(now, from, id, bytes, &mut actions);
-            }
-            Event::Found(segments) => self.find(now, segments, &mut actions),
+            Event::Local(records) => self.publish(now, records),
+            Event::Gossip { from, bytes } => self.receive_gossip(now, from, bytes),
+            Event::Request { from, id, bytes } => self.answer(now, from, id, &bytes),
+            Event::Response { from, id, bytes } => self.receive_response(now, from, id, bytes),
+            Event::Found(segments) => self.find(now, segments),
             Event::PeerUp(node) => self.sync.peer_up(node),
             Event::PeerDown(node) => {
                 self.sync.peer_down(node);
-                self.lags.peer_down(node);
+                self.lags.remove(&node);
             }
             Event::Unsent(node) => self.sync.unsent(now, node),
             Event::Tick => self.wake = None,
         }
-        self.proceed(now, &mut actions);
-        actions
+        self.proceed(now);
+        std::mem::take(&mut self.actions)
     }
 
     /// The state.
@@ -324,7 +311,7 @@ impl<L: Log> Replica<L> {
     /// Whether this node has, at some point since the start, fetched all acceptable segments of a
     /// peer.
     pub fn has_caught_up(&self) -> bool {
-        self.sync.has_caught_up()
+        self.sync.has_caught_up
     }
 
     /// Whether writing has stopped because this node's log was forked. The node needs a new
@@ -346,9 +333,9 @@ impl<L: Log> Replica<L> {
     /// Pending work, for metrics.
     pub fn backlog(&self) -> Backlog {
         Backlog {
-            outbox_bytes: self.outbox.bytes(),
-            waiting_bytes: self.waiting.bytes(),
-            sessions: self.sync.sessions(),
+            outbox_bytes: self.outbox.bytes,
+            waiting_bytes: self.waiting.bytes,
+            sessions: self.sync.sessions.len(),
         }
     }
 
@@ -361,33 +348,27 @@ impl<L: Log> Replica<L> {
     }
 
     /// Runs all due work.
-    fn proceed(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    fn proceed(&mut self, now: Millis) {
         self.settle(now);
         if self.phase == Phase::Running {
-            self.say_uncarried(now);
-            self.flush(now, actions);
-            self.compact(now, actions);
+            self.publish_uncarried(now);
+            self.flush(now);
+            self.compact(now);
         }
-        self.repair(now, actions);
-        self.start_sessions(now, actions);
-        let starting = match self.phase {
+        self.repair(now);
+        self.start_sessions(now);
+        let writing = match self.phase {
             Phase::Starting { since, damaged, .. } if !damaged => {
                 since.map(|since| since.plus(self.start_patience()))
             }
-            Phase::Starting { .. } | Phase::Running | Phase::Retired => None,
+            Phase::Running => self.outbox.due_at(),
+            Phase::Starting { .. } | Phase::Retired => None,
         };
-        let flush = (self.phase == Phase::Running)
-            .then(|| self.outbox.due_at())
-            .flatten();
-        let next = [
-            starting,
-            flush,
-            self.sync.next_wake(),
-            self.repair.next_wake(self.sync.has_peers()),
-        ];
-        let next = next.into_iter().flatten().min();
-        if next.is_some() && next != self.wake {
-            actions.extend(next.map(Action::Wake));
+        let repair = self.repair.next_wake(self.sync.has_peers());
+        let wakes = [writing, self.sync.next_wake(), repair];
+        let next = wakes.into_iter().flatten().min();
+        if next != self.wake {
+            self.actions.extend(next.map(Action::Wake));
         }
         self.wake = next;
     }
@@ -397,7 +378,7 @@ impl<L: Log> Replica<L> {
         if self.directory.is_quarantined(self.me) {
             self.phase = Phase::Retired;
         }
-        let last = self.log.range(self.me).map_or(0, |(_, last)| last);
+        let last = self.log.last_seq(self.me);
         if self.phase == Phase::Running && last > self.directory.seq(self.me) {
             // A refold stopped at a damaged segment, so the next number is already taken.
             self.phase = Phase::Starting {
@@ -406,26 +387,19 @@ impl<L: Log> Replica<L> {
                 damaged: true,
             };
         }
-        let Phase::Starting {
+        let patience = self.start_patience();
+        if let Phase::Starting {
             since,
             goes_to,
             damaged,
-        } = self.phase
-        else {
-            return;
-        };
-        let since = since.unwrap_or(now);
-        let complete = self.directory.seq(self.me) >= goes_to;
-        let waited = now >= since.plus(self.start_patience());
-        let asked = self.sync.has_asked();
-        self.phase = match (complete && asked) || (waited && !damaged) {
-            true => Phase::Running,
-            false => Phase::Starting {
-                since: Some(since),
-                goes_to,
-                damaged,
-            },
-        };
+        } = &mut self.phase
+        {
+            let complete = self.directory.seq(self.me) >= *goes_to;
+            let waited = now >= since.get_or_insert(now).plus(patience);
+            if (complete && self.sync.has_asked) || (waited && !*damaged) {
+                self.phase = Phase::Running;
+            }
+        }
     }
 
     fn start_patience(&self) -> Duration {
@@ -453,11 +427,11 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn say(&mut self, now: Millis, records: Vec<Record>, actions: &mut Vec<Action>) {
+    fn publish(&mut self, now: Millis, records: Vec<Record>) {
         let mut rejected = Vec::new();
         for record in records {
             let may = self.phase != Phase::Retired && self.has_room_for(&record);
-            if !may || !self.directory.can_say(self.me, &record) {
+            if !may || !self.directory.can_publish(self.me, &record) {
                 rejected.push(record);
                 continue;
             }
@@ -466,12 +440,12 @@ impl<L: Log> Replica<L> {
             {
                 self.certificate = certificate.clone();
             }
-            if let Err(record) = self.outbox.push(now, record) {
-                rejected.push(*record);
+            if !self.outbox.push(now, &record) {
+                rejected.push(record);
             }
         }
         if !rejected.is_empty() {
-            actions.push(Action::Rejected(rejected));
+            self.actions.push(Action::Rejected(rejected));
         }
     }
 
@@ -484,7 +458,7 @@ impl<L: Log> Replica<L> {
             | Record::Touch(_)
             | Record::Pin(_)
             | Record::Sealed(_) => {
-                let waits = self.outbox.bytes() as u64;
+                let waits = self.outbox.bytes as u64;
                 self.log.len_bytes(self.me) + waits < self.log_len_max / 8 * 7
             }
             _ => true,
@@ -492,78 +466,60 @@ impl<L: Log> Replica<L> {
     }
 
     /// Republishes proofs and revocations that no log carries.
-    fn say_uncarried(&mut self, now: Millis) {
-        if !self.outbox.is_empty() || !self.directory.has_uncarried() {
-            return;
-        }
-        for record in self.directory.uncarried() {
-            // A full outbox is not empty, so this is tried again.
-            let _ = self.outbox.push(now, record);
+    fn publish_uncarried(&mut self, now: Millis) {
+        if self.outbox.bytes == 0 {
+            for record in self.directory.uncarried() {
+                // A record that does not fit stays uncarried and is tried again.
+                self.outbox.push(now, &record);
+            }
         }
     }
 
-    fn hear(&mut self, now: Millis, from: NodeId, bytes: Bytes, actions: &mut Vec<Action>) {
-        let outcome = self.receive(now, from, bytes, actions);
-        let verdict = match &outcome {
-            Ok(()) => Verdict::Accept,
+    fn receive_gossip(&mut self, now: Millis, from: NodeId, bytes: Bytes) {
+        let outcome = self.receive(now, from, bytes);
+        if let Err(Refused::Gap { .. } | Refused::Waiting(_)) = outcome {
+            self.sync.ask_soon(from);
+        }
+        let verdict = match outcome {
             // The author's certificate is not known yet.
-            Err(Refused::Gap { next: 1 }) => {
-                self.sync.ask_soon(from);
-                Verdict::Ignore
-            }
-            Err(Refused::Gap { .. } | Refused::Waiting(_)) => {
-                self.sync.ask_soon(from);
-                Verdict::Accept
-            }
+            Err(Refused::Gap { next: 1 }) => Verdict::Ignore,
+            Ok(()) | Err(Refused::Gap { .. } | Refused::Waiting(_)) => Verdict::Accept,
             Err(refused) if refused.is_misbehaviour() => Verdict::Reject,
             Err(_) => Verdict::Ignore,
         };
-        actions.push(Action::Judge(verdict));
+        self.actions.push(Action::Judge(verdict));
     }
 
-    fn find(&mut self, now: Millis, segments: Vec<Bytes>, actions: &mut Vec<Action>) {
+    fn find(&mut self, now: Millis, segments: Vec<Bytes>) {
         for bytes in segments {
-            if self.receive_one(now, self.me, bytes, actions).is_ok() {
-                self.retry_waiting(actions);
+            if self.receive_one(now, self.me, bytes).is_ok() {
+                self.retry_waiting();
             }
         }
     }
 
     /// Folds a segment and any segments that were waiting for it.
-    fn receive(
-        &mut self,
-        now: Millis,
-        from: NodeId,
-        bytes: Bytes,
-        actions: &mut Vec<Action>,
-    ) -> Result<(), Refused> {
-        let outcome = self.receive_one(now, from, bytes, actions);
+    fn receive(&mut self, now: Millis, from: NodeId, bytes: Bytes) -> Result<(), Refused> {
+        let outcome = self.receive_one(now, from, bytes);
         match &outcome {
-            Ok(()) => self.retry_waiting(actions),
-            Err(refused) if refused.is_misbehaviour() => {
-                let why = refused.to_string();
-                actions.push(Action::Misbehaved { node: from, why });
-            }
+            Ok(()) => self.retry_waiting(),
+            Err(refused) if refused.is_misbehaviour() => self.blame(from, refused.to_string()),
             Err(_) => {}
         }
         outcome
     }
 
-    fn receive_one(
-        &mut self,
-        now: Millis,
-        from: NodeId,
-        bytes: Bytes,
-        actions: &mut Vec<Action>,
-    ) -> Result<(), Refused> {
+    fn receive_one(&mut self, now: Millis, from: NodeId, bytes: Bytes) -> Result<(), Refused> {
         let segment = Segment::decode(bytes)?;
         // Duplicates are common, so skip their signature check.
-        match self.directory.check(&segment, &self.log) {
-            Err(refused @ (Refused::Known | Refused::Cluster)) => return Err(refused),
-            Ok(()) | Err(_) => segment.verify()?,
+        let checked = self.directory.check(&segment, &self.log);
+        if let Err(Refused::Known | Refused::Cluster) = checked {
+            return checked;
         }
+        segment.verify()?;
         let author = segment.head().node;
-        if author == self.me && self.phase == Phase::Running && !self.is_contradiction(&segment) {
+        let is_fork = matches!(checked, Err(Refused::Fork(_)));
+        if author == self.me && self.phase == Phase::Running && !is_fork {
             // Once this node is writing, only it may append to its log.
             return Err(Refused::Known);
         }
@@ -571,18 +527,18 @@ impl<L: Log> Replica<L> {
             self.too_long.insert(author, now.plus(TOO_LONG_PAUSE));
             return Err(Refused::TooLong);
         }
-        let outcome = self.take(&segment, actions);
+        let outcome = self.take(&segment);
         match &outcome {
             Err(Refused::Gap { next: 1 }) => {}
             Err(Refused::Gap { .. } | Refused::Waiting(_)) => {
-                self.lags.has(from, author, segment.head().seq);
-                self.waiting.add(from, segment);
+                self.note_end(from, author, segment.head().seq);
+                self.waiting.add(segment);
             }
             Err(Refused::Fork(proof)) => {
                 let proof = ForkProof::clone(proof);
                 match self.directory.quarantine(proof, &mut self.log) {
-                    Ok(changes) => actions.push(Action::Changed(changes)),
-                    Err(error) => actions.push(Action::LogFailed(error)),
+                    Ok(folded) => self.actions.push(Action::Changed(folded.changes)),
+                    Err(error) => self.actions.push(Action::LogFailed(error)),
                 }
             }
             Ok(()) | Err(_) => {}
@@ -601,32 +557,31 @@ impl<L: Log> Replica<L> {
         len + segment.bytes().len() as u64 > max
     }
 
-    fn is_contradiction(&self, segment: &Segment) -> bool {
-        let outcome = self.directory.check(segment, &self.log);
-        matches!(outcome, Err(Refused::Fork(_)))
+    fn blame(&mut self, node: NodeId, why: String) {
+        self.actions.push(Action::Misbehaved { node, why });
     }
 
-    fn take(&mut self, segment: &Segment, actions: &mut Vec<Action>) -> Result<(), Refused> {
+    fn take(&mut self, segment: &Segment) -> Result<(), Refused> {
         let folded = self.directory.take(segment, &mut self.log)?;
         self.too_long.remove(&segment.head().node);
         if !folded.changes.is_empty() {
-            actions.push(Action::Changed(folded.changes));
+            self.actions.push(Action::Changed(folded.changes));
         }
         for (node, seq) in folded.needless_before {
             let outcome = self.log.forget_before(node, seq);
-            actions.extend(outcome.err().map(Action::LogFailed));
+            self.actions.extend(outcome.err().map(Action::LogFailed));
         }
         Ok(())
     }
 
-    fn retry_waiting(&mut self, actions: &mut Vec<Action>) {
+    fn retry_waiting(&mut self) {
         let mut progress = true;
         while progress {
             progress = false;
-            for (sender, segment) in self.waiting.take_fitting(&self.directory) {
-                match self.take(&segment, actions) {
+            for segment in self.waiting.take_fitting(&self.directory) {
+                match self.take(&segment) {
                     Ok(()) => progress = true,
-                    Err(Refused::Waiting(_)) => self.waiting.add(sender, segment),
+                    Err(Refused::Waiting(_)) => self.waiting.add(segment),
                     // The segment is fetched and checked again if needed.
                     Err(_) => {}
                 }

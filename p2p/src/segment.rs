@@ -84,6 +84,12 @@ pub enum SegmentKind {
     },
 }
 
+impl SegmentKind {
+    pub(crate) fn begins_checkpoint(self) -> bool {
+        matches!(self, SegmentKind::Checkpoint { part: 0, .. })
+    }
+}
+
 impl Statement for SegmentHead {
     const DOMAIN: &'static str = "attic-node segment 1";
     const LEN_MAX: usize = 448;
@@ -124,8 +130,6 @@ pub struct Place {
 
 impl Segment {
     /// Signs new records, given in wire form, end to end.
-    ///
-    /// **Errors**: [`SegmentError::Length`] and [`SegmentError::Record`] if `body` is invalid.
     pub fn append(
         signer: &impl Signer,
         place: Place,
@@ -135,8 +139,6 @@ impl Segment {
     }
 
     /// Signs a part of a checkpoint; `body` as [`Segment::restate`] writes it.
-    ///
-    /// **Errors**: as [`Segment::append`], and [`SegmentError::Part`].
     pub fn checkpoint(
         signer: &impl Signer,
         place: Place,
@@ -178,8 +180,6 @@ impl Segment {
     /// Reads a segment and checks its form, hash of the body included. No signature is verified.
     ///
     /// Nothing is copied.
-    ///
-    /// **Errors**: any [`SegmentError`] but [`SegmentError::Signature`].
     pub fn decode(bytes: Bytes) -> Result<Segment, SegmentError> {
         if bytes.len() > SEGMENT_LEN_MAX {
             return Err(SegmentError::Length);
@@ -194,19 +194,22 @@ impl Segment {
         if head.value().body != *blake3::hash(body).as_bytes() {
             return Err(SegmentError::Body);
         }
-        let id = SegmentId::of(&head);
-        let body_at = bytes.len() - body.len();
         let segment = Segment {
+            id: SegmentId::of(&head),
+            body_at: bytes.len() - body.len(),
             head,
-            id,
             bytes,
-            body_at,
         };
-        check_entries(&segment)?;
-        Ok(segment)
+        let malformed = segment.checked_entries().find_map(Result::err);
+        malformed.map_or(Ok(segment), |error| Err(SegmentError::Record(error)))
     }
 
-    /// **Errors**: [`SegmentError::Signature`] unless the author it names signed it.
+    pub(crate) fn verified(bytes: Bytes) -> Result<Segment, SegmentError> {
+        let segment = Segment::decode(bytes)?;
+        segment.verify().map(|()| segment)
+    }
+
+    /// Checks that the author named in the head signed it.
     pub fn verify(&self) -> Result<(), SegmentError> {
         let author = &self.head.value().node;
         let outcome = self.head.verify(author);
@@ -216,11 +219,6 @@ impl Segment {
     /// The header.
     pub fn head(&self) -> &SegmentHead {
         self.head.value()
-    }
-
-    /// The head with its signature.
-    pub fn signed_head(&self) -> &Signed<SegmentHead> {
-        &self.head
     }
 
     /// The segment's id.
@@ -239,41 +237,31 @@ impl Segment {
         self.checked_entries().map_while(Result::ok)
     }
 
+    pub(crate) fn record(&self, dot: &Dot) -> Option<RawRecord<'_>> {
+        let is_it = |entry: &Entry<'_>| (entry.seq, entry.index) == (dot.seq, dot.index);
+        self.entries().find(is_it).map(|entry| entry.record)
+    }
+
     fn checked_entries(&self) -> impl Iterator<Item = Result<Entry<'_>, RecordError>> {
-        let (seq, kind) = (self.head().seq, self.head().kind);
-        let mut rest = &self.bytes[self.body_at..];
-        let mut next_index = Some(0u16);
+        let (head, mut rest) = (self.head(), &self.bytes[self.body_at..]);
+        let mut indexes = 0..=u16::MAX;
         std::iter::from_fn(move || {
-            if rest.is_empty() {
-                return None;
-            }
-            let entry = take_entry(rest, kind, seq, next_index);
-            let (entry, after) = match entry {
-                Ok(taken) => taken,
-                Err(error) => {
-                    rest = &[];
-                    return Some(Err(error));
-                }
-            };
-            rest = after;
-            next_index = next_index.and_then(|index| index.checked_add(1));
-            Some(Ok(entry))
+            // An error leaves `rest` empty, which ends the iteration.
+            let bytes = std::mem::take(&mut rest);
+            (!bytes.is_empty()).then(|| {
+                let ((seq, index), bytes) = match head.kind {
+                    SegmentKind::Append => {
+                        let index = indexes.next().ok_or(RecordError::Length)?;
+                        ((head.seq, index), bytes)
+                    }
+                    SegmentKind::Checkpoint { .. } => postcard::take_from_bytes(bytes)?,
+                };
+                let (record, after) = RawRecord::take(bytes)?;
+                rest = after;
+                Ok(Entry { seq, index, record })
+            })
         })
     }
-}
-
-fn take_entry(
-    bytes: &[u8],
-    kind: SegmentKind,
-    seq: u64,
-    index: Option<u16>,
-) -> Result<(Entry<'_>, &[u8]), RecordError> {
-    let ((seq, index), bytes) = match kind {
-        SegmentKind::Append => ((seq, index.ok_or(RecordError::Length)?), bytes),
-        SegmentKind::Checkpoint { .. } => postcard::take_from_bytes::<(u64, u16)>(bytes)?,
-    };
-    let (record, rest) = RawRecord::take(bytes)?;
-    Ok((Entry { seq, index, record }, rest))
 }
 
 fn check_head(head: &SegmentHead) -> Result<(), SegmentError> {
@@ -284,20 +272,10 @@ fn check_head(head: &SegmentHead) -> Result<(), SegmentError> {
     if head.seq == 0 || head.seq > u64::from(u32::MAX) {
         return Err(SegmentError::Seq(head.seq));
     }
-    match head.kind {
-        SegmentKind::Append => Ok(()),
-        SegmentKind::Checkpoint { part, parts }
-            if part < parts && parts <= PARTS_MAX && u64::from(part) < head.seq =>
-        {
-            Ok(())
-        }
-        SegmentKind::Checkpoint { .. } => Err(SegmentError::Part),
-    }
-}
-
-fn check_entries(segment: &Segment) -> Result<(), SegmentError> {
-    for entry in segment.checked_entries() {
-        entry.map_err(SegmentError::Record)?;
+    if let SegmentKind::Checkpoint { part, parts } = head.kind
+        && (part >= parts || parts > PARTS_MAX || u64::from(part) >= head.seq)
+    {
+        return Err(SegmentError::Part);
     }
     Ok(())
 }
@@ -315,12 +293,10 @@ pub struct ForkProof {
 impl ForkProof {
     /// A fork proof, if the two segments conflict.
     pub fn between(one: &Segment, other: &Segment) -> Option<ForkProof> {
-        let mut heads = [one.signed_head(), other.signed_head()];
+        let mut heads = [&one.head, &other.head];
         heads.sort_by_key(|head| (head.value().seq, SegmentId::of(head)));
-        let proof = ForkProof {
-            first: heads[0].clone(),
-            second: heads[1].clone(),
-        };
+        let [first, second] = heads.map(Signed::clone);
+        let proof = ForkProof { first, second };
         proof.contradicts().then_some(proof)
     }
 
@@ -466,7 +442,11 @@ mod tests {
         assert_eq!(proof.culprit(&CLUSTER), Some(culprit));
         assert_eq!(proof.culprit(&ClusterId::from_bytes([2; 16])), None);
         let mirrored = ForkProof::between(&sample(4, 2), &sample(4, 1));
-        assert_eq!(mirrored, Some(proof), "the same for whoever finds it");
+        assert_eq!(
+            mirrored,
+            Some(proof),
+            "the proof is independent of the order"
+        );
         assert_eq!(ForkProof::between(&sample(4, 1), &sample(4, 1)), None);
         assert_eq!(ForkProof::between(&sample(4, 1), &sample(6, 1)), None);
     }

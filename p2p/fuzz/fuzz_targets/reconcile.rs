@@ -25,19 +25,11 @@ fuzz_target!(|bytes: &[u8]| {
             }
             Answer::Tips { .. } => {}
             Answer::Segments(segments) => {
-                assert!(
-                    segments
-                        .iter()
-                        .all(|segment| segment.len() <= SEGMENT_LEN_MAX)
-                );
+                assert!(segments.iter().all(|one| one.len() <= SEGMENT_LEN_MAX));
             }
             Answer::Shards(digests) => {
                 let whole = usize::from(SHARDS_PER_ASK);
-                assert!(
-                    digests
-                        .as_ref()
-                        .is_none_or(|digests| digests.len() == whole)
-                );
+                assert!(digests.iter().all(|digests| digests.len() == whole));
             }
         }
         assert_eq!(Answer::decode(&answer.encode()), Ok(answer));

@@ -96,7 +96,7 @@ impl World {
         };
         world.handle(Event::PeerUp(world.villain.node_id()));
         let introduction = Record::Member(certificate(&world.villain));
-        world.say(&introduction.encode().expect("a certificate is short"));
+        world.publish(&introduction.encode().expect("a certificate is short"));
         let tag = NarTag::from_bytes([7; 8]);
         world.handle(Event::Local(vec![Record::Hold(vec![tag])]));
         world
@@ -112,7 +112,7 @@ impl World {
                 let bytes = Some(bytes);
                 self.handle(Event::Response { from, id, bytes });
             }
-            3 => self.say(&bytes),
+            3 => self.publish(&bytes),
             4 => {
                 self.handle(Event::PeerDown(from));
                 self.handle(Event::PeerUp(from));
@@ -125,7 +125,7 @@ impl World {
     }
 
     /// Appends a validly signed segment with `body` to the villain's log.
-    fn say(&mut self, body: &[u8]) {
+    fn publish(&mut self, body: &[u8]) {
         let place = Place {
             cluster: self.replica.directory().cluster(),
             seq: self.tip.0 + 1,

@@ -2,32 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::directory::LogTip;
 use crate::ids::{CacheId, ClusterId, Dot, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{Frontier, Record, kind};
-use crate::segment::{Segment, SegmentId, SegmentKind};
+use crate::record::{Del, Record, kind};
+use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
 
-/// The end of a log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Tip {
-    /// 0 for a log without segments.
-    pub(crate) seq: u64,
-    pub(crate) id: SegmentId,
-}
-
-impl Tip {
-    pub(crate) fn before_first(cluster: &ClusterId) -> Tip {
-        Tip {
-            seq: 0,
-            id: SegmentId::before_first(cluster),
-        }
+impl LogTip {
+    pub(super) fn before_first(node: NodeId, cluster: &ClusterId) -> LogTip {
+        let id = SegmentId::before_first(cluster);
+        LogTip { node, seq: 0, id }
     }
 
-    pub(crate) fn of(segment: &Segment) -> Tip {
-        Tip {
-            seq: segment.head().seq,
-            id: segment.id(),
-        }
+    fn of(segment: &Segment) -> LogTip {
+        let (&SegmentHead { node, seq, .. }, id) = (segment.head(), segment.id());
+        LogTip { node, seq, id }
     }
 }
 
@@ -52,22 +41,14 @@ impl Spot {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Need {
     /// The log must be received up to here, because its records are named.
-    pub(crate) said: u64,
+    pub(crate) received: u64,
     /// The log must be folded up to here, because omitted records referred to records that it
     /// dropped.
-    pub(crate) counts: u64,
-}
-
-impl Need {
-    /// The frontiers in the log of `node` that must be received and folded, respectively.
-    pub(crate) fn of(self, node: NodeId) -> (Frontier, Frontier) {
-        let frontier = |seq| Frontier { node, seq };
-        (frontier(self.said), frontier(self.counts))
-    }
+    pub(crate) folded: u64,
 }
 
 /// The parts of a checkpoint, some or all of them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Run {
     /// Number of the first part.
     pub(crate) start: u64,
@@ -76,11 +57,11 @@ pub(crate) struct Run {
     firsts: Vec<Spot>,
     last: Option<Spot>,
     /// The newest part.
-    tip: Option<Tip>,
+    tip: Option<LogTip>,
     /// Whether segments before the first part were never seen here.
     jumped: bool,
     /// Dependencies on other logs.
-    needs: BTreeMap<NodeId, Need>,
+    pub(crate) needs: BTreeMap<NodeId, Need>,
 }
 
 impl Run {
@@ -88,11 +69,8 @@ impl Run {
         Run {
             start,
             parts,
-            firsts: Vec::new(),
-            last: None,
-            tip: None,
             jumped,
-            needs: BTreeMap::new(),
+            ..Run::default()
         }
     }
 
@@ -103,11 +81,11 @@ impl Run {
         };
         self.firsts.push(fit.first);
         self.last = Some(fit.last);
-        self.tip = Some(Tip::of(segment));
+        self.tip = Some(LogTip::of(segment));
         for (node, needed) in fit.needs {
             let need = self.needs.entry(node).or_default();
-            need.said = need.said.max(needed.said);
-            need.counts = need.counts.max(needed.counts);
+            need.received = need.received.max(needed.received);
+            need.folded = need.folded.max(needed.folded);
         }
         true
     }
@@ -119,10 +97,7 @@ impl Run {
         }
         let (mut first, mut last) = (None, self.last);
         for entry in segment.entries() {
-            let spot = Spot {
-                seq: u32::try_from(entry.seq).ok()?,
-                index: entry.index,
-            };
+            let spot = Spot::of(&entry.dot(segment.head().node))?;
             if last >= Some(spot) || entry.seq >= self.start {
                 return None;
             }
@@ -136,17 +111,8 @@ impl Run {
         (count <= NEEDS_MAX).then_some(Fit { first, last, needs })
     }
 
-    pub(crate) fn needs(&self) -> &BTreeMap<NodeId, Need> {
-        &self.needs
-    }
-
     pub(crate) fn is_complete(&self) -> bool {
         self.firsts.len() == self.parts as usize
-    }
-
-    /// Numbers of its segments.
-    pub(crate) fn seqs(&self) -> impl Iterator<Item = u64> + use<> {
-        self.start..self.start + u64::from(self.parts)
     }
 
     /// Number of its last segment.
@@ -171,23 +137,26 @@ struct Fit {
 /// How far one node's log has been folded, and where its records are.
 #[derive(Clone, Debug)]
 pub(crate) struct Author {
-    head: Tip,
+    /// The last folded segment.
+    pub(crate) head: LogTip,
     /// The checkpoint in force.
-    base: Option<Run>,
+    pub(crate) base: Option<Run>,
     /// A checkpoint that is incomplete or waiting for other logs.
     run: Option<Run>,
     /// The last received segment, if it is past the head: part of a checkpoint that jumped, or a
     /// successor of a waiting checkpoint.
-    beyond: Option<Tip>,
+    beyond: Option<LogTip>,
     pub(crate) hlc: u64,
+    pub(crate) derived: Derived,
+}
+
+/// The state derived from an author's records, which a checkpoint resets.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Derived {
     /// Records that are kept in memory.
-    pub(crate) statements: u32,
-    /// Sealed records that are kept in memory.
-    pub(crate) sealed_statements: u32,
+    pub(crate) statements: Quota,
     /// Paths whose last touch is kept.
-    pub(crate) touched: u32,
-    /// Like `touched`, for sealed records.
-    pub(crate) sealed_touched: u32,
+    pub(crate) touched: Quota,
     /// Caches named in unsealed records and in no earlier sealed record.
     pub(crate) caches: BTreeSet<u16>,
     /// Caches with sealed records, decrypted or not.
@@ -198,6 +167,21 @@ pub(crate) struct Author {
     pub(crate) left: Option<UnixTime>,
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
+}
+
+/// The cache that a record was sealed for. `None` for an unsealed record.
+pub(crate) type Seal = Option<CacheId>;
+
+/// Counts open and sealed records separately, since not every node can read the sealed ones.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Quota([u32; 2]);
+
+impl Quota {
+    /// Counts a record. `None` if `max` is reached.
+    pub(crate) fn take(&mut self, seal: Seal, max: u32) -> Option<()> {
+        let used = &mut self.0[usize::from(seal.is_some())];
+        (*used < max).then(|| *used += 1)
+    }
 }
 
 /// The effect of a segment.
@@ -212,46 +196,20 @@ pub(crate) enum Step {
 }
 
 impl Author {
-    pub(crate) fn new(cluster: &ClusterId) -> Author {
+    pub(crate) fn new(node: NodeId, cluster: &ClusterId) -> Author {
         Author {
-            head: Tip::before_first(cluster),
+            head: LogTip::before_first(node, cluster),
             base: None,
             run: None,
             beyond: None,
             hlc: 0,
-            statements: 0,
-            sealed_statements: 0,
-            touched: 0,
-            sealed_touched: 0,
-            caches: BTreeSet::new(),
-            sealed_caches: BTreeSet::new(),
-            has_shut: false,
-            left: None,
-            revoked_tokens: 0,
+            derived: Derived::default(),
         }
-    }
-
-    /// Resets the state derived from the author's records.
-    pub(crate) fn clear(&mut self) {
-        self.statements = 0;
-        self.sealed_statements = 0;
-        self.touched = 0;
-        self.sealed_touched = 0;
-        self.caches.clear();
-        self.sealed_caches.clear();
-        self.has_shut = false;
-        self.left = None;
-        self.revoked_tokens = 0;
-    }
-
-    /// The last folded segment.
-    pub(crate) fn head(&self) -> Tip {
-        self.head
     }
 
     /// The last received segment. Past the head while a checkpoint is arriving without its
     /// predecessors or waiting for other logs.
-    pub(crate) fn received(&self) -> Tip {
+    pub(crate) fn received(&self) -> LogTip {
         self.beyond.unwrap_or(self.head)
     }
 
@@ -292,11 +250,6 @@ impl Author {
         }
     }
 
-    /// The checkpoint in force.
-    pub(crate) fn base(&self) -> Option<&Run> {
-        self.base.as_ref()
-    }
-
     /// The segment that holds the record at `spot`, if the record still counts.
     pub(crate) fn segment_of(&self, spot: Spot) -> Option<u64> {
         let seq = u64::from(spot.seq);
@@ -313,13 +266,13 @@ impl Author {
         self.hlc = self.hlc.max(head.hlc);
         match head.kind {
             SegmentKind::Append if self.pending().is_some() => {
-                self.beyond = Some(Tip::of(segment));
+                self.beyond = Some(LogTip::of(segment));
                 Step::Nothing
             }
             SegmentKind::Append => {
                 self.run = None;
                 self.beyond = None;
-                self.head = Tip::of(segment);
+                self.head = LogTip::of(segment);
                 Step::Append
             }
             SegmentKind::Checkpoint { part, parts } => self.advance_run(segment, part, parts),
@@ -338,10 +291,10 @@ impl Author {
         self.run = run.take_if(add);
         let complete = self.pending().is_some();
         if !jumped && !complete {
-            self.head = Tip::of(segment);
+            self.head = LogTip::of(segment);
         }
         let is_beyond = complete || jumped && self.run.is_some();
-        self.beyond = is_beyond.then(|| Tip::of(segment));
+        self.beyond = is_beyond.then(|| LogTip::of(segment));
         match complete {
             true => Step::Complete,
             false => Step::Nothing,
@@ -352,26 +305,24 @@ impl Author {
 /// The dependencies of `segment` on other logs.
 pub(crate) fn needs(segment: &Segment) -> BTreeMap<NodeId, Need> {
     let mut needs: BTreeMap<NodeId, Need> = BTreeMap::new();
-    let mut says = |dot: Dot| {
-        let need = needs.entry(dot.node).or_default();
-        need.said = need.said.max(dot.seq);
-    };
-    let mut logs = Vec::new();
-    for entry in segment.entries() {
-        // Most records have no dependencies, so skip decoding them.
-        if !matches!(entry.record.kind, kind::DEL | kind::UNPIN | kind::AFTER) {
-            continue;
-        }
-        match entry.record.read() {
-            Record::Del(del) => del.dots.into_iter().for_each(&mut says),
-            Record::Unpin(dots) => dots.into_iter().for_each(&mut says),
-            Record::After(after) => logs.extend(after),
+    // Most records have no dependencies, so skip decoding them.
+    let records = segment.entries().map(|entry| entry.record);
+    for raw in records.filter(|raw| matches!(raw.kind, kind::DEL | kind::UNPIN | kind::AFTER)) {
+        match raw.read() {
+            Record::Del(Del { dots, .. }) | Record::Unpin(dots) => {
+                for dot in dots {
+                    let need = needs.entry(dot.node).or_default();
+                    need.received = need.received.max(dot.seq);
+                }
+            }
+            Record::After(logs) => {
+                for log in logs {
+                    let need = needs.entry(log.node).or_default();
+                    need.folded = need.folded.max(log.seq);
+                }
+            }
             _ => {}
         }
-    }
-    for log in logs {
-        let need = needs.entry(log.node).or_default();
-        need.counts = need.counts.max(log.seq);
     }
     needs.remove(&segment.head().node);
     needs

@@ -3,11 +3,11 @@
 use thiserror::Error;
 
 use crate::directory::Directory;
-use crate::directory::author::{Author, Need, Tip, needs};
-use crate::ids::{Dot, NodeId};
+use crate::directory::author::{Author, needs};
+use crate::ids::NodeId;
 use crate::log::{Log, LogError};
-use crate::record::{Frontier, Record, kind};
-use crate::segment::{ForkProof, Segment, SegmentError, SegmentKind};
+use crate::record::{Del, Frontier, Record, kind};
+use crate::segment::{Entry, ForkProof, Segment, SegmentError, SegmentKind};
 
 /// Why a segment is not folded.
 #[derive(Debug, Error)]
@@ -58,27 +58,17 @@ pub enum Refused {
 
 impl Refused {
     /// Whether an honest node would have refused the segment instead of forwarding it.
-    pub fn is_misbehaviour(&self) -> bool {
-        match self {
-            Refused::NotMember | Refused::Cluster | Refused::Misplaced | Refused::Form(_) => true,
-            Refused::Known
-            | Refused::Gap { .. }
-            | Refused::Waiting(_)
-            | Refused::Fork(_)
-            | Refused::Quarantined
-            | Refused::Revoked
-            | Refused::TooLong
-            | Refused::Full
-            | Refused::Log(_) => false,
-        }
+    pub(crate) fn is_misbehaviour(&self) -> bool {
+        matches!(
+            self,
+            Refused::NotMember | Refused::Cluster | Refused::Misplaced | Refused::Form(_)
+        )
     }
 }
 
 impl Directory {
     /// Whether `segment`, whose signature was verified, can be folded now.
-    ///
-    /// **Errors**: the reason for refusing it.
-    pub fn check<L: Log>(&self, segment: &Segment, log: &L) -> Result<(), Refused> {
+    pub(crate) fn check(&self, segment: &Segment, log: &dyn Log) -> Result<(), Refused> {
         let head = segment.head();
         if head.cluster != self.cluster {
             return Err(Refused::Cluster);
@@ -90,7 +80,8 @@ impl Directory {
             return Err(Refused::Revoked);
         }
         self.check_place(segment, log)?;
-        if !self.is_let_in(head.node) && !self.introduces(segment) {
+        // An accepted earlier segment had the certificate.
+        if self.next_wanted(head.node) == 1 && !self.introduces(segment) {
             return Err(Refused::NotMember);
         }
         if self.nodes.is_full() && self.nodes.number(&head.node).is_none() {
@@ -100,48 +91,37 @@ impl Directory {
     }
 
     /// Whether `node` may write `record` now: all its dependencies are folded.
-    pub(crate) fn can_say(&self, node: NodeId, record: &Record) -> bool {
+    pub(crate) fn can_publish(&self, node: NodeId, record: &Record) -> bool {
+        let is_known = |other, seq| other == node || self.has_folded(other, seq);
         match record {
-            Record::Del(del) => self.is_known(node, del.dots.iter().map(frontier)),
-            Record::Unpin(dots) => self.is_known(node, dots.iter().map(frontier)),
-            Record::After(logs) => self.is_known(node, logs.iter().copied()),
+            Record::Del(Del { dots, .. }) | Record::Unpin(dots) => {
+                dots.iter().all(|dot| is_known(dot.node, dot.seq))
+            }
+            Record::After(logs) => logs.iter().all(|log| is_known(log.node, log.seq)),
             _ => true,
         }
     }
 
-    fn check_place<L: Log>(&self, segment: &Segment, log: &L) -> Result<(), Refused> {
+    fn check_place(&self, segment: &Segment, log: &dyn Log) -> Result<(), Refused> {
         let head = segment.head();
-        let received = self
-            .author(head.node)
-            .map_or(Tip::before_first(&self.cluster), Author::received);
+        let newcomer = Author::new(head.node, &self.cluster);
+        let author = self.author(head.node).unwrap_or(&newcomer);
+        let received = author.received();
         if head.seq <= received.seq {
             return Err(contradiction(segment, head.seq, log)?.unwrap_or(Refused::Known));
         }
-        if head.seq > received.seq + 1 {
-            let begins = matches!(head.kind, SegmentKind::Checkpoint { part: 0, .. });
-            let next = received.seq + 1;
-            return match begins {
-                true => self.check_jump(segment),
-                false => Err(Refused::Gap { next }),
-            };
+        let next = received.seq + 1;
+        if head.seq > next && !head.kind.begins_checkpoint() {
+            return Err(Refused::Gap { next });
         }
-        if head.prev != received.id {
-            let proof = contradiction(segment, received.seq, log)?;
-            return Err(proof.unwrap_or(Refused::Misplaced));
+        if head.seq == next && head.prev != received.id {
+            return Err(contradiction(segment, received.seq, log)?.unwrap_or(Refused::Misplaced));
         }
-        match self.author(head.node).is_some_and(Author::is_jumping) {
-            true => self.check_jump(segment),
-            false => Ok(()),
+        // The parts of a checkpoint without predecessors must be consecutive and all valid.
+        if (head.seq > next || author.is_jumping()) && !author.can_jump(segment) {
+            return Err(Refused::Misplaced);
         }
-    }
-
-    /// The parts of a checkpoint without predecessors must be consecutive and all valid.
-    fn check_jump(&self, segment: &Segment) -> Result<(), Refused> {
-        let fits = match self.author(segment.head().node) {
-            Some(author) => author.can_jump(segment),
-            None => Author::new(&self.cluster).can_jump(segment),
-        };
-        fits.then_some(()).ok_or(Refused::Misplaced)
+        Ok(())
     }
 
     /// Checks that the records named by `segment` have been written. A checkpoint is checked only
@@ -150,76 +130,46 @@ impl Directory {
         if !matches!(segment.head().kind, SegmentKind::Append) {
             return Ok(());
         }
-        let unmet = |(node, need)| self.unmet(node, need);
-        match needs(segment).into_iter().find_map(unmet) {
-            Some(frontier) => Err(Refused::Waiting(frontier)),
-            None => Ok(()),
+        for (node, need) in needs(segment) {
+            let waiting = |seq| Err(Refused::Waiting(Frontier { node, seq }));
+            if !self.has_received(node, need.received) {
+                return waiting(need.received);
+            }
+            if !self.has_folded(node, need.folded) {
+                return waiting(need.folded);
+            }
         }
-    }
-
-    /// The frontier that the log of `node` must still reach to meet `need`.
-    fn unmet(&self, node: NodeId, need: Need) -> Option<Frontier> {
-        let (said, counts) = need.of(node);
-        let unsaid = (!self.has_said(&said)).then_some(said);
-        unsaid.or((!self.has_folded(&counts)).then_some(counts))
-    }
-
-    /// Whether every frontier of another log in `named` is folded or will never count.
-    fn is_known(&self, author: NodeId, mut named: impl Iterator<Item = Frontier>) -> bool {
-        named.all(|frontier| frontier.node == author || self.has_folded(&frontier))
+        Ok(())
     }
 
     /// Whether the author signed a segment with this or a higher number, even if earlier segments
     /// are missing. Prevents removing a record before it is written.
-    pub(super) fn has_said(&self, frontier: &Frontier) -> bool {
-        self.next_wanted(frontier.node) > frontier.seq || self.never_counts(frontier)
+    pub(super) fn has_received(&self, node: NodeId, seq: u64) -> bool {
+        self.next_wanted(node) > seq || self.never_counts(node, seq)
     }
 
-    /// Whether the log is folded up to `frontier` or will never count that far.
-    pub(super) fn has_folded(&self, frontier: &Frontier) -> bool {
-        self.seq(frontier.node) >= frontier.seq || self.never_counts(frontier)
+    /// Whether the log is folded up to `seq` or will never count that far.
+    pub(super) fn has_folded(&self, node: NodeId, seq: u64) -> bool {
+        self.seq(node) >= seq || self.never_counts(node, seq)
     }
 
-    fn never_counts(&self, frontier: &Frontier) -> bool {
-        let cut = self.cut(frontier.node);
-        self.forks.contains(&frontier.node) || cut.is_some_and(|cut| cut < frontier.seq)
-    }
-
-    /// Whether an earlier segment of the author, and thus its certificate, was accepted.
-    fn is_let_in(&self, author: NodeId) -> bool {
-        self.author(author)
-            .is_some_and(|author| author.received().seq > 0)
+    /// Whether a quarantine or a revocation excludes the segment.
+    pub(super) fn never_counts(&self, node: NodeId, seq: u64) -> bool {
+        self.forks.contains(&node) || self.cut(node).is_some_and(|cut| cut < seq)
     }
 
     fn introduces(&self, segment: &Segment) -> bool {
-        let author = segment.head().node;
-        segment.entries().any(|entry| match entry.record.kind {
-            kind::MEMBER => match entry.record.read() {
-                Record::Member(signed) => self.is_certificate(author, &signed),
-                _ => false,
-            },
-            _ => false,
+        let node = segment.head().node;
+        segment.entries().any(|Entry { record, .. }| {
+            record.kind == kind::MEMBER
+                && matches!(record.read(), Record::Member(own) if self.is_certificate(node, &own))
         })
     }
 }
 
-fn frontier(dot: &Dot) -> Frontier {
-    Frontier {
-        node: dot.node,
-        seq: dot.seq,
-    }
-}
-
 /// A fork proof, if `segment` conflicts with its author's stored segment `seq`.
-fn contradiction<L: Log>(
-    segment: &Segment,
-    seq: u64,
-    log: &L,
-) -> Result<Option<Refused>, LogError> {
-    let Some(bytes) = log.read(segment.head().node, seq)? else {
-        return Ok(None);
-    };
-    let kept = Segment::decode(bytes).ok();
+fn contradiction(segment: &Segment, seq: u64, log: &dyn Log) -> Result<Option<Refused>, LogError> {
+    let kept = log.segment(segment.head().node, seq)?;
     let proof = kept.and_then(|kept| ForkProof::between(&kept, segment));
     Ok(proof.map(|proof| Refused::Fork(Box::new(proof))))
 }

@@ -9,16 +9,14 @@
 //! cannot be used to guess sealed rows.
 
 use crate::directory::{Directory, PathRow};
-#[cfg(test)]
-use crate::ids::NodeId;
-use crate::ids::{CacheId, Dot};
+use crate::ids::CacheId;
 
 /// Number of parts that are compared one by one.
 pub const SHARDS: usize = 256;
 
 /// The version of the fold rules. Digests are comparable only with equal terms and log tips.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Terms(pub u64);
+/// Increase it whenever the same logs fold to different rows.
+pub const TERMS: u64 = 3;
 
 impl Directory {
     /// A digest that is equal on nodes that folded the same logs. Scans all rows.
@@ -40,17 +38,15 @@ impl Directory {
     /// with `shard`. Scans only these rows.
     pub fn shard_digest(&self, shard: u8) -> u128 {
         let mut sum = 0u128;
-        for cache in 0..self.cache_numbers.names.len() {
-            let Ok(cache) = u16::try_from(cache) else {
-                break;
-            };
+        for (cache, name) in (0..=u16::MAX).zip(&self.cache_numbers.names) {
             let mut first = [0; 20];
             first[0] = shard;
             let rows = self.paths.from(&PathRow::first_of(cache, first));
             let rows = rows.take_while(|row| row.cache == cache && row.hash[0] == shard);
-            let name = self.cache_numbers.name(cache);
-            let open = rows.filter(|row| !self.is_sealed(row.author, &name));
-            open.for_each(|row| sum = sum.wrapping_add(self.path_hash(row)));
+            for row in rows.filter(|row| !self.is_sealed(row.author, name)) {
+                let dot = self.dot(row.author, row.spot);
+                sum = sum.wrapping_add(of("path", (name, row.hash, dot, row.tag)));
+            }
         }
         for (tag, numbers) in self.holders.beginning_with(shard) {
             for number in numbers {
@@ -61,21 +57,10 @@ impl Directory {
         sum
     }
 
-    /// The terms that a peer must share for digests to be comparable.
-    pub fn terms(&self) -> Terms {
-        Terms(RULES)
-    }
-
     /// Whether `author` has sealed records for `cache`.
     fn is_sealed(&self, author: u16, cache: &CacheId) -> bool {
         let author = self.authors.get(&author);
-        author.is_some_and(|author| author.sealed_caches.contains(cache))
-    }
-
-    fn path_hash(&self, row: &PathRow) -> u128 {
-        let cache = self.cache_numbers.name(row.cache);
-        let dot = self.dot(row.author, row.spot);
-        of("path", (cache, row.hash, dot, row.tag))
+        author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
     fn statements_sum(&self) -> u128 {
@@ -83,22 +68,19 @@ impl Directory {
         let mut sum = 0u128;
         let mut add = |hash: u128| sum = sum.wrapping_add(hash);
         for removal in self.removals.iter() {
-            let dot: Dot = self.dot(removal.author, removal.spot);
+            let dot = self.dot(removal.author, removal.spot);
             add(of("removal", (dot, name(&removal.by), removal.reason)));
         }
         for durable in self.durable.iter() {
-            let dot: Dot = self.dot(durable.author, durable.spot);
+            let dot = self.dot(durable.author, durable.spot);
             add(of("durable", (dot, name(&durable.by))));
         }
         for touch in self.touches.iter() {
             let cache = self.cache_numbers.name(touch.cache);
-            if self.is_sealed(touch.author, &cache) {
-                continue;
+            if !self.is_sealed(touch.author, &cache) {
+                let author = name(&touch.author);
+                add(of("touch", (cache, touch.tag, author, touch.hour)));
             }
-            add(of(
-                "touch",
-                (cache, touch.tag, name(&touch.author), touch.hour),
-            ));
         }
         for ((mark, author), at) in &self.revoked_tokens {
             add(of("revoked token", (mark, name(author), at)));
@@ -108,20 +90,18 @@ impl Directory {
         }
         for (cache, rank, carried) in self.caches.iter() {
             for carrier in &carried.carriers {
-                if self.is_sealed(*carrier, cache) {
-                    continue;
+                if !self.is_sealed(*carrier, cache) {
+                    add(of("cache", (cache, rank, name(carrier))));
                 }
-                add(of("cache", (cache, rank, name(carrier))));
             }
         }
         for (subject, rank, _) in self.grants.iter() {
             add(of("grant", (subject, rank)));
         }
         for ((author, spot), pin) in &self.pins {
-            if self.is_sealed(*author, &pin.cache) {
-                continue;
+            if !self.is_sealed(*author, &pin.cache) {
+                add(of("pin", (self.dot(*author, *spot), pin)));
             }
-            add(of("pin", (self.dot(*author, *spot), pin)));
         }
         // Nodes may hold different proofs against the same node.
         for (node, _) in self.forks.iter() {
@@ -135,10 +115,10 @@ impl Directory {
 
     /// Simulates memory corruption in the shard of `tag`.
     #[cfg(test)]
-    pub(crate) fn bend(&mut self, tag: crate::record::NarTag, node: NodeId) {
+    pub(crate) fn bend(&mut self, tag: crate::record::NarTag, node: crate::ids::NodeId) {
         let number = self.nodes.number(&node).expect("a node that wrote");
-        if !self.holders.remove(tag, number) {
-            self.holders.insert(tag, number);
+        if !self.holders.set(tag, number, false) {
+            self.holders.set(tag, number, true);
         }
     }
 }
@@ -149,6 +129,3 @@ fn of(kind: &str, row: impl serde::Serialize) -> u128 {
     let first = hash.as_bytes().first_chunk().expect("16 of 32 bytes");
     u128::from_le_bytes(*first)
 }
-
-/// Increase this whenever the same logs fold to different rows.
-const RULES: u64 = 3;

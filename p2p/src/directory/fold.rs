@@ -9,21 +9,18 @@ use std::sync::Arc;
 
 use attic_store::StorePathHash;
 
-use crate::directory::author::{Author, Spot, Step};
-use crate::directory::holders::Holders;
+use crate::directory::author::{Author, Derived, Seal, Spot, Step};
 use crate::directory::{Change, Directory, Durable, PathRow, Refused, Removal, Unseal, reversed};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::time::UnixTime;
-use crate::record::raw::RawRecord;
-use crate::record::{CacheConfig, DelReason, Grant, Left, NarTag, PathRecord, Pin, Record};
-use crate::segment::{ForkProof, Segment, SegmentKind};
+use crate::record::{DelReason, NarTag, PathRecord, RawRecord, Record};
+use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
 mod pending;
-mod unfolded;
 
 /// The result of folding a segment.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -37,35 +34,20 @@ pub struct Folded {
 impl Directory {
     /// Puts `segment`, whose signature was verified, into `log` and folds it.
     ///
-    /// **Errors**: as [`Directory::check`]. After [`Refused::Log`] the directory may lag behind the
-    /// log and must be reloaded.
+    /// **Errors**: after [`Refused::Log`] the directory may be stale and must be reloaded.
     pub fn take<L: Log>(&mut self, segment: &Segment, log: &mut L) -> Result<Folded, Refused> {
         self.check(segment, log)?;
-        let node = segment.head().node;
         self.put(segment, log)?;
-        let mut changes = Changes::default();
-        let number = self.nodes.give(node).ok_or(Refused::Full)?;
-        self.advance(number, segment, log, &mut changes)?;
-        let needless_before = self.settle(log, &mut changes)?;
-        Ok(Folded {
-            changes: changes.list(),
-            needless_before,
-        })
+        let number = self.nodes.give(segment.head().node).ok_or(Refused::Full)?;
+        self.advance(number, segment, log)?;
+        Ok(self.settle(log)?)
     }
 
     /// Adds a locally detected fork proof. It must still be published in a log: see
     /// [`Directory::uncarried`].
-    ///
-    /// **Errors**: the log cannot be read.
-    pub fn quarantine<L: Log>(
-        &mut self,
-        proof: ForkProof,
-        log: &mut L,
-    ) -> Result<Vec<Change>, LogError> {
-        let mut changes = Changes::default();
+    pub fn quarantine(&mut self, proof: ForkProof, log: &mut dyn Log) -> Result<Folded, LogError> {
         self.fold_fork(proof, None);
-        self.settle(log, &mut changes)?;
-        Ok(changes.list())
+        self.settle(log)
     }
 
     /// Fork proofs and revocations that must be published because no log carries them: they were
@@ -76,9 +58,15 @@ impl Directory {
         forks.chain(revocations).take(UNCARRIED_MAX).collect()
     }
 
-    /// Whether there is anything that no log carries.
-    pub(crate) fn has_uncarried(&self) -> bool {
-        self.forks.uncarried().next().is_some() || self.revocations.uncarried().next().is_some()
+    /// Copies the uncarried proofs and revocations from `old`.
+    pub(super) fn inherit(&mut self, old: &Directory, log: &mut dyn Log) -> Result<(), LogError> {
+        for proof in old.forks.uncarried() {
+            self.fold_fork(proof.clone(), None);
+        }
+        for signed in old.revocations.uncarried() {
+            self.add_revocation(signed.clone(), None);
+        }
+        self.settle(log).map(drop)
     }
 
     /// Switches to new keys and decrypts the records that were unreadable before.
@@ -92,38 +80,28 @@ impl Directory {
         log: &mut L,
     ) -> Result<Vec<Change>, LogError> {
         self.unseal = unseal;
-        let mut changes = Changes::default();
-        let shut = self.authors.iter().filter(|(_, author)| author.has_shut);
+        let authors = self.authors.iter();
+        let shut = authors.filter(|(_, author)| author.derived.has_shut);
         for number in shut.map(|(number, _)| *number).collect::<Vec<_>>() {
-            let node = self.nodes.name(number);
-            self.clear(number, &mut changes);
+            self.clear(number);
             self.authors.remove(&number);
-            self.replay(node, log, &mut changes)?;
-            let last = log.range(node).map_or(0, |(_, last)| last);
-            if self.next_wanted(node) <= last {
-                self.unfolded.insert(node);
-            }
+            self.resume(self.nodes.name(number), log)?;
         }
-        self.settle(log, &mut changes)?;
-        Ok(changes.list())
+        Ok(self.settle(log)?.changes)
     }
 
     /// Folds all of `log` into an empty directory.
-    pub(super) fn reload<L: Log>(&mut self, log: &mut L) -> Result<(), LogError> {
-        let mut changes = Changes::default();
+    pub(super) fn reload(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
         let mut waiting = log.nodes();
         // A log may have to wait for another's certificates or records; each round folds one more.
         while !waiting.is_empty() {
             let before: u64 = waiting.iter().map(|node| self.seq(*node)).sum();
             for node in &waiting {
-                self.replay(*node, log, &mut changes)?;
+                self.replay(*node, log)?;
             }
-            self.enact_pending(log, &mut changes)?;
+            self.enact_pending(log)?;
             let after: u64 = waiting.iter().map(|node| self.seq(*node)).sum();
-            waiting.retain(|node| {
-                let last = log.range(*node).map_or(0, |(_, last)| last);
-                self.next_wanted(*node) <= last
-            });
+            waiting.retain(|node| self.next_wanted(*node) <= log.last_seq(*node));
             if after == before {
                 break;
             }
@@ -136,17 +114,20 @@ impl Directory {
                 self.unfolded.insert(node);
             }
         }
-        self.settle(log, &mut changes)?;
+        self.settle(log).map(drop)
+    }
+
+    /// Replays the log of `node`, and marks it for another attempt if segments are left.
+    fn resume(&mut self, node: NodeId, log: &dyn Log) -> Result<(), LogError> {
+        self.replay(node, log)?;
+        if self.next_wanted(node) <= log.last_seq(node) {
+            self.unfolded.insert(node);
+        }
         Ok(())
     }
 
     /// Folds the stored, unfolded segments of `node` until one is refused.
-    fn replay<L: Log>(
-        &mut self,
-        node: NodeId,
-        log: &L,
-        changes: &mut Changes,
-    ) -> Result<(), LogError> {
+    fn replay(&mut self, node: NodeId, log: &dyn Log) -> Result<(), LogError> {
         // Skip gaps instead of iterating over them: the author controls their size.
         let mut next = Some(self.next_wanted(node));
         while let Some(seq) = next.and_then(|from| log.first_from(node, from)) {
@@ -165,182 +146,143 @@ impl Directory {
             let Some(number) = self.nodes.give(node) else {
                 return Ok(());
             };
-            self.advance(number, &segment, log, changes)?;
+            self.advance(number, &segment, log)?;
         }
         Ok(())
     }
 
-    /// Removes parts of a checkpoint that is overtaken by `segment`, or was void.
-    fn forget_abandoned<L: Log>(&self, segment: &Segment, log: &mut L) -> Result<(), LogError> {
+    /// Appends `segment` to its log, or repairs the gap where it belongs.
+    fn put(&self, segment: &Segment, log: &mut dyn Log) -> Result<(), LogError> {
         let (node, seq) = (segment.head().node, segment.head().seq);
-        let last = log.range(node).map_or(0, |(_, last)| last);
-        let author = self.author(node);
-        let head = author.map_or(0, |author| author.head().seq);
-        let restarts = matches!(segment.head().kind, SegmentKind::Checkpoint { part: 0, .. });
-        let is_beyond = author.is_some_and(|author| author.received().seq > head);
-        if last > head && (restarts || last >= seq || !is_beyond) {
+        let (head, last) = (self.seq(node), log.last_seq(node));
+        if last >= seq && self.unfolded.contains(&node) {
+            return match log.read(node, seq)? {
+                Some(bytes) if bytes == *segment.bytes() => Ok(()),
+                Some(_) | None => log.mend(node, seq, segment.bytes().clone()),
+            };
+        }
+        // Remove the parts of a checkpoint that is overtaken by `segment`, or was void.
+        let is_beyond = self.next_wanted(node) > head + 1;
+        if last > head && (segment.head().kind.begins_checkpoint() || last >= seq || !is_beyond) {
             log.forget_after(node, head)?;
         }
-        Ok(())
+        log.append(node, seq, segment.bytes().clone())
     }
 
-    fn advance<L: Log>(
-        &mut self,
-        number: u16,
-        segment: &Segment,
-        log: &L,
-        changes: &mut Changes,
-    ) -> Result<(), LogError> {
-        let cluster = self.cluster;
+    fn advance(&mut self, number: u16, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
         let author = self.authors.entry(number);
-        let author = author.or_insert_with(|| Author::new(&cluster));
-        let step = author.advance(segment);
-        match step {
-            Step::Nothing => Ok(()),
-            Step::Append => self.fold_segment(number, segment, log, changes),
-            Step::Complete if self.can_enact_alone(number) => self.enact(&[number], log, changes),
-            // Handled together with the other pending checkpoints.
-            Step::Complete => Ok(()),
+        let author = author.or_insert_with(|| Author::new(segment.head().node, &self.cluster));
+        match author.advance(segment) {
+            Step::Append => self.fold_segment(number, segment, log),
+            Step::Complete if self.can_enact(number, &[]) => self.enact(&[number], log),
+            // A blocked checkpoint is handled together with the other pending ones.
+            Step::Complete | Step::Nothing => Ok(()),
         }
     }
 
-    /// Replaces the author's contribution with its current checkpoint.
-    fn fold_checkpoint<L: Log>(
-        &mut self,
-        number: u16,
-        log: &L,
-        changes: &mut Changes,
-    ) -> Result<(), LogError> {
-        self.clear(number, changes);
-        let base = self.authors.get(&number).and_then(Author::base);
-        let seqs = base.map(|run| run.seqs()).into_iter().flatten();
-        let node = self.nodes.name(number);
-        for seq in seqs {
-            let bytes = log.read(node, seq)?;
-            if let Some(Ok(segment)) = bytes.map(Segment::decode) {
-                self.fold_segment(number, &segment, log, changes)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn fold_segment<L: Log>(
-        &mut self,
-        number: u16,
-        segment: &Segment,
-        log: &L,
-        changes: &mut Changes,
-    ) -> Result<(), LogError> {
+    fn fold_segment(&mut self, by: u16, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
         for entry in segment.entries() {
-            let Ok(seq) = u32::try_from(entry.seq) else {
+            let Some(spot) = Spot::of(&entry.dot(segment.head().node)) else {
                 continue;
             };
-            let index = entry.index;
-            let spot = Spot { seq, index };
-            match self.open(number, &entry.record) {
-                Opened::Open(record) => {
-                    self.fold_record((number, None), spot, record, log, changes)?
+            let opened = self.open(by, &entry.record);
+            let is_admitted = self.note_seal(by, &opened).is_some();
+            match opened.record.filter(|_| is_admitted) {
+                Some(Record::Del(del)) => self.fold_removals(by, del.reason, &del.dots, log)?,
+                Some(Record::Unpin(dots)) => {
+                    self.fold_removals(by, DelReason::Removed, &dots, log)?
                 }
-                Opened::Sealed(cache, inside) if self.notes_seal(number, cache, &inside) => {
-                    match inside {
-                        Inside::Record(record) => {
-                            let by = (number, Some(cache));
-                            self.fold_record(by, spot, record, log, changes)?;
-                        }
-                        Inside::Shut | Inside::Void => self.ignored += 1,
-                    }
+                other => {
+                    let folded = other.and_then(|other| self.fold(by, spot, opened.seal, other));
+                    self.ignored += u64::from(folded.is_none());
                 }
-                Opened::Sealed(..) | Opened::Unknown => self.ignored += 1,
             }
         }
         Ok(())
     }
 
-    /// Notes that `author` has a sealed record for `cache`. Returns false if it has too many
-    /// caches.
-    fn notes_seal(&mut self, author: u16, cache: CacheId, inside: &Inside) -> bool {
-        let Some(author) = self.authors.get_mut(&author) else {
-            return false;
+    /// Notes the cache of a sealed record. `None` if `author` has too many caches.
+    fn note_seal(&mut self, author: u16, opened: &Opened) -> Option<()> {
+        let Some(cache) = opened.seal else {
+            return Some(());
         };
-        author.has_shut |= matches!(inside, Inside::Shut);
-        let has_room = author.sealed_caches.len() < CACHES_PER_AUTHOR_MAX;
-        if has_room {
-            author.sealed_caches.insert(cache);
+        let derived = self.derived(author)?;
+        derived.has_shut |= opened.is_shut;
+        if derived.sealed_caches.len() < CACHES_PER_AUTHOR_MAX {
+            derived.sealed_caches.insert(cache);
         }
-        has_room || author.sealed_caches.contains(&cache)
+        derived.sealed_caches.contains(&cache).then_some(())
     }
 
     /// Decodes a record of `author`, decrypting it if possible.
     pub(super) fn open(&self, author: u16, raw: &RawRecord<'_>) -> Opened {
+        let mut opened = Opened::default();
         match raw.read() {
-            Record::Unknown { .. } => Opened::Unknown,
+            Record::Unknown { .. } => {}
             Record::Sealed(sealed) => {
                 let plain = self.unseal.unseal(self.nodes.name(author), &sealed);
-                let inside = match plain.map(|plain| Record::decode(&plain)) {
-                    None => Inside::Shut,
-                    Some(Ok(record)) if fits_seal(&record, sealed.cache) => Inside::Record(record),
-                    Some(_) => Inside::Void,
-                };
-                Opened::Sealed(sealed.cache, inside)
+                opened.seal = Some(sealed.cache);
+                opened.is_shut = plain.is_none();
+                let record = plain.and_then(|plain| Record::decode(&plain).ok());
+                opened.record = record.filter(|record| fits_seal(record, sealed.cache));
             }
-            record => Opened::Open(record),
+            record => opened.record = Some(record),
         }
+        opened
     }
 
-    /// Folds one record. `by` is its author and, if it was sealed, its cache.
-    fn fold_record<L: Log>(
-        &mut self,
-        by: (u16, Seal),
-        spot: Spot,
-        record: Record,
-        log: &L,
-        changes: &mut Changes,
-    ) -> Result<(), LogError> {
-        let (author, seal) = by;
+    /// Folds a record other than a removal. `None` if it is invalid or over a limit.
+    fn fold(&mut self, author: u16, spot: Spot, seal: Seal, record: Record) -> Option<()> {
         match record {
-            Record::Path(path) => self.fold_path(author, spot, &path, changes),
-            Record::Hold(tags) => {
-                let holders = self.holders_under(seal);
-                let new = tags.into_iter().filter(|tag| holders.insert(*tag, author));
-                new.for_each(|tag| changes.add(Change::Holders(tag)));
+            Record::Path(path) => self.fold_path(author, spot, &path)?,
+            Record::Hold(tags) => self.fold_holds(author, seal, tags, true),
+            Record::Release(tags) => self.fold_holds(author, seal, tags, false),
+            Record::Member(signed) => self.fold_member(author, signed)?,
+            Record::Left(left) => self.set_left(author, Some(left.at))?,
+            Record::Durable(dots) => self.fold_durable(author, &dots),
+            Record::Touch(touch) => self.fold_touch(author, seal, &touch)?,
+            Record::RevokedTokens(tokens) => self.fold_revoked_tokens(author, &tokens)?,
+            Record::Revoke(signed) => {
+                signed.check(&self.genesis).ok()?;
+                self.add_revocation(signed, Some(author));
             }
-            Record::Release(tags) => {
-                let holders = self.holders_under(seal);
-                let gone = tags.into_iter().filter(|tag| holders.remove(*tag, author));
-                gone.for_each(|tag| changes.add(Change::Holders(tag)));
+            Record::Cache(signed) => {
+                let config = signed.verify_owner().ok()?;
+                self.take_room(author, seal)?;
+                let cache = config.genesis.cache_id();
+                let rank = (config.version, hash(&signed.encode()));
+                self.caches.insert(cache, rank, signed, author);
+                self.changes.add(Change::Cache(cache));
             }
-            Record::Del(del) => {
-                self.fold_removals((author, del.reason), &del.dots, log, changes)?
+            Record::Grant(signed) => {
+                self.take_room(author, None)?;
+                let (grant, dot) = (signed.value(), self.dot(author, spot));
+                let subject = (grant.cache, grant.node, grant.right);
+                let rank = (u64::from(grant.epoch), hash(&signed.encode()));
+                self.changes.add(Change::Grant(grant.node));
+                self.grants.insert(subject, rank, (signed, dot), author);
             }
-            Record::Unpin(dots) => {
-                self.fold_removals((author, DelReason::Removed), &dots, log, changes)?
+            Record::Pin(pin) => {
+                self.take_room(author, seal)?;
+                self.changes.add(Change::Pins(pin.cache));
+                self.pins.insert((author, spot), pin);
             }
-            Record::Member(signed) => self.fold_member(author, signed, changes),
-            Record::Revoke(signed) => self.fold_revocation(author, signed, changes),
-            Record::Cache(signed) => self.fold_cache(by, signed, changes),
-            Record::Grant(signed) => self.fold_grant((author, spot), signed, changes),
-            Record::Pin(pin) => self.fold_pin(by, spot, pin, changes),
-            Record::Left(left) => self.fold_left(author, left, changes),
-            Record::Durable(dots) => self.fold_durable(author, &dots, changes),
             Record::Fork(proof) => {
-                if self.has_room((author, None)) {
+                if self.take_room(author, None).is_some() {
                     self.fold_fork(proof, Some(author));
                 }
             }
-            Record::Touch(touch) => self.fold_touch(by, &touch),
-            Record::RevokedTokens(tokens) => self.fold_revoked_tokens(author, &tokens),
             // Only affects ordering.
             Record::After(_) => {}
-            Record::Sealed(_) | Record::Unknown { .. } => self.ignored += 1,
+            Record::Del(_) | Record::Unpin(_) | Record::Sealed(_) | Record::Unknown { .. } => {
+                return None;
+            }
         }
-        Ok(())
+        Some(())
     }
 
-    fn fold_path(&mut self, author: u16, spot: Spot, path: &PathRecord, changes: &mut Changes) {
-        let Some(cache) = self.cache_number(author, path.cache) else {
-            self.ignored += 1;
-            return;
-        };
+    fn fold_path(&mut self, author: u16, spot: Spot, path: &PathRecord) -> Option<()> {
+        let cache = self.cache_number(author, path.cache)?;
         let hash = *path.info.path.hash();
         let row = PathRow {
             cache,
@@ -356,24 +298,15 @@ impl Directory {
         }
         self.by_nar.insert(row.nar_row());
         self.paths.insert(row);
-        let change = Change::Path {
-            cache: path.cache,
-            hash,
+        let is_removed = |dot: &Dot| {
+            let place = self.place(dot);
+            place.is_some_and(|place| self.all_removals(place).next().is_some())
         };
-        if !path.renews.is_empty() && path.renews.iter().all(|dot| self.has_removal(dot)) {
-            changes.insist(change.clone());
+        if !path.renews.is_empty() && path.renews.iter().all(is_removed) {
+            self.changes.insist(change_of(path));
         }
-        changes.add(change);
-    }
-
-    /// Whether any node removed the record, authorised or not.
-    fn has_removal(&self, dot: &Dot) -> bool {
-        let spot = self.nodes.number(&dot.node).zip(Spot::of(dot));
-        spot.is_some_and(|spot| {
-            let first = Removal::first_of(spot);
-            let next = self.removals.from(&first).next();
-            next.is_some_and(|removal| (removal.author, removal.spot) == spot)
-        })
+        self.changes.add(change_of(path));
+        Some(())
     }
 
     /// All authors' rows of one path.
@@ -390,7 +323,7 @@ impl Directory {
     /// Removes the NAR row of a removed path, unless another path needs it.
     fn unlink(&mut self, gone: &PathRow) {
         let link = gone.nar_row();
-        if !self.rows_linked_by(link).any(|_| true) {
+        if self.rows_linked_by(link).next().is_none() {
             self.by_nar.remove(&link);
         }
     }
@@ -398,8 +331,7 @@ impl Directory {
     /// The paths that match a NAR row.
     pub(super) fn rows_linked_by(&self, link: super::NarRow) -> impl Iterator<Item = &PathRow> {
         let mut hash = [0; 20];
-        let (prefix, _) = hash.split_at_mut(link.hash_prefix.len());
-        prefix.copy_from_slice(&link.hash_prefix);
+        hash[..link.hash_prefix.len()].copy_from_slice(&link.hash_prefix);
         let from = self.paths.from(&PathRow::first_of(link.cache, hash));
         let same = from.take_while(move |row| {
             row.cache == link.cache && row.hash.starts_with(&link.hash_prefix)
@@ -407,35 +339,44 @@ impl Directory {
         same.filter(move |row| row.tag == link.tag)
     }
 
-    fn holders_under(&mut self, seal: Seal) -> &mut Holders {
-        match seal {
+    fn fold_holds(&mut self, author: u16, seal: Seal, tags: Vec<NarTag>, holds: bool) {
+        let holders = match seal {
             None => &mut self.holders,
             Some(cache) => self.sealed_holders.entry(cache).or_default(),
+        };
+        for tag in tags {
+            if holders.set(tag, author, holds) {
+                self.changes.add(Change::Holders(tag));
+            }
         }
     }
 
-    fn fold_removals<L: Log>(
+    fn fold_removals(
         &mut self,
-        by: (u16, DelReason),
+        by: u16,
+        reason: DelReason,
         dots: &[Dot],
-        log: &L,
-        changes: &mut Changes,
+        log: &dyn Log,
     ) -> Result<(), LogError> {
         for dot in dots {
-            let Some(removal) = self.removal(by, dot) else {
+            let spot = Spot::of(dot).filter(|_| !self.never_counts(dot.node, dot.seq));
+            let Some((author, spot)) = spot.and_then(|_| self.nodes.give(dot.node)).zip(spot)
+            else {
                 self.ignored += 1;
                 continue;
             };
-            self.removals.insert(removal);
-            if changes.is_everything() {
+            self.removals.insert(Removal {
+                author,
+                spot,
+                by,
+                reason,
+            });
+            if self.changes.everything {
                 continue;
             }
-            match self.read_spot(removal.author, removal.spot, log)? {
-                Some(Record::Path(path)) => changes.add(Change::Path {
-                    cache: path.cache,
-                    hash: *path.info.path.hash(),
-                }),
-                Some(Record::Pin(pin)) => changes.add(Change::Pins(pin.cache)),
+            match self.open_dot(dot, log)?.and_then(|opened| opened.record) {
+                Some(Record::Path(path)) => self.changes.add(change_of(&path)),
+                Some(Record::Pin(pin)) => self.changes.add(Change::Pins(pin.cache)),
                 Some(_) | None => {}
             }
         }
@@ -444,150 +385,67 @@ impl Directory {
 
     /// Authority is checked at query time. Claims about a log that does not count are kept but have
     /// no effect.
-    fn fold_durable(&mut self, by: u16, dots: &[Dot], changes: &mut Changes) {
+    fn fold_durable(&mut self, by: u16, dots: &[Dot]) {
         for dot in dots {
-            let spot = Spot::of(dot);
-            let Some((spot, author)) = spot.zip(self.nodes.give(dot.node)) else {
-                self.ignored += 1;
-                continue;
-            };
-            self.durable.insert(Durable { author, spot, by });
-        }
-        changes.add(Change::Durable(self.nodes.name(by)));
-    }
-
-    /// `None` if the target record does not count anyway.
-    fn removal(&mut self, (by, reason): (u16, DelReason), dot: &Dot) -> Option<Removal> {
-        let spot = Spot::of(dot)?;
-        let counts =
-            !self.forks.contains(&dot.node) && self.cut(dot.node).is_none_or(|cut| dot.seq <= cut);
-        let author = counts.then(|| self.nodes.give(dot.node))??;
-        Some(Removal {
-            author,
-            spot,
-            by,
-            reason,
-        })
-    }
-
-    fn fold_member(&mut self, author: u16, signed: Signed<Certificate>, changes: &mut Changes) {
-        let node = self.nodes.name(author);
-        if !self.is_certificate(node, &signed) {
-            self.ignored += 1;
-            return;
-        }
-        if self.set_left(author, None) {
-            changes.add(Change::Member(node));
-        }
-        if !self.has_room((author, None)) {
-            self.ignored += 1;
-            return;
-        }
-        let rank = (signed.value().issued_at.0, hash(&signed.encode()));
-        self.members.insert(node, rank, signed, author);
-        changes.add(Change::Member(node));
-    }
-
-    /// A `Left` record always applies to its own author.
-    fn fold_left(&mut self, author: u16, left: Left, changes: &mut Changes) {
-        if self.set_left(author, Some(left.at)) {
-            changes.add(Change::Member(self.nodes.name(author)));
-        }
-    }
-
-    /// Sets or clears the time an author left. Returns whether it changed.
-    fn set_left(&mut self, author: u16, left: Option<UnixTime>) -> bool {
-        let author = self.authors.get_mut(&author);
-        author.is_some_and(|author| std::mem::replace(&mut author.left, left) != left)
-    }
-
-    fn fold_revocation(&mut self, author: u16, signed: Signed<Revocation>, changes: &mut Changes) {
-        let Ok(subject) = signed.check(&self.genesis).map(|found| found.subject) else {
-            self.ignored += 1;
-            return;
-        };
-        let key = (subject, hash(&signed.encode()));
-        if self.revocations.insert(key, signed, Some(author)) {
-            self.has_new_cut = true;
-            match subject {
-                Subject::Node(node) => changes.add(Change::Member(node)),
-                // Any node that joined with this ticket may have lost its rights.
-                Subject::Invite(_) => changes.everything(),
-                Subject::Cache(cache) => changes.add(Change::Cache(cache)),
+            match Spot::of(dot).zip(self.nodes.give(dot.node)) {
+                Some((spot, author)) => _ = self.durable.insert(Durable { author, spot, by }),
+                None => self.ignored += 1,
             }
         }
+        self.changes.add(Change::Durable(self.nodes.name(by)));
     }
 
-    fn fold_cache(&mut self, by: (u16, Seal), signed: Signed<CacheConfig>, changes: &mut Changes) {
-        if signed.verify_owner().is_err() || !self.has_room(by) {
-            self.ignored += 1;
-            return;
-        }
-        let (author, _) = by;
-        let cache = signed.value().genesis.cache_id();
-        let rank = (signed.value().version, hash(&signed.encode()));
-        self.caches.insert(cache, rank, signed, author);
-        changes.add(Change::Cache(cache));
+    fn fold_member(&mut self, author: u16, signed: Signed<Certificate>) -> Option<()> {
+        let node = self.nodes.name(author);
+        self.is_certificate(node, &signed).then_some(())?;
+        self.set_left(author, None)?;
+        self.take_room(author, None)?;
+        let rank = (signed.value().issued_at.0, hash(&signed.encode()));
+        self.members.insert(node, rank, signed, author);
+        self.changes.add(Change::Member(node));
+        Some(())
     }
 
-    fn fold_grant(
-        &mut self,
-        (author, spot): (u16, Spot),
-        signed: Signed<Grant>,
-        changes: &mut Changes,
-    ) {
-        if !self.has_room((author, None)) {
-            self.ignored += 1;
-            return;
+    fn set_left(&mut self, author: u16, left: Option<UnixTime>) -> Option<()> {
+        if std::mem::replace(&mut self.derived(author)?.left, left) != left {
+            self.changes.add(Change::Member(self.nodes.name(author)));
         }
-        let grant = signed.value();
-        let subject = (grant.cache, grant.node, grant.right);
-        let rank = (u64::from(grant.epoch), hash(&signed.encode()));
-        let dot = self.dot(author, spot);
-        self.grants.insert(subject, rank, (signed, dot), author);
-        changes.add(Change::Grant(subject.1));
+        Some(())
     }
 
-    fn fold_pin(&mut self, by: (u16, Seal), spot: Spot, pin: Pin, changes: &mut Changes) {
-        if !self.has_room(by) {
-            self.ignored += 1;
-            return;
+    fn add_revocation(&mut self, signed: Signed<Revocation>, carrier: Option<u16>) {
+        let subject = signed.value().subject;
+        let key = (subject, hash(&signed.encode()));
+        if self.revocations.insert(key, signed, carrier) {
+            self.has_new_cut = true;
+            match subject {
+                Subject::Node(node) => self.changes.add(Change::Member(node)),
+                // Any node that joined with this ticket may have lost its rights.
+                Subject::Invite(_) => self.changes.everything(),
+                Subject::Cache(cache) => self.changes.add(Change::Cache(cache)),
+            }
         }
-        let (author, _) = by;
-        changes.add(Change::Pins(pin.cache));
-        self.pins.insert((author, spot), pin);
     }
 
     fn fold_fork(&mut self, proof: ForkProof, carrier: Option<u16>) {
-        if self.forks.len() >= FORKS_MAX {
-            self.ignored += 1;
-            return;
-        }
-        match proof.culprit(&self.cluster) {
-            Some(culprit) => {
-                self.has_new_cut |= self.forks.insert(culprit, proof, carrier);
-            }
+        let has_room = self.forks.len() < FORKS_MAX;
+        match has_room.then(|| proof.culprit(&self.cluster)).flatten() {
+            Some(culprit) => self.has_new_cut |= self.forks.insert(culprit, proof, carrier),
             None => self.ignored += 1,
         }
     }
 
-    /// Counts an in-memory record against its author's quota, if there is room. Sealed records have
-    /// a separate quota, since not every node can read them.
-    fn has_room(&mut self, (author, seal): (u16, Seal)) -> bool {
-        let Some(author) = self.authors.get_mut(&author) else {
-            return false;
-        };
-        let statements = match seal {
-            None => &mut author.statements,
-            Some(_) => &mut author.sealed_statements,
-        };
-        let has_room = *statements < STATEMENTS_MAX;
-        *statements += u32::from(has_room);
-        has_room
+    pub(super) fn derived(&mut self, author: u16) -> Option<&mut Derived> {
+        Some(&mut self.authors.get_mut(&author)?.derived)
+    }
+
+    /// Counts an in-memory record against its author's quota. `None` if there is no room.
+    fn take_room(&mut self, author: u16, seal: Seal) -> Option<()> {
+        self.derived(author)?.statements.take(seal, STATEMENTS_MAX)
     }
 
     pub(super) fn cache_number(&mut self, author: u16, cache: CacheId) -> Option<u16> {
-        let author = self.authors.get_mut(&author)?;
+        let author = &mut self.authors.get_mut(&author)?.derived;
         // Sealed caches were counted separately, since not every node can read their records.
         if author.sealed_caches.contains(&cache) {
             return self.cache_numbers.give(cache);
@@ -606,7 +464,7 @@ impl Directory {
     }
 
     /// Removes the contribution of `author`.
-    fn clear(&mut self, author: u16, changes: &mut Changes) {
+    fn clear(&mut self, author: u16) {
         let mut gone = Vec::new();
         self.paths.retain(|row| {
             if row.author == author {
@@ -616,7 +474,7 @@ impl Directory {
         });
         for row in gone {
             self.unlink(&row);
-            changes.add(Change::Path {
+            self.changes.add(Change::Path {
                 cache: self.cache_numbers.name(row.cache),
                 hash: row.store_path_hash(),
             });
@@ -624,111 +482,73 @@ impl Directory {
         let sealed = self.sealed_holders.values_mut();
         for holders in std::iter::once(&mut self.holders).chain(sealed) {
             let released = holders.remove_node(author).into_iter();
-            released.for_each(|tag| changes.add(Change::Holders(tag)));
+            released.for_each(|tag| self.changes.add(Change::Holders(tag)));
         }
         self.sealed_holders.retain(|_, holders| holders.len() > 0);
-        self.clear_removals(author, changes);
         self.durable.retain(|durable| durable.by != author);
         self.touches.retain(|touch| touch.author != author);
         self.revoked_tokens.retain(|(_, by), _| *by != author);
-        self.clear_statements(author, changes);
-        if let Some(author) = self.authors.get_mut(&author) {
-            author.clear();
-        }
-    }
-
-    fn clear_removals(&mut self, by: u16, changes: &mut Changes) {
         let before = self.removals.len();
-        self.removals.retain(|removal| removal.by != by);
+        self.removals.retain(|removal| removal.by != author);
         if self.removals.len() < before {
             // The affected paths are not in memory.
-            changes.everything();
+            self.changes.everything();
         }
-    }
-
-    fn clear_statements(&mut self, author: u16, changes: &mut Changes) {
         for node in self.members.remove_carrier(author) {
-            changes.add(Change::Member(node));
+            self.changes.add(Change::Member(node));
         }
         for cache in self.caches.remove_carrier(author) {
-            changes.add(Change::Cache(cache));
+            self.changes.add(Change::Cache(cache));
         }
         for (_, node, _) in self.grants.remove_carrier(author) {
-            changes.add(Change::Grant(node));
+            self.changes.add(Change::Grant(node));
         }
-        let of_author = |number: u16, index| {
-            (
-                number,
-                Spot {
-                    seq: index,
-                    index: 0,
-                },
-            )
-        };
-        let end = author.checked_add(1).map(|next| of_author(next, 0));
-        let mut pins = self.pins.split_off(&of_author(author, 0));
-        if let Some(end) = end {
-            self.pins.append(&mut pins.split_off(&end));
-        }
-        for pin in pins.into_values() {
-            changes.add(Change::Pins(pin.cache));
-        }
+        self.pins.retain(|(by, _), pin| {
+            if *by == author {
+                self.changes.add(Change::Pins(pin.cache));
+            }
+            *by != author
+        });
         self.forks.remove_carrier(author);
         self.revocations.remove_carrier(author);
+        if let Some(derived) = self.derived(author) {
+            *derived = Derived::default();
+        }
     }
 
     /// Removes quarantined logs and truncates revoked logs.
     ///
     /// Removing a log cannot restore another, since proofs and revocations are never forgotten.
-    fn enforce<L: Log>(&mut self, log: &mut L, changes: &mut Changes) -> Result<(), LogError> {
+    fn enforce(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
         while std::mem::take(&mut self.has_new_cut) {
             self.drop_void_removals();
-            self.drop_void_logs(log, changes)?;
+            while let Some(number) = self.void_log() {
+                let node = self.nodes.name(number);
+                self.changes.add(Change::Member(node));
+                self.clear(number);
+                self.authors.remove(&number);
+                if !self.forks.contains(&node) {
+                    log.forget_after(node, self.cut(node).unwrap_or(u64::MAX))?;
+                    self.replay(node, log)?;
+                }
+            }
         }
         Ok(())
     }
 
-    fn drop_void_logs<L: Log>(
-        &mut self,
-        log: &mut L,
-        changes: &mut Changes,
-    ) -> Result<(), LogError> {
-        loop {
-            let known: Vec<u16> = self.authors.keys().copied().collect();
-            let wrong = known.into_iter().find(|number| self.exceeds(*number));
-            let Some(number) = wrong else {
-                return Ok(());
-            };
-            let node = self.nodes.name(number);
-            changes.add(Change::Member(node));
-            self.clear(number, changes);
-            self.authors.remove(&number);
-            if !self.forks.contains(&node) {
-                let cut = self.cut(node).unwrap_or(u64::MAX);
-                log.forget_after(node, cut)?;
-                self.replay(node, log, changes)?;
-            }
-        }
-    }
-
-    fn exceeds(&self, number: u16) -> bool {
-        let node = self.nodes.name(number);
-        let received = self
-            .authors
-            .get(&number)
-            .map(|author| author.received().seq);
-        self.forks.contains(&node) || self.cut(node).is_some_and(|cut| received > Some(cut))
+    /// The first author with a segment that no longer counts.
+    fn void_log(&self) -> Option<u16> {
+        self.authors.iter().find_map(|(number, author)| {
+            let last = author.received();
+            self.never_counts(last.node, last.seq).then_some(*number)
+        })
     }
 
     fn drop_void_removals(&mut self) {
         let authors: BTreeSet<u16> = self.removals.iter().map(|removal| removal.author).collect();
         for author in authors {
             let node = self.nodes.name(author);
-            let cut = match self.forks.contains(&node) {
-                true => Some(0),
-                false => self.cut(node),
-            };
-            if let Some(cut) = cut {
+            if let Some(cut) = self.forks.contains(&node).then_some(0).or(self.cut(node)) {
                 let counts = |removal: &Removal| {
                     removal.author != author || u64::from(removal.spot.seq) <= cut
                 };
@@ -738,40 +558,19 @@ impl Directory {
     }
 }
 
-/// The cache that a record was sealed for. `None` for an unsealed record.
-pub(super) type Seal = Option<CacheId>;
-
 /// A decoded record.
-pub(super) enum Opened {
-    /// Not sealed.
-    Open(Record),
-    /// Sealed for a cache.
-    Sealed(CacheId, Inside),
-    /// Of a newer version, or damaged.
-    Unknown,
+#[derive(Default)]
+pub(super) struct Opened {
+    /// `None` if it is of a newer version, damaged, undecrypted, or not valid inside its seal.
+    pub(super) record: Option<Record>,
+    pub(super) seal: Seal,
+    /// Whether the key of the seal is missing.
+    is_shut: bool,
 }
 
-/// The content of a sealed record.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "there is one at a time, on the stack, and it is nearly always a record"
-)]
-pub(super) enum Inside {
-    Record(Record),
-    /// The key is missing.
-    Shut,
-    /// Not valid inside a sealed record.
-    Void,
-}
-
-impl Opened {
-    /// The record, if this node can read it.
-    pub(super) fn record(self) -> Option<Record> {
-        match self {
-            Opened::Open(record) | Opened::Sealed(_, Inside::Record(record)) => Some(record),
-            Opened::Sealed(_, Inside::Shut | Inside::Void) | Opened::Unknown => None,
-        }
-    }
+fn change_of(path: &PathRecord) -> Change {
+    let (cache, hash) = (path.cache, *path.info.path.hash());
+    Change::Path { cache, hash }
 }
 
 /// A sealed record must concern its own cache and must not be of a kind that all nodes need to
@@ -824,15 +623,9 @@ impl Changes {
         self.list = Vec::new();
     }
 
-    fn is_everything(&self) -> bool {
-        self.everything
-    }
-
     fn list(self) -> Vec<Change> {
         match self.everything {
-            true => std::iter::once(Change::Everything)
-                .chain(self.insisted)
-                .collect(),
+            true => [vec![Change::Everything], self.insisted].concat(),
             false => self.list,
         }
     }

@@ -16,8 +16,7 @@ pub(crate) struct Holders {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct HolderRow {
     tag: NarTag,
-    /// A byte array keeps the row at 12 bytes.
-    set: [u8; 4],
+    set: u32,
 }
 
 impl Holders {
@@ -28,43 +27,33 @@ impl Holders {
 
     /// The holders of a NAR, ascending.
     pub(crate) fn of(&self, tag: NarTag) -> &[u16] {
-        self.row(tag).map_or(&[], |row| self.sets.members(row.id()))
-    }
-
-    /// All NARs with their holders, ascending.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (NarTag, &[u16])> {
-        let pair = |row: &HolderRow| (row.tag, self.sets.members(row.id()));
-        self.rows.iter().map(pair)
+        self.row(tag).map_or(&[], |row| self.sets.members(row.set))
     }
 
     /// The NARs whose tags begin with this byte, with their holders, ascending.
     pub(crate) fn beginning_with(&self, byte: u8) -> impl Iterator<Item = (NarTag, &[u16])> {
         let tag = NarTag::from_bytes([byte, 0, 0, 0, 0, 0, 0, 0]);
-        let set = [0; 4];
-        let rows = self.rows.from(&HolderRow { tag, set });
+        let rows = self.rows.from(&HolderRow { tag, set: 0 });
         let rows = rows.take_while(move |row| row.tag.as_bytes()[0] == byte);
-        rows.map(|row| (row.tag, self.sets.members(row.id())))
+        rows.map(|row| (row.tag, self.sets.members(row.set)))
     }
 
-    /// Adds a holder. Returns false if it was present.
-    pub(crate) fn insert(&mut self, tag: NarTag, node: u16) -> bool {
+    /// Adds or removes a holder. Returns whether that changed the set.
+    pub(crate) fn set(&mut self, tag: NarTag, node: u16, holds: bool) -> bool {
         let mut members = self.of(tag).to_vec();
-        let Err(at) = members.binary_search(&node) else {
-            return false;
-        };
-        members.insert(at, node);
-        self.replace(tag, &members);
-        true
-    }
-
-    /// Removes a holder. Returns false if it was absent.
-    pub(crate) fn remove(&mut self, tag: NarTag, node: u16) -> bool {
-        let mut members = self.of(tag).to_vec();
-        let Ok(at) = members.binary_search(&node) else {
-            return false;
-        };
-        members.remove(at);
-        self.replace(tag, &members);
+        match members.binary_search(&node) {
+            Err(at) if holds => members.insert(at, node),
+            Ok(at) if !holds => _ = members.remove(at),
+            Ok(_) | Err(_) => return false,
+        }
+        if let Some(row) = self.row(tag) {
+            self.rows.remove(&row);
+            self.sets.release(row.set);
+        }
+        if !members.is_empty() {
+            let set = self.sets.intern(&members);
+            self.rows.insert(HolderRow { tag, set });
+        }
         true
     }
 
@@ -72,38 +61,20 @@ impl Holders {
     pub(crate) fn remove_node(&mut self, node: u16) -> Vec<NarTag> {
         let held = self.held_by(node);
         for tag in &held {
-            self.remove(*tag, node);
+            self.set(*tag, node, false);
         }
         held
     }
 
     /// The NARs that `node` holds, ascending.
     pub(crate) fn held_by(&self, node: u16) -> Vec<NarTag> {
-        let holds = |(_, members): &(NarTag, &[u16])| members.binary_search(&node).is_ok();
-        self.iter().filter(holds).map(|(tag, _)| tag).collect()
+        let holds = |row: &&HolderRow| self.sets.members(row.set).binary_search(&node).is_ok();
+        self.rows.iter().filter(holds).map(|row| row.tag).collect()
     }
 
     fn row(&self, tag: NarTag) -> Option<HolderRow> {
-        let set = [0; 4];
-        let found = self.rows.from(&HolderRow { tag, set }).next().copied();
+        let found = self.rows.from(&HolderRow { tag, set: 0 }).next().copied();
         found.filter(|row| row.tag == tag)
-    }
-
-    fn replace(&mut self, tag: NarTag, members: &[u16]) {
-        if let Some(row) = self.row(tag) {
-            self.rows.remove(&row);
-            self.sets.release(row.id());
-        }
-        if !members.is_empty() {
-            let set = self.sets.intern(members).to_le_bytes();
-            self.rows.insert(HolderRow { tag, set });
-        }
-    }
-}
-
-impl HolderRow {
-    fn id(&self) -> u32 {
-        u32::from_le_bytes(self.set)
     }
 }
 
@@ -154,17 +125,12 @@ impl Sets {
             users: 0,
         };
         self.arena.extend_from_slice(members);
-        let id = match self.free.pop() {
-            Some(id) => {
-                self.sets[id as usize] = set;
-                id
-            }
-            None => {
-                grow_gently(&mut self.sets, 1);
-                self.sets.push(set);
-                (self.sets.len() - 1) as u32
-            }
-        };
+        let id = self.free.pop().unwrap_or_else(|| {
+            grow_gently(&mut self.sets, 1);
+            self.sets.push(set);
+            (self.sets.len() - 1) as u32
+        });
+        self.sets[id as usize] = set;
         self.by_hash.insert((hash, id));
         id
     }
@@ -234,11 +200,8 @@ mod tests {
             let mut twin = BTreeMap::<NarTag, BTreeSet<u16>>::new();
             for (add, number, node) in steps {
                 let set = twin.entry(tag(number)).or_default();
-                if add {
-                    prop_assert_eq!(holders.insert(tag(number), node), set.insert(node));
-                } else {
-                    prop_assert_eq!(holders.remove(tag(number), node), set.remove(&node));
-                }
+                let changed = if add { set.insert(node) } else { set.remove(&node) };
+                prop_assert_eq!(holders.set(tag(number), node, add), changed);
             }
             holders.remove_node(3);
             twin.values_mut().for_each(|set| { set.remove(&3); });
@@ -257,7 +220,7 @@ mod tests {
         for round in 0..10u16 {
             for number in 0..5000u64 {
                 let tag = NarTag::from_bytes((number * 7919).to_be_bytes());
-                holders.insert(tag, (number % 500) as u16 * 10 + round);
+                holders.set(tag, (number % 500) as u16 * 10 + round, true);
             }
         }
         let sets = &holders.sets;

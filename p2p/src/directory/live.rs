@@ -1,16 +1,13 @@
 //! The live records of a node's own log, which form its next checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 
 use crate::directory::Directory;
 use crate::directory::author::Spot;
-use crate::directory::fold::{Inside, Opened};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::raw::RawRecord;
-use crate::record::{Del, Frontier, Grant, NarTag, Record, Touch};
-use crate::segment::Segment;
+use crate::record::{Del, Frontier, NarTag, Record};
 
 /// A record to be restated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,28 +26,20 @@ pub struct Live {
     /// The records to restate, in log order.
     pub records: Vec<LiveRecord>,
     /// Bytes of the whole log, including obsolete records.
-    pub log_bytes: usize,
+    pub(crate) log_bytes: usize,
     /// Logs that must be folded first, because omitted records referred to them.
     after: BTreeMap<NodeId, u64>,
 }
 
 impl Live {
-    fn require(&mut self, frontier: Frontier) {
-        let seq = self.after.entry(frontier.node).or_default();
-        *seq = frontier.seq.max(*seq);
-    }
-
-    /// Bytes of the records.
-    pub fn record_bytes(&self) -> usize {
-        self.records.iter().map(|live| live.encoded.len()).sum()
+    fn require(&mut self, node: NodeId, seq: u64) {
+        let required = self.after.entry(node).or_default();
+        *required = seq.max(*required);
     }
 
     /// The checkpoint's dependencies on other logs, as records.
     pub fn context(&self) -> Vec<Record> {
-        let frontier = |(node, seq): (&NodeId, &u64)| Frontier {
-            node: *node,
-            seq: *seq,
-        };
+        let frontier = |(&node, &seq)| Frontier { node, seq };
         let after: Vec<Frontier> = self.after.iter().map(frontier).collect();
         let chunks = after.chunks(AFTER_PER_RECORD);
         chunks.map(|chunk| Record::After(chunk.to_vec())).collect()
@@ -61,7 +50,10 @@ impl Live {
 const AFTER_PER_RECORD: usize = 256;
 
 /// State of a scan through a log.
-struct Walk {
+struct Walk<'a> {
+    directory: &'a Directory,
+    log: &'a dyn Log,
+    author: u16,
     live: Live,
     /// Publicly held NARs not restated yet.
     held: BTreeSet<NarTag>,
@@ -86,7 +78,13 @@ impl Directory {
     /// **Errors**: the log cannot be read or a segment is damaged. A checkpoint without that
     /// segment's records would retract them.
     pub fn live_records<L: Log>(&self, node: NodeId, log: &L) -> Result<Live, LogError> {
+        let Some((number, author)) = self.nodes.number(&node).zip(self.author(node)) else {
+            return Ok(Live::default());
+        };
         let mut walk = Walk {
+            directory: self,
+            log,
+            author: number,
             live: Live::default(),
             held: self.held_by(node).into_iter().collect(),
             sealed: BTreeMap::new(),
@@ -95,249 +93,146 @@ impl Directory {
             let holds = walk.sealed.entry(*cache).or_default();
             holds.held.extend(self.held_by_under(*cache, node));
         }
-        let Some(number) = self.nodes.number(&node) else {
-            return Ok(walk.live);
-        };
         for seq in self.first_needed(node)..=self.seq(node) {
-            let bytes = log.read(node, seq)?;
-            let Some(Ok(segment)) = bytes.map(Segment::decode) else {
-                let source = io::ErrorKind::InvalidData.into();
-                return Err(LogError { node, seq, source });
-            };
+            let segment = log.segment(node, seq)?;
+            let segment = segment.ok_or_else(|| LogError::damaged(node, seq))?;
             walk.live.log_bytes += segment.bytes().len();
             for entry in segment.entries() {
-                let spot = u32::try_from(entry.seq).ok().map(|seq| Spot {
-                    seq,
-                    index: entry.index,
-                });
                 // Ignore parts of an unfinished checkpoint.
-                let Some(spot) = spot.filter(|spot| self.is_in(number, *spot, seq)) else {
-                    continue;
-                };
-                self.walk_record(number, spot, entry.record, log, &mut walk)?;
+                if let Some(spot) = Spot::of(&entry.dot(node))
+                    && author.segment_of(spot) == Some(seq)
+                    && let Some(encoded) = walk.restate(spot, entry.record)?
+                {
+                    walk.live.records.push(LiveRecord {
+                        seq: entry.seq,
+                        index: entry.index,
+                        encoded,
+                    });
+                }
             }
         }
         Ok(walk.live)
     }
 
-    fn is_in(&self, author: u16, spot: Spot, seq: u64) -> bool {
-        let author = self.authors.get(&author);
-        author.and_then(|author| author.segment_of(spot)) == Some(seq)
+    /// Whether a record that can only be restated as a whole is live.
+    fn is_worth_keeping(&self, author: u16, spot: Spot, record: &Record) -> bool {
+        let is_removed = |cache| {
+            let config = self.cache(cache);
+            config.is_some_and(|config| self.is_removed(author, spot, &config.genesis.name))
+        };
+        match record {
+            Record::Path(path) => self.cache_numbers.number(&path.cache).is_none_or(|cache| {
+                let mut rows = self.rows_of(cache, *path.info.path.hash());
+                rows.any(|row| row.author == author && row.spot == spot) && !is_removed(path.cache)
+            }),
+            Record::Cache(signed) => {
+                let newest = self.caches.of(&signed.value().genesis.cache_id()).next();
+                newest.is_some_and(|carried| carried.value == *signed)
+            }
+            Record::Grant(signed) => {
+                // Any node can publish a grant, and grants can only be verified for known caches.
+                let grant = signed.value();
+                let verified = self.grants(grant.cache, grant.node, grant.right);
+                verified.first().is_none_or(|newest| *newest == signed)
+            }
+            Record::Pin(pin) => !is_removed(pin.cache),
+            Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
+            Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
+            // A checkpoint has its own certificate, and restates no hold that was released.
+            Record::Member(_) | Record::Release(_) => false,
+            _ => true,
+        }
     }
+}
 
-    fn walk_record<L: Log>(
-        &self,
-        author: u16,
-        spot: Spot,
-        raw: RawRecord<'_>,
-        log: &L,
-        walk: &mut Walk,
-    ) -> Result<(), LogError> {
-        let keep = match raw.read() {
+impl Walk<'_> {
+    /// The live part of a record, in wire form.
+    fn restate(&mut self, spot: Spot, raw: RawRecord<'_>) -> Result<Option<Vec<u8>>, LogError> {
+        let mut record = raw.read();
+        let left = match &mut record {
             Record::After(frontiers) => {
                 // Inherited, since a node that starts from this checkpoint has not seen the
                 // previous checkpoint.
-                frontiers
-                    .into_iter()
-                    .for_each(|frontier| walk.live.require(frontier));
-                None
+                for frontier in frontiers {
+                    self.live.require(frontier.node, frontier.seq);
+                }
+                return Ok(None);
             }
-            Record::Del(del) => {
-                let dots = self.needed_removals(del.dots, log, walk)?;
-                let reason = del.reason;
-                let kept = Record::Del(Del {
-                    dots: dots.clone(),
-                    reason,
-                });
-                (!dots.is_empty()).then_some(kept).and_then(encoded)
-            }
-            Record::Unpin(dots) => {
-                let dots = self.needed_removals(dots, log, walk)?;
-                let kept = Record::Unpin(dots.clone());
-                (!dots.is_empty()).then_some(kept).and_then(encoded)
+            Record::Del(Del { dots, .. }) | Record::Unpin(dots) => {
+                *dots = self.needed_removals(dots)?;
+                dots.len()
             }
             Record::Durable(dots) => {
-                // Drop claims about records that their authors have dropped.
-                let mut said = Vec::new();
-                for dot in dots {
-                    if self.is_said_by_its_author(log, dot)? {
-                        said.push(dot);
-                    }
+                for dot in std::mem::take(dots) {
+                    dots.extend(self.is_in_its_log(&dot)?.then_some(dot));
                 }
-                let kept = (!said.is_empty()).then_some(Record::Durable(said));
-                kept.and_then(encoded)
+                dots.len()
             }
             Record::Hold(tags) => {
-                let tags: Vec<NarTag> = tags
-                    .into_iter()
-                    .filter(|tag| walk.held.remove(tag))
-                    .collect();
-                let kept = (!tags.is_empty()).then_some(Record::Hold(tags));
-                kept.and_then(encoded)
+                tags.retain(|tag| self.held.remove(tag));
+                tags.len()
             }
-            // The matching hold was not restated.
-            Record::Release(_) => None,
             Record::Touch(touch) => {
-                let paths = match self.is_forgotten(author, &touch) {
-                    true => Vec::new(),
-                    false => self.last_touches(author, &touch),
-                };
-                let kept = (!paths.is_empty()).then_some(Record::Touch(Touch { paths, ..touch }));
-                kept.and_then(encoded)
+                touch.paths = self.directory.live_touches(self.author, touch);
+                touch.paths.len()
             }
-            Record::Sealed(_) => self.walk_sealed(author, spot, raw, walk),
-            record => self
-                .is_worth_keeping(author, spot, &record)
-                .then(|| raw.encode()),
+            Record::Sealed(sealed) => {
+                // A record that cannot be read may come from a newer version.
+                let inside = self.directory.open(self.author, &raw).record;
+                let is_live = inside.is_none_or(|inside| self.is_live(sealed.cache, spot, inside));
+                return Ok(is_live.then(|| raw.encode()));
+            }
+            whole => {
+                let is_live = self.directory.is_worth_keeping(self.author, spot, whole);
+                return Ok(is_live.then(|| raw.encode()));
+            }
         };
-        if let Some(encoded) = keep {
-            walk.live.records.push(LiveRecord {
-                seq: u64::from(spot.seq),
-                index: spot.index,
-                encoded,
-            });
-        }
-        Ok(())
+        Ok(record.encode().ok().filter(|_| left > 0))
     }
 
-    /// Restates a sealed record unchanged, unless its content is known to be obsolete.
-    fn walk_sealed(
-        &self,
-        author: u16,
-        spot: Spot,
-        raw: RawRecord<'_>,
-        walk: &mut Walk,
-    ) -> Option<Vec<u8>> {
-        let keep = match self.open(author, &raw) {
-            Opened::Sealed(cache, Inside::Record(Record::Hold(tags))) => {
-                let holds = walk.sealed.entry(cache).or_default();
-                let is_needed = tags.iter().any(|tag| holds.held.contains(tag));
-                if is_needed {
-                    holds.held.retain(|tag| !tags.contains(tag));
-                    holds.restated.extend(tags);
-                }
-                is_needed
+    /// Whether the content of a record sealed for `cache` is live.
+    fn is_live(&mut self, cache: CacheId, spot: Spot, inside: Record) -> bool {
+        let holds = self.sealed.entry(cache).or_default();
+        match inside {
+            Record::Hold(tags) if tags.iter().any(|tag| holds.held.contains(tag)) => {
+                holds.held.retain(|tag| !tags.contains(tag));
+                holds.restated.extend(tags);
+                true
             }
-            Opened::Sealed(cache, Inside::Record(Record::Release(tags))) => {
-                let holds = walk.sealed.entry(cache).or_default();
-                let is_needed = tags.iter().any(|tag| holds.restated.contains(tag));
-                if is_needed {
-                    holds.restated.retain(|tag| !tags.contains(tag));
-                    // A NAR that is held again needs its later hold restated.
-                    let is_held = |tag: &NarTag| self.is_held_under(cache, *tag, author);
+            Record::Release(tags) if tags.iter().any(|tag| holds.restated.contains(tag)) => {
+                holds.restated.retain(|tag| !tags.contains(tag));
+                // A NAR that is held again needs its later hold restated.
+                if let Some(holders) = self.directory.sealed_holders.get(&cache) {
+                    let is_held = |tag: &NarTag| holders.of(*tag).contains(&self.author);
                     holds.held.extend(tags.into_iter().filter(is_held));
                 }
-                is_needed
+                true
             }
-            Opened::Sealed(_, Inside::Record(record)) => {
-                self.is_worth_keeping(author, spot, &record)
-            }
-            // A void record may come from a newer version.
-            Opened::Sealed(_, Inside::Shut | Inside::Void) => true,
-            Opened::Open(_) | Opened::Unknown => true,
-        };
-        keep.then(|| raw.encode())
-    }
-
-    fn is_held_under(&self, cache: CacheId, tag: NarTag, author: u16) -> bool {
-        let holders = self.sealed_holders.get(&cache);
-        holders.is_some_and(|holders| holders.of(tag).binary_search(&author).is_ok())
-    }
-
-    fn is_worth_keeping(&self, author: u16, spot: Spot, record: &Record) -> bool {
-        match record {
-            Record::Path(path) => self.is_current(author, spot, path),
-            Record::Cache(signed) => {
-                let cache = signed.value().genesis.cache_id();
-                let newest = self.caches.of(&cache).next();
-                newest.is_some_and(|(_, carried)| carried.value == *signed)
-            }
-            Record::Grant(signed) => {
-                let Grant {
-                    cache, node, right, ..
-                } = *signed.value();
-                // Any node can publish a grant, and grants can only be verified for known caches.
-                let newest = self.grants(cache, node, right).into_iter().next();
-                newest.is_none_or(|newest| newest == signed)
-            }
-            Record::Pin(pin) => {
-                let config = self.cache(pin.cache);
-                !config.is_some_and(|config| self.is_removed(author, spot, &config.genesis.name))
-            }
-            // A sealed touch, which cannot be trimmed.
-            Record::Touch(touch) => {
-                self.is_last_touch(author, touch) && !self.is_forgotten(author, touch)
-            }
-            Record::Left(_) => self
-                .authors
-                .get(&author)
-                .is_some_and(|author| author.left.is_some()),
-            Record::Revoke(_)
-            | Record::Fork(_)
-            | Record::RevokedTokens(_)
-            | Record::Unknown { .. } => true,
-            Record::Member(_)
-            | Record::Hold(_)
-            | Record::Release(_)
-            | Record::Unpin(_)
-            | Record::Del(_)
-            | Record::Durable(_)
-            | Record::Sealed(_)
-            | Record::After(_) => false,
+            Record::Hold(_) | Record::Release(_) => false,
+            other => self.directory.is_worth_keeping(self.author, spot, &other),
         }
-    }
-
-    /// Whether this is the author's newest record for the path and is not removed.
-    fn is_current(&self, author: u16, spot: Spot, path: &crate::record::PathRecord) -> bool {
-        let Some(cache) = self.cache_numbers.number(&path.cache) else {
-            return true;
-        };
-        let mut rows = self.rows_of(cache, *path.info.path.hash());
-        let newest = rows.any(|row| row.author == author && row.spot == spot);
-        let removed = match self.cache(path.cache) {
-            Some(config) => self.is_removed(author, spot, &config.genesis.name),
-            None => false,
-        };
-        newest && !removed
     }
 
     /// Whether the author's log still contains the record, even if it cannot be decrypted.
-    fn is_said_by_its_author<L: Log>(&self, log: &L, dot: Dot) -> Result<bool, LogError> {
-        match (self.nodes.number(&dot.node), Spot::of(&dot)) {
-            (Some(author), Some(spot)) => Ok(self.open_spot(author, spot, log)?.is_some()),
-            (_, _) => Ok(false),
-        }
+    fn is_in_its_log(&self, dot: &Dot) -> Result<bool, LogError> {
+        Ok(self.directory.open_dot(dot, self.log)?.is_some())
     }
 
     /// The dots that are still in their authors' logs. The rest were dropped by checkpoints, which
     /// become dependencies in place of the removal.
-    fn needed_removals<L: Log>(
-        &self,
-        dots: Vec<Dot>,
-        log: &L,
-        walk: &mut Walk,
-    ) -> Result<Vec<Dot>, LogError> {
-        let mut needed = Vec::new();
-        for dot in dots {
-            if self.forks.contains(&dot.node) {
-                continue;
-            }
-            if self.seq(dot.node) < dot.seq || self.is_said_by_its_author(log, dot)? {
-                needed.push(dot);
-                continue;
-            }
-            let author = self.author(dot.node);
-            if let Some(base) = author.and_then(|author| author.base()) {
-                walk.live.require(Frontier {
-                    node: dot.node,
-                    seq: base.end(),
-                });
+    fn needed_removals(&mut self, dots: &[Dot]) -> Result<Vec<Dot>, LogError> {
+        let (directory, mut needed) = (self.directory, Vec::new());
+        for dot in dots
+            .iter()
+            .filter(|dot| !directory.is_quarantined(dot.node))
+        {
+            let author = directory.author(dot.node);
+            if directory.seq(dot.node) < dot.seq || self.is_in_its_log(dot)? {
+                needed.push(*dot);
+            } else if let Some(base) = author.and_then(|author| author.base.as_ref()) {
+                self.live.require(dot.node, base.end());
             }
         }
         Ok(needed)
     }
-}
-
-fn encoded(record: Record) -> Option<Vec<u8>> {
-    record.encode().ok()
 }

@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_store::{CacheName, NarHash, StorePathHash};
 
 use crate::collector::Life;
-use crate::directory::author::{Author, Spot};
+use crate::directory::author::Spot;
 use crate::directory::fold::Opened;
 use crate::directory::{Directory, Durable, NarRow, PathRow};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Pin, Record, Right};
-use crate::segment::Segment;
 use crate::signed::Signed;
 
 /// A cache and its effective name.
@@ -40,12 +39,11 @@ impl Directory {
     pub fn caches(&self) -> Vec<CacheView<'_>> {
         let mut views = BTreeMap::new();
         // Ids ascend, so the lowest id gets the name.
-        for id in self.caches.subjects() {
-            let Some((_, config)) = self.living(*id) else {
+        for &id in self.caches.subjects() {
+            let Some((_, config)) = self.living(id) else {
                 continue;
             };
             let founded = &config.genesis.name;
-            let id = *id;
             let mut names = std::iter::once(founded.clone()).chain(told_apart(founded, id));
             if let Some(name) = names.find(|name| !views.contains_key(name)) {
                 views.insert(name.clone(), CacheView { id, name, config });
@@ -61,8 +59,6 @@ impl Directory {
 
     /// Looks up a path by hash part. Its record must be published by a writer of the cache, signed
     /// with a key of the cache, and not removed. The lowest dot wins, so all nodes agree.
-    ///
-    /// **Errors**: the log cannot be read.
     pub fn path<L: Log>(
         &self,
         log: &L,
@@ -77,8 +73,6 @@ impl Directory {
     }
 
     /// Looks up a path by NAR, with the same checks as [`Directory::path`].
-    ///
-    /// **Errors**: the log cannot be read.
     pub fn nar<L: Log>(
         &self,
         log: &L,
@@ -110,33 +104,35 @@ impl Directory {
         after: Option<StorePathHash>,
         limit: usize,
     ) -> Vec<StorePathHash> {
-        let Some((number, config)) = self.living(cache) else {
-            return Vec::new();
-        };
-        let said = self.rows_after(number, after);
-        let said = said.filter(|row| self.is_said(row, &config.genesis.name));
-        let mut hashes = Vec::new();
-        for row in said {
-            let hash = row.store_path_hash();
-            if hashes.last() == Some(&hash) {
-                continue;
-            }
-            if hashes.len() >= limit {
-                break;
-            }
-            hashes.push(hash);
-        }
-        hashes
+        let (rows, mut last) = (self.published(cache, after), None);
+        let hashes = rows.map(PathRow::store_path_hash);
+        let distinct = hashes.filter(|hash| last.replace(*hash) != Some(*hash));
+        distinct.take(limit).collect()
     }
 
     /// Private caches whose records this node has no key for. Excludes caches ended by the cluster
     /// key.
     pub fn unopened_caches(&self) -> BTreeSet<CacheId> {
         let authors = self.authors.values();
-        let sealed = authors.flat_map(|author| &author.sealed_caches).copied();
+        let sealed = authors.flat_map(|author| &author.derived.sealed_caches);
         sealed
+            .copied()
             .filter(|id| self.cache(*id).is_none() && !self.is_ended(*id))
             .collect()
+    }
+
+    /// The published rows of a cache in order, from the path after `after`.
+    fn published(
+        &self,
+        cache: CacheId,
+        after: Option<StorePathHash>,
+    ) -> impl Iterator<Item = &PathRow> {
+        self.living(cache)
+            .into_iter()
+            .flat_map(move |(number, config)| {
+                let rows = self.rows_after(number, after);
+                rows.filter(|row| self.is_published(row, &config.genesis.name))
+            })
     }
 
     /// Rows of a cache in order, from the path after `after`.
@@ -190,7 +186,7 @@ impl Directory {
 
     /// Whether a keeper declared the record's data to be in the bucket.
     pub fn is_durable(&self, dot: Dot) -> bool {
-        let place = self.nodes.number(&dot.node).zip(Spot::of(&dot));
+        let place = self.place(&dot);
         place.is_some_and(|(author, spot)| self.is_spot_durable(author, spot))
     }
 
@@ -206,9 +202,9 @@ impl Directory {
             return Vec::new();
         };
         let name = &config.genesis.name;
-        let wanted = self
-            .rows_after(number, after)
-            .filter(|row| !self.is_spot_durable(row.author, row.spot) && self.is_said(row, name));
+        let wanted = self.rows_after(number, after).filter(|row| {
+            !self.is_spot_durable(row.author, row.spot) && self.is_published(row, name)
+        });
         let mut found: Vec<(StorePathHash, Vec<Dot>)> = Vec::new();
         for row in wanted {
             let (hash, dot) = (row.store_path_hash(), self.dot(row.author, row.spot));
@@ -236,10 +232,8 @@ impl Directory {
     /// The segment in which `node` last published a path, even if it was removed since. `None` if
     /// the path is not in its log.
     pub fn announced_at(&self, node: NodeId, cache: CacheId, hash: StorePathHash) -> Option<u64> {
-        let (author, cache) = (
-            self.nodes.number(&node)?,
-            self.cache_numbers.number(&cache)?,
-        );
+        let author = self.nodes.number(&node)?;
+        let cache = self.cache_numbers.number(&cache)?;
         let mut rows = self.rows_of(cache, hash);
         let row = rows.find(|row| row.author == author)?;
         Some(u64::from(row.spot.seq))
@@ -247,46 +241,43 @@ impl Directory {
 
     /// The valid pins of a cache, sorted by dot.
     pub fn pins(&self, cache: CacheId) -> Vec<PinView<'_>> {
-        let Some((_, config)) = self.known(cache) else {
+        let Some(config) = self.cache(cache) else {
             return Vec::new();
         };
         let name = &config.genesis.name;
-        let counts = |(author, spot): &(u16, Spot)| {
-            self.may_write(self.nodes.name(*author), name) && !self.is_removed(*author, *spot, name)
-        };
-        let pins = self.pins.iter().filter(|(_, pin)| pin.cache == cache);
-        let mut views: Vec<PinView<'_>> = pins
-            .filter(|(place, _)| counts(place))
-            .map(|((author, spot), pin)| PinView {
-                dot: self.dot(*author, *spot),
-                pin,
-            })
-            .collect();
+        let mut views = Vec::new();
+        for (&(author, spot), pin) in self.pins.iter().filter(|(_, pin)| pin.cache == cache) {
+            let dot = self.dot(author, spot);
+            if self.may_write(dot.node, name) && !self.is_removed(author, spot, name) {
+                views.push(PinView { dot, pin });
+            }
+        }
         views.sort_by_key(|view| view.dot);
         views
     }
 
     /// Grants of a right to `node` that the cache's owner signed, highest epoch first.
     pub fn grants(&self, cache: CacheId, node: NodeId, right: Right) -> Vec<&Signed<Grant>> {
-        let said = self.grants_said((cache, node, right));
-        said.map(|(grant, _)| grant).collect()
+        let found = self.signed_grants((cache, node, right));
+        found.map(|(grant, _)| grant).collect()
     }
 
     /// The owner's escrow records for a cache, each with the last epoch it makes readable, highest
     /// first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(Dot, u32)> {
-        let said = self.grants_said((cache, self.genesis.cluster_key, Right::Own));
-        said.map(|(grant, dot)| (*dot, grant.value().epoch))
+        let found = self.signed_grants((cache, self.genesis.cluster_key, Right::Own));
+        found
+            .map(|(grant, dot)| (*dot, grant.value().epoch))
             .collect()
     }
 
     /// Grants that the cache's owner signed, highest epoch first.
-    fn grants_said(
+    fn signed_grants(
         &self,
         subject: (CacheId, NodeId, Right),
     ) -> impl Iterator<Item = &(Signed<Grant>, Dot)> {
         let owner = self.cache(subject.0).map(|config| config.genesis.owner);
-        let versions = self.grants.of(&subject).map(|(_, carried)| &carried.value);
+        let versions = self.grants.of(&subject).map(|carried| &carried.value);
         versions.filter(move |(grant, _)| owner.is_some_and(|owner| grant.verify(&owner).is_ok()))
     }
 
@@ -294,11 +285,8 @@ impl Directory {
     pub fn granted(&self, cache: CacheId, right: Right) -> Vec<&Signed<Grant>> {
         let subjects = self.grants.subjects();
         let nodes = subjects.filter(|(of, _, what)| (*of, *what) == (cache, right));
-        let newest = |(_, node, _): &(CacheId, NodeId, Right)| {
-            let grants = self.grants(cache, *node, right);
-            grants.into_iter().next()
-        };
-        nodes.filter_map(newest).collect()
+        let newest = nodes.filter_map(|subject| self.signed_grants(*subject).next());
+        newest.map(|(grant, _)| grant).collect()
     }
 
     /// Unverified read grants to `node`, highest epoch first within each cache. See
@@ -306,59 +294,51 @@ impl Directory {
     pub fn read_grants(&self, node: NodeId) -> impl Iterator<Item = &Signed<Grant>> {
         let subjects = self.grants.subjects();
         let of_node = subjects.filter(move |(_, to, right)| (*to, *right) == (node, Right::Read));
-        of_node.flat_map(|subject| self.grants.of(subject).map(|(_, carried)| &carried.value.0))
+        of_node.flat_map(|subject| self.grants.of(subject).map(|carried| &carried.value.0))
     }
 
     /// The liveness of a path record.
-    ///
-    /// **Errors**: the log cannot be read.
     pub fn life<L: Log>(&self, log: &L, dot: Dot) -> Result<Life, LogError> {
         // A record past the cut never counts, whether it was received earlier or is only in a
         // journal.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(Life::Dead);
         }
-        let (Some(author), Some(spot)) = (self.nodes.number(&dot.node), Spot::of(&dot)) else {
+        let Some(((author, spot), known)) = self.place(&dot).zip(self.author(dot.node)) else {
             return Ok(Life::Unknown);
         };
-        let known = self.authors.get(&author);
-        let Some(known) = known.filter(|_| dot.seq <= self.seq(dot.node)) else {
-            return Ok(Life::Unknown);
-        };
-        if self.is_quarantined(dot.node) {
+        if dot.seq > known.head.seq || self.is_quarantined(dot.node) {
             return Ok(Life::Unknown);
         }
         let Some(seq) = known.segment_of(spot) else {
             return Ok(Life::Dead);
         };
         // A damaged record may still be live.
-        let Some(Ok(segment)) = log.read(dot.node, seq)?.map(Segment::decode) else {
+        let Some(segment) = log.segment(dot.node, seq)? else {
             return Ok(Life::Unknown);
         };
-        let mut entries = segment.entries();
-        let Some(entry) = entries.find(|entry| (entry.seq, entry.index) == (dot.seq, dot.index))
-        else {
+        let Some(raw) = segment.record(&dot) else {
             // A checkpoint replaced the segment and dropped the record.
             return Ok(Life::Dead);
         };
         // An unreadable record may still be live.
-        let Some(Record::Path(path)) = self.open(author, &entry.record).record() else {
+        let Some(Record::Path(path)) = self.open(author, &raw).record else {
             return Ok(Life::Unknown);
         };
-        let Some((number, config)) = self.known(path.cache) else {
+        if self.cache(path.cache).is_none() {
             return Ok(Life::Unknown);
-        };
-        if self.living(path.cache).is_none() {
-            return Ok(Life::Dead);
         }
+        let Some((number, config)) = self.living(path.cache) else {
+            return Ok(Life::Dead);
+        };
         if self.member(dot.node).is_none() && !self.is_revoked(dot.node) {
             return Ok(Life::Unknown);
         }
         let hash = *path.info.path.hash();
         let mut rows = self.rows_of(number, hash);
         let row = rows.find(|row| (row.author, row.spot) == (author, spot));
-        let is_said = row.is_some_and(|row| self.is_said(row, &config.genesis.name));
-        Ok(match (is_said, self.is_spot_durable(author, spot)) {
+        let is_published = row.is_some_and(|row| self.is_published(row, &config.genesis.name));
+        Ok(match (is_published, self.is_spot_durable(author, spot)) {
             (true, true) => Life::Durable,
             (true, false) => Life::Live,
             (false, _) => Life::Dead,
@@ -369,11 +349,7 @@ impl Directory {
     /// [`life`](Directory::life) for each.
     pub fn each_living(&self, mut look: impl FnMut(Dot, bool)) {
         for view in self.caches() {
-            let Some((number, config)) = self.living(view.id) else {
-                continue;
-            };
-            let rows = self.rows_after(number, None);
-            for row in rows.filter(|row| self.is_said(row, &config.genesis.name)) {
+            for row in self.published(view.id, None) {
                 let is_durable = self.is_spot_durable(row.author, row.spot);
                 look(self.dot(row.author, row.spot), is_durable);
             }
@@ -381,24 +357,16 @@ impl Directory {
     }
 
     /// The record at `dot`, removed or not, if it is still in its author's log.
-    ///
-    /// **Errors**: the log cannot be read.
     pub fn record<L: Log>(&self, log: &L, dot: Dot) -> Result<Option<Record>, LogError> {
-        match (self.nodes.number(&dot.node), Spot::of(&dot)) {
-            (Some(author), Some(spot)) => self.read_spot(author, spot, log),
-            (_, _) => Ok(None),
-        }
+        Ok(self.open_dot(&dot, log)?.and_then(|opened| opened.record))
     }
 
+    /// The number and configuration of a cache that is neither destroyed nor ended.
     pub(super) fn living(&self, cache: CacheId) -> Option<(u16, &CacheConfig)> {
-        let known = self.known(cache).filter(|(_, config)| !config.destroyed);
-        known.filter(|_| !self.is_ended(cache))
-    }
-
-    fn known(&self, cache: CacheId) -> Option<(u16, &CacheConfig)> {
         // A cache without paths has no number; then any number without rows will do.
         let number = self.cache_numbers.number(&cache).unwrap_or(u16::MAX);
-        Some((number, self.cache(cache)?))
+        let config = self.cache(cache)?;
+        (!config.destroyed && !self.is_ended(cache)).then_some((number, config))
     }
 
     fn first_trusted<L: Log>(
@@ -408,22 +376,22 @@ impl Directory {
         mut rows: Vec<PathRow>,
         wanted: impl Fn(&PathRecord) -> bool,
     ) -> Result<Option<(Dot, PathRecord)>, LogError> {
-        rows.retain(|row| self.is_said(row, &config.genesis.name));
+        rows.retain(|row| self.is_published(row, &config.genesis.name));
         rows.sort_by_key(|row| self.dot(row.author, row.spot));
         for row in rows {
-            let record = self.read_spot(row.author, row.spot, log)?;
-            let Some(Record::Path(path)) = record else {
-                continue;
-            };
-            if wanted(&path) && self.is_signed(&path, config) {
-                return Ok(Some((self.dot(row.author, row.spot), path)));
+            let dot = self.dot(row.author, row.spot);
+            if let Some(Record::Path(path)) = self.record(log, dot)?
+                && wanted(&path)
+                && self.is_signed(&path, config)
+            {
+                return Ok(Some((dot, path)));
             }
         }
         Ok(None)
     }
 
     /// Whether the row has an authorised author and no authorised removal.
-    pub(super) fn is_said(&self, row: &PathRow, name: &CacheName) -> bool {
+    pub(super) fn is_published(&self, row: &PathRow, name: &CacheName) -> bool {
         self.may_write(self.nodes.name(row.author), name)
             && !self.is_removed(row.author, row.spot, name)
     }
@@ -433,42 +401,14 @@ impl Directory {
         self.removals_of(author, spot, name).next().is_some()
     }
 
-    /// The record at `spot`, opened if it is sealed.
-    pub(super) fn read_spot<L: Log>(
-        &self,
-        author: u16,
-        spot: Spot,
-        log: &L,
-    ) -> Result<Option<Record>, LogError> {
-        let opened = self.open_spot(author, spot, log)?;
-        Ok(opened.and_then(Opened::record))
-    }
-
-    /// The record at `spot`. `None` if it is no longer in its author's log.
-    pub(super) fn open_spot<L: Log>(
-        &self,
-        author: u16,
-        spot: Spot,
-        log: &L,
-    ) -> Result<Option<Opened>, LogError> {
-        let seq = self
-            .authors
-            .get(&author)
-            .and_then(|known: &Author| known.segment_of(spot));
-        let Some(seq) = seq else {
+    /// The record at `dot`. `None` if it is no longer in its author's log, or is damaged.
+    pub(super) fn open_dot(&self, dot: &Dot, log: &dyn Log) -> Result<Option<Opened>, LogError> {
+        let locate = |(author, spot)| Some((author, self.authors.get(&author)?.segment_of(spot)?));
+        let Some((author, seq)) = self.place(dot).and_then(locate) else {
             return Ok(None);
         };
-        let Some(bytes) = log.read(self.nodes.name(author), seq)? else {
-            return Ok(None);
-        };
-        // Treat a damaged segment as missing.
-        let Ok(segment) = Segment::decode(bytes) else {
-            return Ok(None);
-        };
-        let mut entries = segment.entries();
-        let entry =
-            entries.find(|entry| entry.seq == u64::from(spot.seq) && entry.index == spot.index);
-        Ok(entry.map(|entry| self.open(author, &entry.record)))
+        let segment = log.segment(dot.node, seq)?;
+        Ok(segment.and_then(|segment| Some(self.open(author, &segment.record(dot)?))))
     }
 }
 

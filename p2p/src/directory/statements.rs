@@ -6,9 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// A statement exists as long as any log carries it.
 #[derive(Clone, Debug)]
-pub(crate) struct Versions<K, T> {
-    subjects: BTreeMap<K, BTreeMap<Rank, Carried<T>>>,
-}
+pub(crate) struct Versions<K, T>(BTreeMap<K, BTreeMap<Rank, Carried<T>>>);
 
 /// Its version, then its hash, so that no two statements are of equal rank.
 pub(crate) type Rank = (u64, [u8; 32]);
@@ -23,32 +21,27 @@ pub(crate) struct Carried<T> {
 
 impl<K, T> Default for Versions<K, T> {
     fn default() -> Versions<K, T> {
-        Versions {
-            subjects: BTreeMap::new(),
-        }
+        Versions(BTreeMap::new())
     }
 }
 
 impl<K: Copy + Ord, T> Versions<K, T> {
     pub(crate) fn insert(&mut self, subject: K, rank: Rank, value: T, carrier: u16) {
-        let versions = self.subjects.entry(subject).or_default();
-        let carried = versions.entry(rank).or_insert_with(|| Carried {
-            value,
-            carriers: BTreeSet::new(),
-        });
+        let (versions, carriers) = (self.0.entry(subject).or_default(), BTreeSet::new());
+        let carried = versions.entry(rank).or_insert(Carried { value, carriers });
         carried.carriers.insert(carrier);
     }
 
     /// Removes `carrier` and the statements that only it carries. Returns the affected subjects.
     pub(crate) fn remove_carrier(&mut self, carrier: u16) -> Vec<K> {
         let mut touched = Vec::new();
-        self.subjects.retain(|subject, versions| {
-            let mut spoke = false;
+        self.0.retain(|subject, versions| {
+            let mut was_carried = false;
             versions.retain(|_, carried| {
-                spoke |= carried.carriers.remove(&carrier);
+                was_carried |= carried.carriers.remove(&carrier);
                 !carried.carriers.is_empty()
             });
-            if spoke {
+            if was_carried {
                 touched.push(*subject);
             }
             !versions.is_empty()
@@ -57,16 +50,14 @@ impl<K: Copy + Ord, T> Versions<K, T> {
     }
 
     /// The statements about `subject`, highest rank first.
-    pub(crate) fn of(
-        &self,
-        subject: &K,
-    ) -> impl Iterator<Item = (&Rank, &Carried<T>)> + use<'_, K, T> {
-        self.subjects.get(subject).into_iter().flatten().rev()
+    pub(crate) fn of(&self, subject: &K) -> impl Iterator<Item = &Carried<T>> + use<'_, K, T> {
+        let versions = self.0.get(subject).into_iter();
+        versions.flat_map(BTreeMap::values).rev()
     }
 
     /// Everything, by subject and rising rank.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &Rank, &Carried<T>)> {
-        self.subjects.iter().flat_map(|(subject, versions)| {
+        self.0.iter().flat_map(|(subject, versions)| {
             versions
                 .iter()
                 .map(move |(rank, carried)| (subject, rank, carried))
@@ -75,66 +66,57 @@ impl<K: Copy + Ord, T> Versions<K, T> {
 
     /// All subjects, ascending.
     pub(crate) fn subjects(&self) -> impl Iterator<Item = &K> {
-        self.subjects.keys()
+        self.0.keys()
     }
 }
 
 /// Statements that are never dropped, because forgetting them would be unsafe.
 #[derive(Clone, Debug)]
-pub(crate) struct Sticky<K, T> {
-    entries: BTreeMap<K, Carried<T>>,
-}
+pub(crate) struct Sticky<K, T>(BTreeMap<K, Carried<T>>);
 
 impl<K, T> Default for Sticky<K, T> {
     fn default() -> Sticky<K, T> {
-        Sticky {
-            entries: BTreeMap::new(),
-        }
+        Sticky(BTreeMap::new())
     }
 }
 
 impl<K: Copy + Ord, T> Sticky<K, T> {
     /// Adds a statement, without a `carrier` if it was detected locally. Returns whether it is new.
     pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u16>) -> bool {
-        let is_new = !self.entries.contains_key(&key);
-        let carried = self.entries.entry(key).or_insert_with(|| Carried {
-            value,
-            carriers: BTreeSet::new(),
-        });
+        let (is_new, carriers) = (!self.contains(&key), BTreeSet::new());
+        let carried = self.0.entry(key).or_insert(Carried { value, carriers });
         carried.carriers.extend(carrier);
         is_new
     }
 
     pub(crate) fn remove_carrier(&mut self, carrier: u16) {
-        for carried in self.entries.values_mut() {
+        for carried in self.0.values_mut() {
             carried.carriers.remove(&carrier);
         }
     }
 
     pub(crate) fn contains(&self, key: &K) -> bool {
-        self.entries.contains_key(key)
+        self.0.contains_key(key)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.entries.len()
+        self.0.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &T)> {
-        self.entries
-            .iter()
-            .map(|(key, carried)| (key, &carried.value))
+        self.0.iter().map(|(key, carried)| (key, &carried.value))
     }
 
     /// Entries from `start` on, ascending.
     pub(crate) fn from(&self, start: K) -> impl Iterator<Item = (&K, &T)> {
-        let entries = self.entries.range(start..);
+        let entries = self.0.range(start..);
         entries.map(|(key, carried)| (key, &carried.value))
     }
 
     /// Statements that no log carries and that must be republished.
     pub(crate) fn uncarried(&self) -> impl Iterator<Item = &T> {
         let lost = self
-            .entries
+            .0
             .values()
             .filter(|carried| carried.carriers.is_empty());
         lost.map(|carried| &carried.value)

@@ -11,16 +11,15 @@ use crate::record::RevokedToken;
 impl Directory {
     /// The members that revoked `mark`, with the revocation times.
     pub fn token_revokers(&self, mark: &[u8; 16]) -> Vec<(NodeId, UnixTime)> {
-        let said = self.revoked_tokens.range((*mark, 0)..=(*mark, u16::MAX));
-        said.map(|((_, author), at)| (self.nodes.name(*author), *at))
+        let found = self.revoked_tokens.range((*mark, 0)..=(*mark, u16::MAX));
+        found
+            .map(|((_, author), at)| (self.nodes.name(*author), *at))
             .collect()
     }
 
-    pub(super) fn fold_revoked_tokens(&mut self, author: u16, tokens: &[RevokedToken]) {
-        for token in tokens {
-            let Some(of_author) = self.authors.get_mut(&author) else {
-                return;
-            };
+    pub(super) fn fold_revoked_tokens(&mut self, author: u16, all: &[RevokedToken]) -> Option<()> {
+        let of_author = &mut self.authors.get_mut(&author)?.derived;
+        for token in all {
             let key = (token.mark, author);
             let known = self.revoked_tokens.get(&key);
             if known.is_none() && of_author.revoked_tokens == REVOKED_PER_AUTHOR_MAX {
@@ -31,6 +30,7 @@ impl Directory {
             let at = known.map_or(token.at, |known| token.at.max(*known));
             self.revoked_tokens.insert(key, at);
         }
+        Some(())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Authorisation checks, made at query time.
 
 use std::collections::BTreeSet;
+use std::sync::PoisonError;
 
 use attic_store::CacheName;
 
@@ -13,14 +14,7 @@ use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, PathRecord};
 use crate::signed::Signed;
 
-/// Cache of successful path signature checks.
-#[derive(Debug, Default)]
-pub(crate) struct Verified {
-    /// Each hash covers the path and the keys, so a key change cannot make an entry stale.
-    good: BTreeSet<[u8; 16]>,
-}
-
-/// The cache is cleared when it reaches this size.
+/// The cache of verified signatures is cleared when it reaches this size.
 const VERIFIED_MAX: usize = 65_536;
 
 impl Directory {
@@ -28,10 +22,8 @@ impl Directory {
     ///
     /// Expiry is not checked and does not affect records.
     pub fn member(&self, node: NodeId) -> Option<&Certificate> {
-        let shown = self.members.of(&node).map(|(_, carried)| &carried.value);
-        shown
-            .map(Signed::value)
-            .find(|certificate| !self.has_revoked_issuer(certificate))
+        let mut all = self.members.of(&node).map(|carried| carried.value.value());
+        all.find(|certificate| !self.has_revoked_issuer(certificate))
     }
 
     /// All nodes with a certificate, ascending.
@@ -47,7 +39,7 @@ impl Directory {
 
     /// When `node` announced that it left. `None` if it never left or has rejoined.
     pub fn left_at(&self, node: NodeId) -> Option<UnixTime> {
-        self.author(node)?.left
+        self.author(node)?.derived.left
     }
 
     /// Whether `node` forked its log.
@@ -101,8 +93,7 @@ impl Directory {
     /// The newest configuration of a cache that is signed by its owner and carried by a member with
     /// write access to its name. Includes destroyed caches.
     pub fn cache(&self, cache: CacheId) -> Option<&CacheConfig> {
-        let versions = self.caches.of(&cache);
-        let trusted = versions.map(|(_, carried)| carried).find(|carried| {
+        let trusted = self.caches.of(&cache).find(|carried| {
             let name = &carried.value.value().genesis.name;
             let may = |number: &u16| self.may_write(self.nodes.name(*number), name);
             carried.carriers.iter().any(may)
@@ -117,8 +108,7 @@ impl Directory {
 
     /// The nodes that published a cache's configuration, and so have or had its owner key.
     pub fn makers(&self, cache: CacheId) -> BTreeSet<NodeId> {
-        let versions = self.caches.of(&cache);
-        let carriers = versions.flat_map(|(_, carried)| &carried.carriers);
+        let carriers = self.caches.of(&cache).flat_map(|carried| &carried.carriers);
         carriers.map(|number| self.nodes.name(*number)).collect()
     }
 
@@ -131,11 +121,8 @@ impl Directory {
     pub(crate) fn is_signed(&self, path: &PathRecord, config: &CacheConfig) -> bool {
         let fingerprint = path.info.fingerprint(&config.store_dir);
         let mark = mark(fingerprint.as_ref(), path, config);
-        let lock = || {
-            let guard = self.verified.lock();
-            guard.unwrap_or_else(|poisoned| poisoned.into_inner())
-        };
-        if lock().good.contains(&mark) {
+        let lock = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        if lock().contains(&mark) {
             return true;
         }
         let keys = config.trusted_keys();
@@ -143,10 +130,10 @@ impl Directory {
             return false;
         }
         let mut verified = lock();
-        if verified.good.len() >= VERIFIED_MAX {
-            verified.good.clear();
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
         }
-        verified.good.insert(mark);
+        verified.insert(mark);
         true
     }
 }

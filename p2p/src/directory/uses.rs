@@ -5,10 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use attic_store::StorePathHash;
+use attic_store::{CacheName, StorePathHash};
 
-use crate::directory::author::Spot;
-use crate::directory::fold::Seal;
+use crate::directory::author::{Seal, Spot};
 use crate::directory::{Directory, Removal};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
@@ -87,11 +86,7 @@ impl Directory {
         };
         for dot in &path.dots {
             let Some(Record::Path(record)) = self.record(log, *dot)? else {
-                return Err(LogError {
-                    node: dot.node,
-                    seq: dot.seq,
-                    source: std::io::ErrorKind::InvalidData.into(),
-                });
+                return Err(LogError::damaged(dot.node, dot.seq));
             };
             path.used_at = path.used_at.max(record.used_at);
             let references = record.info.references.iter();
@@ -119,7 +114,7 @@ impl Directory {
         let name = &config.genesis.name;
         let mut why = None;
         for row in self.rows_of(number, hash) {
-            if self.is_said(row, name) {
+            if self.is_published(row, name) {
                 return None;
             }
             let removals = self.removals_of(row.author, row.spot, name);
@@ -131,8 +126,6 @@ impl Directory {
 
     /// A path's records that [renew](crate::record::PathRecord::renews) only validly removed
     /// records. Their authors had not received the removals yet.
-    ///
-    /// **Errors**: the log cannot be read.
     pub fn outlived<L: Log>(
         &self,
         log: &L,
@@ -145,24 +138,21 @@ impl Directory {
         };
         let name = &config.genesis.name;
         let mut outlived = Vec::new();
-        for row in self
-            .rows_of(number, hash)
-            .filter(|row| self.is_said(row, name))
-        {
-            let record = self.read_spot(row.author, row.spot, log)?;
-            let Some(Record::Path(path)) = record else {
+        let rows = self.rows_of(number, hash);
+        for row in rows.filter(|row| self.is_published(row, name)) {
+            let dot = self.dot(row.author, row.spot);
+            let Some(Record::Path(path)) = self.record(log, dot)? else {
                 continue;
             };
             let mut found = Outlived {
-                dot: self.dot(row.author, row.spot),
+                dot,
                 reason: DelReason::Quarantine,
                 removed_by: BTreeSet::new(),
             };
             let all = path.renews.iter().all(|dot| {
-                let place = self.nodes.number(&dot.node).zip(Spot::of(dot));
-                let removals = place.into_iter();
+                let place = self.place(dot).into_iter();
                 let removals =
-                    removals.flat_map(|(author, spot)| self.removals_of(author, spot, name));
+                    place.flat_map(|(author, spot)| self.removals_of(author, spot, name));
                 let mut gravest = None;
                 for removal in removals {
                     gravest = gravest.max(Some(removal.reason));
@@ -183,55 +173,38 @@ impl Directory {
         let Some(config) = self.cache(cache) else {
             return false;
         };
-        let pins = self
-            .pins
-            .iter()
-            .filter(|(_, pin)| pin.cache == cache && pin.name == name && pin.path.hash() == path);
-        let mut pins = pins.map(|((author, spot), _)| (*author, *spot));
-        pins.any(|(author, spot)| self.is_removed(author, spot, &config.genesis.name))
+        self.pins.iter().any(|((author, spot), pin)| {
+            (pin.cache, pin.name.as_str(), pin.path.hash()) == (cache, name, path)
+                && self.is_removed(*author, *spot, &config.genesis.name)
+        })
     }
 
-    pub(super) fn fold_touch(&mut self, (author, seal): (u16, Seal), touch: &Touch) {
-        let Some(cache) = self.cache_number(author, touch.cache) else {
-            self.ignored += 1;
-            return;
-        };
-        for tag in &touch.paths {
-            let row = TouchRow {
-                cache,
-                tag: *tag,
-                author,
-                hour: touch.hour,
-            };
-            match self.last_touch(cache, *tag, author) {
-                Some(last) if last.hour >= row.hour => continue,
-                Some(last) => drop(self.touches.remove(&last)),
-                None if !self.has_room_to_touch(author, seal) => {
+    pub(super) fn fold_touch(&mut self, author: u16, seal: Seal, touch: &Touch) -> Option<()> {
+        let (cache, hour) = (self.cache_number(author, touch.cache)?, touch.hour);
+        for &tag in &touch.paths {
+            let last = self.last_touch(cache, tag, author);
+            let quota = &mut self.derived(author)?.touched;
+            match last {
+                Some(last) if last.hour >= hour => continue,
+                Some(last) => _ = self.touches.remove(&last),
+                None if quota.take(seal, TOUCHED_MAX).is_some() => {}
+                None => {
                     self.ignored += 1;
                     continue;
                 }
-                None => {}
             }
-            self.touches.insert(row);
+            self.touches.insert(TouchRow {
+                cache,
+                tag,
+                author,
+                hour,
+            });
         }
-    }
-
-    /// Sealed touches have a separate quota, since not every node can read them.
-    fn has_room_to_touch(&mut self, author: u16, seal: Seal) -> bool {
-        let Some(author) = self.authors.get_mut(&author) else {
-            return false;
-        };
-        let touched = match seal {
-            None => &mut author.touched,
-            Some(_) => &mut author.sealed_touched,
-        };
-        let has_room = *touched < TOUCHED_MAX;
-        *touched += u32::from(has_room);
-        has_room
+        Some(())
     }
 
     /// Whether a touch is too old, by its author's clock, to retain any path.
-    pub(super) fn is_forgotten(&self, author: u16, touch: &Touch) -> bool {
+    fn is_forgotten(&self, author: u16, touch: &Touch) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
         let (Some(period), Some(now)) = (period, now) else {
@@ -242,24 +215,13 @@ impl Directory {
         read_at.saturating_add(counts) < now
     }
 
-    /// Whether the record is its author's latest touch of any path.
-    pub(super) fn is_last_touch(&self, author: u16, touch: &Touch) -> bool {
-        touch
-            .paths
-            .iter()
-            .any(|tag| self.is_last_touch_of(author, touch, *tag))
-    }
-
-    /// The paths for which the record is its author's latest touch.
-    pub(super) fn last_touches(&self, author: u16, touch: &Touch) -> Vec<PathTag> {
-        let last = |tag: &&PathTag| self.is_last_touch_of(author, touch, **tag);
-        touch.paths.iter().filter(last).copied().collect()
-    }
-
-    fn is_last_touch_of(&self, author: u16, touch: &Touch, tag: PathTag) -> bool {
+    /// The paths for which the record is its author's latest touch, unless it is too old.
+    pub(super) fn live_touches(&self, author: u16, touch: &Touch) -> Vec<PathTag> {
         let cache = self.cache_numbers.number(&touch.cache);
-        let last = cache.and_then(|cache| self.last_touch(cache, tag, author));
-        last.is_some_and(|last| last.hour == touch.hour)
+        let cache = cache.filter(|_| !self.is_forgotten(author, touch));
+        let last_hour = |tag: &PathTag| Some(self.last_touch(cache?, *tag, author)?.hour);
+        let is_last = |tag: &PathTag| last_hour(tag) == Some(touch.hour);
+        touch.paths.iter().copied().filter(is_last).collect()
     }
 
     fn last_touch(&self, cache: u16, tag: PathTag, author: u16) -> Option<TouchRow> {
@@ -279,18 +241,26 @@ impl Directory {
     }
 
     /// The valid removals of a record: by its author or by a writer of the cache `name`.
-    pub(super) fn removals_of<'a>(
-        &'a self,
+    pub(super) fn removals_of(
+        &self,
         author: u16,
-        spot: super::Spot,
-        name: &'a attic_store::CacheName,
-    ) -> impl Iterator<Item = &'a Removal> {
-        let first = Removal::first_of((author, spot));
-        let of_spot = self.removals.from(&first);
-        let of_spot = of_spot.take_while(move |other| (other.author, other.spot) == (author, spot));
-        of_spot.filter(move |removal| {
+        spot: Spot,
+        name: &CacheName,
+    ) -> impl Iterator<Item = &Removal> {
+        self.all_removals((author, spot)).filter(move |removal| {
             removal.by == author || self.may_write(self.nodes.name(removal.by), name)
         })
+    }
+
+    /// The removals of a record, authorised or not.
+    pub(super) fn all_removals(&self, place: (u16, Spot)) -> impl Iterator<Item = &Removal> {
+        let from = self.removals.from(&Removal {
+            author: place.0,
+            spot: place.1,
+            by: 0,
+            reason: DelReason::Expired,
+        });
+        from.take_while(move |removal| (removal.author, removal.spot) == place)
     }
 }
 

@@ -53,13 +53,13 @@ pub struct CacheConfig {
     /// ignore the field and always retain the closure.
     #[serde(
         skip_serializing_if = "bool::clone",
-        deserialize_with = "true_unless_said"
+        deserialize_with = "true_if_absent"
     )]
     pub keep_references: bool,
 }
 
 /// Reads an optional trailing field that defaults to true.
-fn true_unless_said<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+fn true_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Ok(bool::deserialize(deserializer).unwrap_or(true))
 }
 
@@ -72,8 +72,6 @@ impl CacheConfig {
 
 impl Signed<CacheConfig> {
     /// The configuration, if the owner that its genesis names signed it.
-    ///
-    /// **Errors**: [`SignedError::Signature`].
     pub fn verify_owner(&self) -> Result<&CacheConfig, SignedError> {
         self.verify(&self.value().genesis.owner)
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{CacheId, Dot, ManifestId};
 use crate::membership::time::UnixTime;
-use crate::record::raw::{PathRecordError, RECORD_LEN_MAX};
+use crate::record::raw::RECORD_LEN_MAX;
 
 /// Publishes a path in a cache.
 ///
@@ -41,16 +41,16 @@ impl PathRecord {
         let info = &self.info;
         let wire = WireRecord {
             cache: self.cache,
-            path: WirePath::from(&info.path),
+            path: WirePath::of(&info.path),
             nar_hash: info.nar_hash,
             nar_size: info.nar_size,
             file_hash: self.file_hash,
             file_size: self.file_size,
             manifest: self.manifest,
-            references: info.references.iter().map(WirePath::from).collect(),
-            deriver: info.deriver.as_ref().map(WirePath::from),
+            references: info.references.iter().map(WirePath::of).collect(),
+            deriver: info.deriver.as_ref().map(WirePath::of),
             ca: info.ca.as_ref().map(ContentAddress::as_str),
-            signatures: info.signatures.iter().map(WireSignature::from).collect(),
+            signatures: info.signatures.iter().map(WireSignature::of).collect(),
         };
         let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
         let has_room = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
@@ -69,34 +69,28 @@ impl PathRecord {
         encoded
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<PathRecord, PathRecordError> {
-        let (wire, rest) = postcard::take_from_bytes::<WireRecord<'_>>(bytes)
-            .map_err(|_| PathRecordError::Form)?;
+    pub(crate) fn decode(bytes: &[u8]) -> Option<PathRecord> {
+        let (wire, rest) = postcard::take_from_bytes::<WireRecord<'_>>(bytes).ok()?;
         // Version 1 ended here, version 2 after `used_at`, version 3 after `renews`.
         let (used_at, rest) = read_or(UnixTime(0), rest)?;
         let (renews, rest) = read_or(Vec::<Dot>::new(), rest)?;
         let (other_lines, _) = read_or(Vec::<&str>::new(), rest)?;
-        if renews.len() > PathRecord::RENEWS_MAX {
-            return Err(PathRecordError::Form);
-        }
-        if wire.nar_size == 0 {
-            return Err(PathRecordError::NarSize);
+        if renews.len() > PathRecord::RENEWS_MAX || wire.nar_size == 0 {
+            return None;
         }
         let references = wire.references.iter().map(WirePath::read);
         let signatures = wire.signatures.iter().map(WireSignature::read);
-        let ca = wire
-            .ca
-            .map(|text| text.parse().or(Err(PathRecordError::ContentAddress)));
-        Ok(PathRecord {
+        let deriver = wire.deriver.map(|path| StorePath::new(path.0, path.1));
+        Some(PathRecord {
             cache: wire.cache,
             info: PathInfo {
                 path: wire.path.read()?,
                 nar_hash: wire.nar_hash,
                 nar_size: wire.nar_size,
-                references: references.collect::<Result<_, _>>()?,
-                deriver: wire.deriver.as_ref().map(WirePath::read).transpose()?,
-                ca: ca.transpose()?,
-                signatures: signatures.collect::<Result<_, _>>()?,
+                references: references.collect::<Option<_>>()?,
+                deriver: deriver.transpose().ok()?,
+                ca: wire.ca.map(str::parse).transpose().ok()?,
+                signatures: signatures.collect::<Option<_>>()?,
                 other_lines: other_lines.into_iter().collect(),
             },
             file_hash: wire.file_hash,
@@ -112,13 +106,10 @@ impl PathRecord {
 const LEN_WITH_OTHER_LINES_MAX: usize = RECORD_LEN_MAX / 2;
 
 /// The next field and the remaining bytes. Uses `missing` if the input ends here.
-fn read_or<'a, T: Deserialize<'a>>(
-    missing: T,
-    bytes: &'a [u8],
-) -> Result<(T, &'a [u8]), PathRecordError> {
+fn read_or<'a, T: Deserialize<'a>>(missing: T, bytes: &'a [u8]) -> Option<(T, &'a [u8])> {
     match bytes.is_empty() {
-        true => Ok((missing, bytes)),
-        false => postcard::take_from_bytes(bytes).map_err(|_| PathRecordError::Form),
+        true => Some((missing, bytes)),
+        false => postcard::take_from_bytes(bytes).ok(),
     }
 }
 
@@ -141,15 +132,13 @@ struct WireRecord<'a> {
 #[derive(Serialize, Deserialize)]
 struct WirePath<'a>(StorePathHash, &'a str);
 
-impl<'a> From<&'a StorePath> for WirePath<'a> {
-    fn from(path: &'a StorePath) -> WirePath<'a> {
+impl<'a> WirePath<'a> {
+    fn of(path: &'a StorePath) -> WirePath<'a> {
         WirePath(*path.hash(), path.name())
     }
-}
 
-impl WirePath<'_> {
-    fn read(&self) -> Result<StorePath, PathRecordError> {
-        StorePath::new(self.0, self.1).map_err(|_| PathRecordError::StorePath)
+    fn read(&self) -> Option<StorePath> {
+        StorePath::new(self.0, self.1).ok()
     }
 }
 
@@ -157,19 +146,16 @@ impl WirePath<'_> {
 #[derive(Serialize, Deserialize)]
 struct WireSignature<'a>(&'a str, [u8; 32], [u8; 32]);
 
-impl<'a> From<&'a Signature> for WireSignature<'a> {
-    fn from(signature: &'a Signature) -> WireSignature<'a> {
+impl<'a> WireSignature<'a> {
+    fn of(signature: &'a Signature) -> WireSignature<'a> {
         let (first, second) = signature.as_bytes().split_at(32);
         let half = |bytes: &[u8]| bytes.try_into().expect("half of 64 bytes");
         WireSignature(signature.key_name(), half(first), half(second))
     }
-}
 
-impl WireSignature<'_> {
-    fn read(&self) -> Result<Signature, PathRecordError> {
+    fn read(&self) -> Option<Signature> {
         let digits = BASE64.encode(&[self.1, self.2].concat());
-        let text = format!("{}:{digits}", self.0);
-        text.parse().map_err(|_| PathRecordError::Signature)
+        format!("{}:{digits}", self.0).parse().ok()
     }
 }
 
@@ -225,13 +211,13 @@ mod tests {
     fn records_of_older_versions_end_earlier() {
         let mut record = renewing(2);
         let third = record.encode();
-        assert_eq!(PathRecord::decode(&third), Ok(record.clone()));
+        assert_eq!(PathRecord::decode(&third), Some(record.clone()));
         record.renews.clear();
         let second = record.encode();
-        assert_eq!(PathRecord::decode(&second), Ok(record.clone()));
+        assert_eq!(PathRecord::decode(&second), Some(record.clone()));
         record.used_at = UnixTime(0);
         let first = record.encode();
-        assert_eq!(PathRecord::decode(&first), Ok(record));
+        assert_eq!(PathRecord::decode(&first), Some(record));
         assert!(third.starts_with(&second) && second.starts_with(&first));
     }
 
@@ -243,7 +229,7 @@ mod tests {
             record.info.other_lines = ["Provenance: {}"].into_iter().collect();
             let encoded = record.encode();
             assert!(encoded.starts_with(&older), "older members read on");
-            assert_eq!(PathRecord::decode(&encoded), Ok(record.clone()));
+            assert_eq!(PathRecord::decode(&encoded), Some(record.clone()));
             let long = format!("Provenance: {}", "x".repeat(RECORD_LEN_MAX / 2));
             record.info.other_lines = [long].into_iter().collect();
             assert_eq!(record.encode(), older);
@@ -253,12 +239,9 @@ mod tests {
     #[test]
     fn no_record_renews_more_than_the_bound() {
         let most = renewing(PathRecord::RENEWS_MAX);
-        assert_eq!(PathRecord::decode(&most.encode()), Ok(most));
+        assert_eq!(PathRecord::decode(&most.encode()), Some(most));
         let more = renewing(PathRecord::RENEWS_MAX + 1);
-        assert_eq!(
-            PathRecord::decode(&more.encode()),
-            Err(PathRecordError::Form)
-        );
+        assert_eq!(PathRecord::decode(&more.encode()), None);
     }
 
     #[test]
@@ -266,11 +249,11 @@ mod tests {
         let mut record = sample();
         let encoded = record.encode();
         assert!(encoded.len() <= 500, "{} bytes", encoded.len());
-        assert_eq!(PathRecord::decode(&encoded), Ok(record.clone()));
+        assert_eq!(PathRecord::decode(&encoded), Some(record.clone()));
         let ca = "fixed:r:sha256:1b7dv8k50pdqvspgp4akykpvvrjfaldcj8fydwbvbbrkjfmspbll";
         record.info.ca = ca.parse().ok();
         record.info.deriver = None;
-        assert_eq!(PathRecord::decode(&record.encode()), Ok(record));
+        assert_eq!(PathRecord::decode(&record.encode()), Some(record));
     }
 
     proptest! {
@@ -279,9 +262,9 @@ mod tests {
             let mut encoded = renewing(2).encode();
             let at = at % encoded.len();
             encoded[at] ^= bits;
-            if let Ok(record) = PathRecord::decode(&encoded) {
+            if let Some(record) = PathRecord::decode(&encoded) {
                 let again = PathRecord::decode(&record.encode());
-                prop_assert_eq!(again, Ok(record));
+                prop_assert_eq!(again, Some(record));
             }
             let _ = PathRecord::decode(&encoded[..cut.min(encoded.len())]);
         }

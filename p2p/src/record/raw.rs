@@ -1,9 +1,6 @@
 //! The framing of records, which a segment can check without knowing their kinds.
 
-use serde::Serialize;
 use thiserror::Error;
-
-use crate::signed::SignedError;
 
 /// An undecoded record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,8 +13,6 @@ pub struct RawRecord<'a> {
 
 impl<'a> RawRecord<'a> {
     /// Reads a record from the front of `bytes` and returns it with the remaining bytes.
-    ///
-    /// **Errors**: [`RecordError::Length`] and [`RecordError::Malformed`].
     pub fn take(bytes: &'a [u8]) -> Result<(RawRecord<'a>, &'a [u8]), RecordError> {
         let ((kind, body), rest) = postcard::take_from_bytes::<(u8, &[u8])>(bytes)?;
         if body.len() > RECORD_LEN_MAX {
@@ -28,7 +23,8 @@ impl<'a> RawRecord<'a> {
 
     /// Its wire form.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(&(self.kind, Bytes(self.body))).expect("plain data")
+        let head = postcard::to_stdvec(&(self.kind, self.body.len())).expect("plain data");
+        [&head, self.body].concat()
     }
 }
 
@@ -41,46 +37,11 @@ pub enum RecordError {
     /// The encoding is invalid.
     #[error("record is malformed")]
     Malformed,
-    /// A signed statement inside cannot be read.
-    #[error("statement in record: {0}")]
-    Signed(SignedError),
-    /// A path inside cannot be read.
-    #[error("path in record: {0}")]
-    Path(#[from] PathRecordError),
 }
 
 impl From<postcard::Error> for RecordError {
     fn from(_: postcard::Error) -> RecordError {
         RecordError::Malformed
-    }
-}
-
-/// Why a path record is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum PathRecordError {
-    /// The encoding is invalid.
-    #[error("malformed")]
-    Form,
-    /// A store path name is invalid.
-    #[error("not a store path")]
-    StorePath,
-    /// The NAR size is 0.
-    #[error("nar size is 0")]
-    NarSize,
-    /// Not a content address.
-    #[error("not a content address")]
-    ContentAddress,
-    /// Not a signature.
-    #[error("not a signature")]
-    Signature,
-}
-
-/// Serialises as bytes, not as a sequence of numbers.
-struct Bytes<'a>(&'a [u8]);
-
-impl Serialize for Bytes<'_> {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(self.0)
     }
 }
 

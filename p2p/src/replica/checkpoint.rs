@@ -12,7 +12,7 @@ impl<L: Log> Replica<L> {
     ///
     /// The next scan happens after the log grows by half or nears the limit, and from there after
     /// each eighth. This keeps scanning within a few times the cost of writing.
-    pub(super) fn compact(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    pub(super) fn compact(&mut self, now: Millis) {
         if self.unexamined_bytes < self.examine_after {
             return;
         }
@@ -21,27 +21,24 @@ impl<L: Log> Replica<L> {
             Ok(live) => live,
             Err(error) => {
                 self.repair.suspect(error.node, error.seq);
-                actions.push(Action::LogFailed(error));
+                self.actions.push(Action::LogFailed(error));
                 return;
             }
         };
-        let (kept, all) = (live.record_bytes(), live.log_bytes);
-        let is_worth_it = match self.is_near_end(all) {
+        let kept: usize = live.records.iter().map(|live| live.encoded.len()).sum();
+        let all = live.log_bytes;
+        let is_worth_it = match all as u64 >= self.near_end() {
             true => kept <= all / 8 * 7,
             false => kept <= all / 2,
         };
         self.examine_after = self.growth_to_examine(all);
         if is_worth_it {
             self.examine_after = self.growth_to_examine(kept).max(self.examine_after);
-            self.write_checkpoint(now, &live, actions);
+            self.write_checkpoint(now, &live);
         }
     }
 
-    /// Whether a log of this length is close to refusing ordinary records.
-    fn is_near_end(&self, log_bytes: usize) -> bool {
-        log_bytes as u64 >= self.near_end()
-    }
-
+    /// The length from which a log is close to refusing ordinary records.
     fn near_end(&self) -> u64 {
         self.log_len_max / 4 * 3
     }
@@ -57,7 +54,7 @@ impl<L: Log> Replica<L> {
 
     /// Writes a checkpoint. It is not gossiped: it adds nothing for peers that are up to date, and
     /// the others fetch it.
-    fn write_checkpoint(&mut self, now: Millis, live: &Live, actions: &mut Vec<Action>) {
+    fn write_checkpoint(&mut self, now: Millis, live: &Live) {
         let bodies = self.bodies(live);
         let parts = match u32::try_from(bodies.len()) {
             Ok(parts) if parts <= PARTS_MAX => parts,
@@ -67,7 +64,7 @@ impl<L: Log> Replica<L> {
             let place = self.next_place(now);
             let segment = Segment::checkpoint(&self.identity, place, (part, parts), body);
             let segment = segment.expect("the body is of records and fits");
-            if !self.take_own(now, &segment, actions) {
+            if !self.take_own(now, &segment) {
                 // A partial checkpoint is ignored, and the next checkpoint starts over.
                 return;
             }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::Replica;
-use crate::directory::Directory;
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{TipHint, tips_in};
@@ -20,76 +19,44 @@ pub struct Lag {
     pub lacks: u64,
 }
 
-/// Lag state per connected peer.
-#[derive(Debug, Default)]
-pub(super) struct Lags {
-    peers: BTreeMap<NodeId, Known>,
-}
+/// Lag state per peer. It is reset at the start of each comparison.
+pub(super) type Lags = BTreeMap<NodeId, Known>;
 
 #[derive(Debug, Default)]
-struct Known {
+pub(super) struct Known {
     /// Ends of logs that were beyond this node's; at most [`ENDS_MAX`].
     ends: BTreeMap<NodeId, u64>,
-    lacks: u64,
-}
-
-impl Lags {
-    pub(super) fn peer_down(&mut self, peer: NodeId) {
-        self.peers.remove(&peer);
-    }
-
-    /// Resets a peer's state at the start of a comparison.
-    pub(super) fn compared(&mut self, peer: NodeId) {
-        self.peers.insert(peer, Known::default());
-    }
-
-    /// A peer has this segment, or one after it.
-    pub(super) fn has(&mut self, peer: NodeId, author: NodeId, seq: u64) {
-        let Some(known) = self.peers.get_mut(&peer) else {
-            return;
-        };
-        if known.ends.len() < ENDS_MAX || known.ends.contains_key(&author) {
-            let end = known.ends.entry(author).or_default();
-            *end = seq.max(*end);
-        }
-    }
-
-    fn lacks(&mut self, peer: NodeId, segments: u64) {
-        if let Some(known) = self.peers.get_mut(&peer) {
-            known.lacks = known.lacks.saturating_add(segments);
-        }
-    }
-
-    pub(super) fn fetched(&mut self, peer: NodeId, segments: u64) {
-        if let Some(known) = self.peers.get_mut(&peer) {
-            known.lacks = known.lacks.saturating_sub(segments);
-        }
-    }
-
-    fn of(&self, peer: NodeId, directory: &Directory) -> Option<Lag> {
-        let known = self.peers.get(&peer)?;
-        let ends = known.ends.iter();
-        let behind = ends.map(|(author, seq)| seq.saturating_sub(directory.seq(*author)));
-        Some(Lag {
-            behind: behind.fold(0, u64::saturating_add),
-            lacks: known.lacks,
-        })
-    }
+    pub(super) lacks: u64,
 }
 
 impl<L: Log> Replica<L> {
     /// How far apart this node and a connected peer are; `None` as long as they have not compared.
     pub fn lag(&self, peer: NodeId) -> Option<Lag> {
-        self.lags.of(peer, &self.directory)
+        let known = self.lags.get(&peer)?;
+        let ends = known.ends.iter();
+        let behind = ends.map(|(author, seq)| seq.saturating_sub(self.directory.seq(*author)));
+        Some(Lag {
+            behind: behind.fold(0, u64::saturating_add),
+            lacks: known.lacks,
+        })
     }
 
     /// Whether this node has all segments that some connected peer had at their last comparison.
     pub fn has_all_of_a_peer(&self) -> bool {
-        let mut peers = self.lags.peers.keys();
-        peers.any(|peer| {
-            let behind = self.lags.of(*peer, &self.directory).map(|lag| lag.behind);
-            behind == Some(0) && !self.sync.is_asking(peer)
+        self.lags.keys().any(|peer| {
+            let behind = self.lag(*peer).map(|lag| lag.behind);
+            behind == Some(0) && !self.sync.sessions.contains_key(peer)
         })
+    }
+
+    /// Records that a peer has this segment, or one after it.
+    pub(super) fn note_end(&mut self, peer: NodeId, author: NodeId, seq: u64) {
+        if let Some(known) = self.lags.get_mut(&peer)
+            && (known.ends.len() < ENDS_MAX || known.ends.contains_key(&author))
+        {
+            let end = known.ends.entry(author).or_default();
+            *end = seq.max(*end);
+        }
     }
 
     /// Records a peer's log tips, which must be complete for `buckets`.
@@ -100,10 +67,12 @@ impl<L: Log> Replica<L> {
             let end = theirs.get(&tip.node).copied().unwrap_or(0);
             tip.seq.saturating_sub(end)
         });
-        self.lags.lacks(peer, lacks.fold(0, u64::saturating_add));
+        if let Some(known) = self.lags.get_mut(&peer) {
+            known.lacks = lacks.fold(known.lacks, u64::saturating_add);
+        }
         for (author, seq) in theirs {
             if seq > self.directory.seq(author) {
-                self.lags.has(peer, author, seq);
+                self.note_end(peer, author, seq);
             }
         }
     }

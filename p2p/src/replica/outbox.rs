@@ -13,27 +13,19 @@ use crate::time::Millis;
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     records: VecDeque<Vec<u8>>,
-    bytes: usize,
+    pub(super) bytes: usize,
     first_at: Millis,
     last_at: Millis,
     /// Delays writes after a log failure.
-    paused_until: Option<Millis>,
+    paused_until: Millis,
 }
 
 impl Outbox {
-    pub(super) fn is_empty(&self) -> bool {
-        self.records.is_empty()
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Queues a record. Returns it if it cannot be encoded or the outbox is full.
-    pub(super) fn push(&mut self, now: Millis, record: Record) -> Result<(), Box<Record>> {
+    /// Queues a record. Returns false if it cannot be encoded or the outbox is full.
+    pub(super) fn push(&mut self, now: Millis, record: &Record) -> bool {
         let encoded = match record.encode() {
             Ok(encoded) if self.bytes + encoded.len() <= WAITING_BYTES_MAX => encoded,
-            Ok(_) | Err(_) => return Err(Box::new(record)),
+            Ok(_) | Err(_) => return false,
         };
         if self.records.is_empty() {
             self.first_at = now;
@@ -41,21 +33,18 @@ impl Outbox {
         self.last_at = now;
         self.bytes += encoded.len();
         self.records.push_back(encoded);
-        Ok(())
+        true
     }
 
     /// When to write: as soon as a segment is full, or nothing came for a while, or the first
     /// record has waited long enough.
     pub(super) fn due_at(&self) -> Option<Millis> {
-        if self.records.is_empty() {
-            return None;
-        }
         let quiet = self.last_at.plus(QUIET);
         let due = match self.bytes >= FLUSH_BYTES {
             true => self.first_at,
             false => quiet.min(self.first_at.plus(DELAY_MAX)),
         };
-        Some(self.paused_until.map_or(due, |until| until.max(due)))
+        (!self.records.is_empty()).then_some(due.max(self.paused_until))
     }
 
     /// The next segment's worth of records, end to end, and how many they are.
@@ -76,23 +65,26 @@ impl Outbox {
         let gone: usize = self.records.drain(..count).map(|record| record.len()).sum();
         self.bytes -= gone;
         self.first_at = now;
-        self.paused_until = None;
-    }
-
-    fn pause(&mut self, now: Millis) {
-        self.paused_until = Some(now.plus(PAUSE));
+        self.paused_until = Millis(0);
     }
 }
 
 impl<L: Log> Replica<L> {
     /// Writes the due records.
-    pub(super) fn flush(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    pub(super) fn flush(&mut self, now: Millis) {
         while self.outbox.due_at().is_some_and(|at| at <= now) {
             self.introduce(now);
             let (body, count) = self.outbox.next_body();
-            if count == 0 || !self.write(now, &body, actions) {
+            if count == 0 {
                 return;
             }
+            let segment = Segment::append(&self.identity, self.next_place(now), &body);
+            let segment = segment.expect("the body is of records and fits");
+            if !self.take_own(now, &segment) {
+                self.outbox.paused_until = now.plus(PAUSE);
+                return;
+            }
+            self.actions.push(Action::Publish(segment.bytes().clone()));
             self.outbox.remove(count, now);
         }
     }
@@ -111,22 +103,6 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn write(&mut self, now: Millis, body: &[u8], actions: &mut Vec<Action>) -> bool {
-        let place = self.next_place(now);
-        let segment = Segment::append(&self.identity, place, body);
-        let segment = segment.expect("the body is of records and fits");
-        match self.take_own(now, &segment, actions) {
-            true => {
-                actions.push(Action::Publish(segment.bytes().clone()));
-                true
-            }
-            false => {
-                self.outbox.pause(now);
-                false
-            }
-        }
-    }
-
     /// The position of this node's next segment.
     pub(super) fn next_place(&self, now: Millis) -> Place {
         let tip = self.directory.tip(self.me);
@@ -139,32 +115,20 @@ impl<L: Log> Replica<L> {
     }
 
     /// Stores and folds a segment of this node. Returns false on failure.
-    pub(super) fn take_own(
-        &mut self,
-        now: Millis,
-        segment: &Segment,
-        actions: &mut Vec<Action>,
-    ) -> bool {
-        match self.take(segment, actions) {
+    pub(super) fn take_own(&mut self, now: Millis, segment: &Segment) -> bool {
+        match self.take(segment) {
             Ok(()) => {
                 if !self.has_written {
                     self.has_written = true;
                     self.sync.ask_all(now);
                 }
                 self.unexamined_bytes += segment.bytes().len();
-                true
+                return true;
             }
-            Err(super::Refused::Log(error)) => {
-                actions.push(Action::LogFailed(error));
-                false
-            }
-            Err(refused) => {
-                let node = self.me;
-                let why = format!("own segment: {refused}");
-                actions.push(Action::Misbehaved { node, why });
-                false
-            }
+            Err(super::Refused::Log(error)) => self.actions.push(Action::LogFailed(error)),
+            Err(refused) => self.blame(self.me, format!("own segment: {refused}")),
         }
+        false
     }
 }
 

@@ -26,6 +26,7 @@ use bytes::Bytes;
 
 use super::sync::{SESSIONS_MAX, Session, Step};
 use super::{Action, Replica};
+use crate::directory::LogTip;
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{Ask, Range};
@@ -95,9 +96,8 @@ struct Wrong {
 /// A walk through all logs.
 #[derive(Debug)]
 struct Verification {
-    /// Logs to come.
-    rest: Vec<NodeId>,
-    at: Option<Position>,
+    /// The logs left to verify. The last is in progress.
+    rest: Vec<Position>,
     next_step: Millis,
 }
 
@@ -159,7 +159,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// Runs due repair work.
-    pub(super) fn repair(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    pub(super) fn repair(&mut self, now: Millis) {
         let repair = &mut self.repair;
         repair.compare_at.get_or_insert(now.plus(COMPARE_FIRST));
         let verify_at = *repair.verify_at.get_or_insert(now.plus(VERIFY_EVERY));
@@ -170,15 +170,18 @@ impl<L: Log> Replica<L> {
             self.begin_verification(now);
         }
         self.verify_on(now);
-        self.look_into_suspicion(now, actions);
+        self.look_into_suspicion(now);
     }
 
     fn begin_verification(&mut self, now: Millis) {
         self.repair.verify_at = Some(now.plus(VERIFY_EVERY));
-        let tips = self.directory.tips();
+        let start = |tip: &LogTip| Position {
+            node: tip.node,
+            seq: 0,
+            prev: None,
+        };
         self.repair.verification.get_or_insert(Verification {
-            rest: tips.iter().map(|tip| tip.node).collect(),
-            at: None,
+            rest: self.directory.tips().iter().map(start).collect(),
             next_step: now,
         });
     }
@@ -190,13 +193,13 @@ impl<L: Log> Replica<L> {
             return;
         };
         for _ in 0..SEGMENTS_PER_STEP {
-            let Some(mut at) = walk.next() else {
+            let Some(mut at) = walk.rest.pop() else {
                 self.repair.done.verified += 1;
                 return;
             };
             self.verify_one(&mut at);
             let more = at.seq <= self.directory.seq(at.node);
-            walk.at = more.then_some(at);
+            walk.rest.extend(more.then_some(at));
         }
         walk.next_step = now.plus(STEP_PAUSE);
         self.repair.verification = Some(walk);
@@ -222,15 +225,14 @@ impl<L: Log> Replica<L> {
 
     /// The id of a segment, if its author signed it and it follows `prev`.
     fn intact(&self, node: NodeId, seq: u64, prev: Option<SegmentId>) -> Option<SegmentId> {
-        let bytes = self.log.read(node, seq).ok()??;
-        let segment = Segment::decode(bytes).ok()?;
+        let segment = self.log.segment(node, seq).ok()??;
         let head = segment.head();
         let fits = (head.node, head.seq) == (node, seq) && prev.is_none_or(|id| head.prev == id);
         (fits && segment.verify().is_ok()).then(|| segment.id())
     }
 
     /// Requests damaged segments from a peer, if that is due and a session is free.
-    pub(super) fn start_mending(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    pub(super) fn start_mending(&mut self, now: Millis) {
         let directory = &self.directory;
         // Segments past the folded tip are fetched by the normal sync.
         self.repair.damaged.retain(|(node, seq)| {
@@ -254,27 +256,15 @@ impl<L: Log> Replica<L> {
             to: *seq,
         });
         let ranges = ranges.collect();
-        let session = Session::begin(Step::Mend);
-        self.ask(now, peer, session, Ask::Pull { ranges }, actions);
+        self.ask(now, Session::with(peer), Step::Mend, Ask::Pull { ranges });
     }
 
     /// Replaces damaged segments with a peer's copies.
-    pub(super) fn receive_mended(
-        &mut self,
-        from: NodeId,
-        segments: Vec<Bytes>,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn receive_mended(&mut self, from: NodeId, segments: Vec<Bytes>) {
         for bytes in segments {
-            let segment = Segment::decode(bytes);
-            let segment = segment.and_then(|segment| segment.verify().map(|()| segment));
-            let segment = match segment {
+            let segment = match Segment::verified(bytes) {
                 Ok(segment) => segment,
-                Err(error) => {
-                    let why = format!("segment for repair: {error}");
-                    actions.push(Action::Misbehaved { node: from, why });
-                    return;
-                }
+                Err(error) => return self.blame(from, format!("segment for repair: {error}")),
             };
             let place = (segment.head().node, segment.head().seq);
             let wanted = self.repair.damaged.contains(&place);
@@ -288,7 +278,7 @@ impl<L: Log> Replica<L> {
                     // Request any remaining segments immediately.
                     self.repair.mend_at = Millis(0);
                 }
-                Err(error) => actions.push(Action::LogFailed(error)),
+                Err(error) => self.actions.push(Action::LogFailed(error)),
             }
         }
     }
@@ -299,23 +289,9 @@ impl<L: Log> Replica<L> {
         if seq == tip.seq {
             return Some(tip.id);
         }
-        let next = self.log.read(node, seq + 1).ok()??;
-        let next = Segment::decode(next).ok()?;
+        let next = self.log.segment(node, seq + 1).ok()??;
         next.verify().ok()?;
         Some(next.head().prev)
-    }
-}
-
-impl Verification {
-    /// Takes the next position, if any.
-    fn next(&mut self) -> Option<Position> {
-        let first_of = |node| Position {
-            node,
-            seq: 0,
-            prev: None,
-        };
-        let Verification { at, rest, .. } = self;
-        at.take().or_else(|| rest.pop().map(first_of))
     }
 }
 

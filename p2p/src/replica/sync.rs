@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::lag::Known;
 use super::{Action, Replica};
 use crate::ids::NodeId;
 use crate::log::Log;
@@ -13,7 +14,7 @@ use crate::reconcile::{ANSWER_LEN_MAX, Answer, Ask, RANGES_MAX, Range, Summary, 
 use crate::time::Millis;
 
 /// Connected peers and their sync sessions.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Sync {
     peers: BTreeSet<NodeId>,
     /// Peers to be asked soon, and whether they may ask back.
@@ -27,33 +28,36 @@ pub(super) struct Sync {
     /// When a random peer is asked; `None` before the first event.
     next_round: Option<Millis>,
     random: u64,
-    has_asked: bool,
+    /// Whether a peer has reported its tip of this node's log.
+    pub(super) has_asked: bool,
     /// Whether a comparison came to its end.
-    has_caught_up: bool,
+    pub(super) has_caught_up: bool,
 }
 
 /// A sync with one peer, from hello to the last segment.
 #[derive(Debug)]
 pub(super) struct Session {
+    pub(super) peer: NodeId,
     /// The id of the in-flight request.
     id: u64,
     deadline: Millis,
-    pub(super) step: Step,
+    step: Step,
     /// The logs to fetch, each with the peer's last segment.
     wants: Vec<Want>,
-    learned: bool,
+    has_received: bool,
     /// Whether some logs were left to another session.
     left_over: bool,
 }
 
 impl Session {
-    pub(super) fn begin(step: Step) -> Session {
+    pub(super) fn with(peer: NodeId) -> Session {
         Session {
+            peer,
             id: 0,
             deadline: Millis(0),
-            step,
+            step: Step::Hello,
             wants: Vec::new(),
-            learned: false,
+            has_received: false,
             left_over: false,
         }
     }
@@ -90,16 +94,8 @@ struct Want {
 impl Sync {
     pub(super) fn new(seed: u64) -> Sync {
         Sync {
-            peers: BTreeSet::new(),
-            due: BTreeMap::new(),
-            retries: BTreeMap::new(),
-            unsent: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            next_id: 0,
-            next_round: None,
             random: seed,
-            has_asked: false,
-            has_caught_up: false,
+            ..Sync::default()
         }
     }
 
@@ -164,25 +160,6 @@ impl Sync {
         !self.peers.is_empty()
     }
 
-    /// Whether a peer has reported its tip of this node's log.
-    pub(super) fn has_asked(&self) -> bool {
-        self.has_asked
-    }
-
-    /// Whether a comparison came to its end.
-    pub(super) fn has_caught_up(&self) -> bool {
-        self.has_caught_up
-    }
-
-    pub(super) fn sessions(&self) -> usize {
-        self.sessions.len()
-    }
-
-    /// Whether a session with `peer` is active.
-    pub(super) fn is_asking(&self, peer: &NodeId) -> bool {
-        self.sessions.contains_key(peer)
-    }
-
     /// A peer that no session is held with.
     pub(super) fn free_peer(&mut self) -> Option<NodeId> {
         let free = self.peers.iter();
@@ -198,12 +175,10 @@ impl Sync {
         deadlines.chain(retries).chain(self.next_round).min()
     }
 
-    /// Whether another session than that with `peer` fetches the log of `node`.
-    fn is_claimed(&self, node: NodeId, peer: NodeId) -> bool {
-        let others = self.sessions.iter().filter(|(other, _)| **other != peer);
-        others
-            .flat_map(|(_, session)| &session.wants)
-            .any(|want| want.node == node)
+    /// Whether a waiting session fetches the log of `node`.
+    fn is_claimed(&self, node: NodeId) -> bool {
+        let mut wants = self.sessions.values().flat_map(|session| &session.wants);
+        wants.any(|want| want.node == node)
     }
 
     /// Drops sessions without an answer and chooses a peer when it is time.
@@ -213,14 +188,10 @@ impl Sync {
         if self.sessions.len() < led {
             self.ask_another(now);
         }
-        let due = &mut self.due;
-        self.retries.retain(|peer, at| {
-            let waits = *at > now;
-            if !waits {
-                due.entry(*peer).or_insert(true);
-            }
-            waits
-        });
+        for (peer, _) in self.retries.iter().filter(|(_, at)| **at <= now) {
+            self.due.entry(*peer).or_insert(true);
+        }
+        self.retries.retain(|_, at| *at > now);
         let due = self.next_round.is_some_and(|at| at <= now);
         if due && let Some(peer) = self.random_peer() {
             self.due.entry(peer).or_insert(true);
@@ -232,7 +203,7 @@ impl Sync {
         }
     }
 
-    /// Brings the next random round forward after a failure. A random choice avoids favouring the
+    /// Moves the next random round forward after a failure. A random choice avoids favouring the
     /// silent peer or the lowest id.
     fn ask_another(&mut self, now: Millis) {
         let soon = now.plus(AFTER_FAILURE);
@@ -257,53 +228,37 @@ impl Sync {
 
 impl<L: Log> Replica<L> {
     /// Starts due sessions, up to the limit.
-    pub(super) fn start_sessions(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    pub(super) fn start_sessions(&mut self, now: Millis) {
         self.sync.tick(now);
-        self.start_mending(now, actions);
+        self.start_mending(now);
         while self.sync.sessions.len() < SESSIONS_MAX {
-            let sessions = &self.sync.sessions;
-            let free = self
-                .sync
-                .due
-                .keys()
-                .find(|peer| !sessions.contains_key(peer));
-            let Some(peer) = free.copied() else {
+            let is_free = |peer: &&NodeId| !self.sync.sessions.contains_key(peer);
+            let Some(&peer) = self.sync.due.keys().find(is_free) else {
                 return;
             };
             let ask_back = self.sync.due.remove(&peer).unwrap_or(false);
-            let summary = Summary::of(&self.directory.tips()).all;
-            let session = Session::begin(Step::Hello);
-            let ask = Ask::Hello { summary, ask_back };
-            self.ask(now, peer, session, ask, actions);
+            let summary = self.summary().all;
+            let hello = Ask::Hello { summary, ask_back };
+            self.ask(now, Session::with(peer), Step::Hello, hello);
         }
     }
 
-    pub(super) fn ask(
-        &mut self,
-        now: Millis,
-        to: NodeId,
-        mut session: Session,
-        ask: Ask,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn summary(&self) -> Summary {
+        Summary::of(&self.directory.tips())
+    }
+
+    pub(super) fn ask(&mut self, now: Millis, mut session: Session, step: Step, ask: Ask) {
         self.sync.next_id += 1;
-        let id = self.sync.next_id;
+        let (to, id) = (session.peer, self.sync.next_id);
         session.id = id;
+        session.step = step;
         session.deadline = now.plus(ANSWER_TIMEOUT);
         self.sync.sessions.insert(to, session);
         let bytes = ask.encode();
-        actions.push(Action::Request { to, id, bytes });
+        self.actions.push(Action::Request { to, id, bytes });
     }
 
-    /// Answers a peer.
-    pub(super) fn answer(
-        &mut self,
-        now: Millis,
-        from: NodeId,
-        id: u64,
-        bytes: &[u8],
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn answer(&mut self, now: Millis, from: NodeId, id: u64, bytes: &[u8]) {
         let answer = match Ask::decode(bytes) {
             Ok(Ask::Hello { summary, ask_back }) => self.answer_hello(from, summary, ask_back),
             Ok(Ask::Tips { buckets }) => {
@@ -311,37 +266,38 @@ impl<L: Log> Replica<L> {
                 Answer::Tips { tips, left }
             }
             Ok(Ask::Pull { ranges }) => {
-                let answer = self.answer_pull(&ranges, actions);
-                if let Answer::Segments(segments) = &answer {
-                    self.lags.fetched(from, segments.len() as u64);
+                let segments = self.read_ranges(&ranges);
+                if let Some(known) = self.lags.get_mut(&from) {
+                    known.lacks = known.lacks.saturating_sub(segments.len() as u64);
                 }
-                answer
+                Answer::Segments(segments)
             }
             Ok(Ask::Shards {
                 summary,
                 terms,
                 first,
-            }) => self.answer_shards(now, (summary, terms), first),
+            }) => {
+                let may = self.may_compare(now, summary, terms);
+                Answer::Shards(may.then(|| self.digests_from(first)))
+            }
             Err(error) => {
-                let why = format!("request: {error}");
-                actions.push(Action::Misbehaved { node: from, why });
+                self.blame(from, format!("request: {error}"));
                 let bytes = Bytes::new();
-                actions.push(Action::Respond { id, bytes });
-                return;
+                return self.actions.push(Action::Respond { id, bytes });
             }
         };
         let bytes = answer.encode();
-        actions.push(Action::Respond { id, bytes });
+        self.actions.push(Action::Respond { id, bytes });
     }
 
     fn answer_hello(&mut self, from: NodeId, summary: u64, ask_back: bool) -> Answer {
-        let mine = Summary::of(&self.directory.tips());
+        let mine = self.summary();
         let differs = mine.all != summary;
         if differs && ask_back {
             self.sync.ask_back(from);
         }
         if !differs {
-            self.lags.compared(from);
+            self.lags.insert(from, Known::default());
             self.sync.has_caught_up = true;
         }
         Answer::Hello {
@@ -350,7 +306,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn answer_pull(&mut self, ranges: &[Range], actions: &mut Vec<Action>) -> Answer {
+    /// The requested segments, as many as fit a response.
+    fn read_ranges(&mut self, ranges: &[Range]) -> Vec<Bytes> {
         let mut segments = Vec::new();
         let mut room = ANSWER_LEN_MAX - ANSWER_HEAD_MAX;
         for range in ranges {
@@ -359,41 +316,33 @@ impl<L: Log> Replica<L> {
             for seq in from..=to {
                 let bytes = match self.log.read(range.node, seq) {
                     Ok(Some(bytes)) => bytes,
-                    Ok(None) => {
+                    failed => {
                         self.repair.suspect(range.node, seq);
-                        break;
-                    }
-                    Err(error) => {
-                        self.repair.suspect(range.node, seq);
-                        actions.push(Action::LogFailed(error));
+                        self.actions.extend(failed.err().map(Action::LogFailed));
                         break;
                     }
                 };
                 let Some(left) = room.checked_sub(bytes.len() + SEGMENT_HEAD_MAX) else {
-                    return Answer::Segments(segments);
+                    return segments;
                 };
                 room = left;
                 segments.push(bytes);
             }
         }
-        Answer::Segments(segments)
+        segments
     }
 
     /// Handles a response and sends the next request, if any.
-    pub(super) fn learn(
+    pub(super) fn receive_response(
         &mut self,
         now: Millis,
         from: NodeId,
         id: u64,
         bytes: Option<Bytes>,
-        actions: &mut Vec<Action>,
     ) {
-        let known = self.sync.sessions.get(&from);
-        if known.is_none_or(|session| session.id != id) {
-            return;
-        }
-        let Some(session) = self.sync.sessions.remove(&from) else {
-            return;
+        let mut session = match self.sync.sessions.entry(from) {
+            Entry::Occupied(session) if session.get().id == id => session.remove(),
+            Entry::Occupied(_) | Entry::Vacant(_) => return,
         };
         let Some(bytes) = bytes.filter(|bytes| !bytes.is_empty()) else {
             self.sync.failed(now, from);
@@ -402,83 +351,46 @@ impl<L: Log> Replica<L> {
         };
         match (session.step, Answer::decode(&bytes)) {
             (Step::Hello, Ok(Answer::Hello { yours, buckets })) => {
-                self.receive_hello(now, from, session, (yours, buckets), actions);
+                self.receive_own_log(now, yours);
+                self.sync.has_asked = true;
+                self.lags.insert(from, Known::default());
+                match buckets.map(|theirs| self.summary().differing(&theirs)) {
+                    None => {
+                        self.sync.has_caught_up = true;
+                        self.compare_on(now, session);
+                    }
+                    Some(0) => {}
+                    Some(buckets) => self.ask_tips(now, session, buckets),
+                }
             }
             (Step::Tips { buckets }, Ok(Answer::Tips { tips, left })) => {
                 // Only buckets that were requested and not deferred are complete.
-                self.note_tips(from, &tips, buckets & !left);
+                let (complete, deferred) = (buckets & !left, buckets & left);
+                self.note_tips(from, &tips, complete);
+                let wants = tips.iter().filter_map(|tip| self.want(now, tip));
+                session.wants.extend(wants);
                 // A peer that defers every bucket would hold the session for ever.
-                let left = if buckets & !left == 0 {
-                    0
-                } else {
-                    buckets & left
-                };
-                self.receive_tips(now, from, session, (tips, left), actions);
+                match complete != 0 && deferred != 0 && session.wants.len() < WANTS_MAX {
+                    true => self.ask_tips(now, session, deferred),
+                    false => self.pull(now, session),
+                }
             }
             (Step::Pull { first_next }, Ok(Answer::Segments(segments))) => {
-                self.receive_segments(now, from, session, (first_next, segments), actions);
+                self.receive_pulled(now, session, first_next, segments);
             }
             (Step::Shards { summary, first }, Ok(Answer::Shards(theirs))) => {
-                let step = (summary, first);
-                self.receive_shards(now, from, session, step, theirs, actions);
+                if let Some(theirs) = theirs.filter(|_| self.summary().all == summary) {
+                    self.receive_shards(now, session, first, theirs);
+                }
             }
-            (Step::Mend, Ok(Answer::Segments(segments))) => {
-                self.receive_mended(from, segments, actions);
-            }
-            (_, Ok(_)) => {
-                let why = "answer to another question".to_owned();
-                actions.push(Action::Misbehaved { node: from, why });
-            }
-            (_, Err(error)) => {
-                let why = format!("answer: {error}");
-                actions.push(Action::Misbehaved { node: from, why });
-            }
+            (Step::Mend, Ok(Answer::Segments(segments))) => self.receive_mended(from, segments),
+            (_, Ok(_)) => self.blame(from, "answer to another question".to_owned()),
+            (_, Err(error)) => self.blame(from, format!("answer: {error}")),
         }
     }
 
-    fn receive_hello(
-        &mut self,
-        now: Millis,
-        from: NodeId,
-        session: Session,
-        (yours, buckets): (u64, Option<Vec<u64>>),
-        actions: &mut Vec<Action>,
-    ) {
-        self.receive_own_log(now, yours);
-        self.sync.has_asked = true;
-        self.lags.compared(from);
-        let Some(theirs) = buckets else {
-            self.sync.has_caught_up = true;
-            self.compare_on(now, from, session, actions);
-            return;
-        };
-        let mine = Summary::of(&self.directory.tips());
-        let buckets = mine.differing(&theirs);
-        if buckets != 0 {
-            let session = Session {
-                step: Step::Tips { buckets },
-                ..session
-            };
-            self.ask(now, from, session, Ask::Tips { buckets }, actions);
-        }
-    }
-
-    fn receive_tips(
-        &mut self,
-        now: Millis,
-        from: NodeId,
-        mut session: Session,
-        (tips, left): (Vec<TipHint>, u64),
-        actions: &mut Vec<Action>,
-    ) {
-        let wants = tips.iter().filter_map(|tip| self.want(now, tip));
-        session.wants.extend(wants);
-        if left != 0 && session.wants.len() < WANTS_MAX {
-            session.step = Step::Tips { buckets: left };
-            self.ask(now, from, session, Ask::Tips { buckets: left }, actions);
-        } else {
-            self.pull(now, from, session, actions);
-        }
+    fn ask_tips(&mut self, now: Millis, session: Session, buckets: u64) {
+        self.ask(now, session, Step::Tips { buckets }, Ask::Tips { buckets });
     }
 
     /// The segments to fetch, given a peer's tip.
@@ -498,30 +410,25 @@ impl<L: Log> Replica<L> {
     }
 
     /// Asks for the next segments, or ends the session.
-    fn pull(&mut self, now: Millis, from: NodeId, mut session: Session, actions: &mut Vec<Action>) {
-        let directory = &self.directory;
-        session
-            .wants
-            .retain(|want| want.contradicts || directory.next_wanted(want.node) <= want.to);
+    fn pull(&mut self, now: Millis, mut session: Session) {
+        let wants = &mut session.wants;
+        wants.retain(|want| want.contradicts || self.directory.next_wanted(want.node) <= want.to);
         // Logs that another session is fetching are rechecked in the next sync.
-        let sync = &self.sync;
-        let wanted = session.wants.len();
-        session
-            .wants
-            .retain(|want| !sync.is_claimed(want.node, from));
-        session.left_over |= session.wants.len() < wanted;
-        let Some(first) = session.wants.first() else {
+        let wanted = wants.len();
+        wants.retain(|want| !self.sync.is_claimed(want.node));
+        session.left_over |= wants.len() < wanted;
+        let Some(first) = wants.first() else {
             self.sync.has_caught_up |= !session.left_over;
-            if session.learned {
-                self.sync.ask_back(from);
+            if session.has_received {
+                self.sync.ask_back(session.peer);
             }
             return;
         };
         let first_next = self.directory.next_wanted(first.node);
         let ranges = session.wants.iter().take(RANGES_MAX);
         let ranges = ranges.map(|want| self.range(want)).collect();
-        session.step = Step::Pull { first_next };
-        self.ask(now, from, session, Ask::Pull { ranges }, actions);
+        let step = Step::Pull { first_next };
+        self.ask(now, session, step, Ask::Pull { ranges });
     }
 
     fn range(&self, want: &Want) -> Range {
@@ -533,17 +440,11 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn receive_segments(
-        &mut self,
-        now: Millis,
-        from: NodeId,
-        mut session: Session,
-        (first_next, segments): (u64, Vec<Bytes>),
-        actions: &mut Vec<Action>,
-    ) {
-        for bytes in segments {
-            let outcome = self.receive(now, from, bytes, actions);
-            session.learned |= outcome.is_ok();
+    /// `next` is the segment of the first want that the request began with.
+    fn receive_pulled(&mut self, now: Millis, mut session: Session, next: u64, all: Vec<Bytes>) {
+        for bytes in all {
+            let outcome = self.receive(now, session.peer, bytes);
+            session.has_received |= outcome.is_ok();
             if outcome.is_err_and(|refused| refused.is_misbehaviour()) {
                 return;
             }
@@ -551,11 +452,10 @@ impl<L: Log> Replica<L> {
         // A conflicting segment is requested only once.
         session.wants.retain(|want| !want.contradicts);
         let first = session.wants.first();
-        let stuck = first.is_some_and(|want| self.directory.next_wanted(want.node) == first_next);
-        if stuck {
+        if first.is_some_and(|want| self.directory.next_wanted(want.node) == next) {
             session.wants.remove(0);
         }
-        self.pull(now, from, session, actions);
+        self.pull(now, session);
     }
 }
 

@@ -6,17 +6,17 @@ use crate::directory::Directory;
 use crate::ids::NodeId;
 use crate::segment::Segment;
 
-/// Verified segments that cannot be folded yet, with their senders.
+/// Verified segments that cannot be folded yet.
 ///
 /// At the byte limit, all segments are dropped and fetched again later.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    segments: BTreeMap<(NodeId, u64), (NodeId, Segment)>,
-    bytes: usize,
+    segments: BTreeMap<(NodeId, u64), Segment>,
+    pub(super) bytes: usize,
 }
 
 impl Waiting {
-    pub(super) fn add(&mut self, from: NodeId, segment: Segment) {
+    pub(super) fn add(&mut self, segment: Segment) {
         let key = (segment.head().node, segment.head().seq);
         let len = segment.bytes().len();
         if self.segments.contains_key(&key) {
@@ -27,28 +27,20 @@ impl Waiting {
             *self = Waiting::default();
         }
         self.bytes += len;
-        self.segments.insert(key, (from, segment));
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.segments.insert(key, segment);
     }
 
     /// Takes the segments that may fit now, at most one per log. Drops obsolete segments.
-    pub(super) fn take_fitting(&mut self, directory: &Directory) -> Vec<(NodeId, Segment)> {
-        let segments = std::mem::take(&mut self.segments);
+    pub(super) fn take_fitting(&mut self, directory: &Directory) -> Vec<Segment> {
         let mut fitting = Vec::new();
-        for ((node, seq), waiting) in segments {
+        self.segments.retain(|&(node, seq), segment| {
             let next = directory.next_wanted(node);
-            if seq > next {
-                self.segments.insert((node, seq), waiting);
-                continue;
+            if seq <= next {
+                self.bytes -= segment.bytes().len();
+                fitting.extend((seq == next).then(|| segment.clone()));
             }
-            self.bytes -= waiting.1.bytes().len();
-            if seq == next {
-                fitting.push(waiting);
-            }
-        }
+            seq > next
+        });
         fitting
     }
 }

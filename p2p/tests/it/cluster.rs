@@ -66,6 +66,11 @@ impl Cluster {
         Signed::new(certificate, &self.key)
     }
 
+    /// The certificate of node `number`, with all scopes, as a record.
+    pub(crate) fn member(&self, number: u8) -> Record {
+        Record::Member(self.certificate(number, Scopes::all()))
+    }
+
     pub(crate) fn revocation(&self, node: NodeId, upto_seq: u64) -> Record {
         let cluster = self.genesis.cluster_id();
         let at = UnixTime(1_800_000_000);
@@ -215,8 +220,7 @@ impl Cluster {
     /// A log that begins with the certificate of node `number`, who may write everything.
     pub(crate) fn writer(&self, number: u8) -> Writer {
         let mut writer = self.newcomer(number);
-        let certificate = self.certificate(number, Scopes::all());
-        writer.append(&[Record::Member(certificate)]);
+        writer.append(&[self.member(number)]);
         writer
     }
 
@@ -236,10 +240,13 @@ impl Cluster {
     }
 }
 
+pub(crate) fn node(number: u8) -> NodeId {
+    Cluster::identity(number).node_id()
+}
+
 pub(crate) fn path_hash(number: u32) -> StorePathHash {
-    let mut bytes = [0; 20];
-    bytes.copy_from_slice(&blake3::hash(&number.to_le_bytes()).as_bytes()[..20]);
-    StorePathHash::from_bytes(bytes)
+    let hash = blake3::hash(&number.to_le_bytes());
+    StorePathHash::from_bytes(*hash.as_bytes().first_chunk().unwrap())
 }
 
 pub(crate) fn tag(number: u32) -> NarTag {
@@ -247,7 +254,11 @@ pub(crate) fn tag(number: u32) -> NarTag {
 }
 
 pub(crate) fn del(dots: Vec<Dot>) -> Record {
-    let reason = DelReason::Removed;
+    del_for(&dots, DelReason::Removed)
+}
+
+pub(crate) fn del_for(dots: &[Dot], reason: DelReason) -> Record {
+    let dots = dots.to_vec();
     Record::Del(Del { dots, reason })
 }
 

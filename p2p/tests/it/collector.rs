@@ -91,7 +91,7 @@ type Set = u8;
 /// A version's keeper, number and random suffix.
 type Version = (u8, u64, u8);
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     /// The packs that are there.
     packs: Set,
@@ -138,7 +138,7 @@ struct Writing {
 /// A snapshot of references and versions.
 type Seen = (BTreeSet<(u8, Set)>, BTreeMap<Version, Condemnations>);
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Collecting {
     /// `None` after a crash.
     machine: Option<Collector>,
@@ -161,12 +161,8 @@ enum Action {
         name: u8,
         answered: bool,
     },
-    /// A writer chooses packs for a record.
-    Refer {
-        writer: usize,
-        record: u8,
-        packs: Set,
-    },
+    /// A writer, a record, and the packs that it chooses for the record.
+    Refer(usize, u8, Set),
     Writer(usize),
     GiveUp(usize),
     /// A collector condemns these packs.
@@ -487,11 +483,7 @@ impl Bucket {
                 state.late.extend(members(left).map(Request::Delete));
                 state.deleted |= left;
             }
-            Collector::Idle(_)
-            | Collector::Look(_)
-            | Collector::List(_)
-            | Collector::Read(_)
-            | Collector::Seek(_) => {}
+            _ => {}
         }
         collecting.machine = Some(machine);
     }
@@ -510,16 +502,18 @@ impl Bucket {
         }
     }
 
+    /// A collector's highest version in the bucket, and all objects with that number.
+    fn newest(&self, state: &State, number: usize) -> (u64, Vec<Condemnations>) {
+        let keys = self.keys(&state.versions);
+        let mut all = newest_condemnations(keys.keys().copied());
+        let newest = all.remove(&self.collectors[number]).unwrap_or_default();
+        let found = newest.keys.iter().map(|key| &state.versions[&keys[key]]);
+        (newest.version, found.cloned().collect())
+    }
+
     /// Restarts a collector from the bucket's state.
     fn start(&self, state: &State, number: usize) -> Collector {
-        let keys = self.keys(&state.versions);
-        let newest = newest_condemnations(keys.keys().copied());
-        let newest = newest.get(&self.collectors[number]);
-        let version = newest.map_or(0, |newest| newest.version);
-        let found = newest.into_iter().flat_map(|newest| &newest.keys);
-        let mut found: Vec<Condemnations> = found
-            .map(|key| state.versions[&keys[key]].clone())
-            .collect();
+        let (version, mut found) = self.newest(state, number);
         if self.is(Mutant::Undoom) {
             for sets in &mut found {
                 sets.condemned.append(&mut sets.doomed);
@@ -550,13 +544,7 @@ impl Model for Bucket {
     fn init_states(&self) -> Vec<State> {
         let collecting = Collecting {
             machine: Some(Collector::resume(0, [])),
-            sent: None,
-            early: None,
-            asked: 0,
-            there: 0,
-            collections: 0,
-            crashes: 0,
-            attempts: 0,
+            ..Collecting::default()
         };
         let packs = all(self.size.first);
         vec![State {
@@ -566,34 +554,19 @@ impl Model for Bucket {
             entries: (0..self.size.copies).map(|name| (0, 1 << name)).collect(),
             references: self.size.copies,
             records: 1,
-            dead: 0,
             durable: 1,
-            versions: BTreeMap::new(),
-            late: BTreeSet::new(),
             writers: vec![None; self.size.writers],
             collectors: vec![collecting; self.size.collectors],
-            deleted: 0,
+            ..State::default()
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         if state.references < self.size.references {
-            let again = if self.is(Mutant::ReusePackName) {
-                0
-            } else {
-                state.names
-            };
-            for name in again..=state.names {
-                if name < self.size.packs {
-                    actions.push(Action::Upload {
-                        name,
-                        answered: true,
-                    });
-                    actions.push(Action::Upload {
-                        name,
-                        answered: false,
-                    });
-                }
+            let reuses = self.is(Mutant::ReusePackName);
+            let first = if reuses { 0 } else { state.names };
+            for name in (first..=state.names).filter(|name| *name < self.size.packs) {
+                actions.extend([true, false].map(|answered| Action::Upload { name, answered }));
             }
         }
         for (number, writing) in state.writers.iter().enumerate() {
@@ -608,14 +581,9 @@ impl Model for Bucket {
                 None if state.references < self.size.references => {
                     // Any packs: the writer's view may be arbitrarily stale.
                     for packs in subsets(state.names).filter(|set| set.count_ones() <= 2) {
-                        for record in 0..(state.records + 1).min(self.size.records) {
-                            if !state.is_dead(record) {
-                                actions.push(Action::Refer {
-                                    writer: number,
-                                    record,
-                                    packs,
-                                });
-                            }
+                        let records = 0..(state.records + 1).min(self.size.records);
+                        for record in records.filter(|record| !state.is_dead(*record)) {
+                            actions.push(Action::Refer(number, record, packs));
                         }
                     }
                     // Idle writers are interchangeable.
@@ -657,17 +625,14 @@ impl Model for Bucket {
         let living = (0..state.records).filter(|record| !state.is_dead(*record));
         actions.extend(living.map(Action::Die));
         for request in &state.late {
-            let request = request.clone();
+            let land = |again| Action::Land {
+                request: request.clone(),
+                again,
+            };
             if matches!(request, Request::Delete(name) if state.packs >> name & 1 == 1) {
-                actions.push(Action::Land {
-                    request: request.clone(),
-                    again: true,
-                });
+                actions.push(land(true));
             }
-            actions.push(Action::Land {
-                request,
-                again: false,
-            });
+            actions.push(land(false));
         }
     }
 
@@ -683,18 +648,14 @@ impl Model for Bucket {
                     state.late.insert(Request::PutPack(name));
                 }
             }
-            Action::Refer { record, .. }
+            Action::Refer(_, record, _)
                 if self.is(Mutant::TrustReference)
                     && state.entries.iter().any(|(whose, _)| *whose == record) =>
             {
                 state.references += 1;
                 state.call_durable(record);
             }
-            Action::Refer {
-                writer,
-                record,
-                packs,
-            } => {
+            Action::Refer(writer, record, packs) => {
                 state.references += 1;
                 state.records = state.records.max(record + 1);
                 let entry = (record, packs);
@@ -791,24 +752,26 @@ impl Model for Bucket {
 impl Bucket {
     /// Whether record deaths are the only remaining actions.
     fn is_over(&self, state: &State) -> bool {
+        state.late.is_empty()
+            && state.writers.iter().all(Option::is_none)
+            && only_deaths(&self.possible(state))
+    }
+
+    fn possible(&self, state: &State) -> Vec<Action> {
         let mut actions = Vec::new();
-        if state.late.is_empty() && state.writers.iter().all(Option::is_none) {
-            self.actions(state, &mut actions);
-            return actions
-                .iter()
-                .all(|action| matches!(action, Action::Die(_)));
-        }
-        false
+        self.actions(state, &mut actions);
+        actions
     }
 
     /// Whether everything that was deleted is gone, and nothing is named any more.
     fn is_clean(&self, state: &State) -> bool {
-        let keys = self.keys(&state.versions);
-        let newest = newest_condemnations(keys.keys().copied());
-        let mut named = newest.values().flat_map(|newest| &newest.keys);
-        state.deleted & state.packs == 0
-            && named.all(|key| state.versions[&keys[key]] == Condemnations::default())
+        let mut named = (0..self.size.collectors).flat_map(|number| self.newest(state, number).1);
+        state.deleted & state.packs == 0 && named.all(|sets| sets == Condemnations::default())
     }
+}
+
+fn only_deaths(actions: &[Action]) -> bool {
+    actions.iter().all(|one| matches!(one, Action::Die(_)))
 }
 
 /// A sort key for writers.
@@ -824,8 +787,8 @@ fn key(writing: &Writing) -> (u8, Set, u8, Set, Set) {
     (record, packs, step, writing.asked, writing.there)
 }
 
-const SAFE: &str = "what a durable record needs is there";
-const CLEAN: &str = "in the end what was doomed is gone, and nothing is named";
+const SAFE: &str = "the packs of a durable record exist";
+const CLEAN: &str = "in the end doomed packs are gone, and none is named";
 const RECLAIMED: &str = "a pack is reclaimed";
 const SAVED: &str = "a pack is saved by a reference";
 const REPLACED: &str = "a record goes on without its first pack";
@@ -893,11 +856,8 @@ const REFERRING: Size = Size {
 #[track_caller]
 fn explore(size: Size) -> usize {
     // Depth first takes less memory.
-    let checker = Bucket::new(size, None)
-        .checker()
-        .threads(2)
-        .spawn_dfs()
-        .join();
+    let checker = Bucket::new(size, None).checker();
+    let checker = checker.threads(2).spawn_dfs().join();
     checker.assert_properties();
     checker.unique_state_count()
 }
@@ -955,17 +915,11 @@ fn is_caught(mutant: Mutant, size: Size) {
     let finish = HasDiscoveries::AnyOf([SAFE].into());
     let checker = Bucket::new(size, Some(mutant)).checker();
     let checker = checker.threads(2).finish_when(finish).spawn_bfs().join();
+    let states = checker.unique_state_count();
     let Some(path) = checker.discovery(SAFE) else {
-        panic!(
-            "{mutant:?} is not found among {} states",
-            checker.unique_state_count()
-        );
+        panic!("{mutant:?} is not found among {states} states");
     };
-    let actions = path.into_actions();
-    println!(
-        "{mutant:?}, {} states: {actions:#?}",
-        checker.unique_state_count()
-    );
+    println!("{mutant:?}, {states} states: {:#?}", path.into_actions());
 }
 
 macro_rules! mutants {
@@ -985,15 +939,15 @@ mutants! {
     a_writer_must_wait_until_its_reference_is_written: NoAnswer, SMALL;
     a_reference_alone_makes_nothing_durable: TrustReference, Size { references: 3, ..SMALL };
     a_collector_must_condemn_before_it_looks: LookBeforeCondemn, SMALL;
-    a_collector_must_save_what_is_referred_to: IgnoreReferences, SMALL;
+    a_collector_must_save_referenced_packs: IgnoreReferences, SMALL;
     a_collector_must_see_packs_gone: ForgetBeforeGone, SMALL;
-    what_is_doomed_must_stay_so: Undoom, SMALL;
-    a_collector_must_say_again_what_it_condemned: NoRestatement, Size { crashes: 2, ..SMALL };
+    doomed_packs_must_stay_doomed: Undoom, SMALL;
+    a_collector_must_restate_its_condemnations: NoRestatement, Size { crashes: 2, ..SMALL };
     names_of_versions_must_differ: ReuseVersion, Size { collections: 2, ..SMALL };
     names_of_packs_must_differ: ReusePackName, SMALL;
     uploads_must_not_be_repeated: RetryUpload, SMALL;
-    what_is_condemned_must_have_been_seen: CondemnUnseen, SMALL;
-    a_collector_must_know_what_others_condemn: NoCompare, REPLACING;
+    condemned_packs_must_have_been_listed: CondemnUnseen, SMALL;
+    a_collector_must_read_all_condemnations: NoCompare, REPLACING;
     a_collector_must_condemn_before_it_compares: CompareBeforeCondemn, REPLACING;
     a_collector_must_look_for_references_before_it_compares: CompareBeforeLook, REFERRING;
     a_collector_must_look_for_other_packs_last: SeekBeforeCompare, REPLACING;
@@ -1089,9 +1043,8 @@ mod walks {
             let mut walked = Walked::default();
             let mut state = self.init_states().remove(0);
             while walked.steps < steps {
-                let mut actions = Vec::new();
-                self.actions(&state, &mut actions);
-                if actions.iter().all(|one| matches!(one, Action::Die(_))) {
+                let actions = self.possible(&state);
+                if only_deaths(&actions) {
                     break;
                 }
                 let Some(action) = choose(actions, &mut dice) else {
@@ -1130,8 +1083,7 @@ mod walks {
         /// their plans until these are empty.
         fn rest(&self, mut state: State, walked: &mut Walked) -> Result<State, String> {
             for _ in 0..REST_STEPS_MAX {
-                let mut actions = Vec::new();
-                self.actions(&state, &mut actions);
+                let actions = self.possible(&state);
                 let arrives =
                     |action: &&Action| matches!(action, Action::Land { again: false, .. });
                 let goes_on = |action: &&Action| {
@@ -1140,17 +1092,13 @@ mod walks {
                         Action::Writer(_) | Action::Collector(_) | Action::Start(_)
                     )
                 };
-                let next = actions
-                    .iter()
-                    .find(arrives)
-                    .or(actions.iter().find(goes_on));
+                let next = actions.iter().find(arrives);
+                let next = next.or(actions.iter().find(goes_on));
                 let condemns = || {
-                    let numbers = 0..self.size.collectors;
-                    let plans = numbers.map(|number| (number, self.plan(&state, number)));
-                    let mut plans = plans.filter(|(_, going)| *going != 0);
-                    plans
-                        .next()
-                        .map(|(number, going)| Action::Condemn(number, going))
+                    (0..self.size.collectors).find_map(|number| {
+                        let going = self.plan(&state, number);
+                        (going != 0).then_some(Action::Condemn(number, going))
+                    })
                 };
                 let Some(action) = next.cloned().or_else(condemns) else {
                     return Ok(state);
@@ -1168,16 +1116,9 @@ mod walks {
                 modified: UnixTime(u64::from(name)),
             });
             let packs: Vec<Listed> = packs.collect();
-            let keys = self.keys(&state.versions);
-            let newest = newest_condemnations(keys.keys().copied());
-            let others = newest
-                .into_iter()
-                .filter(|(keeper, _)| *keeper != self.collectors[number]);
-            let others = others.flat_map(|(_, newest)| {
-                let sets = { newest.keys.into_iter() }.map(|key| &state.versions[&keys[key]]);
-                sets.flat_map(Condemnations::packs).collect::<Vec<_>>()
-            });
-            let condemned: Vec<PackId> = others.collect();
+            let others = (0..self.size.collectors).filter(|other| *other != number);
+            let others = Vec::from_iter(others.flat_map(|other| self.newest(state, other).1));
+            let condemned: Vec<PackId> = others.iter().flat_map(Condemnations::packs).collect();
             let now = UnixTime(1_000_000_000);
             let plan = Plan::new(
                 PlanInput {
@@ -1245,15 +1186,12 @@ mod walks {
         let bucket = Bucket::new(LARGE, None);
         let (mut deleted, mut replaced, mut living, mut taken) = (0, 0, 0, 0);
         for seed in 0..seeds {
-            match bucket.walk(seed, steps) {
-                Ok(walked) => {
-                    deleted += walked.deleted;
-                    replaced += usize::from(walked.replaced);
-                    living += walked.living;
-                    taken += walked.steps;
-                }
-                Err(wrong) => panic!("seed {seed}: {wrong}"),
-            }
+            let walked = bucket.walk(seed, steps);
+            let walked = walked.unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+            deleted += walked.deleted;
+            replaced += usize::from(walked.replaced);
+            living += walked.living;
+            taken += walked.steps;
         }
         println!(
             "{seeds} walks, {taken} steps: {deleted} packs deleted, {living} records live on, in {replaced} \

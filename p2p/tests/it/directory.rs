@@ -2,24 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use attic_p2p::collector::Life;
-use attic_p2p::directory::{Change, Directory, Outlived, Refused, told_apart};
-use attic_p2p::ids::Dot;
+use attic_p2p::directory::{Change, Directory, LiveRecord, Outlived, Refused, told_apart};
+use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::log::{Log, MemoryLog};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{
-    Del, DelReason, Left, PathRecord, PathTag, Pin, Record, RevokedToken, Touch,
-};
+use attic_p2p::record::{DelReason, Left, PathRecord, PathTag, Pin, Record, RevokedToken, Touch};
 use attic_p2p::segment::Segment;
 use attic_store::CacheName;
 use proptest::prelude::*;
 
-use crate::cluster::{Cluster, Writer, del, path_hash, tag};
+use crate::cluster::{Cluster, Writer, del, del_for, node, path_hash, tag};
+
+static CLUSTER: LazyLock<Cluster> = LazyLock::new(Cluster::new);
 
 /// A directory with its log, to which segments are offered in any order, again and again.
 struct Fold {
@@ -28,13 +29,6 @@ struct Fold {
 }
 
 impl Fold {
-    fn new(cluster: &Cluster) -> Fold {
-        Fold {
-            directory: cluster.directory(),
-            log: MemoryLog::default(),
-        }
-    }
-
     fn take(&mut self, segment: &Segment) -> Result<Vec<Change>, Refused> {
         let folded = self.directory.take(segment, &mut self.log)?;
         for (node, seq) in folded.needless_before {
@@ -64,57 +58,82 @@ impl Fold {
         }
     }
 
-    fn has(&self, cluster: &Cluster, number: u32) -> bool {
-        let found = self
-            .directory
-            .path(&self.log, cluster.cache(), path_hash(number));
+    fn append(&mut self, writer: &mut Writer, record: Record) -> Vec<Change> {
+        self.take(&writer.append(&[record])).unwrap()
+    }
+
+    fn has(&self, number: u32) -> bool {
+        let (directory, hash) = (&self.directory, path_hash(number));
+        let found = directory.path(&self.log, CLUSTER.cache(), hash);
         found.unwrap().is_some()
+    }
+
+    /// The records that a checkpoint of `node` would restate, with their positions.
+    fn live(&self, node: NodeId) -> Vec<(u64, u16, Record)> {
+        let live = self.directory.live_records(node, &self.log).unwrap();
+        let entry = |one: LiveRecord| (one.seq, one.index, Record::decode(&one.encoded).unwrap());
+        live.records.into_iter().map(entry).collect()
     }
 }
 
-fn fold(cluster: &Cluster, writers: &[&Writer]) -> Fold {
-    let mut fold = Fold::new(cluster);
+fn fold(writers: &[&Writer]) -> Fold {
+    let (directory, log) = (CLUSTER.directory(), MemoryLog::default());
+    let mut fold = Fold { directory, log };
     fold.take_all(writers.iter().flat_map(|writer| &writer.segments));
     fold
 }
 
+fn touch(hour: u32, numbers: &[u32]) -> Record {
+    let tags = numbers.iter().map(|n| PathTag::of(&path_hash(*n)));
+    let (cache, paths) = (CLUSTER.cache(), tags.collect());
+    Record::Touch(Touch { cache, hour, paths })
+}
+
+fn live_touches(writer: &Writer) -> Vec<Record> {
+    let live = fold(&[writer]).live(writer.node());
+    let records = live.into_iter().map(|(_, _, record)| record);
+    Vec::from_iter(records.filter(|record| matches!(record, Record::Touch(_))))
+}
+
+fn why_removed(writers: &[&Writer], number: u32) -> Option<DelReason> {
+    let directory = fold(writers).directory;
+    directory.why_removed(CLUSTER.cache(), path_hash(number))
+}
+
 #[test]
 fn a_signed_path_of_a_writer_is_found_by_path_and_by_nar() {
-    let cluster = Cluster::new();
-    let mut writer = cluster.writer(1);
-    let path = cluster.path(7);
-    writer.append(&[cluster.config(1), Record::Path(path.clone())]);
+    let mut writer = CLUSTER.writer(1);
+    let path = CLUSTER.path(7);
+    writer.append(&[CLUSTER.config(1), Record::Path(path.clone())]);
     writer.append(&[Record::Hold(vec![tag(7)])]);
-    let fold = fold(&cluster, &[&writer]);
+    let fold = fold(&[&writer]);
     let directory = &fold.directory;
-    let found = directory.path(&fold.log, cluster.cache(), path_hash(7));
+    let found = directory.path(&fold.log, CLUSTER.cache(), path_hash(7));
     assert_eq!(found.unwrap().map(|(_, path)| path), Some(path.clone()));
-    let found = directory.nar(&fold.log, cluster.cache(), &path.info.nar_hash);
+    let found = directory.nar(&fold.log, CLUSTER.cache(), &path.info.nar_hash);
     assert_eq!(found.unwrap().map(|(_, path)| path), Some(path));
     assert_eq!(directory.holders(tag(7)), [writer.node()]);
-    assert_eq!(directory.paths(cluster.cache(), None, 10), [path_hash(7)]);
+    assert_eq!(directory.paths(CLUSTER.cache(), None, 10), [path_hash(7)]);
     let name = "main".parse().unwrap();
     let id = directory.cache_by_name(&name).map(|view| view.id);
-    assert_eq!(id, Some(cluster.cache()));
+    assert_eq!(id, Some(CLUSTER.cache()));
 }
 
 #[test]
 fn a_path_without_a_good_signature_is_not_found() {
-    let cluster = Cluster::new();
-    let mut writer = cluster.writer(1);
-    let mut forged = cluster.path(8);
+    let mut writer = CLUSTER.writer(1);
+    let mut forged = CLUSTER.path(8);
     forged.info.nar_size += 1;
-    let unsigned = Record::Path(cluster.unsigned_path(7));
-    writer.append(&[cluster.config(1), unsigned, Record::Path(forged)]);
-    let fold = fold(&cluster, &[&writer]);
-    assert!(!fold.has(&cluster, 7));
-    assert!(!fold.has(&cluster, 8));
+    let unsigned = Record::Path(CLUSTER.unsigned_path(7));
+    writer.append(&[CLUSTER.config(1), unsigned, Record::Path(forged)]);
+    let fold = fold(&[&writer]);
+    assert!(!fold.has(7));
+    assert!(!fold.has(8));
 }
 
 #[test]
 fn caches_with_one_name_get_unique_id_suffixes() {
-    let cluster = Cluster::new();
-    let named = |name: &str, nonce| cluster.other_cache(name, nonce);
+    let named = |name: &str, nonce| CLUSTER.other_cache(name, nonce);
     let mut same: Vec<_> = (1..4).map(|nonce| named("foo", nonce)).collect();
     same.sort_by_key(|(id, _)| *id);
     let by_id = |number: usize, digits: usize| {
@@ -125,15 +144,9 @@ fn caches_with_one_name_get_unique_id_suffixes() {
     let squatter = (1..=255).map(|nonce| named(&by_id(1, 8), nonce));
     let squatter = { squatter }.find(|(id, _)| *id < same[1].0);
     let squatter = squatter.expect("one of many ids is low");
-    let mut writer = cluster.writer(1);
-    let others = [same[2].clone(), squatter.clone(), same[0].clone()];
-    let configs: Vec<Record> = others
-        .iter()
-        .chain(&same[1..2])
-        .map(|c| c.1.clone())
-        .collect();
-    writer.append(&configs);
-    let fold = fold(&cluster, &[&writer]);
+    let mut writer = CLUSTER.writer(1);
+    writer.append(&[&same[2], &squatter, &same[0], &same[1]].map(|(_, config)| config.clone()));
+    let fold = fold(&[&writer]);
     let found: BTreeMap<_, _> = { fold.directory.caches().into_iter() }
         .map(|view| (view.name.to_string(), view.id))
         .collect();
@@ -154,62 +167,43 @@ fn caches_with_one_name_get_unique_id_suffixes() {
 
 #[test]
 fn path_counts_as_removed_until_republished() {
-    let cluster = Cluster::new();
-    let (mut writer, mut other) = (cluster.writer(1), cluster.writer(2));
-    writer.append(&[cluster.config(1)]);
+    let (mut writer, mut other) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    writer.append(&[CLUSTER.config(1)]);
     let dot = writer.next_dot();
-    writer.append(&[Record::Path(cluster.path(7))]);
-    let is_removed = |writers: &[&Writer], number| {
-        let fold = fold(&cluster, writers);
-        let directory = &fold.directory;
-        directory
-            .why_removed(cluster.cache(), path_hash(number))
-            .is_some()
-    };
-    assert!(!is_removed(&[&writer, &other], 7), "said");
-    assert!(!is_removed(&[&writer, &other], 8), "never heard of");
+    writer.append(&[Record::Path(CLUSTER.path(7))]);
+    let is_removed = |writers: &[&Writer], number| why_removed(writers, number).is_some();
+    assert!(!is_removed(&[&writer, &other], 7), "published");
+    assert!(!is_removed(&[&writer, &other], 8), "never published");
     other.append(&[del(vec![dot])]);
     assert!(is_removed(&[&writer, &other], 7));
-    assert!(!is_removed(&[&writer], 7), "not heard yet");
-    other.append(&[Record::Path(cluster.path(7))]);
-    assert!(!is_removed(&[&writer, &other], 7), "said again");
+    assert!(!is_removed(&[&writer], 7), "not received yet");
+    other.append(&[Record::Path(CLUSTER.path(7))]);
+    assert!(!is_removed(&[&writer, &other], 7), "published again");
 }
 
 /// P15: a key change on a node that missed a removal does not restore the path.
 #[test]
 fn p15_renewals_of_removed_records_are_found() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let pushed = [one.next_dot(), two.next_dot()];
-    one.append(&[Record::Path(cluster.path(7)), cluster.config(1)]);
-    two.append(&[Record::Path(cluster.path(7))]);
+    one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
+    two.append(&[Record::Path(CLUSTER.path(7))]);
     let renewing = one.next_dot();
     let renews = pushed.to_vec();
     one.append(&[Record::Path(PathRecord {
         renews,
-        ..cluster.path(7)
+        ..CLUSTER.path(7)
     })]);
     let outlived = |writers: &[&Writer]| {
-        let fold = fold(&cluster, writers);
-        let found = fold
-            .directory
-            .outlived(&fold.log, cluster.cache(), path_hash(7));
+        let Fold { directory, log } = fold(writers);
+        let found = directory.outlived(&log, CLUSTER.cache(), path_hash(7));
         found.unwrap()
     };
-    let del = |dot, reason| {
-        Record::Del(Del {
-            dots: vec![dot],
-            reason,
-        })
-    };
-    let mut other = cluster.writer(3);
+    let del = |dot, reason| del_for(&[dot], reason);
+    let mut other = CLUSTER.writer(3);
     assert_eq!(outlived(&[&one, &two, &other]), []);
     other.append(&[del(pushed[0], DelReason::Quarantine)]);
-    assert_eq!(
-        outlived(&[&one, &two, &other]),
-        [],
-        "somebody else pushed it, too"
-    );
+    assert_eq!(outlived(&[&one, &two, &other]), [], "a second push is live");
     other.append(&[del(pushed[1], DelReason::Removed)]);
     let found = Outlived {
         dot: renewing,
@@ -219,12 +213,9 @@ fn p15_renewals_of_removed_records_are_found() {
     for order in [[&one, &two, &other], [&other, &one, &two]] {
         assert_eq!(outlived(&order), slice::from_ref(&found));
     }
-    two.append(&[Record::Path(cluster.path(7))]);
-    assert_eq!(
-        outlived(&[&one, &two, &other]),
-        slice::from_ref(&found),
-        "a push of its own"
-    );
+    two.append(&[Record::Path(CLUSTER.path(7))]);
+    let after_push = outlived(&[&one, &two, &other]);
+    assert_eq!(after_push, slice::from_ref(&found), "a push of its own");
     other.append(&[del(renewing, found.reason)]);
     assert_eq!(outlived(&[&one, &two, &other]), []);
 }
@@ -232,21 +223,16 @@ fn p15_renewals_of_removed_records_are_found() {
 /// G3: access times are merged as a maximum.
 #[test]
 fn g3_last_use_is_the_latest_report() {
-    let cluster = Cluster::new();
-    let (mut writer, mut other) = (cluster.writer(1), cluster.writer(2));
+    let (mut writer, mut other) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let pushed = PathRecord {
         used_at: UnixTime(7_000),
-        ..cluster.path(7)
+        ..CLUSTER.path(7)
     };
-    writer.append(&[cluster.config(1), Record::Path(pushed.clone())]);
-    let touch = |hour| {
-        let cache = cluster.cache();
-        let paths = vec![PathTag::of(&path_hash(7))];
-        Record::Touch(Touch { cache, hour, paths })
-    };
+    writer.append(&[CLUSTER.config(1), Record::Path(pushed.clone())]);
+    let touch = |hour| touch(hour, &[7]);
     let used_at = |writers: &[&Writer]| {
-        let fold = fold(&cluster, writers);
-        let uses = fold.directory.uses(&fold.log, cluster.cache(), None, 9);
+        let fold = fold(writers);
+        let uses = fold.directory.uses(&fold.log, CLUSTER.cache(), None, 9);
         let uses = uses.unwrap();
         assert_eq!(uses.len(), 1);
         assert_eq!(uses[0].hash, path_hash(7));
@@ -261,7 +247,7 @@ fn g3_last_use_is_the_latest_report() {
     writer.append(&[touch(4)]);
     assert_eq!(used_at(&[&writer, &other]), 6 * 3600);
     other.append(&[touch(3)]);
-    assert_eq!(used_at(&[&writer, &other]), 6 * 3600, "said late");
+    assert_eq!(used_at(&[&writer, &other]), 6 * 3600, "reported late");
     writer.append(&[touch(9)]);
     assert_eq!(used_at(&[&writer, &other]), 10 * 3600);
     assert_eq!(used_at(&[&writer]), 10 * 3600);
@@ -269,57 +255,32 @@ fn g3_last_use_is_the_latest_report() {
 
 #[test]
 fn a_checkpoint_restates_the_last_touch_of_each_path() {
-    let cluster = Cluster::new();
-    let mut writer = cluster.writer(1);
-    let touch = |hour, numbers: &[u32]| {
-        let tags = numbers
-            .iter()
-            .map(|number| PathTag::of(&path_hash(*number)));
-        let (cache, paths) = (cluster.cache(), tags.collect());
-        Record::Touch(Touch { cache, hour, paths })
-    };
-    writer.append(&[cluster.config(1), touch(5, &[1, 2]), touch(6, &[2])]);
+    let mut writer = CLUSTER.writer(1);
+    writer.append(&[CLUSTER.config(1), touch(5, &[1, 2]), touch(6, &[2])]);
     writer.append(&[touch(4, &[1, 3])]);
-    let fold = fold(&cluster, &[&writer]);
-    let live = fold.directory.live_records(writer.node(), &fold.log);
-    let records = live.unwrap().records;
-    let records = records
-        .iter()
-        .map(|live| Record::decode(&live.encoded).unwrap());
-    let touches: Vec<Record> = records
-        .filter(|record| matches!(record, Record::Touch(_)))
-        .collect();
+    let (fold, touches) = (fold(&[&writer]), live_touches(&writer));
     assert_eq!(touches, [touch(5, &[1]), touch(6, &[2]), touch(4, &[3])]);
     assert_eq!(fold.directory.stats().touches, 3);
 }
 
 #[test]
 fn most_severe_removal_reason_wins() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let dot = one.next_dot();
-    one.append(&[Record::Path(cluster.path(7)), cluster.config(1)]);
-    let del = |reason| {
-        let dots = vec![dot];
-        Record::Del(Del { dots, reason })
-    };
-    let why = |writers: &[&Writer]| {
-        let fold = fold(&cluster, writers);
-        fold.directory.why_removed(cluster.cache(), path_hash(7))
-    };
+    one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
+    let del = |reason| del_for(&[dot], reason);
+    let why = |writers: &[&Writer]| why_removed(writers, 7);
     assert_eq!(why(&[&one, &two]), None);
     one.append(&[del(DelReason::Expired)]);
     assert_eq!(why(&[&one, &two]), Some(DelReason::Expired));
     two.append(&[del(DelReason::Removed)]);
     assert_eq!(why(&[&one, &two]), Some(DelReason::Removed));
     // The node that removed one record may not have known the other.
-    let mut three = cluster.writer(3);
+    let mut three = CLUSTER.writer(3);
     let pushed_again = three.next_dot();
-    three.append(&[Record::Path(cluster.path(7))]);
+    three.append(&[Record::Path(CLUSTER.path(7))]);
     assert_eq!(why(&[&one, &two, &three]), None);
-    let dots = vec![pushed_again];
-    let reason = DelReason::Expired;
-    three.append(&[Record::Del(Del { dots, reason })]);
+    three.append(&[del_for(&[pushed_again], DelReason::Expired)]);
     assert_eq!(why(&[&one, &two, &three]), Some(DelReason::Expired));
 }
 
@@ -328,25 +289,12 @@ fn most_severe_removal_reason_wins() {
 fn a_checkpoint_drops_touches_whose_time_is_over() {
     const HOUR: u64 = 3600;
     const PERIOD: u64 = 30 * 24 * HOUR;
-    let cluster = Cluster::new();
     let touches = |period: Option<u64>, now: u64| {
-        let mut writer = cluster.writer(1);
-        let (cache, paths) = (cluster.cache(), vec![PathTag::of(&path_hash(1))]);
-        let touch = Touch {
-            cache,
-            hour: 1000,
-            paths,
-        };
-        writer.append(&[cluster.keeping_for(period)]);
+        let mut writer = CLUSTER.writer(1);
+        writer.append(&[CLUSTER.keeping_for(period)]);
         writer.place.hlc = now * 1000;
-        writer.append(&[Record::Touch(touch)]);
-        let fold = fold(&cluster, &[&writer]);
-        let live = fold.directory.live_records(writer.node(), &fold.log);
-        let records = live.unwrap().records.into_iter();
-        let records = records.map(|live| Record::decode(&live.encoded).unwrap());
-        records
-            .filter(|record| matches!(record, Record::Touch(_)))
-            .count()
+        writer.append(&[touch(1000, &[1])]);
+        live_touches(&writer).len()
     };
     let read_at = 1000 * HOUR;
     let over = read_at + 2 * PERIOD + 7 * 24 * HOUR;
@@ -359,82 +307,78 @@ fn a_checkpoint_drops_touches_whose_time_is_over() {
 /// G4
 #[test]
 fn g4_a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
-    one.append(&[cluster.config(1)]);
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    one.append(&[CLUSTER.config(1)]);
     let pin = Pin {
-        cache: cluster.cache(),
+        cache: CLUSTER.cache(),
         name: "release".to_owned(),
-        path: cluster.path(7).info.path,
+        path: CLUSTER.path(7).info.path,
         keep: 1,
         created_at: UnixTime(5),
     };
     let dot = one.next_dot();
     one.append(&[Record::Pin(pin.clone())]);
-    let fold = |writers: &[&Writer]| fold(&cluster, writers).directory;
+    let fold = |writers: &[&Writer]| fold(writers).directory;
     let was_unpinned =
-        |directory: &Directory| directory.was_unpinned(cluster.cache(), "release", &path_hash(7));
+        |directory: &Directory| directory.was_unpinned(CLUSTER.cache(), "release", &path_hash(7));
     let pinned = fold(&[&one, &two]);
-    let pins = pinned.pins(cluster.cache());
+    let pins = pinned.pins(CLUSTER.cache());
     assert_eq!(pins.len(), 1);
     assert_eq!((pins[0].dot, pins[0].pin), (dot, &pin));
     assert!(!was_unpinned(&pinned));
     two.append(&[Record::Unpin(vec![dot])]);
     let unpinned = fold(&[&one, &two]);
-    assert!(unpinned.pins(cluster.cache()).is_empty());
+    assert!(unpinned.pins(CLUSTER.cache()).is_empty());
     assert!(was_unpinned(&unpinned));
 }
 
 #[test]
 fn reader_cannot_add_remove_or_create() {
-    let cluster = Cluster::new();
-    let mut reader = cluster.newcomer(2);
-    let certificate = cluster.certificate(2, Scopes::read_all());
-    reader.append(&[Record::Member(certificate), cluster.config(1)]);
-    reader.append(&[Record::Path(cluster.path(8))]);
-    let alone = fold(&cluster, &[&reader]);
+    let mut reader = CLUSTER.newcomer(2);
+    let certificate = CLUSTER.certificate(2, Scopes::read_all());
+    reader.append(&[Record::Member(certificate), CLUSTER.config(1)]);
+    reader.append(&[Record::Path(CLUSTER.path(8))]);
+    let alone = fold(&[&reader]);
     assert!(alone.directory.caches().is_empty());
 
-    let mut writer = cluster.writer(1);
+    let mut writer = CLUSTER.writer(1);
     let dot = writer.next_dot();
-    writer.append(&[Record::Path(cluster.path(7)), cluster.config(1)]);
+    writer.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
     reader.append(&[del(vec![dot])]);
-    let fold = fold(&cluster, &[&writer, &reader]);
-    assert!(fold.has(&cluster, 7));
-    assert!(!fold.has(&cluster, 8));
+    let fold = fold(&[&writer, &reader]);
+    assert!(fold.has(7));
+    assert!(!fold.has(8));
 }
 
 #[test]
 fn removal_is_permanent_but_spares_a_new_push() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let dot = one.next_dot();
-    one.append(&[Record::Path(cluster.path(7)), cluster.config(1)]);
+    one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
     two.append(&[del(vec![dot])]);
-    let mut gone = fold(&cluster, &[&one, &two]);
-    assert!(!gone.has(&cluster, 7));
+    let mut gone = fold(&[&one, &two]);
+    assert!(!gone.has(7));
     gone.take_all(one.segments.iter());
-    assert!(!gone.has(&cluster, 7), "replayed");
-    one.append(&[Record::Path(cluster.path(7))]);
-    assert!(fold(&cluster, &[&one, &two]).has(&cluster, 7));
+    assert!(!gone.has(7), "replayed");
+    one.append(&[Record::Path(CLUSTER.path(7))]);
+    assert!(fold(&[&one, &two]).has(7));
 }
 
 /// A path is pushed again, by its author or another node, concurrently with a removal of all known
 /// records. The path survives in any arrival order.
 #[test]
 fn removal_spares_a_concurrent_push() {
-    let cluster = Cluster::new();
     for by_its_author in [true, false] {
-        let [mut one, mut two, mut three] = [1, 2, 3].map(|number| cluster.writer(number));
+        let [mut one, mut two, mut three] = [1, 2, 3].map(|number| CLUSTER.writer(number));
         let old = one.next_dot();
-        let first = one.append(&[Record::Path(cluster.path(7)), cluster.config(1)]);
+        let first = one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
         let removal = three.append(&[del(vec![old])]);
         let again_by = if by_its_author { &mut one } else { &mut two };
         let new = again_by.next_dot();
-        let again = again_by.append(&[Record::Path(cluster.path(7))]);
+        let again = again_by.append(&[Record::Path(CLUSTER.path(7))]);
         let orders = [[&first, &removal, &again], [&first, &again, &removal]];
-        let [heard_first, said_first] = orders.map(|order| {
-            let mut fold = Fold::new(&cluster);
+        let [early, late] = orders.map(|order| {
+            let mut fold = fold(&[]);
             for writer in [&one, &two, &three] {
                 fold.take(&writer.segments[0]).unwrap();
             }
@@ -443,21 +387,18 @@ fn removal_spares_a_concurrent_push() {
             }
             fold
         });
-        assert_eq!(
-            heard_first.directory.digest(),
-            said_first.directory.digest()
-        );
-        for mut fold in [heard_first, said_first] {
-            let cache = cluster.cache();
-            assert!(fold.has(&cluster, 7));
+        assert_eq!(early.directory.digest(), late.directory.digest());
+        for mut fold in [early, late] {
+            let cache = CLUSTER.cache();
+            assert!(fold.has(7));
             assert_eq!(fold.directory.dots(cache, path_hash(7)), [new]);
             let announced_at =
                 |fold: &Fold| fold.directory.announced_at(new.node, cache, path_hash(7));
             assert_eq!(announced_at(&fold), Some(new.seq));
             // A node that has the new record can remove it.
             let mut knowing = three.clone();
-            fold.take(&knowing.append(&[del(vec![new])])).unwrap();
-            assert!(!fold.has(&cluster, 7));
+            fold.append(&mut knowing, del(vec![new]));
+            assert!(!fold.has(7));
             assert_eq!(announced_at(&fold), Some(new.seq), "removed since or not");
         }
     }
@@ -467,90 +408,71 @@ fn removal_spares_a_concurrent_push() {
 /// order.
 #[test]
 fn only_a_keeper_declares_a_record_durable() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
-    let mut keeper = cluster.newcomer(3);
-    let certificate = cluster.certificate_as(Role::Keeper, 3, Scopes::all());
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut keeper = CLUSTER.newcomer(3);
+    let certificate = CLUSTER.certificate_as(Role::Keeper, 3, Scopes::all());
     keeper.append(&[Record::Member(certificate.clone())]);
-    one.append(&[cluster.config(1)]);
+    one.append(&[CLUSTER.config(1)]);
     let first = one.next_dot();
-    one.append(&[Record::Path(cluster.path(7)), Record::Path(cluster.path(8))]);
+    one.append(&[Record::Path(CLUSTER.path(7)), Record::Path(CLUSTER.path(8))]);
     let second = Dot { index: 1, ..first };
     two.append(&[Record::Durable(vec![first, second])]);
-    let mut fold = fold(&cluster, &[&one, &two, &keeper]);
-    let lacking = |fold: &Fold| fold.directory.not_durable(cluster.cache(), None, 10);
-    assert_eq!(lacking(&fold).len(), 2, "a member's word is none");
+    let mut fold = fold(&[&one, &two, &keeper]);
+    let lacking = |fold: &Fold| fold.directory.not_durable(CLUSTER.cache(), None, 10);
+    assert_eq!(lacking(&fold).len(), 2, "a member is no keeper");
 
-    let word = Record::Durable(vec![first]);
-    let changes = fold
-        .take(&keeper.append(std::slice::from_ref(&word)))
-        .unwrap();
+    let claim = Record::Durable(vec![first]);
+    let changes = fold.append(&mut keeper, claim.clone());
     assert_eq!(changes, [Change::Durable(keeper.node())]);
     let durable = |fold: &Fold| [first, second].map(|dot| fold.directory.is_durable(dot));
     assert_eq!(durable(&fold), [true, false]);
     assert_eq!(lacking(&fold), [(path_hash(8), vec![second])]);
-    assert_eq!(
-        fold.directory
-            .not_durable(cluster.cache(), Some(path_hash(8)), 10),
-        []
-    );
+    let after = Some(path_hash(8));
+    assert_eq!(fold.directory.not_durable(CLUSTER.cache(), after, 10), []);
 
     // Republishing a path creates a new record.
     let again = one.next_dot();
-    fold.take(&one.append(&[Record::Path(cluster.path(7))]))
-        .unwrap();
+    fold.append(&mut one, Record::Path(CLUSTER.path(7)));
     assert_eq!(durable(&fold), [true, false]);
-    let of = |hash| {
-        lacking(&fold)
-            .into_iter()
-            .find(|(lacking, _)| *lacking == hash)
-    };
-    assert_eq!(of(path_hash(7)), Some((path_hash(7), vec![again])));
-    fold.take(&two.append(&[del(vec![second])])).unwrap();
+    assert!(lacking(&fold).contains(&(path_hash(7), vec![again])));
+    fold.append(&mut two, del(vec![second]));
     assert_eq!(lacking(&fold), [(path_hash(7), vec![again])], "removed");
 
-    let live = fold
-        .directory
-        .live_records(keeper.node(), &fold.log)
-        .unwrap();
-    assert_eq!(live.records.len(), 1, "{live:?}");
-    assert_eq!(Record::decode(&live.records[0].encoded), Ok(word.clone()));
-    let spot = (live.records[0].seq, live.records[0].index, word);
+    let [spot] = fold.live(keeper.node()).try_into().expect("one record");
+    assert_eq!(spot.2, claim);
     let before = keeper.segments.len();
     keeper.checkpoint(&[(0, 0, Record::Member(certificate)), spot]);
     for segment in &keeper.segments[before..] {
         fold.take(segment).unwrap();
     }
     assert_eq!(durable(&fold), [true, false]);
-    let late = crate::directory::fold(&cluster, &[&keeper, &two, &one]);
+    let late = crate::directory::fold(&[&keeper, &two, &one]);
     assert_eq!(late.directory.digest(), fold.directory.digest());
     assert_eq!(durable(&late), [true, false]);
-    fold.take(&two.append(&[cluster.revocation(keeper.node(), 1)]))
-        .unwrap();
+    fold.append(&mut two, CLUSTER.revocation(keeper.node(), 1));
     assert_eq!(durable(&fold), [false, false], "taken out");
 }
 
 /// G5: an unreceived or unreadable record does not count as dead.
 #[test]
 fn g5_a_record_is_dead_only_when_that_is_certain() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
-    one.append(&[cluster.config(1)]);
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    one.append(&[CLUSTER.config(1)]);
     let first = one.next_dot();
-    one.append(&[Record::Path(cluster.path(7)), Record::Path(cluster.path(8))]);
+    one.append(&[Record::Path(CLUSTER.path(7)), Record::Path(CLUSTER.path(8))]);
     let second = Dot { index: 1, ..first };
-    let unheard = one.next_dot();
-    let mut fold = fold(&cluster, &[&one, &two]);
+    let unreceived = one.next_dot();
+    let mut fold = fold(&[&one, &two]);
     let life = |fold: &Fold, dot| fold.directory.life(&fold.log, dot).unwrap();
     assert_eq!(life(&fold, first), Life::Live);
     assert_eq!(life(&fold, second), Life::Live);
-    assert_eq!(life(&fold, unheard), Life::Unknown);
+    assert_eq!(life(&fold, unreceived), Life::Unknown);
     let stranger = Dot {
-        node: cluster.newcomer(9).node(),
+        node: node(9),
         ..first
     };
     assert_eq!(life(&fold, stranger), Life::Unknown);
-    fold.take(&two.append(&[del(vec![second])])).unwrap();
+    fold.append(&mut two, del(vec![second]));
     assert_eq!(life(&fold, first), Life::Live);
     assert_eq!(life(&fold, second), Life::Dead);
     let mut living = Vec::new();
@@ -561,29 +483,24 @@ fn g5_a_record_is_dead_only_when_that_is_certain() {
     let damaged = MemoryLog::default();
     assert_eq!(fold.directory.life(&damaged, first).unwrap(), Life::Unknown);
     // After the revocation, the unreceived rest of the log never counts.
-    fold.take(&two.append(&[cluster.revocation(one.node(), first.seq)]))
-        .unwrap();
+    fold.append(&mut two, CLUSTER.revocation(one.node(), first.seq));
     assert_eq!(life(&fold, first), Life::Live);
-    assert_eq!(life(&fold, unheard), Life::Dead);
+    assert_eq!(life(&fold, unreceived), Life::Dead);
 }
 
 /// A record dropped by a checkpoint is dead, whether or not the node had received it.
 #[test]
 fn g5_records_dropped_by_a_checkpoint_are_dead() {
-    let cluster = Cluster::new();
-    let writer = checkpointed(&cluster);
-    let late = fold(&cluster, &[&writer]);
-    let mut early = Fold::new(&cluster);
+    let writer = checkpointed();
+    let late = fold(&[&writer]);
+    let mut early = fold(&[]);
     for segment in &writer.segments {
         early.take(segment).unwrap();
     }
     for fold in [&early, &late] {
         let life = |seq| {
-            let dot = Dot {
-                node: writer.node(),
-                seq,
-                index: 0,
-            };
+            let (node, index) = (writer.node(), 0);
+            let dot = Dot { node, seq, index };
             fold.directory.life(&fold.log, dot).unwrap()
         };
         let lives = [3, 4, 5, 6].map(life);
@@ -592,13 +509,12 @@ fn g5_records_dropped_by_a_checkpoint_are_dead() {
 }
 
 #[test]
-fn a_removal_waits_for_what_it_removes() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
+fn a_removal_waits_for_its_target() {
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let dot = one.next_dot();
-    one.append(&[Record::Path(cluster.path(7))]);
+    one.append(&[Record::Path(CLUSTER.path(7))]);
     let removal = two.append(&[del(vec![dot])]);
-    let mut early = fold(&cluster, &[]);
+    let mut early = fold(&[]);
     early.take(&two.segments[0]).unwrap();
     let outcome = early.take(&removal);
     assert!(matches!(outcome, Err(Refused::Waiting(f)) if f.node == one.node() && f.seq == 2));
@@ -608,106 +524,96 @@ fn a_removal_waits_for_what_it_removes() {
 
 /// Even a checkpoint cannot remove a record before it is written.
 #[test]
-fn a_checkpoint_waits_for_what_it_removes() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
-    one.append(&[cluster.config(1)]);
+fn a_checkpoint_waits_for_its_removal_targets() {
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    one.append(&[CLUSTER.config(1)]);
     let dot = one.next_dot();
-    one.append(&[Record::Path(cluster.path(7))]);
+    one.append(&[Record::Path(CLUSTER.path(7))]);
     two.append(&[Record::Hold(vec![tag(7)])]);
-    let certificate = Record::Member(cluster.certificate(2, Scopes::all()));
+    let certificate = CLUSTER.member(2);
     two.checkpoint(&[(0, 0, certificate), (2, 0, del(vec![dot]))]);
-    let mut early = fold(&cluster, &[]);
+    let mut early = fold(&[]);
     early.take_all(two.segments.iter());
     early.take_all(one.segments.iter().take(2));
-    assert_eq!(
-        early.directory.holders(tag(7)),
-        [two.node()],
-        "not in force"
-    );
+    let holders = early.directory.holders(tag(7));
+    assert_eq!(holders, [two.node()], "not in force");
     assert_eq!(early.directory.seq(two.node()), 3);
     early.take_all(one.segments.iter());
     assert!(early.directory.holders(tag(7)).is_empty());
     assert_eq!(early.directory.seq(two.node()), 4);
-    assert!(!early.has(&cluster, 7));
+    assert!(!early.has(7));
 }
 
 #[test]
 fn strangers_and_other_clusters_are_refused() {
-    let cluster = Cluster::new();
-    let mut stranger = cluster.newcomer(9);
+    let mut stranger = CLUSTER.newcomer(9);
     let segment = stranger.append(&[Record::Hold(vec![tag(1)])]);
-    let mut fold = Fold::new(&cluster);
+    let mut fold = fold(&[]);
     assert!(matches!(fold.take(&segment), Err(Refused::NotMember)));
     // A certificate counts in its node's own log only.
-    let mut thief = cluster.newcomer(9);
-    let segment = thief.append(&[Record::Member(cluster.certificate(1, Scopes::all()))]);
+    let mut thief = CLUSTER.newcomer(9);
+    let segment = thief.append(&[CLUSTER.member(1)]);
     assert!(matches!(fold.take(&segment), Err(Refused::NotMember)));
-    let mut foreign = cluster.newcomer(1);
+    let mut foreign = CLUSTER.newcomer(1);
     foreign.place.cluster = attic_p2p::ids::ClusterId::from_bytes([9; 16]);
-    let segment = foreign.append(&[Record::Member(cluster.certificate(1, Scopes::all()))]);
+    let segment = foreign.append(&[CLUSTER.member(1)]);
     assert!(matches!(fold.take(&segment), Err(Refused::Cluster)));
 }
 
 #[test]
 fn gaps_are_refused_and_named() {
-    let cluster = Cluster::new();
-    let mut writer = cluster.writer(1);
+    let mut writer = CLUSTER.writer(1);
     writer.append(&[]);
     let third = writer.append(&[]);
-    let mut fold = Fold::new(&cluster);
+    let mut fold = fold(&[]);
     fold.take(&writer.segments[0]).unwrap();
     assert!(matches!(fold.take(&third), Err(Refused::Gap { next: 2 })));
-    assert!(matches!(
-        fold.take(&writer.segments[0]),
-        Err(Refused::Known)
-    ));
+    let again = fold.take(&writer.segments[0]);
+    assert!(matches!(again, Err(Refused::Known)));
 }
 
 #[test]
 fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
-    let cluster = Cluster::new();
-    let mut honest = cluster.writer(1);
-    honest.append(&[cluster.config(1), Record::Path(cluster.path(1))]);
-    let mut left = cluster.writer(2);
-    left.append(&[Record::Path(cluster.path(7))]);
+    let mut honest = CLUSTER.writer(1);
+    honest.append(&[CLUSTER.config(1), Record::Path(CLUSTER.path(1))]);
+    let mut left = CLUSTER.writer(2);
+    left.append(&[Record::Path(CLUSTER.path(7))]);
     let mut right = left.clone();
-    left.append(&[Record::Path(cluster.path(8))]);
+    left.append(&[Record::Path(CLUSTER.path(8))]);
     left.append(&[Record::Hold(vec![tag(8)])]);
-    right.append(&[Record::Path(cluster.path(9))]);
-    let one = fold(&cluster, &[&honest, &left, &right]);
-    let two = fold(&cluster, &[&right, &left, &honest]);
+    right.append(&[Record::Path(CLUSTER.path(9))]);
+    let one = fold(&[&honest, &left, &right]);
+    let two = fold(&[&right, &left, &honest]);
     assert!(one.directory.is_quarantined(left.node()));
-    assert!(one.has(&cluster, 1));
-    assert!(!one.has(&cluster, 7));
+    assert!(one.has(1));
+    assert!(!one.has(7));
     assert_eq!(one.directory.digest(), two.directory.digest());
-    assert_eq!(one.directory.uncarried().len(), 1, "somebody must say it");
+    assert_eq!(one.directory.uncarried().len(), 1, "not published yet");
     // A proof from another log has the same effect.
     let proof = one.directory.uncarried().remove(0);
-    let mut told = Fold::new(&cluster);
-    let mut teller = cluster.writer(3);
-    teller.append(&[proof]);
-    told.take_all(left.segments.iter().chain(&teller.segments));
-    assert!(told.directory.is_quarantined(left.node()));
-    assert!(told.directory.uncarried().is_empty());
-    let outcome = told.take(&right.segments[0]);
+    let mut remote = fold(&[]);
+    let mut carrier = CLUSTER.writer(3);
+    carrier.append(&[proof]);
+    remote.take_all(left.segments.iter().chain(&carrier.segments));
+    assert!(remote.directory.is_quarantined(left.node()));
+    assert!(remote.directory.uncarried().is_empty());
+    let outcome = remote.take(&right.segments[0]);
     assert!(matches!(outcome, Err(Refused::Quarantined)));
 }
 
 #[test]
 fn a_revocation_cuts_the_log_on_every_node_alike() {
-    let cluster = Cluster::new();
-    let mut bad = cluster.writer(2);
-    bad.append(&[cluster.config(1), Record::Path(cluster.path(7))]);
-    bad.append(&[Record::Path(cluster.path(8)), Record::Hold(vec![tag(8)])]);
-    let mut admin = cluster.writer(1);
-    admin.append(&[cluster.revocation(bad.node(), 2), cluster.config(1)]);
-    let late = fold(&cluster, &[&bad, &admin]);
-    let early = fold(&cluster, &[&admin, &bad]);
+    let mut bad = CLUSTER.writer(2);
+    bad.append(&[CLUSTER.config(1), Record::Path(CLUSTER.path(7))]);
+    bad.append(&[Record::Path(CLUSTER.path(8)), Record::Hold(vec![tag(8)])]);
+    let mut admin = CLUSTER.writer(1);
+    admin.append(&[CLUSTER.revocation(bad.node(), 2), CLUSTER.config(1)]);
+    let late = fold(&[&bad, &admin]);
+    let early = fold(&[&admin, &bad]);
     assert_eq!(late.directory.digest(), early.directory.digest());
     assert_eq!(late.directory.seq(bad.node()), 2);
-    assert!(late.has(&cluster, 7));
-    assert!(!late.has(&cluster, 8));
+    assert!(late.has(7));
+    assert!(!late.has(8));
     assert!(late.directory.is_revoked(bad.node()));
     assert!(late.directory.holders(tag(8)).is_empty());
 }
@@ -716,28 +622,27 @@ fn a_revocation_cuts_the_log_on_every_node_alike() {
 /// record signed by another key has no effect.
 #[test]
 fn the_cluster_key_ends_a_cache_for_good() {
-    let cluster = Cluster::new();
-    let mut owner = cluster.writer(2);
-    owner.append(&[cluster.config(1), Record::Path(cluster.path(7))]);
+    let mut owner = CLUSTER.writer(2);
+    owner.append(&[CLUSTER.config(1), Record::Path(CLUSTER.path(7))]);
     let foreign = ClusterKey::from_seed([99; 32]);
-    let mut admin = cluster.writer(1);
-    admin.append(&[cluster.end_of_cache(&foreign)]);
-    let before = fold(&cluster, &[&owner, &admin]);
-    assert!(before.has(&cluster, 7));
-    assert!(!before.directory.is_ended(cluster.cache()));
-    let makers = before.directory.makers(cluster.cache());
+    let mut admin = CLUSTER.writer(1);
+    admin.append(&[CLUSTER.end_of_cache(&foreign)]);
+    let before = fold(&[&owner, &admin]);
+    assert!(before.has(7));
+    assert!(!before.directory.is_ended(CLUSTER.cache()));
+    let makers = before.directory.makers(CLUSTER.cache());
     assert!(makers.into_iter().eq([owner.node()]));
 
-    admin.append(&[cluster.end_of_cache(&cluster.key)]);
-    owner.append(&[cluster.config(9), Record::Path(cluster.path(8))]);
-    let late = fold(&cluster, &[&owner, &admin]);
-    let early = fold(&cluster, &[&admin, &owner]);
+    admin.append(&[CLUSTER.end_of_cache(&CLUSTER.key)]);
+    owner.append(&[CLUSTER.config(9), Record::Path(CLUSTER.path(8))]);
+    let late = fold(&[&owner, &admin]);
+    let early = fold(&[&admin, &owner]);
     assert_eq!(late.directory.digest(), early.directory.digest());
     for folded in [&late, &early] {
-        assert!(folded.directory.is_ended(cluster.cache()));
-        assert!(!folded.has(&cluster, 7) && !folded.has(&cluster, 8));
+        assert!(folded.directory.is_ended(CLUSTER.cache()));
+        assert!(!folded.has(7) && !folded.has(8));
         assert!(folded.directory.caches().is_empty());
-        assert!(folded.directory.paths(cluster.cache(), None, 9).is_empty());
+        assert!(folded.directory.paths(CLUSTER.cache(), None, 9).is_empty());
     }
 }
 
@@ -745,59 +650,43 @@ fn the_cluster_key_ends_a_cache_for_good() {
 /// member again. Leaving affects only the author.
 #[test]
 fn node_has_left_until_its_next_certificate() {
-    let cluster = Cluster::new();
-    let (mut goes, mut stays) = (cluster.writer(1), cluster.writer(2));
+    let (mut goes, mut stays) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let left = Record::Left(Left { at: UnixTime(7) });
     goes.append(&[Record::Hold(vec![tag(1)])]);
     stays.append(&[Record::Hold(vec![tag(1)])]);
-    let before = fold(&cluster, &[&goes, &stays]);
+    let before = fold(&[&goes, &stays]);
     assert_eq!(before.directory.holders(tag(1)).len(), 2);
 
     goes.append(std::slice::from_ref(&left));
-    let mut gone = fold(&cluster, &[&goes, &stays]);
+    let mut gone = fold(&[&goes, &stays]);
     let node = goes.node();
     assert_eq!(gone.directory.left_at(node), Some(UnixTime(7)));
     assert_eq!(gone.directory.left_at(stays.node()), None);
     assert_eq!(gone.directory.holders(tag(1)), [stays.node()]);
-    let restarted = cluster.load(&mut gone.log);
-    assert_eq!(restarted.left_at(node), Some(UnixTime(7)));
-    let live = restarted.live_records(node, &gone.log).unwrap().records;
-    assert!(
-        live.iter()
-            .any(|live| live.encoded == left.encode().unwrap())
-    );
+    gone.directory = CLUSTER.load(&mut gone.log);
+    assert_eq!(gone.directory.left_at(node), Some(UnixTime(7)));
+    let is_restated = |fold: &Fold| fold.live(node).iter().any(|(.., record)| *record == left);
+    assert!(is_restated(&gone));
 
-    let certificate = Record::Member(cluster.certificate(1, Scopes::all()));
-    let back = goes.append(std::slice::from_ref(&certificate));
-    let changes = gone.take(&back).unwrap();
+    let changes = gone.append(&mut goes, CLUSTER.member(1));
     assert!(changes.contains(&Change::Member(node)));
     assert_eq!(gone.directory.left_at(node), None);
     assert_eq!(gone.directory.holders(tag(1)).len(), 2);
-    let live = gone
-        .directory
-        .live_records(node, &gone.log)
-        .unwrap()
-        .records;
-    assert!(
-        !live
-            .iter()
-            .any(|live| live.encoded == left.encode().unwrap())
-    );
+    assert!(!is_restated(&gone));
 
     // The record has the same effect in a checkpoint.
-    let mut other = cluster.writer(3);
+    let mut other = CLUSTER.writer(3);
     let dot = other.next_dot();
     other.append(std::slice::from_ref(&left));
-    let own = Record::Member(cluster.certificate(3, Scopes::all()));
+    let own = CLUSTER.member(3);
     other.checkpoint(&[(0, 0, own), (dot.seq, dot.index, left)]);
-    let fold = fold(&cluster, &[&other]);
+    let fold = fold(&[&other]);
     assert_eq!(fold.directory.left_at(other.node()), Some(UnixTime(7)));
 }
 
 #[test]
 fn c12_token_revokers_are_tracked_across_checkpoints() {
-    let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
+    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let revoked = |at| {
         let mark = [7; 16];
         let at = UnixTime(at);
@@ -806,48 +695,36 @@ fn c12_token_revokers_are_tracked_across_checkpoints() {
     one.append(&[revoked(5)]);
     one.append(&[revoked(3)]);
     two.append(&[revoked(9)]);
-    let mut fold = fold(&cluster, &[&one, &two]);
+    let mut fold = fold(&[&one, &two]);
     let wanted = BTreeMap::from([(one.node(), UnixTime(5)), (two.node(), UnixTime(9))]);
     let known = |directory: &Directory| BTreeMap::from_iter(directory.token_revokers(&[7; 16]));
     assert_eq!(known(&fold.directory), wanted);
     assert!(fold.directory.token_revokers(&[8; 16]).is_empty());
-    let restarted = cluster.load(&mut fold.log);
+    let restarted = CLUSTER.load(&mut fold.log);
     assert_eq!(known(&restarted), wanted);
 
-    let own = Record::Member(cluster.certificate(1, Scopes::all()));
+    let own = CLUSTER.member(1);
     let live = restarted.live_records(one.node(), &fold.log).unwrap();
     assert_eq!(live.records.len(), 2, "both are restated");
     one.checkpoint(&[(0, 0, own)]);
     fold.take_all(one.segments.iter());
     let left = BTreeMap::from([(two.node(), UnixTime(9))]);
-    assert_eq!(
-        known(&fold.directory),
-        left,
-        "what is not restated is taken back"
-    );
+    assert_eq!(known(&fold.directory), left, "only restated ones count");
 }
 
-fn checkpointed(cluster: &Cluster) -> Writer {
-    let mut writer = cluster.writer(1);
-    writer.append(&[cluster.config(1)]);
-    let first = writer.next_dot();
-    for number in 0..4 {
-        writer.append(&[Record::Path(cluster.path(number))]);
-    }
-    let kept = Dot {
-        seq: first.seq + 1,
-        ..first
-    };
-    let removed = [0, 2, 3].map(|offset| Dot {
-        seq: first.seq + offset,
-        ..first
+fn checkpointed() -> Writer {
+    let mut writer = CLUSTER.writer(1);
+    writer.append(&[CLUSTER.config(1)]);
+    let [first, kept, third, fourth] = [0, 1, 2, 3].map(|number| {
+        let dot = writer.next_dot();
+        writer.append(&[Record::Path(CLUSTER.path(number))]);
+        dot
     });
-    writer.append(&[del(removed.to_vec())]);
-    let certificate = cluster.certificate(1, Scopes::all());
+    writer.append(&[del(vec![first, third, fourth])]);
     writer.checkpoint(&[
-        (0, 0, Record::Member(certificate)),
-        (2, 0, cluster.config(1)),
-        (kept.seq, kept.index, Record::Path(cluster.path(1))),
+        (0, 0, CLUSTER.member(1)),
+        (2, 0, CLUSTER.config(1)),
+        (kept.seq, kept.index, Record::Path(CLUSTER.path(1))),
     ]);
     writer.append(&[Record::Hold(vec![tag(1)])]);
     writer
@@ -855,53 +732,50 @@ fn checkpointed(cluster: &Cluster) -> Writer {
 
 #[test]
 fn a_late_joiner_needs_the_checkpoint_only() {
-    let cluster = Cluster::new();
-    let writer = checkpointed(&cluster);
-    let all = fold(&cluster, &[&writer]);
-    let mut late = Fold::new(&cluster);
+    let writer = checkpointed();
+    let all = fold(&[&writer]);
+    let mut late = fold(&[]);
     let from = all.directory.first_needed(writer.node()) as usize - 1;
     late.take_all(writer.segments[from..].iter());
     assert_eq!(late.directory.digest(), all.directory.digest());
-    assert!(late.has(&cluster, 1));
-    assert!(!late.has(&cluster, 0));
+    assert!(late.has(1));
+    assert!(!late.has(0));
     assert_eq!(all.log.range(writer.node()).unwrap().0, from as u64 + 1);
-    let dot = late.directory.dots(cluster.cache(), path_hash(1));
+    let dot = late.directory.dots(CLUSTER.cache(), path_hash(1));
     assert_eq!(dot[0].seq, 4, "the dot is the first one");
     // And a restart folds the same.
     let digest = late.directory.digest();
-    assert_eq!(cluster.load(&mut late.log).digest(), digest);
+    assert_eq!(CLUSTER.load(&mut late.log).digest(), digest);
 }
 
 #[test]
 fn a_checkpoint_counts_when_it_is_complete() {
-    let cluster = Cluster::new();
-    let writer = checkpointed(&cluster);
+    let writer = checkpointed();
     let last_part = writer.segments.len() - 2;
-    let mut partial = Fold::new(&cluster);
+    let mut partial = fold(&[]);
     partial.take_all(writer.segments[..last_part].iter());
     let node = writer.node();
     assert_eq!(partial.directory.seq(node), last_part as u64);
     assert_eq!(partial.directory.first_needed(node), 1);
-    assert!(partial.has(&cluster, 1));
+    assert!(partial.has(1));
 
-    let mut late = Fold::new(&cluster);
+    let mut late = fold(&[]);
     let parts = &writer.segments[last_part - 2..last_part];
     late.take_all(parts.iter());
     assert_eq!(late.directory.seq(node), 0);
     assert_eq!(late.directory.next_wanted(node), last_part as u64 + 1);
     // An interrupted one survives a restart.
-    let reloaded = cluster.load(&mut late.log);
+    let reloaded = CLUSTER.load(&mut late.log);
     assert_eq!(reloaded.next_wanted(node), last_part as u64 + 1);
     late.take_all(writer.segments[last_part..].iter());
-    assert!(late.has(&cluster, 1));
+    assert!(late.has(1));
 }
 
 #[test]
 fn an_abandoned_checkpoint_means_nothing() {
-    let cluster = Cluster::new();
-    let mut writer = checkpointed(&cluster);
-    let certificate = Record::Member(cluster.certificate(1, Scopes::all()));
-    let before = fold(&cluster, &[&writer]).directory.stats();
+    let mut writer = checkpointed();
+    let certificate = CLUSTER.member(1);
+    let before = fold(&[&writer]).directory.stats();
     let (segments, place) = (writer.segments.len(), writer.place);
     writer.checkpoint(&[(0, 0, certificate.clone()), (0, 1, certificate)]);
     writer.segments.truncate(segments + 1);
@@ -909,16 +783,15 @@ fn an_abandoned_checkpoint_means_nothing() {
     writer.place.seq += 1;
     writer.place.prev = writer.segments[segments].id();
     writer.append(&[Record::Hold(vec![tag(3)])]);
-    let after = fold(&cluster, &[&writer]);
-    assert!(after.has(&cluster, 1));
+    let after = fold(&[&writer]);
+    assert!(after.has(1));
     assert_eq!(after.directory.stats().paths, before.paths);
     assert_eq!(after.directory.holders(tag(3)), [writer.node()]);
 }
 
 #[test]
 fn fold_stops_at_damage_and_resumes_after_repair() {
-    let cluster = Cluster::new();
-    let mut writer = cluster.writer(1);
+    let mut writer = CLUSTER.writer(1);
     for number in 0..5 {
         writer.append(&[Record::Hold(vec![tag(number)])]);
     }
@@ -930,33 +803,32 @@ fn fold_stops_at_damage_and_resumes_after_repair() {
         };
         log.append(writer.node(), seq, bytes).unwrap();
     }
-    let mut directory = cluster.load(&mut log);
+    let mut directory = CLUSTER.load(&mut log);
     assert_eq!(directory.seq(writer.node()), 3);
-    assert_eq!(log.range(writer.node()), Some((1, 6)), "what follows stays");
+    assert_eq!(log.range(writer.node()), Some((1, 6)), "the rest stays");
     directory.take(&writer.segments[3], &mut log).unwrap();
     assert_eq!(directory.seq(writer.node()), 6);
-    let whole = cluster.load(&mut log);
+    let whole = CLUSTER.load(&mut log);
     assert_eq!(directory.digest(), whole.digest());
 }
 
 /// An author chooses a checkpoint's number, so loading must not iterate over the gap.
 #[test]
 fn a_log_with_a_gap_of_billions_is_loaded_at_once() {
-    let cluster = Cluster::new();
-    let mut writer = cluster.writer(1);
+    let mut writer = CLUSTER.writer(1);
     writer.append(&[Record::Hold(vec![tag(1)])]);
     writer.place.seq = u64::from(u32::MAX);
-    let certificate = Record::Member(cluster.certificate(1, Scopes::all()));
+    let certificate = CLUSTER.member(1);
     writer.checkpoint(&[(0, 0, certificate)]);
     let mut log = MemoryLog::default();
-    let mut directory = cluster.directory();
+    let mut directory = CLUSTER.directory();
     for segment in &writer.segments {
         directory.take(segment, &mut log).unwrap();
     }
     let range = log.range(writer.node());
     assert_eq!(range, Some((1, u64::from(u32::MAX))));
     let start = Instant::now();
-    let loaded = cluster.load(&mut log);
+    let loaded = CLUSTER.load(&mut log);
     assert_eq!(loaded.digest(), directory.digest());
     assert!(start.elapsed() < Duration::from_secs(10));
 }
@@ -986,62 +858,43 @@ fn deed() -> impl Strategy<Value = Deed> {
 }
 
 /// Carries out deeds, each node seeing all that was done before; all segments in one causal order.
-fn history(cluster: &Cluster, deeds: &[(usize, Deed)]) -> (Vec<Writer>, Fold) {
-    let mut writers: Vec<Writer> = (1..=3).map(|number| cluster.writer(number)).collect();
-    let mut fold = fold(cluster, &writers.iter().collect::<Vec<_>>());
+fn history(deeds: &[(usize, Deed)]) -> (Vec<Writer>, Fold) {
+    let mut writers: Vec<Writer> = (1..=3).map(|number| CLUSTER.writer(number)).collect();
+    let mut fold = fold(&writers.iter().collect::<Vec<_>>());
     for (who, deed) in deeds {
-        let record =
-            match deed {
-                Deed::Path(number) => Record::Path(cluster.path(*number)),
-                Deed::Hold(number) => Record::Hold(vec![tag(*number)]),
-                Deed::Release(number) => Record::Release(vec![tag(*number)]),
-                Deed::Remove { of, number } => {
-                    let node = writers[*of].node();
-                    let dots = fold.directory.dots(cluster.cache(), path_hash(*number));
-                    del(dots.into_iter().filter(|dot| dot.node == node).collect())
+        let record = match deed {
+            Deed::Path(number) => Record::Path(CLUSTER.path(*number)),
+            Deed::Hold(number) => Record::Hold(vec![tag(*number)]),
+            Deed::Release(number) => Record::Release(vec![tag(*number)]),
+            Deed::Remove { of, number } => {
+                let node = writers[*of].node();
+                let dots = fold.directory.dots(CLUSTER.cache(), path_hash(*number));
+                del(dots.into_iter().filter(|dot| dot.node == node).collect())
+            }
+            Deed::Touch { number, hour } => touch(*hour, &[*number]),
+            Deed::Config(version) => CLUSTER.config(*version),
+            Deed::Checkpoint => {
+                let node = writers[*who].node();
+                let live = fold.directory.live_records(node, &fold.log).unwrap();
+                let own = [CLUSTER.member(*who as u8 + 1)].into_iter();
+                let own = own.chain(live.context()).zip(0..);
+                let own = own.map(|(record, index)| (0, index, record));
+                let entries = Vec::from_iter(own.chain(fold.live(node)));
+                let before = writers[*who].segments.len();
+                writers[*who].checkpoint(&entries);
+                let state = |Fold { directory, .. }: &Fold| {
+                    let holders = Vec::from_iter((0..8).map(|n| directory.holders(tag(n))));
+                    (directory.paths(CLUSTER.cache(), None, 100), holders)
+                };
+                let state_before = state(&fold);
+                for segment in &writers[*who].segments[before..] {
+                    fold.take(segment).unwrap();
                 }
-                Deed::Touch { number, hour } => Record::Touch(Touch {
-                    cache: cluster.cache(),
-                    hour: *hour,
-                    paths: vec![PathTag::of(&path_hash(*number))],
-                }),
-                Deed::Config(version) => cluster.config(*version),
-                Deed::Checkpoint => {
-                    let node = writers[*who].node();
-                    let live = fold.directory.live_records(node, &fold.log).unwrap();
-                    let certificate = cluster.certificate(*who as u8 + 1, Scopes::all());
-                    let mut entries = vec![(0, 0, Record::Member(certificate))];
-                    entries.extend(
-                        (1..)
-                            .zip(live.context())
-                            .map(|(index, record)| (0, index, record)),
-                    );
-                    entries.extend(live.records.iter().map(|live| {
-                        (live.seq, live.index, Record::decode(&live.encoded).unwrap())
-                    }));
-                    let before = writers[*who].segments.len();
-                    writers[*who].checkpoint(&entries);
-                    let paths = |fold: &Fold| fold.directory.paths(cluster.cache(), None, 100);
-                    let holders = |fold: &Fold| {
-                        (0..8)
-                            .map(|n| fold.directory.holders(tag(n)))
-                            .collect::<Vec<_>>()
-                    };
-                    let (paths_before, holders_before) = (paths(&fold), holders(&fold));
-                    for segment in &writers[*who].segments[before..] {
-                        fold.take(segment).unwrap();
-                    }
-                    assert_eq!(paths(&fold), paths_before, "a checkpoint changes nothing");
-                    assert_eq!(
-                        holders(&fold),
-                        holders_before,
-                        "a checkpoint changes nothing"
-                    );
-                    continue;
-                }
-            };
-        let segment = writers[*who].append(&[record]);
-        fold.take(&segment).unwrap();
+                assert_eq!(state(&fold), state_before, "a checkpoint changes nothing");
+                continue;
+            }
+        };
+        fold.append(&mut writers[*who], record);
     }
     (writers, fold)
 }
@@ -1050,7 +903,6 @@ fn history(cluster: &Cluster, deeds: &[(usize, Deed)]) -> (Vec<Writer>, Fold) {
 /// everywhere.
 #[test]
 fn checkpoints_that_name_each_other_come_into_force_together() {
-    let cluster = Cluster::new();
     let deeds = [
         (1, Deed::Path(6)),
         (0, Deed::Path(0)),
@@ -1065,7 +917,7 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
         (1, Deed::Checkpoint),
         (0, Deed::Path(4)),
     ];
-    let (writers, whole) = history(&cluster, &deeds);
+    let (writers, whole) = history(&deeds);
     let is_needed = |segment: &&Segment| {
         segment.head().seq >= whole.directory.first_needed(segment.head().node)
     };
@@ -1077,20 +929,20 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
     // In both orders, with and without the start of the logs.
     for order in [[0, 1, 2], [2, 1, 0]] {
         for begun in [0, 1, 2] {
-            let mut late = Fold::new(&cluster);
+            let mut late = fold(&[]);
             for writer in &writers {
                 late.take_all(writer.segments.iter().take(begun));
             }
             let segments = order.iter().flat_map(|writer| &logs[*writer]);
             late.take_all(segments);
             assert_eq!(late.directory.digest(), whole.directory.digest());
-            assert!(late.has(&cluster, 0) && late.has(&cluster, 4));
-            assert!(!late.has(&cluster, 3) && !late.has(&cluster, 6));
+            assert!(late.has(0) && late.has(4));
+            assert!(!late.has(3) && !late.has(6));
             assert_eq!(late.log.range(writers[0].node()), {
                 let last = writers[0].segments.len() as u64;
                 Some((whole.directory.first_needed(writers[0].node()), last))
             });
-            let reloaded = cluster.load(&mut late.log);
+            let reloaded = CLUSTER.load(&mut late.log);
             assert_eq!(reloaded.digest(), whole.directory.digest());
         }
     }
@@ -1099,8 +951,7 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
 /// A removed path must not reappear even briefly: a checkpoint that omits a removal waits for the
 /// log that dropped the removed record.
 #[test]
-fn a_checkpoint_waits_for_what_it_relies_on() {
-    let cluster = Cluster::new();
+fn a_checkpoint_waits_for_its_dependencies() {
     let deeds = [
         (0, Deed::Config(1)),
         (0, Deed::Path(0)),
@@ -1109,24 +960,24 @@ fn a_checkpoint_waits_for_what_it_relies_on() {
         (1, Deed::Checkpoint),
         (1, Deed::Path(1)),
     ];
-    let (writers, whole) = history(&cluster, &deeds);
-    let mut behind = Fold::new(&cluster);
+    let (writers, whole) = history(&deeds);
+    let mut behind = fold(&[]);
     // The first writer's segments before its checkpoint.
     behind.take_all(writers[0].segments.iter().take(3));
-    assert!(behind.has(&cluster, 0));
+    assert!(behind.has(0));
     behind.take_all(writers[1].segments.iter().take(2));
-    assert!(!behind.has(&cluster, 0));
+    assert!(!behind.has(0));
     behind.take_all(writers[1].segments.iter());
-    assert!(!behind.has(&cluster, 0), "it waits");
-    assert!(!behind.has(&cluster, 1), "and what follows it");
+    assert!(!behind.has(0), "it waits");
+    assert!(!behind.has(1), "and so does its successor");
     let mut restarted = Fold {
-        directory: cluster.load(&mut behind.log),
+        directory: CLUSTER.load(&mut behind.log),
         log: behind.log,
     };
-    assert!(!restarted.has(&cluster, 0), "and after a restart");
+    assert!(!restarted.has(0), "and after a restart");
     restarted.take_all(writers[0].segments.iter());
     restarted.take_all(writers[2].segments.iter());
-    assert!(!restarted.has(&cluster, 0) && restarted.has(&cluster, 1));
+    assert!(!restarted.has(0) && restarted.has(1));
     assert_eq!(restarted.directory.digest(), whole.directory.digest());
 }
 
@@ -1138,26 +989,25 @@ proptest! {
         deeds in proptest::collection::vec((0usize..3, deed()), 1..40),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 60),
     ) {
-        let cluster = Cluster::new();
-        let (writers, causal) = history(&cluster, &deeds);
+        let (writers, causal) = history(&deeds);
         let all: Vec<&Segment> = writers.iter().flat_map(|writer| &writer.segments).collect();
-        let mut shuffled = Fold::new(&cluster);
+        let mut shuffled = fold(&[]);
         for index in &order {
             let _ = shuffled.take(all[index.index(all.len())]);
         }
         shuffled.take_all(all.iter().rev().copied());
         prop_assert_eq!(shuffled.directory.digest(), causal.directory.digest());
-        // A late joiner sees the newest checkpoints and what follows.
-        let mut late = Fold::new(&cluster);
+        // A late joiner sees the newest checkpoints and their successors.
+        let mut late = fold(&[]);
         let needed = all.iter().filter(|segment| {
             segment.head().seq >= causal.directory.first_needed(segment.head().node)
         });
         late.take_all(needed.copied());
         prop_assert_eq!(late.directory.digest(), causal.directory.digest());
-        let reloaded = cluster.load(&mut late.log);
+        let reloaded = CLUSTER.load(&mut late.log);
         prop_assert_eq!(reloaded.digest(), causal.directory.digest());
         for number in 0..8 {
-            prop_assert_eq!(late.has(&cluster, number), causal.has(&cluster, number));
+            prop_assert_eq!(late.has(number), causal.has(number));
         }
     }
 }
@@ -1167,21 +1017,17 @@ proptest! {
 /// more with `MESH_MEMORY_SCATTERED=1`.
 #[test]
 fn memory_for_a_path_is_bounded() {
-    let count: u32 = match std::env::var("MESH_MEMORY_PATHS") {
-        Ok(text) => text.parse().unwrap(),
-        Err(_) => 2_000,
+    let count: u32 = std::env::var("MESH_MEMORY_PATHS").map_or(2_000, |text| text.parse().unwrap());
+    let mut directory = CLUSTER.directory();
+    // Bodies are not measured, so each goes to a log that is dropped at once.
+    let mut take = |writer: &mut Writer| {
+        let segment = writer.segments.pop().unwrap();
+        directory.take(&segment, &mut MemoryLog::default()).unwrap();
     };
-    let cluster = Cluster::new();
-    let mut directory = cluster.directory();
-    // Bodies are not what is measured: the log forgets them.
-    let mut log = Forgetful;
-    let writers: Vec<Writer> = (1..=20).map(|number| cluster.writer(number)).collect();
-    let mut writers: Vec<Writer> = writers;
-    for writer in &mut writers {
-        directory.take(&writer.segments[0], &mut log).unwrap();
-    }
+    let mut writers: Vec<Writer> = (1..=20).map(|number| CLUSTER.writer(number)).collect();
+    writers.iter_mut().for_each(&mut take);
     let before = resident_bytes();
-    let template = cluster.unsigned_path(0);
+    let template = CLUSTER.unsigned_path(0);
     for start in (0..count).step_by(25) {
         let writer = &mut writers[start as usize / 25 % 20];
         let paths = start..(start + 25).min(count);
@@ -1194,9 +1040,8 @@ fn memory_for_a_path_is_bounded() {
             path.info.deriver = None;
             Record::Path(path)
         };
-        let segment = writer.append(&paths.map(record).collect::<Vec<_>>());
-        writer.segments.clear();
-        directory.take(&segment, &mut log).unwrap();
+        writer.append(&paths.map(record).collect::<Vec<_>>());
+        take(writer);
     }
     // Runs of paths have the same holders, or nearly each path holders of its own.
     let scattered = std::env::var("MESH_MEMORY_SCATTERED").is_ok();
@@ -1211,21 +1056,18 @@ fn memory_for_a_path_is_bounded() {
             };
             let tags: Vec<_> = run.clone().filter(holds).map(tag).collect();
             let writer = &mut writers[number as usize];
-            let segment = writer.append(&[Record::Hold(tags)]);
-            writer.segments.clear();
-            directory.take(&segment, &mut log).unwrap();
+            writer.append(&[Record::Hold(tags)]);
+            take(writer);
         }
     }
     let used = resident_bytes().saturating_sub(before);
     let stats = directory.stats();
     assert_eq!(stats.paths, count as usize);
     assert!(stats.held_nars > count as usize * 9 / 10);
-    println!(
-        "{count} paths with 10 holders: {used} bytes, {} each",
-        used / u64::from(count)
-    );
+    let each = used / u64::from(count);
+    println!("{count} paths with 10 holders: {used} bytes, {each} each");
     if count >= 1_000_000 {
-        assert!(used / u64::from(count) <= 125, "120 MiB per million");
+        assert!(each <= 125, "120 MiB per million");
     }
 }
 
@@ -1233,67 +1075,4 @@ fn resident_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: u64 = text.split(' ').nth(1).unwrap().parse().unwrap();
     pages * 4096
-}
-
-/// A log that keeps nothing.
-struct Forgetful;
-
-impl Log for Forgetful {
-    fn append(
-        &mut self,
-        _: attic_p2p::ids::NodeId,
-        _: u64,
-        _: bytes::Bytes,
-    ) -> Result<(), attic_p2p::log::LogError> {
-        Ok(())
-    }
-
-    fn read(
-        &self,
-        _: attic_p2p::ids::NodeId,
-        _: u64,
-    ) -> Result<Option<bytes::Bytes>, attic_p2p::log::LogError> {
-        Ok(None)
-    }
-
-    fn mend(
-        &mut self,
-        _: attic_p2p::ids::NodeId,
-        _: u64,
-        _: bytes::Bytes,
-    ) -> Result<(), attic_p2p::log::LogError> {
-        Ok(())
-    }
-
-    fn forget_before(
-        &mut self,
-        _: attic_p2p::ids::NodeId,
-        _: u64,
-    ) -> Result<(), attic_p2p::log::LogError> {
-        Ok(())
-    }
-
-    fn forget_after(
-        &mut self,
-        _: attic_p2p::ids::NodeId,
-        _: u64,
-    ) -> Result<(), attic_p2p::log::LogError> {
-        Ok(())
-    }
-
-    fn nodes(&self) -> Vec<attic_p2p::ids::NodeId> {
-        Vec::new()
-    }
-
-    fn range(&self, _: attic_p2p::ids::NodeId) -> Option<(u64, u64)> {
-        None
-    }
-
-    fn len_bytes(&self, _: attic_p2p::ids::NodeId) -> u64 {
-        0
-    }
-
-    fn first_from(&self, _: attic_p2p::ids::NodeId, _: u64) -> Option<u64> {
-        None
-    }
 }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use attic_p2p::directory::TERMS;
 use attic_p2p::ids::{CacheId, ClusterId, Dot, ManifestId, NodeId};
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
@@ -27,18 +28,18 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::private::{open_escrow, put_into_escrow};
 use attic_p2p::reconcile::{Answer, Ask, BUCKETS, Range, SHARDS_PER_ASK, TipHint};
 use attic_p2p::record::{
-    CacheConfig, CacheGenesis, Del, DelReason, Frontier, Grant, Left, NarTag, PathRecord, PathTag,
-    Pin, Record, Right, SealedRecord, Touch,
+    CacheConfig, CacheGenesis, DelReason, Frontier, Grant, Left, NarTag, PathTag, Pin, Record,
+    Right, SealedRecord, Touch,
 };
 use attic_p2p::segment::{ForkProof, Place, Segment, SegmentId};
-use attic_p2p::signed::{Signed, Signer};
+use attic_p2p::signed::Signed;
 use attic_p2p::wire::{
     ChunkRange, Decoder, ErrorCode, Frame, Have, Hello as StreamHello, Object, Priority, SegmentSet,
 };
 use attic_store::{NarHash, SecretKey, StoreDir};
 use bytes::Bytes;
 
-use crate::cluster::{Cluster, path_hash};
+use crate::cluster::{Cluster, del_for, node, path_hash};
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
@@ -75,17 +76,11 @@ impl Golden {
         encode: impl Fn(&T) -> Vec<u8>,
         decode: impl Fn(&[u8]) -> Result<T, E>,
     ) {
-        let written = encode(&value);
-        assert!(
-            self.made.insert(name.to_owned(), written).is_none(),
-            "{name} twice"
-        );
+        let earlier = self.made.insert(name.to_owned(), encode(&value));
+        assert!(earlier.is_none(), "{name} twice");
         if let Some(stored) = self.stored.get(name) {
             let read = decode(stored);
-            assert!(
-                read.as_ref().is_ok_and(|read| *read == value),
-                "{name} is read as {read:?}"
-            );
+            assert_eq!(read.as_ref().ok(), Some(&value), "{name}: {read:?}");
         }
     }
 
@@ -139,10 +134,6 @@ fn genesis() -> Genesis {
 
 fn cluster_id() -> ClusterId {
     genesis().cluster_id()
-}
-
-fn node(number: u8) -> NodeId {
-    Cluster::identity(number).node_id()
 }
 
 fn invite_key() -> InviteKey {
@@ -220,16 +211,11 @@ fn golden_membership() {
     }
     let mut cut = Revocation::new(cluster_id(), Subject::Node(node(5)), NOW);
     cut.upto_seq = Some(300);
+    let (invite, cache) = (invite_key().id(), CacheId::from_bytes([6; 16]));
     for (name, revocation) in [
         ("revocation-node", revocation(Subject::Node(node(3)))),
-        (
-            "revocation-invite",
-            revocation(Subject::Invite(invite_key().id())),
-        ),
-        (
-            "revocation-cache",
-            revocation(Subject::Cache(CacheId::from_bytes([6; 16]))),
-        ),
+        ("revocation-invite", revocation(Subject::Invite(invite))),
+        ("revocation-cache", revocation(Subject::Cache(cache))),
         ("revocation-node-cut", Signed::new(cut, &cluster_key())),
     ] {
         assert!(revocation.check(&genesis()).is_ok());
@@ -264,13 +250,8 @@ fn golden_membership() {
 #[test]
 fn golden_handshake() {
     let mut golden = Golden::read();
-    let join = Join::new(
-        &invite_key(),
-        cluster_id(),
-        node(3),
-        node(1),
-        holder(3).sealing_key,
-    );
+    let sealing_key = holder(3).sealing_key;
+    let join = Join::new(&invite_key(), cluster_id(), node(3), node(1), sealing_key);
     for (name, credential) in [
         ("hello-member", Credential::Member(certificate(3))),
         ("hello-join", Credential::Join(join)),
@@ -291,39 +272,29 @@ fn golden_handshake() {
     let revoked = vec![revocation(Subject::Node(node(7)))];
     let not_after = NOW;
     let issuers = vec![address()];
-    for (name, reply) in [
-        ("admitted", admission(None, Vec::new())),
-        ("admitted-granted", admission(Some(certificate(3)), revoked)),
-        ("not-a-member", Reply::Refused(Refusal::NotAMember)),
-        ("other-cluster", Reply::Refused(Refusal::OtherCluster)),
-        ("expired", Reply::Refused(Refusal::Expired { not_after })),
-        ("revoked", Reply::Refused(Refusal::Revoked)),
-        (
-            "ticket-expired",
-            Reply::Refused(Refusal::TicketExpired { not_after }),
-        ),
-        ("ticket-used-up", Reply::Refused(Refusal::TicketUsedUp)),
-        ("ticket-unknown", Reply::Refused(Refusal::TicketUnknown)),
-        ("ticket-revoked", Reply::Refused(Refusal::TicketRevoked)),
-        ("bad-proof", Reply::Refused(Refusal::BadProof)),
-        (
-            "not-an-issuer",
-            Reply::Refused(Refusal::NotAnIssuer { issuers }),
-        ),
-        ("not-joined", Reply::Refused(Refusal::NotJoined)),
-        ("unavailable", Reply::Refused(Refusal::Unavailable)),
-        (
-            "version-too-new",
-            Reply::Refused(Refusal::VersionTooNew { known: 1 }),
-        ),
-        ("malformed", Reply::Refused(Refusal::Malformed)),
+    let mut check = |name: &str, reply| {
+        let name = format!("reply-{name}");
+        golden.check(&name, reply, Reply::encode, Reply::decode);
+    };
+    check("admitted", admission(None, Vec::new()));
+    check("admitted-granted", admission(Some(certificate(3)), revoked));
+    for (name, refusal) in [
+        ("not-a-member", Refusal::NotAMember),
+        ("other-cluster", Refusal::OtherCluster),
+        ("expired", Refusal::Expired { not_after }),
+        ("revoked", Refusal::Revoked),
+        ("ticket-expired", Refusal::TicketExpired { not_after }),
+        ("ticket-used-up", Refusal::TicketUsedUp),
+        ("ticket-unknown", Refusal::TicketUnknown),
+        ("ticket-revoked", Refusal::TicketRevoked),
+        ("bad-proof", Refusal::BadProof),
+        ("not-an-issuer", Refusal::NotAnIssuer { issuers }),
+        ("not-joined", Refusal::NotJoined),
+        ("unavailable", Refusal::Unavailable),
+        ("version-too-new", Refusal::VersionTooNew { known: 1 }),
+        ("malformed", Refusal::Malformed),
     ] {
-        golden.check(
-            &format!("reply-{name}"),
-            reply,
-            Reply::encode,
-            Reply::decode,
-        );
+        check(name, Reply::Refused(refusal));
     }
     let proven = revocation(Subject::Node(node(3)));
     let bytes = Reply::encode_revoked(&proven);
@@ -347,11 +318,7 @@ fn golden_records() {
     let dots = vec![dot(1, 2, 3), dot(1, 900, 0), dot(2, 1, 1)];
     let owner = Cluster::identity(50);
     let config = CacheConfig {
-        genesis: CacheGenesis {
-            name: "main".parse().unwrap(),
-            owner: owner.public(),
-            nonce: [3; 16],
-        },
+        genesis: cache_genesis(),
         version: 7,
         public_keys: vec![SecretKey::generate("main-1", [5; 32]).unwrap().public()],
         priority: 40,
@@ -372,12 +339,28 @@ fn golden_records() {
         };
         Record::Grant(Signed::new(grant, &owner))
     };
-    let mut touched = test.path(1);
-    touched.info.ca = Some(
-        format!("fixed:r:sha256:{}", "0".repeat(52))
-            .parse()
-            .unwrap(),
-    );
+    let [mut used, mut renewed, mut addressed] = [1; 3].map(|number| test.path(number));
+    used.used_at = NOW;
+    renewed.renews = vec![dot(1, 2, 3)];
+    let address = format!("fixed:r:sha256:{}", "0".repeat(52));
+    addressed.info.ca = Some(address.parse().unwrap());
+    let paths = vec![PathTag::of(&path_hash(1)), PathTag::of(&path_hash(2))];
+    let hour = 480_000;
+    let pin = Pin {
+        cache,
+        name: "release".to_owned(),
+        path: test.path(1).info.path,
+        keep: 3,
+        created_at: NOW,
+    };
+    let sealed = SealedRecord {
+        cache,
+        epoch: 1,
+        nonce: [5; 24],
+        ciphertext: vec![6; 30],
+    };
+    let after = |node, seq| Record::After(vec![Frontier { node, seq }]);
+    let body = [1, 2, 3].into();
     let fork = ForkProof::between(&segment(2, 1), &segment(2, 2)).unwrap();
     for (name, record) in [
         ("member", Record::Member(certificate(3))),
@@ -387,81 +370,28 @@ fn golden_records() {
         ("grant-sign", grant(Right::Sign)),
         ("grant-own", grant(Right::Own)),
         ("path", Record::Path(test.path(1))),
-        (
-            "path-used",
-            Record::Path(PathRecord {
-                used_at: NOW,
-                ..test.path(1)
-            }),
-        ),
-        (
-            "path-renewed",
-            Record::Path(PathRecord {
-                renews: vec![dot(1, 2, 3)],
-                ..test.path(1)
-            }),
-        ),
-        ("path-content-addressed", Record::Path(touched)),
+        ("path-used", Record::Path(used)),
+        ("path-renewed", Record::Path(renewed)),
+        ("path-content-addressed", Record::Path(addressed)),
         ("hold", Record::Hold(tags.clone())),
         ("release", Record::Release(tags)),
-        (
-            "touch",
-            Record::Touch(Touch {
-                cache,
-                hour: 480_000,
-                paths: vec![PathTag::of(&path_hash(1)), PathTag::of(&path_hash(2))],
-            }),
-        ),
-        (
-            "pin",
-            Record::Pin(Pin {
-                cache,
-                name: "release".to_owned(),
-                path: test.path(1).info.path,
-                keep: 3,
-                created_at: NOW,
-            }),
-        ),
+        ("touch", Record::Touch(Touch { cache, hour, paths })),
+        ("pin", Record::Pin(pin)),
         ("unpin", Record::Unpin(dots.clone())),
-        ("del-expired", del(&dots, DelReason::Expired)),
-        ("del-removed", del(&dots, DelReason::Removed)),
-        ("del-quarantine", del(&dots, DelReason::Quarantine)),
-        (
-            "sealed",
-            Record::Sealed(SealedRecord {
-                cache,
-                epoch: 1,
-                nonce: [5; 24],
-                ciphertext: vec![6; 30],
-            }),
-        ),
+        ("del-expired", del_for(&dots, DelReason::Expired)),
+        ("del-removed", del_for(&dots, DelReason::Removed)),
+        ("del-quarantine", del_for(&dots, DelReason::Quarantine)),
+        ("sealed", Record::Sealed(sealed)),
         ("fork", Record::Fork(fork)),
         ("left", Record::Left(Left { at: NOW })),
         ("durable", Record::Durable(dots.clone())),
-        (
-            "after",
-            Record::After(vec![Frontier {
-                node: node(3),
-                seq: 77,
-            }]),
-        ),
-        (
-            "unknown",
-            Record::Unknown {
-                kind: 200,
-                body: [1, 2, 3].into(),
-            },
-        ),
+        ("after", after(node(3), 77)),
+        ("unknown", Record::Unknown { kind: 200, body }),
     ] {
         let encode = |record: &Record| record.encode().unwrap();
         golden.check(&format!("record-{name}"), record, encode, Record::decode);
     }
     golden.finish("records");
-}
-
-fn del(dots: &[Dot], reason: DelReason) -> Record {
-    let dots = dots.to_vec();
-    Record::Del(Del { dots, reason })
 }
 
 fn place(seq: u64) -> Place {
@@ -502,64 +432,40 @@ fn golden_logs() {
         let encode = |segment: &Segment| segment.bytes().to_vec();
         golden.check(&format!("segment-{name}"), segment, encode, decode);
     }
-    let range = Range {
+    let ranges = vec![Range {
         node: node(3),
         from: 1,
         to: 300,
+    }];
+    let (summary, ask_back) = (7, true);
+    let shards = Ask::Shards {
+        summary: 0x0102_0304_0506_0708,
+        terms: 1,
+        first: 248,
     };
     for (name, ask) in [
-        (
-            "hello",
-            Ask::Hello {
-                summary: 7,
-                ask_back: true,
-            },
-        ),
+        ("hello", Ask::Hello { summary, ask_back }),
         ("tips", Ask::Tips { buckets: 5 }),
-        (
-            "pull",
-            Ask::Pull {
-                ranges: vec![range],
-            },
-        ),
-        (
-            "shards",
-            Ask::Shards {
-                summary: 0x0102_0304_0506_0708,
-                terms: 1,
-                first: 248,
-            },
-        ),
+        ("pull", Ask::Pull { ranges }),
+        ("shards", shards),
     ] {
         let encode = |ask: &Ask| ask.encode().to_vec();
         golden.check(&format!("ask-{name}"), ask, encode, Ask::decode);
     }
-    let tip = TipHint {
+    let tips = vec![TipHint {
         node: node(3),
         seq: 300,
         id: [8; 8],
-    };
-    let buckets = Some((0..BUCKETS as u64).collect());
+    }];
+    let hello = |buckets| Answer::Hello { yours: 3, buckets };
     let segments = vec![segment(1, 1).bytes().clone(), Bytes::from_static(b"abc")];
     let digests = (0..u64::from(SHARDS_PER_ASK))
         .map(|shard| u64::MAX >> (8 * shard))
         .collect();
     for (name, answer) in [
-        (
-            "equal",
-            Answer::Hello {
-                yours: 3,
-                buckets: None,
-            },
-        ),
-        ("differs", Answer::Hello { yours: 3, buckets }),
-        (
-            "tips",
-            Answer::Tips {
-                tips: vec![tip],
-                left: 9,
-            },
-        ),
+        ("equal", hello(None)),
+        ("differs", hello(Some((0..BUCKETS as u64).collect()))),
+        ("tips", Answer::Tips { tips, left: 9 }),
         ("segments", Answer::Segments(segments)),
         ("shards", Answer::Shards(Some(digests))),
         ("shards-incomparable", Answer::Shards(None)),
@@ -589,156 +495,63 @@ fn golden_frames() {
         some.insert(segment);
     }
     let bytes = Bytes::from_static(b"chunk");
+    let hello = StreamHello {
+        protocol: 1,
+        capabilities: 0x8000_0001,
+        window: 1 << 25,
+        cluster: cluster_id(),
+    };
+    let get = Frame::Get {
+        req,
+        object,
+        ranges: vec![ChunkRange { first: 3, count: 9 }],
+        priority: Priority::Background,
+        deadline: Duration::from_millis(1500),
+    };
+    let data = |last| Frame::Data {
+        req,
+        chunk: 9,
+        last,
+        bytes: bytes.clone(),
+    };
+    let manifest = Frame::Manifest {
+        req,
+        offset: 10,
+        total: 100,
+        bytes: bytes.clone(),
+    };
+    let query = |object| Frame::HaveQuery { req, object };
+    let have = |have| Frame::Have { req, have };
+    let not_found = |chunk| Frame::NotFound { req, chunk };
+    let error = |code| Frame::Error { req, code };
+    let (segments, objects) = (vec![1, 700], vec![object, object]);
+    let retry = Duration::from_millis(250);
+    let nodes = vec![NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])];
     for (name, frame) in [
-        (
-            "hello",
-            Frame::Hello(StreamHello {
-                protocol: 1,
-                capabilities: 0x8000_0001,
-                window: 1 << 25,
-                cluster: cluster_id(),
-            }),
-        ),
-        ("have-query", Frame::HaveQuery { req, object }),
-        (
-            "have-query-of-cache",
-            Frame::HaveQuery {
-                req,
-                object: of_cache,
-            },
-        ),
-        (
-            "have-nothing",
-            Frame::Have {
-                req,
-                have: Have::Nothing,
-            },
-        ),
-        (
-            "have-complete",
-            Frame::Have {
-                req,
-                have: Have::Complete,
-            },
-        ),
-        (
-            "have-partial",
-            Frame::Have {
-                req,
-                have: Have::Partial(some),
-            },
-        ),
-        (
-            "have-delta",
-            Frame::HaveDelta {
-                req,
-                segments: vec![1, 700],
-            },
-        ),
-        (
-            "get",
-            Frame::Get {
-                req,
-                object,
-                ranges: vec![ChunkRange { first: 3, count: 9 }],
-                priority: Priority::Background,
-                deadline: Duration::from_millis(1500),
-            },
-        ),
-        (
-            "get-many",
-            Frame::GetMany {
-                req,
-                objects: vec![object, object],
-            },
-        ),
-        (
-            "data",
-            Frame::Data {
-                req,
-                chunk: 9,
-                last: false,
-                bytes: bytes.clone(),
-            },
-        ),
-        (
-            "data-last",
-            Frame::Data {
-                req,
-                chunk: 9,
-                last: true,
-                bytes: bytes.clone(),
-            },
-        ),
-        (
-            "busy",
-            Frame::Busy {
-                req,
-                retry: Duration::from_millis(250),
-            },
-        ),
-        ("not-found", Frame::NotFound { req, chunk: None }),
-        (
-            "not-found-chunk",
-            Frame::NotFound {
-                req,
-                chunk: Some(9),
-            },
-        ),
+        ("hello", Frame::Hello(hello)),
+        ("have-query", query(object)),
+        ("have-query-of-cache", query(of_cache)),
+        ("have-nothing", have(Have::Nothing)),
+        ("have-complete", have(Have::Complete)),
+        ("have-partial", have(Have::Partial(some))),
+        ("have-delta", Frame::HaveDelta { req, segments }),
+        ("get", get),
+        ("get-many", Frame::GetMany { req, objects }),
+        ("data", data(false)),
+        ("data-last", data(true)),
+        ("busy", Frame::Busy { req, retry }),
+        ("not-found", not_found(None)),
+        ("not-found-chunk", not_found(Some(9))),
         ("cancel", Frame::Cancel { req }),
-        (
-            "error-expired",
-            Frame::Error {
-                req,
-                code: ErrorCode::Expired,
-            },
-        ),
-        (
-            "error-forbidden",
-            Frame::Error {
-                req,
-                code: ErrorCode::Forbidden,
-            },
-        ),
-        (
-            "error-malformed",
-            Frame::Error {
-                req,
-                code: ErrorCode::Malformed,
-            },
-        ),
-        (
-            "error-internal",
-            Frame::Error {
-                req,
-                code: ErrorCode::Internal,
-            },
-        ),
-        (
-            "error-other",
-            Frame::Error {
-                req,
-                code: ErrorCode::Other(700),
-            },
-        ),
+        ("error-expired", error(ErrorCode::Expired)),
+        ("error-forbidden", error(ErrorCode::Forbidden)),
+        ("error-malformed", error(ErrorCode::Malformed)),
+        ("error-internal", error(ErrorCode::Internal)),
+        ("error-other", error(ErrorCode::Other(700))),
         ("credit", Frame::Credit { bytes: 1 << 20 }),
         ("manifest-query", Frame::ManifestQuery { req, object }),
-        (
-            "manifest",
-            Frame::Manifest {
-                req,
-                offset: 10,
-                total: 100,
-                bytes,
-            },
-        ),
-        (
-            "others",
-            Frame::Others {
-                req,
-                nodes: vec![NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])],
-            },
-        ),
+        ("manifest", manifest),
+        ("others", Frame::Others { req, nodes }),
     ] {
         let decode = |bytes: &[u8]| {
             let mut decoder = Decoder::new();
@@ -761,15 +574,11 @@ fn golden_secrets() {
         recipient: node(3),
     };
     let opening = OpeningKey::of(&Cluster::identity(3));
+    let sealing = opening.sealing_key();
     golden.check(
         "sealed-secret",
         b"a key of a cache".to_vec(),
-        |secret| {
-            opening
-                .sealing_key()
-                .seal(&context, secret, [7; 32])
-                .unwrap()
-        },
+        |secret| sealing.seal(&context, secret, [7; 32]).unwrap(),
         |sealed| opening.open(&context, sealed).map(|secret| secret.to_vec()),
     );
     let record = RecordContext {
@@ -859,7 +668,7 @@ fn golden_digests() {
             digests.extend(digest.to_le_bytes());
         }
     }
-    let name = format!("digests-on-terms-{}", directory.terms().0);
+    let name = format!("digests-on-terms-{TERMS}");
     let read = |bytes: &[u8]| Ok::<_, ()>(bytes.to_vec());
     golden.check(&name, digests, Vec::clone, read);
     golden.finish("digests");

@@ -155,15 +155,9 @@ impl Model for Office {
             if !node.holds && is_had && state.fetches > 0 {
                 actions.push(Action::Fetch(number));
             }
-            if state.pushes > 0 {
-                actions.push(Action::Push(number));
-            }
-            if state.crashes > 0 {
-                actions.push(Action::Crash(number));
-            }
-            if state.leaves > 0 {
-                actions.push(Action::Leave(number));
-            }
+            actions.extend((state.pushes > 0).then_some(Action::Push(number)));
+            actions.extend((state.crashes > 0).then_some(Action::Crash(number)));
+            actions.extend((state.leaves > 0).then_some(Action::Leave(number)));
         }
         actions.extend(state.questions.iter().copied().map(Action::Arrive));
         actions.extend(state.answers.iter().copied().map(Action::Answer));
@@ -172,10 +166,8 @@ impl Model for Office {
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
         match action {
+            Action::Ask(node, _) if !self.is_bound(last, node) => return None,
             Action::Ask(node, other) => {
-                if !self.is_bound(last, node) {
-                    return None;
-                }
                 state.questions.insert((state.asks, node, other));
                 let asker = &mut state.nodes[node];
                 asker.bond.ask();
@@ -224,12 +216,8 @@ impl Model for Office {
                 node.asks = None;
                 node.bond.answered(None);
             }
-            Action::Evict(node) => {
-                if self.is_bound(last, node) {
-                    return None;
-                }
-                state.nodes[node].holds = false;
-            }
+            Action::Evict(node) if self.is_bound(last, node) => return None,
+            Action::Evict(node) => state.nodes[node].holds = false,
             Action::Forget(node) => {
                 let node = &mut state.nodes[node];
                 // A pending request still needs the bond.
@@ -279,8 +267,8 @@ impl Model for Office {
             !first.holds && holders(state).count() == 1
         };
         vec![
-            Property::always("somebody who holds it is bound to", is_kept),
-            Property::sometimes("another has it in place of who pushed it", somebody_else),
+            Property::always("a holder is bound to keep the path", is_kept),
+            Property::sometimes("another node replaces the publisher", somebody_else),
         ]
     }
 }
@@ -296,7 +284,7 @@ fn check(mutant: Option<Mutant>, asks: u8) -> (Option<String>, usize) {
     let failed = failed.iter().find(|(name, _)| !name.starts_with("another"));
     let failed = failed.map(|(name, path)| format!("{name}: {:?}", path.clone().into_actions()));
     if mutant.is_none() {
-        checker.assert_any_discovery("another has it in place of who pushed it");
+        checker.assert_any_discovery("another node replaces the publisher");
     }
     (failed, checker.unique_state_count())
 }

@@ -13,7 +13,7 @@ use attic_p2p::replica::{Action, Event, Lag, Replica, Setup, Verdict};
 use attic_p2p::time::Millis;
 use bytes::Bytes;
 
-use crate::cluster::{Cluster, del, path_hash, tag};
+use crate::cluster::{Cluster, del, node, path_hash, tag};
 
 /// Nodes 1 to N, all connected unless cut, with messages in flight.
 struct World {
@@ -42,9 +42,8 @@ struct World {
 
 impl World {
     fn new(count: u8, gossip_loss: u64, seed: u64) -> World {
-        let cluster = Cluster::new();
         let mut world = World {
-            cluster,
+            cluster: Cluster::new(),
             now: Millis(1_800_000_000_000),
             nodes: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -93,30 +92,21 @@ impl World {
     }
 
     fn connect(&mut self, one: u8, other: u8) {
-        let (a, b) = (
-            Cluster::identity(one).node_id(),
-            Cluster::identity(other).node_id(),
-        );
         self.cut.remove(&(one, other));
         self.cut.remove(&(other, one));
-        self.event(one, Event::PeerUp(b));
-        self.event(other, Event::PeerUp(a));
+        self.event(one, Event::PeerUp(node(other)));
+        self.event(other, Event::PeerUp(node(one)));
     }
 
     fn disconnect(&mut self, one: u8, other: u8) {
-        let (a, b) = (
-            Cluster::identity(one).node_id(),
-            Cluster::identity(other).node_id(),
-        );
         self.cut.extend([(one, other), (other, one)]);
-        self.event(one, Event::PeerDown(b));
-        self.event(other, Event::PeerDown(a));
+        self.event(one, Event::PeerDown(node(other)));
+        self.event(other, Event::PeerDown(node(one)));
     }
 
     fn stop(&mut self, number: u8) -> MemoryLog {
         for other in self.others(number) {
-            let node = Cluster::identity(number).node_id();
-            self.event(other, Event::PeerDown(node));
+            self.event(other, Event::PeerDown(node(number)));
         }
         self.flying.retain(|_, (to, _)| *to != number);
         self.wakes.remove(&number);
@@ -130,8 +120,27 @@ impl World {
         self.random % below
     }
 
-    fn say(&mut self, number: u8, records: Vec<Record>) {
+    fn publish(&mut self, number: u8, records: Vec<Record>) {
         self.event(number, Event::Local(records));
+    }
+
+    /// Node 1 publishes `count` paths, numbered by `path`, in bursts of fifty.
+    fn publish_paths(&mut self, count: u32, path: fn(u32) -> u32) {
+        for number in 0..count {
+            self.publish(1, vec![self.path(path(number))]);
+            if number % 50 == 0 {
+                self.run(400);
+            }
+        }
+    }
+
+    /// Boots these nodes with a limit on each log, and creates the cache.
+    fn boot_limited(&mut self, numbers: [u8; 2], log_len_max: u64) {
+        self.log_len_max = log_len_max;
+        for number in numbers {
+            self.boot(number, MemoryLog::default());
+        }
+        self.publish(1, vec![self.cluster.config(1)]);
     }
 
     fn event(&mut self, number: u8, event: Event) {
@@ -145,7 +154,7 @@ impl World {
     }
 
     fn act(&mut self, number: u8, action: Action) {
-        let me = Cluster::identity(number).node_id();
+        let me = node(number);
         match action {
             Action::Publish(bytes) => {
                 for other in self.others(number) {
@@ -171,16 +180,8 @@ impl World {
                     return;
                 }
                 // The caller chooses ids. Here they encode the requester.
-                let id = id << 8 | u64::from(number);
-                self.send(
-                    other,
-                    bytes.len(),
-                    Event::Request {
-                        from: me,
-                        id,
-                        bytes,
-                    },
-                );
+                let (from, id) = (me, id << 8 | u64::from(number));
+                self.send(other, bytes.len(), Event::Request { from, id, bytes });
             }
             Action::Respond { id, bytes } => {
                 let (asker, id) = ((id & 0xff) as u8, id >> 8);
@@ -212,10 +213,7 @@ impl World {
         loop {
             let message = self.flying.keys().next().map(|(at, _)| *at);
             let wake = self.wakes.iter().map(|(number, at)| (*at, *number)).min();
-            let next = [message, wake.map(|(at, _)| at)]
-                .into_iter()
-                .flatten()
-                .min();
+            let next = message.into_iter().chain(wake.map(|(at, _)| at)).min();
             let Some(at) = next.filter(|at| *at <= end) else {
                 self.now = end;
                 return;
@@ -260,7 +258,7 @@ impl World {
 fn a_path_is_known_everywhere_within_a_second() {
     let mut world = World::new(8, 0, 1);
     world.run(5_000);
-    world.say(1, vec![world.cluster.config(1), world.path(7)]);
+    world.publish(1, vec![world.cluster.config(1), world.path(7)]);
     world.run(1_000);
     for number in 1..=8 {
         assert!(world.knows(number, 7), "node {number}");
@@ -275,7 +273,7 @@ fn it_converges_when_gossip_delivers_nothing() {
     for number in 1..=6 {
         let path = world.path(u32::from(number));
         let hold = Record::Hold(vec![tag(u32::from(number))]);
-        world.say(number, vec![world.cluster.config(1), path, hold]);
+        world.publish(number, vec![world.cluster.config(1), path, hold]);
     }
     world.run(10 * 60_000);
     world.assert_converged();
@@ -290,7 +288,7 @@ fn a_comparison_that_failed_is_repeated_soon() {
     world.run(5_000);
     world.disconnect(1, 2);
     let path = world.path(1);
-    world.say(1, vec![world.cluster.config(1), path]);
+    world.publish(1, vec![world.cluster.config(1), path]);
     world.failing = 4;
     world.connect(1, 2);
     world.run(5_000);
@@ -302,10 +300,10 @@ fn a_comparison_that_failed_is_repeated_soon() {
 fn missed_gossip_triggers_an_immediate_sync() {
     let mut world = World::new(8, 100, 8);
     world.run(60_000);
-    let slow = Cluster::identity(2).node_id();
-    world.say(1, vec![world.cluster.config(1)]);
+    let slow = node(2);
+    world.publish(1, vec![world.cluster.config(1)]);
     for path in 1..=50 {
-        world.say(1, vec![world.path(path)]);
+        world.publish(1, vec![world.path(path)]);
         world.run(300);
         world.event(1, Event::Unsent(slow));
         world.run(1_000);
@@ -317,7 +315,7 @@ fn missed_gossip_triggers_an_immediate_sync() {
 fn missed_gossip_triggers_one_sync_per_second() {
     let mut world = World::new(2, 100, 9);
     world.run(60_000);
-    let slow = Cluster::identity(2).node_id();
+    let slow = node(2);
     let before = world.hellos;
     for _ in 0..1000 {
         world.event(1, Event::Unsent(slow));
@@ -332,14 +330,14 @@ fn missed_gossip_triggers_one_sync_per_second() {
 fn it_converges_through_loss_partition_and_restarts() {
     for seed in 0..12 {
         let mut world = World::new(5, 30, seed);
-        world.say(1, vec![world.cluster.config(1)]);
+        world.publish(1, vec![world.cluster.config(1)]);
         let mut path = 0;
         for round in 0..30 {
             for _ in 0..world.random(4) {
                 path += 1;
                 let number = 1 + world.random(5) as u8;
                 let records = vec![world.path(path % 40), Record::Hold(vec![tag(path)])];
-                world.say(number, records);
+                world.publish(number, records);
             }
             match world.random(6) {
                 0 => {
@@ -359,7 +357,7 @@ fn it_converges_through_loss_partition_and_restarts() {
                     let gone = world.random(40) as u32;
                     let directory = world.nodes[&number].directory();
                     let dots: Vec<Dot> = directory.dots(world.cluster.cache(), path_hash(gone));
-                    world.say(number, vec![del(dots)]);
+                    world.publish(number, vec![del(dots)]);
                 }
                 _ => {}
             }
@@ -371,26 +369,23 @@ fn it_converges_through_loss_partition_and_restarts() {
         world.run(10 * 60_000);
         assert_eq!(world.digests().len(), 1, "seed {seed}");
         world.assert_converged();
-        assert_eq!(
-            world.nodes[&1].directory().stats().quarantined,
-            0,
-            "seed {seed}"
-        );
+        let stats = world.nodes[&1].directory().stats();
+        assert_eq!(stats.quarantined, 0, "seed {seed}");
     }
 }
 
 #[test]
 fn ten_thousand_differing_records_heal_in_ten_seconds_for_little_more_than_their_bytes() {
     let mut world = World::new(2, 0, 3);
-    world.say(1, vec![world.cluster.config(1)]);
+    world.publish(1, vec![world.cluster.config(1)]);
     world.run(5_000);
     world.disconnect(1, 2);
     world.run(1_000);
     let before: usize = log_bytes(&world, 1) + log_bytes(&world, 2);
     for number in 0..5_000 {
         let (left, right) = (world.path(number), world.path(5_000 + number));
-        world.say(1, vec![left]);
-        world.say(2, vec![right]);
+        world.publish(1, vec![left]);
+        world.publish(2, vec![right]);
         if number % 50 == 0 {
             world.run(100);
         }
@@ -411,20 +406,22 @@ fn ten_thousand_differing_records_heal_in_ten_seconds_for_little_more_than_their
 }
 
 fn log_bytes(world: &World, number: u8) -> usize {
-    world.nodes[&number].log().total_len_bytes() as usize
+    let log = world.nodes[&number].log();
+    let lens = log.nodes().into_iter().map(|node| log.len_bytes(node));
+    lens.sum::<u64>() as usize
 }
 
 #[test]
 fn disk_rollback_does_not_fork_the_log() {
     let mut world = World::new(3, 0, 4);
-    world.say(1, vec![world.cluster.config(1), world.path(1)]);
+    world.publish(1, vec![world.cluster.config(1), world.path(1)]);
     world.run(5_000);
     let old = world.nodes[&1].log().clone();
-    world.say(1, vec![world.path(2)]);
+    world.publish(1, vec![world.path(2)]);
     world.run(5_000);
     world.stop(1);
     world.boot(1, old);
-    world.say(1, vec![world.path(3)]);
+    world.publish(1, vec![world.path(3)]);
     world.run(60_000);
     world.assert_converged();
     assert_eq!(world.nodes[&2].directory().stats().quarantined, 0);
@@ -436,16 +433,16 @@ fn disk_rollback_does_not_fork_the_log() {
 #[test]
 fn bucket_segments_are_folded_in_any_order_and_replicated() {
     let mut world = World::new(3, 0, 11);
-    world.say(1, vec![world.cluster.config(1)]);
+    world.publish(1, vec![world.cluster.config(1)]);
     world.run(5_000);
     world.disconnect(1, 2);
     world.disconnect(1, 3);
     for number in 1..=5 {
-        world.say(1, vec![world.path(number)]);
+        world.publish(1, vec![world.path(number)]);
         world.run(1_000);
     }
     let log = world.stop(1);
-    let node = Cluster::identity(1).node_id();
+    let node = node(1);
     let (first, last) = log.range(node).unwrap();
     let segments = (first..=last).rev();
     let segments = segments.map(|seq| log.read(node, seq).unwrap().unwrap());
@@ -462,22 +459,22 @@ fn bucket_segments_are_folded_in_any_order_and_replicated() {
 #[test]
 fn a_cloned_node_is_quarantined_by_all_and_knows_it() {
     let mut world = World::new(3, 0, 5);
-    world.say(1, vec![world.cluster.config(1), world.path(1)]);
+    world.publish(1, vec![world.cluster.config(1), world.path(1)]);
     world.run(5_000);
     let log = world.nodes[&1].log().clone();
     // The clone runs alone for a while, then its segment reaches the other nodes.
     let mut clone = World::new(0, 0, 6);
     clone.boot(1, log);
     clone.run(5_000);
-    clone.say(1, vec![clone.path(50)]);
-    world.say(1, vec![world.path(60)]);
+    clone.publish(1, vec![clone.path(50)]);
+    world.publish(1, vec![world.path(60)]);
     clone.run(5_000);
     world.run(5_000);
     let forged = clone.stop(1);
-    let node = Cluster::identity(1).node_id();
+    let node = node(1);
     let (_, last) = forged.range(node).unwrap();
     let bytes: Bytes = forged.read(node, last).unwrap().unwrap();
-    let from = Cluster::identity(3).node_id();
+    let from = self::node(3);
     world.event(2, Event::Gossip { from, bytes });
     world.run(5 * 60_000);
     world.assert_converged();
@@ -491,21 +488,13 @@ fn a_cloned_node_is_quarantined_by_all_and_knows_it() {
 #[test]
 fn an_own_log_that_is_mostly_obsolete_is_compacted_and_late_joiners_fetch_little() {
     let mut world = World::new(2, 0, 7);
-    world.say(1, vec![world.cluster.config(1)]);
+    world.publish(1, vec![world.cluster.config(1)]);
     world.run(5_000);
     // The same few paths again and again: the newest of each counts.
-    for number in 0..6_000 {
-        world.say(1, vec![world.path(number % 100)]);
-        if number % 50 == 0 {
-            world.run(400);
-        }
-    }
+    world.publish_paths(6_000, |number| number % 100);
     world.run(60_000);
-    let node = Cluster::identity(1).node_id();
-    assert!(
-        world.nodes[&1].directory().first_needed(node) > 1,
-        "no checkpoint"
-    );
+    let first = world.nodes[&1].directory().first_needed(node(1));
+    assert!(first > 1, "no checkpoint");
     let len = log_bytes(&world, 1);
     assert!(len < 2_000_000, "{len} bytes are left of 2.9 MB");
     world.bytes_on_wire = 0;
@@ -522,37 +511,26 @@ fn an_own_log_that_is_mostly_obsolete_is_compacted_and_late_joiners_fetch_little
 fn log_has_room_for_republished_paths() {
     const MAX: u64 = 4_000_000;
     let mut world = World::new(0, 0, 11);
-    world.log_len_max = MAX;
-    for number in 1..=2 {
-        world.boot(number, MemoryLog::default());
-    }
-    world.say(1, vec![world.cluster.config(1)]);
-    let node = Cluster::identity(1).node_id();
+    world.boot_limited([1, 2], MAX);
+    let node = node(1);
     let mut paths = 0;
     while world.nodes[&1].log().len_bytes(node) < MAX / 20 * 11 {
         assert!(paths < 20_000, "the log does not grow");
         for _ in 0..50 {
-            world.say(1, vec![world.path(paths)]);
+            world.publish(1, vec![world.path(paths)]);
             paths += 1;
         }
         world.run(400);
     }
-    for number in 0..paths {
-        world.say(1, vec![world.path(number)]);
-        if number % 50 == 0 {
-            world.run(400);
-        }
-    }
+    world.publish_paths(paths, |number| number);
     world.run(120_000);
     assert_eq!(world.rejected, 0);
     assert!(world.nodes[&1].directory().first_needed(node) > 1);
     assert_eq!(world.nodes[&2].too_long(), 0);
     world.assert_converged();
-    assert!(
-        [0, paths / 2, paths - 1]
-            .iter()
-            .all(|path| world.knows(2, *path))
-    );
+    for path in [0, paths / 2, paths - 1] {
+        assert!(world.knows(2, path), "path {path}");
+    }
 }
 
 /// An oversized log harms only its author, and syncs again once compacted.
@@ -561,19 +539,10 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
     const MAX: u64 = 2_000_000;
     const PATHS: u32 = 8_000;
     let mut world = World::new(1, 0, 9);
-    world.log_len_max = MAX;
-    for number in 2..=3 {
-        world.boot(number, MemoryLog::default());
-    }
-    world.say(1, vec![world.cluster.config(1)]);
-    for number in 0..PATHS {
-        world.say(1, vec![world.path(number)]);
-        if number % 50 == 0 {
-            world.run(400);
-        }
-    }
+    world.boot_limited([2, 3], MAX);
+    world.publish_paths(PATHS, |number| number);
     world.run(120_000);
-    let flooder = Cluster::identity(1).node_id();
+    let flooder = node(1);
     for number in 2..=3 {
         let replica = &world.nodes[&number];
         let len = replica.log().len_bytes(flooder);
@@ -583,7 +552,7 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
     }
     // Other logs still sync, and refusing the oversized log is cheap.
     world.bytes_on_wire = 0;
-    world.say(2, vec![world.path(PATHS)]);
+    world.publish(2, vec![world.path(PATHS)]);
     world.run(600_000);
     assert!(world.knows(3, PATHS));
     let used = world.bytes_on_wire;
@@ -594,18 +563,18 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
         .flat_map(|number| world.nodes[&1].directory().dots(cache, path_hash(number)))
         .collect();
     for dots in dots.chunks(64) {
-        world.say(1, vec![del(dots.to_vec())]);
+        world.publish(1, vec![del(dots.to_vec())]);
         world.run(100);
     }
     // The log is scanned for compaction once it has grown enough.
-    let mut said = 0;
+    let mut published = 0;
     while world.nodes[&1].directory().first_needed(flooder) == 1 {
-        assert!(said < 10_000, "no checkpoint");
+        assert!(published < 10_000, "no checkpoint");
         for _ in 0..50 {
-            world.say(1, vec![world.path(0)]);
+            world.publish(1, vec![world.path(0)]);
         }
         world.run(400);
-        said += 50;
+        published += 50;
     }
     world.run(600_000);
     for number in 2..=3 {
@@ -619,24 +588,15 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
 fn an_honest_node_stops_before_its_log_is_too_long() {
     const MAX: u64 = 500_000;
     let mut world = World::new(0, 0, 10);
-    world.log_len_max = MAX;
-    for number in 1..=2 {
-        world.boot(number, MemoryLog::default());
-    }
-    world.say(1, vec![world.cluster.config(1)]);
-    for number in 0..2_000 {
-        world.say(1, vec![world.path(number)]);
-        if number % 50 == 0 {
-            world.run(400);
-        }
-    }
+    world.boot_limited([1, 2], MAX);
+    world.publish_paths(2_000, |number| number);
     world.run(60_000);
     assert!(world.rejected > 100, "{} are rejected", world.rejected);
     world.rejected = 0;
     // There is still room for removals.
     let cache = world.cluster.cache();
     let dots = world.nodes[&1].directory().dots(cache, path_hash(3));
-    world.say(1, vec![del(dots)]);
+    world.publish(1, vec![del(dots)]);
     world.run(60_000);
     assert!(world.knows(2, 2) && !world.knows(2, 3));
     assert_eq!(world.nodes[&2].too_long(), 0);
@@ -647,10 +607,11 @@ fn an_honest_node_stops_before_its_log_is_too_long() {
 fn garbage_and_forgeries_are_blamed_on_the_sender() {
     let mut world = World::new(2, 0, 8);
     world.run(5_000);
-    let from = Cluster::identity(2).node_id();
+    let from = node(2);
     let replica = world.nodes.get_mut(&1).unwrap();
     let mut segment = world.cluster.writer(2).segments[0].bytes().to_vec();
     *segment.last_mut().unwrap() ^= 1;
+    let blames = |one: &Action| matches!(one, Action::Misbehaved { node, .. } if *node == from);
     for bytes in [
         Bytes::from_static(b"garbage"),
         segment.into(),
@@ -658,17 +619,11 @@ fn garbage_and_forgeries_are_blamed_on_the_sender() {
     ] {
         let actions = replica.handle(world.now, Event::Gossip { from, bytes });
         let rejects = |action: &Action| matches!(action, Action::Judge(Verdict::Reject));
-        let blames =
-            |action: &Action| matches!(action, Action::Misbehaved { node, .. } if *node == from);
         assert!(actions.iter().any(rejects) && actions.iter().any(blames));
     }
     let bytes = Bytes::from_static(b"garbage");
     let actions = replica.handle(world.now, Event::Request { from, id: 1, bytes });
-    assert!(
-        actions
-            .iter()
-            .any(|action| matches!(action, Action::Misbehaved { .. }))
-    );
+    assert!(actions.iter().any(blames));
 }
 
 /// After a partition, a node reports its lag and then catches up.
@@ -676,13 +631,13 @@ fn garbage_and_forgeries_are_blamed_on_the_sender() {
 fn a_lag_is_seen_and_goes_away() {
     let mut world = World::new(2, 0, 10);
     world.run(5_000);
-    let [one, two] = [1, 2].map(|number| Cluster::identity(number).node_id());
+    let [one, two] = [1, 2].map(node);
     assert_eq!(world.nodes[&1].lag(two), Some(Lag::default()));
     world.disconnect(1, 2);
     assert_eq!(world.nodes[&1].lag(two), None);
-    world.say(1, vec![world.cluster.config(1)]);
+    world.publish(1, vec![world.cluster.config(1)]);
     for number in 0..20 {
-        world.say(1, vec![world.path(number)]);
+        world.publish(1, vec![world.path(number)]);
         world.run(300);
     }
     world.connect(1, 2);
@@ -692,7 +647,7 @@ fn a_lag_is_seen_and_goes_away() {
         world.run(1);
         if world.nodes[&2].has_all_of_a_peer() {
             let seq = |node: u8| world.nodes[&node].directory().seq(one);
-            assert_eq!(seq(2), seq(1), "it has all that was said before");
+            assert_eq!(seq(2), seq(1), "it has all earlier segments");
         }
         let lag = world.nodes[&2].lag(one).unwrap_or_default();
         behind = lag.behind.max(behind);
@@ -714,9 +669,9 @@ fn a_lag_is_seen_and_goes_away() {
 fn the_same_seed_makes_the_same_history() {
     let run = || {
         let mut world = World::new(4, 20, 9);
-        world.say(1, vec![world.cluster.config(1)]);
+        world.publish(1, vec![world.cluster.config(1)]);
         for number in 0..20 {
-            world.say(1 + number as u8 % 4, vec![world.path(number)]);
+            world.publish(1 + number as u8 % 4, vec![world.path(number)]);
             world.run(300);
         }
         world.run(120_000);

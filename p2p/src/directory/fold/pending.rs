@@ -4,65 +4,58 @@
 //! must then take effect together, as the largest set of checkpoints that depend only on folded
 //! segments and on each other.
 
-use std::collections::BTreeSet;
+use std::mem::take;
 
-use super::Changes;
+use super::Folded;
 use crate::directory::Directory;
-use crate::directory::author::{Author, Run};
+use crate::directory::author::Run;
 use crate::ids::NodeId;
 use crate::log::{Log, LogError};
 
 impl Directory {
-    /// Folds unblocked segments until no progress is made. Returns each node whose checkpoint took
-    /// effect, with its first needed segment.
-    pub(super) fn settle<L: Log>(
-        &mut self,
-        log: &mut L,
-        changes: &mut Changes,
-    ) -> Result<Vec<(NodeId, u64)>, LogError> {
-        loop {
-            self.enforce(log, changes)?;
-            let enacted = self.enact_pending(log, changes)?;
-            let moved = self.fold_unfolded(log, changes)?;
-            if !enacted && !moved {
-                break;
+    /// Folds unblocked segments until no progress is made. Returns the effects since the last call.
+    pub(super) fn settle(&mut self, log: &mut dyn Log) -> Result<Folded, LogError> {
+        let mut moved = true;
+        while moved {
+            self.enforce(log)?;
+            moved = self.enact_pending(log)?;
+            // The segment that a partly folded log was missing may have arrived.
+            for node in self.unfolded.clone() {
+                let before = self.next_wanted(node);
+                self.replay(node, log)?;
+                moved |= self.next_wanted(node) > before;
+                if self.next_wanted(node) > log.last_seq(node) {
+                    self.unfolded.remove(&node);
+                }
             }
         }
-        let enacted = std::mem::take(&mut self.enacted);
-        let start = |node: NodeId| {
-            let base = self.author(node).and_then(Author::base);
-            base.map(|run| (node, run.start))
-        };
-        Ok(enacted.into_iter().filter_map(start).collect())
+        let (changes, enacted) = (take(&mut self.changes), take(&mut self.enacted));
+        let start = |node: NodeId| Some((node, self.author(node)?.base.as_ref()?.start));
+        Ok(Folded {
+            changes: changes.list(),
+            needless_before: enacted.into_iter().filter_map(start).collect(),
+        })
     }
 
-    /// Applies all ready checkpoints and folds the segments after them. Returns whether any was
-    /// ready.
-    pub(super) fn enact_pending<L: Log>(
-        &mut self,
-        log: &L,
-        changes: &mut Changes,
-    ) -> Result<bool, LogError> {
-        let ready: Vec<u16> = self.ready().into_iter().collect();
-        self.enact(&ready, log, changes)?;
+    /// Applies the checkpoints that wait for nothing but each other, and folds the segments after
+    /// them. Returns whether there were any.
+    pub(super) fn enact_pending(&mut self, log: &dyn Log) -> Result<bool, LogError> {
+        let authors = self.authors.iter();
+        let pending = authors.filter_map(|(number, author)| author.pending().map(|_| *number));
+        let (mut ready, mut before) = (Vec::from_iter(pending), Vec::new());
+        while ready != before {
+            before.clone_from(&ready);
+            ready.retain(|number| self.can_enact(*number, &before));
+        }
+        self.enact(&ready, log)?;
         for number in &ready {
-            let node = self.nodes.name(*number);
-            self.replay(node, log, changes)?;
-            let last = log.range(node).map_or(0, |(_, last)| last);
-            if self.next_wanted(node) <= last {
-                self.unfolded.insert(node);
-            }
+            self.resume(self.nodes.name(*number), log)?;
         }
         Ok(!ready.is_empty())
     }
 
-    /// Puts the pending checkpoints of these authors in force.
-    pub(super) fn enact<L: Log>(
-        &mut self,
-        numbers: &[u16],
-        log: &L,
-        changes: &mut Changes,
-    ) -> Result<(), LogError> {
+    /// Replaces the contributions of these authors with their pending checkpoints.
+    pub(super) fn enact(&mut self, numbers: &[u16], log: &dyn Log) -> Result<(), LogError> {
         // Enact all before folding any, because they depend on each other.
         for number in numbers {
             if let Some(author) = self.authors.get_mut(number) {
@@ -71,50 +64,29 @@ impl Directory {
             }
         }
         for number in numbers {
-            self.fold_checkpoint(*number, log, changes)?;
+            self.clear(*number);
+            let node = self.nodes.name(*number);
+            for seq in self.first_needed(node)..=self.seq(node) {
+                if let Some(segment) = log.segment(node, seq)? {
+                    self.fold_segment(*number, &segment, log)?;
+                }
+            }
         }
         Ok(())
     }
 
-    /// Whether the pending checkpoint of this author waits for no other.
-    pub(super) fn can_enact_alone(&self, number: u16) -> bool {
-        let run = self.authors.get(&number).and_then(Author::pending);
-        run.is_some_and(|run| self.can_enact(run, &BTreeSet::new()))
-    }
-
-    /// Numbers of the authors whose checkpoints wait for nothing but each other.
-    fn ready(&self) -> BTreeSet<u16> {
-        let pending = self.authors.iter();
-        let pending = pending.filter(|(_, author)| author.pending().is_some());
-        let mut ready: BTreeSet<u16> = pending.map(|(number, _)| *number).collect();
-        loop {
-            let is_held_up = |number: &u16| {
-                let run = self.authors.get(number).and_then(Author::pending);
-                !run.is_some_and(|run| self.can_enact(run, &ready))
-            };
-            let held_up: Vec<u16> = ready.iter().copied().filter(is_held_up).collect();
-            if held_up.is_empty() {
-                return ready;
-            }
-            held_up.iter().for_each(|number| {
-                ready.remove(number);
-            });
-        }
-    }
-
-    /// Whether the dependencies of `run` are met once the pending checkpoints of `with` take
-    /// effect.
-    fn can_enact(&self, run: &Run, with: &BTreeSet<u16>) -> bool {
-        run.needs().iter().all(|(node, need)| {
-            let (said, counts) = need.of(*node);
-            let number = self
-                .nodes
-                .number(node)
-                .filter(|number| with.contains(number));
-            let author = number.and_then(|number| self.authors.get(&number));
-            let other = author.and_then(Author::pending);
-            self.has_said(&said)
-                && (self.has_folded(&counts) || other.is_some_and(|run| run.end() >= counts.seq))
+    /// Whether the dependencies of an author's pending checkpoint are met once those of the authors
+    /// `with`, in ascending order, take effect.
+    pub(super) fn can_enact(&self, number: u16, with: &[u16]) -> bool {
+        let pending = |number: u16| self.authors.get(&number)?.pending();
+        pending(number).is_some_and(|run| {
+            run.needs.iter().all(|(node, need)| {
+                let other = self.nodes.number(node);
+                let other = other.filter(|other| with.binary_search(other).is_ok());
+                let end = other.and_then(pending).map(Run::end);
+                self.has_received(*node, need.received)
+                    && (self.has_folded(*node, need.folded) || end >= Some(need.folded))
+            })
         })
     }
 }

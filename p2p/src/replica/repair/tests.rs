@@ -2,7 +2,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::*;
-use crate::directory::{Directory, NoKeys, SHARDS};
+use crate::directory::{Directory, NoKeys, SHARDS, TERMS};
 use crate::identity::Identity;
 use crate::log::MemoryLog;
 use crate::membership::Role;
@@ -11,13 +11,14 @@ use crate::membership::genesis::{ClusterKey, Genesis};
 use crate::membership::scopes::Scopes;
 use crate::membership::sealing::OpeningKey;
 use crate::membership::time::UnixTime;
-use crate::reconcile::{Answer, SHARDS_PER_ASK, Summary};
+use crate::reconcile::{Answer, SHARDS_PER_ASK};
 use crate::record::{NarTag, Record};
 use crate::replica::{Event, Setup};
 use crate::signed::Signed;
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
+const ROTTEN: Bytes = Bytes::from_static(b"rotten");
 
 fn tag(number: u32) -> NarTag {
     NarTag::from_bytes([number as u8, (number >> 8) as u8, 0, 0, 0, 0, 0, 0])
@@ -25,6 +26,10 @@ fn tag(number: u32) -> NarTag {
 
 fn node(number: u8) -> NodeId {
     Identity::from_seed([number; 32]).node_id()
+}
+
+fn publishes(action: &Action) -> bool {
+    matches!(action, Action::Publish(_))
 }
 
 fn genesis() -> Genesis {
@@ -56,6 +61,7 @@ fn replica(number: u8, log: MemoryLog) -> Replica<MemoryLog> {
 }
 
 /// Replicas with instant delivery, in virtual time.
+#[derive(Default)]
 struct World {
     now: Millis,
     nodes: Vec<Replica<MemoryLog>>,
@@ -74,9 +80,7 @@ impl World {
                 .map(|number| replica(number, MemoryLog::default()))
                 .collect(),
             wakes: vec![None; usize::from(count)],
-            misbehaved: Vec::new(),
-            liar: None,
-            asked_digests: 0,
+            ..World::default()
         };
         (0..world.nodes.len()).for_each(|index| world.connect(index));
         world.run(5_000);
@@ -115,11 +119,9 @@ impl World {
         for other in (0..self.nodes.len()).filter(|other| *other != index) {
             self.event(other, Event::PeerDown(self.name(index)));
         }
-        let number = index as u8 + 1;
-        let fresh = replica(number, MemoryLog::default());
-        let mut log = std::mem::replace(&mut self.nodes[index], fresh).into_log();
+        let mut log = self.nodes[index].log.clone();
         damage(&mut log);
-        self.nodes[index] = replica(number, log);
+        self.nodes[index] = replica(index as u8 + 1, log);
         self.connect(index);
     }
 
@@ -192,13 +194,11 @@ impl World {
     /// The stored segments of each replica.
     fn logs(&self) -> Vec<Vec<Option<Bytes>>> {
         let all = |replica: &Replica<MemoryLog>| {
-            let nodes = replica.log.nodes().into_iter();
-            let seqs = nodes.flat_map(|node| {
-                let (first, last) = replica.log.range(node).unwrap();
-                (first..=last).map(move |seq| (node, seq))
-            });
-            seqs.map(|(node, seq)| replica.log.read(node, seq).unwrap())
-                .collect()
+            let (log, mut segments) = (&replica.log, Vec::new());
+            for node in log.nodes() {
+                segments.extend((1..=log.last_seq(node)).map(|seq| log.read(node, seq).unwrap()));
+            }
+            segments
         };
         self.nodes.iter().map(all).collect()
     }
@@ -261,7 +261,7 @@ fn a_log_that_decays_under_a_running_node_is_mended() {
         for seq in seqs {
             let log = &mut world.nodes[1].log;
             let bytes = log.read(node(author), seq).unwrap().unwrap();
-            log.bend(node(author), seq, rotten(seq, &bytes));
+            log.mend(node(author), seq, rotten(seq, &bytes)).unwrap();
         }
     }
     world.run(25 * HOUR);
@@ -276,18 +276,15 @@ fn a_log_that_decays_under_a_running_node_is_mended() {
 #[test]
 fn repair_accepts_only_the_original_segment() {
     let mut world = World::filled(2);
-    let place = (node(1), 4);
     let other = world.nodes[0].log.read(node(1), 5).unwrap().unwrap();
-    let rotten = Bytes::from_static(b"rotten");
-    world.nodes[1].log.bend(place.0, place.1, rotten.clone());
-    world.nodes[1].repair.suspect(place.0, place.1);
-    let mut actions = Vec::new();
-    for bytes in [other, rotten.clone()] {
-        world.nodes[1].receive_mended(node(1), vec![bytes], &mut actions);
-        let there = world.nodes[1].log.read(place.0, place.1).unwrap();
-        assert_eq!(there, Some(rotten.clone()));
+    let replica = &mut world.nodes[1];
+    replica.log.mend(node(1), 4, ROTTEN).unwrap();
+    replica.repair.suspect(node(1), 4);
+    for bytes in [other, ROTTEN] {
+        replica.receive_mended(node(1), vec![bytes]);
+        assert_eq!(replica.log.read(node(1), 4).unwrap(), Some(ROTTEN));
     }
-    assert!(matches!(actions[..], [Action::Misbehaved { .. }]));
+    assert!(matches!(replica.actions[..], [Action::Misbehaved { .. }]));
 }
 
 /// A node recovers lost segments, including its own, before it publishes again.
@@ -303,7 +300,7 @@ fn a_log_that_decayed_while_a_node_was_stopped_is_whole_again() {
         let sound = world.logs();
         world.restart(1, |log| {
             lost.iter()
-                .for_each(|seq| log.bend(node(author), *seq, Bytes::from_static(b"rotten")));
+                .for_each(|seq| log.mend(node(author), *seq, ROTTEN).unwrap());
         });
         world.run(2 * MINUTE);
         assert_eq!(world.logs(), sound, "{lost:?} of {author}");
@@ -318,20 +315,16 @@ fn a_log_that_decayed_while_a_node_was_stopped_is_whole_again() {
 /// Without peers, a node with a damaged log must not write: it would reuse a segment number.
 #[test]
 fn node_does_not_publish_until_its_log_is_repaired() {
-    let mut world = World::filled(2);
-    let log = std::mem::replace(&mut world.nodes[1], replica(2, MemoryLog::default())).into_log();
+    let world = World::filled(2);
     for lost in [1, 5, 8] {
-        let mut log = log.clone();
-        log.bend(node(2), lost, Bytes::from_static(b"rotten"));
+        let mut log = world.nodes[1].log.clone();
+        log.mend(node(2), lost, ROTTEN).unwrap();
         let mut alone = replica(2, log);
-        let say = Event::Local(vec![Record::Hold(vec![tag(9_999)])]);
+        let publish = Event::Local(vec![Record::Hold(vec![tag(9_999)])]);
         let mut now = Millis(world.now.0);
-        for event in [Event::Tick, say, Event::Tick] {
-            let actions = alone.handle(now, event);
-            let spoke = actions
-                .iter()
-                .any(|action| matches!(action, Action::Publish(_)));
-            assert!(!spoke && alone.is_starting(), "segment {lost} lost");
+        for event in [Event::Tick, publish, Event::Tick] {
+            let published = alone.handle(now, event).iter().any(publishes);
+            assert!(!published && alone.is_starting(), "segment {lost} lost");
             now = Millis(now.0 + 100 * HOUR);
         }
     }
@@ -355,7 +348,7 @@ fn a_peer_that_lies_about_its_state_costs_one_fold_and_is_scored() {
 
 /// A peer's earlier error must not hide later local corruption.
 #[test]
-fn a_peer_that_agrees_again_is_believed_again() {
+fn a_peer_that_agrees_again_is_trusted_again() {
     let mut world = World::filled(2);
     world.liar = Some(1);
     world.run(HOUR + 10 * MINUTE);
@@ -380,8 +373,7 @@ fn a_long_log_that_decayed_from_end_to_end_is_mended() {
     let (first, last) = world.nodes[1].log.range(node(1)).unwrap();
     assert!(last - first > DAMAGED_MAX as u64);
     for seq in first..=last {
-        let rotten = Bytes::from_static(b"rotten");
-        world.nodes[1].log.bend(node(1), seq, rotten);
+        world.nodes[1].log.mend(node(1), seq, ROTTEN).unwrap();
     }
     world.run(25 * HOUR);
     assert!(world.logs() == sound);
@@ -412,20 +404,18 @@ fn mending_waits_for_a_peer_that_is_silent() {
 #[test]
 fn refolding_a_damaged_log_loses_no_state() {
     let mut world = World::filled(2);
-    let rotten = Bytes::from_static(b"rotten");
     let replica = &mut world.nodes[1];
     let digest = replica.directory.digest();
-    replica.log.bend(node(2), 3, rotten);
+    replica.log.mend(node(2), 3, ROTTEN).unwrap();
     assert!(!replica.directory.refold(&mut replica.log).unwrap());
     assert_eq!(replica.directory.digest(), digest);
 
     let keys = Arc::new(NoKeys);
     replica.directory = Directory::load(genesis(), keys, &mut replica.log).unwrap();
-    let say = Event::Local(vec![Record::Hold(vec![tag(9_999)])]);
-    let actions = replica.handle(world.now, say);
+    let publish = Event::Local(vec![Record::Hold(vec![tag(9_999)])]);
+    let actions = replica.handle(world.now, publish);
     assert!(replica.is_starting());
-    let speaks = |action: &Action| matches!(action, Action::Publish(_));
-    assert!(!actions.iter().any(speaks));
+    assert!(!actions.iter().any(publishes));
     world.run(3 * MINUTE);
     world.assert_equal();
     assert!(!world.nodes[1].is_starting());
@@ -437,15 +427,10 @@ fn refolding_a_damaged_log_loses_no_state() {
 #[test]
 fn digest_requests_are_rate_limited() {
     let mut world = World::filled(2);
-    let directory = world.nodes[0].directory();
-    let summary = Summary::of(&directory.tips()).all;
-    let terms = directory.terms().0;
-    let now = world.now;
+    let (now, summary) = (world.now, world.nodes[0].summary().all);
     let mut answered = |now: Millis| {
-        let replica = &mut world.nodes[0];
-        let asks = (0..10_000).map(|_| replica.answer_shards(now, (summary, terms), 0));
-        asks.filter(|answer| matches!(answer, Answer::Shards(Some(_))))
-            .count()
+        let asks = (0..10_000).filter(|_| world.nodes[0].may_compare(now, summary, TERMS));
+        asks.count()
     };
     assert_eq!(answered(now), ANSWERS_MAX as usize);
     assert_eq!(answered(now.plus(ANSWERS_PER)), ANSWERS_MAX as usize);
