@@ -15,17 +15,19 @@
 //!   data some member holds is durable.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
-use std::{fmt, thread};
 
+use attic_p2p::ids::Dot;
 use attic_p2p::journal::JOURNALS;
-use attic_p2p::record::Record;
+use attic_p2p::record::{Del, DelReason, Record};
 
 use crate::collection::bucket::{Bucket, Request};
 use crate::collection::member::{Member, State};
 use crate::collection::oracle::Truth;
 use crate::seed::Seed;
 use crate::sim::agenda::Agenda;
+use crate::sim::batch::in_parallel;
 use crate::sim::charter::{Charter, EPOCH};
 
 pub use crate::collection::oracle::Violation;
@@ -88,19 +90,15 @@ impl Counts {
 
 impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counts {
-            durable,
-            deleted,
-            saved,
-            lost,
-            crashes,
-            rewritten,
-            restored,
-        } = self;
         write!(
             f,
-            "{durable} records made durable, {rewritten} written anew, {deleted} packs deleted, {saved} saved, \
-             {lost} answers lost, {crashes} crashes, {restored} keepers restored"
+            "{} records made durable, {} rewritten, {} packs deleted, {} saved, ",
+            self.durable, self.rewritten, self.deleted, self.saved
+        )?;
+        write!(
+            f,
+            "{} answers lost, {} crashes, {} keepers restored",
+            self.lost, self.crashes, self.restored
         )
     }
 }
@@ -128,23 +126,8 @@ pub fn run_seeds(
     mutant: Option<Mutant>,
     threads: usize,
 ) -> Vec<Outcome> {
-    let threads = threads.max(1) as u64;
-    let mut outcomes: Vec<Outcome> = thread::scope(|scope| {
-        let workers = (0..threads).map(|thread| {
-            let own = (first + thread..first + seeds).step_by(threads as usize);
-            scope.spawn(move || {
-                own.map(|seed| run(setting, seed, mutant))
-                    .collect::<Vec<_>>()
-            })
-        });
-        let workers: Vec<_> = workers.collect();
-        let joined = workers.into_iter().map(|worker| worker.join());
-        joined
-            .flat_map(|outcomes| outcomes.expect("a run does not panic"))
-            .collect()
-    });
-    outcomes.sort_by_key(|outcome| outcome.seed);
-    outcomes
+    let one = |seed| run(setting, seed, mutant);
+    in_parallel(first..first + seeds, threads, one)
 }
 
 /// Index into `World::members`.
@@ -157,7 +140,7 @@ type Chunk = u32;
 /// A path and the chunks that its NAR is cut into.
 struct Thing {
     record: attic_p2p::record::PathRecord,
-    chunks: Vec<Chunk>,
+    chunks: BTreeSet<Chunk>,
 }
 
 /// The whole simulation state.
@@ -223,12 +206,9 @@ impl World {
             trace: blake3::Hasher::new(),
         };
         for who in 0..count {
-            world.set_clock(who);
-            let certificate = world.members[who].certificate.clone();
-            world.say(who, &[Record::Member(certificate)]);
+            world.introduce(who);
         }
-        let config = world.charter.config();
-        world.say(0, &[config]);
+        world.publish(0, world.charter.config());
         // Sync membership before any fault.
         world.exchange_all();
         for who in 0..count {
@@ -237,13 +217,15 @@ impl World {
         world
     }
 
-    fn set_clock(&mut self, who: Index) {
+    /// Sets a new member's clock and publishes its certificate.
+    fn introduce(&mut self, who: Index) {
         let most = self.setting.skew.as_secs();
         let skew = match most {
             0 => 0,
             _ => self.random.below(2 * most + 1) as i64 - most as i64,
         };
         self.members[who].skew_seconds = skew;
+        self.publish(who, Record::Member(self.members[who].certificate.clone()));
     }
 
     /// Time by the bucket's clock, in seconds since 1970.
@@ -295,49 +277,32 @@ impl World {
 
     fn happen(&mut self, happening: Happening) {
         match happening {
+            Happening::Act | Happening::Trouble if self.is_quiet => {}
             Happening::Act => {
-                if !self.is_quiet {
-                    self.act();
-                    let pause = self.between(ACT_EVERY / 4, ACT_EVERY * 2);
-                    self.agenda.after(pause, Happening::Act);
-                }
+                self.act();
+                let pause = self.between(ACT_EVERY / 4, ACT_EVERY * 2);
+                self.agenda.after(pause, Happening::Act);
             }
             Happening::Exchange => {
                 self.exchange_some();
-                let every = match self.is_quiet {
-                    true => Some(EXCHANGE_EVERY),
-                    false => self.setting.exchange_every,
-                };
-                if let Some(every) = every {
+                let quiet = self.is_quiet.then_some(EXCHANGE_EVERY);
+                if let Some(every) = quiet.or(self.setting.exchange_every) {
                     self.agenda.after(every, Happening::Exchange);
                 }
             }
             Happening::Trouble => {
-                if !self.is_quiet {
-                    self.trouble();
-                    let pause = self.between(TROUBLE_EVERY / 4, TROUBLE_EVERY * 2);
-                    self.agenda.after(pause, Happening::Trouble);
-                }
+                self.trouble();
+                let pause = self.between(TROUBLE_EVERY / 4, TROUBLE_EVERY * 2);
+                self.agenda.after(pause, Happening::Trouble);
             }
-            Happening::Write { who, life } => {
-                if self.is_at_work(who, life) {
-                    self.go_on_writing(who);
-                }
-            }
-            Happening::Collect { who, life } => {
-                if self.is_at_work(who, life) {
-                    self.go_on_collecting(who);
-                }
-            }
+            Happening::Write { who, life } | Happening::Collect { who, life }
+                if self.members[who].state != State::Up || self.members[who].life != life => {}
+            Happening::Write { who, .. } => self.go_on_writing(who),
+            Happening::Collect { who, .. } => self.go_on_collecting(who),
             Happening::Land(request) => self.land(request),
             Happening::Back { who } => self.come_back(who),
             Happening::Heal => self.wall.clear(),
         }
-    }
-
-    fn is_at_work(&self, who: Index, life: u64) -> bool {
-        let member = &self.members[who];
-        member.state == State::Up && member.life == life
     }
 
     /// A random member pushes a new path, pushes a path again, or removes a path.
@@ -370,21 +335,15 @@ impl World {
         let count = 1 + self.random.below(4);
         let mut chunks = BTreeSet::new();
         for _ in 0..count {
-            let is_shared = all > 0 && self.random.chance(self.setting.shared);
-            let chunk = match is_shared {
-                true => self.random.below(all.into()) as Chunk,
-                false => {
-                    self.truth.chunks += 1;
-                    self.truth.chunks - 1
-                }
-            };
-            chunks.insert(chunk);
+            if all > 0 && self.random.chance(self.setting.shared) {
+                chunks.insert(self.random.below(all.into()) as Chunk);
+            } else {
+                chunks.insert(self.truth.chunks);
+                self.truth.chunks += 1;
+            }
         }
         let record = self.charter.path(number, 1 << 20);
-        self.things.push(Thing {
-            record,
-            chunks: chunks.into_iter().collect(),
-        });
+        self.things.push(Thing { record, chunks });
         number
     }
 
@@ -392,8 +351,8 @@ impl World {
         if !self.members[who].pretends {
             self.members[who].holds.insert(thing);
         }
-        let record = self.things[thing].record.clone();
-        self.say(who, &[Record::Path(record)]);
+        let dot = self.publish(who, Record::Path(self.things[thing].record.clone()));
+        self.truth.things.insert(dot, thing);
     }
 
     fn remove(&mut self, who: Index, thing: ThingIndex) {
@@ -401,7 +360,8 @@ impl World {
         let (cache, hash) = (record.cache, *record.info.path.hash());
         let dots = self.members[who].directory.dots(cache, hash);
         if !dots.is_empty() {
-            self.say(who, &[setting::removal(dots)]);
+            let reason = DelReason::Removed;
+            self.publish(who, Record::Del(Del { dots, reason }));
         }
     }
 
@@ -412,15 +372,17 @@ impl World {
             self.remove(who, thing);
         }
         let number = self.random.below(1000) as usize;
-        let forged = self.charter.forged_path(number);
-        self.say(who, &[Record::Path(forged)]);
+        self.publish(who, Record::Path(self.charter.forged_path(number)));
     }
 
-    /// Appends records to a member's log and to the oracle.
-    fn say(&mut self, who: Index, records: &[Record]) {
+    /// Appends a record to a member's log and to the oracle.
+    fn publish(&mut self, who: Index, record: Record) -> Dot {
         let clock = self.own_time(who) * 1000;
-        let (first, segment) = self.members[who].write(clock, records);
-        self.truth.hear(&segment, &self.things, first, records);
+        let segment = self.members[who].write(clock, &record);
+        let taken = self.truth.directory.take(&segment, &mut self.truth.log);
+        taken.expect("all dependencies were published");
+        let entry = segment.entries().next().expect("one record");
+        entry.dot(segment.head().node)
     }
 
     fn exchange_some(&mut self) {
@@ -444,19 +406,17 @@ impl World {
         }
     }
 
-    /// Gives `to` what `from` has, if they are connected.
+    /// Replicates the logs of `from` to `to`, if they are connected.
     fn exchange(&mut self, from: Index, to: Index) {
-        let are_up = [from, to]
-            .iter()
-            .all(|who| self.members[*who].state == State::Up);
+        let are_up = [from, to].map(|who| self.members[who].state) == [State::Up; 2];
         let is_parted = self.wall.contains(&from) != self.wall.contains(&to);
         let is_withheld = self.members[from].withholds && !self.is_quiet && to != 0;
         if from == to || !are_up || is_parted || is_withheld {
             return;
         }
-        let segments = self.members[to].missing_from(&self.members[from]);
+        let segments = self.members[from].beyond(|node| self.members[to].directory.seq(node));
         self.members[to].take(&segments);
-        // A keeper fetches what it may have to make durable.
+        // A keeper fetches the paths that it may have to make durable.
         if self.members[to].keeper.is_some() {
             let holds = self.members[from].holds.clone();
             self.members[to].holds.extend(holds);
@@ -502,13 +462,10 @@ impl World {
         let keys = self.bucket.keys(JOURNALS);
         let entries = keys.iter().filter_map(|key| self.bucket.entry(key));
         let segments = entries.flat_map(|entry| entry.segments.clone());
-        let segments: Vec<Vec<u8>> = segments.collect();
         let member = Member::restored(&self.charter, who, segments);
-        let certificate = member.certificate.clone();
         self.members.push(member);
         self.counts.restored += 1;
-        self.set_clock(who);
-        self.say(who, &[Record::Member(certificate)]);
+        self.introduce(who);
         self.start(who);
     }
 
@@ -526,14 +483,11 @@ impl World {
     }
 
     fn come_back(&mut self, who: Index) {
-        match self.members[who].state {
-            // Resume any suspended work.
-            State::Asleep | State::Down => {
-                self.members[who].state = State::Up;
-                self.members[who].life += u64::from(self.members[who].keeper.is_some());
-                self.start(who);
-            }
-            State::Up | State::Dead => {}
+        let member = &mut self.members[who];
+        if matches!(member.state, State::Asleep | State::Down) {
+            member.state = State::Up;
+            member.life += u64::from(member.keeper.is_some());
+            self.start(who);
         }
     }
 
@@ -563,21 +517,9 @@ impl World {
         // Long enough for even never-referenced packs to age out.
         self.happen_until(self.troubled() + SETTLING);
         if self.truth.violations.is_empty() {
-            self.forget_unheard();
+            self.forget_unreplicated();
             self.look_for_leaks();
         }
-    }
-
-    /// Drops from the oracle the segments of dead members that no survivor received, since no
-    /// keeper can act on them.
-    fn forget_unheard(&mut self) {
-        let (gone, left): (Vec<&Member>, Vec<&Member>) =
-            { self.members.iter() }.partition(|member| member.state == State::Dead);
-        let heard = gone.into_iter().map(|member| {
-            let seqs = left.iter().map(|other| other.directory.seq(member.node));
-            (member.node, seqs.max().unwrap_or(0))
-        });
-        self.truth.forget_beyond(&self.charter, heard);
     }
 }
 

@@ -27,14 +27,14 @@ use crate::seed::Seed;
 use crate::sim::agenda::{Agenda, Trace};
 use crate::sim::charter::{Charter, EPOCH};
 use crate::sim::content::{Content, Ledger};
-use crate::sim::host::{Host, HostSetup};
+use crate::sim::host::Host;
 use crate::sim::index::Index;
 use crate::sim::link::Links;
-use crate::sim::scenario::Manner;
+use crate::sim::scenario::{Expect, Manner};
 use crate::sim::tally::{Sums, Tally};
 use crate::sim::world::World;
 use crate::sim::world::oracle::Oracle;
-use crate::sim::world::script::{Script, weather};
+use crate::sim::world::script::Script;
 
 pub use crate::sim::batch::{run_seeds, threads};
 pub use crate::sim::mutant::Mutant;
@@ -43,7 +43,7 @@ pub use crate::sim::scenario::{Scale, Scenario};
 pub use crate::sim::world::oracle::Violation;
 
 pub(crate) mod agenda;
-mod batch;
+pub(crate) mod batch;
 pub(crate) mod charter;
 mod content;
 mod disk;
@@ -71,9 +71,7 @@ pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
 
 /// The initial world: all present hosts have just started and know each other.
 fn found(scenario: &Scenario, options: &Options) -> World {
-    let count = options
-        .nodes
-        .unwrap_or_else(|| scenario.nodes(options.scale));
+    let count = options.nodes.unwrap_or(scenario.nodes(options.scale));
     let mut random = Seed::new(options.seed ^ SALT);
     let charter = Charter::new(options.seed);
     let absent = scenario.cluster.absent.among(count, &mut random);
@@ -83,25 +81,13 @@ fn found(scenario: &Scenario, options: &Options) -> World {
             manners[at] = *manner;
         }
     }
-    let log = first_words(&charter, count, &absent, &manners);
-    let up = scenario.cluster.up.0;
-    let down = scenario.cluster.down.map_or(up, |rate| rate.0);
+    let log = first_logs(&charter, count, &absent, &manners);
     let hosts = manners.iter().enumerate().map(|(at, manner)| {
         let log = match absent.contains(&at) {
             true => MemoryLog::default(),
             false => log.clone(),
         };
-        let bucket_up = scenario
-            .cluster
-            .bucket_up
-            .filter(|_| *manner == Manner::Bucket);
-        let setup = HostSetup {
-            manner: *manner,
-            log,
-            up: bucket_up.map_or(up, |rate| rate.0),
-            down,
-        };
-        Host::new(&charter, at, setup)
+        Host::new(&charter, &scenario.cluster, at, *manner, log)
     });
     let hosts: Vec<Host> = hosts.collect();
     let by_node = hosts.iter().enumerate().map(|(at, host)| (host.node, at));
@@ -111,13 +97,11 @@ fn found(scenario: &Scenario, options: &Options) -> World {
         last_act: Duration::ZERO,
         patience: scenario.expect.settled.at(options.scale).0,
         linger: scenario.expect.linger.0,
-        pushed: Vec::new(),
     };
-    let read_ahead = scenario.cluster.read_ahead;
     let mut world = World {
         agenda: Agenda::default(),
         random,
-        links: Links::new(count, weather(&scenario.network)),
+        links: Links::new(count, scenario.network),
         hosts,
         by_node,
         content: Content::default(),
@@ -130,9 +114,7 @@ fn found(scenario: &Scenario, options: &Options) -> World {
         seeking: BTreeSet::new(),
         next_session: 0,
         parted_until: Duration::ZERO,
-        jobs: scenario.cluster.jobs,
-        read_ahead: read_ahead.map_or(u64::MAX, |size| size.0),
-        copies: scenario.cluster.copies,
+        cluster: scenario.cluster.clone(),
         charter,
     };
     for at in (0..count).filter(|at| !absent.contains(at)) {
@@ -142,7 +124,7 @@ fn found(scenario: &Scenario, options: &Options) -> World {
 }
 
 /// The initial logs: a certificate in each, and the cache configuration in the first.
-fn first_words(charter: &Charter, count: usize, absent: &[Index], manners: &[Manner]) -> MemoryLog {
+fn first_logs(charter: &Charter, count: usize, absent: &[Index], manners: &[Manner]) -> MemoryLog {
     let mut log = MemoryLog::default();
     let cluster = charter.genesis.cluster_id();
     for at in (0..count).filter(|at| !absent.contains(at)) {
@@ -152,10 +134,8 @@ fn first_words(charter: &Charter, count: usize, absent: &[Index], manners: &[Man
         if at == 0 {
             records.push(charter.config());
         }
-        let encoded = records
-            .iter()
-            .map(|record| record.encode().expect("short records"));
-        let body: Vec<u8> = encoded.collect::<Vec<_>>().concat();
+        let encode = |record: &Record| record.encode().expect("short records");
+        let body: Vec<u8> = records.iter().flat_map(encode).collect();
         let place = Place {
             cluster,
             seq: 1,
@@ -171,15 +151,18 @@ fn first_words(charter: &Charter, count: usize, absent: &[Index], manners: &[Man
 
 fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome {
     let traffic: Vec<_> = world.hosts.iter().map(|host| host.traffic).collect();
-    let links: Vec<usize> = world.hosts.iter().map(|host| host.links.len()).collect();
-    let lens = (0..world.content.len()).map(|thing| world.content.thing(thing).layout.bytes());
-    let lens: Vec<u64> = lens.collect();
+    let links = world.hosts.iter().map(|host| host.links.len()).sum();
+    let lens = world
+        .content
+        .things
+        .iter()
+        .map(|thing| thing.layout.bytes());
     let down = scenario.cluster.down.unwrap_or(scenario.cluster.up);
     let sums = Sums {
         now: world.now(),
         traffic: &traffic,
-        links: &links,
-        lens: &lens,
+        links,
+        lens: lens.collect(),
         rate: down.0,
     };
     let figures = world.tally.figures(&sums);
@@ -191,17 +174,19 @@ fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome
             .map(|traffic| [traffic.gossip, traffic.sync, traffic.bulk])
             .collect(),
     };
-    for (name, value, bound, is_most) in bounds(scenario, options.scale, &figures) {
-        let (holds, what) = match is_most {
-            true => (value <= bound, "more"),
-            false => (value >= bound, "less"),
-        };
-        if !holds {
-            world.violated(
-                "figure",
-                None,
-                format!("{name} is {value:.3}, {what} than {bound}"),
-            );
+    // An unmeasured figure violates its bound.
+    let Expect {
+        at_most, at_least, ..
+    } = &scenario.expect;
+    for (bounds, sign, word) in [(at_most, 1.0, "more"), (at_least, -1.0, "less")] {
+        for (name, bound) in bounds {
+            let value = figures.get(name).copied().unwrap_or(sign * f64::INFINITY);
+            let bound = bound.at(options.scale);
+            let holds = sign * value <= sign * bound;
+            if !holds {
+                let what = format!("{name} is {value:.3}, {word} than {bound}");
+                world.violated("figure", None, what);
+            }
         }
     }
     Outcome {
@@ -211,38 +196,12 @@ fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome
         nodes: world.hosts.len(),
         mutant: options.mutant,
         trace: world.trace.hash(),
-        events: world.trace.notes(),
+        events: world.trace.notes,
         seconds: world.now().as_secs_f64(),
         figures,
         violations: std::mem::take(&mut world.oracle.violations),
         samples,
     }
-}
-
-/// The figures with a bound. An unmeasured figure violates its bound.
-fn bounds<'a>(
-    scenario: &'a Scenario,
-    scale: Scale,
-    figures: &'a BTreeMap<String, f64>,
-) -> impl Iterator<Item = (&'a str, f64, f64, bool)> {
-    let expect = &scenario.expect;
-    let most = expect
-        .at_most
-        .iter()
-        .map(|(name, bound)| (name, bound, true));
-    let least = expect
-        .at_least
-        .iter()
-        .map(|(name, bound)| (name, bound, false));
-    most.chain(least).map(move |(name, bound, is_most)| {
-        let missing = if is_most {
-            f64::INFINITY
-        } else {
-            f64::NEG_INFINITY
-        };
-        let value = figures.get(name).copied().unwrap_or(missing);
-        (name.as_str(), value, bound.at(scale), is_most)
-    })
 }
 
 /// Downsamples evenly to at most a thousand values.

@@ -31,15 +31,6 @@ pub(super) enum Request {
     Delete(String),
 }
 
-/// The response that the caller sees.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    /// The request took effect.
-    Done,
-    /// No response: the request may have taken effect, or may later.
-    None,
-}
-
 impl Bucket {
     pub(super) fn keys(&self, prefix: &str) -> Vec<String> {
         let from = self.objects.range(prefix.to_owned()..);
@@ -70,6 +61,11 @@ impl Bucket {
         }
     }
 
+    pub(super) fn existing(&self, packs: &BTreeSet<PackId>) -> BTreeSet<PackId> {
+        let exists = |pack: &PackId| self.pack(pack).is_some();
+        packs.iter().copied().filter(exists).collect()
+    }
+
     /// All packs, with their chunks.
     pub(super) fn packs(&self) -> impl Iterator<Item = (PackId, &BTreeSet<Chunk>, u64)> {
         self.objects.iter().filter_map(|(key, (object, modified))| {
@@ -92,17 +88,10 @@ impl Bucket {
 }
 
 impl World {
-    /// Asks the bucket for a change.
-    pub(super) fn ask(&mut self, request: Request) -> Answer {
-        let setting = self.setting;
-        if self.is_quiet {
-            self.land(request);
-            return Answer::Done;
-        }
-        if self.is_out() || self.random.chance(setting.refused) {
-            return Answer::None;
-        }
-        if self.random.chance(setting.lost) {
+    /// Sends a request. `None` if no response arrives: it may have taken effect, or may later.
+    pub(super) fn ask(&mut self, request: Request) -> Option<()> {
+        self.answered()?;
+        if !self.is_quiet && self.random.chance(self.setting.lost) {
             self.counts.lost += 1;
             match self.random.below(3) {
                 0 => self.land(request),
@@ -112,21 +101,16 @@ impl World {
                 }
                 _ => {}
             }
-            return Answer::None;
+            return None;
         }
         self.land(request);
-        Answer::Done
+        Some(())
     }
 
-    /// Whether a read request succeeds.
-    pub(super) fn is_answered(&mut self) -> bool {
-        self.is_quiet || !(self.is_out() || self.random.chance(self.setting.refused))
-    }
-
-    /// Whether an outage is in progress.
-    fn is_out(&self) -> bool {
-        let since = self.agenda.now().checked_sub(OUT_AFTER);
-        since.is_some_and(|since| since < self.setting.outage)
+    /// `None` if a request fails, at random or during the outage.
+    pub(super) fn answered(&mut self) -> Option<()> {
+        let is_out = (OUT_AFTER..OUT_AFTER + self.setting.outage).contains(&self.agenda.now());
+        (self.is_quiet || !(is_out || self.random.chance(self.setting.refused))).then_some(())
     }
 
     pub(super) fn land(&mut self, request: Request) {

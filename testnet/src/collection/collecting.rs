@@ -1,6 +1,6 @@
 //! Models the request order of a keeper's collection driver.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::segment::Segment;
 use attic_store::PackId;
 
-use crate::collection::bucket::{Answer, Object, Request};
-use crate::collection::member::{Keeper, Member};
+use crate::collection::bucket::{Object, Request};
+use crate::collection::member::{Keeper, Member, living};
 use crate::collection::setting::Mutant;
-use crate::collection::steps::{Collecting, Drive, Others, Planned};
+use crate::collection::steps::{Collecting, Drive, Others};
 use crate::collection::{COLLECT_EVERY, Happening, Index, World};
 
 impl World {
@@ -43,18 +43,13 @@ impl World {
 
     /// Reads all condemnations.
     fn begin_collecting(&mut self, who: Index) -> Option<Collecting> {
-        if !self.is_answered() {
-            return None;
-        }
+        self.answered()?;
         let member = &self.members[who];
         let keys = self.bucket.keys(CONDEMNATIONS);
         let (mut others, mut own) = (Vec::new(), Collector::resume(0, []));
         for (keeper, newest) in newest_condemnations(keys.iter().map(String::as_str)) {
-            let sets = newest.keys.iter();
-            let sets = sets.map(|key| self.bucket.condemnations(key));
-            let sets: Vec<Condemnations> = sets
-                .map(|sets| sets.map(|sets| (*sets).clone()))
-                .collect::<Option<_>>()?;
+            let read = |key: &&str| self.bucket.condemnations(key).map(Arc::unwrap_or_clone);
+            let sets: Vec<_> = newest.keys.iter().map(read).collect::<Option<_>>()?;
             if keeper == member.node {
                 own = match self.is(Mutant::ForgetsCondemnations) {
                     true => Collector::resume(newest.version, []),
@@ -74,9 +69,7 @@ impl World {
         keeper: &mut Keeper,
         collecting: Collecting,
     ) -> Option<Collecting> {
-        if !self.is_answered() {
-            return None;
-        }
+        self.answered()?;
         match collecting {
             Collecting::Journals(others, own) => {
                 self.read_journals(who, keeper)?;
@@ -86,22 +79,13 @@ impl World {
                 let planned = self.plan(who, keeper, &others);
                 Some(Collecting::Carry(planned, own))
             }
-            Collecting::Carry(planned, own) => {
-                if !self.enter(who, keeper, Vec::new()) {
-                    return None;
-                }
-                let drive = Drive {
-                    going: planned.going,
-                    sparse: planned.sparse,
-                    asked: BTreeSet::new(),
-                };
+            Collecting::Carry(drive, own) => {
+                self.enter(who, keeper, Vec::new())?;
                 Some(Collecting::Drive(drive, own))
             }
             Collecting::Drive(drive, collector) => self.drive(who, keeper, drive, collector),
             Collecting::LookCarry(drive, look, living) => {
-                if !self.enter(who, keeper, Vec::new()) {
-                    return None;
-                }
+                self.enter(who, keeper, Vec::new())?;
                 let references = &keeper.known.references;
                 let collector = look.looked(references, |dot| self.life(who, &living, dot));
                 Some(Collecting::Drive(drive, collector))
@@ -127,10 +111,7 @@ impl World {
             }
             for bytes in &entry.segments {
                 let segment = Segment::decode(bytes.clone().into()).ok()?;
-                let head = segment.head();
-                let seq = known.carried.entry(head.node).or_default();
-                *seq = head.seq.max(*seq);
-                known.unheard.push(segment);
+                known.unfolded.push(segment);
             }
             if let Some((whose, number)) = read_entry_key(&key)
                 && whose == self.members[who].node
@@ -144,25 +125,21 @@ impl World {
         }
         let member = &mut self.members[who];
         let is_news = |member: &Member, segment: &Segment| {
-            let head = segment.head();
-            !member.has_heard(head.node, head.seq)
+            member.directory.seq(segment.head().node) < segment.head().seq
         };
-        known.unheard.retain(|segment| is_news(member, segment));
-        member.take(&known.unheard);
-        known.unheard.retain(|segment| is_news(member, segment));
-        let mut carried = known.carried.iter();
-        carried
-            .all(|(node, seq)| member.has_heard(*node, *seq))
-            .then_some(())
+        known.unfolded.retain(|segment| is_news(member, segment));
+        member.take(&known.unfolded);
+        known.unfolded.retain(|segment| is_news(member, segment));
+        known.unfolded.is_empty().then_some(())
     }
 
-    fn life(&self, who: Index, living: &HashMap<Dot, bool>, dot: &Dot) -> Life {
+    fn life(&self, who: Index, living: &BTreeMap<Dot, bool>, dot: &Dot) -> Life {
         let member = &self.members[who];
         let life = match living.get(dot) {
             Some(true) => Life::Durable,
             Some(false) => Life::Live,
             None => {
-                let life = member.directory.life(member.log(), *dot);
+                let life = member.directory.life(&member.log, *dot);
                 life.expect("memory does not fail")
             }
         };
@@ -172,8 +149,8 @@ impl World {
         }
     }
 
-    fn plan(&mut self, who: Index, keeper: &mut Keeper, others: &Others) -> Planned {
-        let living = self.members[who].living();
+    fn plan(&mut self, who: Index, keeper: &mut Keeper, others: &Others) -> Drive {
+        let living = living(&self.members[who].directory);
         let listed = self.bucket.listed();
         let input = PlanInput {
             listed: &listed,
@@ -194,29 +171,16 @@ impl World {
         let plan = Plan::new(input, |dot| self.life(who, &living, dot));
         let now = self.own_time(who);
         let grace = self.setting.grace.as_secs();
-        let mut dead = BTreeMap::new();
-        let mut ripe = BTreeSet::new();
-        for pack in plan.would_go() {
-            let since = keeper.dead.get(&pack).map_or(now, |since| now.min(*since));
-            dead.insert(pack, since);
-            if now - since >= grace {
-                ripe.insert(pack);
-            }
+        let since = |pack| keeper.dead.get(&pack).map_or(now, |since| now.min(*since));
+        keeper.dead = plan.would_go().map(|pack| (pack, since(pack))).collect();
+        let mut drive = Drive::default();
+        if plan.stops.is_empty() {
+            let is_ripe = |pack: &PackId| now - keeper.dead[pack] >= grace;
+            drive.going.extend(plan.would_go().filter(is_ripe));
+            let sparse = plan.repack().filter(|(_, why)| *why == Repack::Sparse);
+            drive.sparse.extend(sparse.map(|(pack, _)| pack));
         }
-        keeper.dead = dead;
-        let is_stopped = !plan.stops.is_empty();
-        let sparse = plan.repack().filter(|(_, why)| *why == Repack::Sparse);
-        let sparse: BTreeSet<PackId> = sparse.map(|(pack, _)| pack).collect();
-        match is_stopped {
-            true => Planned {
-                going: BTreeSet::new(),
-                sparse: BTreeSet::new(),
-            },
-            false => Planned {
-                going: ripe,
-                sparse,
-            },
-        }
+        drive
     }
 
     fn drive(
@@ -240,9 +204,7 @@ impl World {
                 let asked = std::mem::take(&mut drive.asked);
                 self.counts.saved += asked.difference(&sets.doomed).count() as u64;
                 let object = Object::Condemnations(Arc::new(sets));
-                if self.ask(Request::Put(key, object)) == Answer::None {
-                    return None;
-                }
+                self.ask(Request::Put(key, object))?;
                 write.written()
             }
             Collector::Look(look) => {
@@ -250,32 +212,27 @@ impl World {
                     self.read_journals(who, keeper)?;
                 }
                 drive.asked.clone_from(look.condemned());
-                let living = self.members[who].living();
+                let living = living(&self.members[who].directory);
                 return Some(Collecting::LookCarry(drive, look, living));
             }
-            Collector::List(list) => match self.is(Mutant::TrustsOtherReferences) {
-                true => list.listed([]),
-                false => {
-                    let keys = self.bucket.keys(CONDEMNATIONS);
-                    list.listed(keys.iter().map(String::as_str))
-                }
-            },
+            Collector::List(list) if self.is(Mutant::TrustsOtherReferences) => list.listed([]),
+            Collector::List(list) => {
+                list.listed(self.bucket.keys(CONDEMNATIONS).iter().map(String::as_str))
+            }
             Collector::Read(read) => {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 read.read(&sets)
             }
             Collector::Seek(seek) => {
-                let there = seek.packs().iter().copied();
-                let trusts = self.is(Mutant::TrustsOtherReferences);
-                let there = there.filter(|pack| trusts || self.bucket.pack(pack).is_some());
-                let there = there.collect();
+                let there = match self.is(Mutant::TrustsOtherReferences) {
+                    true => seek.packs().clone(),
+                    false => self.bucket.existing(seek.packs()),
+                };
                 seek.sought(&there)
             }
             Collector::Delete(delete) => {
-                for pack in delete.left().clone() {
-                    if self.ask(Request::Delete(pack.object_key())) == Answer::None {
-                        return None;
-                    }
+                for pack in delete.left() {
+                    self.ask(Request::Delete(pack.object_key()))?;
                 }
                 delete.looked(|pack| self.bucket.pack(pack).is_some())
             }
@@ -296,7 +253,7 @@ impl World {
             self.ask(Request::Delete(key.to_owned()));
         }
         let dots = keeper.known.references.records_of(sparse);
-        let living = self.members[who].living();
+        let living = living(&self.members[who].directory);
         let items = dots.into_iter().filter_map(|dot| {
             let life = self.life(who, &living, &dot);
             let thing = self.thing_of(&dot)?;

@@ -1,6 +1,6 @@
 //! A simulated member: its logs, directory and stored paths.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use attic_p2p::collector::References;
@@ -13,7 +13,7 @@ use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
-use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::segment::{Place, Segment};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 
@@ -45,9 +45,8 @@ pub(super) struct Member {
     pub(super) withholds: bool,
     /// Whether the member announces paths without holding their data.
     pub(super) pretends: bool,
-    log: MemoryLog,
+    pub(super) log: MemoryLog,
     pub(super) directory: Directory,
-    place: Place,
     /// Paths whose data the member holds.
     pub(super) holds: BTreeSet<ThingIndex>,
     pub(super) keeper: Option<Keeper>,
@@ -74,9 +73,8 @@ pub(super) struct Keeper {
 pub(super) struct Known {
     pub(super) references: References,
     pub(super) read: HashSet<String>,
-    pub(super) carried: BTreeMap<NodeId, u64>,
     /// Journalled segments that are not folded yet.
-    pub(super) unheard: Vec<Segment>,
+    pub(super) unfolded: Vec<Segment>,
 }
 
 impl Keeper {
@@ -94,10 +92,8 @@ impl Member {
     /// Keepers have the lowest numbers and misbehaving members the highest.
     pub(super) fn new(charter: &Charter, setting: &Setting, number: usize) -> Member {
         let from_end = setting.keepers + setting.members - 1 - number;
-        let mut member = match setting.has_liar && from_end == 0 {
-            true => Member::made(charter, number, false, true),
-            false => Member::made(charter, number, number < setting.keepers, false),
-        };
+        let is_liar = setting.has_liar && from_end == 0;
+        let mut member = Member::made(charter, number, number < setting.keepers, is_liar);
         member.withholds = setting.has_withholder && from_end == 1;
         member.pretends = setting.has_pretender && from_end == 2;
         member
@@ -116,26 +112,20 @@ impl Member {
         }
         let written = restore.write(&mut member.log);
         written.expect("memory does not fail");
-        let genesis = charter.genesis.clone();
-        let loaded = Directory::load(genesis, Arc::new(NoKeys), &mut member.log);
-        member.directory = loaded.expect("memory does not fail");
+        member.directory = load(charter, &mut member.log);
         member
     }
 
     fn made(charter: &Charter, number: usize, is_keeper: bool, is_liar: bool) -> Member {
         let identity = charter.identity(number);
         let scopes = match is_liar {
-            true => {
-                let read = Scopes::all().read().to_vec();
-                Scopes::new(read, Vec::new()).expect("few patterns")
-            }
+            true => Scopes::read_all(),
             false => Scopes::all(),
         };
         let role = match is_keeper {
             true => Role::Keeper,
             false => Role::Member,
         };
-        let cluster = charter.genesis.cluster_id();
         Member {
             node: identity.node_id(),
             certificate: charter.certificate_as(&identity, scopes, role),
@@ -148,66 +138,37 @@ impl Member {
             pretends: false,
             log: MemoryLog::default(),
             directory: Directory::new(charter.genesis.clone(), Arc::new(NoKeys)),
-            place: Place {
-                cluster,
-                seq: 1,
-                prev: SegmentId::before_first(&cluster),
-                hlc: 1,
-            },
             holds: BTreeSet::new(),
             keeper: is_keeper.then(Keeper::default),
         }
     }
 
-    pub(super) fn log(&self) -> &MemoryLog {
-        &self.log
-    }
-
-    /// Appends records to the log. Returns the first record's dot and the segment.
-    pub(super) fn write(&mut self, clock: u64, records: &[Record]) -> (Dot, Segment) {
-        let encoded = records.iter().map(|record| record.encode());
-        let encoded: Result<Vec<_>, _> = encoded.collect();
-        let body = encoded.expect("encodable records").concat();
-        self.place.hlc = clock.max(self.place.hlc + 1);
-        let segment = Segment::append(&self.identity, self.place, &body).expect("a body");
-        let first = Dot {
-            node: self.node,
-            seq: self.place.seq,
-            index: 0,
+    /// Appends a record to the member's own log.
+    pub(super) fn write(&mut self, clock: u64, record: &Record) -> Segment {
+        let tip = self.directory.tip(self.node);
+        let place = Place {
+            cluster: self.directory.cluster(),
+            seq: tip.seq + 1,
+            prev: tip.id,
+            hlc: clock.max(self.directory.hlc(self.node) + 1),
         };
-        self.place.seq += 1;
-        self.place.prev = segment.id();
+        let body = record.encode().expect("a short record");
+        let segment = Segment::append(&self.identity, place, &body).expect("a body");
         let taken = self.directory.take(&segment, &mut self.log);
         taken.expect("own segments have no missing dependencies");
-        (first, segment)
+        segment
     }
 
-    /// The segments that `other` has and this member lacks, grouped by log.
-    pub(super) fn missing_from(&self, other: &Member) -> Vec<Segment> {
+    /// The folded segments of each log after its `last` number, grouped by log.
+    pub(super) fn beyond(&self, last: impl Fn(NodeId) -> u64) -> Vec<Segment> {
         let mut segments = Vec::new();
-        for node in other.log.nodes() {
-            for seq in self.directory.next_wanted(node)..=other.directory.seq(node) {
-                segments.push(other.segment(node, seq));
+        for node in self.log.nodes() {
+            for seq in last(node) + 1..=self.directory.seq(node) {
+                let segment = self.log.segment(node, seq).expect("memory does not fail");
+                segments.push(segment.expect("a folded segment is stored"));
             }
         }
         segments
-    }
-
-    fn segment(&self, node: NodeId, seq: u64) -> Segment {
-        let bytes = self.log.read(node, seq).expect("memory does not fail");
-        Segment::decode(bytes.expect("a folded segment is stored")).expect("a segment")
-    }
-
-    /// Segments of all logs beyond `carried`.
-    pub(super) fn beyond(&self, carried: &BTreeMap<NodeId, u64>) -> Vec<(NodeId, u64, Vec<u8>)> {
-        let mut beyond = Vec::new();
-        for node in self.log.nodes() {
-            let from = carried.get(&node).map_or(1, |seq| seq + 1);
-            for seq in from..=self.directory.seq(node) {
-                beyond.push((node, seq, self.segment(node, seq).bytes().to_vec()));
-            }
-        }
-        beyond
     }
 
     /// Applies segments. Segments with missing dependencies are offered again later.
@@ -219,20 +180,17 @@ impl Member {
             }
         }
     }
+}
 
-    /// Whether the member has `node`'s log up to `seq`.
-    pub(super) fn has_heard(&self, node: NodeId, seq: u64) -> bool {
-        self.directory.seq(node) >= seq
-    }
+pub(super) fn load(charter: &Charter, log: &mut MemoryLog) -> Directory {
+    Directory::load(charter.genesis.clone(), Arc::new(NoKeys), log).expect("memory does not fail")
+}
 
-    /// All live records, and whether they are durable.
-    pub(super) fn living(&self) -> HashMap<Dot, bool> {
-        let mut living = HashMap::new();
-        self.directory.each_living(|dot, is_durable| {
-            living.insert(dot, is_durable);
-        });
-        living
-    }
+/// All live records, and whether they are durable.
+pub(super) fn living(directory: &Directory) -> BTreeMap<Dot, bool> {
+    let mut living = BTreeMap::new();
+    directory.each_living(|dot, is_durable| _ = living.insert(dot, is_durable));
+    living
 }
 
 /// Logs depend on each other, so a deferred segment may apply in a later round.

@@ -1,47 +1,38 @@
 //! Checks the invariants against every record ever published.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 
 use attic_p2p::directory::{Directory, NoKeys};
-use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::ids::Dot;
 use attic_p2p::journal::Reference;
 use attic_p2p::log::{Log, MemoryLog};
-use attic_p2p::record::Record;
-use attic_p2p::segment::Segment;
 use attic_store::PackId;
+use thiserror::Error;
 
-use super::member::State;
-use super::{Chunk, Thing, ThingIndex, World};
+use super::member::{Member, State, living, load};
+use super::{Chunk, ThingIndex, World};
 use crate::sim::charter::Charter;
 
 /// A violated invariant.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Violation {
     /// The bucket lacks chunks of a live durable record.
+    #[error("lost: {0}")]
     Lost(String),
     /// The bucket has unreferenced packs after settling.
+    #[error("leaked: {0}")]
     Leaked(String),
     /// A record whose data a member holds is not durable after settling.
+    #[error("not durable: {0}")]
     NotDurable(String),
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Violation::Lost(what) => write!(f, "lost: {what}"),
-            Violation::Leaked(what) => write!(f, "leaked: {what}"),
-            Violation::NotDurable(what) => write!(f, "not durable: {what}"),
-        }
-    }
 }
 
 /// The oracle's global view, which no member has.
 pub(super) struct Truth {
-    directory: Directory,
-    log: MemoryLog,
-    things: BTreeMap<Dot, ThingIndex>,
+    pub(super) directory: Directory,
+    pub(super) log: MemoryLog,
+    pub(super) things: BTreeMap<Dot, ThingIndex>,
     /// Every reference ever journalled.
     references: BTreeMap<Dot, BTreeSet<Vec<PackId>>>,
     /// Number of chunks created.
@@ -61,58 +52,12 @@ impl Truth {
         }
     }
 
-    /// Applies a segment as soon as it is published.
-    pub(super) fn hear(
-        &mut self,
-        segment: &Segment,
-        things: &[Thing],
-        first: Dot,
-        records: &[Record],
-    ) {
-        for (index, record) in (0..).zip(records) {
-            let Record::Path(path) = record else {
-                continue;
-            };
-            let hash = path.info.path.hash();
-            let thing = things
-                .iter()
-                .position(|thing| thing.record.info.path.hash() == hash);
-            self.things
-                .extend(thing.map(|thing| (Dot { index, ..first }, thing)));
-        }
-        let taken = self.directory.take(segment, &mut self.log);
-        taken.expect("all dependencies were published");
-    }
-
     pub(super) fn refer(&mut self, references: &[Reference]) {
         for reference in references {
             let packs = reference.packs.iter().map(|(pack, _)| *pack).collect();
             let of_record = self.references.entry(reference.dot).or_default();
             of_record.insert(packs);
         }
-    }
-
-    /// Truncates each log after the given sequence number.
-    pub(super) fn forget_beyond(
-        &mut self,
-        charter: &Charter,
-        heard: impl IntoIterator<Item = (NodeId, u64)>,
-    ) {
-        for (node, last) in heard {
-            let forgotten = self.log.forget_after(node, last);
-            forgotten.expect("memory does not fail");
-        }
-        let genesis = charter.genesis.clone();
-        let loaded = Directory::load(genesis, Arc::new(NoKeys), &mut self.log);
-        self.directory = loaded.expect("memory does not fail");
-    }
-
-    fn living(&self) -> BTreeMap<Dot, bool> {
-        let mut living = BTreeMap::new();
-        self.directory.each_living(|dot, is_durable| {
-            living.insert(dot, is_durable);
-        });
-        living
     }
 
     fn references_of(&self, dot: &Dot) -> impl Iterator<Item = &Vec<PackId>> {
@@ -126,9 +71,22 @@ impl World {
         self.truth.things.get(dot).copied()
     }
 
+    /// Drops the segments of dead members that no survivor received, since no keeper can act on
+    /// them.
+    pub(super) fn forget_unreplicated(&mut self) {
+        let is_dead = |member: &&Member| member.state == State::Dead;
+        let (gone, left): (Vec<_>, Vec<_>) = self.members.iter().partition(is_dead);
+        for &Member { node, .. } in gone {
+            let seqs = left.iter().map(|other| other.directory.seq(node));
+            let forgotten = self.truth.log.forget_after(node, seqs.max().unwrap_or(0));
+            forgotten.expect("memory does not fail");
+        }
+        self.truth.directory = load(&self.charter, &mut self.truth.log);
+    }
+
     /// Checks that the bucket has all chunks of the durable records.
     pub(super) fn look_for_losses(&mut self, why: &str) {
-        let durable = self.truth.living().into_iter();
+        let durable = living(&self.truth.directory).into_iter();
         let durable = durable.filter(|(_, is_durable)| *is_durable);
         for (dot, _) in durable {
             let Some(thing) = self.thing_of(&dot) else {
@@ -153,7 +111,7 @@ impl World {
     /// After settling, checks for unreferenced packs and records that should be durable.
     pub(super) fn look_for_leaks(&mut self) {
         self.look_for_losses("all was settled");
-        let living = self.truth.living();
+        let living = living(&self.truth.directory);
         let needed: BTreeSet<PackId> = living
             .keys()
             .flat_map(|dot| self.truth.references_of(dot).flatten().copied())

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use attic_p2p::ids::Dot;
-use attic_p2p::record::{Del, DelReason, Record};
 use clap::ValueEnum;
 
 /// The members and faults of a run.
@@ -220,21 +218,4 @@ pub enum Mutant {
     ForgetsCondemnations,
     /// Never deletes anything.
     CollectsNothing,
-}
-
-impl Mutant {
-    /// All mutants.
-    pub const ALL: [Mutant; 6] = [
-        Mutant::TrustsItsIndex,
-        Mutant::LooksOnlyOnce,
-        Mutant::TakesUnknownForDead,
-        Mutant::TrustsOtherReferences,
-        Mutant::ForgetsCondemnations,
-        Mutant::CollectsNothing,
-    ];
-}
-
-pub(super) fn removal(dots: Vec<Dot>) -> Record {
-    let reason = DelReason::Removed;
-    Record::Del(Del { dots, reason })
 }

@@ -1,6 +1,6 @@
 //! The steps at which a keeper waits while it writes or collects.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::collector::{Collector, Look, Writer};
 use attic_p2p::ids::Dot;
@@ -31,10 +31,10 @@ pub(super) enum Collecting {
     /// Compute the plan.
     Plan(Others, Collector),
     /// Journal the log segments that the plan is based on.
-    Carry(Planned, Collector),
+    Carry(Drive, Collector),
     Drive(Drive, Collector),
     /// Journal the log segments that the recheck of condemned packs is based on.
-    LookCarry(Drive, Look, HashMap<Dot, bool>),
+    LookCarry(Drive, Look, BTreeMap<Dot, bool>),
     /// Rewrite sparse packs.
     Rewrite(Writing),
 }
@@ -42,13 +42,8 @@ pub(super) enum Collecting {
 /// Packs condemned by other keepers.
 pub(super) type Others = Vec<PackId>;
 
-/// The packs that a plan deletes or rewrites.
-pub(super) struct Planned {
-    pub(super) going: BTreeSet<PackId>,
-    pub(super) sparse: BTreeSet<PackId>,
-}
-
 /// The packs still to condemn, and then to rewrite.
+#[derive(Default)]
 pub(super) struct Drive {
     pub(super) going: BTreeSet<PackId>,
     pub(super) sparse: BTreeSet<PackId>,

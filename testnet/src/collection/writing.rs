@@ -10,7 +10,7 @@ use attic_p2p::journal::{CONDEMNATIONS, Entry, Reference, entry_key};
 use attic_p2p::record::Record;
 use attic_store::PackId;
 
-use crate::collection::bucket::{Answer, CHUNK_LEN, Object, Request};
+use crate::collection::bucket::{CHUNK_LEN, Object, Request};
 use crate::collection::member::Keeper;
 use crate::collection::setting::Mutant;
 use crate::collection::steps::{Batch, Writing};
@@ -54,9 +54,7 @@ impl World {
 
     fn begin_writing(&mut self, who: Index, keeper: &mut Keeper) -> Option<Writing> {
         if !keeper.has_listed {
-            if !self.is_answered() {
-                return None;
-            }
+            self.answered()?;
             let packs = self.bucket.packs();
             keeper.index = packs
                 .flat_map(|(pack, chunks, _)| chunks.iter().map(move |chunk| (*chunk, pack)))
@@ -93,20 +91,14 @@ impl World {
         let mut packs = BTreeMap::new();
         let mut new = Vec::new();
         for chunk in needed {
-            match keeper
-                .index
-                .get(&chunk)
-                .filter(|pack| !without.contains(pack))
-            {
-                Some(pack) => drop(packs.insert(chunk, *pack)),
-                None => new.push(chunk),
+            match keeper.index.get(&chunk) {
+                Some(pack) if !without.contains(pack) => _ = packs.insert(chunk, *pack),
+                Some(_) | None => new.push(chunk),
             }
         }
         let mut uploads = Vec::new();
         for chunks in new.chunks(CHUNKS_PER_PACK) {
-            let mut name = [0; 16];
-            name.copy_from_slice(&self.random.bytes(16));
-            let pack = PackId::from_bytes(name);
+            let pack = PackId::from_bytes(self.random.bytes(16).try_into().expect("16 bytes"));
             packs.extend(chunks.iter().map(|chunk| (*chunk, pack)));
             uploads.push((pack, chunks.iter().copied().collect()));
         }
@@ -126,23 +118,17 @@ impl World {
                     return Some(Writing::Enter(batch));
                 };
                 let object = Object::Pack(Arc::new(chunks.clone()));
-                match self.ask(Request::Put(pack.object_key(), object)) {
-                    Answer::Done => {
-                        let known = chunks.into_iter().map(|chunk| (chunk, pack));
-                        keeper.index.extend(known);
-                        Some(Writing::Upload(batch, left))
-                    }
-                    Answer::None => {
-                        keeper.has_listed = false;
-                        None
-                    }
+                if self.ask(Request::Put(pack.object_key(), object)).is_none() {
+                    keeper.has_listed = false;
+                    return None;
                 }
+                let known = chunks.into_iter().map(|chunk| (chunk, pack));
+                keeper.index.extend(known);
+                Some(Writing::Upload(batch, left))
             }
             Writing::Enter(batch) => {
                 let references = self.references(&batch);
-                if !self.enter(who, keeper, references.clone()) {
-                    return None;
-                }
+                self.enter(who, keeper, references.clone())?;
                 if self.is(Mutant::TrustsItsIndex) {
                     let dots = references.iter().map(|reference| reference.dot);
                     self.call_durable(who, dots.collect());
@@ -172,24 +158,21 @@ impl World {
         batch.items.iter().map(of).collect()
     }
 
-    /// Writes a journal entry with the log segments added since the previous entry. Returns whether
+    /// Writes a journal entry with the log segments added since the previous entry. `None` unless
     /// it was acknowledged.
     pub(super) fn enter(
         &mut self,
         who: Index,
         keeper: &mut Keeper,
         references: Vec<Reference>,
-    ) -> bool {
+    ) -> Option<()> {
         let member = &self.members[who];
         let node = member.node;
-        let beyond = member.beyond(&keeper.carried);
+        let beyond = member.beyond(|node| keeper.carried.get(&node).copied().unwrap_or(0));
         if beyond.is_empty() && references.is_empty() {
-            return true;
+            return Some(());
         }
-        let carried: Vec<_> = { beyond.iter() }
-            .map(|(node, seq, _)| (*node, *seq))
-            .collect();
-        let segments = beyond.into_iter().map(|(_, _, bytes)| bytes);
+        let segments = beyond.iter().map(|segment| segment.bytes().to_vec());
         let entry = Entry {
             cluster: self.charter.genesis.cluster_id(),
             keeper: node,
@@ -199,17 +182,15 @@ impl World {
         let random = self.random.bits() as u32;
         let key = entry_key(&node, keeper.entries, random);
         keeper.entries += 1;
-        let answer = self.ask(Request::Put(key, Object::Entry(Arc::new(entry))));
-        if answer == Answer::Done {
-            keeper.carried.extend(carried);
+        self.ask(Request::Put(key, Object::Entry(Arc::new(entry))))?;
+        for head in beyond.iter().map(|segment| segment.head()) {
+            keeper.carried.insert(head.node, head.seq);
         }
-        answer == Answer::Done
+        Some(())
     }
 
     fn step_machine(&mut self, who: Index, keeper: &mut Keeper, machine: Writer) -> Option<Writer> {
-        if !self.is_answered() {
-            return None;
-        }
+        self.answered()?;
         match machine {
             Writer::Refer(refer) => Some(refer.written()),
             Writer::List(list) => {
@@ -221,9 +202,7 @@ impl World {
                 Some(read.read(&sets))
             }
             Writer::Seek(seek) => {
-                let there = seek.packs().iter().copied();
-                let there = there.filter(|pack| self.bucket.pack(pack).is_some());
-                let there = there.collect();
+                let there = self.bucket.existing(seek.packs());
                 Some(seek.sought(&there))
             }
             Writer::Done(done) => {
@@ -240,7 +219,7 @@ impl World {
             return;
         }
         self.counts.durable += dots.len() as u64;
-        self.say(who, &[Record::Durable(dots)]);
+        self.publish(who, Record::Durable(dots));
         self.look_for_losses("records were called durable");
     }
 }

@@ -1,7 +1,6 @@
 //! Virtual time: the event queue and the event trace.
 
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The event queue. Simultaneous events run in scheduling order, which keeps runs deterministic.
@@ -9,7 +8,7 @@ use std::time::Duration;
 pub(crate) struct Agenda<E> {
     now: Duration,
     next: u64,
-    entries: BinaryHeap<Entry<E>>,
+    entries: BTreeMap<(Duration, u64), E>,
 }
 
 impl<E> Default for Agenda<E> {
@@ -17,7 +16,7 @@ impl<E> Default for Agenda<E> {
         Agenda {
             now: Duration::ZERO,
             next: 0,
-            entries: BinaryHeap::new(),
+            entries: BTreeMap::new(),
         }
     }
 }
@@ -31,11 +30,7 @@ impl<E> Agenda<E> {
     /// Schedules `event` at `at`, or now if `at` has passed.
     pub(crate) fn at(&mut self, at: Duration, event: E) {
         self.next += 1;
-        self.entries.push(Entry {
-            at: at.max(self.now),
-            number: self.next,
-            event,
-        });
+        self.entries.insert((at.max(self.now), self.next), event);
     }
 
     pub(crate) fn after(&mut self, span: Duration, event: E) {
@@ -44,54 +39,17 @@ impl<E> Agenda<E> {
 
     /// Pops the next event and advances the clock, unless the event is after `end`.
     pub(crate) fn next(&mut self, end: Duration) -> Option<E> {
-        if self.entries.peek()?.at > end {
-            return None;
-        }
-        let entry = self.entries.pop()?;
-        self.now = entry.at;
-        Some(entry.event)
+        let first = self.entries.first_entry()?;
+        self.now = Some(first.key().0).filter(|at| *at <= end)?;
+        Some(first.remove())
     }
 }
-
-#[derive(Debug)]
-struct Entry<E> {
-    at: Duration,
-    number: u64,
-    event: E,
-}
-
-impl<E> Entry<E> {
-    fn key(&self) -> (Duration, u64) {
-        (self.at, self.number)
-    }
-}
-
-impl<E> Ord for Entry<E> {
-    /// Reversed, so the max-heap pops the earliest entry.
-    fn cmp(&self, other: &Entry<E>) -> Ordering {
-        other.key().cmp(&self.key())
-    }
-}
-
-impl<E> PartialOrd for Entry<E> {
-    fn partial_cmp(&self, other: &Entry<E>) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<E> PartialEq for Entry<E> {
-    fn eq(&self, other: &Entry<E>) -> bool {
-        self.key() == other.key()
-    }
-}
-
-impl<E> Eq for Entry<E> {}
 
 /// A hash of all events. Equal hashes mean identical runs.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hasher: blake3::Hasher,
-    notes: u64,
+    pub(crate) notes: u64,
 }
 
 impl Trace {
@@ -104,10 +62,6 @@ impl Trace {
             place.copy_from_slice(&number.to_le_bytes());
         }
         self.hasher.update(&bytes);
-    }
-
-    pub(crate) fn notes(&self) -> u64 {
-        self.notes
     }
 
     /// The hash of all notes, in hexadecimal.
@@ -148,7 +102,7 @@ mod tests {
         assert_eq!(order, "abc");
         assert_eq!(agenda.now(), at(2));
         agenda.at(at(1), 'e');
-        assert_eq!(agenda.next(at(9)), Some('e'), "what is late happens now");
+        assert_eq!(agenda.next(at(9)), Some('e'), "a late event runs now");
         assert_eq!(agenda.now(), at(2));
     }
 }

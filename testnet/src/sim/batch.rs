@@ -1,8 +1,9 @@
 //! Runs many seeds in parallel.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::channel;
 use std::thread;
 
 use crate::sim::outcome::{Options, Outcome};
@@ -18,30 +19,26 @@ pub fn run_seeds(
     seeds: u64,
     threads: usize,
 ) -> Vec<Outcome> {
-    let next = AtomicU64::new(options.seed);
-    let end = options.seed + seeds;
-    let outcomes = Mutex::new(Vec::new());
+    let one = |seed| run_caught(scenario, &Options { seed, ..*options });
+    in_parallel(options.seed..options.seed + seeds, threads, one)
+}
+
+/// The result of `run` for each seed, in order.
+pub(crate) fn in_parallel<T: Send>(
+    seeds: Range<u64>,
+    threads: usize,
+    run: impl Fn(u64) -> T + Sync,
+) -> Vec<T> {
+    let (threads, (sender, results)) = (threads.max(1), channel());
     thread::scope(|scope| {
-        for _ in 0..threads.max(1) {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= end {
-                        return;
-                    }
-                    let options = Options { seed, ..*options };
-                    let outcome = run_caught(scenario, &options);
-                    outcomes
-                        .lock()
-                        .expect("no panic under this lock")
-                        .push(outcome);
-                }
-            });
+        for thread in 0..threads {
+            let (own, sender, run) = (seeds.clone().skip(thread), &sender, &run);
+            let report = move |seed| _ = sender.send((seed, run(seed)));
+            scope.spawn(move || own.step_by(threads).for_each(report));
         }
     });
-    let mut outcomes = outcomes.into_inner().expect("no panic under this lock");
-    outcomes.sort_by_key(|outcome: &Outcome| outcome.seed);
-    outcomes
+    let by_seed: BTreeMap<u64, T> = results.try_iter().collect();
+    by_seed.into_values().collect()
 }
 
 /// As many threads as the machine has processors.

@@ -114,32 +114,22 @@ impl Charter {
 
     /// The `number`-th path, of `len` bytes, signed by the cache.
     pub(crate) fn path(&self, number: usize, len: u64) -> PathRecord {
-        self.signed(self.unsigned(number, len), &self.cache_key)
+        self.signed(number, len, &self.cache_key)
     }
 
     /// A path that the cache never had, signed with a key that only has the right name.
     pub(crate) fn forged_path(&self, number: usize) -> PathRecord {
-        self.signed(
-            self.unsigned(FORGED_FROM + number, 1 << 20),
-            &self.other_key,
-        )
+        self.signed(FORGED_FROM + number, 1 << 20, &self.other_key)
     }
 
-    fn signed(&self, mut path: PathRecord, key: &SecretKey) -> PathRecord {
-        let fingerprint = path.info.fingerprint(&StoreDir::default());
-        let signature = key.sign(fingerprint.as_ref());
-        path.info.add_signature(signature);
-        path
-    }
-
-    fn unsigned(&self, number: usize, len: u64) -> PathRecord {
+    fn signed(&self, number: usize, len: u64, key: &SecretKey) -> PathRecord {
         let name = format!("package-{number}-2.12.1");
         let references = (1..=REFERENCES).map(|back| {
             let number = number.saturating_sub(back);
             store_path(number, &format!("package-{number}-2.12.1"))
         });
         let content = derive(self.seed, "nar", number);
-        PathRecord {
+        let mut path = PathRecord {
             cache: self.cache(),
             info: PathInfo {
                 path: store_path(number, &name),
@@ -156,7 +146,10 @@ impl Charter {
             manifest: ManifestId::of(&content),
             used_at: UnixTime(0),
             renews: Vec::new(),
-        }
+        };
+        let fingerprint = path.info.fingerprint(&StoreDir::default());
+        path.info.add_signature(key.sign(fingerprint.as_ref()));
+        path
     }
 }
 

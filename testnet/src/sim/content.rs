@@ -20,22 +20,14 @@ pub(crate) struct Thing {
     pub(crate) path: PathRecord,
     pub(crate) object: Object,
     pub(crate) layout: Arc<Layout>,
-}
-
-impl Thing {
-    pub(crate) fn hash(&self) -> StorePathHash {
-        *self.path.info.path.hash()
-    }
-
-    pub(crate) fn tag(&self) -> NarTag {
-        NarTag::of(&self.object.nar)
-    }
+    pub(crate) hash: StorePathHash,
+    pub(crate) tag: NarTag,
 }
 
 /// Every path ever pushed. Only the simulator has this view.
 #[derive(Debug, Default)]
 pub(crate) struct Content {
-    things: Vec<Thing>,
+    pub(crate) things: Vec<Thing>,
     by_hash: BTreeMap<StorePathHash, ThingIndex>,
     by_tag: BTreeMap<NarTag, ThingIndex>,
 }
@@ -52,22 +44,16 @@ impl Content {
             cache: Some(path.cache),
         };
         let thing = Thing {
+            hash: *path.info.path.hash(),
+            tag: NarTag::of(&object.nar),
             path,
             object,
             layout: Arc::new(layout),
         };
-        self.by_hash.insert(thing.hash(), index);
-        self.by_tag.insert(thing.tag(), index);
+        self.by_hash.insert(thing.hash, index);
+        self.by_tag.insert(thing.tag, index);
         self.things.push(thing);
         index
-    }
-
-    pub(crate) fn thing(&self, index: ThingIndex) -> &Thing {
-        &self.things[index]
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.things.len()
     }
 
     pub(crate) fn by_hash(&self, hash: &StorePathHash) -> Option<ThingIndex> {
@@ -109,7 +95,7 @@ pub(crate) enum Truth {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The records announcing each path.
-    pub(crate) said: BTreeMap<StorePathHash, Vec<Dot>>,
+    pub(crate) announced: BTreeMap<StorePathHash, Vec<Dot>>,
     /// The removals of each removed record.
     pub(crate) removed: BTreeMap<Dot, Vec<Dot>>,
 }

@@ -10,17 +10,17 @@ use bytes::Bytes;
 
 use crate::seed::Seed;
 
-/// The logs on a disk that can be full and can lose what was not flushed.
+/// The logs on a disk that can be full and can lose unflushed writes.
 ///
 /// The node's own segments are flushed on append, others periodically. A power loss keeps an
 /// arbitrary prefix of each log's unflushed segments.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     own: NodeId,
-    log: MemoryLog,
+    pub(crate) log: MemoryLog,
     /// Sequence numbers of unflushed segments, by author, ascending.
     unflushed: RefCell<BTreeMap<NodeId, Vec<u64>>>,
-    full: Cell<bool>,
+    pub(crate) full: Cell<bool>,
 }
 
 impl Disk {
@@ -33,17 +33,12 @@ impl Disk {
         }
     }
 
-    /// A snapshot of the logs.
-    pub(crate) fn image(&self) -> MemoryLog {
-        self.log.clone()
-    }
-
-    pub(crate) fn set_full(&self, full: bool) {
-        self.full.set(full);
-    }
-
-    pub(crate) fn is_full(&self) -> bool {
-        self.full.get()
+    fn check_room(&self, node: NodeId, seq: u64) -> Result<(), LogError> {
+        let source = io::ErrorKind::StorageFull.into();
+        match self.full.get() {
+            true => Err(LogError { node, seq, source }),
+            false => Ok(()),
+        }
     }
 
     pub(crate) fn flush(&self) {
@@ -64,10 +59,7 @@ impl Disk {
 
 impl Log for Disk {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        if self.full.get() {
-            let source = io::Error::from(io::ErrorKind::StorageFull);
-            return Err(LogError { node, seq, source });
-        }
+        self.check_room(node, seq)?;
         self.log.append(node, seq, bytes)?;
         if node != self.own {
             self.unflushed.get_mut().entry(node).or_default().push(seq);
@@ -80,10 +72,7 @@ impl Log for Disk {
     }
 
     fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        if self.full.get() {
-            let source = io::Error::from(io::ErrorKind::StorageFull);
-            return Err(LogError { node, seq, source });
-        }
+        self.check_room(node, seq)?;
         self.log.mend(node, seq, bytes)
     }
 
@@ -142,7 +131,7 @@ mod tests {
     fn full_disk_refuses_appends() {
         let own = NodeId::from_bytes([1; 32]);
         let mut disk = Disk::new(own, MemoryLog::default());
-        disk.set_full(true);
+        disk.full.set(true);
         assert!(disk.append(own, 1, Bytes::new()).is_err());
         assert_eq!(disk.range(own), None);
     }

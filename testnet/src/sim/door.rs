@@ -1,10 +1,8 @@
 //! A host's membership gate: the node's admission logic with in-memory state.
 
-use std::future::{Future, ready};
-use std::pin::{Pin, pin};
+use std::future::ready;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll, Waker};
 
 use attic_p2p::directory::Directory;
 use attic_p2p::gate::Gate;
@@ -18,6 +16,8 @@ use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 
 /// A host's gate and its state.
 pub(crate) struct Door {
@@ -63,22 +63,21 @@ impl Door {
 
     /// Copies the directory's revocations into the gate.
     pub(crate) fn take_revocations(&self, directory: &Directory) {
-        self.room.learn(directory.revocations().cloned());
+        self.room.revoke(directory.revocations().cloned());
     }
 
     pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
-        let view = Arc::clone(&self.room.view());
+        let view = self.room.view();
         view.revocations.of(Subject::Node(node)).is_some()
     }
 
-    /// Whether `dialer` and `listener`, who know each other's keys, let each other in.
-    pub(crate) fn open(
-        (dialer, dialer_node): (&Door, NodeId),
-        (listener, listener_node): (&Door, NodeId),
-    ) -> bool {
-        let hello = dialer.gate.hello(listener_node);
-        let answer = now_or_never(listener.gate.answer(dialer_node, &hello));
-        let accepted = dialer.gate.accept(listener_node, &answer.reply);
+    /// Whether this gate, dialing, and `listener` admit each other.
+    pub(crate) fn open(&self, listener: &Door) -> bool {
+        let [from, to] = [self, listener].map(|door| door.room.view().node);
+        let hello = self.gate.hello(to);
+        let answer = listener.gate.answer(from, &hello).now_or_never();
+        let answer = answer.expect("nothing in a simulated gate waits");
+        let accepted = self.gate.accept(to, &answer.reply);
         answer.admit && accepted.is_ok()
     }
 }
@@ -88,7 +87,7 @@ impl Room {
         self.view.lock().expect("no panic under this lock")
     }
 
-    fn learn(&self, revocations: impl Iterator<Item = Signed<Revocation>>) {
+    fn revoke(&self, revocations: impl Iterator<Item = Signed<Revocation>>) {
         let mut place = self.view();
         let mut view = GateView::clone(&place);
         for revocation in revocations {
@@ -113,19 +112,16 @@ impl GateState for Keeper {
         _invite: NodeId,
         _joiner: NodeId,
         _sealing_key: SealingKey,
-    ) -> Pin<Box<dyn Future<Output = Result<Signed<Certificate>, Refusal>> + Send + '_>> {
+    ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
         Box::pin(ready(Err(Refusal::TicketUnknown)))
     }
 
-    fn renew(
-        &self,
-        _holder: Holder,
-    ) -> Pin<Box<dyn Future<Output = Option<Signed<Certificate>>> + Send + '_>> {
+    fn renew(&self, _holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
         Box::pin(ready(None))
     }
 
     fn learn(&self, revocations: Vec<Signed<Revocation>>) {
-        self.0.learn(revocations.into_iter());
+        self.0.revoke(revocations.into_iter());
     }
 
     fn adopt(&self, _certificate: Signed<Certificate>) {}
@@ -133,13 +129,4 @@ impl GateState for Keeper {
     fn met(&self, _remote: &Certificate) {}
 
     fn refused(&self, _remote: NodeId, _refusal: &Refusal, _by: RefusedBy) {}
-}
-
-/// Polls a future that is always ready.
-fn now_or_never<T>(future: impl Future<Output = T>) -> T {
-    let mut context = Context::from_waker(Waker::noop());
-    match pin!(future).poll(&mut context) {
-        Poll::Ready(value) => value,
-        Poll::Pending => unreachable!("nothing in a simulated gate waits"),
-    }
 }

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Fetch, FetchStats};
+use attic_p2p::fetch::Fetch;
 use attic_p2p::wire::Priority;
 
-use crate::sim::content::ThingIndex;
 use crate::sim::index::Index;
 
 /// The download of one NAR.
@@ -25,14 +24,4 @@ pub(crate) struct Flight {
     pub(super) reader_wait: Duration,
     /// Peers that were sent a have query and keep sending updates.
     pub(crate) watched: BTreeSet<Index>,
-}
-
-/// The result of a download.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Landing {
-    pub(crate) thing: ThingIndex,
-    pub(crate) ended: Duration,
-    pub(crate) stats: FetchStats,
-    pub(crate) reader_wait: Duration,
-    pub(crate) complete: bool,
 }

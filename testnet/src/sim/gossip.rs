@@ -46,19 +46,9 @@ impl Gossip {
     }
 
     pub(super) fn keep(&mut self, now: Duration, id: MessageId, bytes: Bytes) {
-        while self
-            .recent
-            .front()
-            .is_some_and(|kept| kept.0 + HISTORY < now)
-        {
-            self.recent.pop_front();
-        }
+        let expired = self.recent.partition_point(|kept| kept.0 + HISTORY < now);
+        self.recent.drain(..expired);
         self.recent.push_back((now, id, bytes));
-    }
-
-    /// Marks that no round is scheduled.
-    pub(crate) fn rest(&mut self) {
-        self.round_planned = false;
     }
 
     /// Time between the oldest and newest remembered message.

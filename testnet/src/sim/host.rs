@@ -24,17 +24,15 @@ use crate::sim::flight::Flight;
 use crate::sim::gossip::Gossip;
 use crate::sim::index::Index;
 use crate::sim::link::Pipe;
-use crate::sim::message::Message;
-use crate::sim::scenario::Manner;
+use crate::sim::message::Envelope;
+use crate::sim::scenario::{Cluster, Manner};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// Never started.
-    Absent,
     Running,
     /// Suspended: connections stay open but unread, and the program's clocks stop.
     Asleep,
-    /// Stopped; only disk state survives.
+    /// Not started, or stopped. Only disk state survives.
     Down,
 }
 
@@ -51,8 +49,9 @@ pub(crate) struct Host {
     /// Present while running or asleep.
     pub(crate) replica: Option<Replica<Disk>>,
     /// Present while `replica` is not.
-    disk: Option<Disk>,
-    image: Option<Image>,
+    pub(crate) disk: Option<Disk>,
+    /// A copy of the whole disk.
+    image: Option<(MemoryLog, Store)>,
     pub(crate) store: Store,
     /// Connected peers and their session ids.
     pub(crate) links: BTreeMap<Index, u64>,
@@ -80,8 +79,8 @@ pub(crate) struct Host {
     pub(crate) up: Pipe,
     pub(crate) down: Pipe,
     pub(crate) traffic: Traffic,
-    /// Messages received while asleep, with sender and session.
-    pub(crate) inbox: Vec<(Index, u64, Message)>,
+    /// Messages that the OS buffered while the host slept.
+    pub(crate) inbox: Vec<Envelope>,
 }
 
 /// Persistent state other than the logs.
@@ -92,16 +91,9 @@ pub(crate) struct Store {
     /// NARs that are complete.
     pub(crate) held: BTreeSet<ThingIndex>,
     /// Pushed locally but not yet known to be in the host's own log.
-    pub(crate) unsaid: BTreeSet<ThingIndex>,
+    pub(crate) unannounced: BTreeSet<ThingIndex>,
     /// Chunks stored with wrong contents. Empty on honest nodes.
     pub(crate) wrong: BTreeSet<(ThingIndex, u32)>,
-}
-
-/// A copy of a whole disk.
-#[derive(Clone, Debug)]
-struct Image {
-    log: MemoryLog,
-    store: Store,
 }
 
 /// Bytes sent, by kind.
@@ -123,7 +115,7 @@ pub(crate) struct Clock {
     /// Offset of the replica's clock: the skew at program start.
     started_with: i64,
     /// Time asleep in this incarnation, during which program clocks stop.
-    slept: Duration,
+    pub(crate) slept: Duration,
 }
 
 impl Clock {
@@ -150,27 +142,29 @@ impl Clock {
     pub(crate) fn monotonic(&self, now: Duration) -> Duration {
         now.saturating_sub(self.slept)
     }
-
-    pub(crate) fn sleep(&mut self, span: Duration) {
-        self.slept += span;
-    }
 }
 
 impl Host {
-    pub(crate) fn new(charter: &Charter, number: Index, setup: HostSetup) -> Host {
+    pub(crate) fn new(
+        charter: &Charter,
+        cluster: &Cluster,
+        number: Index,
+        manner: Manner,
+        log: MemoryLog,
+    ) -> Host {
         let identity = charter.identity(number);
-        let scopes = setup.manner.scopes();
-        let certificate = charter.certificate(&identity, scopes);
+        let certificate = charter.certificate(&identity, manner.scopes());
+        let bucket_up = cluster.bucket_up.filter(|_| manner == Manner::Bucket);
         Host {
             node: identity.node_id(),
             door: Door::new(&identity, &charter.genesis, &certificate),
             certificate,
-            manner: setup.manner,
-            state: State::Absent,
+            manner,
+            state: State::Down,
             life: 0,
             clock: Clock::default(),
             replica: None,
-            disk: Some(Disk::new(identity.node_id(), setup.log)),
+            disk: Some(Disk::new(identity.node_id(), log)),
             identity,
             image: None,
             store: Store::default(),
@@ -189,8 +183,8 @@ impl Host {
             fetching: BTreeMap::new(),
             wants: BTreeSet::new(),
             shown: BTreeSet::new(),
-            up: Pipe::new(setup.up),
-            down: Pipe::new(setup.down),
+            up: Pipe::new(bucket_up.unwrap_or(cluster.up).0),
+            down: Pipe::new(cluster.down.unwrap_or(cluster.up).0),
             traffic: Traffic::default(),
             inbox: Vec::new(),
         }
@@ -243,46 +237,34 @@ impl Host {
         self.inbox.clear();
     }
 
-    /// Buffers a message while asleep, as the OS does, until the buffer is full.
-    pub(crate) fn keep_for_later(&mut self, from: Index, session: u64, message: Message) {
-        if self.inbox.len() < INBOX_MAX {
-            self.inbox.push((from, session, message));
-        }
-    }
-
     /// Keeps a copy of the disk.
     pub(crate) fn take_image(&mut self) {
-        let log = match (&self.replica, &self.disk) {
-            (Some(replica), _) => replica.log().image(),
-            (None, Some(disk)) => disk.image(),
-            (None, None) => unreachable!("a host has a disk, in use or not"),
-        };
-        let store = self.store.clone();
-        self.image = Some(Image { log, store });
+        let disk = self.log().or(self.disk.as_ref());
+        self.image = disk.map(|disk| (disk.log.clone(), self.store.clone()));
     }
 
     /// Puts the copy back. The host must be down.
     pub(crate) fn restore_image(&mut self) {
-        if let Some(image) = self.image.clone() {
-            self.disk = Some(Disk::new(self.node, image.log));
-            self.store = image.store;
+        if let Some((log, store)) = self.image.clone() {
+            self.disk = Some(Disk::new(self.node, log));
+            self.store = store;
         }
-    }
-
-    /// The disk of a host that is down.
-    pub(crate) fn disk_mut(&mut self) -> Option<&mut Disk> {
-        self.disk.as_mut()
     }
 
     pub(crate) fn directory(&self) -> Option<&Directory> {
         self.replica.as_ref().map(Replica::directory)
     }
 
+    /// The disk of a host that is not down.
+    pub(crate) fn log(&self) -> Option<&Disk> {
+        self.replica.as_ref().map(Replica::log)
+    }
+
     /// The number of its last segment of `node`, from the disk if it is down.
     pub(crate) fn last_seq(&self, node: NodeId) -> u64 {
         match (&self.replica, &self.disk) {
             (Some(replica), _) => replica.directory().seq(node),
-            (None, Some(disk)) => disk.range(node).map_or(0, |(_, last)| last),
+            (None, Some(disk)) => disk.last_seq(node),
             (None, None) => 0,
         }
     }
@@ -292,20 +274,10 @@ impl Host {
     }
 
     pub(crate) fn disk_is_full(&self) -> bool {
-        let running = self.replica.as_ref().map(|replica| replica.log().is_full());
-        running.unwrap_or(false)
+        self.log().is_some_and(|disk| disk.full.get())
     }
 }
 
-pub(crate) struct HostSetup {
-    pub(crate) manner: Manner,
-    pub(crate) log: MemoryLog,
-    /// Bytes per second, sending and receiving.
-    pub(crate) up: u64,
-    pub(crate) down: u64,
-}
-
-const INBOX_MAX: usize = 256;
 /// Larger than any scenario's log.
 const LOG_LEN_MAX: u64 = 512 << 20;
 /// Cap on wake-up delays in milliseconds; effectively never.

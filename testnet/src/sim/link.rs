@@ -6,14 +6,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::Deserialize;
+
 use crate::seed::Seed;
 use crate::sim::index::Index;
+use crate::sim::scenario::units::Span;
 
 /// Network conditions. Fractions range from 0 to 1.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
 pub(crate) struct Weather {
     /// One way.
-    pub(crate) latency: Duration,
+    pub(crate) latency: Span,
     /// Latency variation, as a fraction of the latency.
     pub(crate) jitter: f64,
     /// Packet loss, which delays streams and drops gossip.
@@ -22,6 +26,19 @@ pub(crate) struct Weather {
     pub(crate) gossip_loss: f64,
     /// Fraction of gossip messages that are duplicated.
     pub(crate) twice: f64,
+}
+
+impl Default for Weather {
+    /// An office LAN.
+    fn default() -> Weather {
+        Weather {
+            latency: Span(Duration::from_micros(200)),
+            jitter: 0.5,
+            loss: 0.0,
+            gossip_loss: 0.0,
+            twice: 0.0,
+        }
+    }
 }
 
 /// One direction of a host's link: a rate-limited queue.
@@ -69,7 +86,7 @@ impl Links {
         }
     }
 
-    /// Whether what `from` sends can reach `to`.
+    /// Whether traffic from `from` can reach `to`.
     pub(crate) fn reaches(&self, from: Index, to: Index) -> bool {
         !self.walls[from * self.hosts + to]
     }
@@ -123,10 +140,8 @@ impl Links {
     }
 
     fn latency(&self, random: &mut Seed) -> Duration {
-        let Weather {
-            latency, jitter, ..
-        } = self.weather;
-        let spread = latency.mul_f64(jitter).as_nanos() as u64;
+        let Span(latency) = self.weather.latency;
+        let spread = latency.mul_f64(self.weather.jitter).as_nanos() as u64;
         latency + Duration::from_nanos(random.below(spread + 1))
     }
 }
@@ -141,7 +156,7 @@ mod tests {
 
     fn links(loss: f64) -> Links {
         let weather = Weather {
-            latency: Duration::from_millis(1),
+            latency: Span(Duration::from_millis(1)),
             jitter: 0.5,
             loss,
             gossip_loss: 0.0,

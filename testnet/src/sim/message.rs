@@ -8,6 +8,7 @@ use crate::sim::gossip::MessageId;
 use crate::sim::index::Index;
 
 /// A message in transit.
+#[derive(Clone)]
 pub(crate) struct Envelope {
     pub(crate) from: Index,
     pub(crate) to: Index,

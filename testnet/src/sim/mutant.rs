@@ -28,18 +28,3 @@ pub enum Mutant {
     /// Computes a state that depends on arrival order.
     FoldsByArrival,
 }
-
-impl Mutant {
-    /// All mutants.
-    pub const ALL: [Mutant; 9] = [
-        Mutant::AcceptsWrongBytes,
-        Mutant::BelievesAnyRecord,
-        Mutant::ForgetsRemovals,
-        Mutant::NeverCompares,
-        Mutant::AdmitsAnybody,
-        Mutant::WritesBeforeAsking,
-        Mutant::StartsFromOldView,
-        Mutant::RemembersAllGossip,
-        Mutant::FoldsByArrival,
-    ];
-}

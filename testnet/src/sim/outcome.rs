@@ -92,9 +92,7 @@ impl Outcome {
             scenario: scenario.name.clone(),
             seed: options.seed,
             scale: options.scale,
-            nodes: options
-                .nodes
-                .unwrap_or_else(|| scenario.nodes(options.scale)),
+            nodes: options.nodes.unwrap_or(scenario.nodes(options.scale)),
             mutant: options.mutant,
             trace: String::new(),
             events: 0,

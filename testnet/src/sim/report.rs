@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use crate::sim::outcome::Outcome;
-use crate::sim::report::plot::{Line, bars, curves};
+use crate::sim::report::plot::{bars, curves};
 use crate::sim::scenario::Scenario;
 use crate::sim::tally::percentile;
 
@@ -27,9 +27,7 @@ pub fn table(scenario: &Scenario, outcomes: &[Outcome]) -> String {
         );
     }
     text.push_str("| figure | median | least | most |\n|---|---|---|---|\n");
-    for (name, values) in figures(outcomes) {
-        let of = |share| percentile(&values, share).unwrap_or_default();
-        let (median, least, most) = (of(0.5), of(0.0), of(1.0));
+    for (name, [median, least, most]) in figures(outcomes) {
         let _ = writeln!(text, "| {name} | {median:.3} | {least:.3} | {most:.3} |");
     }
     text
@@ -52,8 +50,6 @@ pub fn failures(outcomes: &[Outcome]) -> String {
 }
 
 /// Writes `<scenario>.json` and `<scenario>.html` into `dir`.
-///
-/// **Errors**: file system errors.
 pub fn write(dir: &Path, scenario: &Scenario, outcomes: &[Outcome]) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let json = serde_json::to_string_pretty(outcomes)?;
@@ -74,7 +70,10 @@ pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
     page.push_str(&runs(outcomes));
     page.push_str(&figure_rows(outcomes));
     if let Some(first) = outcomes.first() {
-        let all = |samples: fn(&Outcome) -> &Vec<f64>| lines(outcomes, samples);
+        let all = |samples: fn(&Outcome) -> &[f64]| {
+            let some = outcomes.iter().take(LINES_MAX);
+            Vec::from_iter(some.map(|outcome| (outcome.seed, samples(outcome))))
+        };
         let completion = all(|outcome| &outcome.samples.completion);
         let title = "Hosts that are through, by time over the ideal one";
         page.push_str(&curves(title, "× ideal", &completion));
@@ -89,15 +88,17 @@ pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
     page
 }
 
-/// The values of each figure, ascending.
-fn figures(outcomes: &[Outcome]) -> BTreeMap<&str, Vec<f64>> {
+/// The median, least and greatest value of each figure.
+fn figures(outcomes: &[Outcome]) -> impl Iterator<Item = (&str, [f64; 3])> {
     let mut all = BTreeMap::<&str, Vec<f64>>::new();
     for (name, value) in outcomes.iter().flat_map(|outcome| &outcome.figures) {
         all.entry(name).or_default().push(*value);
     }
-    all.values_mut()
-        .for_each(|values| values.sort_unstable_by(f64::total_cmp));
-    all
+    all.into_iter().map(|(name, mut values)| {
+        values.sort_unstable_by(f64::total_cmp);
+        let of = |share| percentile(&values, share).unwrap_or_default();
+        (name, [0.5, 0.0, 1.0].map(of))
+    })
 }
 
 fn runs(outcomes: &[Outcome]) -> String {
@@ -127,9 +128,7 @@ fn runs(outcomes: &[Outcome]) -> String {
 
 fn figure_rows(outcomes: &[Outcome]) -> String {
     let mut text = String::from("<table><tr><th>figure<th>median<th>least<th>most</tr>\n");
-    for (name, values) in figures(outcomes) {
-        let of = |share| percentile(&values, share).unwrap_or_default();
-        let (median, least, most) = (of(0.5), of(0.0), of(1.0));
+    for (name, [median, least, most]) in figures(outcomes) {
         let _ = writeln!(
             text,
             "<tr><td>{name}<td>{median:.3}<td>{least:.3}<td>{most:.3}</tr>"
@@ -137,16 +136,6 @@ fn figure_rows(outcomes: &[Outcome]) -> String {
     }
     text.push_str("</table>\n");
     text
-}
-
-/// One line for each of the first few runs.
-fn lines(outcomes: &[Outcome], samples: fn(&Outcome) -> &Vec<f64>) -> Vec<Line<'_>> {
-    let some = outcomes.iter().take(LINES_MAX);
-    some.map(|outcome| Line {
-        name: format!("seed {}", outcome.seed),
-        ascending: samples(outcome),
-    })
-    .collect()
 }
 
 fn escape(text: &str) -> String {

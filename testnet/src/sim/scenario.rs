@@ -12,11 +12,12 @@ use attic_p2p::membership::scopes::Scopes;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
+use crate::sim::link::Weather;
 use crate::sim::scenario::units::Hosts;
 
 pub use crate::sim::scenario::units::{Rate, Size, Span};
 
-pub(crate) use crate::sim::scenario::step::{Churn, Crash, Skew, Step, Who};
+pub(crate) use crate::sim::scenario::step::{Step, Verb};
 
 mod step;
 pub(crate) mod units;
@@ -97,7 +98,7 @@ pub struct Scenario {
     pub shows: Vec<String>,
     pub(crate) cluster: Cluster,
     #[serde(default)]
-    pub(crate) network: Network,
+    pub(crate) network: Weather,
     #[serde(rename = "step")]
     pub(crate) steps: Vec<Step>,
     #[serde(default)]
@@ -131,29 +132,6 @@ pub(crate) struct Cluster {
     pub(crate) copies: usize,
 }
 
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct Network {
-    pub(crate) latency: Span,
-    pub(crate) jitter: f64,
-    pub(crate) loss: f64,
-    pub(crate) gossip_loss: f64,
-    pub(crate) twice: f64,
-}
-
-impl Default for Network {
-    /// An office LAN.
-    fn default() -> Network {
-        Network {
-            latency: Span(Duration::from_micros(200)),
-            jitter: 0.5,
-            loss: 0.0,
-            gossip_loss: 0.0,
-            twice: 0.0,
-        }
-    }
-}
-
 /// How a host behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -183,11 +161,7 @@ impl Manner {
     pub(crate) fn scopes(self) -> Scopes {
         match self {
             Manner::Forges | Manner::Floods => Scopes::read_all(),
-            Manner::Honest
-            | Manner::Bucket
-            | Manner::Lies
-            | Manner::Boasts
-            | Manner::Equivocates => Scopes::all(),
+            _ => Scopes::all(),
         }
     }
 }
@@ -218,28 +192,21 @@ impl Default for Expect {
 
 impl Scenario {
     /// The scenario of this name in `testnet/scenarios`, or in the file of this name.
-    ///
-    /// **Errors**: a message if the file is unreadable or not a valid scenario.
     pub fn load(name: &str) -> Result<Scenario, String> {
         let file = match name.ends_with(".toml") {
             true => PathBuf::from(name),
             false => Scenario::dir().join(format!("{name}.toml")),
         };
         let text = fs::read_to_string(&file).map_err(|error| {
-            let dir = Scenario::dir();
-            format!(
-                "read {}: {error}\nhint: scenarios are in {}",
-                file.display(),
-                dir.display()
-            )
+            let (file, dir) = (file.display(), Scenario::dir());
+            let dir = dir.display();
+            format!("read {file}: {error}\nhint: scenarios are in {dir}")
         })?;
         let stem = file.file_stem().unwrap_or_default().to_string_lossy();
         Scenario::parse(&stem, &text).map_err(|error| format!("{}: {error}", file.display()))
     }
 
     /// All scenarios in `testnet/scenarios`, by name.
-    ///
-    /// **Errors**: as [`Scenario::load`].
     pub fn all() -> Result<Vec<Scenario>, String> {
         let dir = Scenario::dir();
         let entries = fs::read_dir(&dir);
@@ -258,20 +225,9 @@ impl Scenario {
     pub fn parse(name: &str, text: &str) -> Result<Scenario, String> {
         let mut scenario: Scenario = toml::from_str(text).map_err(|error| error.to_string())?;
         name.clone_into(&mut scenario.name);
-        for step in &scenario.steps {
-            let verbs = step.verbs();
-            if verbs != 1 {
-                let at = step.at.at(Scale::Full).0;
-                return Err(format!("step at {at:?} has {verbs} verbs, not one"));
-            }
-        }
-        for figure in scenario
-            .expect
-            .at_most
-            .keys()
-            .chain(scenario.expect.at_least.keys())
-        {
-            if !crate::sim::scenario::FIGURES.contains(&figure.as_str()) {
+        let expect = &scenario.expect;
+        for figure in expect.at_most.keys().chain(expect.at_least.keys()) {
+            if !FIGURES.contains(&figure.as_str()) {
                 return Err(format!("there is no figure {figure}"));
             }
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::sim::content::ThingIndex;
-use crate::sim::flight::Landing;
+use crate::sim::flight::Flight;
 use crate::sim::host::Traffic;
 use crate::sim::index::Index;
 use crate::sim::scenario::FIGURES;
@@ -14,9 +14,7 @@ use crate::sim::scenario::FIGURES;
 pub(crate) struct Tally {
     hosts: usize,
     pub(crate) duplicates: u64,
-    pub(crate) requests: u64,
     pub(crate) bans: u64,
-    pub(crate) log_failures: u64,
     pub(crate) gossiped: u64,
     pushed_at: BTreeMap<ThingIndex, Duration>,
     removed_at: BTreeMap<ThingIndex, Duration>,
@@ -25,12 +23,11 @@ pub(crate) struct Tally {
     visible: Vec<Duration>,
     hidden: Vec<Duration>,
     orders: BTreeMap<Index, Order>,
-    pub(crate) landings: Vec<(Index, Landing)>,
-    failed: u64,
+    downloads: Downloads,
     measured_from: Duration,
-    /// Hosts' traffic when measuring began, and when the last partition ended.
+    /// Hosts' traffic when measuring began.
     base: Vec<Traffic>,
-    heal: Option<Heal>,
+    pub(crate) heal: Option<Heal>,
     pub(crate) settled: Option<(Duration, Duration)>,
 }
 
@@ -43,22 +40,32 @@ struct Order {
     ended: Option<Duration>,
 }
 
+/// Sums over the finished downloads.
+#[derive(Debug, Default)]
+struct Downloads {
+    arrived: u64,
+    hedged: u64,
+    failed: u64,
+    reader_waits: Vec<Duration>,
+}
+
+/// The end of the last partition.
 #[derive(Debug)]
-struct Heal {
-    at: Duration,
-    /// Log bytes that each host lacked.
-    missing: Vec<u64>,
-    base: Vec<Traffic>,
+pub(crate) struct Heal {
+    pub(crate) at: Duration,
+    /// Log bytes that the hosts lacked.
+    pub(crate) missing: u64,
+    pub(crate) base: Vec<Traffic>,
 }
 
 /// Inputs to the figures other than the tally.
 pub(crate) struct Sums<'a> {
     pub(crate) now: Duration,
     pub(crate) traffic: &'a [Traffic],
-    /// Connections of each host.
-    pub(crate) links: &'a [usize],
+    /// Connections of all hosts.
+    pub(crate) links: usize,
     /// Bytes of each thing.
-    pub(crate) lens: &'a [u64],
+    pub(crate) lens: Vec<u64>,
     /// Bytes per second a host can receive.
     pub(crate) rate: u64,
 }
@@ -78,8 +85,7 @@ impl Tally {
         self.visible.clear();
         self.hidden.clear();
         self.orders.clear();
-        self.landings.clear();
-        self.failed = 0;
+        self.downloads = Downloads::default();
     }
 
     pub(crate) fn pushed(&mut self, now: Duration, thing: ThingIndex) {
@@ -91,33 +97,15 @@ impl Tally {
         self.removed_at.entry(thing).or_insert(now);
     }
 
-    pub(crate) fn shown(
-        &mut self,
-        now: Duration,
-        at: Index,
-        thing: Option<ThingIndex>,
-        shows: bool,
-    ) {
-        let Some(thing) = thing else {
-            return;
-        };
-        match shows {
-            true => {
-                let Some(shown) = self.shown.get_mut(&thing) else {
-                    return;
-                };
-                if !std::mem::replace(&mut shown[at], true)
-                    && let Some(pushed) = self.pushed_at.get(&thing)
-                    && *pushed >= self.measured_from
-                {
-                    self.visible.push(now - *pushed);
-                }
-            }
-            false => {
-                if let Some(removed) = self.removed_at.get(&thing) {
-                    self.hidden.push(now - *removed);
-                }
-            }
+    pub(crate) fn shown(&mut self, now: Duration, at: Index, thing: ThingIndex, shows: bool) {
+        if !shows {
+            let removed = self.removed_at.get(&thing);
+            self.hidden.extend(removed.map(|removed| now - *removed));
+        } else if let Some(shown) = self.shown.get_mut(&thing)
+            && !std::mem::replace(&mut shown[at], true)
+            && self.pushed_at[&thing] >= self.measured_from
+        {
+            self.visible.push(now - self.pushed_at[&thing]);
         }
     }
 
@@ -131,12 +119,11 @@ impl Tally {
         self.orders.entry(by).or_insert(order);
     }
 
-    pub(crate) fn landed(&mut self, at: Index, landing: Landing) {
-        match landing.complete {
-            true => self.has(landing.ended, at, landing.thing),
-            false => self.failed += 1,
-        }
-        self.landings.push((at, landing));
+    pub(crate) fn landed(&mut self, flight: &Flight, complete: bool) {
+        self.downloads.arrived += flight.fetch.stats().arrived;
+        self.downloads.hedged += flight.fetch.stats().hedged;
+        self.downloads.failed += u64::from(!complete);
+        self.downloads.reader_waits.push(flight.reader_wait);
     }
 
     /// Marks a requested thing as present on a host.
@@ -147,10 +134,6 @@ impl Tally {
                 order.ended.get_or_insert(now);
             }
         }
-    }
-
-    pub(crate) fn healed(&mut self, at: Duration, missing: Vec<u64>, base: Vec<Traffic>) {
-        self.heal = Some(Heal { at, missing, base });
     }
 
     /// Times from pushes until a host showed the path, milliseconds, ascending.
@@ -183,27 +166,16 @@ impl Tally {
         put("completion_p99", percentile(&completions, 0.99));
         put("completion_max", completions.last().copied());
         let pushed: u64 = sums.lens.iter().sum();
-        if !self.landings.is_empty() {
-            let pairs = sums.traffic.iter().zip(&self.base);
-            let chunks: Vec<u64> = pairs.map(|(now, base)| now.chunks - base.chunks).collect();
-            put("first_holder_sent", ratio(chunks[0], pushed));
-            let arrived = self
-                .landings
-                .iter()
-                .map(|(_, landing)| landing.stats.arrived);
-            let arrived: u64 = arrived.sum();
-            let hedged = self
-                .landings
-                .iter()
-                .map(|(_, landing)| landing.stats.hedged);
-            put("hedged_share", ratio(hedged.sum(), arrived));
-            put("sent_by_needed", ratio(chunks.iter().sum(), arrived));
-            let waits = self
-                .landings
-                .iter()
-                .map(|(_, landing)| millis(&landing.reader_wait));
-            put("reader_wait_p99_ms", percentile(&sorted(waits), 0.99));
-            put("failed_fetches", Some(self.failed as f64));
+        let downloads = &self.downloads;
+        if !downloads.reader_waits.is_empty() {
+            let chunks = |base| sums.since(base, |traffic| traffic.chunks);
+            put("first_holder_sent", ratio(chunks(&self.base[..1]), pushed));
+            put("hedged_share", ratio(downloads.hedged, downloads.arrived));
+            let sent = chunks(&self.base);
+            put("sent_by_needed", ratio(sent, downloads.arrived));
+            let waits = sorted(downloads.reader_waits.iter().map(millis));
+            put("reader_wait_p99_ms", percentile(&waits, 0.99));
+            put("failed_fetches", Some(downloads.failed as f64));
         }
         let visible = self.visible_millis();
         put("visible_p50_ms", percentile(&visible, 0.5));
@@ -211,11 +183,9 @@ impl Tally {
         put("visible_max_ms", visible.last().copied());
         let hidden = sorted(self.hidden.iter().map(millis));
         put("hidden_p99_ms", percentile(&hidden, 0.99));
-        let gossip = self.since_base(sums, |traffic| traffic.gossip);
-        let measured = self
-            .pushed_at
-            .values()
-            .filter(|at| **at >= self.measured_from);
+        let gossip = sums.since(&self.base, |traffic| traffic.gossip);
+        let pushes = self.pushed_at.values();
+        let measured = pushes.filter(|at| **at >= self.measured_from);
         let paths = measured.count() as u64 * self.hosts as u64;
         put("gossip_bytes_per_path", ratio(gossip, paths));
         put("control_bytes_per_second", self.control(sums));
@@ -227,9 +197,9 @@ impl Tally {
             if let Some(heal) = &self.heal {
                 let took = settled.saturating_sub(heal.at);
                 put("heal_seconds", Some(took.as_secs_f64()));
-                let (sent, missing) = heal.bytes(sums);
-                put("heal_bytes", ratio(sent, missing));
-                let excess = sent as f64 - 2.0 * missing as f64;
+                let sent = sums.since(&heal.base, |traffic| traffic.gossip + traffic.sync);
+                put("heal_bytes", ratio(sent, heal.missing));
+                let excess = sent as f64 - 2.0 * heal.missing as f64;
                 put("heal_excess_kib", Some(excess / self.hosts as f64 / 1024.0));
             }
         }
@@ -239,24 +209,18 @@ impl Tally {
     /// Control traffic in bytes per second and host.
     fn control(&self, sums: &Sums<'_>) -> Option<f64> {
         let seconds = sums.now.saturating_sub(self.measured_from).as_secs_f64();
-        let sent = self.since_base(sums, |traffic| traffic.gossip + traffic.sync);
-        let links = sums.links.iter().sum::<usize>() as f64 / self.hosts as f64;
+        let sent = sums.since(&self.base, |traffic| traffic.gossip + traffic.sync);
+        let links = sums.links as f64 / self.hosts as f64;
         let pings = links * PING_BYTES / PING_EVERY.as_secs_f64();
         (seconds > 0.0).then(|| sent as f64 / seconds / self.hosts as f64 + pings)
     }
-
-    fn since_base(&self, sums: &Sums<'_>, what: impl Fn(&Traffic) -> u64) -> u64 {
-        let pairs = sums.traffic.iter().zip(&self.base);
-        pairs.map(|(now, base)| what(now) - what(base)).sum()
-    }
 }
 
-impl Heal {
-    /// Bytes sent since the heal, and bytes missing at that time.
-    fn bytes(&self, sums: &Sums<'_>) -> (u64, u64) {
-        let pairs = sums.traffic.iter().zip(&self.base);
-        let sent = pairs.map(|(now, base)| now.gossip + now.sync - base.gossip - base.sync);
-        (sent.sum(), self.missing.iter().sum())
+impl Sums<'_> {
+    /// Bytes of one kind that the hosts in `base` have sent since then.
+    fn since(&self, base: &[Traffic], kind: fn(&Traffic) -> u64) -> u64 {
+        let pairs = self.traffic.iter().zip(base);
+        pairs.map(|(now, base)| kind(now) - kind(base)).sum()
     }
 }
 

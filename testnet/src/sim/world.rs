@@ -16,6 +16,7 @@ use crate::sim::index::Index;
 use crate::sim::link::Links;
 use crate::sim::message::{Envelope, Message};
 use crate::sim::mutant::Mutant;
+use crate::sim::scenario::Cluster;
 use crate::sim::tally::Tally;
 use crate::sim::world::oracle::Oracle;
 use crate::sim::world::script::{Act, Script};
@@ -49,23 +50,14 @@ pub(crate) struct World {
     pub(crate) next_session: u64,
     /// End of the reconnection phase after a partition heals.
     pub(crate) parted_until: Duration,
-    /// Downloads a host does at a time.
-    pub(crate) jobs: usize,
-    pub(crate) read_ahead: u64,
-    pub(crate) copies: usize,
+    pub(crate) cluster: Cluster,
 }
 
 /// A scheduled event.
 pub(crate) enum Happening {
     Act(Act),
-    Dial {
-        one: Index,
-        other: Index,
-    },
-    Connected {
-        one: Index,
-        other: Index,
-    },
+    Dial(Index, Index),
+    Connected(Index, Index),
     Notice {
         at: Index,
         other: Index,
@@ -76,49 +68,22 @@ pub(crate) enum Happening {
     /// The last byte is at the receiver's end of the wire.
     Reached(Box<Envelope>),
     Arrived(Box<Envelope>),
-    Unanswered {
-        at: Index,
-        life: u64,
-        to: Index,
-        id: u64,
-    },
-    ReplicaWake {
-        at: Index,
-        life: u64,
-        when: Duration,
-    },
-    FetchWake {
-        at: Index,
-        life: u64,
-        thing: ThingIndex,
-    },
-    ReadDone {
-        at: Index,
-        life: u64,
-        event: provider::Event,
-    },
-    Sweep {
-        at: Index,
-        life: u64,
-    },
-    Retry {
-        at: Index,
-        life: u64,
-    },
-    GossipRound {
-        at: Index,
-        life: u64,
-    },
-    Replicate {
-        at: Index,
-        life: u64,
-        thing: ThingIndex,
-    },
-    Mischief {
-        at: Index,
-        life: u64,
-    },
+    /// A timer of a host, with the incarnation that set it.
+    Timer(Index, u64, Timer),
     Inspect,
+}
+
+/// An event within one host.
+pub(crate) enum Timer {
+    Unanswered { to: Index, id: u64 },
+    Replica,
+    Fetch(ThingIndex),
+    Provider(provider::Event),
+    Sweep,
+    Retry,
+    GossipRound,
+    Replicate(ThingIndex),
+    Mischief,
 }
 
 impl World {
@@ -155,78 +120,73 @@ impl World {
     }
 
     fn is_over(&self) -> bool {
-        let now = self.now();
-        let stayed = self
-            .oracle
-            .settled_at
-            .is_some_and(|at| now >= at + self.script.linger);
+        let end = self.oracle.settled_at.map(|at| at + self.script.linger);
+        let stayed = end.is_some_and(|end| self.now() >= end);
         stayed || !self.oracle.violations.is_empty()
     }
 
     fn happen(&mut self, happening: Happening) {
         match happening {
             Happening::Act(act) => self.act_out(act),
-            Happening::Dial { one, other } => self.dial(one, other),
-            Happening::Connected { one, other } => self.connected(one, other),
+            Happening::Dial(one, other) => self.dial(one, other),
+            Happening::Connected(one, other) => self.connected(one, other),
             Happening::Notice { at, other, session } => self.notice(at, other, session),
             Happening::Left(envelope) => self.left(envelope),
             Happening::Reached(envelope) => self.reached(envelope),
             Happening::Arrived(envelope) => self.arrived(*envelope),
             Happening::Inspect => self.inspect(),
-            Happening::ReplicaWake { at, life, when } => self.replica_wake(at, life, when),
-            Happening::Unanswered { at, life, to, id } if self.lives(at, life) => {
-                self.answered(to, at, id, None);
+            Happening::Timer(at, life, timer) => {
+                // A sleeping host rechecks everything on waking.
+                if self.hosts[at].life == life && self.hosts[at].is_running() {
+                    self.fire(at, timer);
+                }
             }
-            Happening::FetchWake { at, life, thing } if self.lives(at, life) => {
-                self.fetch_wake(at, thing);
-            }
-            Happening::ReadDone { at, life, event } if self.lives(at, life) => {
-                self.tell_provider(at, event);
-            }
-            Happening::Sweep { at, life } if self.lives(at, life) => self.sweep(at),
-            Happening::Retry { at, life } if self.lives(at, life) => self.retry(at),
-            Happening::GossipRound { at, life } if self.lives(at, life) => self.gossip_round(at),
-            Happening::Replicate { at, life, thing } if self.lives(at, life) => {
-                self.replicate(at, thing, self.copies);
-            }
-            Happening::Mischief { at, life } if self.lives(at, life) => self.mischief(at),
-            // From an earlier incarnation, or the host is asleep and rechecks everything on waking.
-            Happening::Unanswered { .. }
-            | Happening::FetchWake { .. }
-            | Happening::ReadDone { .. }
-            | Happening::Sweep { .. }
-            | Happening::Retry { .. }
-            | Happening::GossipRound { .. }
-            | Happening::Replicate { .. }
-            | Happening::Mischief { .. } => {}
         }
     }
 
-    fn lives(&self, at: Index, life: u64) -> bool {
-        self.hosts[at].life == life && self.hosts[at].is_running()
+    fn set_timer(&mut self, at: Index, after: Duration, timer: Timer) {
+        let life = self.hosts[at].life;
+        self.agenda.after(after, Happening::Timer(at, life, timer));
+    }
+
+    fn fire(&mut self, at: Index, timer: Timer) {
+        match timer {
+            Timer::Unanswered { to, id } => self.answered(to, at, id, None),
+            Timer::Replica => self.replica_wake(at),
+            Timer::Fetch(thing) => self.fetch_wake(at, thing),
+            Timer::Provider(event) => self.drive_provider(at, event),
+            Timer::Sweep => self.sweep(at),
+            Timer::Retry => self.begin_more(at),
+            Timer::GossipRound => self.gossip_round(at),
+            Timer::Replicate(thing) => self.replicate(at, thing, self.cluster.copies),
+            Timer::Mischief => self.mischief(at),
+        }
+    }
+
+    /// `None` if the hosts are not connected.
+    fn envelope(&self, from: Index, to: Index, message: Message) -> Option<Box<Envelope>> {
+        Some(Box::new(Envelope {
+            from,
+            to,
+            session: *self.hosts[from].links.get(&to)?,
+            message,
+        }))
     }
 
     /// Sends a message, or drops it if the hosts are not connected.
     pub(crate) fn send(&mut self, from: Index, to: Index, message: Message) {
-        let Some(session) = self.hosts[from].links.get(&to).copied() else {
+        let Some(envelope) = self.envelope(from, to, message) else {
             return;
         };
-        let len = message.len();
-        self.count(from, &message, len);
-        self.oracle_sent(from, to);
-        let now = self.now();
-        if message.is_large() {
+        let (now, len) = (self.now(), envelope.message.len());
+        self.count(from, &envelope.message, len);
+        self.oracle_contact(from, "sends to", to);
+        if envelope.message.is_large() {
             let at = self.hosts[from].up.pass(now, len);
-            let envelope = Envelope {
-                from,
-                to,
-                session,
-                message,
-            };
-            self.agenda.at(at, Happening::Left(Box::new(envelope)));
+            self.agenda.at(at, Happening::Left(envelope));
         } else if self.links.reaches(from, to) {
             let at = self.links.arrival(now, (from, to), &mut self.random);
-            self.arrive(at, (from, to), session, message);
+            self.agenda.at(at, Happening::Arrived(envelope));
         }
     }
 
@@ -247,34 +207,16 @@ impl World {
         }
     }
 
-    pub(crate) fn arrive(
-        &mut self,
-        at: Duration,
-        (from, to): (Index, Index),
-        session: u64,
-        message: Message,
-    ) {
-        let envelope = Envelope {
-            from,
-            to,
-            session,
-            message,
-        };
-        self.agenda.at(at, Happening::Arrived(Box::new(envelope)));
-    }
-
     fn left(&mut self, envelope: Box<Envelope>) {
         let Envelope { from, to, .. } = *envelope;
         let stands = self.hosts[from].links.get(&to) == Some(&envelope.session);
-        if let Message::Frame {
-            frame: Frame::Data { bytes, .. },
-            ..
-        } = &envelope.message
+        if let Message::Frame { frame, .. } = &envelope.message
+            && let Frame::Data { bytes, .. } = frame
             && stands
             && self.hosts[from].is_running()
         {
             let (peer, bytes) = (self.hosts[to].node, bytes.len() as u64);
-            self.tell_provider(from, provider::Event::Sent { peer, bytes });
+            self.drive_provider(from, provider::Event::Sent { peer, bytes });
         }
         if self.links.reaches(from, to) {
             let transit = self.links.transit(&mut self.random);
@@ -290,20 +232,17 @@ impl World {
     }
 
     fn arrived(&mut self, envelope: Envelope) {
-        let Envelope {
-            from,
-            to,
-            session,
-            message,
-        } = envelope;
+        let (from, to, session) = (envelope.from, envelope.to, envelope.session);
         if self.hosts[to].links.get(&from) != Some(&session) {
             return self.note(Note::Lost, [from as u64, to as u64, session]);
         }
         if self.hosts[to].state == State::Asleep {
-            return self.hosts[to].keep_for_later(from, session, message);
+            self.hosts[to].inbox.push(envelope);
+            return self.hosts[to].inbox.truncate(INBOX_MAX);
         }
+        let message = envelope.message;
         self.note(Note::Arrived, [from as u64, to as u64, message.len()]);
-        self.oracle_heard(from, to);
+        self.oracle_contact(to, "receives from", from);
         match message {
             Message::Gossip { id, bytes } => self.gossip_arrived(from, to, id, bytes),
             Message::IHave(ids) => self.offered(from, to, ids),
@@ -311,8 +250,11 @@ impl World {
             Message::Ask { id, bytes } => self.asked(from, to, id, bytes),
             Message::Answer { id, bytes } => self.answered(from, to, id, Some(bytes)),
             Message::Frame { frame, truth } => self.frame_arrived(from, to, frame, truth),
-            Message::Fetching { thing, begun } => self.heard_of_fetch(from, to, thing, begun),
+            Message::Fetching { thing, begun } => self.peer_fetches(from, to, thing, begun),
             Message::Keep { thing } => self.asked_to_keep(to, thing),
         }
     }
 }
+
+/// Messages that the OS buffers for a sleeping host.
+const INBOX_MAX: usize = 256;

@@ -2,15 +2,9 @@
 
 use std::fmt::Write;
 
-/// Samples of one run.
-pub(crate) struct Line<'a> {
-    pub(crate) name: String,
-    pub(crate) ascending: &'a [f64],
-}
-
-/// Plots each line's cumulative distribution. Empty if no line has samples.
-pub(crate) fn curves(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
-    let ends = lines.iter().filter_map(|line| line.ascending.last());
+/// Plots the cumulative distribution of each seed's ascending samples. Empty without samples.
+pub(crate) fn curves(title: &str, unit: &str, lines: &[(u64, &[f64])]) -> String {
+    let ends = lines.iter().filter_map(|(_, ascending)| ascending.last());
     let most = ends.fold(0.0f64, |most, end| most.max(*end));
     if most <= 0.0 {
         return String::new();
@@ -20,31 +14,19 @@ pub(crate) fn curves(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
         let y = BOTTOM - share * (BOTTOM - TOP);
         let _ = write!(
             svg,
-            "<line x1=\"{LEFT}\" y1=\"{y:.1}\" x2=\"{RIGHT}\" y2=\"{y:.1}\" stroke=\"#ddd\"/>\
-             <text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{share}</text>",
-            LEFT - 6.0,
-            y + 4.0
+            "<line x1=\"{LEFT}\" y1=\"{y:.1}\" x2=\"{RIGHT}\" y2=\"{y:.1}\" stroke=\"#ddd\"/>"
         );
+        svg += &label(LEFT - 6.0, y + 4.0, "end", &share.to_string());
         let x = LEFT + share * (RIGHT - LEFT);
-        let _ = write!(
-            svg,
-            "<text x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{:.3}</text>",
-            BOTTOM + 18.0,
-            share * most
-        );
+        svg += &label(x, BOTTOM + 18.0, "middle", &format!("{:.3}", share * most));
     }
-    let _ = write!(
-        svg,
-        "<text x=\"{RIGHT}\" y=\"{:.1}\" text-anchor=\"end\">{unit}</text>",
-        BOTTOM + 34.0
-    );
-    for (number, line) in lines.iter().enumerate() {
-        let points = points(line.ascending, most);
-        let (name, colour) = (&line.name, COLOURS[number % COLOURS.len()]);
+    svg += &label(RIGHT, BOTTOM + 34.0, "end", unit);
+    for ((seed, ascending), colour) in lines.iter().zip(COLOURS.iter().cycle()) {
+        let points = points(ascending, most);
         let _ = write!(
             svg,
             "<polyline fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\" points=\"{points}\">\
-             <title>{name}</title></polyline>"
+             <title>seed {seed}</title></polyline>"
         );
     }
     svg.push_str("</svg>\n");
@@ -87,25 +69,23 @@ pub(crate) fn bars(title: &str, kinds: &[&str; 3], hosts: &[[u64; 3]]) -> String
             );
         }
     }
-    let _ = write!(
-        svg,
-        "<text x=\"{:.1}\" y=\"{TOP}\" text-anchor=\"end\">{:.1} MB</text>",
-        LEFT - 6.0,
-        most as f64 / 1e6
-    );
+    let top = format!("{:.1} MB", most as f64 / 1e6);
+    svg += &label(LEFT - 6.0, TOP, "end", &top);
     for (number, (kind, colour)) in kinds.iter().zip(COLOURS).enumerate() {
         let x = LEFT + 160.0 * number as f64;
         let _ = write!(
             svg,
-            "<rect x=\"{x:.1}\" y=\"{:.1}\" width=\"10\" height=\"10\" fill=\"{colour}\"/>\
-             <text x=\"{:.1}\" y=\"{:.1}\">{kind}</text>",
-            BOTTOM + 10.0,
-            x + 16.0,
-            BOTTOM + 20.0
+            "<rect x=\"{x:.1}\" y=\"{:.1}\" width=\"10\" height=\"10\" fill=\"{colour}\"/>",
+            BOTTOM + 10.0
         );
+        svg += &label(x + 16.0, BOTTOM + 20.0, "start", kind);
     }
     svg.push_str("</svg>\n");
     svg
+}
+
+fn label(x: f64, y: f64, anchor: &str, text: &str) -> String {
+    format!("<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{text}</text>")
 }
 
 fn open(title: &str) -> String {

@@ -13,12 +13,11 @@ push = { by = "0", paths = { small = 1, full = 10 } }
 #[test]
 fn a_number_may_depend_on_the_scale() {
     let scenario = Scenario::parse("x", SMALLEST).unwrap();
-    let push = scenario.steps[0].push.clone().unwrap();
-    let at = |scale| push.paths.at(scale);
-    assert_eq!(
-        [Scale::Small, Scale::Full, Scale::Long].map(at),
-        [1, 10, 10]
-    );
+    let Verb::Push { paths, .. } = scenario.steps[0].verb else {
+        panic!("the first step is a push");
+    };
+    let counts = [Scale::Small, Scale::Full, Scale::Long].map(|scale| paths.at(scale));
+    assert_eq!(counts, [1, 10, 10]);
     assert_eq!(scenario.nodes(Scale::Long), 3);
 }
 

@@ -1,6 +1,5 @@
 //! Parsers for quantities with units and for host selections.
 
-use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -119,31 +118,23 @@ impl FromStr for Hosts {
             "none" => Some(Hosts::None),
             "odd" => Some(Hosts::Odd),
             "even" => Some(Hosts::Even),
-            _ => match (text.strip_suffix('%'), text.split_once("..")) {
-                (Some(percent), _) => percent.parse().ok().map(Hosts::Percent),
-                (None, Some((first, ""))) => {
-                    first.parse().ok().map(|first| Hosts::Range(first, None))
-                }
-                (None, Some((first, end))) => range(first, end),
-                (None, None) => text
-                    .parse()
-                    .ok()
-                    .map(|one| Hosts::Range(one, Some(one + 1))),
-            },
+            _ => numbered(text),
         };
         hosts.ok_or_else(|| format!("not hosts: {text:?}"))
     }
 }
 
-fn range(first: &str, end: &str) -> Option<Hosts> {
-    let (first, end): (Index, Index) = (first.parse().ok()?, end.parse().ok()?);
-    (first < end).then_some(Hosts::Range(first, Some(end)))
-}
-
-impl Display for Span {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        write!(f, "{:?}", self.0)
+fn numbered(text: &str) -> Option<Hosts> {
+    if let Some(percent) = text.strip_suffix('%') {
+        return percent.parse().ok().map(Hosts::Percent);
     }
+    let first: Index = text.split("..").next()?.parse().ok()?;
+    let end = match text.split_once("..") {
+        None => Some(first + 1),
+        Some((_, "")) => None,
+        Some((_, end)) => Some(end.parse().ok().filter(|end| first < *end)?),
+    };
+    Some(Hosts::Range(first, end))
 }
 
 macro_rules! from_text {

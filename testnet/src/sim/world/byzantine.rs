@@ -15,7 +15,7 @@ use crate::sim::index::Index;
 use crate::sim::message::Message;
 use crate::sim::scenario::Manner;
 use crate::sim::world::gossip::message_id;
-use crate::sim::world::{Happening, World};
+use crate::sim::world::{Timer, World};
 
 impl World {
     /// Performs the host's misbehaviour and schedules the next.
@@ -39,24 +39,27 @@ impl World {
                 Duration::from_millis(100)
             }
         };
-        let life = self.hosts[at].life;
-        self.agenda.after(again, Happening::Mischief { at, life });
+        self.set_timer(at, again, Timer::Mischief);
     }
 
     /// Announces that the host holds every NAR. A liar also has (wrong) bytes to send.
     fn claim_everything(&mut self, at: Index) {
         let claimed = self.hosts[at].directory().map(|directory| {
-            let said = directory.held_by(self.hosts[at].node);
-            let all = (0..self.content.len()).map(|thing| self.content.thing(thing).tag());
-            all.filter(|tag| said.binary_search(tag).is_err()).collect()
+            let announced = directory.held_by(self.hosts[at].node);
+            let all = self.content.things.iter().map(|thing| thing.tag);
+            all.filter(|tag| announced.binary_search(tag).is_err())
+                .collect()
         });
         let claimed: Vec<NarTag> = claimed.unwrap_or_default();
         if self.hosts[at].manner == Manner::Lies {
-            self.hosts[at].store.held.extend(0..self.content.len());
+            self.hosts[at]
+                .store
+                .held
+                .extend(0..self.content.things.len());
         }
         if !claimed.is_empty() {
             let records = claimed.chunks(512).map(|tags| Record::Hold(tags.to_vec()));
-            self.tell_replica(at, Event::Local(records.collect()));
+            self.drive_replica(at, Event::Local(records.collect()));
         }
     }
 
@@ -66,7 +69,7 @@ impl World {
             // A forged path from a member without write access.
             0..=2 => {
                 let path = Record::Path(self.charter.forged_path(number));
-                self.tell_replica(at, Event::Local(vec![path]));
+                self.drive_replica(at, Event::Local(vec![path]));
             }
             // An unauthorised removal.
             3..=4 => {
@@ -74,12 +77,12 @@ impl World {
                 let reason = DelReason::Quarantine;
                 if !dots.is_empty() {
                     let del = Record::Del(Del { dots, reason });
-                    self.tell_replica(at, Event::Local(vec![del]));
+                    self.drive_replica(at, Event::Local(vec![del]));
                 }
             }
             5..=6 => {
                 let segment = self.some_segment(at);
-                self.whisper(at, segment);
+                self.gossip_to_one(at, segment);
             }
             7 => {
                 let mut altered = self.some_segment(at).to_vec();
@@ -87,12 +90,12 @@ impl World {
                     let place = self.random.below(altered.len() as u64) as usize;
                     altered[place] ^= 1 << self.random.below(8);
                 }
-                self.whisper(at, altered.into());
+                self.gossip_to_one(at, altered.into());
             }
             8 => {
                 let len = self.random.below(20_000) as usize;
                 let garbage = self.random.bytes(len);
-                self.whisper(at, garbage.into());
+                self.gossip_to_one(at, garbage.into());
             }
             _ => {
                 let garbage = self.random.bytes(64);
@@ -143,15 +146,12 @@ impl World {
     pub(crate) fn write_too_early(&mut self, at: Index) {
         let node = self.hosts[at].node;
         let last = self.hosts[at].last_seq(node);
-        let Some(disk) = self.hosts[at].disk_mut() else {
-            return;
-        };
-        let bytes = disk.read(node, last).ok().flatten();
-        let Some(Ok(segment)) = bytes.map(Segment::decode) else {
+        let disk = self.hosts[at].disk.as_ref();
+        let Some(segment) = disk.and_then(|disk| disk.segment(node, last).ok()?) else {
             return;
         };
         let next = self.segment(at, (last + 1, segment.id()), 9);
-        if let Some(disk) = self.hosts[at].disk_mut() {
+        if let Some(disk) = self.hosts[at].disk.as_mut() {
             let appended = disk.append(node, last + 1, next.bytes().clone());
             appended.expect("memory does not fail");
         }
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    fn whisper(&mut self, at: Index, bytes: Bytes) {
+    fn gossip_to_one(&mut self, at: Index, bytes: Bytes) {
         if let Some(to) = self.some_peer(at) {
             let id = message_id(&bytes);
             self.send_gossip(at, to, Message::Gossip { id, bytes });
@@ -193,22 +193,21 @@ impl World {
     fn some_segment(&mut self, at: Index) -> Bytes {
         let author = self.random.below(self.hosts.len() as u64) as usize;
         let node = self.hosts[author].node;
-        let Some(replica) = &self.hosts[at].replica else {
+        let Some(log) = self.hosts[at].log() else {
             return Bytes::new();
         };
-        let (first, last) = replica.log().range(node).unwrap_or((0, 0));
+        let (first, last) = log.range(node).unwrap_or((0, 0));
         let seq = first + self.random.bits() % (last - first + 1);
-        let read = replica.log().read(node, seq);
-        read.ok().flatten().unwrap_or_default()
+        log.read(node, seq).ok().flatten().unwrap_or_default()
     }
 
     /// The records of a random pushed path.
     fn some_dots(&mut self, at: Index) -> Vec<Dot> {
-        if self.content.len() == 0 {
+        if self.content.things.is_empty() {
             return Vec::new();
         }
-        let thing = self.random.below(self.content.len() as u64) as usize;
-        let (cache, hash) = (self.charter.cache(), self.content.thing(thing).hash());
+        let thing = self.random.below(self.content.things.len() as u64) as usize;
+        let (cache, hash) = (self.charter.cache(), self.content.things[thing].hash);
         let directory = self.hosts[at].directory();
         directory.map_or(Vec::new(), |directory| directory.dots(cache, hash))
     }

@@ -6,7 +6,6 @@ use attic_p2p::dialer::PAUSE_LOST_MAX;
 use attic_p2p::replica::Event;
 
 use crate::sim::agenda::Note;
-use crate::sim::door::Door;
 use crate::sim::host::State;
 use crate::sim::index::Index;
 use crate::sim::mutant::Mutant;
@@ -34,13 +33,13 @@ impl World {
         }
     }
 
-    /// Brings forward the pending dials of `at`.
+    /// Moves the pending dials of `at` forward.
     fn hasten(&mut self, at: Index) {
         for other in (0..self.hosts.len()).filter(|other| *other != at) {
             let (one, other) = (at.min(other), at.max(other));
             if self.seeking.contains(&(one, other)) && !self.are_linked(one, other) {
                 let after = Duration::from_nanos(self.random.below(HASTE.as_nanos() as u64 + 1));
-                self.agenda.after(after, Happening::Dial { one, other });
+                self.agenda.after(after, Happening::Dial(one, other));
             }
         }
     }
@@ -51,34 +50,29 @@ impl World {
         let alive = |at: Index| matches!(self.hosts[at].state, State::Running | State::Asleep);
         if alive(one) && alive(other) && self.seeking.insert((one, other)) {
             let after = Duration::from_nanos(self.random.below(spread.as_nanos() as u64 + 1));
-            self.agenda.after(after, Happening::Dial { one, other });
+            self.agenda.after(after, Happening::Dial(one, other));
         }
     }
 
     pub(crate) fn dial(&mut self, one: Index, other: Index) {
         self.seeking.remove(&(one, other));
-        let running = self.hosts[one].is_running() && self.hosts[other].is_running();
-        if !running || !self.links.connects(one, other) {
-            // A start, wake-up or heal schedules a new dial.
+        // If they cannot connect, a start, wake-up or heal schedules a new dial.
+        if !self.can_connect(one, other) || self.are_linked(one, other) {
             return;
         }
-        if self.are_linked(one, other) {
-            return;
-        }
-        if let Some(until) = self.banned_until(one, other) {
+        let refused = || (!self.admits(one, other)).then(|| self.now() + REFUSED_PAUSE);
+        if let Some(again) = self.banned_until(one, other).or_else(refused) {
             self.seeking.insert((one, other));
-            self.agenda.at(until, Happening::Dial { one, other });
-            return;
-        }
-        if !self.admits(one, other) {
-            self.seeking.insert((one, other));
-            self.agenda
-                .after(REFUSED_PAUSE, Happening::Dial { one, other });
-            return;
+            return self.agenda.at(again, Happening::Dial(one, other));
         }
         let handshake = 3 * self.links.transit(&mut self.random);
         self.agenda
-            .after(handshake, Happening::Connected { one, other });
+            .after(handshake, Happening::Connected(one, other));
+    }
+
+    fn can_connect(&self, one: Index, other: Index) -> bool {
+        let running = self.hosts[one].is_running() && self.hosts[other].is_running();
+        running && self.links.connects(one, other)
     }
 
     /// Whether both have the same connection.
@@ -88,16 +82,9 @@ impl World {
     }
 
     fn banned_until(&self, one: Index, other: Index) -> Option<Duration> {
-        let now = self.now();
-        let bans = [
-            self.hosts[one].bans.get(&other),
-            self.hosts[other].bans.get(&one),
-        ];
-        bans.into_iter()
-            .flatten()
-            .copied()
-            .filter(|until| *until > now)
-            .max()
+        let ban = |at: Index, of: Index| self.hosts[at].bans.get(&of).copied();
+        let until = ban(one, other).max(ban(other, one));
+        until.filter(|until| *until > self.now())
     }
 
     /// Whether both gates let the other in.
@@ -106,13 +93,11 @@ impl World {
         for host in [dialer, listener] {
             host.door.set_now(host.clock.wall(self.now()));
         }
-        Door::open((&dialer.door, dialer.node), (&listener.door, listener.node))
-            || self.is(Mutant::AdmitsAnybody)
+        dialer.door.open(&listener.door) || self.is(Mutant::AdmitsAnybody)
     }
 
     pub(crate) fn connected(&mut self, one: Index, other: Index) {
-        let running = self.hosts[one].is_running() && self.hosts[other].is_running();
-        if !running || !self.links.connects(one, other) {
+        if !self.can_connect(one, other) {
             return self.seek(one, other, RECONNECT_MAX);
         }
         if self.are_linked(one, other) {
@@ -135,7 +120,7 @@ impl World {
         self.mesh_gained(one, other);
         for (at, to) in [(one, other), (other, one)] {
             let node = self.hosts[to].node;
-            self.tell_replica(at, Event::PeerUp(node));
+            self.drive_replica(at, Event::PeerUp(node));
             self.meet_again(at, to);
         }
     }
@@ -148,14 +133,10 @@ impl World {
         self.note(Note::Disconnected, [at as u64, other as u64, session]);
         self.mesh_lost(at, other);
         let node = self.hosts[other].node;
-        self.tell_replica(at, Event::PeerDown(node));
+        self.drive_replica(at, Event::PeerDown(node));
         self.lost_peer(at, other);
         if self.hosts[other].links.get(&at) == Some(&session) {
-            let after = match self.links.reaches(at, other) {
-                true => self.links.weather.latency,
-                false => self.ping_timeout(),
-            };
-            self.plan_notice(other, at, session, after);
+            self.close(at, other, session, false);
         }
         self.seek(at, other, RECONNECT_MAX);
     }
@@ -164,22 +145,24 @@ impl World {
     /// otherwise after a ping timeout.
     pub(crate) fn fall_away(&mut self, at: Index, silently: bool) {
         for other in 0..self.hosts.len() {
-            let Some(session) = self.hosts[other].links.get(&at).copied() else {
-                continue;
-            };
-            let after = match silently || !self.links.reaches(at, other) {
-                true => self.ping_timeout(),
-                false => self.links.weather.latency,
-            };
-            self.plan_notice(other, at, session, after);
+            if let Some(session) = self.hosts[other].links.get(&at).copied() {
+                self.close(at, other, session, silently);
+            }
         }
+    }
+
+    fn close(&mut self, at: Index, other: Index, session: u64, silently: bool) {
+        let after = match silently || !self.links.reaches(at, other) {
+            true => self.ping_timeout(),
+            false => self.links.weather.latency.0,
+        };
+        self.plan_notice(other, at, session, after);
     }
 
     /// Schedules ping timeouts at both ends of connections cut by a new partition.
     pub(crate) fn notice_walls(&mut self) {
         for at in 0..self.hosts.len() {
-            let links: Vec<(Index, u64)> = self.hosts[at].links.clone().into_iter().collect();
-            for (other, session) in links {
+            for (other, session) in self.hosts[at].links.clone() {
                 if !self.links.connects(at, other) {
                     let after = self.ping_timeout();
                     self.plan_notice(at, other, session, after);
@@ -188,7 +171,7 @@ impl World {
         }
     }
 
-    fn plan_notice(&mut self, at: Index, other: Index, session: u64, after: Duration) {
+    pub(crate) fn plan_notice(&mut self, at: Index, other: Index, session: u64, after: Duration) {
         let notice = Happening::Notice { at, other, session };
         self.agenda.after(after, notice);
     }
@@ -197,13 +180,8 @@ impl World {
     pub(crate) fn notice(&mut self, at: Index, other: Index, session: u64) {
         let host = &self.hosts[at];
         let stands = host.links.get(&other) == Some(&session);
-        if !stands || !host.is_running() {
-            return;
-        }
-        let answers = self.hosts[other].is_running()
-            && self.hosts[other].links.get(&at) == Some(&session)
-            && self.links.connects(at, other);
-        if !answers {
+        let answers = self.can_connect(at, other) && self.are_linked(at, other);
+        if stands && host.is_running() && !answers {
             self.drop_link(at, other);
         }
     }

@@ -11,13 +11,13 @@ use attic_p2p::replica::Event as ReplicaEvent;
 use attic_p2p::wire::{Frame, Priority};
 
 use crate::sim::agenda::Note;
-use crate::sim::content::{ThingIndex, Truth};
-use crate::sim::flight::{Flight, Landing};
+use crate::sim::content::{Thing, ThingIndex, Truth};
+use crate::sim::flight::Flight;
 use crate::sim::index::Index;
 use crate::sim::message::Message;
 use crate::sim::mutant::Mutant;
 use crate::sim::scenario::Manner;
-use crate::sim::world::{Happening, World};
+use crate::sim::world::{Timer, World};
 
 impl World {
     /// A client wants a path. It is fetched as soon as the host knows of it.
@@ -35,15 +35,16 @@ impl World {
     /// Begins a download that is wanted, if its path is known and there is room for it.
     pub(crate) fn may_begin(&mut self, at: Index, thing: ThingIndex) {
         let host = &self.hosts[at];
-        let hash = self.content.thing(thing).hash();
-        let room = host.flights.len() < self.jobs && !host.disk_is_full() && host.is_running();
+        let hash = self.content.things[thing].hash;
+        let has_job = host.flights.len() < self.cluster.jobs;
+        let room = has_job && !host.disk_is_full() && host.is_running();
         if room && host.wants.contains(&thing) && host.shown.contains(&hash) {
             self.hosts[at].wants.remove(&thing);
             self.begin(at, thing, Priority::Client);
         }
     }
 
-    fn begin_more(&mut self, at: Index) {
+    pub(crate) fn begin_more(&mut self, at: Index) {
         for thing in self.hosts[at].wants.clone() {
             self.may_begin(at, thing);
         }
@@ -51,13 +52,13 @@ impl World {
 
     pub(crate) fn begin(&mut self, at: Index, thing: ThingIndex, priority: Priority) {
         let seed = self.random.bits();
-        let (now, about) = (self.now(), self.content.thing(thing));
+        let (now, about) = (self.now(), &self.content.things[thing]);
         let host = &mut self.hosts[at];
         let options = FetchOptions {
             me: host.node,
             nar: about.object.nar,
             layout: about.layout.clone(),
-            read_ahead: self.read_ahead,
+            read_ahead: self.cluster.read_ahead.map_or(u64::MAX, |size| size.0),
             seed,
         };
         let slot = host.slots.len() as u32;
@@ -76,7 +77,7 @@ impl World {
         host.flights.insert(thing, flight);
         self.announce(at, thing, true);
         self.find_sources(at, thing);
-        self.tell_fetch(at, thing, fetch::Event::Tick);
+        self.drive_fetch(at, thing, fetch::Event::Tick);
         self.sweep_soon(at);
     }
 
@@ -84,40 +85,34 @@ impl World {
     pub(crate) fn lost_peer(&mut self, at: Index, other: Index) {
         let (node, peer) = (self.hosts[other].node, self.hosts[other].node);
         for thing in self.hosts[at].flights.keys().copied().collect::<Vec<_>>() {
-            self.tell_fetch(at, thing, fetch::Event::Gone { node });
+            self.drive_fetch(at, thing, fetch::Event::Gone { node });
         }
         self.hosts[at].fetching.retain(|_, who| {
             who.remove(&other);
             !who.is_empty()
         });
-        self.tell_provider(at, provider::Event::Gone { peer });
+        self.drive_provider(at, provider::Event::Gone { peer });
     }
 
     pub(crate) fn frame_arrived(&mut self, from: Index, at: Index, frame: Frame, truth: Truth) {
         let node = self.hosts[from].node;
         match frame {
-            Frame::HaveQuery { .. }
-            | Frame::Get { .. }
-            | Frame::Cancel { .. }
-            | Frame::Credit { .. } => {
-                if matches!(frame, Frame::Get { .. }) {
-                    self.tally.requests += 1;
-                }
-                let asks = !matches!(frame, Frame::Credit { .. });
-                self.tell_provider(at, provider::Event::Frame { peer: node, frame });
-                if asks {
-                    self.sweep_soon(at);
-                }
+            Frame::HaveQuery { .. } | Frame::Get { .. } | Frame::Cancel { .. } => {
+                self.drive_provider(at, provider::Event::Frame { peer: node, frame });
+                self.sweep_soon(at);
+            }
+            Frame::Credit { .. } => {
+                self.drive_provider(at, provider::Event::Frame { peer: node, frame });
             }
             Frame::Have { req, have } => {
                 let tier = match self.hosts[from].manner {
                     Manner::Bucket => Tier::Origin,
                     _ => Tier::Lan,
                 };
-                self.tell_flight(at, req, fetch::Event::Source { node, tier, have });
+                self.drive_flight(at, req, fetch::Event::Source { node, tier, have });
             }
             Frame::HaveDelta { req, segments } => {
-                self.tell_flight(at, req, fetch::Event::Gained { node, segments });
+                self.drive_flight(at, req, fetch::Event::Gained { node, segments });
             }
             Frame::Data {
                 req, chunk, bytes, ..
@@ -127,26 +122,24 @@ impl World {
                 self.chunk_arrived(at, from, (req, chunk), truth);
             }
             Frame::Busy { req, retry } => {
-                let request = request(req);
                 let event = fetch::Event::Busy {
                     node,
-                    request,
+                    request: request(req),
                     retry,
                 };
-                self.tell_flight(at, req, event);
+                self.drive_flight(at, req, event);
             }
             Frame::NotFound { req, chunk } => {
-                let request = request(req);
                 let event = fetch::Event::NotFound {
                     node,
-                    request,
+                    request: request(req),
                     chunk,
                 };
-                self.tell_flight(at, req, event);
+                self.drive_flight(at, req, event);
             }
             Frame::Error { req, .. } => {
                 let request = request(req);
-                self.tell_flight(at, req, fetch::Event::Error { node, request });
+                self.drive_flight(at, req, fetch::Event::Error { node, request });
             }
             // The simulator announces fetches to all connected peers instead.
             Frame::Others { .. }
@@ -165,7 +158,7 @@ impl World {
         };
         let right = truth == Truth::Chunk(thing, chunk);
         if !right && !self.is(Mutant::AcceptsWrongBytes) {
-            return self.tell_fetch(at, thing, fetch::Event::Bad { node });
+            return self.drive_fetch(at, thing, fetch::Event::Bad { node });
         }
         let now = self.now();
         let host = &mut self.hosts[at];
@@ -178,15 +171,16 @@ impl World {
         *place = true;
         if !right {
             host.store.wrong.insert((thing, chunk));
+            let what = format!("takes other bytes for chunk {chunk} of thing {thing}");
+            self.violated("I4", Some(at), what);
         }
         self.note(Note::Chunk, [at as u64, from as u64, chunk.into()]);
-        self.oracle_chunk(at, thing, chunk, right);
         let event = fetch::Event::Arrived {
             node,
             request,
             chunk,
         };
-        self.tell_fetch(at, thing, event);
+        self.drive_fetch(at, thing, event);
         self.read_on(now, at, thing, chunk);
     }
 
@@ -205,17 +199,17 @@ impl World {
         flight.reader_wait = flight.reader_wait.max(waited);
         flight.reader_since = now;
         let chunk = flight.reader;
-        self.tell_fetch(at, thing, fetch::Event::Reader { chunk });
+        self.drive_fetch(at, thing, fetch::Event::Reader { chunk });
     }
 
-    fn tell_flight(&mut self, at: Index, req: u32, event: fetch::Event) {
+    fn drive_flight(&mut self, at: Index, req: u32, event: fetch::Event) {
         if let Some(thing) = self.hosts[at].slots.get(slot(req)).copied() {
-            self.tell_fetch(at, thing, event);
+            self.drive_fetch(at, thing, event);
         }
     }
 
     /// Passes an event to a download and performs the resulting actions.
-    pub(crate) fn tell_fetch(&mut self, at: Index, thing: ThingIndex, event: fetch::Event) {
+    pub(crate) fn drive_fetch(&mut self, at: Index, thing: ThingIndex, event: fetch::Event) {
         let now = self.now();
         let host = &mut self.hosts[at];
         let Some(flight) = host.flights.get_mut(&thing) else {
@@ -226,14 +220,10 @@ impl World {
         let wake = flight.fetch.next_wake();
         let wake = wake.map(|wake| now + wake.saturating_sub(local));
         if let Some(wake) = wake
-            && flight
-                .wake
-                .is_none_or(|planned| wake < planned || planned < now)
+            && !flight.wake.is_some_and(|set| (now..=wake).contains(&set))
         {
             flight.wake = Some(wake);
-            let life = host.life;
-            self.agenda
-                .at(wake, Happening::FetchWake { at, life, thing });
+            self.set_timer(at, wake - now, Timer::Fetch(thing));
         }
         for action in actions {
             self.do_fetch(at, thing, action);
@@ -245,7 +235,7 @@ impl World {
             return;
         };
         let (slot, priority) = (flight.slot, flight.priority);
-        let object = self.content.thing(thing).object;
+        let object = self.content.things[thing].object;
         match action {
             fetch::Action::Request {
                 node,
@@ -274,7 +264,7 @@ impl World {
             }
             fetch::Action::Complete { segment } => {
                 let segments = vec![segment];
-                self.tell_provider(at, provider::Event::Gained { object, segments });
+                self.drive_provider(at, provider::Event::Gained { object, segments });
             }
             fetch::Action::FindSources => self.find_sources(at, thing),
             fetch::Action::Done => self.land(at, thing, true),
@@ -289,41 +279,25 @@ impl World {
             return;
         };
         self.note(Note::Done, [at as u64, thing as u64, complete.into()]);
-        let landing = Landing {
-            thing,
-            ended: now,
-            stats: flight.fetch.stats(),
-            reader_wait: flight.reader_wait,
-            complete,
-        };
-        self.tally.landed(at, landing);
+        self.tally.landed(&flight, complete);
         let req = number(flight.slot, HAVE);
         for other in flight.watched {
             self.send_frame(at, other, Frame::Cancel { req }, Truth::Junk);
         }
         self.announce(at, thing, false);
         if complete {
-            let (hash, tag) = (
-                self.content.thing(thing).hash(),
-                self.content.thing(thing).tag(),
-            );
-            let said = self.hosts[at].shown.contains(&hash);
+            self.tally.has(now, at, thing);
+            let Thing { hash, tag, .. } = self.content.things[thing];
             self.hosts[at].store.held.insert(thing);
-            if said {
+            if self.hosts[at].shown.contains(&hash) {
                 self.hosts[at].store.rows.insert(thing);
             }
             let hold = Record::Hold(vec![tag]);
-            self.tell_replica(at, ReplicaEvent::Local(vec![hold]));
+            self.drive_replica(at, ReplicaEvent::Local(vec![hold]));
         } else if flight.priority == Priority::Client {
             self.hosts[at].wants.insert(thing);
-            let life = self.hosts[at].life;
-            self.agenda
-                .after(RETRY_AFTER, Happening::Retry { at, life });
+            self.set_timer(at, RETRY_AFTER, Timer::Retry);
         }
-        self.begin_more(at);
-    }
-
-    pub(crate) fn retry(&mut self, at: Index) {
         self.begin_more(at);
     }
 
@@ -348,7 +322,7 @@ impl World {
             && flight.wake == Some(now)
         {
             flight.wake = None;
-            self.tell_fetch(at, thing, fetch::Event::Tick);
+            self.drive_fetch(at, thing, fetch::Event::Tick);
         }
     }
 

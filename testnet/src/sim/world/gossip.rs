@@ -9,7 +9,7 @@ use crate::sim::gossip::MessageId;
 use crate::sim::index::Index;
 use crate::sim::message::Message;
 use crate::sim::mutant::Mutant;
-use crate::sim::world::{Happening, World};
+use crate::sim::world::{Happening, Timer, World};
 
 impl World {
     pub(crate) fn publish(&mut self, at: Index, bytes: Bytes) {
@@ -34,7 +34,7 @@ impl World {
             from: node,
             bytes: bytes.clone(),
         };
-        match self.tell_replica(at, event) {
+        match self.drive_replica(at, event) {
             Some(Verdict::Accept) => self.pass_on(at, Some(from), id, bytes),
             Some(Verdict::Reject) => {
                 *self.hosts[at].gossip.rejected.entry(from).or_default() += 1;
@@ -49,9 +49,7 @@ impl World {
         gossip.keep(now, id, bytes.clone());
         let to: Vec<Index> = gossip.mesh.iter().copied().collect();
         if !std::mem::replace(&mut gossip.round_planned, true) {
-            let life = self.hosts[at].life;
-            self.agenda
-                .after(ROUND, Happening::GossipRound { at, life });
+            self.set_timer(at, ROUND, Timer::GossipRound);
         }
         for to in to.into_iter().filter(|to| Some(*to) != from) {
             let bytes = bytes.clone();
@@ -64,27 +62,26 @@ impl World {
         let now = self.now();
         let gossip = &mut self.hosts[at].gossip;
         gossip.round_planned = false;
-        let lately = gossip
-            .recent
-            .iter()
-            .filter(|(at, ..)| *at + ADVERTISED_FOR > now);
-        let ids: Vec<MessageId> = lately.map(|(_, id, _)| *id).collect();
+        let recent = gossip.recent.iter();
+        let recent = recent.filter(|(at, ..)| *at + ADVERTISED_FOR > now);
+        let ids: Vec<MessageId> = recent.map(|(_, id, _)| *id).collect();
         if ids.is_empty() {
             return;
         }
         gossip.round_planned = true;
-        let host = &self.hosts[at];
-        let others = host.links.keys().copied();
-        let others = others.filter(|other| !host.gossip.mesh.contains(other));
-        let mut others: Vec<Index> = others.collect();
-        let life = host.life;
+        let mut others = self.outside_mesh(at);
         for _ in 0..LAZY.min(others.len()) {
             let chosen = self.random.below(others.len() as u64) as usize;
             let to = others.swap_remove(chosen);
             self.send_gossip(at, to, Message::IHave(ids.clone()));
         }
-        self.agenda
-            .after(ROUND, Happening::GossipRound { at, life });
+        self.set_timer(at, ROUND, Timer::GossipRound);
+    }
+
+    fn outside_mesh(&self, at: Index) -> Vec<Index> {
+        let is_outside = |other: &Index| !self.hosts[at].gossip.mesh.contains(other);
+        let peers = self.hosts[at].links.keys().copied();
+        peers.filter(is_outside).collect()
     }
 
     pub(crate) fn offered(&mut self, from: Index, at: Index, ids: Vec<MessageId>) {
@@ -106,21 +103,20 @@ impl World {
 
     /// Sends gossip, subject to loss.
     pub(crate) fn send_gossip(&mut self, from: Index, to: Index, message: Message) {
-        let Some(session) = self.hosts[from].links.get(&to).copied() else {
+        let Some(envelope) = self.envelope(from, to, message) else {
             return;
         };
-        let len = match &message {
-            Message::Gossip { bytes, .. } => bytes.len() + ENVELOPE,
-            Message::IHave(ids) | Message::IWant(ids) => ids.len() * size_of::<MessageId>() + 40,
-            _ => unreachable!("only these are gossip"),
+        let overhead = match envelope.message {
+            Message::Gossip { .. } => ENVELOPE,
+            _ => 40,
         };
-        self.hosts[from].traffic.gossip += len as u64;
+        self.hosts[from].traffic.gossip += envelope.message.len() + overhead;
         if !self.links.reaches(from, to) {
             return;
         }
         for after in self.links.gossip(&mut self.random) {
-            let message = message.clone();
-            self.arrive(self.now() + after, (from, to), session, message);
+            let copy = envelope.clone();
+            self.agenda.after(after, Happening::Arrived(copy));
         }
     }
 
@@ -139,10 +135,7 @@ impl World {
         if self.hosts[at].gossip.mesh.len() >= MESH_LOW {
             return;
         }
-        let host = &self.hosts[at];
-        let candidates = host.links.keys().copied();
-        let candidates = candidates.filter(|other| !host.gossip.mesh.contains(other));
-        let mut candidates: Vec<Index> = candidates.collect();
+        let mut candidates = self.outside_mesh(at);
         while self.hosts[at].gossip.mesh.len() < MESH && !candidates.is_empty() {
             let chosen = self.random.below(candidates.len() as u64) as usize;
             let other = candidates.swap_remove(chosen);
@@ -175,4 +168,4 @@ const ADVERTISED_FOR: Duration = Duration::from_secs(5);
 /// Rejected messages that silence a peer.
 const REJECTED_MAX: u32 = 4;
 /// Gossipsub overhead per message: author, sequence number, topic, signature.
-pub(crate) const ENVELOPE: usize = 200;
+const ENVELOPE: u64 = 200;

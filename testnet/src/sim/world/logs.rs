@@ -1,5 +1,6 @@
 //! Drives the replica of each host: events in, actions out.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use attic_p2p::directory::Change;
@@ -12,15 +13,15 @@ use attic_store::StorePathHash;
 use bytes::Bytes;
 
 use crate::sim::agenda::Note;
-use crate::sim::content::ThingIndex;
+use crate::sim::content::{Thing, ThingIndex};
 use crate::sim::index::Index;
 use crate::sim::message::Message;
 use crate::sim::mutant::Mutant;
-use crate::sim::world::{Happening, World};
+use crate::sim::world::{Timer, World};
 
 impl World {
     /// Passes an event to a running host's replica. Returns its gossip verdict, if any.
-    pub(crate) fn tell_replica(&mut self, at: Index, event: Event) -> Option<Verdict> {
+    pub(crate) fn drive_replica(&mut self, at: Index, event: Event) -> Option<Verdict> {
         let now = self.now();
         let host = &mut self.hosts[at];
         let replica = host.replica.as_mut()?;
@@ -57,16 +58,12 @@ impl World {
                 }
             }
             Action::Rejected(records) => self.oracle_rejected(at, records.len()),
-            Action::LogFailed(_) => self.tally.log_failures += 1,
             Action::Wake(when) => {
-                let host = &mut self.hosts[at];
-                let (now, life) = (self.agenda.now(), host.life);
-                let when = host.clock.when(now, when);
-                host.wake = Some(when);
-                self.agenda
-                    .at(when, Happening::ReplicaWake { at, life, when });
+                let when = self.hosts[at].clock.when(self.now(), when);
+                self.hosts[at].wake = Some(when);
+                self.set_timer(at, when - self.now(), Timer::Replica);
             }
-            Action::Judge(_) => {}
+            Action::LogFailed(_) | Action::Judge(_) => {}
         }
     }
 
@@ -90,9 +87,9 @@ impl World {
             match entry.record.read() {
                 Record::Path(path) => {
                     let hash = *path.info.path.hash();
-                    self.ledger.said.entry(hash).or_default().push(dot);
+                    self.ledger.announced.entry(hash).or_default().push(dot);
                     if let Some(thing) = self.content.by_hash(&hash) {
-                        self.hosts[at].store.unsaid.remove(&thing);
+                        self.hosts[at].store.unannounced.remove(&thing);
                     }
                 }
                 Record::Del(del) => {
@@ -106,19 +103,13 @@ impl World {
     }
 
     fn ask(&mut self, at: Index, to: NodeId, id: u64, bytes: Bytes) {
-        let life = self.hosts[at].life;
-        if self.is(Mutant::NeverCompares) {
-            return;
+        if !self.is(Mutant::NeverCompares)
+            && let Some(to) = self.index(to)
+            && self.hosts[at].links.contains_key(&to)
+        {
+            self.send(at, to, Message::Ask { id, bytes });
+            self.set_timer(at, REQUEST_DEADLINE, Timer::Unanswered { to, id });
         }
-        let to = self
-            .index(to)
-            .filter(|to| self.hosts[at].links.contains_key(to));
-        let Some(to) = to else {
-            return;
-        };
-        self.send(at, to, Message::Ask { id, bytes });
-        let unanswered = Happening::Unanswered { at, life, to, id };
-        self.agenda.after(REQUEST_DEADLINE, unanswered);
     }
 
     pub(crate) fn asked(&mut self, from: Index, at: Index, their_id: u64, bytes: Bytes) {
@@ -130,19 +121,18 @@ impl World {
         }
         host.asked.insert(id, (from, their_id));
         let from = self.hosts[from].node;
-        self.tell_replica(at, Event::Request { from, id, bytes });
+        self.drive_replica(at, Event::Request { from, id, bytes });
     }
 
     pub(crate) fn answered(&mut self, from: Index, at: Index, id: u64, bytes: Option<Bytes>) {
         let from = self.hosts[from].node;
-        self.tell_replica(at, Event::Response { from, id, bytes });
+        self.drive_replica(at, Event::Response { from, id, bytes });
     }
 
-    pub(crate) fn replica_wake(&mut self, at: Index, life: u64, when: Duration) {
-        let host = &mut self.hosts[at];
-        if host.life == life && host.wake == Some(when) && host.is_running() {
-            host.wake = None;
-            self.tell_replica(at, Event::Tick);
+    pub(crate) fn replica_wake(&mut self, at: Index) {
+        if self.hosts[at].wake == Some(self.now()) {
+            self.hosts[at].wake = None;
+            self.drive_replica(at, Event::Tick);
         }
     }
 
@@ -192,7 +182,7 @@ impl World {
         let mut hashes = self.hosts[at].shown.clone();
         hashes.extend(directory.paths(cache, None, usize::MAX));
         let rows = self.hosts[at].store.rows.iter();
-        hashes.extend(rows.map(|thing| self.content.thing(*thing).hash()));
+        hashes.extend(rows.map(|thing| self.content.things[*thing].hash));
         for hash in hashes {
             self.look_again(at, hash);
         }
@@ -201,13 +191,13 @@ impl World {
     /// Recomputes whether the host serves a path.
     pub(crate) fn look_again(&mut self, at: Index, hash: StorePathHash) {
         let thing = self.content.by_hash(&hash);
-        let said = self.believes(at, hash);
-        if !said && let Some(thing) = thing {
+        let announced = self.has_valid_record(at, hash);
+        if !announced && let Some(thing) = thing {
             self.prune(at, thing);
         }
         let host = &mut self.hosts[at];
         let row = thing.is_some_and(|thing| host.store.rows.contains(&thing));
-        let shows = said || row;
+        let shows = announced || row;
         let changed = match shows {
             true => host.shown.insert(hash),
             false => host.shown.remove(&hash),
@@ -215,7 +205,9 @@ impl World {
         if changed {
             let note = if shows { Note::Shown } else { Note::Hidden };
             self.note(note, [at as u64, thing.unwrap_or(usize::MAX) as u64, 0]);
-            self.tally.shown(self.agenda.now(), at, thing, shows);
+            if let Some(thing) = thing {
+                self.tally.shown(self.agenda.now(), at, thing, shows);
+            }
         }
         if shows {
             self.oracle_shown(at, hash);
@@ -226,40 +218,16 @@ impl World {
     }
 
     /// Whether the directory has a valid record of the path.
-    fn believes(&self, at: Index, hash: StorePathHash) -> bool {
+    fn has_valid_record(&self, at: Index, hash: StorePathHash) -> bool {
         let Some(replica) = &self.hosts[at].replica else {
             return false;
         };
         let (directory, cache) = (replica.directory(), self.charter.cache());
         if self.is(Mutant::BelievesAnyRecord) {
-            let said = self.said_at_all(at, hash);
-            return said;
+            return has_any_record(replica.log(), hash);
         }
         let found = directory.path(replica.log(), cache, hash);
         found.expect("a simulated log can be read").is_some()
-    }
-
-    /// Whether any log has a record of the path, whoever wrote it.
-    fn said_at_all(&self, at: Index, hash: StorePathHash) -> bool {
-        let Some(replica) = &self.hosts[at].replica else {
-            return false;
-        };
-        let log = replica.log();
-        let of = |node: NodeId| {
-            let (first, last) = log.range(node).unwrap_or((1, 0));
-            (first..=last).filter_map(move |seq| log.read(node, seq).ok().flatten())
-        };
-        let mut segments = log.nodes().into_iter().flat_map(of);
-        segments.any(|bytes| {
-            let segment = Segment::decode(bytes);
-            let says = |segment: Segment| {
-                segment.entries().any(|entry| match entry.record.read() {
-                    Record::Path(path) => *path.info.path.hash() == hash,
-                    _ => false,
-                })
-            };
-            segment.is_ok_and(says)
-        })
     }
 
     /// Removes a local row once the path has no records left.
@@ -267,14 +235,11 @@ impl World {
         if self.is(Mutant::ForgetsRemovals) && self.hosts[at].life > 1 {
             return;
         }
-        let hash = self.content.thing(thing).hash();
+        let hash = self.content.things[thing].hash;
         let cache = self.charter.cache();
         let host = &mut self.hosts[at];
-        let is_said = host
-            .replica
-            .as_ref()
-            .is_some_and(|replica| !replica.directory().dots(cache, hash).is_empty());
-        if !is_said && !host.store.unsaid.contains(&thing) {
+        let dots = host.directory().map(|view| view.dots(cache, hash));
+        if dots.unwrap_or_default().is_empty() && !host.store.unannounced.contains(&thing) {
             host.store.rows.remove(&thing);
         }
     }
@@ -285,30 +250,22 @@ impl World {
             return;
         };
         let me = self.hosts[at].node;
-        let said = directory.held_by(me);
-        let held = self.hosts[at].store.held.iter();
-        let held = held.map(|thing| self.content.thing(*thing).tag());
-        let mut held: Vec<NarTag> = held.collect();
-        held.sort_unstable();
-        let mut records = Vec::new();
-        let unsaid = self.hosts[at].store.unsaid.iter();
-        records.extend(unsaid.map(|thing| Record::Path(self.content.thing(*thing).path.clone())));
-        let new = held.iter().filter(|tag| said.binary_search(tag).is_err());
-        let new: Vec<NarTag> = new.copied().collect();
-        let gone = said.iter().filter(|tag| held.binary_search(tag).is_err());
-        let gone: Vec<NarTag> = gone.copied().collect();
-        records.extend(new.chunks(TAGS_MAX).map(|tags| Record::Hold(tags.to_vec())));
+        let (store, things) = (&self.hosts[at].store, &self.content.things);
+        let announced = BTreeSet::from_iter(directory.held_by(me));
+        let held: BTreeSet<NarTag> = store.held.iter().map(|thing| things[*thing].tag).collect();
+        let paths = store.unannounced.iter().map(|thing| &things[*thing].path);
+        let mut records: Vec<Record> = paths.cloned().map(Record::Path).collect();
+        let new = Vec::from_iter(&held - &announced);
+        records.extend(new.chunks(TAGS_MAX).map(Vec::from).map(Record::Hold));
         if self.hosts[at].manner.is_honest() {
-            records.extend(
-                gone.chunks(TAGS_MAX)
-                    .map(|tags| Record::Release(tags.to_vec())),
-            );
+            let gone = Vec::from_iter(&announced - &held);
+            records.extend(gone.chunks(TAGS_MAX).map(Vec::from).map(Record::Release));
         }
         if directory.member(me).is_none() {
             records.push(Record::Member(self.hosts[at].certificate.clone()));
         }
         if !records.is_empty() {
-            self.tell_replica(at, Event::Local(records));
+            self.drive_replica(at, Event::Local(records));
         }
     }
 
@@ -317,22 +274,18 @@ impl World {
         let store = &mut self.hosts[at].store;
         store.held.insert(thing);
         store.rows.insert(thing);
-        store.unsaid.insert(thing);
-        let (hash, tag) = (
-            self.content.thing(thing).hash(),
-            self.content.thing(thing).tag(),
-        );
-        let now = self.now();
-        self.tally.pushed(now, thing);
+        store.unannounced.insert(thing);
+        let Thing { hash, tag, .. } = self.content.things[thing];
+        self.tally.pushed(self.now(), thing);
         self.look_again(at, hash);
-        let path = self.content.thing(thing).path.clone();
+        let path = self.content.things[thing].path.clone();
         let records = vec![Record::Path(path), Record::Hold(vec![tag])];
-        self.tell_replica(at, Event::Local(records));
+        self.drive_replica(at, Event::Local(records));
     }
 
     /// Removes all records of a path that the host knows.
     pub(crate) fn remove(&mut self, at: Index, thing: ThingIndex) {
-        let hash = self.content.thing(thing).hash();
+        let hash = self.content.things[thing].hash;
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
@@ -344,10 +297,10 @@ impl World {
         self.tally.removed(now, thing);
         let store = &mut self.hosts[at].store;
         store.rows.remove(&thing);
-        store.unsaid.remove(&thing);
+        store.unannounced.remove(&thing);
         let reason = DelReason::Removed;
         let del = Record::Del(Del { dots, reason });
-        self.tell_replica(at, Event::Local(vec![del]));
+        self.drive_replica(at, Event::Local(vec![del]));
     }
 
     /// Publishes a revocation of `who`, signed with the cluster key, from host `at`.
@@ -356,8 +309,18 @@ impl World {
         let upto = self.hosts[at].last_seq(node);
         let revocation = self.charter.revocation(node, upto);
         self.oracle.revoked.insert(who, upto);
-        self.tell_replica(at, Event::Local(vec![Record::Revoke(revocation)]));
+        self.drive_replica(at, Event::Local(vec![Record::Revoke(revocation)]));
     }
+}
+
+/// Whether any log has a record of the path, valid or not.
+fn has_any_record(log: &dyn Log, hash: StorePathHash) -> bool {
+    let is_it = |record| matches!(record, Record::Path(path) if *path.info.path.hash() == hash);
+    log.nodes().into_iter().any(|node| {
+        let mut segments =
+            (1..=log.last_seq(node)).filter_map(|seq| log.segment(node, seq).ok()?);
+        segments.any(|segment| segment.entries().any(|entry| is_it(entry.record.read())))
+    })
 }
 
 /// A real node's ban times for misbehaving and revoked members.

@@ -53,31 +53,22 @@ pub(crate) struct Oracle {
     pub(crate) violations: Vec<Violation>,
     /// Revoked hosts and their last valid segment.
     pub(crate) revoked: BTreeMap<Index, u64>,
-    /// Each host's last observed position in each log.
-    floors: BTreeMap<Index, BTreeMap<NodeId, u64>>,
+    /// Each host's last observed position in each log. Forgotten when the host loses data.
+    pub(crate) floors: BTreeMap<Index, BTreeMap<NodeId, u64>>,
     /// The time since which the cluster has been settled.
     pub(crate) settled_at: Option<Duration>,
     whole_at: Duration,
 }
 
-impl Oracle {
-    /// Allows a host's logs to regress after data loss.
-    pub(crate) fn forgive(&mut self, who: Index) {
-        self.floors.remove(&who);
-    }
-}
-
 impl World {
     pub(crate) fn violated(&mut self, claim: &'static str, host: Option<Index>, what: String) {
         if self.oracle.violations.len() < VIOLATIONS_MAX {
-            let at = self.now().as_secs_f64();
-            let violation = Violation {
+            self.oracle.violations.push(Violation {
                 claim,
-                at,
+                at: self.now().as_secs_f64(),
                 host,
                 what,
-            };
-            self.oracle.violations.push(violation);
+            });
         }
     }
 
@@ -116,11 +107,8 @@ impl World {
             return self.violated("I3", Some(at), format!("shows {hash}, which nobody pushed"));
         };
         if self.is_gone_for(at, thing) {
-            self.violated(
-                "I5",
-                Some(at),
-                format!("shows thing {thing}, which it knows removed"),
-            );
+            let what = format!("shows thing {thing}, which it knows removed");
+            self.violated("I5", Some(at), what);
         }
         let Some(replica) = &self.hosts[at].replica else {
             return;
@@ -129,7 +117,7 @@ impl World {
             .directory()
             .path(replica.log(), self.charter.cache(), hash);
         if let Ok(Some((_, path))) = found
-            && path != self.content.thing(thing).path
+            && path != self.content.things[thing].path
         {
             let what = format!("shows thing {thing} with another content than was pushed");
             self.violated("I3", Some(at), what);
@@ -142,50 +130,28 @@ impl World {
         let Some(directory) = host.directory() else {
             return false;
         };
-        if host.store.unsaid.contains(&thing) {
+        if host.store.unannounced.contains(&thing) {
             return false;
         }
-        let hash = self.content.thing(thing).hash();
-        let said = self.ledger.said.get(&hash).into_iter().flatten();
+        let hash = self.content.things[thing].hash;
+        let announced = self.ledger.announced.get(&hash).into_iter().flatten();
         let mut newest = BTreeMap::<NodeId, Dot>::new();
-        for dot in said.filter(|dot| counts(directory, dot)) {
+        for dot in announced.filter(|dot| counts(directory, dot)) {
             let kept = newest.entry(dot.node).or_insert(*dot);
             *kept = (*kept).max(*dot);
         }
-        !newest.is_empty()
-            && newest
-                .values()
-                .all(|dot| self.is_removed_for(directory, dot))
+        let is_removed = |dot: &Dot| {
+            let mut removals = self.ledger.removed.get(dot).into_iter().flatten();
+            removals.any(|removal| counts(directory, removal))
+        };
+        !newest.is_empty() && newest.values().all(is_removed)
     }
 
-    fn is_removed_for(&self, directory: &Directory, dot: &Dot) -> bool {
-        let removals = self.ledger.removed.get(dot).into_iter().flatten();
-        removals
-            .into_iter()
-            .any(|removal| counts(directory, removal))
-    }
-
-    /// I4: a chunk is put into the store.
-    pub(crate) fn oracle_chunk(&mut self, at: Index, thing: ThingIndex, chunk: u32, right: bool) {
-        if !right {
-            let what = format!("takes other bytes for chunk {chunk} of thing {thing}");
-            self.violated("I4", Some(at), what);
-        }
-    }
-
-    /// Nothing is sent to a peer known to be revoked.
-    pub(crate) fn oracle_sent(&mut self, from: Index, to: Index) {
-        let sender = &self.hosts[from];
-        if sender.manner.is_honest() && sender.door.is_revoked(self.hosts[to].node) {
-            self.violated("revoked", Some(from), format!("sends to {to}, who is out"));
-        }
-    }
-
-    /// Nothing is accepted from a peer known to be revoked.
-    pub(crate) fn oracle_heard(&mut self, from: Index, to: Index) {
-        let receiver = &self.hosts[to];
-        if receiver.manner.is_honest() && receiver.door.is_revoked(self.hosts[from].node) {
-            self.violated("revoked", Some(to), format!("hears {from}, who is out"));
+    /// Nothing is sent to or accepted from a peer known to be revoked.
+    pub(crate) fn oracle_contact(&mut self, at: Index, verb: &str, peer: Index) {
+        let host = &self.hosts[at];
+        if host.manner.is_honest() && host.door.is_revoked(self.hosts[peer].node) {
+            self.violated("revoked", Some(at), format!("{verb} revoked host {peer}"));
         }
     }
 
@@ -198,11 +164,8 @@ impl World {
 
     pub(crate) fn oracle_rejected(&mut self, at: Index, count: usize) {
         if self.is_honest(at) {
-            self.violated(
-                "honest",
-                Some(at),
-                format!("{count} own records are not taken"),
-            );
+            let what = format!("{count} own records are not taken");
+            self.violated("honest", Some(at), what);
         }
     }
 
@@ -218,10 +181,8 @@ impl World {
         if now >= self.oracle.whole_at + WHOLE_EVERY {
             self.oracle.whole_at = now;
             self.inspect_all();
-            for host in &self.hosts {
-                if let Some(replica) = &host.replica {
-                    replica.log().flush();
-                }
+            for disk in self.hosts.iter().filter_map(Host::log) {
+                disk.flush();
             }
         }
         let ends = now >= self.script.last_act;
@@ -238,6 +199,7 @@ impl World {
         let stats = host.provider.stats();
         let backlog = host.replica.as_ref().map(|replica| replica.backlog());
         let backlog = backlog.unwrap_or_default();
+        let gossip = host.gossip.memory().as_secs() as usize;
         let sizes = [
             ("slots", stats.slots, SLOTS_MAX),
             ("requests", stats.requests, SLOTS_MAX * REQUESTS_MAX),
@@ -247,11 +209,7 @@ impl World {
             ("outbox", backlog.outbox_bytes, Backlog::OUTBOX_BYTES_MAX),
             ("waiting", backlog.waiting_bytes, Backlog::WAITING_BYTES_MAX),
             ("sessions", backlog.sessions, Backlog::SESSIONS_MAX),
-            (
-                "seconds of gossip",
-                host.gossip.memory().as_secs() as usize,
-                GOSSIP_SECONDS_MAX,
-            ),
+            ("seconds of gossip", gossip, GOSSIP_SECONDS_MAX),
         ];
         for (what, size, max) in sizes {
             if size > max {
@@ -273,11 +231,9 @@ impl World {
         }
         for (other, upto) in &self.oracle.revoked {
             let node = self.hosts[*other].node;
-            if directory.is_revoked(node) && directory.seq(node) > *upto {
-                let what = format!(
-                    "counts segment {} of {other}, who is out",
-                    directory.seq(node)
-                );
+            let seq = directory.seq(node);
+            if directory.is_revoked(node) && seq > *upto {
+                let what = format!("counts segment {seq} of revoked host {other}");
                 found.push(("revoked", what));
             }
         }
@@ -290,8 +246,12 @@ impl World {
     pub(crate) fn inspect_all(&mut self) {
         for at in 0..self.hosts.len() {
             for hash in self.hosts[at].shown.clone() {
-                if self.ledger.said.contains_key(&hash) || self.content.by_hash(&hash).is_none() {
-                    self.oracle_removed(at, hash);
+                if let Some(thing) = self.content.by_hash(&hash)
+                    && self.hosts[at].manner.is_honest()
+                    && self.is_gone_for(at, thing)
+                {
+                    let what = format!("still shows thing {thing}, which it knows removed");
+                    self.violated("I5", Some(at), what);
                 }
             }
         }
@@ -318,16 +278,6 @@ impl World {
         match self.is(Mutant::FoldsByArrival) {
             true => *blake3::hash(&host.traffic.gossip.to_le_bytes()).as_bytes(),
             false => directory.digest(),
-        }
-    }
-
-    fn oracle_removed(&mut self, at: Index, hash: StorePathHash) {
-        match self.content.by_hash(&hash) {
-            Some(thing) if self.hosts[at].manner.is_honest() && self.is_gone_for(at, thing) => {
-                let what = format!("still shows thing {thing}, which it knows removed");
-                self.violated("I5", Some(at), what);
-            }
-            Some(_) | None => {}
         }
     }
 }

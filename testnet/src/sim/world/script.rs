@@ -8,10 +8,11 @@ use crate::sim::agenda::Note;
 use crate::sim::content::ThingIndex;
 use crate::sim::host::State;
 use crate::sim::index::Index;
-use crate::sim::link::Weather;
 use crate::sim::mutant::Mutant;
-use crate::sim::scenario::{Churn, Crash, Network, Scale, Scenario, Skew, Step, Who};
-use crate::sim::world::{Happening, World};
+use crate::sim::scenario::units::Hosts;
+use crate::sim::scenario::{Scale, Scenario, Verb};
+use crate::sim::tally::Heal;
+use crate::sim::world::{Happening, Timer, World};
 
 /// Progress and deadlines of a scenario.
 #[derive(Debug)]
@@ -22,8 +23,6 @@ pub(crate) struct Script {
     /// Time allowed to settle after `last_act`.
     pub(crate) patience: Duration,
     pub(crate) linger: Duration,
-    /// Paths that steps pushed, to be fetched or removed by later ones.
-    pub(crate) pushed: Vec<ThingIndex>,
 }
 
 impl Script {
@@ -35,7 +34,7 @@ impl Script {
 /// A scripted action.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
-    Step(Box<Step>),
+    Step(Box<Verb>),
     Push { by: Index, size: u64 },
     Want { by: Index, things: Vec<ThingIndex> },
     Remove { by: Index },
@@ -48,10 +47,8 @@ impl World {
     /// Schedules a scenario's steps.
     pub(crate) fn plan(&mut self, scenario: &Scenario) {
         for step in &scenario.steps {
-            self.act_at(
-                step.at.at(self.script.scale).0,
-                Act::Step(Box::new(step.clone())),
-            );
+            let at = step.at.at(self.script.scale).0;
+            self.act_at(at, Act::Step(Box::new(step.verb.clone())));
         }
     }
 
@@ -65,14 +62,15 @@ impl World {
         match act {
             Act::Step(step) => {
                 self.note(Note::Step, [0; 3]);
-                self.act_out_step(&step);
+                self.act_out_step(*step);
             }
             Act::Push { by, size } => {
                 let thing = self.content.make(&self.charter, &mut self.random, size);
-                self.script.pushed.push(thing);
                 if self.hosts[by].is_running() {
                     self.push(by, thing);
-                    self.plan_copies(by, thing);
+                    if self.cluster.copies > 1 {
+                        self.set_timer(by, COPY_AFTER, Timer::Replicate(thing));
+                    }
                 }
             }
             Act::Want { by, things } => {
@@ -87,126 +85,105 @@ impl World {
         }
     }
 
-    fn plan_copies(&mut self, at: Index, thing: ThingIndex) {
-        if self.copies > 1 {
-            let life = self.hosts[at].life;
-            let replicate = Happening::Replicate { at, life, thing };
-            self.agenda.after(COPY_AFTER, replicate);
-        }
-    }
-
-    fn act_out_step(&mut self, step: &Step) {
-        let (count, now, scale) = (self.hosts.len(), self.now(), self.script.scale);
-        if let Some(push) = &step.push {
-            let by = push.by.among(count, &mut self.random);
-            let (paths, size) = (push.paths.at(scale), push.size.at(scale).0);
-            let within = push.within.at(scale).0;
-            for (number, at) in spread(now, within, paths).enumerate() {
-                if let Some(by) = by.get(number % by.len().max(1)).copied() {
+    fn act_out_step(&mut self, verb: Verb) {
+        let (now, scale) = (self.now(), self.script.scale);
+        match verb {
+            Verb::Push {
+                by,
+                paths,
+                size,
+                within,
+            } => {
+                let size = size.at(scale).0;
+                for (at, by) in self.turns(by, paths.at(scale), within.at(scale).0) {
                     self.act_at(at, Act::Push { by, size });
                 }
             }
-        }
-        if let Some(fetch) = &step.fetch {
-            let things = self.script.pushed.clone();
-            for by in fetch.by.among(count, &mut self.random) {
-                let nanos = self.random.below(fetch.within.0.as_nanos() as u64 + 1);
-                let things = things.clone();
+            Verb::Fetch { by, within } => self.each(by, |world, by| {
+                let nanos = world.random.below(within.0.as_nanos() as u64 + 1);
                 let at = now + Duration::from_nanos(nanos);
-                self.tally.ordered(at, by, &things);
-                self.act_at(at, Act::Want { by, things });
-            }
-        }
-        if let Some(remove) = &step.remove {
-            let by = remove.by.among(count, &mut self.random);
-            let within = remove.within.at(scale).0;
-            for (number, at) in spread(now, within, remove.paths.at(scale)).enumerate() {
-                if let Some(by) = by.get(number % by.len().max(1)).copied() {
+                let things = Vec::from_iter(0..world.content.things.len());
+                world.tally.ordered(at, by, &things);
+                world.act_at(at, Act::Want { by, things });
+            }),
+            Verb::Remove { by, paths, within } => {
+                for (at, by) in self.turns(by, paths.at(scale), within.at(scale).0) {
                     self.act_at(at, Act::Remove { by });
                 }
             }
-        }
-        if let Some(partition) = &step.partition {
-            let side = partition.side.among(count, &mut self.random);
-            self.put_up_walls(&side, partition.one_way);
-        }
-        if step.heal.is_some() {
-            self.heal();
-        }
-        if let Some(Crash { who, power }) = &step.crash {
-            for who in who.among(count, &mut self.random) {
-                self.crash(who, *power);
-            }
-        }
-        self.act_out_who(step);
-        if let Some(sleep) = &step.sleep {
-            for who in sleep.who.among(count, &mut self.random) {
-                self.fall_asleep(who, sleep.span.map(|span| span.at(scale).0));
-            }
-        }
-        if let Some(skew) = &step.clock {
-            self.set_clocks(skew);
-        }
-        if let Some(revoke) = &step.revoke {
-            let by = revoke.by.among(count, &mut self.random);
-            for who in revoke.who.among(count, &mut self.random) {
-                if let Some(by) = by.first() {
-                    self.revoke(*by, who);
+            Verb::Partition { side, one_way } => self.put_up_walls(side, one_way),
+            Verb::Heal {} => self.heal(),
+            Verb::Crash { who, power } => self.each(who, |world, who| world.crash(who, power)),
+            Verb::Start { who } => self.each(who, World::start),
+            Verb::Image { who } => self.each(who, |world, who| world.hosts[who].take_image()),
+            Verb::Restore { who } => self.each(who, World::restore),
+            Verb::Fill { who } => self.each(who, |world, who| world.fill_disk(who, true)),
+            Verb::Space { who } => self.each(who, |world, who| world.fill_disk(who, false)),
+            Verb::Sleep { who, span } => self.each(who, |world, who| {
+                world.fall_asleep(who, span.map(|span| span.at(scale).0));
+            }),
+            Verb::Clock { who, ahead, behind } => self.each(who, |world, who| {
+                let skew = ahead.0.as_millis() as i64 - behind.0.as_millis() as i64;
+                world.hosts[who].clock.skew = skew;
+                world.seek_all(who);
+            }),
+            Verb::Revoke { who, by } => {
+                if let Some(&by) = self.select(by).first() {
+                    self.each(who, |world, who| world.revoke(by, who));
                 }
             }
-        }
-        if let Some(churn) = &step.churn {
-            self.plan_churn(churn);
-        }
-        if let Some(network) = &step.network {
-            self.links.weather = weather(network);
-        }
-        if step.measure.is_some() {
-            let traffic = self.hosts.iter().map(|host| host.traffic).collect();
-            self.tally.measure_from(now, traffic);
-        }
-    }
-
-    /// Executes the steps whose only argument is a host selection.
-    fn act_out_who(&mut self, step: &Step) {
-        let count = self.hosts.len();
-        let mut chosen = |who: &Option<Who>| {
-            let who = who.as_ref();
-            who.map_or(Vec::new(), |who| who.who.among(count, &mut self.random))
-        };
-        let (start, image, restore) = (
-            chosen(&step.start),
-            chosen(&step.image),
-            chosen(&step.restore),
-        );
-        let (fill, space) = (chosen(&step.fill), chosen(&step.space));
-        start.into_iter().for_each(|who| self.start(who));
-        image
-            .into_iter()
-            .for_each(|who| self.hosts[who].take_image());
-        for who in restore {
-            self.crash(who, true);
-            self.hosts[who].restore_image();
-            if self.is(Mutant::WritesBeforeAsking) {
-                self.write_too_early(who);
-            }
-            self.start(who);
-        }
-        for (hosts, full) in [(fill, true), (space, false)] {
-            for who in hosts {
-                if let Some(replica) = &self.hosts[who].replica {
-                    replica.log().set_full(full);
-                }
-                match full {
-                    true => self.abandon_flights(who),
-                    false => self.retry(who),
-                }
+            Verb::Churn {
+                who,
+                per_minute,
+                span,
+            } => self.plan_churn(who, per_minute, now + span.at(scale).0),
+            Verb::Network(weather) => self.links.weather = weather,
+            Verb::Measure {} => {
+                let traffic = self.hosts.iter().map(|host| host.traffic).collect();
+                self.tally.measure_from(now, traffic);
             }
         }
     }
 
-    fn put_up_walls(&mut self, side: &[Index], one_way: bool) {
-        for from in side {
+    fn select(&mut self, hosts: Hosts) -> Vec<Index> {
+        hosts.among(self.hosts.len(), &mut self.random)
+    }
+
+    fn each(&mut self, hosts: Hosts, act: impl Fn(&mut World, Index)) {
+        for who in self.select(hosts) {
+            act(self, who);
+        }
+    }
+
+    /// `count` moments from now on, evenly over `within`, at which the hosts take turns.
+    fn turns(&mut self, hosts: Hosts, count: usize, within: Duration) -> Vec<(Duration, Index)> {
+        let (now, each) = (self.now(), within / (count.max(1) as u32));
+        let times = (0..count as u32).map(|number| now + each * number);
+        times.zip(self.select(hosts).into_iter().cycle()).collect()
+    }
+
+    fn restore(&mut self, who: Index) {
+        self.crash(who, true);
+        self.hosts[who].restore_image();
+        if self.is(Mutant::WritesBeforeAsking) {
+            self.write_too_early(who);
+        }
+        self.start(who);
+    }
+
+    fn fill_disk(&mut self, who: Index, full: bool) {
+        if let Some(disk) = self.hosts[who].log() {
+            disk.full.set(full);
+        }
+        match full {
+            true => self.abandon_flights(who),
+            false => self.begin_more(who),
+        }
+    }
+
+    fn put_up_walls(&mut self, side: Hosts, one_way: bool) {
+        let side = self.select(side);
+        for from in &side {
             for to in 0..self.hosts.len() {
                 if !side.contains(&to) {
                     self.links.set_wall(*from, to, true);
@@ -219,15 +196,15 @@ impl World {
 
     fn heal(&mut self) {
         self.links.tear_down_walls();
-        let missing = self.missing_bytes();
-        let traffic = self.hosts.iter().map(|host| host.traffic).collect();
-        self.tally.healed(self.agenda.now(), missing, traffic);
+        let (at, missing) = (self.now(), self.missing_bytes());
+        let base = self.hosts.iter().map(|host| host.traffic).collect();
+        self.tally.heal = Some(Heal { at, missing, base });
         self.find_each_other();
     }
 
     /// Starts a host, with its clock as it is.
     pub(crate) fn start(&mut self, who: Index) {
-        if !matches!(self.hosts[who].state, State::Absent | State::Down) {
+        if self.hosts[who].state != State::Down {
             return;
         }
         if self.is(Mutant::StartsFromOldView) && self.hosts[who].life > 0 {
@@ -242,21 +219,17 @@ impl World {
         let life = self.hosts[who].life;
         self.note(Note::Boot, [who as u64, life, 0]);
         self.oracle_view(who);
-        self.tell_replica(who, Event::Tick);
+        self.drive_replica(who, Event::Tick);
         self.look_at_everything(who);
         self.seek_all(who);
         if !self.hosts[who].manner.is_honest() {
-            self.agenda
-                .after(MISCHIEF_AFTER, Happening::Mischief { at: who, life });
+            self.set_timer(who, MISCHIEF_AFTER, Timer::Mischief);
         }
-        let wants = self.hosts[who].wants.clone();
-        wants
-            .into_iter()
-            .for_each(|thing| self.may_begin(who, thing));
+        self.begin_more(who);
     }
 
     pub(crate) fn crash(&mut self, who: Index, power: bool) {
-        if !matches!(self.hosts[who].state, State::Running | State::Asleep) {
+        if self.hosts[who].state == State::Down {
             return;
         }
         self.note(Note::Down, [who as u64, power.into(), 0]);
@@ -265,12 +238,9 @@ impl World {
             self.mesh_lost(who, other);
         }
         self.hosts[who].halt();
-        if power {
-            let random = &mut self.random;
-            if let Some(disk) = self.hosts[who].disk_mut() {
-                disk.lose_power(random);
-            }
-            self.oracle.forgive(who);
+        if power && let Some(disk) = &mut self.hosts[who].disk {
+            disk.lose_power(&mut self.random);
+            self.oracle.floors.remove(&who);
         }
         self.fall_away(who, power);
     }
@@ -294,50 +264,32 @@ impl World {
         let now = self.now();
         let host = &mut self.hosts[who];
         host.state = State::Running;
-        host.clock.sleep(slept);
-        host.gossip.rest();
+        host.clock.slept += slept;
+        host.gossip.round_planned = false;
         host.sweeping = false;
-        let life = host.life;
-        let waiting = std::mem::take(&mut host.inbox);
-        for (from, session, message) in waiting {
-            self.arrive(now, (from, who), session, message);
+        for envelope in host.inbox.drain(..) {
+            self.agenda.at(now, Happening::Arrived(Box::new(envelope)));
         }
-        self.tell_replica(who, Event::Tick);
+        self.drive_replica(who, Event::Tick);
         for thing in self.hosts[who].flights.keys().copied().collect::<Vec<_>>() {
-            self.tell_fetch(who, thing, attic_p2p::fetch::Event::Tick);
+            self.drive_fetch(who, thing, attic_p2p::fetch::Event::Tick);
         }
         self.sweep(who);
         for (other, session) in self.hosts[who].links.clone() {
-            let notice = Happening::Notice {
-                at: who,
-                other,
-                session,
-            };
-            self.agenda.after(NOTICE_AFTER_SLEEP, notice);
+            self.plan_notice(who, other, session, NOTICE_AFTER_SLEEP);
         }
         self.seek_all(who);
         if !self.hosts[who].manner.is_honest() {
-            self.agenda
-                .after(MISCHIEF_AFTER, Happening::Mischief { at: who, life });
+            self.set_timer(who, MISCHIEF_AFTER, Timer::Mischief);
         }
     }
 
-    fn set_clocks(&mut self, skew: &Skew) {
-        let count = self.hosts.len();
-        let skew_millis = skew.ahead.0.as_millis() as i64 - skew.behind.0.as_millis() as i64;
-        for who in skew.who.among(count, &mut self.random) {
-            self.hosts[who].clock.skew = skew_millis;
-            self.seek_all(who);
-        }
-    }
-
-    fn plan_churn(&mut self, churn: &Churn) {
-        let who = churn.who.among(self.hosts.len(), &mut self.random);
-        let end = self.now() + churn.span.at(self.script.scale).0;
+    fn plan_churn(&mut self, who: Hosts, per_minute: f64, end: Duration) {
+        let who = self.select(who);
         if who.is_empty() {
             return;
         }
-        let each = Duration::from_secs(60).div_f64(churn.per_minute * who.len() as f64);
+        let each = Duration::from_secs(60).div_f64(per_minute * who.len() as f64);
         let mut at = self.now() + each / 2;
         while at < end {
             let who = who[self.random.below(who.len() as u64) as usize];
@@ -349,32 +301,14 @@ impl World {
     }
 
     fn remove_any(&mut self, by: Index) {
-        let hash = |thing: &ThingIndex| self.content.thing(*thing).hash();
-        let shown = &self.hosts[by].shown;
-        let pushed = self.script.pushed.iter().copied();
-        let candidates = pushed.filter(|thing| shown.contains(&hash(thing)));
+        let (things, shown) = (&self.content.things, &self.hosts[by].shown);
+        let candidates = (0..things.len()).filter(|thing| shown.contains(&things[*thing].hash));
         let candidates: Vec<ThingIndex> = candidates.collect();
         if !candidates.is_empty() && self.hosts[by].is_running() {
             let chosen = self.random.below(candidates.len() as u64) as usize;
             self.remove(by, candidates[chosen]);
         }
     }
-}
-
-pub(crate) fn weather(network: &Network) -> Weather {
-    Weather {
-        latency: network.latency.0,
-        jitter: network.jitter,
-        loss: network.loss,
-        gossip_loss: network.gossip_loss,
-        twice: network.twice,
-    }
-}
-
-/// `count` moments from `now` on, evenly over `within`.
-fn spread(now: Duration, within: Duration, count: usize) -> impl Iterator<Item = Duration> {
-    let each = within / (count.max(1) as u32);
-    (0..count as u32).map(move |number| now + each * number)
 }
 
 const COPY_AFTER: Duration = Duration::from_secs(1);

@@ -12,24 +12,22 @@ use crate::sim::index::Index;
 use crate::sim::mutant::Mutant;
 use crate::sim::scenario::Manner;
 use crate::sim::world::exchange::slot;
-use crate::sim::world::{Happening, World};
+use crate::sim::world::{Timer, World};
 
 impl World {
-    pub(crate) fn tell_provider(&mut self, at: Index, event: provider::Event) {
+    pub(crate) fn drive_provider(&mut self, at: Index, event: provider::Event) {
         let now = self.now();
         let host = &mut self.hosts[at];
         let actions = host.provider.handle(host.clock.monotonic(now), event);
-        let life = host.life;
         for action in actions {
             match action {
                 provider::Action::LookUp { job, peer, object } => {
                     let event = self.look_up(at, job, peer, object);
-                    self.agenda.at(now, Happening::ReadDone { at, life, event });
+                    self.set_timer(at, Duration::ZERO, Timer::Provider(event));
                 }
                 provider::Action::Read { job, object, chunk } => {
                     let event = self.read(at, job, object, chunk);
-                    let done = Happening::ReadDone { at, life, event };
-                    self.agenda.at(now + READ_TIME, done);
+                    self.set_timer(at, READ_TIME, Timer::Provider(event));
                 }
                 provider::Action::Send { peer, frame } => {
                     if let Some(to) = self.index(peer) {
@@ -55,7 +53,7 @@ impl World {
             None => return provider::Event::Absent { job },
         };
         let holding = Holding {
-            layout: self.content.thing(thing).layout.clone(),
+            layout: self.content.things[thing].layout.clone(),
             have,
             manifest: Bytes::new(),
         };
@@ -68,7 +66,7 @@ impl World {
             let flight = host.flights.get(&thing);
             let landed = flight.is_some_and(|flight| flight.chunks[chunk as usize]);
             let held = host.store.held.contains(&thing) || landed;
-            let len = self.content.thing(thing).layout.chunk_len(chunk);
+            let len = self.content.things[thing].layout.chunk_len(chunk);
             held.then(|| zeros(len))
         });
         provider::Event::Read { job, bytes }
@@ -76,34 +74,27 @@ impl World {
 
     /// The true identity of the bytes in an outgoing frame.
     fn truth(&self, at: Index, to: Index, frame: &Frame) -> Truth {
-        let Frame::Data { req, chunk, .. } = frame else {
-            return Truth::Junk;
-        };
-        let thing = self.hosts[to].slots.get(slot(*req)).copied();
         let host = &self.hosts[at];
-        match thing {
-            Some(thing)
-                if host.manner != Manner::Lies && !host.store.wrong.contains(&(thing, *chunk)) =>
-            {
-                Truth::Chunk(thing, *chunk)
-            }
-            Some(_) | None => Truth::Junk,
+        if let Frame::Data { req, chunk, .. } = *frame
+            && let Some(&thing) = self.hosts[to].slots.get(slot(req))
+            && host.manner != Manner::Lies
+            && !host.store.wrong.contains(&(thing, chunk))
+        {
+            return Truth::Chunk(thing, chunk);
         }
+        Truth::Junk
     }
 
     /// Schedules the provider's expiry sweep, which runs every second while it is busy.
     pub(crate) fn sweep_soon(&mut self, at: Index) {
-        let host = &mut self.hosts[at];
-        if !std::mem::replace(&mut host.sweeping, true) {
-            let life = host.life;
-            self.agenda
-                .after(SWEEP_EVERY, Happening::Sweep { at, life });
+        if !std::mem::replace(&mut self.hosts[at].sweeping, true) {
+            self.set_timer(at, SWEEP_EVERY, Timer::Sweep);
         }
     }
 
     pub(crate) fn sweep(&mut self, at: Index) {
         self.hosts[at].sweeping = false;
-        self.tell_provider(at, provider::Event::Tick);
+        self.drive_provider(at, provider::Event::Tick);
         if self.hosts[at].provider.stats().requests > 0 {
             self.sweep_soon(at);
         }

@@ -1,7 +1,8 @@
 //! Rows C4, C5 and G5: keepers collecting one bucket under faults lose no live data and leave no
 //! garbage. For a longer run, use `testnet collection --seeds 800` (12,800 schedules).
 
-use testnet::collection::{Mutant, SETTINGS, Setting, Violation, run, run_seeds};
+use clap::ValueEnum;
+use testnet::collection::{Counts, Mutant, SETTINGS, Setting, Violation, run, run_seeds};
 use testnet::sim::threads;
 
 #[test]
@@ -17,18 +18,9 @@ fn g5_keepers_lose_and_leak_nothing_whatever_goes_wrong() {
                 outcome.violations
             );
         }
-        let all = |count: fn(&testnet::collection::Counts) -> u64| {
-            outcomes
-                .iter()
-                .map(|outcome| count(&outcome.counts))
-                .sum::<u64>()
-        };
-        assert!(
-            all(|counts| counts.durable) > 10 * SEEDS,
-            "{}",
-            setting.name
-        );
-        assert!(all(|counts| counts.deleted) > SEEDS, "{}", setting.name);
+        let counts = Counts::sum(outcomes.iter().map(|outcome| outcome.counts));
+        assert!(counts.durable > 10 * SEEDS, "{}", setting.name);
+        assert!(counts.deleted > SEEDS, "{}", setting.name);
     }
 }
 
@@ -56,8 +48,7 @@ fn g5_every_broken_keeper_is_caught() {
         let whole = run(&setting, seed, None);
         assert_eq!(whole.violations, [], "{mutant:?}");
     }
-    let caught = CAUGHT.map(|(mutant, ..)| mutant);
-    assert!(Mutant::ALL.iter().all(|mutant| caught.contains(mutant)));
+    assert_eq!(CAUGHT.map(|(mutant, ..)| mutant), Mutant::value_variants());
 }
 
 /// A setting and seed that expose each mutant.

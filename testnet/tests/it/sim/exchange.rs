@@ -8,7 +8,7 @@ use super::{all_good, altered, most};
 fn four_to_one(more: &str) -> Scenario {
     let text = format!(
         r#"
-        about = "Four uplinks and one who fetches."
+        about = "Four uplinks and one fetcher."
         [cluster]
         nodes = 5
         up = "250Mbit/s"
@@ -37,7 +37,7 @@ fn four_to_one(more: &str) -> Scenario {
 fn one_to_one(up: &str, latency: &str, size: &str) -> Scenario {
     let text = format!(
         r#"
-        about = "One who holds it and one who fetches."
+        about = "One holder and one fetcher."
         [cluster]
         nodes = 2
         up = "{up}"
@@ -94,14 +94,14 @@ fn a_lone_slow_source_is_kept() {
 #[test]
 fn g8_a_source_that_stops_costs_the_reader_little() {
     let silent = all_good(&Scenario::load("stalled-peer").expect("a scenario"), 50);
-    let told = altered(
+    let crashed = altered(
         "stalled-peer",
         "sleep = { who = \"1\" }",
         "crash = { who = \"1\" }",
     );
-    let told = all_good(&told, 50);
-    let added = silent.iter().zip(&told).map(|(silent, told)| {
-        let more = |figure: &str| silent.figures[figure] - told.figures[figure];
+    let crashed = all_good(&crashed, 50);
+    let added = silent.iter().zip(&crashed).map(|(silent, crashed)| {
+        let more = |figure: &str| silent.figures[figure] - crashed.figures[figure];
         // 64 MB at a gigabit per second.
         more("reader_wait_p99_ms").max(more("completion_max") * 512.0)
     });
@@ -129,7 +129,7 @@ fn c5_half_of_the_peers_black_holed_costs_less_than_twice() {
 #[test]
 fn c6_liars_alone_deliver_nothing() {
     let text = r#"
-        about = "Nobody who holds it is honest, and who pushed it is gone."
+        about = "No holder is honest, and the publisher is gone."
         [cluster]
         nodes = 4
         manners = { "1" = "lies", "2" = "boasts" }
@@ -154,10 +154,6 @@ fn c6_liars_alone_deliver_nothing() {
     let scenario = Scenario::parse("liars-alone", text).expect("a scenario");
     let outcomes = all_good(&scenario, 3);
     for outcome in &outcomes {
-        assert_eq!(
-            outcome.figures.get("completion_max"),
-            None,
-            "nothing was completed"
-        );
+        assert_eq!(outcome.figures.get("completion_max"), None);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use clap::ValueEnum;
 use testnet::sim::{self, Mutant, Options, Scenario};
 
 use super::options;
@@ -73,7 +74,7 @@ fn folding_by_arrival_order_is_caught() {
 fn every_mutant_has_its_test() {
     // Search this file for the `is_caught` calls.
     let source = include_str!("mutants.rs");
-    for mutant in Mutant::ALL {
+    for mutant in Mutant::value_variants() {
         let call = format!("is_caught(Mutant::{mutant:?},");
         assert!(source.contains(&call), "{mutant:?}");
     }

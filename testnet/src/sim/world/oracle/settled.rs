@@ -15,15 +15,11 @@ use crate::sim::world::oracle::counts;
 
 impl World {
     pub(super) fn look_whether_settled(&mut self) {
-        let settled = self.unsettled().is_none();
-        let now = self.now();
-        match (settled, self.oracle.settled_at) {
-            (true, None) => {
-                self.oracle.settled_at = Some(now);
-                self.tally.settled = Some((self.script.last_act, now));
-            }
-            (false, Some(_)) => self.oracle.settled_at = None,
-            (true, Some(_)) | (false, None) => {}
+        if self.unsettled().is_some() {
+            self.oracle.settled_at = None;
+        } else if self.oracle.settled_at.is_none() {
+            self.oracle.settled_at = Some(self.now());
+            self.tally.settled = Some((self.script.last_act, self.now()));
         }
     }
 
@@ -40,12 +36,9 @@ impl World {
             let backlog = replica.backlog();
             let busy = [
                 (replica.is_starting(), "does not write its log yet"),
-                (backlog.outbox_bytes > 0, "has something to say"),
-                (
-                    !host.store.unsaid.is_empty(),
-                    "has pushed what it has not said",
-                ),
-                (self.wants_what_is_there(*at), "has not got what is there"),
+                (backlog.outbox_bytes > 0, "has unwritten records"),
+                (!host.store.unannounced.is_empty(), "has unannounced paths"),
+                (self.lacks_available_nar(*at), "lacks an available NAR"),
             ];
             if let Some((_, what)) = busy.iter().find(|(is, _)| *is) {
                 return Some(format!("{at} {what}"));
@@ -62,14 +55,14 @@ impl World {
     }
 
     /// Whether the host wants or is fetching a NAR that a reachable peer holds.
-    fn wants_what_is_there(&self, at: Index) -> bool {
+    fn lacks_available_nar(&self, at: Index) -> bool {
         let held = |thing: &ThingIndex| {
             let others = (0..self.hosts.len()).filter(|other| self.takes_part(*other));
             let mut others = others.filter(|other| *other != at && self.links.connects(at, *other));
             others.any(|other| self.hosts[other].store.held.contains(thing))
         };
         let shown = |thing: &&ThingIndex| {
-            let hash = self.content.thing(**thing).hash();
+            let hash = self.content.things[**thing].hash;
             self.hosts[at].shown.contains(&hash)
         };
         let host = &self.hosts[at];
@@ -94,13 +87,9 @@ impl World {
             let mut group = vec![first];
             let mut next = 0;
             while let Some(at) = group.get(next).copied() {
-                let near = left
-                    .iter()
-                    .copied()
-                    .filter(|other| self.links.connects(at, *other));
-                let near: Vec<Index> = near.collect();
-                left.retain(|other| !near.contains(other));
-                group.extend(near);
+                let is_near = |other: &Index| self.links.connects(at, *other);
+                group.extend(left.iter().copied().filter(is_near));
+                left.retain(|other| !is_near(other));
                 next += 1;
             }
             groups.push(group);
@@ -115,12 +104,8 @@ impl World {
         }
         let why = self.unsettled();
         let why = why.unwrap_or_else(|| "settled too late".to_owned());
-        let after = self.script.patience;
-        self.violated(
-            "settled",
-            None,
-            format!("{after:?} after the last step, {why}"),
-        );
+        let what = format!("{:?} after the last step, {why}", self.script.patience);
+        self.violated("settled", None, what);
         self.inspect_all();
     }
 
@@ -129,8 +114,8 @@ impl World {
         self.inspect_all();
         let taking_part = (0..self.hosts.len()).filter(|at| self.takes_part(*at));
         for at in taking_part.collect::<Vec<_>>() {
-            for thing in 0..self.content.len() {
-                let hash = self.content.thing(thing).hash();
+            for thing in 0..self.content.things.len() {
+                let hash = self.content.things[thing].hash;
                 let shows = self.hosts[at].shown.contains(&hash);
                 let wrong = match self.must_show(at, thing) {
                     Some(must) if must != shows => format!("must show thing {thing}: {must}"),
@@ -144,15 +129,15 @@ impl World {
     /// Whether a host must serve a thing; `None` if the host has no record of it.
     fn must_show(&self, at: Index, thing: ThingIndex) -> Option<bool> {
         let directory = self.hosts[at].directory()?;
-        let hash = self.content.thing(thing).hash();
-        let said = self.ledger.said.get(&hash).into_iter().flatten();
-        let mut known = said.filter(|dot| counts(directory, dot)).peekable();
+        let hash = self.content.things[thing].hash;
+        let announced = self.ledger.announced.get(&hash).into_iter().flatten();
+        let mut known = announced.filter(|dot| counts(directory, dot)).peekable();
         known.peek()?;
         Some(!self.is_gone_for(at, thing))
     }
 
-    /// Log bytes that each host lacks and another host has.
-    pub(crate) fn missing_bytes(&self) -> Vec<u64> {
+    /// Log bytes that a host lacks and another host has, summed over all hosts.
+    pub(crate) fn missing_bytes(&self) -> u64 {
         let mut farthest = BTreeMap::<NodeId, (u64, Index)>::new();
         for (at, host) in self.hosts.iter().enumerate() {
             for tip in host.directory().map(Directory::tips).unwrap_or_default() {
@@ -160,21 +145,14 @@ impl World {
                 *best = (*best).max((tip.seq, at));
             }
         }
-        let len = |node: NodeId, seq: u64, at: Index| {
-            let replica = self.hosts[at].replica.as_ref()?;
-            let bytes = replica.log().read(node, seq).ok().flatten()?;
-            Some(bytes.len() as u64)
-        };
-        let missing = |host: &Host| {
-            let Some(directory) = host.directory() else {
-                return 0;
-            };
-            let ends = farthest.iter();
-            let lacking = ends.flat_map(|(node, (last, at))| {
-                (directory.seq(*node) + 1..=*last).filter_map(|seq| len(*node, seq, *at))
-            });
-            lacking.sum()
-        };
-        self.hosts.iter().map(missing).collect()
+        let len = |node, seq, at: Index| Some(self.hosts[at].log()?.read(node, seq).ok()??.len());
+        let mut missing = 0;
+        for directory in self.hosts.iter().filter_map(Host::directory) {
+            for (&node, &(last, at)) in &farthest {
+                let lacking = directory.seq(node) + 1..=last;
+                missing += lacking.filter_map(|seq| len(node, seq, at)).sum::<usize>();
+            }
+        }
+        missing as u64
     }
 }
