@@ -1,7 +1,5 @@
-//! Reads settings from their sources without validating values.
+//! Reads settings from their sources without checking values.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
@@ -9,190 +7,147 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::config::keys::{Default, ENV_PREFIX, KEYS, Key, List, listed_keys};
-use crate::config::{ConfigError, Origin};
+use crate::config::keys::{KEYS, LISTS, single_keys};
+use crate::config::table::{ENV_PREFIX, Key, Preset, Setting, Table, full_name};
+use crate::config::{ConfigError, Layers, Origin, Sources};
 use crate::sys::text::decode;
 
-/// A raw value.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Setting {
-    Text(String),
-    List(Vec<String>),
-}
+/// Finds the line of a span of the file.
+type Locate<'a> = &'a dyn Fn(Range<usize>) -> Origin;
 
-/// Values and their origins, by full key name.
-pub(super) type Settings = BTreeMap<String, (Setting, Origin)>;
+impl Layers {
+    /// Fails if the file cannot be parsed, and collects all other errors.
+    pub(super) fn read_all(sources: &Sources) -> Result<Layers, ConfigError> {
+        let mut layers = Layers::default();
+        layers.top.home = sources.env_path("HOME");
+        layers.default_data_dir = sources.own_dir("XDG_DATA_HOME", ".local/share");
+        if let Some(file) = sources.chosen_file() {
+            layers.read_file(&file)?;
+            layers.file = Some(file);
+        }
+        for (name, value) in &sources.env {
+            layers.read_variable(name.to_str().unwrap_or_default(), &value.to_string_lossy());
+        }
+        for (name, value) in &sources.flags {
+            let origin = Origin::Flag(name);
+            match single_keys().find(|key| key.full_name() == *name) {
+                Some(key) => layers.set(key, from_text(key, value), origin),
+                None => layers.faults.push(unknown(name, &origin)),
+            }
+        }
+        Ok(layers)
+    }
 
-/// The unvalidated contents of a file.
-#[derive(Default)]
-pub(super) struct FileSettings {
-    /// By full key name.
-    pub(super) set: Settings,
-    /// Repeatable tables like `[[upstream]]`, in file order.
-    pub(super) tables: Vec<ListedTable>,
-    /// Errors other than invalid values.
-    pub(super) faults: Vec<ConfigError>,
-}
-
-/// One item of a list of tables.
-#[derive(Clone, Debug)]
-pub(super) struct ListedTable {
-    pub(super) list: &'static List,
-    /// The table's first line.
-    pub(super) origin: Origin,
-    /// By full key name.
-    pub(super) set: Settings,
-}
-
-impl ListedTable {
-    /// The error for a missing key.
-    pub(super) fn missing(&self, name: &'static str, wanted: &str) -> ConfigError {
-        ConfigError::Value {
-            origin: self.origin.clone(),
-            name,
-            value: "unset".to_owned(),
-            wanted: wanted.to_owned(),
+    fn set(&mut self, key: &Key, setting: Setting, origin: Origin) {
+        let table = match self.tables.last_mut() {
+            Some((list, table)) if *list == key.section => table,
+            _ => &mut self.top,
+        };
+        if let Some(earlier) = table.set.insert(key.full_name(), (setting, origin)) {
+            self.replaced.push((key.full_name(), earlier));
         }
     }
-}
 
-pub(super) fn read_file(file: &Path) -> Result<FileSettings, ConfigError> {
-    let bytes = fs::read(file).map_err(|error| ConfigError::Read {
-        file: file.to_owned(),
-        reason: error.kind(),
-    })?;
-    let text = decode(&bytes).map_err(|error| ConfigError::Syntax {
-        origin: Origin::File {
-            file: file.to_owned(),
-            line: error.line,
-        },
-        message: error.to_string(),
-    })?;
-    let origin = |span: Range<usize>| Origin::File {
-        file: file.to_owned(),
-        line: 1 + text.as_bytes()[..span.start.min(text.len())]
-            .iter()
-            .filter(|b| **b == b'\n')
-            .count(),
-    };
-    let table = DeTable::parse(&text).map_err(|error| ConfigError::Syntax {
-        origin: origin(error.span().unwrap_or_default()),
-        message: error.message().to_owned(),
-    })?;
-    let mut read = FileSettings::default();
-    read_table("", table.get_ref(), &origin, &mut read);
-    Ok(read)
-}
-
-fn read_table(
-    section: &str,
-    table: &DeTable<'_>,
-    origin: &impl Fn(Range<usize>) -> Origin,
-    into: &mut FileSettings,
-) {
-    for (name, value) in table {
-        let full_name = match section {
-            "" => name.get_ref().to_string(),
-            section => format!("{section}.{}", name.get_ref()),
+    fn read_file(&mut self, file: &Path) -> Result<(), ConfigError> {
+        let bytes = fs::read(file).map_err(|error| ConfigError {
+            line: None,
+            message: format!("read configuration {}: {}", file.display(), error.kind()),
+        })?;
+        let line = |line| Origin::Line(file.to_owned(), line);
+        let text = decode(&bytes).map_err(|error| line(error.line).error(&error.to_string()))?;
+        let locate = |span: Range<usize>| {
+            let before = text.bytes().take(span.start);
+            line(1 + before.filter(|byte| *byte == b'\n').count())
         };
-        let origin_here = origin(name.span());
-        match (value.get_ref(), Key::find(&full_name)) {
-            (_, Some(key)) => match setting(key, value, &origin_here) {
-                Ok(setting) => drop(into.set.insert(full_name, (setting, origin_here))),
-                Err(fault) => into.faults.push(fault),
-            },
-            (value, None) if List::find(&full_name).is_some() => {
-                let list = List::find(&full_name).expect("just found");
-                match value {
-                    DeValue::Array(tables) => {
-                        for table in tables {
-                            read_listed(list, table, origin, into);
-                        }
-                    }
-                    other => into.faults.push(no_table(list, other, origin_here)),
+        let table = DeTable::parse(&text)
+            .map_err(|error| locate(error.span().unwrap_or_default()).error(error.message()))?;
+        self.read_table("", table.get_ref(), &locate);
+        Ok(())
+    }
+
+    fn read_table(&mut self, section: &str, table: &DeTable<'_>, locate: Locate<'_>) {
+        for (name, value) in table {
+            let (name, origin) = (full_name(section, name.get_ref()), locate(name.span()));
+            let mut keys = single_keys().chain(KEYS.iter().filter(|key| key.section == section));
+            let key = keys.find(|key| key.full_name() == name);
+            let list = LISTS.into_iter().find(|list| *list == name);
+            match (key, list, value.get_ref()) {
+                (Some(key), _, value) => match from_toml(key, value, &origin) {
+                    Ok(setting) => self.set(key, setting, origin),
+                    Err(fault) => self.faults.push(fault),
+                },
+                (_, Some(list), DeValue::Array(items)) => self.read_list(list, items, locate),
+                (_, Some(list), other) => self.faults.push(no_table(list, other, &origin)),
+                (_, _, DeValue::Table(inner)) if KEYS.iter().any(|key| key.section == name) => {
+                    self.read_table(&name, inner, locate);
                 }
+                _ => self.faults.push(unknown(&name, &origin)),
             }
-            (DeValue::Table(inner), None) if is_section(&full_name) => {
-                read_table(&full_name, inner, origin, into);
-            }
-            (_, None) => into.faults.push(unknown(&full_name, origin_here)),
         }
     }
-}
 
-fn no_table(list: &List, found: &DeValue<'_>, origin: Origin) -> ConfigError {
-    ConfigError::Value {
-        origin,
-        name: list.name,
-        value: found.type_str().to_owned(),
-        wanted: format!("tables that begin with [[{}]]", list.name),
+    fn read_list(&mut self, list: &'static str, items: &[Spanned<DeValue>], locate: Locate<'_>) {
+        for item in items {
+            let origin = locate(item.span());
+            match item.get_ref() {
+                DeValue::Table(inner) => {
+                    let table = Table {
+                        origin,
+                        ..Table::default()
+                    };
+                    self.tables.push((list, table));
+                    self.read_table(list, inner, locate);
+                }
+                other => self.faults.push(no_table(list, other, &origin)),
+            }
+        }
     }
-}
 
-/// Reads one item of a list of tables.
-fn read_listed(
-    list: &'static List,
-    item: &Spanned<DeValue<'_>>,
-    origin: &impl Fn(Range<usize>) -> Origin,
-    into: &mut FileSettings,
-) {
-    let DeValue::Table(table) = item.get_ref() else {
-        let fault = no_table(list, item.get_ref(), origin(item.span()));
-        return into.faults.push(fault);
-    };
-    let mut set = Settings::new();
-    for (name, value) in table {
-        let full_name = format!("{}.{}", list.name, name.get_ref());
-        let origin = origin(name.span());
-        let read = match Key::find_listed(&full_name) {
-            Some(key) => setting(key, value, &origin),
-            None => Err(unknown(&full_name, origin.clone())),
+    /// An unknown variable is refused if it resembles a key or the end of one, as
+    /// `ATTIC_NODE_SIZE_CAP` does. Others are ignored.
+    fn read_variable(&mut self, name: &str, value: &str) {
+        let end = match name.strip_prefix(ENV_PREFIX) {
+            // The endpoint belongs to the CLI, although it is also the end of a key.
+            None | Some("ENDPOINT") => return,
+            Some(words) => format!("_{words}"),
         };
-        match read {
-            Ok(setting) => drop(set.insert(full_name, (setting, origin))),
-            Err(fault) => into.faults.push(fault),
+        let origin = Origin::Variable(name.to_owned());
+        if let Some(key) = single_keys().find(|key| key.env_name() == name) {
+            return self.set(key, from_text(key, value), origin);
+        }
+        let known = || single_keys().map(Key::env_name);
+        let meant = nearest(name, known(), MISSPELT_MIN);
+        if let Some(meant) = meant.or_else(|| known().find(|known| known.ends_with(&end))) {
+            self.faults.push(misspelt(name, &meant, &origin));
         }
     }
-    let origin = origin(item.span());
-    into.tables.push(ListedTable { list, origin, set });
 }
 
-fn setting(
-    key: &Key,
-    value: &Spanned<DeValue<'_>>,
-    origin: &Origin,
-) -> Result<Setting, ConfigError> {
-    let is_bare = matches!(value.get_ref(), DeValue::Integer(_) | DeValue::Boolean(_));
-    let wanted = match is_bare && !key.may_be_bare() {
-        true => "text in quotes",
-        false => "text, a number or a list of texts",
-    };
-    let setting = setting_from_toml(value).filter(|_| key.may_be_bare() || !is_bare);
-    setting.ok_or_else(|| ConfigError::Value {
-        origin: origin.clone(),
-        name: key.name,
-        value: value.get_ref().type_str().to_owned(),
-        wanted: wanted.to_owned(),
-    })
-}
-
-fn is_section(name: &str) -> bool {
-    KEYS.iter().any(|key| key.section == name)
-}
-
-fn setting_from_toml(value: &Spanned<DeValue<'_>>) -> Option<Setting> {
-    match value.get_ref() {
-        DeValue::Array(items) => items
-            .iter()
-            .map(scalar)
-            .collect::<Option<_>>()
-            .map(Setting::List),
+fn from_toml(key: &Key, value: &DeValue<'_>, origin: &Origin) -> Result<Setting, ConfigError> {
+    let refuse = |wanted| origin.refuse(&key.name(), value.type_str(), wanted);
+    let setting = match value {
+        DeValue::Integer(_) | DeValue::Boolean(_) if !may_be_bare(key) => {
+            return Err(refuse("text in quotes"));
+        }
+        DeValue::Array(items) => {
+            let items = items.iter().map(|item| scalar(item.get_ref()));
+            items.collect::<Option<_>>().map(Setting::List)
+        }
         _ => scalar(value).map(Setting::Text),
-    }
+    };
+    setting.ok_or_else(|| refuse("text, a number or a list of texts"))
 }
 
-fn scalar(value: &Spanned<DeValue<'_>>) -> Option<String> {
-    match value.get_ref() {
+/// Whether the key accepts an unquoted number or boolean. Free-text keys do not.
+fn may_be_bare(key: &Key) -> bool {
+    let (Preset::Text(text) | Preset::Unset(text)) = key.default else {
+        return false;
+    };
+    matches!(text, "true" | "false") || text.starts_with(|c: char| c.is_ascii_digit())
+}
+
+fn scalar(value: &DeValue<'_>) -> Option<String> {
+    match value {
         DeValue::String(text) => Some(text.to_string()),
         DeValue::Integer(number) if number.radix() == 10 => Some(number.as_str().to_owned()),
         DeValue::Boolean(flag) => Some(flag.to_string()),
@@ -200,70 +155,31 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Option<String> {
     }
 }
 
-/// Reads the environment. An unknown variable that resembles a key, or a key's suffix, is refused;
-/// others with our prefix are ignored.
-pub(super) fn read_env(env: &BTreeMap<OsString, OsString>) -> (Settings, Vec<ConfigError>) {
-    let (mut set, mut faults) = (BTreeMap::new(), Vec::new());
-    for (name, value) in env {
-        let Some(name) = name.to_str().filter(|name| name.starts_with(ENV_PREFIX)) else {
-            continue;
-        };
-        // Belongs to the CLI, although it is also a key's suffix.
-        if name == ENDPOINT_VARIABLE {
-            continue;
-        }
-        let origin = Origin::Env(name.to_owned());
-        let Some(key) = KEYS.iter().find(|key| key.env_name() == name) else {
-            let meant = nearest(name, KEYS.iter().map(Key::env_name), MISSPELT_MIN);
-            let meant = meant.or_else(|| ending_like(name));
-            faults.extend(meant.map(|nearest| ConfigError::UnknownKey {
-                origin,
-                name: name.to_owned(),
-                nearest: Some(nearest),
-            }));
-            continue;
-        };
-        let text = value.to_string_lossy();
-        set.insert(key.full_name(), (setting_from_text(key, &text), origin));
-    }
-    (set, faults)
-}
-
-/// Selects the node the CLI connects to.
-const ENDPOINT_VARIABLE: &str = "ATTIC_NODE_ENDPOINT";
-
-/// The variable that `name` abbreviates by dropping leading words: `ATTIC_NODE_STORE_SIZE_CAP` for
-/// `ATTIC_NODE_SIZE_CAP`.
-fn ending_like(name: &str) -> Option<String> {
-    let words = name.strip_prefix(ENV_PREFIX)?;
-    let end = format!("_{words}");
-    let mut known = KEYS.iter().map(Key::env_name);
-    known.find(|known| !words.is_empty() && known.ends_with(&end))
-}
-
-/// Parses an untyped value. List items are separated by commas or spaces.
-pub(super) fn setting_from_text(key: &Key, text: &str) -> Setting {
-    if !matches!(key.default, Default::EmptyList | Default::ListOf(_)) {
-        return Setting::Text(text.to_owned());
-    }
+/// List items are separated by commas or spaces.
+fn from_text(key: &Key, text: &str) -> Setting {
     let items = text.split([',', ' ']).filter(|item| !item.is_empty());
-    Setting::List(items.map(str::to_owned).collect())
+    match key.default {
+        Preset::EmptyList | Preset::ListOf(_) => Setting::List(items.map(str::to_owned).collect()),
+        Preset::Text(_) | Preset::Unset(_) => Setting::Text(text.to_owned()),
+    }
 }
 
-/// The error for a key called `name` that does not exist.
-pub(super) fn unknown(name: &str, origin: Origin) -> ConfigError {
-    let keys = || KEYS.iter().chain(listed_keys());
-    let sections = keys().map(|key| key.section.to_owned());
-    let nearest = nearest(
-        name,
-        keys().map(Key::full_name).chain(sections),
-        SUGGESTION_MIN,
-    );
-    ConfigError::UnknownKey {
-        origin,
-        name: name.to_owned(),
-        nearest,
+fn no_table(list: &str, found: &DeValue<'_>, origin: &Origin) -> ConfigError {
+    let wanted = format!("tables that begin with [[{list}]]");
+    origin.refuse(list, found.type_str(), &wanted)
+}
+
+fn unknown(name: &str, origin: &Origin) -> ConfigError {
+    let sections = KEYS.iter().map(|key| key.section.to_owned());
+    let known = KEYS.iter().map(Key::full_name).chain(sections);
+    match nearest(name, known, SUGGESTION_MIN) {
+        Some(meant) => misspelt(name, &meant, origin),
+        None => origin.error(&format!("unknown key `{name}`")),
     }
+}
+
+fn misspelt(name: &str, meant: &str, origin: &Origin) -> ConfigError {
+    origin.error(&format!("unknown key `{name}`, did you mean `{meant}`?"))
 }
 
 /// The most similar of `known`, when it is similar enough to be what was meant.

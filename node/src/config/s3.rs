@@ -4,14 +4,6 @@ use attic_store::bucket::s3::{Credentials, Policy, S3Options};
 
 use crate::config::S3Config;
 
-/// Validates the options without reading any file.
-///
-/// **Errors**: a description of the expected value.
-pub(crate) fn check(config: &S3Config) -> Result<(), String> {
-    let options = options(config, Credentials::new("", ""));
-    options.check().map_err(|error| error.to_string())
-}
-
 pub(crate) fn options(config: &S3Config, credentials: Credentials) -> S3Options {
     S3Options {
         endpoint: config.endpoint.clone(),

@@ -1,25 +1,25 @@
 //! Accepted configuration syntax and error messages.
 
 use std::fs;
+use std::time::Duration;
 
-use super::keys::KEYS;
+use super::keys::single_keys;
 use super::*;
 
 type Env<'a> = &'a [(&'a str, &'a str)];
 
-fn load(file: &str, env: Env) -> Result<Config, ConfigError> {
+fn with_sources<T>(file: &str, env: Env, run: fn(&Sources) -> T) -> T {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("config.toml");
-    fs::write(&path, file).unwrap();
-    let env = env.iter().copied().chain([("HOME", "/home/somebody")]);
-    let env = env
-        .map(|(name, value)| (name.into(), value.into()))
-        .collect();
-    Config::load(&Sources {
-        file: Some(path),
-        env,
-        flags: Vec::new(),
-    })
+    let mut sources = Sources::default();
+    fs::write(sources.file.insert(dir.path().join("config.toml")), file).unwrap();
+    for (name, value) in env.iter().chain(&[("HOME", "/home/somebody")]) {
+        sources.env.insert(name.into(), value.into());
+    }
+    run(&sources)
+}
+
+fn load(file: &str, env: Env) -> Result<Config, ConfigError> {
+    with_sources(file, env, Config::load)
 }
 
 /// The message without the temporary directory's name.
@@ -47,9 +47,9 @@ fn defaults_are_valid_and_their_text_is_a_configuration() {
 #[test]
 fn every_key_is_in_the_defaults_text_and_in_the_environment() {
     let text = defaults_text();
-    for key in KEYS {
+    for key in single_keys() {
         let name = key.full_name();
-        assert!(text.contains(&format!("{} = ", key.name)), "{name}");
+        assert!(text.contains(&format!("{} = ", key.name())), "{name}");
         assert!(text.contains(&key.env_name()), "{name}");
         let garbage = "\u{1}";
         let config = load("", &[(key.env_name().as_str(), garbage)]);
@@ -131,96 +131,64 @@ fn later_layers_win() {
 /// G16: unknown keys are refused with a suggestion.
 #[test]
 fn g16_unknown_keys_are_refused_with_file_line_and_suggestion() {
-    let rows: [(&str, Env, &str); 13] = [
-        ("[x]\n", &[], "config.toml:1: unknown key `x`"),
+    let files = [
+        ("[x]\n", "1: unknown key `x`"),
         (
             "[http]\n\nlisten-on = 'x'\n",
-            &[],
-            "config.toml:3: unknown key `http.listen-on`, did you mean `http.listen`?",
+            "3: unknown key `http.listen-on`, did you mean `http.listen`?",
         ),
         (
             "[storage]\n",
-            &[],
-            "config.toml:1: unknown key `storage`, did you mean `store`?",
+            "1: unknown key `storage`, did you mean `store`?",
         ),
         (
             "http.lisen = 1",
-            &[],
-            "config.toml:1: unknown key `http.lisen`, did you mean `http.listen`?",
+            "1: unknown key `http.lisen`, did you mean `http.listen`?",
         ),
-        ("colour = true", &[], "config.toml:1: unknown key `colour`"),
-        (
-            "",
-            &[("ATTIC_NODE_HTTP_LISTN", "x")],
-            "ATTIC_NODE_HTTP_LISTN: unknown key `ATTIC_NODE_HTTP_LISTN`, did you mean \
-             `ATTIC_NODE_HTTP_LISTEN`?",
-        ),
-        (
-            "",
-            &[("ATTIC_NODE_SIZE_CAP", "1 GiB")],
-            "ATTIC_NODE_SIZE_CAP: unknown key `ATTIC_NODE_SIZE_CAP`, did you mean \
-             `ATTIC_NODE_STORE_SIZE_CAP`?",
-        ),
-        (
-            "",
-            &[("ATTIC_NODE_LISTEN", "127.0.0.1:1")],
-            "ATTIC_NODE_LISTEN: unknown key `ATTIC_NODE_LISTEN`, did you mean \
-             `ATTIC_NODE_HTTP_LISTEN`?",
-        ),
+        ("colour = true", "1: unknown key `colour`"),
         (
             "[push]\nbody-max = '1 GB or so'",
-            &[],
-            "config.toml:2: `push.body-max` is `1 GB or so`, wanted a size such as \"500 MB\", \
+            "2: `push.body-max` is `1 GB or so`, wanted a size such as \"500 MB\", \
              \"1.5 GiB\" or \"1 TiB\"",
         ),
         (
             "[store]\n\nsize-cap = 0\n",
-            &[],
-            "config.toml:3: `store.size-cap` is `0`, wanted 1 MiB or more; leave it out for \
+            "3: `store.size-cap` is `0`, wanted 1 MiB or more; leave it out for \
              no limit",
         ),
         (
-            "",
-            &[("ATTIC_NODE_GC_INTERVAL", "0s")],
-            "ATTIC_NODE_GC_INTERVAL: `gc.interval` is `0s`, wanted more than zero",
-        ),
-        (
             "[http]\nallowed-hosts = ['cache.lan', 'a:1']",
-            &[],
-            "config.toml:2: `http.allowed-hosts` is `a:1`, wanted a host name without a port",
+            "2: `http.allowed-hosts` is `a:1`, wanted a host name without a port",
         ),
-        (
-            "[http\n",
-            &[],
-            "config.toml:1: unclosed table, expected `]`",
-        ),
+        ("[http\n", "1: unclosed table, expected `]`"),
     ];
-    for (file, env, wanted) in rows {
-        assert_eq!(message(file, env), wanted, "{file}");
+    for (file, wanted) in files {
+        assert_eq!(message(file, &[]), format!("config.toml:{wanted}"));
     }
+    let variables = [
+        ("ATTIC_NODE_HTTP_LISTN", "x", "HTTP_LISTEN"),
+        ("ATTIC_NODE_SIZE_CAP", "1 GiB", "STORE_SIZE_CAP"),
+        ("ATTIC_NODE_LISTEN", "127.0.0.1:1", "HTTP_LISTEN"),
+    ];
+    for (name, value, meant) in variables {
+        let wanted = format!("{name}: unknown key `{name}`, did you mean `ATTIC_NODE_{meant}`?");
+        assert_eq!(message("", &[(name, value)]), wanted);
+    }
+    let wanted = "ATTIC_NODE_GC_INTERVAL: `gc.interval` is `0s`, wanted more than zero";
+    assert_eq!(message("", &[("ATTIC_NODE_GC_INTERVAL", "0s")]), wanted);
 }
 
 /// `config check` must report a bad value in the file even if a variable overrides it.
 #[test]
 fn g16_faults_in_overridden_values_are_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("config.toml");
     let file = "[http]\nlisten = 'here'\nconnections-max = 0\n[gc]\ncolour = 1\ninterval = []\n";
-    fs::write(&path, file).unwrap();
-    let mut sources = Sources {
-        file: Some(path),
-        ..Sources::default()
-    };
-    for (name, value) in [
-        ("HOME", "/home/somebody"),
+    let env = [
         ("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:2"),
         ("ATTIC_NODE_PUSH_BODY_MAX", "much"),
         ("ATTIC_NODE_GC_INTERVAL", "1h"),
-    ] {
-        sources.env.insert(name.into(), value.into());
-    }
-    let faults = Layers::faults(&sources);
-    let said: Vec<String> = faults.iter().map(ToString::to_string).collect();
+    ];
+    let faults = with_sources(file, &env, Layers::faults);
+    let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     let wanted = [
         "ATTIC_NODE_PUSH_BODY_MAX: `push.body-max` is `much`",
         "config.toml:2: `http.listen` is `here`",
@@ -228,9 +196,9 @@ fn g16_faults_in_overridden_values_are_reported() {
         "config.toml:5: unknown key `gc.colour`",
         "config.toml:6: `gc.interval` is `[]`",
     ];
-    assert_eq!(said.len(), wanted.len(), "{said:#?}");
-    for (said, wanted) in said.iter().zip(wanted) {
-        assert!(said.contains(wanted), "{said}, wanted {wanted}");
+    assert_eq!(faults.len(), wanted.len(), "{faults:#?}");
+    for (error, wanted) in faults.iter().zip(wanted) {
+        assert!(error.contains(wanted), "{error}, wanted {wanted}");
     }
     assert!(Layers::faults(&Sources::only(Vec::new())).is_empty());
 }
@@ -244,10 +212,10 @@ fn g16_names_and_paths_must_be_quoted() {
         ("[mesh]\nname = 3", "name"),
         ("[s3]\nbucket = 3", "bucket"),
     ] {
-        let said = load(text, &[]).unwrap_err().to_string();
+        let error = load(text, &[]).unwrap_err().to_string();
         assert!(
-            said.contains(key) && said.contains("wanted text in quotes"),
-            "{said}"
+            error.contains(key) && error.contains("wanted text in quotes"),
+            "{error}"
         );
     }
     load("[http]\nconnections-max = 7\n[mesh]\nmdns = false", &[]).unwrap();
@@ -263,11 +231,11 @@ fn g16_tilde_is_expanded_and_implausible_paths_are_refused() {
     assert_eq!(config.http.unix_socket, socket);
     assert_eq!(config.auth.token_keys, [Path::new("/home/somebody/k")]);
     for dir in ["", "/", "$HOME/cache", "s3://cache"] {
-        let said = load("", &[("ATTIC_NODE_DATA_DIR", dir)]).unwrap_err();
-        let said = said.to_string();
+        let error = load("", &[("ATTIC_NODE_DATA_DIR", dir)]).unwrap_err();
+        let error = error.to_string();
         assert!(
-            said.starts_with("ATTIC_NODE_DATA_DIR: `data-dir` is"),
-            "{said}"
+            error.starts_with("ATTIC_NODE_DATA_DIR: `data-dir` is"),
+            "{error}"
         );
     }
 }
@@ -315,17 +283,15 @@ fn a_named_file_must_exist_and_a_searched_one_need_not() {
         file: Some("/nonexistent/x.toml".into()),
         ..Sources::default()
     };
-    assert!(matches!(
-        Config::load(&named),
-        Err(ConfigError::Read { .. })
-    ));
+    let error = Config::load(&named).unwrap_err().to_string();
+    assert!(error.starts_with("read configuration "), "{error}");
     let mut searched = Sources::default();
     searched.env.insert("HOME".into(), "/nonexistent".into());
     assert!(Layers::read(&searched).is_ok());
 }
 
 #[test]
-fn show_says_where_a_value_comes_from() {
+fn show_names_the_origin_of_a_value() {
     let mut sources = Sources::only(vec![("store.size-cap", "2 GiB".into())]);
     sources.env.insert(
         "ATTIC_NODE_HTTP_ALLOWED_HOSTS".into(),
@@ -442,22 +408,15 @@ fn g16_upstream_errors_name_file_and_line() {
         (many, "wanted no more than 16 upstreams"),
     ];
     for (text, wanted) in rows {
-        let said = load(&text, &[]).unwrap_err().to_string();
-        assert!(said.contains(wanted), "{said}, wanted {wanted}");
+        let error = load(&text, &[]).unwrap_err().to_string();
+        assert!(error.contains(wanted), "{error}, wanted {wanted}");
     }
 }
 
 #[test]
 fn shown_upstreams_can_be_read_again() {
     let text = format!("[[upstream]]\nurl = 'https://h/a'\npublic-keys = ['{KEY}']\n");
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("config.toml");
-    fs::write(&path, &text).unwrap();
-    let sources = Sources {
-        file: Some(path),
-        ..Sources::only(vec![("data-dir", "/data".into())])
-    };
-    let shown = Layers::read(&sources).unwrap().show();
+    let shown = with_sources(&text, &[], Layers::read).unwrap().show();
     assert!(shown.contains("config.toml:1\n[[upstream]]"), "{shown}");
     assert_eq!(
         load(&shown, &[]).unwrap().upstreams,

@@ -5,15 +5,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use attic_p2p::Multiaddr;
+use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::network::is_node_address;
 use attic_store::{CacheName, PublicKey};
 use url::{Host, Url};
 
+use crate::config::UnixSocket;
+
+/// A value, or a phrase that describes the accepted ones.
+pub(super) type Parsed<T> = Result<T, String>;
+
+fn require<T>(value: T, is_valid: bool, wanted: &str) -> Parsed<T> {
+    is_valid.then_some(value).ok_or_else(|| wanted.to_owned())
+}
+
 /// Reads a duration: a whole number and one of `ms s m h d w month y` or the name of a unit, with or without a
 /// space between. A month is 30.44 days, a year 365.25.
-///
-/// **Errors**: a phrase describing the expected format.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn duration(text: &str) -> Parsed<Duration> {
     let scaled = with_unit(text, |unit| match unit {
         "ms" => Some(1),
         "s" | "sec" | "second" | "seconds" => Some(1000),
@@ -31,9 +39,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// Reads a size in bytes: a number and one of `B KiB MiB GiB TiB kB KB MB GB TB`, or none. A decimal
 /// fraction of a unit is rounded down to whole bytes.
-///
-/// **Errors**: a phrase describing the expected format.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn size(text: &str) -> Parsed<u64> {
     let scaled = size_of_number(text.trim());
     scaled.ok_or_else(|| "a size such as \"500 MB\", \"1.5 GiB\" or \"1 TiB\"".to_owned())
 }
@@ -42,10 +48,7 @@ fn size_of_number(text: &str) -> Option<u64> {
     let Some((whole, rest)) = text.split_once('.') else {
         return with_unit(text, size_unit);
     };
-    let digits = rest
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(rest.len());
-    let (fraction, unit) = rest.split_at(digits);
+    let (fraction, unit) = split_digits(rest);
     // Fractions need a unit larger than a byte.
     let factor = size_unit(unit.trim_start()).filter(|factor| *factor > 1)?;
     let is_number = whole.bytes().all(|byte| byte.is_ascii_digit());
@@ -73,12 +76,53 @@ fn size_unit(unit: &str) -> Option<u64> {
     }
 }
 
+pub(crate) fn timeout(text: &str) -> Parsed<Duration> {
+    let timeout = duration(text)?;
+    require(timeout, !timeout.is_zero(), "more than zero")
+}
+
+/// A time for which Nix is kept waiting. It stops using a cache that takes longer than 30 s.
+pub(crate) fn deadline(text: &str) -> Parsed<Duration> {
+    let time = duration(text)?;
+    let fits = !time.is_zero() && time <= Duration::from_secs(30);
+    require(time, fits, "more than zero, at most 30s: Nix waits for it")
+}
+
+/// Nothing fits under a smaller cap.
+pub(crate) fn size_cap(text: &str) -> Parsed<u64> {
+    let wanted = "1 MiB or more; leave it out for no limit";
+    size(text).and_then(|cap| require(cap, cap >= 1 << 20, wanted))
+}
+
+/// At lower rates, peers time out on a single chunk.
+pub(crate) fn upload_rate(text: &str) -> Parsed<u64> {
+    size(text).and_then(|rate| require(rate, rate >= 65536, "65536 bytes a second or more"))
+}
+
+pub(crate) fn threads(text: &str) -> Parsed<usize> {
+    match count(text, 0, 1024)? {
+        0 => Ok(std::thread::available_parallelism().map_or(1, usize::from)),
+        threads => Ok(threads),
+    }
+}
+
+/// Nix reads priorities as signed numbers.
+pub(crate) fn priority(text: &str) -> Parsed<i32> {
+    Ok(count(text, 0, i32::MAX as usize)? as i32)
+}
+
+pub(crate) fn text(text: &str) -> Parsed<String> {
+    Ok(text.to_owned())
+}
+
+pub(crate) fn trimmed(text: &str) -> Parsed<String> {
+    Ok(text.trim().to_owned())
+}
+
 /// Reads a filter of log lines: a level, or a list of levels and `target=level`.
 ///
 /// `tracing` itself takes a misspelt level for a target, and would log nothing else.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn log_filter(text: &str) -> Result<String, String> {
+pub(crate) fn log_filter(text: &str) -> Parsed<String> {
     let is_level = |text: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(text));
     let in_target = |c: char| c.is_ascii_alphanumeric() || "_-:".contains(c);
     let is_target = |text: &str| !text.is_empty() && text.chars().all(in_target);
@@ -89,39 +133,25 @@ pub(crate) fn log_filter(text: &str) -> Result<String, String> {
     });
     let wanted =
         "off, error, warn, info, debug or trace, or a list such as \"info,attic_store=debug\"";
-    fits.then(|| text.to_owned())
-        .ok_or_else(|| wanted.to_owned())
+    require(text.to_owned(), fits, wanted)
 }
 
-/// Reads a whole number between `min` and `max`.
-///
-/// **Errors**: the range, as a phrase.
-pub(crate) fn count(text: &str, min: usize, max: usize) -> Result<usize, String> {
-    let number = text
-        .trim()
-        .parse()
-        .ok()
-        .filter(|number| (min..=max).contains(number));
-    number.ok_or_else(|| format!("a whole number from {min} to {max}"))
+pub(crate) fn count(text: &str, min: usize, max: usize) -> Parsed<usize> {
+    match text.trim().parse() {
+        Ok(number) if (min..=max).contains(&number) => Ok(number),
+        _ => Err(format!("a whole number from {min} to {max}")),
+    }
 }
 
-/// Reads a share as `0%` to `100%`.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn percent(text: &str) -> Result<f64, String> {
-    let number = with_unit(text, |unit| (unit == "%").then_some(1));
-    let number = number
-        .and_then(|number| u8::try_from(number).ok())
-        .filter(|n| *n <= 100);
-    number
-        .map(|n| f64::from(n) / 100.0)
-        .ok_or_else(|| "a share from 0% to 100%".to_owned())
+pub(crate) fn percent(text: &str) -> Parsed<f64> {
+    match with_unit(text, |unit| (unit == "%").then_some(1)) {
+        Some(number @ 0..=100) => Ok(number as f64 / 100.0),
+        _ => Err("a share from 0% to 100%".to_owned()),
+    }
 }
 
 /// Reads the path of a file or folder. `~` stands for `home`, as in a shell; nothing else is expanded.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn path(text: &str, home: Option<&Path>) -> Result<PathBuf, String> {
+pub(crate) fn path(text: &str, home: Option<&Path>) -> Parsed<PathBuf> {
     let text = text.trim();
     let (first, rest) = text.split_once('/').unwrap_or((text, ""));
     if first == "~" {
@@ -142,56 +172,64 @@ pub(crate) fn path(text: &str, home: Option<&Path>) -> Result<PathBuf, String> {
     Err(wanted.to_owned())
 }
 
-/// Reads a unix socket path; `None` for "off".
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn socket(text: &str, home: Option<&Path>) -> Result<Option<PathBuf>, String> {
+pub(crate) fn socket(text: &str, home: Option<&Path>) -> Parsed<UnixSocket> {
     let is_switch = |word: &&str| text.trim().eq_ignore_ascii_case(word);
     match text.trim() {
-        "off" => Ok(None),
+        "off" => Ok(UnixSocket::Off),
         _ if SWITCHES.iter().any(is_switch) => Err("a path, or \"off\" for none".to_owned()),
-        path_text => path(path_text, home).map(Some),
+        path_text => path(path_text, home).map(UnixSocket::At),
     }
 }
 
-/// Reads `true` or `false`.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn switch(text: &str) -> Result<bool, String> {
+pub(crate) fn switch(text: &str) -> Parsed<bool> {
     text.trim().parse().map_err(|_| "true or false".to_owned())
 }
 
-pub(crate) fn cache_name(text: &str) -> Result<CacheName, String> {
-    text.trim()
-        .parse()
-        .map_err(|_| "the name of a cache".to_owned())
+pub(crate) fn cache_name(text: &str) -> Parsed<CacheName> {
+    Ok(text.trim().parse().or(Err("the name of a cache"))?)
 }
 
-pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn address(text: &str) -> Parsed<SocketAddr> {
     text.parse()
         .map_err(|_| "an address and port, \"127.0.0.1:7745\"".to_owned())
 }
 
+pub(crate) fn address_or_off(text: &str) -> Parsed<Option<SocketAddr>> {
+    let address = text.parse().ok();
+    let wanted = "an address and port such as \"[::]:7746\", or \"off\"";
+    require(address, address.is_some() || text == "off", wanted)
+}
+
+pub(crate) fn host_name(text: &str) -> Parsed<String> {
+    let name = text.to_ascii_lowercase();
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
+    let fits = (1..=253).contains(&name.len()) && name.chars().all(is_allowed);
+    require(name, fits, "a host name without a port")
+}
+
+pub(crate) fn cache_pattern(text: &str) -> Parsed<Pattern> {
+    let wanted = |error| format!("the name of a cache: {error}");
+    text.trim().parse().map_err(wanted)
+}
+
+pub(crate) fn name_pattern(text: &str) -> Parsed<String> {
+    let wanted = "a name without /nix/store/ and hash, as \"secret-*\"";
+    require(text.trim().to_owned(), !text.contains('/'), wanted)
+}
+
 /// Reads the multiaddr of a node and keeps it as text.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn multiaddr(text: &str) -> Result<String, String> {
+pub(crate) fn multiaddr(text: &str) -> Parsed<String> {
     let address: Option<Multiaddr> = text.trim().parse().ok();
     let address = address.filter(is_node_address);
     let address = address.ok_or("the multiaddr of a TCP port, \"/ip4/192.0.2.7/tcp/7746\"")?;
     Ok(address.to_string())
 }
 
-/// Reads a node name.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn node_name(text: &str) -> Result<String, String> {
+pub(crate) fn node_name(text: &str) -> Parsed<String> {
     let name = text.trim();
-    let is_name = !name.is_empty() && name.len() <= NAME_LEN_MAX;
-    match is_name && name.chars().all(is_name_char) {
-        true => Ok(name.to_owned()),
-        false => Err(format!("1 to {NAME_LEN_MAX} of [0-9A-Za-z ._-]")),
-    }
+    let fits = (1..=NAME_LEN_MAX).contains(&name.len()) && name.chars().all(is_name_char);
+    let wanted = format!("1 to {NAME_LEN_MAX} of [0-9A-Za-z ._-]");
+    require(name.to_owned(), fits, &wanted)
 }
 
 /// Whether a character may be in a node's name.
@@ -203,59 +241,45 @@ pub(crate) fn is_name_char(c: char) -> bool {
 pub(crate) const NAME_LEN_MAX: usize = 64;
 
 /// Reads a multiaddr that ends in a peer id, and keeps it as text.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn relay(text: &str) -> Result<String, String> {
+pub(crate) fn relay(text: &str) -> Parsed<String> {
     let text = multiaddr(text)?;
     let named = (text.parse::<Multiaddr>().ok())
         .and_then(|address| address.iter().last().map(|part| part.tag() == "p2p"));
-    match named {
-        Some(true) => Ok(text),
-        _ => {
-            Err("a multiaddr that ends in the peer id of the relay, \"…/p2p/12D3Koo…\"".to_owned())
-        }
-    }
+    let wanted = "a multiaddr that ends in the peer id of the relay, \"…/p2p/12D3Koo…\"";
+    require(text, named == Some(true), wanted)
 }
 
 /// Reads the URL of a server that speaks HTTP.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn server_url(text: &str) -> Result<String, String> {
+pub(crate) fn server_url(text: &str) -> Parsed<String> {
     let text = text.trim();
-    let url = Url::parse(text).ok();
-    let good = url.filter(|url| {
-        matches!(url.scheme(), "http" | "https")
-            && url.has_host()
-            && url.username().is_empty()
-            && url.password().is_none()
-    });
-    match good {
-        Some(_) => Ok(text.trim_end_matches('/').to_owned()),
-        None => Err("the URL of a server, \"https://s3.example.org\"".to_owned()),
-    }
+    let fits = Url::parse(text).is_ok_and(|url| is_http(&url) && !has_credentials(&url));
+    let wanted = "the URL of a server, \"https://s3.example.org\"";
+    require(text.trim_end_matches('/').to_owned(), fits, wanted)
+}
+
+fn is_http(url: &Url) -> bool {
+    matches!(url.scheme(), "http" | "https") && url.has_host()
+}
+
+fn has_credentials(url: &Url) -> bool {
+    !url.username().is_empty() || url.password().is_some()
 }
 
 /// Reads the URL of a span collector. Spans are sent without TLS.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn collector_url(text: &str) -> Result<String, String> {
+pub(crate) fn collector_url(text: &str) -> Parsed<String> {
     let url = server_url(text).ok();
     let url = url.filter(|url| url.starts_with("http://"));
     url.ok_or_else(|| "a URL without TLS, \"http://127.0.0.1:4318\"".to_owned())
 }
 
 /// Reads the URL by which others reach this node; it ends with a `/`.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn public_url(text: &str) -> Result<Url, String> {
+pub(crate) fn public_url(text: &str) -> Parsed<Url> {
     let text = server_url(text).map_err(|_| "a URL, \"https://cache.example.org\"".to_owned())?;
     Url::parse(&format!("{text}/")).map_err(|error| error.to_string())
 }
 
 /// Reads an identity provider's URL, without adding a trailing `/`.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn issuer(text: &str) -> Result<String, String> {
+pub(crate) fn issuer(text: &str) -> Parsed<String> {
     let text = text.trim();
     let url = Url::parse(text).ok().filter(Url::has_host);
     let is_here = |url: &Url| match url.host() {
@@ -271,9 +295,7 @@ pub(crate) fn issuer(text: &str) -> Result<String, String> {
 }
 
 /// Reads a required claim, `name=pattern`.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn claim(text: &str) -> Result<(String, String), String> {
+pub(crate) fn claim(text: &str) -> Parsed<(String, String)> {
     let parts = text.split_once('=');
     let parts = parts.filter(|(name, pattern)| !name.trim().is_empty() && !pattern.is_empty());
     let (name, pattern) = parts.ok_or_else(|| "\"name=pattern\"".to_owned())?;
@@ -281,15 +303,10 @@ pub(crate) fn claim(text: &str) -> Result<(String, String), String> {
 }
 
 /// Reads the URL of a binary cache, adding a trailing `/` so names can be joined to it.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn upstream_url(text: &str) -> Result<Url, String> {
+pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
     let wanted = "the URL of a binary cache, \"https://cache.nixos.org\"";
-    let mut url = Url::parse(text.trim()).map_err(|_| wanted.to_owned())?;
-    if !matches!(url.scheme(), "http" | "https") || !url.has_host() {
-        return Err(wanted.to_owned());
-    }
-    if !url.username().is_empty() || url.password().is_some() {
+    let mut url = Url::parse(text.trim()).ok().filter(is_http).ok_or(wanted)?;
+    if has_credentials(&url) {
         return Err(format!("{wanted}: credentials are not sent to upstreams"));
     }
     if url.query().is_some() || url.fragment().is_some() {
@@ -302,25 +319,19 @@ pub(crate) fn upstream_url(text: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-/// Reads a public key.
-///
-/// **Errors**: a phrase describing the expected format.
-pub(crate) fn public_key(text: &str) -> Result<PublicKey, String> {
+pub(crate) fn public_key(text: &str) -> Parsed<PublicKey> {
     let wanted = |error| format!("a key, \"name:base64\" ({error})");
     text.trim().parse().map_err(wanted)
 }
 
 /// Splits `text` into number and unit and multiplies; `None` for anything else and on overflow.
 fn with_unit(text: &str, factor: impl Fn(&str) -> Option<u64>) -> Option<u64> {
-    let text = text.trim();
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    number
-        .parse::<u64>()
-        .ok()?
-        .checked_mul(factor(unit.trim_start())?)
+    let (number, unit) = split_digits(text.trim());
+    factor(unit.trim_start())?.checked_mul(number.parse().ok()?)
+}
+
+fn split_digits(text: &str) -> (&str, &str) {
+    text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }
 
 /// Decimal places allowed in a size.
@@ -358,11 +369,8 @@ mod tests {
             ("18446744073709551615d", None),
         ];
         for (text, millis) in rows {
-            assert_eq!(
-                duration(text).ok(),
-                millis.map(Duration::from_millis),
-                "{text}"
-            );
+            let wanted = millis.map(Duration::from_millis);
+            assert_eq!(duration(text).ok(), wanted, "{text}");
         }
     }
 
@@ -398,8 +406,8 @@ mod tests {
 
     #[test]
     fn boolean_words_are_not_socket_paths() {
-        let at = |path: &str| Ok(Some(PathBuf::from(path)));
-        assert_eq!(socket("off", None), Ok(None));
+        let at = |path: &str| Ok(UnixSocket::At(path.into()));
+        assert_eq!(socket("off", None), Ok(UnixSocket::Off));
         assert_eq!(socket("/run/node.sock", None), at("/run/node.sock"));
         assert_eq!(socket("~/s", Some(Path::new("/home/a"))), at("/home/a/s"));
         for text in ["", "true", "False", "OFF", "none", "$XDG_RUNTIME_DIR/s"] {

@@ -1,0 +1,189 @@
+//! Unchecked settings with their origins, and the checks that turn them into values.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::config::value::{self, Parsed};
+use crate::config::{ConfigError, Origin, UnixSocket};
+
+pub(super) const ENV_PREFIX: &str = "ATTIC_NODE_";
+
+pub(super) struct Key {
+    /// Empty for keys above the first section.
+    pub(super) section: &'static str,
+    pub(super) field: &'static str,
+    pub(super) default: Preset,
+    pub(super) doc: &'static str,
+}
+
+/// The default of a key.
+#[derive(Clone, Copy)]
+pub(super) enum Preset {
+    Text(&'static str),
+    EmptyList,
+    ListOf(&'static str),
+    /// No value; holds an example.
+    Unset(&'static str),
+}
+
+impl Key {
+    pub(super) fn name(&self) -> String {
+        self.field.replace('_', "-")
+    }
+
+    pub(super) fn full_name(&self) -> String {
+        full_name(self.section, &self.name())
+    }
+
+    /// As in `ATTIC_NODE_HTTP_LISTEN`.
+    pub(super) fn env_name(&self) -> String {
+        let name = self.full_name().replace(['.', '-'], "_");
+        format!("{ENV_PREFIX}{}", name.to_ascii_uppercase())
+    }
+}
+
+pub(super) fn full_name(section: &str, name: &str) -> String {
+    match section {
+        "" => name.to_owned(),
+        _ => format!("{section}.{name}"),
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Setting {
+    Text(String),
+    List(Vec<String>),
+}
+
+pub(super) fn toml_value(text: &str) -> String {
+    match text.parse::<u32>() {
+        Ok(number) => number.to_string(),
+        Err(_) => toml::Value::String(text.to_owned()).to_string(),
+    }
+}
+
+pub(super) fn toml_list(items: &[String]) -> String {
+    let items: Vec<_> = items.iter().map(|item| toml_value(item)).collect();
+    format!("[{}]", items.join(", "))
+}
+
+/// The settings of all single sections, or of one `[[table]]`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Table {
+    /// By the key's full name.
+    pub(super) set: BTreeMap<String, (Setting, Origin)>,
+    /// The first line of a `[[table]]`.
+    pub(super) origin: Origin,
+    /// The expansion of `~`.
+    pub(super) home: Option<PathBuf>,
+}
+
+impl Table {
+    pub(super) fn entry(&self, section: &str, field: &str, default: Preset) -> Entry<'_> {
+        let name = full_name(section, &field.replace('_', "-"));
+        let text = match (self.set.get(&name), default) {
+            (Some((Setting::Text(text), _)), _) => Some(text.clone()),
+            // The parser of a single value refuses a list in this form.
+            (Some((Setting::List(items), _)), _) => Some(toml_list(items)),
+            (None, Preset::Text(text) | Preset::ListOf(text)) => Some(text.to_owned()),
+            (None, Preset::EmptyList | Preset::Unset(_)) => None,
+        };
+        Entry {
+            table: self,
+            name,
+            text,
+        }
+    }
+
+    pub(super) fn bad_value(&self, name: &str, value: &str, wanted: &str) -> ConfigError {
+        let origin = self.set.get(name).map(|(_, origin)| origin);
+        origin.unwrap_or(&self.origin).refuse(name, value, wanted)
+    }
+
+    pub(super) fn missing(&self, name: &str, wanted: &str) -> ConfigError {
+        self.origin.refuse(name, "unset", wanted)
+    }
+}
+
+/// One key of a table.
+pub(super) struct Entry<'a> {
+    table: &'a Table,
+    name: String,
+    /// As set, or the default.
+    text: Option<String>,
+}
+
+type Checked<T> = Result<T, ConfigError>;
+type Parser<T> = fn(&str) -> Parsed<T>;
+
+impl Entry<'_> {
+    fn check<T>(&self, text: &str, parse: &dyn Fn(&str) -> Parsed<T>) -> Checked<T> {
+        parse(text).map_err(|wanted| self.table.bad_value(&self.name, text, &wanted))
+    }
+
+    pub(super) fn one<T>(&self, parse: impl Fn(&str) -> Parsed<T>) -> Checked<T> {
+        self.check(self.text.as_deref().unwrap_or_default(), &parse)
+    }
+
+    pub(super) fn optional<T>(&self, parse: impl Fn(&str) -> Parsed<T>) -> Checked<Option<T>> {
+        self.text.is_some().then(|| self.one(parse)).transpose()
+    }
+
+    pub(super) fn required<T>(&self, parse: Parser<T>, wanted: &str) -> Checked<T> {
+        let value = self.optional(parse)?;
+        value.ok_or_else(|| self.table.missing(&self.name, wanted))
+    }
+
+    pub(super) fn list<T>(&self, parse: impl Fn(&str) -> Parsed<T>) -> Checked<Vec<T>> {
+        let items = match self.table.set.get(&self.name) {
+            Some((Setting::List(items), _)) => items,
+            _ => self.text.as_slice(),
+        };
+        items.iter().map(|item| self.check(item, &parse)).collect()
+    }
+
+    pub(super) fn nonempty<T>(&self, parse: Parser<T>, wanted: &str) -> Checked<Vec<T>> {
+        let items = Some(self.list(parse)?).filter(|items| !items.is_empty());
+        items.ok_or_else(|| self.table.missing(&self.name, wanted))
+    }
+
+    pub(super) fn count(&self, min: usize, max: usize) -> Checked<usize> {
+        self.one(|text| value::count(text, min, max))
+    }
+
+    pub(super) fn size(&self, min: u64, max: u64) -> Checked<u64> {
+        self.one(|text| match value::size(text)? {
+            size if (min..=max).contains(&size) => Ok(size),
+            _ => Err(format!("a size from {min} to {max} bytes")),
+        })
+    }
+
+    pub(super) fn path(&self) -> Checked<PathBuf> {
+        self.one(|text| value::path(text, self.home()))
+    }
+
+    pub(super) fn optional_path(&self) -> Checked<Option<PathBuf>> {
+        self.optional(|text| value::path(text, self.home()))
+    }
+
+    pub(super) fn paths(&self) -> Checked<Vec<PathBuf>> {
+        self.list(|text| value::path(text, self.home()))
+    }
+
+    pub(super) fn data_dir(&self) -> Checked<Option<PathBuf>> {
+        self.optional(|text| {
+            let dir = std::path::absolute(value::path(text, self.home())?).or(Err("a path"))?;
+            dir.parent().ok_or("a folder of its own")?;
+            Ok(dir)
+        })
+    }
+
+    pub(super) fn unix_socket(&self) -> Checked<UnixSocket> {
+        let socket = self.optional(|text| value::socket(text, self.home()))?;
+        Ok(socket.unwrap_or(UnixSocket::InDataDir))
+    }
+
+    fn home(&self) -> Option<&Path> {
+        self.table.home.as_deref()
+    }
+}
