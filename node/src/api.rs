@@ -466,16 +466,13 @@ pub struct CacheUsage {
 
 /// Runs a garbage collection now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct GcRequest {
     /// Count and change nothing.
-    #[serde(default)]
     pub dry_run: bool,
     /// Rewrite every pack that holds garbage, not only those that are worth it.
-    #[serde(default)]
     pub full: bool,
     /// See [`CollectRequest::force`](bucket::CollectRequest::force).
-    #[serde(default)]
     pub force: bool,
 }
 
@@ -605,10 +602,9 @@ pub struct HeldBack {
 
 /// Re-hashes all stored data. Responds when finished.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct VerifyRequest {
     /// Drop damaged records, refetch their data from the cluster, and report repairs.
-    #[serde(default)]
     pub repair: bool,
 }
 
@@ -660,11 +656,11 @@ pub struct PushPlan {
     pub session: Option<String>,
     /// Verify the stored copies first and report corrupt paths as missing. Takes as long as hashing
     /// their NARs.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub recheck: bool,
     /// The client will upload nothing. Otherwise a plan counts as a push of the paths already
     /// cached, and the node announces them to its cluster.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
 }
 
@@ -743,7 +739,7 @@ pub struct SessionGrant {
     /// Key of the possession proofs: 64 hexadecimal digits.
     pub challenge: String,
     /// Whether `missing` takes [`wire::ChunkProof`]s instead of ids. True except for the admin.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub prove_chunks: bool,
 }
 
@@ -770,7 +766,7 @@ pub struct CommitPath {
     /// Path metadata, with the signatures from the client's Nix.
     pub info: PathInfo,
     /// How many chunk ids at the beginning of its NAR were sent ahead with `list`.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub listed: u32,
     /// How many of the chunk ids that follow belong to it, after the listed ones, in NAR order.
     pub chunks: u32,
@@ -808,7 +804,7 @@ pub enum CommitOutcome {
         /// Frame bytes this session uploaded for it; 0 when everything was there before.
         new_bytes: u64,
         /// Whether the path has too many references to announce, so only this node serves it.
-        #[serde(default, skip_serializing_if = "is_false")]
+        #[serde(default, skip_serializing_if = "is_default")]
         untold: bool,
     },
     /// The store lacks chunks: send these and commit again.
@@ -858,10 +854,6 @@ fn yes() -> bool {
     true
 }
 
-fn is_zero(number: &u32) -> bool {
-    *number == 0
-}
-
-fn is_false(flag: &bool) -> bool {
-    !flag
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

@@ -19,7 +19,6 @@ pub(crate) mod pushers;
 pub(crate) mod token;
 
 /// Authenticates callers.
-#[derive(Debug)]
 pub(crate) struct Doorkeeper {
     pub(crate) admin: AdminToken,
     pub(crate) keys: TokenKeys,
@@ -28,10 +27,7 @@ pub(crate) struct Doorkeeper {
 /// The node's admin token, kept as a digest.
 ///
 /// **Shape** of its file: 64 lower-case hexadecimal digits and a newline.
-#[derive(Clone)]
-pub(crate) struct AdminToken {
-    digest: blake3::Hash,
-}
+pub(crate) struct AdminToken(blake3::Hash);
 
 /// The sender of a request, by its credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,8 +49,10 @@ impl Doorkeeper {
         let Some(value) = authorization else {
             return Caller::Anonymous;
         };
-        let presented = bearer(value).or_else(|| basic_password(value));
-        self.know(&presented.unwrap_or_default())
+        match scheme(value, b"bearer") {
+            Some(token) => self.know(token),
+            None => self.know(&basic_password(value).unwrap_or_default()),
+        }
     }
 
     /// Identifies the caller presenting `token`.
@@ -100,30 +98,24 @@ impl AdminToken {
     }
 
     fn new(token: &str) -> AdminToken {
-        AdminToken {
-            digest: blake3::hash(token.as_bytes()),
-        }
+        AdminToken(blake3::hash(token.as_bytes()))
     }
 
     /// Whether `token` is the admin token, compared in constant time.
     fn is(&self, token: &[u8]) -> bool {
-        blake3::hash(token) == self.digest
+        blake3::hash(token) == self.0
     }
 }
 
 impl Debug for AdminToken {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.debug_struct("AdminToken").finish_non_exhaustive()
+        f.write_str("AdminToken")
     }
 }
 
 /// Whether `text` can be sent in a header.
 fn is_token(text: &str) -> bool {
     !text.is_empty() && !text.contains(char::is_control)
-}
-
-fn bearer(value: &[u8]) -> Option<Vec<u8>> {
-    scheme(value, b"bearer").map(<[u8]>::to_vec)
 }
 
 fn basic_password(value: &[u8]) -> Option<Vec<u8>> {
@@ -135,10 +127,8 @@ fn basic_password(value: &[u8]) -> Option<Vec<u8>> {
 /// The credentials after the scheme `name`, which is matched case-insensitively.
 fn scheme<'a>(value: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (head, rest) = value.split_at_checked(name.len())?;
-    let rest = rest
-        .strip_prefix(b" ")
-        .filter(|_| head.eq_ignore_ascii_case(name))?;
-    Some(rest.trim_ascii())
+    let rest = rest.strip_prefix(b" ")?.trim_ascii();
+    head.eq_ignore_ascii_case(name).then_some(rest)
 }
 
 #[cfg(test)]
@@ -160,7 +150,7 @@ mod tests {
         let text = read_secret(&file).unwrap();
         assert_eq!(text.trim().len(), 64);
         let again = AdminToken::load_or_create(&file).unwrap();
-        assert_eq!(first.digest, again.digest);
+        assert_eq!(first.0, again.0);
         assert!(again.is(text.trim().as_bytes()));
         assert!(!format!("{first:?}").contains(text.trim()));
     }
@@ -199,11 +189,8 @@ mod tests {
             (String::new(), stranger),
         ];
         for (value, caller) in rows {
-            assert_eq!(
-                doorkeeper.authenticate(Some(value.as_bytes())),
-                caller,
-                "{value}"
-            );
+            let found = doorkeeper.authenticate(Some(value.as_bytes()));
+            assert_eq!(found, caller, "{value}");
         }
         assert_eq!(doorkeeper.authenticate(None), Caller::Anonymous);
     }

@@ -30,7 +30,7 @@ pub fn token(bytes: &[u8]) {
     };
     let identity = Identity::from_seed([1; 32]);
     let issued = issue(&identity, "fuzz", &caches, (1, u64::MAX >> 12)).expect("a token");
-    let read = keys.verify(&issued).expect("what we issue we read");
+    let read = keys.verify(&issued).expect("a round trip");
     assert_eq!((read.id, &read.caches), (TokenId::of(&issued), &caches));
     for (pattern, _) in caches.entries() {
         let Ok(cache) = pattern.as_str().parse::<CacheName>() else {
@@ -55,7 +55,7 @@ pub fn preamble(bytes: &[u8]) {
         info,
     };
     let text = narinfo.print(&store_dir);
-    let again = NarInfo::parse(text.as_bytes(), &store_dir).expect("what we print we read");
+    let again = NarInfo::parse(text.as_bytes(), &store_dir).expect("a round trip");
     assert_eq!(
         again.info.fingerprint(&store_dir),
         narinfo.info.fingerprint(&store_dir)
@@ -71,11 +71,9 @@ pub fn api_body(bytes: &[u8]) {
         0 => {
             if let Ok((commit, lists)) = parse_commit(body) {
                 let written = commit_body(&commit, lists.iter().flatten()).expect("short enough");
-                let (again, lists_again) = parse_commit(&written).expect("what we write we read");
-                assert_eq!(
-                    (again.paths.len(), lists_again),
-                    (commit.paths.len(), lists)
-                );
+                let (again, lists_again) = parse_commit(&written).expect("a round trip");
+                assert_eq!(again.paths.len(), commit.paths.len());
+                assert_eq!(lists_again, lists);
             }
         }
         1 => {
@@ -100,6 +98,6 @@ fn json<T: Serialize + DeserializeOwned>(body: &[u8]) {
         return;
     };
     let written = serde_json::to_vec(&read).expect("plain data");
-    let again: T = serde_json::from_slice(&written).expect("what we write we read");
+    let again: T = serde_json::from_slice(&written).expect("a round trip");
     assert_eq!(serde_json::to_vec(&again).expect("plain data"), written);
 }

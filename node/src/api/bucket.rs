@@ -91,13 +91,11 @@ pub struct DurableReply {
 
 /// Deletes unreferenced data from the bucket. Keepers only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct CollectRequest {
     /// Report the outcome without changing anything.
-    #[serde(default)]
     pub dry_run: bool,
     /// Allow deleting more than a fifth of all packs at once.
-    #[serde(default)]
     pub force: bool,
 }
 

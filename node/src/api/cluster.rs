@@ -16,7 +16,7 @@
 //! |---|---|---|
 //! | 400 | `BadTicket` | no ticket, a damaged one, or one of a newer version |
 //! | 403 | `NotIssuer` | this node holds neither the cluster key nor an issuer certificate |
-//! | 403 | `NotAdmitted` | a member answered and refused; the message says why |
+//! | 403 | `NotAdmitted` | a member answered and refused; the message has the reason |
 //! | 403 | `Revoked` | a member answered and refused: this node is out of the cluster for good |
 //! | 404 | `NoCluster` | this node is in no cluster |
 //! | 404 | `NoSuchPeer` | no member of the cluster has this id |
@@ -34,7 +34,7 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
-use crate::api::text;
+use crate::api::{is_default, text};
 
 /// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
 pub use attic_p2p::ids::{ClusterId, NodeId};
@@ -110,8 +110,6 @@ impl Debug for JoinRequest {
 }
 
 /// The cluster a ticket is for, even if the ticket is expired or used up, or the cluster is gone.
-///
-/// **Errors**: a phrase describing why the text is not a ticket.
 pub fn ticket_cluster(text: &str) -> Result<ClusterId, String> {
     let ticket = text.trim().parse::<Ticket>();
     let cluster = ticket.map(|ticket| ticket.genesis().cluster_id());
@@ -137,14 +135,14 @@ pub struct JoinReply {
     /// Empty local caches that a cluster cache replaced.
     pub dropped: Vec<CacheName>,
     /// Whether the node has a new id because its old id was permanently revoked.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub new_identity: bool,
     /// Whether the initial sync timed out, so caches and keys may be missing.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub incomplete: bool,
 }
 
-/// A cache of the cluster, and what Nix needs to use it from here.
+/// A cache of the cluster, and the settings that Nix needs to use it from here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinedCache {
     /// Its name on this node.
@@ -172,10 +170,9 @@ pub struct RenamedCache {
 
 /// Options for leaving the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct LeaveRequest {
     /// Leave even if that deletes the cluster key.
-    #[serde(default)]
     pub delete_cluster_key: bool,
 }
 
@@ -210,7 +207,7 @@ pub struct ClusterView {
     pub revoked: Option<Revoked>,
     /// Whether this node's records are ignored because its log forked: its data directory was
     /// copied, or restored while no peer could report the log's head.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
     /// Whether this node can issue tickets and admit holders of limited-use tickets.
     pub issuer: bool,
@@ -283,11 +280,11 @@ pub struct ClusterStatus {
     pub revoked: Option<Revoked>,
     /// Whether this node's records are ignored because its log forked: its data directory was
     /// copied, or restored while no peer could report the log's head.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
     /// Paths pushed here whose announcement failed because they have too many references. Only this
     /// node serves them.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub untold_paths: u64,
 }
 
@@ -364,10 +361,10 @@ pub struct PeerView {
     #[serde(default)]
     pub strikes: u32,
     /// Whether the peer wrote two logs with one key, so its records are ignored.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub quarantined: bool,
     /// Whether the peer's log exceeds this node's `mesh.log-max`. The excess is ignored.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub log_too_long: bool,
     /// The peer's state.
     #[serde(flatten)]
@@ -445,14 +442,6 @@ impl Display for Role {
 
 /// Most patterns in one list of an [`InviteRequest`].
 pub const PATTERNS_MAX: usize = 16;
-
-fn is_false(value: &bool) -> bool {
-    !value
-}
-
-fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
 
 /// Restores a cluster onto this node from the bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -581,17 +570,12 @@ mod tests {
         let mut request = json!({
             "role": "keeper", "read": ["*"], "write": [], "expires_seconds": 60, "uses": null,
         });
-        assert_eq!(
-            from_value::<InviteRequest>(request.clone()).unwrap().uses,
-            None
-        );
+        let uses = |json: &Value| from_value::<InviteRequest>(json.clone()).map(|it| it.uses);
+        assert_eq!(uses(&request).unwrap(), None);
         request["uses"] = json!(3);
-        assert_eq!(
-            from_value::<InviteRequest>(request.clone()).unwrap().uses,
-            Some(3)
-        );
+        assert_eq!(uses(&request).unwrap(), Some(3));
         request.as_object_mut().unwrap().remove("uses");
-        assert!(from_value::<InviteRequest>(request.clone()).is_err());
+        assert!(uses(&request).is_err());
     }
 
     #[test]

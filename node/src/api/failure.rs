@@ -4,13 +4,12 @@
 
 use std::error::Error;
 use std::fmt::{Display, Formatter, Result as FmtResult};
-use std::io;
-use std::sync::Arc;
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 
 use attic_store::{ImportError, StoreError};
 
 use crate::api::wire::WireError;
-use crate::sys::log::chain;
+use crate::sys::log::{chain, io_causes};
 
 /// A request that did not succeed.
 #[derive(Debug)]
@@ -37,14 +36,12 @@ impl Failure {
     /// A server-side error whose cause is only logged. A full disk gets its own status, whichever
     /// write failed.
     pub(crate) fn internal(cause: impl Error + Send + Sync + 'static) -> Failure {
-        if comes_from_a_full_disk(&cause) {
+        if io_causes(&cause).any(|kind| matches!(kind, StorageFull | QuotaExceeded)) {
             return Failure::no_space(None, cause);
         }
-        let message = "the node failed; its log says why".to_owned();
         Failure {
-            kind: Kind::Internal,
-            message,
             cause: Some(Box::new(cause)),
+            ..Failure::new(Kind::Internal, "the node failed; its log says why")
         }
     }
 
@@ -52,12 +49,10 @@ impl Failure {
         self.kind
     }
 
-    /// The client-visible message.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
 
-    /// Whether there was no space.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(
             self.kind,
@@ -145,9 +140,22 @@ impl From<WireError> for Failure {
     }
 }
 
-/// Client-visible error categories, each with one status and one name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+/// Declares [`Kind`], whose variants are also the names that clients see.
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident,)*) => {
+        /// Client-visible error categories, each with one status.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Kind { $($(#[$doc])* $kind,)* }
+
+        impl Kind {
+            pub(crate) fn name(self) -> &'static str {
+                match self { $(Kind::$kind => stringify!($kind),)* }
+            }
+        }
+    };
+}
+
+kinds! {
     BadRequest,
     Unauthorized,
     /// The token is invalid. Other denials are [`Kind::Forbidden`].
@@ -181,61 +189,4 @@ pub(crate) enum Kind {
     TicketExpired,
     TicketUsedUp,
     NobodyReached,
-}
-
-impl Kind {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Kind::BadRequest => "BadRequest",
-            Kind::Unauthorized => "Unauthorized",
-            Kind::WrongToken => "WrongToken",
-            Kind::Forbidden => "Forbidden",
-            Kind::NoSuchCache => "NoSuchCache",
-            Kind::NotFound => "NotFound",
-            Kind::MethodNotAllowed => "MethodNotAllowed",
-            Kind::Timeout => "Timeout",
-            Kind::Conflict => "Conflict",
-            Kind::CacheAlreadyExists => "CacheAlreadyExists",
-            Kind::LengthRequired => "LengthRequired",
-            Kind::TooLarge => "TooLarge",
-            Kind::Unsupported => "Unsupported",
-            Kind::Misdirected => "Misdirected",
-            Kind::Internal => "Internal",
-            Kind::Busy => "Busy",
-            Kind::DiskFull => "DiskFull",
-            Kind::CapReached => "CapReached",
-            Kind::QuotaReached => "QuotaReached",
-            Kind::NoCluster => "NoCluster",
-            Kind::NoBucket => "NoBucket",
-            Kind::NoSuchPeer => "NoSuchPeer",
-            Kind::InCluster => "InCluster",
-            Kind::HoldsClusterKey => "HoldsClusterKey",
-            Kind::NotIssuer => "NotIssuer",
-            Kind::NotAdmitted => "NotAdmitted",
-            Kind::Revoked => "Revoked",
-            Kind::BadTicket => "BadTicket",
-            Kind::TicketExpired => "TicketExpired",
-            Kind::TicketUsedUp => "TicketUsedUp",
-            Kind::NobodyReached => "NobodyReached",
-        }
-    }
-}
-
-fn comes_from_a_full_disk(error: &(dyn Error + 'static)) -> bool {
-    let is_full = |error: &(dyn Error + 'static)| {
-        let shared = || error.downcast_ref::<Arc<io::Error>>().map(AsRef::as_ref);
-        let io = error.downcast_ref().or_else(shared);
-        matches!(
-            io.map(io::Error::kind),
-            Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-        )
-    };
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if is_full(error) {
-            return true;
-        }
-        next = error.source();
-    }
-    false
 }

@@ -7,6 +7,8 @@ use attic_store::CacheName;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::api::is_default;
+
 /// Rights on one cache. No right implies another.
 ///
 /// **Shape** in a token: `{"r":1,"w":1}`; an absent or 0 flag denies.
@@ -14,50 +16,46 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[serde(default)]
 pub struct Rights {
     /// Read the cache.
-    #[serde(rename = "r", with = "flag", skip_serializing_if = "is_off")]
+    #[serde(rename = "r", with = "flag", skip_serializing_if = "is_default")]
     pub pull: bool,
     /// Add paths.
-    #[serde(rename = "w", with = "flag", skip_serializing_if = "is_off")]
+    #[serde(rename = "w", with = "flag", skip_serializing_if = "is_default")]
     pub push: bool,
     /// Remove paths.
-    #[serde(rename = "d", with = "flag", skip_serializing_if = "is_off")]
+    #[serde(rename = "d", with = "flag", skip_serializing_if = "is_default")]
     pub delete: bool,
     /// Create the cache.
-    #[serde(rename = "cc", with = "flag", skip_serializing_if = "is_off")]
+    #[serde(rename = "cc", with = "flag", skip_serializing_if = "is_default")]
     pub create: bool,
     /// Change settings other than retention.
-    #[serde(rename = "cr", with = "flag", skip_serializing_if = "is_off")]
+    #[serde(rename = "cr", with = "flag", skip_serializing_if = "is_default")]
     pub configure: bool,
     /// Change retention.
-    #[serde(rename = "cq", with = "flag", skip_serializing_if = "is_off")]
+    #[serde(rename = "cq", with = "flag", skip_serializing_if = "is_default")]
     pub configure_retention: bool,
     /// Destroy the cache.
-    #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_off")]
+    #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_default")]
     pub destroy: bool,
 }
 
 impl Rights {
     /// All rights.
-    pub const ALL: Rights = Rights {
-        pull: true,
-        push: true,
-        delete: true,
-        create: true,
-        configure: true,
-        configure_retention: true,
-        destroy: true,
-    };
+    pub const ALL: Rights = Rights::uniform(true);
 
     /// No rights.
-    pub const NONE: Rights = Rights {
-        pull: false,
-        push: false,
-        delete: false,
-        create: false,
-        configure: false,
-        configure_retention: false,
-        destroy: false,
-    };
+    pub const NONE: Rights = Rights::uniform(false);
+
+    const fn uniform(granted: bool) -> Rights {
+        Rights {
+            pull: granted,
+            push: granted,
+            delete: granted,
+            create: granted,
+            configure: granted,
+            configure_retention: granted,
+            destroy: granted,
+        }
+    }
 
     /// Whether any right is granted.
     pub fn is_any(self) -> bool {
@@ -124,7 +122,7 @@ impl CacheRights {
     /// The rights on `cache`.
     pub fn of(&self, cache: &CacheName) -> Rights {
         let mut entries = self.0.iter();
-        let exact = { &mut entries }.find(|(pattern, _)| pattern.as_str() == cache.as_str());
+        let exact = entries.find(|(pattern, _)| pattern.as_str() == cache.as_str());
         let fitting = || self.0.iter().find(|(pattern, _)| pattern.matches(cache));
         let entry = exact.or_else(fitting);
         entry.map_or(Rights::default(), |(_, rights)| *rights)
@@ -169,11 +167,6 @@ impl<'de> Visitor<'de> for Entries {
     }
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "required by serde")]
-fn is_off(flag: &bool) -> bool {
-    !flag
-}
-
 /// A boolean as attic writes it: 1 or 0.
 mod flag {
     use serde::{Deserialize, Deserializer, Serializer};
@@ -189,10 +182,8 @@ mod flag {
         serializer.serialize_u8(u8::from(*flag))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<bool, D::Error> {
-        Ok(match Written::deserialize(deserializer)? {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+        Ok(match Written::deserialize(from)? {
             // Only 1 grants the right.
             Written::Number(number) => number == 1,
             Written::Truth(flag) => flag,

@@ -2,7 +2,7 @@
 //!
 //! | request | body | answer |
 //! |---|---|---|
-//! | `missing` | chunk ids, 32 bytes each, or [`ChunkProof`]s, as the session's grant says; at most [`IDS_MAX`] | bitmap, bit *i* of byte *i/8* (least significant first) is 1 when chunk *i* must be sent |
+//! | `missing` | chunk ids, 32 bytes each, or [`ChunkProof`]s, as the session's grant requires; at most [`IDS_MAX`] | bitmap, bit *i* of byte *i/8* (least significant first) is 1 when chunk *i* must be sent |
 //! | `chunks` | records, each a [`ChunkHeader`] and its frame | JSON |
 //! | `commit` | `u32` LE length of the JSON, [`CommitRequest`] as JSON, then the chunk ids of all paths one after the other | JSON |
 
@@ -52,21 +52,17 @@ impl ChunkHeader {
         id.copy_from_slice(&bytes[..ID_LEN]);
         ChunkHeader {
             id: ChunkId::from_bytes(id),
-            raw_len: u32_le([bytes[32], bytes[33], bytes[34], bytes[35]]),
-            frame_len: u32_le([bytes[36], bytes[37], bytes[38], bytes[39]]),
+            raw_len: u32::from_le_bytes([bytes[32], bytes[33], bytes[34], bytes[35]]),
+            frame_len: u32::from_le_bytes([bytes[36], bytes[37], bytes[38], bytes[39]]),
         }
     }
 
     /// Splits the next record off a `chunks` body that is wholly in memory.
-    ///
-    /// **Errors**: [`WireError::Truncated`] when the body ends inside it.
     pub fn split(body: &[u8]) -> Result<(ChunkHeader, &[u8], &[u8]), WireError> {
         let (head, rest) = body.split_first_chunk().ok_or(WireError::Truncated)?;
         let header = ChunkHeader::from_bytes(head);
-        let frame_len = usize::try_from(header.frame_len).map_err(|_| WireError::Truncated)?;
-        let (frame, rest) = rest
-            .split_at_checked(frame_len)
-            .ok_or(WireError::Truncated)?;
+        let split = rest.split_at_checked(header.frame_len as usize);
+        let (frame, rest) = split.ok_or(WireError::Truncated)?;
         Ok((header, frame, rest))
     }
 }
@@ -77,8 +73,6 @@ pub fn ids_body<'a>(ids: impl IntoIterator<Item = &'a ChunkId>) -> Vec<u8> {
 }
 
 /// Reads the body of a `missing` request, or the tail of a commit.
-///
-/// **Errors**: [`WireError::IdsLength`] when it is not a whole number of ids.
 pub fn parse_ids(body: &[u8]) -> Result<Vec<ChunkId>, WireError> {
     let (ids, rest) = body.as_chunks::<ID_LEN>();
     if !rest.is_empty() {
@@ -119,8 +113,6 @@ pub fn proofs_body(proofs: &[ChunkProof]) -> Vec<u8> {
 }
 
 /// Reads the body of a `missing` request with proofs.
-///
-/// **Errors**: [`WireError::ProofsLength`] when it is not a whole number of them.
 pub fn parse_proofs(body: &[u8]) -> Result<Vec<ChunkProof>, WireError> {
     let (halves, rest) = body.as_chunks::<ID_LEN>();
     let (proofs, odd) = halves.as_chunks::<2>();
@@ -136,23 +128,15 @@ pub fn parse_proofs(body: &[u8]) -> Result<Vec<ChunkProof>, WireError> {
 
 /// The answer to a `missing` request: bit *i* is `missing[i]`.
 pub fn bitmap(missing: &[bool]) -> Vec<u8> {
-    let byte = |bits: &[bool]| {
-        bits.iter()
-            .enumerate()
-            .fold(0, |byte, (bit, &set)| byte | (u8::from(set) << bit))
-    };
+    let push = |byte: u8, bit: &bool| byte << 1 | u8::from(*bit);
+    let byte = |bits: &[bool]| bits.iter().rfold(0, push);
     missing.chunks(8).map(byte).collect()
 }
 
 /// Reads the answer to a `missing` request about `count` chunks.
-///
-/// **Errors**: [`WireError::BitmapLength`] when it is not ⌈count/8⌉ bytes.
 pub fn parse_bitmap(bytes: &[u8], count: usize) -> Result<Vec<bool>, WireError> {
     if bytes.len() != count.div_ceil(8) {
-        return Err(WireError::BitmapLength {
-            len: bytes.len(),
-            count,
-        });
+        return Err(WireError::BitmapLength(bytes.len(), count));
     }
     Ok((0..count)
         .map(|i| bytes[i / 8] >> (i % 8) & 1 == 1)
@@ -160,22 +144,16 @@ pub fn parse_bitmap(bytes: &[u8], count: usize) -> Result<Vec<bool>, WireError> 
 }
 
 /// The body of a commit. `ids` are those of all paths, in order.
-///
-/// **Errors**: [`WireError::CommitHead`] when the JSON is longer than [`COMMIT_JSON_MAX`].
 pub fn commit_body<'a>(
     request: &CommitRequest,
     ids: impl IntoIterator<Item = &'a ChunkId>,
 ) -> Result<Vec<u8>, WireError> {
     let json = serde_json::to_vec(request)?;
-    let len = u32::try_from(json.len())
-        .ok()
-        .filter(|_| json.len() <= COMMIT_JSON_MAX);
-    let len = len.ok_or(WireError::CommitHead(json.len()))?;
-    let mut body = Vec::with_capacity(4 + json.len());
-    body.extend_from_slice(&len.to_le_bytes());
-    body.extend_from_slice(&json);
-    body.extend(ids.into_iter().flat_map(|id| *id.as_bytes()));
-    Ok(body)
+    if json.len() > COMMIT_JSON_MAX {
+        return Err(WireError::CommitHead(json.len()));
+    }
+    let len = (json.len() as u32).to_le_bytes();
+    Ok([&len[..], &json, &ids_body(ids)].concat())
 }
 
 /// Reads the body of a commit: the request and each path's chunk ids.
@@ -183,31 +161,23 @@ pub fn commit_body<'a>(
 /// **Errors**: any [`WireError`]; the number of ids must match the paths' counts.
 pub fn parse_commit(body: &[u8]) -> Result<(CommitRequest, Vec<Vec<ChunkId>>), WireError> {
     let (len, rest) = body.split_first_chunk().ok_or(WireError::Truncated)?;
-    let len = usize::try_from(u32_le(*len)).unwrap_or(usize::MAX);
+    let len = usize::try_from(u32::from_le_bytes(*len)).unwrap_or(usize::MAX);
     if len > COMMIT_JSON_MAX {
         return Err(WireError::CommitHead(len));
     }
     let (json, ids) = rest.split_at_checked(len).ok_or(WireError::Truncated)?;
     let request: CommitRequest = serde_json::from_slice(json)?;
     let ids = parse_ids(ids)?;
-    let lists = deal(&request, &ids)?;
-    Ok((request, lists))
-}
-
-/// Splits the concatenated ids among the paths of `request`.
-fn deal(request: &CommitRequest, ids: &[ChunkId]) -> Result<Vec<Vec<ChunkId>>, WireError> {
-    let mut rest = ids;
+    let mut rest = &ids[..];
     let mut lists = Vec::with_capacity(request.paths.len().min(ids.len() + 1));
     for path in &request.paths {
-        let count = usize::try_from(path.chunks).unwrap_or(usize::MAX);
-        let (list, after) = rest.split_at_checked(count).ok_or(WireError::Truncated)?;
-        lists.push(list.to_vec());
-        rest = after;
+        let list = rest.split_off(..path.chunks as usize);
+        lists.push(list.ok_or(WireError::Truncated)?.to_vec());
     }
     if !rest.is_empty() {
         return Err(WireError::Surplus(rest.len()));
     }
-    Ok(lists)
+    Ok((request, lists))
 }
 
 /// Proof that a client holds the bytes of chunks it did not upload.
@@ -235,11 +205,8 @@ impl Possession {
 
     /// Whether `proof` matches, compared in constant time.
     pub fn matches(&self, proof: &str) -> bool {
-        let mut bytes = [0; 32];
-        let decoded = (proof.len() == 64)
-            .then(|| HEXLOWER.decode_mut(proof.as_bytes(), &mut bytes).ok())
-            .flatten();
-        decoded.is_some() && self.0.finalize() == bytes
+        let decoded = HEXLOWER.decode(proof.as_bytes());
+        decoded.is_ok_and(|bytes| self.0.finalize() == bytes[..])
     }
 }
 
@@ -259,23 +226,14 @@ pub enum WireError {
     #[error("{0} bytes are not a whole number of chunk proofs")]
     ProofsLength(usize),
     /// The bitmap's length does not match the request.
-    #[error("bitmap of {len} bytes for {count} chunks")]
-    BitmapLength {
-        /// Its length.
-        len: usize,
-        /// Chunks asked about.
-        count: usize,
-    },
+    #[error("bitmap of {0} bytes for {1} chunks")]
+    BitmapLength(usize, usize),
     /// The JSON head of a commit is too long.
     #[error("commit head of {0} bytes")]
     CommitHead(usize),
     /// The JSON head of a commit cannot be read.
     #[error("commit head")]
     Json(#[from] serde_json::Error),
-}
-
-fn u32_le(bytes: [u8; 4]) -> u32 {
-    u32::from_le_bytes(bytes)
 }
 
 #[cfg(test)]
@@ -336,18 +294,12 @@ mod tests {
         assert_eq!(parse_commit(&whole).unwrap().0, request);
         let surplus = commit_body(&request, [&ChunkId::of(b"x")]).unwrap();
         assert!(matches!(parse_commit(&surplus), Err(WireError::Surplus(1))));
-        assert!(matches!(
-            parse_commit(&whole[..whole.len() - 1]),
-            Err(WireError::Truncated)
-        ));
-        assert!(matches!(
-            parse_commit(&surplus[..whole.len() + 31]),
-            Err(WireError::IdsLength(31))
-        ));
-        assert!(matches!(
-            parse_commit(&[255; 8]),
-            Err(WireError::CommitHead(_))
-        ));
+        let error = |body: &[u8]| parse_commit(body).unwrap_err();
+        let len = whole.len();
+        assert!(matches!(error(&whole[..len - 1]), WireError::Truncated));
+        let cut = error(&surplus[..len + 31]);
+        assert!(matches!(cut, WireError::IdsLength(31)));
+        assert!(matches!(error(&[255; 8]), WireError::CommitHead(_)));
     }
 
     #[test]

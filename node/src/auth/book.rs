@@ -7,7 +7,7 @@
 //! **Shape** of the file: one JSON object. It holds token metadata, never a token's text.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
@@ -40,8 +40,6 @@ struct Pages {
 impl TokenBook {
     /// Reads the book in `file`, which may be missing. If it is damaged, every token is treated as
     /// revoked.
-    ///
-    /// **Errors**: I/O errors.
     pub(crate) fn open(file: PathBuf) -> Result<TokenBook, BookError> {
         let read = match read_list(&file) {
             Ok(text) => serde_json::from_str(&text).map_err(|error| error.to_string()),
@@ -49,18 +47,15 @@ impl TokenBook {
             Err(error) if error.is_damage() => Err(error.to_string()),
             Err(error) => return Err(error.into()),
         };
-        let (pages, damage) = match read {
-            Ok(pages) => (pages, None),
-            Err(damage) => {
-                let error = damaged(&file, &damage);
-                tracing::error!(%error, "refusing all tokens except the admin token");
-                (Pages::default(), Some(damage))
-            }
-        };
+        let damage = read.as_ref().err().cloned();
+        if let Some(damage) = damage.clone() {
+            let error = BookError::Damaged(file.clone(), damage);
+            tracing::error!(%error, "refusing all tokens except the admin token");
+        }
         Ok(TokenBook {
             file,
             damage,
-            pages: RwLock::new(Arc::new(pages)),
+            pages: RwLock::new(Arc::new(read.unwrap_or_default())),
             writer: Mutex::default(),
         })
     }
@@ -82,12 +77,16 @@ impl TokenBook {
     /// Revokes one token, or all tokens issued to a subject up to `now`.
     ///
     /// **Errors**: the book cannot be written, or is full; nothing is revoked then.
-    pub(crate) fn revoke(&self, what: &TokenRevoke, now: u64) -> Result<(), BookError> {
+    pub(crate) fn revoke(&self, target: &TokenRevoke, now: u64) -> Result<(), BookError> {
         self.change(|pages| {
             if pages.revoked.len() >= REVOKED_MAX {
                 return Err(BookError::Full(REVOKED_MAX));
             }
-            pages.revoked.insert(mark_of(what), now);
+            let mark = match target {
+                TokenRevoke::Id(id) => *id,
+                TokenRevoke::Subject(subject) => mark_of_subject(subject),
+            };
+            pages.revoked.insert(mark, now);
             Ok(())
         })
     }
@@ -120,12 +119,7 @@ impl TokenBook {
 
     /// All local revocations.
     pub(crate) fn revoked(&self) -> Vec<(TokenId, u64)> {
-        let pages = self.pages();
-        pages
-            .revoked
-            .iter()
-            .map(|(mark, at)| (*mark, *at))
-            .collect()
+        self.pages().revoked.clone().into_iter().collect()
     }
 
     fn change(
@@ -133,7 +127,7 @@ impl TokenBook {
         change: impl FnOnce(&mut Pages) -> Result<(), BookError>,
     ) -> Result<(), BookError> {
         if let Some(damage) = &self.damage {
-            return Err(damaged(&self.file, damage));
+            return Err(BookError::Damaged(self.file.clone(), damage.clone()));
         }
         let _writing = self.writer.lock();
         let mut changed = Pages::clone(&self.pages());
@@ -162,25 +156,10 @@ pub(crate) fn counts_for(token: &Token, mark: TokenId, at: u64) -> bool {
     mark == token.id || token.issued_at.is_none_or(|issued_at| issued_at <= at)
 }
 
-/// The id of a revocation's target, in the book and in logs.
-fn mark_of(what: &TokenRevoke) -> TokenId {
-    match what {
-        TokenRevoke::Id(id) => *id,
-        TokenRevoke::Subject(subject) => mark_of_subject(subject),
-    }
-}
-
 /// The id under which a subject is revoked.
 pub(crate) fn mark_of_subject(subject: &str) -> TokenId {
     let hash = blake3::derive_key("attic-node subject of tokens 1", subject.as_bytes());
     TokenId::from_bytes(*hash.first_chunk().expect("16 of 32 bytes"))
-}
-
-fn damaged(file: &Path, damage: &str) -> BookError {
-    BookError::Damaged {
-        path: file.to_owned(),
-        damage: damage.to_owned(),
-    }
 }
 
 /// An error from the token book.
@@ -189,18 +168,13 @@ pub enum BookError {
     /// The file cannot be used.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The file is damaged.
+    /// The file is damaged, with the cause.
     #[error(
-        "token revocation list {} is damaged ({damage}): restore it from a backup, or delete it \
+        "token revocation list {} is damaged ({}): restore it from a backup, or delete it \
          to drop its revocations, then restart the node",
-        path.display()
+        .0.display(), .1
     )]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// Why it cannot be read.
-        damage: String,
-    },
+    Damaged(PathBuf, String),
     /// The entry limit is reached.
     #[error("the token book already has {0} entries")]
     Full(usize),
@@ -252,10 +226,7 @@ mod tests {
             issued_at: None,
             ..token("e", "ci", 0)
         };
-        assert!(
-            book.has_revoked(&undated),
-            "nobody knows when it was issued"
-        );
+        assert!(book.has_revoked(&undated), "its issue time is unknown");
     }
 
     /// Issuing and revoking block on the disk, which must not delay token checks.
@@ -264,11 +235,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let book = Arc::new(TokenBook::open(dir.path().join("tokens.json")).unwrap());
         let asked = Arc::clone(&book);
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let mut answer = None;
         let change = book.change(|_| {
-            thread::spawn(move || tell.send(asked.has_revoked(&token("a", "ci", 5))));
-            answer = told.recv_timeout(Duration::from_secs(10)).ok();
+            thread::spawn(move || sender.send(asked.has_revoked(&token("a", "ci", 5))));
+            answer = receiver.recv_timeout(Duration::from_secs(10)).ok();
             Ok(())
         });
         change.unwrap();
@@ -285,10 +256,10 @@ mod tests {
             let book = TokenBook::open(file.clone()).unwrap();
             assert!(book.has_revoked(&token("a", "ci", 5)));
             let revoked = book.revoke(&TokenRevoke::Subject("ci".to_owned()), 10);
-            let said = revoked.unwrap_err().to_string();
+            let error = revoked.unwrap_err().to_string();
             assert!(
-                said.contains("tokens.json") && said.contains("delete"),
-                "{said}"
+                error.contains("tokens.json") && error.contains("delete"),
+                "{error}"
             );
             assert_eq!(std::fs::read(&file).unwrap(), damaged);
         }

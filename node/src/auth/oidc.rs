@@ -22,7 +22,7 @@ use crate::api::rights::CacheRights;
 use crate::auth::token::{TokenError, issuer_of, reason_of, times_validated};
 use crate::config::OidcConfig;
 use crate::sys::http_client::{Client, FetchError};
-use crate::sys::task::joined;
+use crate::sys::task::blocking;
 
 /// The identity providers that are configured.
 pub(crate) struct Providers {
@@ -99,9 +99,8 @@ impl Providers {
     }
 
     async fn client(&self) -> &Client {
-        let make = || Client::new(PATIENCE, PATIENCE);
-        let made = async || joined(tokio::task::spawn_blocking(make).await);
-        self.client.get_or_init(made).await
+        let make = || blocking(|| Client::new(PATIENCE, PATIENCE));
+        self.client.get_or_init(make).await
     }
 }
 
@@ -157,16 +156,11 @@ impl Provider {
             jwks_uri: String,
         }
         let issuer = &self.config.issuer;
-        let url = format!(
-            "{}/.well-known/openid-configuration",
-            issuer.trim_end_matches('/')
-        );
-        let url: Url = url.parse().map_err(|_| OidcError::Published)?;
+        let parse = |url: &str| Url::parse(url).or(Err(OidcError::Published));
+        let base = issuer.trim_end_matches('/');
+        let url = parse(&format!("{base}/.well-known/openid-configuration"))?;
         let discovery: Discovery = published(client, &url).await?;
-        let keys: Url = discovery
-            .jwks_uri
-            .parse()
-            .map_err(|_| OidcError::Published)?;
+        let keys = parse(&discovery.jwks_uri)?;
         let is_safe = keys.scheme() == "https" || url.scheme() == "http";
         if discovery.issuer != *issuer || !is_safe {
             return Err(OidcError::Published);
@@ -181,7 +175,7 @@ impl Keys {
         let found = match (id, &self.set[..]) {
             (None, [only]) => Some(only),
             (None, _) => None,
-            (Some(_), keys) => { keys.iter() }.find(|key| key.common.key_id.as_deref() == id),
+            (Some(_), keys) => keys.iter().find(|key| key.common.key_id.as_deref() == id),
         };
         found.cloned()
     }

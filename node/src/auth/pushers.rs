@@ -65,16 +65,13 @@ impl Pushers {
         // A crash or a full disk may have left a part of a line.
         let mut lines = vec![b'\n'];
         for path in paths {
-            let (by, cache) = (by.to_owned(), cache.clone());
-            serde_json::to_writer(
-                &mut lines,
-                &Push {
-                    at,
-                    by,
-                    cache,
-                    path,
-                },
-            )?;
+            let push = Push {
+                at,
+                by: by.to_owned(),
+                cache: cache.clone(),
+                path,
+            };
+            serde_json::to_writer(&mut lines, &push)?;
             lines.push(b'\n');
         }
         let _writing = self.writing.lock();
@@ -142,6 +139,12 @@ mod tests {
         StorePath::new(StorePathHash::from_bytes([number; 20]), "x").unwrap()
     }
 
+    fn empty() -> (tempfile::TempDir, Pushers, CacheName) {
+        let dir = tempfile::tempdir().unwrap();
+        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
+        (dir, pushers, "main".parse().unwrap())
+    }
+
     #[track_caller]
     fn check(pushers: &Pushers, (by, cache): (&str, &CacheName), numbers: &[u8], is_cut: bool) {
         let paths = numbers.iter().map(|number| *path(*number).hash()).collect();
@@ -151,9 +154,8 @@ mod tests {
 
     #[test]
     fn c12_pushes_are_recorded_for_any_subject_name() {
-        let dir = tempfile::TempDir::new().unwrap();
-        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
-        let [main, other]: [CacheName; 2] = ["main", "other"].map(|name| name.parse().unwrap());
+        let (_dir, pushers, main) = empty();
+        let other = "other".parse().unwrap();
         let odd = "a\n\"by\":\"ci\"\u{0}\n\"cut\"\n";
         check(&pushers, ("ci", &main), &[], false);
         pushers.note("ci", &main, vec![path(1), path(2)]).unwrap();
@@ -168,14 +170,12 @@ mod tests {
     /// Earlier versions wrote all in one file.
     #[test]
     fn c12_old_files_are_read() {
-        let dir = tempfile::TempDir::new().unwrap();
-        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
+        let (dir, pushers, main) = empty();
         for (name, number) in [("pushers.jsonl", 1), ("pushers.earlier.jsonl", 2)] {
             let path = path(number);
             let line = format!(r#"{{"at":1700000000,"by":"ci","cache":"main","path":"{path}"}}"#);
             fs::write(dir.path().join(name), line + "\n").unwrap();
         }
-        let main = "main".parse().unwrap();
         pushers.note("ci", &main, vec![path(3)]).unwrap();
         check(&pushers, ("ci", &main), &[1, 2, 3], false);
     }
@@ -183,9 +183,7 @@ mod tests {
     /// A heavy pusher must not silently erase its own history, or that of all others.
     #[test]
     fn c12_rotation_is_reported_and_spares_other_shards() {
-        let dir = tempfile::TempDir::new().unwrap();
-        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
-        let main = "main".parse().unwrap();
+        let (_dir, pushers, main) = empty();
         let file = pushers.file_of("ci");
         let mut names = (0..).map(|number: u32| number.to_string());
         let other = names.find(|by| pushers.file_of(by) != file).unwrap();
@@ -207,9 +205,7 @@ mod tests {
     /// An entry appended after a crash or full disk must not be lost with the torn line.
     #[test]
     fn c12_a_torn_line_does_not_affect_others() {
-        let dir = tempfile::TempDir::new().unwrap();
-        let pushers = Pushers::new(dir.path().join("pushers.jsonl"));
-        let main = "main".parse().unwrap();
+        let (_dir, pushers, main) = empty();
         pushers.note("ci", &main, vec![path(1), path(2)]).unwrap();
         let file = File::options().append(true).open(pushers.file_of("ci"));
         let file = file.unwrap();

@@ -115,17 +115,11 @@ impl TokenKeys {
             let validation = validation(&key, issuer, audiences);
             Ok((key, validation))
         };
-        let keys = texts
-            .iter()
-            .enumerate()
-            .map(read)
-            .collect::<Result<_, _>>()?;
-        Ok(TokenKeys { keys })
+        let keys: Result<_, _> = texts.iter().enumerate().map(read).collect();
+        Ok(TokenKeys { keys: keys? })
     }
 
     /// Verifies that a token is signed by one of these keys or by a node, and is currently valid.
-    ///
-    /// **Errors**: the reason for refusal.
     pub(crate) fn verify(&self, text: &str) -> Result<Token, TokenError> {
         let header = decode_header(text).map_err(|_| TokenError::Malformed)?;
         if header.alg == Algorithm::EdDSA {
@@ -146,14 +140,6 @@ impl TokenKeys {
             }
         }
         Err(reason)
-    }
-}
-
-impl Debug for TokenKeys {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.debug_struct("TokenKeys")
-            .field("len", &self.keys.len())
-            .finish()
     }
 }
 
@@ -236,10 +222,7 @@ fn read_key(text: &str) -> Result<DecodingKey, KeyError> {
         return read_rsa(text.as_bytes());
     }
     let joined: Zeroizing<String> = Zeroizing::new(text.split_whitespace().collect());
-    let decoded = BASE64
-        .decode(joined.as_bytes())
-        .map_err(|_| KeyError::Base64)?;
-    let decoded = Zeroizing::new(decoded);
+    let decoded = Zeroizing::new(BASE64.decode(joined.as_bytes()).or(Err(KeyError::Base64))?);
     if decoded.trim_ascii_start().starts_with(PEM.as_bytes()) {
         return read_rsa(&decoded);
     }

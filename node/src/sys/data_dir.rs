@@ -1,7 +1,7 @@
 //! Layout of the data directory, and helpers for its small files.
 //!
 //! ```text
-//! admin-token         text, 0600: what writing takes
+//! admin-token         text, 0600: authorizes every operation
 //! identity.key        the node's key, 0600
 //! lock                held while a process uses the directory
 //! address             text: the TCP address of the running node
@@ -10,8 +10,8 @@
 //! caches/<name>.toml  settings of a cache
 //! keys/<name>.key     its secret signing key in Nix's text form, 0600
 //! store/              packs and index
-//! queue/              what a post-build-hook left to be pushed
-//! cluster/            what makes it a member of a cluster; absent while it is in none
+//! queue/              paths that a post-build-hook left to be pushed
+//! cluster/            certificate, keys and logs of its cluster; absent while it is in none
 //! left/<cluster id>/  keys that own caches of a cluster that it left, for its return, 0600
 //! ```
 
@@ -42,28 +42,17 @@ impl DataDir {
     }
 
     /// Makes the directory and its subdirectories where they are missing, for the owner only.
-    ///
-    /// **Errors**: a directory cannot be created. Those already created remain.
     pub fn create(&self) -> Result<(), FileError> {
-        for dir in [self.root.clone(), self.caches(), self.keys(), self.store()] {
-            make_dir(&dir)?;
-        }
-        Ok(())
+        let dirs = [self.root.clone(), self.caches(), self.keys(), self.store()];
+        dirs.iter().try_for_each(|dir| make_dir(dir))
     }
 
     /// Locks the directory for this process, and clears any address left by a killed process.
     ///
     /// Retries for up to 0.1 s, in case another process is only probing ([`DataDir::is_in_use`]).
-    ///
-    /// **Errors**: [`FileError::Locked`] when another process has it.
     pub fn lock(&self) -> Result<Lock, FileError> {
         let path = self.lock_file();
-        let open = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .mode(0o600)
-            .open(&path);
+        let open = for_writing(0o600).open(&path);
         let file = open.map_err(|source| FileError::new("open", &path, source))?;
         for _ in 0..LOOKS_MAX {
             match file.try_lock() {
@@ -81,8 +70,6 @@ impl DataDir {
     }
 
     /// Whether a process has locked the directory. A missing directory is not in use.
-    ///
-    /// **Errors**: the lock cannot be probed.
     pub fn is_in_use(&self) -> Result<bool, FileError> {
         let path = self.lock_file();
         let file = match File::open(&path) {
@@ -257,13 +244,11 @@ impl FileError {
     }
 }
 
-/// Whether a file that is written is a secret.
+/// Whether a file that is written is a secret, and its mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Secrecy {
-    /// Mode 0600.
-    Secret,
-    /// Mode 0644.
-    Public,
+    Secret = 0o600,
+    Public = 0o644,
 }
 
 /// Makes a directory and those above it where they are missing, for the owner only.
@@ -277,17 +262,10 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), FileError> {
 /// The temporary file's name is fixed, so this relies on the data directory's lock.
 pub(crate) fn replace_file(path: &Path, text: &str, secrecy: Secrecy) -> Result<(), FileError> {
     let write = || {
-        let draft = draft_path(path);
-        let mode = match secrecy {
-            Secrecy::Secret => 0o600,
-            Secrecy::Public => 0o644,
-        };
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(mode)
-            .open(&draft)?;
+        let mut draft = path.as_os_str().to_owned();
+        draft.push(".tmp");
+        let mode = secrecy as u32;
+        let mut file = for_writing(mode).truncate(true).open(&draft)?;
         file.set_permissions(Permissions::from_mode(mode))?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
@@ -351,10 +329,8 @@ pub fn read_secret(path: &Path) -> Result<String, FileError> {
     let mode = metadata.permissions().mode() & 0o7777;
     let is_ours = metadata.uid() == rustix::process::geteuid().as_raw() && mode & 0o222 != 0;
     if mode & 0o077 != 0 && is_ours && !is_mounted_read_only(&file) && keeps_modes(path) {
-        return Err(FileError::Mode {
-            path: path.to_owned(),
-            mode,
-        });
+        let path = path.to_owned();
+        return Err(FileError::Mode { path, mode });
     }
     read_text(path, file, SMALL_FILE_MAX)
 }
@@ -371,10 +347,10 @@ fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError>
     })
 }
 
-fn draft_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".tmp");
-    name.into()
+fn for_writing(mode: u32) -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).mode(mode);
+    options
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
@@ -398,10 +374,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::new(dir.path().join("new"));
         data.create().unwrap();
-        assert_eq!(
-            fs::metadata(data.root()).unwrap().permissions().mode() & 0o777,
-            0o700
-        );
+        assert_eq!(data.root().metadata().unwrap().mode() & 0o777, 0o700);
         assert!(!data.is_in_use().unwrap());
         let lock = data.lock().unwrap();
         assert!(matches!(data.lock(), Err(FileError::Locked(_))));
@@ -448,10 +421,7 @@ mod tests {
         ] {
             replace_file(&path, text, secrecy).unwrap();
             assert_eq!(read_file(&path).unwrap(), text);
-            assert_eq!(
-                fs::metadata(&path).unwrap().permissions().mode() & 0o7777,
-                mode
-            );
+            assert_eq!(path.metadata().unwrap().mode() & 0o7777, mode);
         }
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
         remove_file(&path).unwrap();

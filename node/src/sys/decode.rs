@@ -63,22 +63,17 @@ impl Encoding {
     /// Detects the format from the first [`MAGIC_LEN`] bytes, or all bytes of a shorter input.
     /// Brotli and plain data have no magic number and yield `None`.
     pub fn sniff(start: &[u8]) -> Option<Encoding> {
-        let marks: [(&[u8], Encoding); 4] = [
-            (b"\x28\xb5\x2f\xfd", Encoding::Zstd),
-            (b"\xfd7zXZ\0", Encoding::Xz),
-            (b"BZh", Encoding::Bzip2),
-            (b"\x1f\x8b", Encoding::Gzip),
-        ];
-        marks
-            .into_iter()
-            .find(|(mark, _)| start.starts_with(mark))
-            .map(|(_, encoding)| encoding)
+        match start {
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(Encoding::Zstd),
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Encoding::Xz),
+            [b'B', b'Z', b'h', ..] => Some(Encoding::Bzip2),
+            [0x1f, 0x8b, ..] => Some(Encoding::Gzip),
+            _ => None,
+        }
     }
 }
 
 /// Decodes a small in-memory body on a blocking thread.
-///
-/// **Errors**: it is damaged, or longer than `len_max` bytes.
 pub(crate) async fn decode_small(
     encoding: Encoding,
     encoded: Bytes,
@@ -126,8 +121,6 @@ enum Form<R: BufRead> {
 
 impl<R: BufRead> Decoder<R> {
     /// A decoder of `encoding` over `input`.
-    ///
-    /// **Errors**: when the library cannot allocate.
     pub fn new(encoding: Encoding, input: R) -> io::Result<Decoder<R>> {
         let form = match encoding {
             Encoding::Identity => Form::Identity(input),
@@ -169,54 +162,25 @@ const BROTLI_BUFFER: usize = 64 << 10;
 mod tests {
     use std::io::Write;
 
+    use super::Compression::{Br, Bzip2, Gzip, Xz, Zstd};
     use super::*;
+    use crate::sys::encode::encoded;
 
-    fn encode(encoding: Encoding, plain: &[u8]) -> Vec<u8> {
+    fn encode(encoding: Compression, plain: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        match encoding {
-            Encoding::Identity => out.extend_from_slice(plain),
-            Encoding::Zstd => out = zstd::encode_all(plain, 1).unwrap(),
-            Encoding::Xz => {
-                liblzma::read::XzEncoder::new(plain, 1)
-                    .read_to_end(&mut out)
-                    .map(drop)
-                    .unwrap();
-            }
-            Encoding::Bzip2 => {
-                bzip2::read::BzEncoder::new(plain, bzip2::Compression::fast())
-                    .read_to_end(&mut out)
-                    .map(drop)
-                    .unwrap();
-            }
-            Encoding::Gzip => {
-                flate2::read::GzEncoder::new(plain, flate2::Compression::fast())
-                    .read_to_end(&mut out)
-                    .map(drop)
-                    .unwrap();
-            }
-            Encoding::Br => {
-                brotli::CompressorWriter::new(&mut out, 4096, 1, 20)
-                    .write_all(plain)
-                    .unwrap();
-            }
-        }
+        let mut reader = encoded(io::Cursor::new(plain.to_vec()), encoding).unwrap();
+        reader.read_to_end(&mut out).unwrap();
         out
     }
 
-    fn decode(encoding: Encoding, bytes: &[u8]) -> io::Result<Vec<u8>> {
+    fn decode(encoding: Compression, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut plain = Vec::new();
-        Decoder::new(encoding, bytes)?.read_to_end(&mut plain)?;
+        Decoder::new(encoding.into(), bytes)?.read_to_end(&mut plain)?;
         Ok(plain)
     }
 
-    const ALL: [Encoding; 6] = [
-        Encoding::Identity,
-        Encoding::Zstd,
-        Encoding::Xz,
-        Encoding::Bzip2,
-        Encoding::Gzip,
-        Encoding::Br,
-    ];
+    const WITH_MAGIC: [Compression; 4] = [Zstd, Xz, Bzip2, Gzip];
+    const ALL: [Compression; 6] = [Compression::None, Zstd, Xz, Bzip2, Gzip, Br];
 
     #[test]
     fn every_form_round_trips_and_is_recognised() {
@@ -224,19 +188,14 @@ mod tests {
         for encoding in ALL {
             let encoded = encode(encoding, &plain);
             assert_eq!(decode(encoding, &encoded).unwrap(), plain, "{encoding:?}");
-            let marked = !matches!(encoding, Encoding::Identity | Encoding::Br);
-            assert_eq!(Encoding::sniff(&encoded), marked.then_some(encoding));
+            let marked = !matches!(encoding, Compression::None | Compression::Br);
+            assert_eq!(Encoding::sniff(&encoded), marked.then_some(encoding.into()));
         }
     }
 
     #[test]
     fn several_members_are_one_stream() {
-        for encoding in [
-            Encoding::Zstd,
-            Encoding::Xz,
-            Encoding::Bzip2,
-            Encoding::Gzip,
-        ] {
+        for encoding in WITH_MAGIC {
             let twice = [encode(encoding, b"one "), encode(encoding, b"two")].concat();
             assert_eq!(
                 decode(encoding, &twice).unwrap(),
@@ -251,25 +210,15 @@ mod tests {
         let plain = b"some text, some more text, some text again".repeat(1000);
         for encoding in &ALL[1..] {
             let encoded = encode(*encoding, &plain);
-            assert!(
-                decode(*encoding, &encoded[..encoded.len() - 1]).is_err(),
-                "{encoding:?}"
-            );
-            assert!(
-                decode(*encoding, &encoded[..encoded.len() / 2]).is_err(),
-                "{encoding:?}"
-            );
+            for len in [encoded.len() - 1, encoded.len() / 2] {
+                assert!(decode(*encoding, &encoded[..len]).is_err(), "{encoding:?}");
+            }
         }
     }
 
     #[test]
     fn trailing_data_is_an_error() {
-        for encoding in [
-            Encoding::Zstd,
-            Encoding::Xz,
-            Encoding::Bzip2,
-            Encoding::Gzip,
-        ] {
+        for encoding in WITH_MAGIC {
             let tail = [encode(encoding, b"one"), b"garbage garbage".to_vec()].concat();
             assert!(decode(encoding, &tail).is_err(), "{encoding:?}");
         }
@@ -282,6 +231,6 @@ mod tests {
         encoder.write_all(&[7; 1000]).unwrap();
         // Unknown content size, so that the window is in the header.
         let encoded = encoder.finish().unwrap();
-        assert!(decode(Encoding::Zstd, &encoded).is_err());
+        assert!(decode(Compression::Zstd, &encoded).is_err());
     }
 }

@@ -9,8 +9,6 @@ use flate2::read::GzEncoder;
 use liblzma::read::XzEncoder;
 
 /// Compresses `plain`, favouring speed over size. Deterministic; uses up to 10 MB of memory.
-///
-/// **Errors**: when the library cannot allocate.
 pub(crate) fn encoded(
     plain: impl Read + Send + 'static,
     compression: Compression,

@@ -1,6 +1,5 @@
 //! HTTP client for upstreams, with limits on time, size and redirects.
 
-use std::error::Error;
 use std::io;
 use std::time::Duration;
 
@@ -21,20 +20,23 @@ use tokio::time::timeout;
 use url::Url;
 
 use crate::sys::decode::{Encoding, SmallError, decode_small};
+use crate::sys::log::io_causes;
 
 /// Requests to one upstream. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Client {
     pool: Connections,
     silence_max: Duration,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 enum Connections {
     Tls(Pool<HttpsConnector<HttpConnector>, Empty<Bytes>>),
     /// Fallback if the system has no root certificates.
     Plain(Pool<HttpConnector, Empty<Bytes>>),
 }
+
+type Fetched<T> = Result<T, FetchError>;
 
 /// Why a request failed.
 #[derive(Debug, Error)]
@@ -67,14 +69,11 @@ pub(crate) enum FetchError {
 impl FetchError {
     /// Classifies the error for the circuit breaker.
     pub(crate) fn trouble(&self) -> Trouble {
-        let timed_out = match self {
-            FetchError::Silent(_) => true,
-            FetchError::Connect(error) => is_time_out(error),
-            _ => false,
-        };
-        match timed_out {
-            true => Trouble::Silent,
-            false => Trouble::Broken,
+        let is_timeout = |kind| kind == io::ErrorKind::TimedOut;
+        match self {
+            FetchError::Silent(_) => Trouble::Silent,
+            FetchError::Connect(error) if io_causes(error).any(is_timeout) => Trouble::Silent,
+            _ => Trouble::Broken,
         }
     }
 
@@ -86,39 +85,16 @@ impl FetchError {
     /// Whether a retry may succeed.
     pub(crate) fn is_passing(&self) -> bool {
         match self {
-            FetchError::Silent(_)
-            | FetchError::Connect(_)
-            | FetchError::Request(_)
-            | FetchError::Broken(_) => true,
-            FetchError::Status(status) => status.is_server_error(),
-            FetchError::TooLong(_)
-            | FetchError::Encoded
-            | FetchError::Damaged(_)
-            | FetchError::Redirect
-            | FetchError::Url(_)
-            | FetchError::Changed => false,
+            Self::Silent(_) | Self::Connect(_) | Self::Request(_) | Self::Broken(_) => true,
+            Self::Status(status) => status.is_server_error(),
+            _ => false,
         }
     }
 }
 
 /// Object stores return 403 for missing objects, and Nix treats it as a miss.
 fn is_absent(status: StatusCode) -> bool {
-    matches!(
-        status,
-        StatusCode::NOT_FOUND | StatusCode::GONE | StatusCode::FORBIDDEN
-    )
-}
-
-fn is_time_out(error: &(dyn Error + 'static)) -> bool {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        let io: Option<&io::Error> = error.downcast_ref();
-        if io.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut) {
-            return true;
-        }
-        next = error.source();
-    }
-    false
+    matches!(status.as_u16(), 403 | 404 | 410)
 }
 
 /// State for resuming a download.
@@ -155,7 +131,7 @@ impl Client {
         pool.pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE)
             .pool_max_idle_per_host(POOL_MAX);
-        let connections = match HttpsConnectorBuilder::new().with_native_roots() {
+        let pool = match HttpsConnectorBuilder::new().with_native_roots() {
             Ok(builder) => {
                 let connector = builder.https_or_http().enable_http1().wrap_connector(http);
                 Connections::Tls(pool.build(connector))
@@ -166,19 +142,12 @@ impl Client {
                 Connections::Plain(pool.build(http))
             }
         };
-        Client {
-            pool: connections,
-            silence_max,
-        }
+        Client { pool, silence_max }
     }
 
     /// A small file; `None` if it is not there. Dropping the future abandons the request.
-    pub(crate) async fn small(
-        &self,
-        url: &Url,
-        len_max: usize,
-    ) -> Result<Option<Bytes>, FetchError> {
-        let response = self.get(url, None).await?;
+    pub(crate) async fn small(&self, url: &Url, len_max: usize) -> Fetched<Option<Bytes>> {
+        let response = self.get(url, &Resume::default()).await?;
         match response.status() {
             StatusCode::OK => {}
             status if is_absent(status) => return Ok(None),
@@ -202,9 +171,12 @@ impl Client {
     }
 
     /// Starts or resumes a download.
-    pub(crate) async fn open(&self, url: &Url, resume: &Resume) -> Result<Opened, FetchError> {
-        let response = self.get(url, Some(resume)).await?;
-        check_plain(&response)?;
+    pub(crate) async fn open(&self, url: &Url, resume: &Resume) -> Fetched<Opened> {
+        let response = self.get(url, resume).await?;
+        // Length and ranges of a content-encoded file would not match.
+        if encoding(&response) != Some(Encoding::Identity) {
+            return Err(FetchError::Encoded);
+        }
         let header = |name| response.headers().get(name);
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         let etag = header(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"));
@@ -232,10 +204,7 @@ impl Client {
     }
 
     /// The next bytes of a body, never empty; `None` at its end.
-    pub(crate) async fn next_piece(
-        &self,
-        body: &mut Incoming,
-    ) -> Result<Option<Bytes>, FetchError> {
+    pub(crate) async fn next_piece(&self, body: &mut Incoming) -> Fetched<Option<Bytes>> {
         loop {
             let frame = timeout(self.silence_max, body.frame()).await;
             let frame = frame.map_err(|_| FetchError::Silent(self.silence_max))?;
@@ -248,11 +217,7 @@ impl Client {
     }
 
     /// The head of the answer, after redirects.
-    async fn get(
-        &self,
-        url: &Url,
-        resume: Option<&Resume>,
-    ) -> Result<Response<Incoming>, FetchError> {
+    async fn get(&self, url: &Url, resume: &Resume) -> Fetched<Response<Incoming>> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let response = self.send(request(&url, resume)?).await?;
@@ -268,7 +233,7 @@ impl Client {
         Err(FetchError::Redirect)
     }
 
-    async fn send(&self, request: Request<Empty<Bytes>>) -> Result<Response<Incoming>, FetchError> {
+    async fn send(&self, request: Request<Empty<Bytes>>) -> Fetched<Response<Incoming>> {
         let answer = match &self.pool {
             Connections::Tls(pool) => pool.request(request),
             Connections::Plain(pool) => pool.request(request),
@@ -282,27 +247,19 @@ impl Client {
     }
 }
 
-fn request(url: &Url, resume: Option<&Resume>) -> Result<Request<Empty<Bytes>>, FetchError> {
+fn request(url: &Url, resume: &Resume) -> Fetched<Request<Empty<Bytes>>> {
     let refused = || FetchError::Url(url.to_string().into());
     if !matches!(url.scheme(), "http" | "https") {
         return Err(refused());
     }
     let mut request = Request::get(url.as_str()).header(USER_AGENT, AGENT);
-    if let Some(resume) = resume.filter(|resume| resume.at > 0) {
+    if resume.at > 0 {
         request = request.header(RANGE, format!("bytes={}-", resume.at));
         if let Some(etag) = &resume.etag {
             request = request.header(IF_RANGE, etag);
         }
     }
     request.body(Empty::new()).map_err(|_| refused())
-}
-
-/// A large file must not be content-encoded: its length and ranges would not match.
-fn check_plain(response: &Response<Incoming>) -> Result<(), FetchError> {
-    match encoding(response) {
-        Some(Encoding::Identity) => Ok(()),
-        _ => Err(FetchError::Encoded),
-    }
 }
 
 /// `None` for an unsupported encoding.

@@ -22,16 +22,13 @@ pub(crate) struct BodyReader {
 impl BodyReader {
     /// A reader and the sender that feeds it.
     pub(crate) fn channel() -> (Sender<Piece>, BodyReader) {
-        let (pieces, receiver) = channel(QUEUE);
-        (pieces, BodyReader::new(receiver))
-    }
-
-    fn new(pieces: Receiver<Piece>) -> BodyReader {
-        BodyReader {
+        let (sender, pieces) = channel(QUEUE);
+        let reader = BodyReader {
             pieces,
             current: Bytes::new(),
             ended: false,
-        }
+        };
+        (sender, reader)
     }
 }
 

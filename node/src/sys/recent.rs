@@ -83,11 +83,9 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
 
     /// Drops the oldest queue slot, and its entry unless the slot is stale.
     fn drop_oldest(&mut self) {
-        let Some((key, number)) = self.queue.pop_front() else {
-            return;
-        };
-        let is_it = |entry: &Entry<V>| entry.number == number;
-        if self.entries.get(&key).is_some_and(is_it) {
+        if let Some((key, number)) = self.queue.pop_front()
+            && self.entries.get(&key).map(|entry| entry.number) == Some(number)
+        {
             self.forget(&key);
         }
     }

@@ -1,9 +1,8 @@
 //! Read-only access to other programs' SQLite databases.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rusqlite::{Connection, OpenFlags};
 use thiserror::Error;
@@ -33,12 +32,12 @@ pub enum OpenError {
 /// In WAL mode SQLite creates two extra files even for readers. Without a log file, no process has
 /// the database open, so it is opened as immutable. With a log file, the owner is running or was
 /// killed: the extra files already exist, and the log must be read.
-///
-/// **Errors**: any [`OpenError`].
 pub fn open(path: &Path) -> Result<Connection, OpenError> {
     let path = std::path::absolute(path)?;
     let uses_log = uses_log(&path)?;
-    let has_log = log_of(&path).try_exists()?;
+    let mut log = path.clone().into_os_string();
+    log.push("-wal");
+    let has_log = Path::new(&log).try_exists()?;
     let url = Url::from_file_path(&path);
     let mut url = url.map_err(|()| io::Error::from(io::ErrorKind::InvalidInput))?;
     if uses_log && !has_log {
@@ -66,10 +65,4 @@ fn uses_log(path: &Path) -> Result<bool, OpenError> {
         Err(source) if source.kind() != io::ErrorKind::UnexpectedEof => Err(source.into()),
         Ok(()) | Err(_) => Err(OpenError::NotSqlite),
     }
-}
-
-fn log_of(path: &Path) -> PathBuf {
-    let mut name = OsString::from(path);
-    name.push("-wal");
-    name.into()
 }

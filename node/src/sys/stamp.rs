@@ -10,7 +10,7 @@ pub struct Stamp(Option<(u64, u64, i64, i64)>);
 impl Stamp {
     /// The present stamp of `file`, or of the file that it links to.
     pub fn of(file: &Path) -> Stamp {
-        // Nix sets all modification times to 1, so only the time of the inode's change tells.
+        // Nix sets all modification times to 1, so only the inode's change time differs.
         let file = file.metadata().ok();
         Stamp(file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())))
     }

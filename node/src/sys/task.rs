@@ -17,10 +17,7 @@ pub(crate) fn blocking<T: Send + 'static>(
 
 /// Unwraps a task's result. Propagates its panic, and unwinds silently if the runtime cancelled it.
 pub(crate) fn joined<T>(outcome: Result<T, tokio::task::JoinError>) -> T {
-    match outcome {
-        Ok(outcome) => outcome,
-        Err(error) => {
-            resume_unwind({ error.try_into_panic() }.unwrap_or_else(|ended| Box::new(ended)))
-        }
-    }
+    outcome.unwrap_or_else(|error| {
+        resume_unwind(error.try_into_panic().unwrap_or_else(|it| Box::new(it)))
+    })
 }

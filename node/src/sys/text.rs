@@ -17,8 +17,6 @@ pub fn read(source: impl Read, len_max: u64) -> io::Result<String> {
 
 /// Decodes UTF-8, or the UTF-16 that Windows programs write. Strips a byte order mark, and converts
 /// CR-only line endings to LF.
-///
-/// **Errors**: [`NotText`] with the first line that is neither.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let text = match *bytes {
         [0xFF, 0xFE, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
@@ -37,10 +35,8 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
 fn utf8(bytes: &[u8]) -> Result<String, NotText> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
-        let breaks = before.iter().filter(|byte| **byte == b'\n');
-        NotText {
-            line: 1 + breaks.count(),
-        }
+        let line = before.split(|byte| *byte == b'\n').count();
+        NotText { line }
     })?;
     Ok(text.strip_prefix('\u{FEFF}').unwrap_or(text).to_owned())
 }

@@ -17,7 +17,6 @@
 //! # }
 //! ```
 
-use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::io::{self, Read};
 use std::time::Duration;
 
@@ -31,10 +30,8 @@ use url::Url;
 use crate::sys::http_client::{Client, FetchError, Resume};
 
 /// An HTTP client. Cheap to clone; clones share connections.
-#[derive(Clone)]
-pub struct Web {
-    client: Client,
-}
+#[derive(Clone, Debug)]
+pub struct Web(Client);
 
 /// Why a download failed.
 #[derive(Debug, Error)]
@@ -44,19 +41,15 @@ pub struct WebError(#[from] FetchError);
 impl Web {
     /// Loads the system's root certificates and creates a client.
     pub fn new() -> Web {
-        Web {
-            client: Client::new(SILENCE_MAX, SILENCE_MAX),
-        }
+        Web(Client::new(SILENCE_MAX, SILENCE_MAX))
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and
     /// network errors.
-    ///
-    /// **Errors**: the last attempt's error.
     pub async fn small(&self, url: &Url, len_max: usize) -> Result<Option<Bytes>, WebError> {
         let mut failures = 0;
         loop {
-            match self.client.small(url, len_max).await {
+            match self.0.small(url, len_max).await {
                 Err(error) if again(&error, &mut failures).await => {}
                 answer => return Ok(answer?),
             }
@@ -68,7 +61,7 @@ impl Web {
     /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn open(&self, url: &Url) -> WebFile {
         WebFile {
-            client: self.client.clone(),
+            client: self.0.clone(),
             url: url.clone(),
             runtime: Handle::current(),
             resume: Resume::default(),
@@ -81,12 +74,6 @@ impl Web {
 impl Default for Web {
     fn default() -> Web {
         Web::new()
-    }
-}
-
-impl Debug for Web {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.write_str("Web")
     }
 }
 

@@ -65,23 +65,13 @@ impl Workers {
 async fn run<W: Worker>(mut worker: W, mut stop: watch::Receiver<bool>) {
     let mut failures = 0;
     while !*stop.borrow() {
-        let rest = match worker.step().await {
-            Ok(rest) => {
-                failures = 0;
-                rest
-            }
-            Err(error) => {
-                failures += 1;
-                let rest = backoff(failures);
-                tracing::warn!(
-                    worker = W::NAME,
-                    cause = chain(&error),
-                    ?rest,
-                    "worker failed"
-                );
-                rest
-            }
-        };
+        let outcome = worker.step().await;
+        failures = if outcome.is_ok() { 0 } else { failures + 1 };
+        let rest = outcome.unwrap_or_else(|error| {
+            let (rest, cause) = (backoff(failures), chain(&error));
+            tracing::warn!(worker = W::NAME, cause, ?rest, "worker failed");
+            rest
+        });
         tokio::select! {
             () = sleep(rest) => {}
             () = worker.woken() => {}

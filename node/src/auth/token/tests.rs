@@ -1,6 +1,7 @@
 use jsonwebtoken::{Header, encode};
 use serde_json::{Value, json};
 
+use super::TokenError::{Expired, NotForUs, NotYet, UnknownKey};
 use super::*;
 
 /// The name of attic's claim.
@@ -51,29 +52,21 @@ fn g13_times_issuer_and_audience_are_checked() {
     let any = TokenKeys::new(&texts, None, &[]).unwrap();
     let bound = TokenKeys::new(&texts, Some("us"), &["cache".to_owned()]).unwrap();
     let rows = [
-        (json!({}), Ok(()), Err(TokenError::NotForUs)),
-        (
-            json!({"exp": 1000}),
-            Err(TokenError::Expired),
-            Err(TokenError::NotForUs),
-        ),
+        (json!({}), Ok(()), Err(NotForUs)),
+        (json!({"exp": 1000}), Err(Expired), Err(NotForUs)),
         (
             json!({"nbf": 3_900_000_000_u64, "iss": "us", "aud": "cache"}),
-            Err(TokenError::NotYet),
-            Err(TokenError::NotYet),
+            Err(NotYet),
+            Err(NotYet),
         ),
         (json!({"iss": "us", "aud": ["x", "cache"]}), Ok(()), Ok(())),
-        (json!({"iss": "us"}), Ok(()), Err(TokenError::NotForUs)),
+        (json!({"iss": "us"}), Ok(()), Err(NotForUs)),
         (
             json!({"iss": "them", "aud": "cache"}),
             Ok(()),
-            Err(TokenError::NotForUs),
+            Err(NotForUs),
         ),
-        (
-            json!({"iss": "us", "aud": "other"}),
-            Ok(()),
-            Err(TokenError::NotForUs),
-        ),
+        (json!({"iss": "us", "aud": "other"}), Ok(()), Err(NotForUs)),
     ];
     for (change, wanted, wanted_bound) in rows {
         let token = signed(Algorithm::HS256, &key, &claims(change.clone()));
@@ -111,13 +104,9 @@ fn g13_only_configured_keys_are_accepted() {
         (Some("ci"), Issuer::Configured)
     );
     assert!(token.caches.of(&"a".parse().unwrap()).pull);
-    assert_eq!(keys.verify(&by(&third)), Err(TokenError::UnknownKey));
+    assert_eq!(keys.verify(&by(&third)), Err(UnknownKey));
     let longer = signed(Algorithm::HS512, &first, &claims(json!({})));
-    assert_eq!(
-        keys.verify(&longer),
-        Err(TokenError::UnknownKey),
-        "another algorithm"
-    );
+    assert_eq!(keys.verify(&longer), Err(UnknownKey), "another algorithm");
 }
 
 /// A public key must not verify a token that used its text as an HMAC secret.
@@ -133,7 +122,7 @@ fn g13_algorithm_confusion_and_unsigned_tokens_are_refused() {
         ] {
             let (_, key) = secret(guess);
             let forged = signed(Algorithm::HS256, &key, &claims(json!({})));
-            assert_eq!(keys.verify(&forged), Err(TokenError::UnknownKey));
+            assert_eq!(keys.verify(&forged), Err(UnknownKey));
         }
     }
     let part = |json: Value| BASE64URL_NOPAD.encode(json.to_string().as_bytes());
@@ -166,7 +155,7 @@ fn a_node_token_needs_its_issuers_signature() {
     let (message, _) = token.rsplit_once('.').unwrap();
     let (_, signature) = other.rsplit_once('.').unwrap();
     let forged = format!("{message}.{signature}");
-    assert_eq!(keys(&[]).verify(&forged), Err(TokenError::UnknownKey));
+    assert_eq!(keys(&[]).verify(&forged), Err(UnknownKey));
 }
 
 #[test]
@@ -177,13 +166,13 @@ fn leeway_applies_to_nbf_but_not_exp() {
         let token = signed(Algorithm::HS256, &key, &claims(times));
         keys(&[&text]).verify(&token).map(drop)
     };
-    assert_eq!(verify(json!({"exp": now})), Err(TokenError::Expired));
+    assert_eq!(verify(json!({"exp": now})), Err(Expired));
     assert_eq!(verify(json!({"exp": now + 100})), Ok(()));
     assert_eq!(verify(json!({"nbf": now + 20, "exp": now + 100})), Ok(()));
-    assert_eq!(verify(json!({"nbf": now + 200})), Err(TokenError::NotYet));
+    assert_eq!(verify(json!({"nbf": now + 200})), Err(NotYet));
     let (one, caches) = (Identity::from_seed([1; 32]), CacheRights::default());
     let issued = issue(&one, "ci", &caches, (now - 5, now)).unwrap();
-    assert_eq!(keys(&[]).verify(&issued), Err(TokenError::Expired));
+    assert_eq!(keys(&[]).verify(&issued), Err(Expired));
 }
 
 #[test]
