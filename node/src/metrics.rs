@@ -13,7 +13,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::metrics::mesh::MeshMetrics;
 use crate::metrics::table::{
-    BucketMetrics, GcMetrics, NixStoreMetrics, PushMetrics, StoreMetrics, registered,
+    BucketMetrics, GcMetrics, Level, NixStoreMetrics, PushMetrics, StoreMetrics, registered,
 };
 
 pub(crate) mod mesh;
@@ -22,9 +22,9 @@ mod table;
 /// All counters and gauges of a node.
 pub(crate) struct Metrics {
     registry: Registry,
-    requests: [[Counter; StatusClass::ALL.len()]; Route::ALL.len()],
-    sent: [Counter; Source::ALL.len()],
-    narinfo_hits: [Counter; Source::ALL.len()],
+    requests: [[Counter; STATUS_CLASSES.len()]; Route::NAMES.len()],
+    sent: [Counter; Source::NAMES.len()],
+    narinfo_hits: [Counter; Source::NAMES.len()],
     pub(crate) narinfo_misses: Counter,
     /// Bytes of NARs sent, compressed as sent.
     pub(crate) nar_sent: Counter,
@@ -34,204 +34,126 @@ pub(crate) struct Metrics {
     pub(crate) bucket: BucketMetrics,
     pub(crate) mesh: MeshMetrics,
     pub(crate) nix_store: NixStoreMetrics,
-    /// Client connections open now.
     pub(crate) connections: Gauge,
     /// Set on scrape.
-    pub(crate) members_away: Gauge<u64, AtomicU64>,
-    /// Connections closed because there were too many.
+    pub(crate) members_away: Level,
     pub(crate) connections_refused: Counter,
-    rss: Gauge<u64, AtomicU64>,
+    rss: Level,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct UpstreamMetrics {
-    /// Narinfos found.
     pub(crate) hits: Counter,
     /// NAR bytes received, as transferred.
     pub(crate) bytes: Counter,
-    /// Failed requests and rejected responses.
     pub(crate) errors: Counter,
     /// 1 during backoff. Set on scrape.
-    pub(crate) unavailable: Gauge<u64, AtomicU64>,
+    pub(crate) unavailable: Level,
     /// Set on scrape.
     pub(crate) latency: Gauge<f64, AtomicU64>,
 }
 
-/// The `route` label of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Route {
-    CacheInfo,
-    Narinfo,
-    Nar,
-    Listing,
-    Blob,
-    Upload,
-    Attic,
-    Push,
-    Admin,
-    Probe,
-    Other,
+/// Declares the values of a label, each with its text.
+macro_rules! label {
+    ($(#[$doc:meta])* enum $name:ident { $($(#[$note:meta])* $value:ident = $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        pub(crate) enum $name { $($(#[$note])* $value,)* }
+
+        impl $name {
+            const NAMES: [&str; [$($text),*].len()] = [$($text),*];
+        }
+    };
+}
+
+label! {
+    /// The `route` label of a request.
+    enum Route {
+        CacheInfo = "cache-info",
+        Narinfo = "narinfo",
+        Nar = "nar",
+        Listing = "listing",
+        Blob = "blob",
+        Upload = "upload",
+        Attic = "attic",
+        Push = "push",
+        Admin = "admin",
+        Probe = "probe",
+        Other = "other",
+    }
+}
+
+label! {
+    /// The origin of served bytes.
+    enum Source {
+        Local = "local",
+        Peer = "peer",
+        S3 = "s3",
+        Upstream = "upstream",
+        /// A member's Nix store.
+        NixStore = "nix-store",
+    }
 }
 
 impl Route {
-    const ALL: [Route; 11] = [
-        Route::CacheInfo,
-        Route::Narinfo,
-        Route::Nar,
-        Route::Listing,
-        Route::Blob,
-        Route::Upload,
-        Route::Attic,
-        Route::Push,
-        Route::Admin,
-        Route::Probe,
-        Route::Other,
-    ];
-
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Route::CacheInfo => "cache-info",
-            Route::Narinfo => "narinfo",
-            Route::Nar => "nar",
-            Route::Listing => "listing",
-            Route::Blob => "blob",
-            Route::Upload => "upload",
-            Route::Attic => "attic",
-            Route::Push => "push",
-            Route::Admin => "admin",
-            Route::Probe => "probe",
-            Route::Other => "other",
-        }
+        Route::NAMES[self as usize]
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum StatusClass {
-    Success,
-    Redirection,
-    ClientError,
-    ServerError,
-}
-
-impl StatusClass {
-    const ALL: [StatusClass; 4] = [
-        StatusClass::Success,
-        StatusClass::Redirection,
-        StatusClass::ClientError,
-        StatusClass::ServerError,
-    ];
-
-    fn name(self) -> &'static str {
-        match self {
-            StatusClass::Success => "2xx",
-            StatusClass::Redirection => "3xx",
-            StatusClass::ClientError => "4xx",
-            StatusClass::ServerError => "5xx",
-        }
-    }
-
-    fn of(status: u16) -> StatusClass {
-        match status {
-            0..=299 => StatusClass::Success,
-            300..=399 => StatusClass::Redirection,
-            400..=499 => StatusClass::ClientError,
-            500.. => StatusClass::ServerError,
-        }
-    }
-}
-
-/// The origin of served bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Source {
-    Local,
-    Peer,
-    S3,
-    Upstream,
-    /// A member's Nix store.
-    NixStore,
-}
-
-impl Source {
-    const ALL: [Source; 5] = [
-        Source::Local,
-        Source::Peer,
-        Source::S3,
-        Source::Upstream,
-        Source::NixStore,
-    ];
-
-    fn name(self) -> &'static str {
-        match self {
-            Source::Local => "local",
-            Source::Peer => "peer",
-            Source::S3 => "s3",
-            Source::NixStore => "nix-store",
-            Source::Upstream => "upstream",
-        }
-    }
-}
+const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 
 /// Names and values of a series' labels.
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
 impl Metrics {
     pub(crate) fn new() -> Metrics {
-        let mut registry = Registry::with_prefix("attic_node");
-        let requests = Family::<Labels<2>, Counter>::default();
-        registry.register("http_requests", "Requests answered", requests.clone());
-        let sent = sources(&mut registry, "sent_bytes", "Body bytes sent, by origin");
-        let narinfo_hits = sources(&mut registry, "narinfo_hits", "Narinfos found, by origin");
+        let mut root = Registry::with_prefix("attic_node");
+        let registry = &mut root;
+        let requests = registered(registry, "http_requests", "Requests answered");
+        let series = |route, status| counter(&requests, &[("route", route), ("status", status)]);
         Metrics {
-            nix_store: NixStoreMetrics::new(&mut registry),
-            requests: Route::ALL.map(|route| {
-                StatusClass::ALL.map(|status| {
-                    counter(
-                        &requests,
-                        &[("route", route.name()), ("status", status.name())],
-                    )
-                })
-            }),
-            sent,
-            narinfo_hits,
-            narinfo_misses: registered(
-                &mut registry,
-                "narinfo_misses",
-                "Narinfos not found anywhere",
-            ),
-            nar_sent: registered(&mut registry, "nar_sent_bytes", "Bytes of NARs sent"),
-            push: PushMetrics::new(&mut registry),
-            gc: GcMetrics::new(&mut registry),
-            store: StoreMetrics::new(&mut registry),
-            bucket: BucketMetrics::new(&mut registry),
-            mesh: MeshMetrics::new(&mut registry),
-            connections: registered(&mut registry, "connections", "Open client connections"),
+            requests: Route::NAMES.map(|route| STATUS_CLASSES.map(|status| series(route, status))),
+            sent: sources(registry, "sent_bytes", "Body bytes sent, by origin"),
+            narinfo_hits: sources(registry, "narinfo_hits", "Narinfos found, by origin"),
+            nix_store: NixStoreMetrics::new(registry),
+            narinfo_misses: registered(registry, "narinfo_misses", "Narinfos not found anywhere"),
+            nar_sent: registered(registry, "nar_sent_bytes", "Bytes of NARs sent"),
+            push: PushMetrics::new(registry),
+            gc: GcMetrics::new(registry),
+            store: StoreMetrics::new(registry),
+            bucket: BucketMetrics::new(registry),
+            mesh: MeshMetrics::new(registry),
+            connections: registered(registry, "connections", "Open client connections"),
             connections_refused: registered(
-                &mut registry,
+                registry,
                 "connections_refused",
                 "Connections closed at the limit",
             ),
-            members_away: registered(
-                &mut registry,
-                "members_away",
-                "Members that are not connected",
-            ),
+            members_away: registered(registry, "members_away", "Members that are not connected"),
             rss: registered(
-                &mut registry,
+                registry,
                 "process_resident_memory_bytes",
                 "Resident memory of the process",
             ),
-            registry,
+            registry: root,
         }
     }
 
     /// Counters for upstreams, by their URLs, in the same order.
     pub(crate) fn add_upstreams(&mut self, urls: &[String]) -> Vec<UpstreamMetrics> {
-        type Url = [(&'static str, String); 1];
-        let hits = Family::<Url, Counter>::default();
-        let bytes = Family::<Url, Counter>::default();
-        let errors = Family::<Url, Counter>::default();
-        let unavailable = Family::<Url, Gauge<u64, AtomicU64>>::default();
-        let latency = Family::<Url, Gauge<f64, AtomicU64>>::default();
+        type ByUrl<M> = Family<[(&'static str, String); 1], M>;
+        let registry = &mut self.registry;
+        let mut counters = |name, help| registered::<ByUrl<Counter>>(registry, name, help);
+        let hits = counters("upstream_narinfo_hits", "Narinfos found on the upstream");
+        let help = "NAR bytes received from the upstream";
+        let bytes = counters("upstream_received_bytes", help);
+        let errors = counters("upstream_errors", "Failed requests and rejected answers");
+        let help = "1 while the upstream is left alone because it failed";
+        let unavailable: ByUrl<Level> = registered(registry, "upstream_unavailable", help);
+        let latency = ByUrl::<Gauge<f64, AtomicU64>>::default();
+        let help = "Mean latency of narinfo requests";
+        registry.register_with_unit("upstream_latency", help, Unit::Seconds, latency.clone());
         let of = |url: &String| {
             let labels = [("url", url.clone())];
             UpstreamMetrics {
@@ -242,30 +164,13 @@ impl Metrics {
                 latency: latency.get_or_create(&labels).clone(),
             }
         };
-        let metrics = urls.iter().map(of).collect();
-        let registry = &mut self.registry;
-        registry.register(
-            "upstream_narinfo_hits",
-            "Narinfos found on the upstream",
-            hits,
-        );
-        let help = "NAR bytes received from the upstream";
-        registry.register("upstream_received_bytes", help, bytes);
-        let help = "Failed requests and rejected answers";
-        registry.register("upstream_errors", help, errors);
-        let help = "1 while the upstream is left alone because it failed";
-        registry.register("upstream_unavailable", help, unavailable);
-        let help = "Mean latency of narinfo requests";
-        registry.register_with_unit("upstream_latency", help, Unit::Seconds, latency);
-        metrics
+        urls.iter().map(of).collect()
     }
 
-    /// Counts an answered request.
     pub(crate) fn answered(&self, route: Route, status: u16) {
-        self.requests[route as usize][StatusClass::of(status) as usize].inc();
+        self.requests[route as usize][usize::from(status / 100).clamp(2, 5) - 2].inc();
     }
 
-    /// The counter of bytes sent from a source.
     pub(crate) fn sent(&self, source: Source) -> &Counter {
         &self.sent[source as usize]
     }
@@ -275,7 +180,6 @@ impl Metrics {
         self.narinfo_hits.iter().map(Counter::get).sum()
     }
 
-    /// The counter of narinfos found at a source.
     pub(crate) fn narinfo_hits(&self, source: Source) -> &Counter {
         &self.narinfo_hits[source as usize]
     }
@@ -321,10 +225,9 @@ fn with_full_names(open_metrics: &str, prefix: &str, kind: &str) -> String {
 }
 
 /// One counter per source, each registered.
-fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Source::ALL.len()] {
-    let family = Family::<Labels<1>, Counter>::default();
-    registry.register(name, help, family.clone());
-    Source::ALL.map(|source| counter(&family, &[("source", source.name())]))
+fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Source::NAMES.len()] {
+    let family = registered(registry, name, help);
+    Source::NAMES.map(|source| counter(&family, &[("source", source)]))
 }
 
 fn counter<const N: usize>(family: &Family<Labels<N>, Counter>, labels: &Labels<N>) -> Counter {
