@@ -1,4 +1,4 @@
-//! The caches of a node: their settings, their keys, and who may change them.
+//! The caches of a node: their settings, their keys, and changes to both.
 //!
 //! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait;
 //! changes go through one writer, are durable before they are visible, and replace the snapshot.
@@ -17,7 +17,7 @@ use attic_store::store_path::StorePathError;
 use attic_store::{CacheInfo, CacheName, PublicKey, SecretKey, Store, StoreError, TrustedKeys};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use thiserror::Error;
 
 use crate::api::{CachePatch, CacheView, RetentionPeriod, RetiringKey};
@@ -58,6 +58,13 @@ pub(crate) struct Caches {
 /// The caches at one moment, by name.
 pub(crate) type Snapshot = BTreeMap<Box<str>, Arc<Cache>>;
 
+/// The writer's lock, a cache, and a copy of its settings to edit.
+type Change<'a> = (MutexGuard<'a, ()>, Arc<Cache>, Settings);
+/// The current secret key and the old ones.
+type Secrets = (Option<SecretKey>, Vec<SecretKey>);
+/// A cache after a change.
+type Changed = Result<Arc<Cache>, CacheError>;
+
 /// One cache as of one moment. A change makes a new value.
 pub(crate) struct Cache {
     /// Distinguishes a recreated cache from a destroyed one of the same name.
@@ -82,9 +89,10 @@ pub(crate) struct Cache {
 }
 
 /// State shared by all versions of a cache, from creation to destruction.
+#[derive(Default)]
 pub(crate) struct Life {
     /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
-    alive: RwLock<bool>,
+    ended: RwLock<bool>,
     /// Serialise reading, merging and writing of one path.
     pub(crate) paths: PathLocks,
     /// In-flight publications counted against the quota.
@@ -92,55 +100,35 @@ pub(crate) struct Life {
 }
 
 impl Life {
-    fn new() -> Arc<Life> {
-        Arc::new(Life {
-            alive: RwLock::new(true),
-            paths: PathLocks::default(),
-            arrivals: Arrivals::default(),
-        })
-    }
-
     /// Runs `publish` unless the cache has ended; it does not end before `publish` returns.
     pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
-        let alive = self.alive.read();
-        alive.then(publish)
+        let ended = self.ended.read();
+        (!*ended).then(publish)
     }
 
     fn end(&self) {
-        *self.alive.write() = false;
+        *self.ended.write() = true;
     }
 }
 
 impl Cache {
-    fn new(
-        id: u32,
-        name: CacheName,
-        settings: Settings,
-        (secret, old_secrets): (Option<SecretKey>, Vec<SecretKey>),
-        life: Arc<Life>,
-    ) -> Cache {
+    fn new(id: u32, name: CacheName, settings: Settings, keys: Secrets, life: Arc<Life>) -> Cache {
+        let (secret, old_secrets) = keys;
         let info = CacheInfo {
             store_dir: settings.store_dir.clone(),
             want_mass_query: true,
             priority: settings.priority,
         };
         let public_key = secret.as_ref().map(SecretKey::public);
-        let own = public_key
-            .into_iter()
-            .chain(settings.public_key.clone())
-            .chain(settings.old_public_keys.iter().cloned());
-        let own_keys: TrustedKeys = own.clone().collect();
-        let named = settings
-            .skip_signed_by
-            .iter()
-            .chain(&settings.require_signed_by)
-            .cloned();
+        let current = public_key.iter().chain(&settings.public_key);
+        let own = current.chain(&settings.old_public_keys);
+        let known = own.clone().chain(&settings.skip_signed_by);
         Cache {
             id,
             name,
             info_text: info.to_string().into(),
-            known_keys: own.chain(named).collect(),
-            own_keys,
+            known_keys: known.chain(&settings.require_signed_by).cloned().collect(),
+            own_keys: own.cloned().collect(),
             required_keys: TrustedKeys::new(settings.require_signed_by.clone()),
             old_secrets: old_secrets::in_force(old_secrets, &settings, secret.as_ref()),
             settings,
@@ -201,20 +189,11 @@ impl Caches {
             next_id: AtomicU32::new(0),
             dir,
         };
-        let mut snapshot = Snapshot::new();
         for name in caches.names_on_disk()? {
             let (settings, secret) = caches.read(&name)?;
             let secrets = (secret, caches.read_old_secrets(&name));
-            let cache = Cache::new(
-                caches.new_id(),
-                name.clone(),
-                settings,
-                secrets,
-                Life::new(),
-            );
-            snapshot.insert(name.as_str().into(), Arc::new(cache));
+            caches.insert(caches.new_cache(&name, settings, secrets));
         }
-        caches.replace_snapshot(snapshot);
         Ok(caches)
     }
 
@@ -236,7 +215,7 @@ impl Caches {
         name: &CacheName,
         patch: &CachePatch,
         secret: Option<SecretKey>,
-    ) -> Result<Arc<Cache>, CacheError> {
+    ) -> Changed {
         let _writer = self.writer.lock();
         if RESERVED.contains(&name.as_str()) {
             return Err(CacheError::Reserved(name.clone()));
@@ -247,34 +226,24 @@ impl Caches {
         let settings = Settings::default().patched(patch)?;
         let secret = match secret {
             Some(secret) => secret,
-            None => self
-                .key_left_behind(name)?
-                .map_or_else(|| fresh_key(name), Ok)?,
+            // A key without settings is left by an interrupted creation, or placed by the operator.
+            None => match read_secret(&self.dir.cache_key(name)) {
+                Err(error) if error.is_not_found() => fresh_key(name)?,
+                text => parse_key(name, &text?)?,
+            },
         };
         self.write_key(name, &secret)?;
         self.write_settings(name, &settings)?;
-        Ok(self.insert(Cache::new(
-            self.new_id(),
-            name.clone(),
-            settings,
-            (Some(secret), Vec::new()),
-            Life::new(),
-        )))
+        Ok(self.insert(self.new_cache(name, settings, (Some(secret), Vec::new()))))
     }
 
     /// Changes settings.
     ///
     /// **Errors**: [`CacheError::NotEmpty`] for a new store directory once a path is published;
     /// otherwise as [`Caches::create`]. Nothing is changed then.
-    pub(crate) fn patch(
-        &self,
-        name: &CacheName,
-        patch: &CachePatch,
-        store: &Store,
-    ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
-        let settings = old.settings.clone().patched(patch)?;
+    pub(crate) fn patch(&self, name: &CacheName, patch: &CachePatch, store: &Store) -> Changed {
+        let (_writer, old, settings) = self.begin(name)?;
+        let settings = settings.patched(patch)?;
         if settings.store_dir != old.settings.store_dir && !store.paths(name, None, 1)?.is_empty() {
             return Err(CacheError::NotEmpty(name.clone()));
         }
@@ -292,12 +261,10 @@ impl Caches {
         name: &CacheName,
         secret: Option<SecretKey>,
         old_until: Option<u64>,
-    ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
+    ) -> Changed {
+        let (_writer, old, mut settings) = self.begin(name)?;
         let secret = secret.map_or_else(|| fresh_key(name), Ok)?;
         let public = secret.public();
-        let mut settings = old.settings.clone();
         settings.public_key = None;
         if let Some(old_public) = old.public_key() {
             settings.old_public_keys.retain(|key| *key != old_public);
@@ -313,12 +280,7 @@ impl Caches {
         if settings.old_public_keys.len() > KEYS_MAX {
             return Err(CacheError::TooManyKeys(settings.old_public_keys.len()));
         }
-        // The list may name the current key for a moment: a crash in between loses neither key.
-        self.write_settings(name, &settings)?;
-        let next = successor(&old, settings, Some(secret.clone()));
-        self.write_old_secrets(&old.old_secrets, &next)?;
-        self.write_key(name, &secret)?;
-        Ok(self.insert(next))
+        self.switch_key(&old, settings, &secret)
     }
 
     /// Drops and returns the old keys that have expired at `now`. Changes nothing if there are
@@ -330,9 +292,7 @@ impl Caches {
         name: &CacheName,
         now: u64,
     ) -> Result<(Arc<Cache>, Vec<PublicKey>), CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
-        let mut settings = old.settings.clone();
+        let (_writer, old, mut settings) = self.begin(name)?;
         let due = settings.retiring.extract_if(.., |old| old.until <= now);
         let gone: Vec<PublicKey> = due.map(|old| old.key).collect();
         if gone.is_empty() {
@@ -357,24 +317,20 @@ impl Caches {
         joined: ClusterId,
         store: &Store,
     ) -> Result<CacheName, CacheError> {
-        let to = {
-            let _writer = self.writer.lock();
-            let old = self.existing(name)?;
-            let elsewhere = old.settings.left.filter(|left| left.cluster != joined);
-            let to = self.free_name(name, elsewhere.map(|left| left.cache))?;
-            old.life.end();
-            if let Some(secret) = &old.secret {
-                self.write_key(&to, secret)?;
-            }
-            self.write_settings(&to, &old.settings)?;
-            store.rename_cache(name, &to)?;
-            let secrets = (old.secret.clone(), old.old_secrets.clone());
-            let settings = old.settings.clone();
-            let renamed = Cache::new(self.new_id(), to.clone(), settings, secrets, Life::new());
-            self.write_old_secrets(&[], &renamed)?;
-            self.insert(renamed);
-            to
-        };
+        let (writer, old, settings) = self.begin(name)?;
+        let elsewhere = old.settings.left.filter(|left| left.cluster != joined);
+        let to = self.free_name(name, elsewhere.map(|left| left.cache))?;
+        old.life.end();
+        if let Some(secret) = &old.secret {
+            self.write_key(&to, secret)?;
+        }
+        self.write_settings(&to, &old.settings)?;
+        store.rename_cache(name, &to)?;
+        let secrets = (old.secret.clone(), old.old_secrets.clone());
+        let renamed = self.new_cache(&to, settings, secrets);
+        self.write_old_secrets(&[], &renamed)?;
+        self.insert(renamed);
+        drop(writer);
         self.destroy(name, store)?;
         Ok(to)
     }
@@ -395,54 +351,52 @@ impl Caches {
     ///
     /// **Errors**: file and store errors; the cache is then still there after a restart, and a
     /// second attempt finishes the work.
-    pub(crate) fn destroy(
-        &self,
-        name: &CacheName,
-        store: &Store,
-    ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let cache = self.existing(name)?;
+    pub(crate) fn destroy(&self, name: &CacheName, store: &Store) -> Changed {
+        let (_writer, cache, _) = self.begin(name)?;
         cache.life.end();
         store.purge_cache(name)?;
         self.remove_settings(name)?;
         remove_file(&self.dir.cache_old_keys(name))?;
         remove_file(&self.dir.cache_key(name))?;
-        let mut snapshot = Snapshot::clone(&self.snapshot());
-        snapshot.remove(name.as_str());
-        self.replace_snapshot(snapshot);
+        Arc::make_mut(&mut self.snapshot.write()).remove(name.as_str());
         Ok(cache)
     }
 
     /// The cache of this cluster-wide id.
     pub(crate) fn find_shared(&self, id: &CacheId) -> Option<Arc<Cache>> {
-        let snapshot = self.snapshot();
-        snapshot
-            .values()
-            .find(|cache| cache.settings.shared_as == Some(*id))
-            .cloned()
+        let has_id = |cache: &&Arc<Cache>| cache.settings.shared_as == Some(*id);
+        self.snapshot().values().find(has_id).cloned()
     }
 
     /// The local caches that were `cache` of `cluster` before this node left, ordered by name.
     pub(crate) fn find_left(&self, cluster: ClusterId, cache: CacheId) -> Vec<Arc<Cache>> {
-        let wanted = Some(Left { cluster, cache });
-        let snapshot = self.snapshot();
-        let own = snapshot
-            .values()
-            .filter(|cache| cache.settings.shared_as.is_none());
-        own.filter(|cache| cache.settings.left == wanted)
-            .cloned()
-            .collect()
+        let wanted = (None, Some(Left { cluster, cache }));
+        let was_it = |it: &&Arc<Cache>| (it.settings.shared_as, it.settings.left) == wanted;
+        self.snapshot().values().filter(was_it).cloned().collect()
     }
 
     /// Writes new settings, then makes them visible. The caller holds the writer lock.
-    fn save(&self, old: &Cache, settings: Settings) -> Result<Arc<Cache>, CacheError> {
+    fn save(&self, old: &Cache, settings: Settings) -> Changed {
         self.write_settings(&old.name, &settings)?;
         Ok(self.insert(successor(old, settings, old.secret.clone())))
     }
 
-    fn existing(&self, name: &CacheName) -> Result<Arc<Cache>, CacheError> {
-        self.find(name.as_str())
-            .ok_or_else(|| CacheError::Absent(name.clone()))
+    /// Like `save`, with another key. The key is written last, so a crash in between loses neither
+    /// key: it only leaves settings that list the current key as an old one.
+    fn switch_key(&self, old: &Cache, settings: Settings, secret: &SecretKey) -> Changed {
+        self.write_settings(&old.name, &settings)?;
+        let next = successor(old, settings, Some(secret.clone()));
+        self.write_old_secrets(&old.old_secrets, &next)?;
+        self.write_key(&old.name, secret)?;
+        Ok(self.insert(next))
+    }
+
+    /// Starts a change of an existing cache.
+    fn begin(&self, name: &CacheName) -> Result<Change<'_>, CacheError> {
+        let writer = self.writer.lock();
+        let old = self.find(name.as_str());
+        let old = old.ok_or_else(|| CacheError::Absent(name.clone()))?;
+        Ok((writer, Arc::clone(&old), old.settings.clone()))
     }
 
     fn names_on_disk(&self) -> Result<BTreeSet<CacheName>, CacheError> {
@@ -472,61 +426,31 @@ impl Caches {
             Err(error) if error.is_damage() => String::new(),
             text => text?,
         };
-        let secret = text.trim().parse().map_err(|source| CacheError::KeyFile {
-            cache: name.clone(),
-            source,
-        })?;
-        Ok((settings, Some(secret)))
-    }
-
-    /// A key file without settings, left by an interrupted creation or placed by the operator.
-    fn key_left_behind(&self, name: &CacheName) -> Result<Option<SecretKey>, CacheError> {
-        match read_secret(&self.dir.cache_key(name)) {
-            Err(error) if error.is_not_found() => Ok(None),
-            text => {
-                let secret = text?.trim().parse();
-                let cache = name.clone();
-                secret
-                    .map(Some)
-                    .map_err(|source| CacheError::KeyFile { cache, source })
-            }
-        }
+        Ok((settings, Some(parse_key(name, &text)?)))
     }
 
     fn write_key(&self, name: &CacheName, secret: &SecretKey) -> Result<(), FileError> {
-        replace_file(
-            &self.dir.cache_key(name),
-            &(secret.to_text() + "\n"),
-            Secrecy::Secret,
-        )
+        let text = secret.to_text() + "\n";
+        replace_file(&self.dir.cache_key(name), &text, Secrecy::Secret)
     }
 
     fn insert(&self, cache: Cache) -> Arc<Cache> {
         let cache = Arc::new(cache);
-        let mut snapshot = Snapshot::clone(&self.snapshot());
-        snapshot.insert(cache.name.as_str().into(), Arc::clone(&cache));
-        self.replace_snapshot(snapshot);
+        Arc::make_mut(&mut self.snapshot.write())
+            .insert(cache.name.as_str().into(), Arc::clone(&cache));
         cache
     }
 
-    fn replace_snapshot(&self, snapshot: Snapshot) {
-        *self.snapshot.write() = Arc::new(snapshot);
-    }
-
-    fn new_id(&self) -> u32 {
-        self.next_id.fetch_add(1, Ordering::Relaxed)
+    fn new_cache(&self, name: &CacheName, settings: Settings, secrets: Secrets) -> Cache {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        Cache::new(id, name.clone(), settings, secrets, Arc::default())
     }
 }
 
 fn successor(old: &Cache, settings: Settings, secret: Option<SecretKey>) -> Cache {
     let old_secrets = old_secrets::before(old, secret.as_ref());
-    Cache::new(
-        old.id,
-        old.name.clone(),
-        settings,
-        (secret, old_secrets),
-        Arc::clone(&old.life),
-    )
+    let (name, life) = (old.name.clone(), Arc::clone(&old.life));
+    Cache::new(old.id, name, settings, (secret, old_secrets), life)
 }
 
 fn retiring_view(old: &Retiring) -> RetiringKey {
@@ -534,6 +458,11 @@ fn retiring_view(old: &Retiring) -> RetiringKey {
         key: old.key.to_string(),
         until: old.until,
     }
+}
+
+fn parse_key(name: &CacheName, text: &str) -> Result<SecretKey, CacheError> {
+    let (cache, parsed) = (name.clone(), text.trim().parse());
+    parsed.map_err(|source| CacheError::KeyFile { cache, source })
 }
 
 /// A key with a unique name: clients identify keys by name alone.
@@ -634,6 +563,11 @@ mod tests {
         }
     }
 
+    fn create(caches: &Caches) -> Arc<Cache> {
+        let created = caches.create(&main(), &CachePatch::default(), None);
+        created.unwrap()
+    }
+
     fn main() -> CacheName {
         "main".parse().unwrap()
     }
@@ -678,15 +612,12 @@ mod tests {
         assert_eq!(cache.settings.priority, i32::MAX);
     }
 
-    /// G16: a patch changes what it names and nothing else.
+    /// G16: a patch changes only the fields that it names.
     #[test]
-    fn g16_a_patch_changes_only_what_it_names() {
+    fn g16_a_patch_changes_only_the_named_fields() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
-        let before = caches
-            .create(&main(), &CachePatch::default(), None)
-            .unwrap()
-            .view();
+        let mut expected = create(&caches).view();
         let patch = CachePatch {
             priority: Some(10),
             ..CachePatch::default()
@@ -695,13 +626,8 @@ mod tests {
             .patch(&main(), &patch, &fixture.store)
             .unwrap()
             .view();
-        assert_eq!(
-            after,
-            CacheView {
-                priority: 10,
-                ..before
-            }
-        );
+        expected.priority = 10;
+        assert_eq!(after, expected);
         assert_eq!(fixture.caches().find("main").unwrap().view(), after);
         let bad = CachePatch {
             require_signed_by: Some(vec!["x".into()]),
@@ -718,28 +644,17 @@ mod tests {
     fn a_replaced_key_stays_known() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
-        let first = caches
-            .create(&main(), &CachePatch::default(), None)
-            .unwrap();
+        let first = create(&caches);
         let second = caches.replace_key(&main(), None, None).unwrap();
-        assert_ne!(
-            first.public_key().unwrap().name(),
-            second.public_key().unwrap().name(),
-            "clients tell keys apart by name"
-        );
-        assert_eq!(
-            second.settings.old_public_keys,
-            [first.public_key().unwrap()]
-        );
+        let [old, new] = [&first, &second].map(|cache| cache.public_key().unwrap());
+        assert_ne!(old.name(), new.name(), "clients identify keys by name");
+        assert_eq!(second.settings.old_public_keys, [old]);
         let reloaded = fixture.caches().find("main").unwrap();
         assert_eq!(reloaded.view(), second.view());
         let back = caches
             .replace_key(&main(), first.secret.clone(), None)
             .unwrap();
-        assert_eq!(
-            back.settings.old_public_keys,
-            [second.public_key().unwrap()]
-        );
+        assert_eq!(back.settings.old_public_keys, [new]);
     }
 
     /// Re-signing must resume after a restart.
@@ -747,9 +662,7 @@ mod tests {
     fn c11_pending_re_signing_persists_until_done() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
-        let first = caches
-            .create(&main(), &CachePatch::default(), None)
-            .unwrap();
+        let first = create(&caches);
         let keys = [1, 2].map(|seed| SecretKey::generate("next", [seed; 32]).unwrap());
         for key in &keys {
             caches.give_key(&main(), key.clone()).unwrap();
@@ -770,9 +683,7 @@ mod tests {
     fn c11_an_old_key_is_retired_on_expiry() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
-        let first = caches
-            .create(&main(), &CachePatch::default(), None)
-            .unwrap();
+        let first = create(&caches);
         let second = caches.replace_key(&main(), None, Some(100)).unwrap();
         let third = caches.replace_key(&main(), None, None).unwrap();
         let first_key = first.public_key().unwrap();
@@ -799,9 +710,7 @@ mod tests {
         let caches = fixture.caches();
         let id = CacheId::from_bytes([7; 16]);
         let cluster = ClusterId::from_bytes([8; 16]);
-        let made = caches
-            .create(&main(), &CachePatch::default(), None)
-            .unwrap();
+        let made = create(&caches);
         caches.share_as(&main(), id).unwrap();
         let own = caches.unshare(&main(), cluster).unwrap();
         assert!(own.settings.shared_as.is_none() && own.secret.is_some());
@@ -823,15 +732,11 @@ mod tests {
     fn a_destroyed_cache_publishes_nothing_more_and_its_name_is_free() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
-        let first = caches
-            .create(&main(), &CachePatch::default(), None)
-            .unwrap();
+        let first = create(&caches);
         caches.destroy(&main(), &fixture.store).unwrap();
         assert!(caches.find("main").is_none());
         assert_eq!(first.life.while_alive(|| ()), None);
-        let second = caches
-            .create(&main(), &CachePatch::default(), None)
-            .unwrap();
+        let second = create(&caches);
         assert_ne!(first.id, second.id);
         assert_ne!(first.public_key(), second.public_key());
         assert!(second.life.while_alive(|| ()).is_some());

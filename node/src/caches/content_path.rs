@@ -12,53 +12,25 @@ use sha2::{Digest, Sha256};
 /// Whether the content address of `info`, if any, matches its path and, if checkable, its NAR.
 pub(crate) fn is_consistent(info: &PathInfo, store_dir: &StoreDir) -> bool {
     let Some(ca) = &info.ca else { return true };
-    let Some(address) = Address::parse(ca.as_str()) else {
-        return false;
-    };
-    let Some(hash) = address.path_hash(info, store_dir) else {
-        return false;
-    };
-    hash == *info.path.hash() && address.fits_nar(info)
+    Address::parse(ca.as_str()).is_some_and(|address| {
+        address.path_hash(info, store_dir) == Some(*info.path.hash()) && address.fits_nar(info)
+    })
 }
 
 /// A parsed content address.
 struct Address<'a> {
-    method: Method,
+    /// `text:`, `fixed:r:` for a NAR, `fixed:git:`, or `fixed:` for a flat file.
+    method: &'a str,
     algorithm: &'a str,
     hash: Vec<u8>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Method {
-    Text,
-    Flat,
-    Nar,
-    Git,
-}
-
-impl Method {
-    fn prefix(self) -> &'static str {
-        match self {
-            Method::Text | Method::Flat => "",
-            Method::Nar => "r:",
-            Method::Git => "git:",
-        }
-    }
 }
 
 impl Address<'_> {
     /// Reads the canonical text, whose digits are Nix's base 32.
     fn parse(text: &str) -> Option<Address<'_>> {
-        let methods = [
-            ("text:", Method::Text),
-            ("fixed:r:", Method::Nar),
-            ("fixed:git:", Method::Git),
-            ("fixed:", Method::Flat),
-        ];
-        let (method, rest) = methods
-            .into_iter()
-            .find_map(|(head, method)| Some((method, text.strip_prefix(head)?)))?;
-        let (algorithm, digits) = rest.split_once(':')?;
+        let mut methods = ["text:", "fixed:r:", "fixed:git:", "fixed:"].into_iter();
+        let method = methods.find(|method| text.starts_with(method))?;
+        let (algorithm, digits) = text[method.len()..].split_once(':')?;
         let len = match algorithm {
             "md5" => 16,
             "sha1" => 20,
@@ -81,13 +53,14 @@ impl Address<'_> {
         let digest = format!("{}:{}", self.algorithm, HEXLOWER.encode(&self.hash));
         let hash = |kind: &str, digest: &str| store_path_hash(kind, digest, store_dir, name);
         match self.method {
-            Method::Text if info.references.contains(&info.path) => None,
-            Method::Text => Some(hash(&with_references("text", info, store_dir), &digest)),
-            Method::Nar if self.algorithm == "sha256" => {
+            "text:" if info.references.contains(&info.path) => None,
+            "text:" => Some(hash(&with_references("text", info, store_dir), &digest)),
+            "fixed:r:" if self.algorithm == "sha256" => {
                 Some(hash(&with_references("source", info, store_dir), &digest))
             }
-            Method::Flat | Method::Nar | Method::Git => {
-                let inner = Sha256::digest(format!("fixed:out:{}{digest}:", self.method.prefix()));
+            method => {
+                let prefix = method.strip_prefix("fixed:")?;
+                let inner = Sha256::digest(format!("fixed:out:{prefix}{digest}:"));
                 let digest = format!("sha256:{}", HEXLOWER.encode(&inner));
                 info.references
                     .is_empty()
@@ -99,7 +72,7 @@ impl Address<'_> {
     /// Compares the address with the NAR hash, if it hashes the unmodified NAR. Self-references are
     /// blanked out before hashing, so those paths cannot be checked.
     fn fits_nar(&self, info: &PathInfo) -> bool {
-        let is_nar_hash = self.method == Method::Nar
+        let is_nar_hash = self.method == "fixed:r:"
             && self.algorithm == "sha256"
             && !info.references.contains(&info.path);
         !is_nar_hash || self.hash == info.nar_hash.as_bytes()
@@ -214,15 +187,10 @@ mod tests {
             more.references.insert(StorePath::clone(&stranger));
             assert!(!is_consistent(&more, &StoreDir::default()), "{}", info.path);
             for foreign in golden().filter(|foreign| foreign.ca != info.ca) {
-                let swapped = PathInfo {
-                    ca: foreign.ca,
-                    ..info.clone()
-                };
-                assert!(
-                    !is_consistent(&swapped, &StoreDir::default()),
-                    "{}",
-                    info.path
-                );
+                let mut swapped = info.clone();
+                swapped.ca = foreign.ca;
+                let is_accepted = is_consistent(&swapped, &StoreDir::default());
+                assert!(!is_accepted, "{}", info.path);
             }
         }
     }

@@ -1,6 +1,5 @@
 //! The local node: its configuration, identity, store and caches. It works without a network.
 
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -77,8 +76,7 @@ impl Local {
 
     /// This node's key pair.
     pub(crate) fn identity(&self) -> Identity {
-        let identity = self.identity.read();
-        identity.clone()
+        self.identity.read().clone()
     }
 
     /// Durably replaces this node's identity. Blocks on the disk.
@@ -106,10 +104,11 @@ impl Local {
     /// Store usage. Queries the file system for free space; otherwise cheap.
     pub(crate) fn usage(&self) -> StoreUsage {
         let usage = self.store.usage();
+        let disk = rustix::fs::statvfs(&self.config.data_dir).ok();
         StoreUsage {
             disk_bytes: usage.pack_bytes + usage.derived_bytes,
             size_cap: usage.size_cap,
-            free_bytes: free_bytes(&self.config.data_dir),
+            free_bytes: disk.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
             packs: usage.packs,
             chunks: usage.chunks,
             damaged_nars: usage.damaged_nars,
@@ -122,11 +121,6 @@ impl Local {
         // An error is reported where the store is used.
         matches!(self.store.admits(1), Ok(false))
     }
-}
-
-fn free_bytes(dir: &PathBuf) -> Option<u64> {
-    let stat = rustix::fs::statvfs(dir).ok()?;
-    Some(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// A cache's retention period; `None` for forever.

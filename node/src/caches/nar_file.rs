@@ -4,6 +4,8 @@ use std::fmt::{Display, Formatter, Result as FmtResult};
 
 use attic_store::{FileHash, NarHash, StorePathHash, nixbase32};
 
+use self::NarSuffix::{Br, Bzip2, Plain, Xz, Zstd};
+
 /// The last segment of a NAR's URL.
 ///
 /// **Shape**: 52 digits of Nix's base 32, `.nar`, and the ending of its compression. The node's own
@@ -26,21 +28,13 @@ pub(crate) enum NarSuffix {
 }
 
 impl NarSuffix {
-    const ALL: [NarSuffix; 5] = [
-        NarSuffix::Plain,
-        NarSuffix::Zstd,
-        NarSuffix::Xz,
-        NarSuffix::Bzip2,
-        NarSuffix::Br,
-    ];
-
     fn as_str(self) -> &'static str {
         match self {
-            NarSuffix::Plain => "",
-            NarSuffix::Zstd => ".zst",
-            NarSuffix::Xz => ".xz",
-            NarSuffix::Bzip2 => ".bz2",
-            NarSuffix::Br => ".br",
+            Plain => "",
+            Zstd => ".zst",
+            Xz => ".xz",
+            Bzip2 => ".bz2",
+            Br => ".br",
         }
     }
 }
@@ -50,21 +44,17 @@ impl NarFile {
     pub(crate) fn canonical(hash: &NarHash) -> NarFile {
         NarFile {
             hash: *hash.as_bytes(),
-            suffix: NarSuffix::Zstd,
+            suffix: Zstd,
         }
     }
 
     /// Reads a file name; `None` for anything else.
     pub(crate) fn parse(text: &str) -> Option<NarFile> {
         let (digits, ending) = text.split_once(".nar")?;
-        let suffix = NarSuffix::ALL
-            .into_iter()
-            .find(|suffix| suffix.as_str() == ending)?;
-        let hash = FileHash::from_nix32(digits).ok()?;
-        Some(NarFile {
-            hash: *hash.as_bytes(),
-            suffix,
-        })
+        let mut suffixes = [Plain, Zstd, Xz, Bzip2, Br].into_iter();
+        let suffix = suffixes.find(|suffix| suffix.as_str() == ending)?;
+        let hash = *FileHash::from_nix32(digits).ok()?.as_bytes();
+        Some(NarFile { hash, suffix })
     }
 
     /// The URL below a cache at which a narinfo offers it.
@@ -95,12 +85,8 @@ const ENDING_LEN_MAX: usize = 16;
 
 impl Display for NarFile {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        write!(
-            f,
-            "{}.nar{}",
-            nixbase32::encode(&self.hash),
-            self.suffix.as_str()
-        )
+        let digits = nixbase32::encode(&self.hash);
+        write!(f, "{digits}.nar{}", self.suffix.as_str())
     }
 }
 

@@ -66,6 +66,8 @@ pub(crate) struct Epoch(u64);
 /// A size-bounded cache with approximate LRU eviction.
 pub(crate) struct NarinfoMemory {
     shards: [RwLock<Shard>; SHARDS],
+    /// For each shard.
+    weight_max: u64,
     /// The store's eviction count at the last check.
     evicted: AtomicU64,
 }
@@ -76,22 +78,15 @@ struct Shard {
     /// Keys in insertion order, including invalidated ones.
     queue: VecDeque<Key>,
     weight: u64,
-    weight_max: u64,
     epoch: u64,
 }
 
 impl NarinfoMemory {
     /// A cache of about `bytes_max` bytes; 0 disables it.
     pub(crate) fn new(bytes_max: u64) -> NarinfoMemory {
-        let weight_max = bytes_max / SHARDS as u64;
-        let shard = |_| {
-            RwLock::new(Shard {
-                weight_max,
-                ..Shard::default()
-            })
-        };
         NarinfoMemory {
-            shards: std::array::from_fn(shard),
+            shards: Default::default(),
+            weight_max: bytes_max / SHARDS as u64,
             evicted: AtomicU64::new(0),
         }
     }
@@ -122,8 +117,8 @@ impl NarinfoMemory {
     /// Caches a response, unless its shard was invalidated since `epoch`.
     pub(crate) fn keep(&self, key: Key, rendered: Arc<Rendered>, epoch: Epoch) {
         let mut shard = self.shard(&key).write();
-        if shard.epoch == epoch.0 && rendered.weight() <= shard.weight_max {
-            shard.insert(key, rendered);
+        if shard.epoch == epoch.0 && rendered.weight() <= self.weight_max {
+            shard.insert(key, rendered, self.weight_max);
         }
     }
 
@@ -140,12 +135,8 @@ impl NarinfoMemory {
     pub(crate) fn clear(&self) {
         for shard in &self.shards {
             let mut shard = shard.write();
-            let (epoch, weight_max) = (shard.epoch + 1, shard.weight_max);
-            *shard = Shard {
-                epoch,
-                weight_max,
-                ..Shard::default()
-            };
+            let old = std::mem::take(&mut *shard);
+            shard.epoch = old.epoch + 1;
         }
     }
 
@@ -155,13 +146,13 @@ impl NarinfoMemory {
 }
 
 impl Shard {
-    fn insert(&mut self, key: Key, rendered: Arc<Rendered>) {
+    fn insert(&mut self, key: Key, rendered: Arc<Rendered>, weight_max: u64) {
         self.weight += rendered.weight();
         match self.entries.insert(key, rendered) {
             Some(old) => self.weight -= old.weight(),
             None => self.queue.push_back(key),
         }
-        while self.weight > self.weight_max || self.queue.len() > 2 * self.entries.len() + 1 {
+        while self.weight > weight_max || self.queue.len() > 2 * self.entries.len() + 1 {
             self.make_room();
         }
     }
@@ -225,7 +216,7 @@ mod tests {
             let shard = memory.shard(&key(0)).read();
             let sum: u64 = shard.entries.values().map(|entry| entry.weight()).sum();
             assert_eq!(shard.weight, sum);
-            assert!(shard.weight <= shard.weight_max);
+            assert!(shard.weight <= memory.weight_max);
             assert!(shard.queue.len() <= 25, "{}", shard.queue.len());
         }
         assert!(memory.find(&key(0)).is_some(), "in constant use");

@@ -6,15 +6,11 @@ use attic_store::StorePathHash;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Locks on paths: striped, so that a batch takes a handful of them at once.
-pub(crate) struct PathLocks {
-    stripes: [Mutex<()>; STRIPES],
-}
+pub(crate) struct PathLocks([Mutex<()>; STRIPES]);
 
 impl Default for PathLocks {
     fn default() -> PathLocks {
-        PathLocks {
-            stripes: std::array::from_fn(|_| Mutex::new(())),
-        }
+        PathLocks([const { Mutex::new(()) }; STRIPES])
     }
 }
 
@@ -23,7 +19,7 @@ impl PathLocks {
     pub(crate) fn lock(&self, paths: &[StorePathHash]) -> Vec<MutexGuard<'_, ()>> {
         let stripe = |path: &StorePathHash| usize::from(path.as_bytes()[0]) % STRIPES;
         let stripes: BTreeSet<usize> = paths.iter().map(stripe).collect();
-        let lock = |stripe: usize| self.stripes[stripe].lock();
+        let lock = |stripe: usize| self.0[stripe].lock();
         stripes.into_iter().map(lock).collect()
     }
 }

@@ -52,46 +52,40 @@ impl Publisher {
         cache: &Cache,
         infos: Vec<PathInfo>,
         arrival: Arrival,
-    ) -> Vec<Result<(), PublishError>> {
+    ) -> Vec<Outcome> {
         let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
+        let mut seen = BTreeSet::new();
+        let check = |info: PathInfo| match seen.insert(*info.path.hash()) {
+            true => self.checked_row(cache, info, arrival),
+            false => Err(PublishError::Duplicate),
+        };
         let outcome = cache.life.while_alive(|| {
             let _locks = cache.life.paths.lock(&hashes);
-            let rows = self.checked_rows(cache, infos, arrival);
+            let mut batch: Batch = infos.into_iter().map(check).collect();
             // Refused paths replace nothing, so they free no quota.
-            let new = rows.iter().filter_map(|row| row.as_ref().ok()?.new_info());
-            let _room = match self.room(cache, new) {
+            let _room = match self.room(cache, to_write(&batch).map(|row| &row.info)) {
                 Ok(room) => room,
                 Err(error) => {
-                    let refused = rows
-                        .into_iter()
-                        .map(|row| Err(row.err().unwrap_or_else(|| error.clone())));
-                    return refused.collect::<Vec<_>>();
+                    let refused = batch.into_iter().map(|path| path.and(Err(error.clone())));
+                    return refused.collect();
                 }
             };
-            self.commit_and_announce(cache, rows, arrival)
+            let written = self.commit_and_announce(cache, &mut batch, arrival);
+            let outcomes = batch.into_iter().map(|path| match path?.needs_write {
+                true => written.clone(),
+                false => Ok(()),
+            });
+            outcomes.collect()
         });
-        outcome.unwrap_or_else(|| {
-            hashes
-                .iter()
-                .map(|_| Err(PublishError::CacheGone))
-                .collect()
-        })
+        outcome.unwrap_or_else(|| vec![Err(PublishError::CacheGone); hashes.len()])
     }
 
     /// Refuses paths that do not all fit below the quota of a cache.
-    ///
-    /// **Errors**: [`PublishError::Quota`], or store errors.
-    pub(crate) fn check_quota(
-        &self,
-        cache: &Cache,
-        infos: &[PathInfo],
-    ) -> Result<(), PublishError> {
+    pub(crate) fn check_quota(&self, cache: &Cache, infos: &[PathInfo]) -> Outcome {
         self.room(cache, infos).map(drop)
     }
 
     /// Reserves quota for paths, net of the paths they replace; `None` if no reservation is needed.
-    ///
-    /// **Errors**: as [`Publisher::check_quota`].
     fn room<'a, 'b>(
         &self,
         cache: &'a Cache,
@@ -117,8 +111,6 @@ impl Publisher {
     }
 
     /// NAR bytes left under the cache's quota, if any.
-    ///
-    /// **Errors**: store errors.
     pub(crate) fn quota_left(&self, cache: &Cache) -> Result<Option<u64>, StoreError> {
         let Some(quota) = cache.settings.quota else {
             return Ok(None);
@@ -133,13 +125,7 @@ impl Publisher {
     ///
     /// Paths without a valid cache signature are signed again, since the pusher now vouches for
     /// them.
-    ///
-    /// **Errors**: the cache is gone, or the announcement could not be recorded.
-    pub(crate) fn reannounce(
-        &self,
-        cache: &Cache,
-        hashes: &[StorePathHash],
-    ) -> Result<(), PublishError> {
+    pub(crate) fn reannounce(&self, cache: &Cache, hashes: &[StorePathHash]) -> Outcome {
         let cluster = self.cluster.of(cache);
         let Some((id, cluster)) = cluster.filter(|(id, cluster)| cluster.is_accepted(*id)) else {
             return Ok(());
@@ -155,8 +141,7 @@ impl Publisher {
                             sign(cache, info);
                         }
                     };
-                    let signed = self.change_page(cache, group, vouch);
-                    signed.map_err(|error| PublishError::Store(Arc::new(error)))?;
+                    self.change_page(cache, group, vouch)?;
                 }
                 // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.life.paths.lock(group);
@@ -169,16 +154,15 @@ impl Publisher {
 
     /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies
     /// on the node pushed to. True if the path is new here.
-    ///
-    /// **Errors**: as [`Publisher::publish`].
     pub(crate) fn keep(&self, cache: &Cache, info: PathInfo) -> Result<bool, PublishError> {
         let hash = *info.path.hash();
         let outcome = cache.life.while_alive(|| {
             let _locks = cache.life.paths.lock(&[hash]);
-            let row = self.checked_row(cache, info, Arrival::Pushed)?.new_row();
-            let is_new = row.is_some();
-            let mut results = self.commit(cache, vec![Ok(row)], Arrival::Pushed);
-            results.pop().unwrap_or(Ok(())).map(|()| is_new)
+            let Checked { row, needs_write } = self.checked_row(cache, info, Arrival::Pushed)?;
+            if needs_write {
+                self.commit(cache, vec![row], Arrival::Pushed)?;
+            }
+            Ok(needs_write)
         });
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
@@ -187,14 +171,12 @@ impl Publisher {
     /// or came from an older record.
     ///
     /// Does nothing if the contents differ, or if no valid cache signature would remain.
-    ///
-    /// **Errors**: store errors.
-    pub(crate) fn follow(&self, cache: &Cache, said: &PathInfo) -> Result<(), StoreError> {
+    pub(crate) fn follow(&self, cache: &Cache, announced: &PathInfo) -> Result<(), StoreError> {
         let store_dir = &cache.settings.store_dir;
-        let fingerprint = said.fingerprint(store_dir);
+        let fingerprint = announced.fingerprint(store_dir);
         let follow = |info: &mut PathInfo| {
             let mut followed = info.clone();
-            followed.signatures = said.signatures.clone();
+            followed.signatures = announced.signatures.clone();
             sign(cache, &mut followed);
             let followed = sorted(followed);
             let is_same = info.fingerprint(store_dir).as_ref() == fingerprint.as_ref();
@@ -203,7 +185,7 @@ impl Publisher {
                 *info = followed;
             }
         };
-        let change = || self.change_page(cache, &[*said.path.hash()], follow);
+        let change = || self.change_page(cache, &[*announced.path.hash()], follow);
         cache.life.while_alive(change).unwrap_or(Ok(0)).map(|_| ())
     }
 
@@ -214,17 +196,11 @@ impl Publisher {
         if cache.secret.is_none() {
             return Ok(0);
         }
-        self.for_each_page(cache, |hashes| {
-            self.change_page(cache, hashes, |info| sign(cache, info))
-        })
+        self.change_all(cache, &|info| sign(cache, info))
     }
 
-    /// Runs `work` on each page of a cache's paths and sums the results.
-    fn for_each_page(
-        &self,
-        cache: &Cache,
-        work: impl Fn(&[StorePathHash]) -> Result<u64, StoreError>,
-    ) -> Result<u64, StoreError> {
+    /// Applies `change` to all paths of a cache, a page at a time.
+    fn change_all(&self, cache: &Cache, change: &dyn Fn(&mut PathInfo)) -> Result<u64, StoreError> {
         let (mut changed, mut after) = (0, None);
         loop {
             let page = self.store.paths(&cache.name, after, SIGN_PAGE)?;
@@ -233,8 +209,8 @@ impl Publisher {
             };
             after = Some(*last.info.path.hash());
             let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
-            let outcome = cache.life.while_alive(|| work(&hashes));
-            changed += outcome.unwrap_or(Ok(0))?;
+            let change_page = || self.change_page(cache, &hashes, change);
+            changed += cache.life.while_alive(change_page).unwrap_or(Ok(0))?;
         }
     }
 
@@ -247,13 +223,11 @@ impl Publisher {
         cache: &Cache,
         old: &[PublicKey],
     ) -> Result<u64, StoreError> {
-        self.for_each_page(cache, |hashes| {
-            self.change_page(cache, hashes, |info| {
-                let rest = without_signatures(cache, info, old);
-                if is_signed(cache, &rest) {
-                    *info = rest;
-                }
-            })
+        self.change_all(cache, &|info| {
+            let rest = without_signatures(cache, info, old);
+            if is_signed(cache, &rest) {
+                *info = rest;
+            }
         })
     }
 
@@ -285,33 +259,14 @@ impl Publisher {
         Ok(count)
     }
 
-    fn checked_rows(
-        &self,
-        cache: &Cache,
-        infos: Vec<PathInfo>,
-        arrival: Arrival,
-    ) -> Vec<Result<Checked, PublishError>> {
-        let mut seen = BTreeSet::new();
-        let check = |info: PathInfo| {
-            if !seen.insert(*info.path.hash()) {
-                return Err(PublishError::Duplicate);
-            }
-            self.checked_row(cache, info, arrival)
-        };
-        infos.into_iter().map(check).collect()
-    }
-
     fn checked_row(
         &self,
         cache: &Cache,
         info: PathInfo,
         arrival: Arrival,
     ) -> Result<Checked, PublishError> {
-        let nar = self
-            .store
-            .nar(&info.nar_hash)?
-            .ok_or(PublishError::NarAbsent)?;
-        if nar.nar_size != info.nar_size {
+        let nar = self.store.nar(&info.nar_hash)?;
+        if nar.ok_or(PublishError::NarAbsent)?.nar_size != info.nar_size {
             return Err(PublishError::Mismatch("NarSize"));
         }
         let mut info = sorted(info);
@@ -337,129 +292,69 @@ impl Publisher {
         if merged.signatures.len() > SIGNATURES_MAX {
             return Err(PublishError::TooManySignatures(merged.signatures.len()));
         }
-        if let Some(row) = old.filter(|row| row.info == merged) {
-            return Ok(Checked::Same(row));
-        }
-        let (cache, published_at) = (cache.name.clone(), unix_now());
-        Ok(Checked::New(PathRow {
-            cache,
+        let same = old.filter(|row| row.info == merged);
+        let needs_write = same.is_none();
+        let row = same.unwrap_or_else(|| PathRow {
+            cache: cache.name.clone(),
             info: merged,
-            published_at,
-        }))
+            published_at: unix_now(),
+        });
+        Ok(Checked { row, needs_write })
     }
 
     /// Refuses writes to a shared cache if the cluster would ignore this node's records.
-    ///
-    /// **Errors**: [`PublishError::Out`].
-    fn check_standing(&self, cache: &Cache) -> Result<(), PublishError> {
-        match self
-            .cluster
-            .of(cache)
-            .and_then(|(_, cluster)| cluster.why_out())
-        {
-            Some(why) => Err(PublishError::Out(why)),
-            None => Ok(()),
-        }
+    fn check_standing(&self, cache: &Cache) -> Outcome {
+        let why = self.cluster.of(cache).and_then(|(_, it)| it.why_out());
+        why.map_or(Ok(()), |why| Err(PublishError::Out(why)))
     }
 
     /// Commits and announces the rows that passed.
-    fn commit_and_announce(
-        &self,
-        cache: &Cache,
-        checked: Vec<Result<Checked, PublishError>>,
-        arrival: Arrival,
-    ) -> Vec<Result<(), PublishError>> {
-        let checked = checked.into_iter();
-        let cluster = self.cluster.of(cache);
-        let Some((id, cluster)) = cluster else {
-            let rows = checked.map(|row| row.map(Checked::new_row)).collect();
-            return self.commit(cache, rows, arrival);
+    fn commit_and_announce(&self, cache: &Cache, batch: &mut Batch, arrival: Arrival) -> Outcome {
+        let Some((id, cluster)) = self.cluster.of(cache) else {
+            return self.commit(cache, to_write(batch).cloned().collect(), arrival);
         };
         // Unchanged rows are re-announced and also rewritten: until they are in the outbox, a
         // peer's removal may delete them.
-        let checked: Vec<_> = match cluster.is_accepted(id) {
-            true => checked.map(|row| row.map(Checked::row)).collect(),
-            false => checked.map(|row| row.map(Checked::new_row)).collect(),
-        };
-        let rows = checked.iter().flatten().flatten();
-        let hashes: Vec<_> = rows.map(|row| *row.info.path.hash()).collect();
-        if let Err(error) = cluster.note(id, &hashes) {
-            let error = Arc::new(error);
-            let refuse = |row: Result<Option<PathRow>, PublishError>| match row? {
-                None => Ok(()),
-                Some(_) => Err(PublishError::Outbox(Arc::clone(&error))),
-            };
-            return checked.into_iter().map(refuse).collect();
+        let is_accepted = cluster.is_accepted(id);
+        for path in batch.iter_mut().flatten() {
+            path.needs_write |= is_accepted;
         }
-        let results = self.commit(cache, checked, arrival);
+        let hashes: Vec<_> = to_write(batch).map(|row| *row.info.path.hash()).collect();
+        let noted = cluster.note(id, &hashes);
+        noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
+        let committed = self.commit(cache, to_write(batch).cloned().collect(), arrival);
         cluster.announce(cache, id, &hashes);
-        results
+        committed
     }
 
-    /// Commits the rows that passed; a failing store fails all of them.
-    fn commit(
-        &self,
-        cache: &Cache,
-        checked: Vec<Result<Option<PathRow>, PublishError>>,
-        arrival: Arrival,
-    ) -> Vec<Result<(), PublishError>> {
-        let rows: Vec<_> = checked.iter().flatten().flatten().cloned().collect();
-        let keys: Vec<_> = rows
-            .iter()
-            .map(|row| (cache.id, *row.info.path.hash()))
-            .collect();
+    fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: Arrival) -> Outcome {
+        let keys = Vec::from_iter(rows.iter().map(|row| (cache.id, *row.info.path.hash())));
+        let is_elsewhere = |hash: &StorePathHash| {
+            let shared = self.cluster.of(cache);
+            shared.is_some_and(|(id, cluster)| cluster.is_elsewhere(id, hash))
+        };
         let committed = match arrival {
             _ if rows.is_empty() => Ok(()),
-            Arrival::Put => {
-                let is_elsewhere = |hash: &StorePathHash| self.is_elsewhere(cache, hash);
-                self.store.publish_with_references(rows, is_elsewhere)
-            }
+            Arrival::Put => self.store.publish_with_references(rows, is_elsewhere),
             Arrival::Pulled | Arrival::Pushed => self.store.publish(rows),
         };
         keys.iter().for_each(|key| self.narinfos.forget(key));
-        let failed = committed.map_err(Arc::new);
-        let outcome = |row: Result<Option<PathRow>, PublishError>| match row? {
-            None => Ok(()),
-            Some(_) => failed.clone().map_err(PublishError::Commit),
-        };
-        checked.into_iter().map(outcome).collect()
-    }
-
-    /// Whether another node of the cluster holds a path that is not here.
-    fn is_elsewhere(&self, cache: &Cache, hash: &StorePathHash) -> bool {
-        let shared = self.cluster.of(cache);
-        shared.is_some_and(|(id, cluster)| cluster.is_elsewhere(id, hash))
+        committed.map_err(|error| PublishError::Commit(Arc::new(error)))
     }
 }
 
 /// The row of a path that passed.
-enum Checked {
-    /// To be written.
-    New(PathRow),
-    /// Unchanged.
-    Same(PathRow),
+struct Checked {
+    row: PathRow,
+    needs_write: bool,
 }
 
-impl Checked {
-    fn new_row(self) -> Option<PathRow> {
-        match self {
-            Checked::New(row) => Some(row),
-            Checked::Same(_) => None,
-        }
-    }
+type Batch = Vec<Result<Checked, PublishError>>;
+type Outcome = Result<(), PublishError>;
 
-    fn row(self) -> Option<PathRow> {
-        match self {
-            Checked::New(row) | Checked::Same(row) => Some(row),
-        }
-    }
-
-    fn new_info(&self) -> Option<&PathInfo> {
-        match self {
-            Checked::New(row) => Some(&row.info),
-            Checked::Same(_) => None,
-        }
-    }
+fn to_write(batch: &Batch) -> impl Iterator<Item = &PathRow> {
+    let passed = batch.iter().flatten();
+    passed.filter_map(|path| path.needs_write.then_some(&path.row))
 }
 
 /// Combines an incoming path with the stored version.

@@ -11,13 +11,11 @@ pub(crate) enum PublishError {
     /// The NAR was not uploaded, or is damaged.
     #[error("its NAR was not uploaded")]
     NarAbsent,
-    /// A field contradicts the path or the bytes that were uploaded.
     #[error("{0} does not match the path and its NAR")]
     Mismatch(&'static str),
     /// A signature under a known key's name does not verify.
     #[error("signature of {0} is not valid")]
     BadSignature(String),
-    /// The cache demands a signature that is not there.
     #[error("it has no signature that this cache requires")]
     Unsigned,
     /// This node lacks the cache's key, and the path has no cache signature.
@@ -37,23 +35,18 @@ pub(crate) enum PublishError {
     NotNow(String),
     #[error("{0} signatures are too many")]
     TooManySignatures(usize),
-    /// The path is in the cache with other contents.
     #[error("the cache holds this path with other contents")]
     Differs,
-    /// The same path twice in one batch.
     #[error("it is listed twice")]
     Duplicate,
-    /// The cache's quota would be exceeded.
     #[error("no space below the quota of cache {0} on this node, {1} bytes")]
     Quota(CacheName, u64),
-    /// The cache was destroyed meanwhile.
     #[error("the cache does not exist any more")]
     CacheGone,
     /// The pending announcement could not be recorded.
     #[error("write the outbox")]
     Outbox(#[source] Arc<std::io::Error>),
-    /// The pusher could not be recorded.
-    #[error("record who pushed it")]
+    #[error("record the pusher")]
     Pushers(#[source] Arc<std::io::Error>),
     /// The store failed while checking.
     #[error(transparent)]

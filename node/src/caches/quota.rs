@@ -25,8 +25,6 @@ impl Arrivals {
     /// concurrent publications if the outcome depends on them.
     ///
     /// `None` if there is no room.
-    ///
-    /// **Errors**: those of `held`.
     pub(crate) fn admit(
         &self,
         bytes: u64,

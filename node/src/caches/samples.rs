@@ -22,12 +22,8 @@ impl Samples {
     pub(crate) fn make(&self, cache: &Cache) -> StorePath {
         let nar = nar_of_file(HEXLOWER.encode(&random::<16>()).as_bytes());
         let nar_hash = NarHash::of(&nar);
-        let hash = store_path_hash(
-            "source",
-            &format!("sha256:{}", nar_hash.hex()),
-            &cache.settings.store_dir,
-            NAME,
-        );
+        let digest = format!("sha256:{}", nar_hash.hex());
+        let hash = store_path_hash("source", &digest, &cache.settings.store_dir, NAME);
         let path = StorePath::new(hash, NAME).expect("the name is well-formed");
         let address = format!("fixed:r:sha256:{}", nar_hash.nix32());
         let mut info = PathInfo {
@@ -57,7 +53,7 @@ impl Samples {
     }
 }
 
-fn nar_of_file(contents: &[u8]) -> Vec<u8> {
+pub(crate) fn nar_of_file(contents: &[u8]) -> Vec<u8> {
     let mut nar = Vec::new();
     let mut writer = NarWriter::new(|bytes: &[u8]| nar.extend_from_slice(bytes));
     let written = writer

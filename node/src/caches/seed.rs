@@ -28,20 +28,12 @@ impl Local {
         }
         let find = self.nix_store.chunks_like(&self.caches, cache, path)?;
         let mut encoder = FrameEncoder::new();
-        for id in missing
-            .into_iter()
-            .take_while(|_| started.elapsed() < TIME_MAX)
-        {
-            if let Some(chunk) = find(id) {
-                let frame = encoder.encode(&chunk).ok()?;
-                self.store
-                    .put_frame(lease, *id, chunk.len() as u32, &frame)
-                    .ok()?;
-                self.metrics
-                    .nix_store
-                    .reused_bytes
-                    .inc_by(chunk.len() as u64);
-            }
+        let in_time = |_: &_| started.elapsed() < TIME_MAX;
+        for id in missing.into_iter().take_while(in_time) {
+            let Some(chunk) = find(id) else { continue };
+            let (frame, len) = (encoder.encode(&chunk).ok()?, chunk.len() as u32);
+            self.store.put_frame(lease, *id, len, &frame).ok()?;
+            self.metrics.nix_store.reused_bytes.inc_by(len.into());
         }
         Some(())
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::liveness::Reach;
 use attic_store::{CacheName, PublicKey, StoreDir};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::api::{CachePatch, RetentionPeriod};
+use crate::api::{CachePatch, RetentionPeriod, text};
 use crate::caches::CacheError;
 use crate::config::keys::NIXOS_KEY;
 
-/// Settings as they are in `caches/<name>.toml`.
+/// Settings as they are in `caches/<name>.toml`, which omits the fields that are `None`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct Settings {
@@ -28,35 +28,28 @@ pub(crate) struct Settings {
     /// The newest last.
     pub(crate) old_public_keys: Vec<PublicKey>,
     /// The key others sign with, where this node has no secret key of its own.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) public_key: Option<PublicKey>,
     /// The cluster-wide id; `None` for a local cache.
-    #[serde(skip_serializing_if = "Option::is_none", with = "text_id")]
+    #[serde(skip_serializing_if = "Option::is_none", with = "optional_text")]
     pub(crate) shared_as: Option<CacheId>,
     /// The shared cache's original name, if that name is taken here.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) founded_as: Option<CacheName>,
     /// The cache's identity in the cluster this node left. On a shared cache, marks that local
     /// contents have yet to be reconciled after rejoining.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) left: Option<Left>,
     /// Seconds an unused path is retained, 0 for forever; the node's default if absent.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retention_period: Option<u64>,
     /// Whether a used path keeps its references alive. Only written if false.
     #[serde(skip_serializing_if = "bool::clone")]
     pub(crate) keep_references: bool,
     /// Bytes of NAR that the cache may have on this node.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) quota: Option<u64>,
     /// When this node first saw the shared cache's retention period.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) period_seen: Option<PeriodSeen>,
     /// The old keys that expire.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) retiring: Vec<Retiring>,
     /// Present until re-signing with the most recently received key has finished.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) signing: Option<Signing>,
 }
 
@@ -102,65 +95,25 @@ fn read_priority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::E
     Ok(priority.try_into().unwrap_or(i32::MAX))
 }
 
-/// Serializes an id as text.
-mod text {
-    use std::fmt::Display;
-    use std::str::FromStr;
+mod optional_text {
+    use super::{CacheId, Deserializer, Serialize, Serializer, text};
 
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<T: Display, S: Serializer>(
-        value: &T,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(value)
+    pub(super) fn serialize<S: Serializer>(id: &Option<CacheId>, to: S) -> Result<S::Ok, S::Error> {
+        id.map(|id| id.to_string()).serialize(to)
     }
 
-    pub(super) fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
-    where
-        T: FromStr<Err: Display>,
-        D: Deserializer<'de>,
-    {
-        let text = String::deserialize(deserializer)?;
-        text.parse().map_err(D::Error::custom)
-    }
-}
-
-/// Serializes an optional cache id as text.
-mod text_id {
-    use attic_p2p::ids::CacheId;
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(
-        id: &Option<CacheId>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        match id {
-            Some(id) => serializer.collect_str(id),
-            None => serializer.serialize_none(),
-        }
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<CacheId>, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        text.parse().map(Some).map_err(Error::custom)
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(d: D) -> Result<Option<CacheId>, D::Error> {
+        text::deserialize(d).map(Some)
     }
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        let upstream = NIXOS_KEY
-            .parse()
-            .expect("the key of cache.nixos.org is well-formed");
         Settings {
             public: true,
             priority: PRIORITY,
             store_dir: StoreDir::default(),
-            skip_signed_by: vec![upstream],
+            skip_signed_by: vec![NIXOS_KEY.parse().expect("a well-formed key")],
             upstream_key_names: Vec::new(),
             cache_everything: false,
             require_signed_by: Vec::new(),
@@ -212,12 +165,8 @@ impl Settings {
     }
 
     pub(super) fn patched(mut self, patch: &CachePatch) -> Result<Settings, CacheError> {
-        if let Some(public) = patch.public {
-            self.public = public;
-        }
-        if let Some(priority) = patch.priority {
-            self.priority = priority;
-        }
+        self.public = patch.public.unwrap_or(self.public);
+        self.priority = patch.priority.unwrap_or(self.priority);
         if let Some(store_dir) = &patch.store_dir {
             self.store_dir = store_dir.parse()?;
         }
@@ -225,14 +174,9 @@ impl Settings {
             self.skip_signed_by = parse_keys(keys)?;
         }
         if let Some(names) = &patch.upstream_key_names {
-            if names.len() > KEYS_MAX {
-                return Err(CacheError::TooManyKeys(names.len()));
-            }
-            self.upstream_key_names = names.clone();
+            self.upstream_key_names = bounded(names)?.to_vec();
         }
-        if let Some(everything) = patch.cache_everything {
-            self.cache_everything = everything;
-        }
+        self.cache_everything = patch.cache_everything.unwrap_or(self.cache_everything);
         if let Some(keys) = &patch.require_signed_by {
             self.require_signed_by = parse_keys(keys)?;
         }
@@ -241,9 +185,7 @@ impl Settings {
             Some(RetentionPeriod::Period(seconds)) => self.retention_period = Some(seconds),
             None => {}
         }
-        if let Some(keep) = patch.keep_references {
-            self.keep_references = keep;
-        }
+        self.keep_references = patch.keep_references.unwrap_or(self.keep_references);
         if let Some(quota) = patch.quota {
             self.quota = (quota > 0).then_some(quota);
         }
@@ -252,11 +194,11 @@ impl Settings {
 }
 
 fn parse_keys(texts: &[String]) -> Result<Vec<PublicKey>, CacheError> {
-    if texts.len() > KEYS_MAX {
-        return Err(CacheError::TooManyKeys(texts.len()));
-    }
-    texts
-        .iter()
-        .map(|text| text.trim().parse().map_err(CacheError::Key))
-        .collect()
+    let parse = |text: &String| Ok(text.trim().parse()?);
+    bounded(texts)?.iter().map(parse).collect()
+}
+
+fn bounded(keys: &[String]) -> Result<&[String], CacheError> {
+    let fits = (keys.len() <= KEYS_MAX).then_some(keys);
+    fits.ok_or(CacheError::TooManyKeys(keys.len()))
 }

@@ -14,24 +14,17 @@ use crate::sys::log::chain;
 impl Caches {
     /// **Errors**: the file cannot be read, or it is damaged and so is the copy.
     pub(super) fn read_settings(&self, name: &CacheName) -> Result<Settings, CacheError> {
-        let file = self.dir.cache_settings(name);
-        let error = match read(&file) {
-            Ok(settings) => {
-                // An earlier version may have changed the file without updating the copy.
-                self.write_copy(name, &settings);
-                return Ok(settings);
+        match read(&self.dir.cache_settings(name)) {
+            Err(error @ CacheError::Settings { .. }) => {
+                // Leave the file alone: it may be a manual edit with a typo.
+                let cause = chain(&error);
+                let settings = read(&self.dir.cache_settings_copy(name)).or(Err(error))?;
+                tracing::warn!(cache = %name, cause, "the settings of a cache are damaged: their copy is used");
+                Ok(settings)
             }
-            Err(error) => error,
-        };
-        let is_damage = matches!(error, CacheError::Settings { .. });
-        let copy = is_damage.then(|| read(&self.dir.cache_settings_copy(name)).ok());
-        let Some(settings) = copy.flatten() else {
-            return Err(error);
-        };
-        // Leave the file alone: it may be a manual edit with a typo.
-        let cause = chain(&error);
-        tracing::warn!(cache = %name, cause, "the settings of a cache are damaged: their copy is used");
-        Ok(settings)
+            // An earlier version may have changed the file without updating the copy.
+            read => read.inspect(|settings| self.write_copy(name, settings)),
+        }
     }
 
     pub(super) fn write_settings(
@@ -39,11 +32,8 @@ impl Caches {
         name: &CacheName,
         settings: &Settings,
     ) -> Result<(), FileError> {
-        replace_file(
-            &self.dir.cache_settings(name),
-            &text_of(settings),
-            Secrecy::Public,
-        )?;
+        let file = self.dir.cache_settings(name);
+        replace_file(&file, &text_of(settings), Secrecy::Public)?;
         self.write_copy(name, settings);
         Ok(())
     }
@@ -115,7 +105,7 @@ mod tests {
             assert_eq!(fs::read(&file).unwrap(), damaged);
         }
         fs::write(&copy, "").unwrap();
-        let said = Caches::load(dir.clone()).err().unwrap().to_string();
-        assert!(said.contains("main.toml holds no settings"), "{said}");
+        let error = Caches::load(dir.clone()).err().unwrap().to_string();
+        assert!(error.contains("main.toml holds no settings"), "{error}");
     }
 }

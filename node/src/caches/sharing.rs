@@ -1,12 +1,10 @@
 //! Changes to caches that a cluster causes: sharing, adopting, leaving, and granted keys.
 
-use std::sync::Arc;
-
 use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::caches::settings::{KEYS_MAX, PeriodSeen, Settings};
-use crate::caches::{Cache, CacheError, Caches, Life, successor};
+use crate::caches::{CacheError, Caches, Changed, successor};
 use crate::sys::data_dir::remove_file;
 
 impl Caches {
@@ -19,36 +17,27 @@ impl Caches {
         id: CacheId,
         (name, others): (&CacheName, impl IntoIterator<Item = CacheName>),
         change: impl FnOnce(&CacheName, &mut Settings),
-    ) -> Result<Arc<Cache>, CacheError> {
+    ) -> Changed {
         let _writer = self.writer.lock();
         let old = self.find_shared(&id);
-        let name = match &old {
-            Some(cache) => cache.name.clone(),
+        let (name, mut settings, before) = match &old {
+            Some(old) => (old.name.clone(), old.settings.clone(), &old.old_secrets[..]),
             None => {
                 let mut names = std::iter::once(name.clone()).chain(others);
                 let free = names.find(|name| self.is_free(name));
-                free.ok_or_else(|| CacheError::Exists(name.clone()))?
+                let free = free.ok_or_else(|| CacheError::Exists(name.clone()))?;
+                (free, Settings::default(), &[][..])
             }
-        };
-        let mut settings = match &old {
-            Some(cache) => cache.settings.clone(),
-            None => Settings::default(),
         };
         settings.shared_as = Some(id);
         change(&name, &mut settings);
-        let before = old
-            .as_ref()
-            .map_or_else(Vec::new, |old| old.old_secrets.clone());
-        let cache = match old {
-            Some(cache) if cache.settings == settings => return Ok(cache),
-            Some(cache) => successor(&cache, settings, cache.secret.clone()),
-            None => {
-                let secrets = (None, Vec::new());
-                Cache::new(self.new_id(), name.clone(), settings, secrets, Life::new())
-            }
+        let cache = match &old {
+            Some(old) if old.settings == settings => return Ok(old.clone()),
+            Some(old) => successor(old, settings, old.secret.clone()),
+            None => self.new_cache(&name, settings, (None, Vec::new())),
         };
         self.write_settings(&name, &cache.settings)?;
-        self.write_old_secrets(&before, &cache)?;
+        self.write_old_secrets(before, &cache)?;
         Ok(self.insert(cache))
     }
 
@@ -66,10 +55,8 @@ impl Caches {
         &self,
         name: &CacheName,
         change: impl FnOnce(&CacheName, &mut Settings),
-    ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
-        let mut settings = old.settings.clone();
+    ) -> Changed {
+        let (_writer, old, mut settings) = self.begin(name)?;
         settings.shared_as = settings.left.map(|left| left.cache);
         change(name, &mut settings);
         self.save(&old, settings)
@@ -79,47 +66,36 @@ impl Caches {
     ///
     /// **Errors**: file errors; the marker then stays.
     pub(crate) fn finish_coming_back(&self, name: &CacheName) -> Result<(), CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
+        let (_writer, old, mut settings) = self.begin(name)?;
         if old.settings.shared_as.is_none() {
             return Ok(());
         }
-        let mut settings = old.settings.clone();
         settings.left = None;
-        self.save(&old, settings)?;
-        Ok(())
+        self.save(&old, settings).map(drop)
     }
 
     /// Records a retention period of `seconds` as seen `at` (seconds since 1970), unless already
     /// recorded. Returns when it was first seen.
-    ///
-    /// **Errors**: as [`Caches::patch`].
     pub(crate) fn see_period(
         &self,
         name: &CacheName,
         seconds: u64,
         at: u64,
     ) -> Result<u64, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
+        let (_writer, old, mut settings) = self.begin(name)?;
         let seen = old.settings.period_seen;
         // A timestamp in the future came from a wrong clock.
         if let Some(seen) = seen.filter(|seen| seen.seconds == seconds && seen.at <= at) {
             return Ok(seen.at);
         }
-        let mut settings = old.settings.clone();
         settings.period_seen = Some(PeriodSeen { seconds, at });
         self.save(&old, settings)?;
         Ok(at)
     }
 
     /// Marks a local cache as the cluster's cache `id`.
-    ///
-    /// **Errors**: as [`Caches::patch`].
-    pub(crate) fn share_as(&self, name: &CacheName, id: CacheId) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
-        let mut settings = old.settings.clone();
+    pub(crate) fn share_as(&self, name: &CacheName, id: CacheId) -> Changed {
+        let (_writer, old, mut settings) = self.begin(name)?;
         settings.shared_as = Some(id);
         settings.founded_as = None;
         settings.left = None;
@@ -127,16 +103,8 @@ impl Caches {
     }
 
     /// Makes a cache that this node owns in `cluster` local, retaining the key.
-    ///
-    /// **Errors**: as [`Caches::patch`].
-    pub(crate) fn unshare(
-        &self,
-        name: &CacheName,
-        cluster: ClusterId,
-    ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
-        let mut settings = old.settings.clone();
+    pub(crate) fn unshare(&self, name: &CacheName, cluster: ClusterId) -> Changed {
+        let (_writer, old, mut settings) = self.begin(name)?;
         settings.leave(cluster);
         self.save(&old, settings)
     }
@@ -145,14 +113,8 @@ impl Caches {
     ///
     /// **Errors**: file errors; the cache is the cluster's after a restart, and a second attempt
     /// finishes the work.
-    pub(crate) fn unshare_without_key(
-        &self,
-        name: &CacheName,
-        cluster: ClusterId,
-    ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
-        let mut settings = old.settings.clone();
+    pub(crate) fn unshare_without_key(&self, name: &CacheName, cluster: ClusterId) -> Changed {
+        let (_writer, old, mut settings) = self.begin(name)?;
         // Without a secret key the settings must name the public one, or the cache cannot be read.
         if settings.public_key.is_none() {
             settings.public_key = old.public_key();
@@ -170,14 +132,8 @@ impl Caches {
     /// need re-signing.
     ///
     /// **Errors**: file errors; the old key stays in use then.
-    pub(crate) fn give_key(
-        &self,
-        name: &CacheName,
-        secret: SecretKey,
-    ) -> Result<Arc<Cache>, CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
-        let mut settings = old.settings.clone();
+    pub(crate) fn give_key(&self, name: &CacheName, secret: SecretKey) -> Changed {
+        let (_writer, old, mut settings) = self.begin(name)?;
         let held = &mut settings.signing.get_or_insert_default().held_keys;
         if let Some(before) = old.secret.as_ref().map(SecretKey::public) {
             held.retain(|key| *key != before);
@@ -185,26 +141,18 @@ impl Caches {
             let most = held.len().saturating_sub(KEYS_MAX);
             held.drain(..most);
         }
-        // Settings first: a crash in between only leaves a marker that is written again.
-        self.write_settings(name, &settings)?;
-        let next = successor(&old, settings, Some(secret.clone()));
-        self.write_old_secrets(&old.old_secrets, &next)?;
-        self.write_key(name, &secret)?;
-        Ok(self.insert(next))
+        self.switch_key(&old, settings, &secret)
     }
 
     /// Records that re-signing with `key` has finished. Does nothing if the key has changed since.
     ///
     /// **Errors**: file errors; the paths are then scanned again.
     pub(crate) fn signed_with(&self, name: &CacheName, key: &PublicKey) -> Result<(), CacheError> {
-        let _writer = self.writer.lock();
-        let old = self.existing(name)?;
+        let (_writer, old, mut settings) = self.begin(name)?;
         if old.secret.as_ref().map(SecretKey::public).as_ref() != Some(key) {
             return Ok(());
         }
-        let mut settings = old.settings.clone();
         settings.signing = None;
-        self.save(&old, settings)?;
-        Ok(())
+        self.save(&old, settings).map(drop)
     }
 }

@@ -28,11 +28,8 @@ pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), Pub
 
 /// Whether a key of the cache itself, old or new, vouches for a path.
 pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    cache
-        .own_keys
-        .verify(&fingerprint, &info.signatures)
-        .is_some()
+    let (keys, fingerprint) = (&cache.own_keys, info.fingerprint(&cache.settings.store_dir));
+    keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
 /// Adds this node's signatures to a cluster path, whose original signer may have been offline since
@@ -75,10 +72,9 @@ fn is_namesake(cache: &Cache, fingerprint: &Fingerprint, signature: &Signature) 
 
 /// Sorts and deduplicates the signatures.
 pub(super) fn sorted(mut info: PathInfo) -> PathInfo {
-    let signatures = std::mem::take(&mut info.signatures);
-    signatures
-        .into_iter()
-        .for_each(|signature| info.add_signature(signature));
+    for signature in std::mem::take(&mut info.signatures) {
+        info.add_signature(signature);
+    }
     info
 }
 

@@ -1,7 +1,7 @@
 //! Checks an uploaded narinfo against the file that it names.
 
 use attic_store::narinfo::Compression;
-use attic_store::{NarHash, NarInfo, StoreError};
+use attic_store::{FileHash, NarHash, NarInfo};
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
@@ -12,13 +12,13 @@ impl Publisher {
     /// Checks that a narinfo sent by `PUT` describes a body that was uploaded to this cache, or a
     /// NAR that the cache holds already.
     ///
-    /// Knowing the hash of a NAR pushed to another cache is not enough. A NAR `brought` for this
+    /// Knowing the hash of a NAR pushed to another cache is not enough. A NAR `fetched` for this
     /// path from the cluster or an upstream counts as held.
     pub(crate) fn check_upload(
         &self,
         cache: &Cache,
         narinfo: &NarInfo,
-        brought: Option<NarHash>,
+        fetched: Option<NarHash>,
     ) -> Result<(), PublishError> {
         let wrong = |field| Err(PublishError::Mismatch(field));
         // A client may re-upload a narinfo served here, whose URL has a query.
@@ -29,71 +29,44 @@ impl Publisher {
         if !fits(narinfo.compression, file.suffix) {
             return wrong("Compression");
         }
-        let body = self
-            .uploaded_body(cache, narinfo, &file, brought)?
-            .ok_or(PublishError::NarAbsent)?;
-        if body.nar_hash != narinfo.info.nar_hash {
+        let (nar_hash, hash, len) = self.uploaded_body(cache, narinfo, &file, fetched)?;
+        if nar_hash != narinfo.info.nar_hash {
             return wrong("NarHash");
         }
-        if narinfo
-            .file_hash
-            .is_some_and(|hash| *hash.as_bytes() != body.hash)
-        {
+        if narinfo.file_hash.is_some_and(|named| named != hash) {
             return wrong("FileHash");
         }
-        if narinfo.file_size.is_some_and(|size| size != body.len) {
+        if narinfo.file_size.is_some_and(|size| size != len) {
             return wrong("FileSize");
         }
         Ok(())
     }
 
     /// Resolves a narinfo's URL to an upload to this cache, or to the canonical name of a NAR this
-    /// cache has.
+    /// cache has. Returns the hash of the NAR, and hash and length of the file.
     fn uploaded_body(
         &self,
         cache: &Cache,
         narinfo: &NarInfo,
         file: &NarFile,
-        brought: Option<NarHash>,
-    ) -> Result<Option<Body>, StoreError> {
+        fetched: Option<NarHash>,
+    ) -> Result<(NarHash, FileHash, u64), PublishError> {
         if let Some(upload) = self.store.upload_name(&cache.name, &file.to_string())? {
-            let (nar_hash, hash) = (upload.nar_hash, *upload.body_hash.as_bytes());
-            return Ok(Some(Body {
-                nar_hash,
-                hash,
-                len: upload.body_len,
-            }));
+            return Ok((upload.nar_hash, upload.body_hash, upload.body_len));
         }
         let nar_hash = NarHash::from_bytes(file.hash);
         let known = self.store.path(&cache.name, narinfo.info.path.hash())?;
         let known = known.map(|row| row.info.nar_hash);
-        if known.or(brought) != Some(nar_hash) {
-            return Ok(None);
+        if known.or(fetched) != Some(nar_hash) {
+            return Err(PublishError::NarAbsent);
         }
-        let Some(nar) = self.store.nar(&nar_hash)? else {
-            return Ok(None);
-        };
-        Ok(match file.suffix {
-            NarSuffix::Zstd => Some(Body {
-                nar_hash,
-                hash: *nar.file_hash.as_bytes(),
-                len: nar.file_size,
-            }),
-            NarSuffix::Plain => Some(Body {
-                nar_hash,
-                hash: file.hash,
-                len: nar.nar_size,
-            }),
-            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => None,
-        })
+        let nar = self.store.nar(&nar_hash)?.ok_or(PublishError::NarAbsent)?;
+        match file.suffix {
+            NarSuffix::Zstd => Ok((nar_hash, nar.file_hash, nar.file_size)),
+            NarSuffix::Plain => Ok((nar_hash, FileHash::from_bytes(file.hash), nar.nar_size)),
+            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => Err(PublishError::NarAbsent),
+        }
     }
-}
-
-/// Bytes that a client sent or may fetch under a file name.
-struct Body {
-    nar_hash: NarHash,
-    hash: [u8; 32],
-    len: u64,
 }
 
 /// Whether a file of this name can be compressed like this. Nix has no ending for gzip.
