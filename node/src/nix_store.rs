@@ -43,13 +43,8 @@ pub(crate) struct NixStore {
     checks: Checks,
     inventory: RwLock<Arc<Inventory>>,
     scan: Mutex<Scan>,
-    trouble: Mutex<Trouble>,
-}
-
-#[derive(Clone, Default)]
-struct Trouble {
-    unreadable: Option<String>,
-    shut_out: bool,
+    /// Only `unreadable` and `shut_out` are set.
+    trouble: Mutex<OfferStatus>,
 }
 
 impl NixStore {
@@ -102,11 +97,9 @@ impl NixStore {
     /// Whether `cache` may serve a path from a Nix store. Both ends of a transfer check this.
     pub(crate) fn trusts(&self, cache: &Cache, info: &PathInfo) -> bool {
         let dir = StoreDir::default();
-        let is_public = self
-            .public_keys
-            .verify(&info.fingerprint(&dir), &info.signatures)
-            .is_some();
-        (is_public || is_signed(cache, info))
+        let fingerprint = info.fingerprint(&dir);
+        let public_signer = self.public_keys.verify(&fingerprint, &info.signatures);
+        (public_signer.is_some() || is_signed(cache, info))
             && cache.settings.store_dir == dir
             && may_show(cache, info)
     }
@@ -141,16 +134,11 @@ impl NixStore {
 
     pub(crate) fn status(&self) -> OfferStatus {
         let trouble = self.is_on().then(|| self.trouble.lock().clone());
-        let Trouble {
-            unreadable,
-            shut_out,
-        } = trouble.unwrap_or_default();
         OfferStatus {
             state: self.switch.state(),
             paths: self.inventory().len() as u64,
             damaged: self.checks.damaged(),
-            unreadable,
-            shut_out,
+            ..trouble.unwrap_or_default()
         }
     }
 

@@ -48,10 +48,8 @@ impl Archive {
         };
         dump_files(root, sink, &mut |file, len| {
             let archive = &mut *archive.borrow_mut();
-            archive.parts.push((
-                archive.len..archive.len + len,
-                Part::Contents(file.to_owned()),
-            ));
+            let place = archive.len..archive.len + len;
+            archive.parts.push((place, Part::Contents(file.to_owned())));
         })?;
         let mut archive = archive.into_inner();
         archive.checks.push(check(&piece));
@@ -84,7 +82,7 @@ impl Archive {
         0..self.len.div_ceil(PIECE_LEN)
     }
 
-    /// `None` if the files are not what they were at the scan.
+    /// `None` if the files have changed since the scan.
     pub(super) fn piece(&self, number: u64) -> Option<Vec<u8>> {
         let expected = self.checks.get(usize::try_from(number).ok()?)?;
         let bytes = self.read(piece_range(number, self.len)).ok()?;
@@ -94,13 +92,9 @@ impl Archive {
     /// The caller checks the bytes.
     pub(super) fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        let first = self
-            .parts
-            .partition_point(|(place, _)| place.end <= range.start);
-        for (place, part) in self.parts[first..]
-            .iter()
-            .take_while(|(place, _)| place.start < range.end)
-        {
+        let index = |place: u64| self.parts.partition_point(|(part, _)| part.end <= place);
+        let parts = self.parts[index(range.start)..].iter();
+        for (place, part) in parts.take_while(|(place, _)| place.start < range.end) {
             let (start, end) = (place.start.max(range.start), place.end.min(range.end));
             let into = &mut bytes[(start - range.start) as usize..(end - range.start) as usize];
             let offset = start - place.start;

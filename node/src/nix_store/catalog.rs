@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::io::ErrorKind::{ConnectionRefused, InvalidInput, NotFound};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -57,17 +58,9 @@ impl Catalog {
     /// Replaces a broken connection. Fails if there is a daemon that does not let this user in.
     pub(super) fn greet_daemon(&self) -> io::Result<()> {
         let greet = || self.ask(|daemon| daemon.find(&StorePathHash::from_bytes([0; 20])));
+        let no_daemon = [NotFound, ConnectionRefused, InvalidInput];
         match greet().or_else(|_| greet()) {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound
-                        | io::ErrorKind::ConnectionRefused
-                        | io::ErrorKind::InvalidInput
-                ) =>
-            {
-                Ok(())
-            }
+            Err(error) if no_daemon.contains(&error.kind()) => Ok(()),
             greeted => greeted.map(drop),
         }
     }
@@ -98,11 +91,8 @@ impl Catalog {
         let mut daemon = self.connect()?;
         let mut answered = self.answered.lock();
         let mut before = std::mem::take(&mut *answered);
-        for path in daemon
-            .all_paths()?
-            .into_iter()
-            .filter(|path| !path.ends_with(".drv"))
-        {
+        let paths = daemon.all_paths()?.into_iter();
+        for path in paths.filter(|path| !path.ends_with(".drv")) {
             let entry = match before.remove(&path) {
                 None => daemon.details(path.clone())?.map(|details| details.entry),
                 known => known,
@@ -127,11 +117,8 @@ impl Catalog {
                 opened: Instant::now(),
             }),
         };
-        roots
-            .daemon
-            .lock()
-            .add_temp_root(&path.full(&StoreDir::default()))
-            .ok()?;
+        let path = path.full(&StoreDir::default());
+        roots.daemon.lock().add_temp_root(&path).ok()?;
         *shared = Arc::downgrade(&roots);
         Some(roots)
     }

@@ -27,10 +27,8 @@ impl Checked {
     /// The first call cuts the whole NAR into chunks.
     pub(super) fn chunk(&self, id: &ChunkId) -> Option<Vec<u8>> {
         let place = self.chunks.get_or_init(|| self.cut()).get(id)?;
-        self.archive
-            .read(place.clone())
-            .ok()
-            .filter(|bytes| ChunkId::of(bytes) == *id)
+        let bytes = self.archive.read(place.clone()).ok()?;
+        (ChunkId::of(&bytes) == *id).then_some(bytes)
     }
 
     fn cut(&self) -> HashMap<ChunkId, Range<u64>> {
@@ -41,11 +39,8 @@ impl Checked {
             places.insert(ChunkId::of(chunk), start..at);
         };
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
-        for piece in self
-            .archive
-            .pieces()
-            .map_while(|number| self.archive.piece(number))
-        {
+        let numbers = self.archive.pieces();
+        for piece in numbers.map_while(|number| self.archive.piece(number)) {
             chunker.push(&piece, &mut note);
         }
         chunker.finish(&mut note);
@@ -99,12 +94,11 @@ impl Checks {
             let oldest = state.good.values().map(|(_, used)| *used).min();
             state.good.retain(|_, (_, used)| Some(*used) != oldest);
         }
-        state.good.extend(
-            checked
-                .clone()
-                .map(|checked| (hash, (checked, Instant::now()))),
-        );
-        checked.map_or(Outcome::Unusable, Outcome::Good)
+        let Some(checked) = checked else {
+            return Outcome::Unusable;
+        };
+        state.good.insert(hash, (checked.clone(), Instant::now()));
+        Outcome::Good(checked)
     }
 
     fn scan(&self, catalog: &Catalog, info: &PathInfo) -> Option<Checked> {
@@ -128,10 +122,8 @@ impl Checks {
                 tracing::error!(
                     "the Nix store is damaged: run `sudo nix-store --repair-path /nix/store/{path}`"
                 );
-                self.0
-                    .lock()
-                    .damaged
-                    .insert(path.clone(), Stamp::of(&location));
+                let stamp = Stamp::of(&location);
+                self.0.lock().damaged.insert(path.clone(), stamp);
             }
         }
         None

@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, FileType, Metadata};
+use std::fs::{self, File, FileType};
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
@@ -29,27 +29,14 @@ pub enum DumpError {
         source: io::Error,
     },
     /// A device, socket or pipe: a NAR cannot hold one.
-    #[error("{} is a {kind}, which no NAR can hold", path.display())]
-    Unsupported {
-        /// The affected path.
-        path: PathBuf,
-        /// The file type.
-        kind: &'static str,
-    },
+    #[error("{} is a {}, which no NAR can hold", .0.display(), .1)]
+    Unsupported(PathBuf, &'static str),
     /// A file shrank or grew while it was read.
-    #[error("{} changed while it was read", path.display())]
-    Changed {
-        /// The affected path.
-        path: PathBuf,
-    },
+    #[error("{} changed while it was read", .0.display())]
+    Changed(PathBuf),
     /// A name or link target that a NAR cannot hold.
-    #[error("archive {}", path.display())]
-    Unwritable {
-        /// The affected path.
-        path: PathBuf,
-        /// The underlying error.
-        source: NarWriteError,
-    },
+    #[error("archive {}", .0.display())]
+    Unwritable(PathBuf, #[source] NarWriteError),
     /// `sink` returned `Break`.
     #[error("stopped")]
     Stopped,
@@ -74,8 +61,6 @@ pub fn dump(root: &Path, sink: impl FnMut(&[u8]) -> ControlFlow<()>) -> Result<u
 }
 
 /// Like `dump`, but also checks whether Nix can unpack the NAR.
-///
-/// **Errors**: as [`dump`].
 pub fn dump_and_check(
     root: &Path,
     sink: impl FnMut(&[u8]) -> ControlFlow<()>,
@@ -144,7 +129,7 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
         }
         let (path, refused) = (self.path, self.refused);
         let finished = self.writer.finish();
-        let len = finished.map_err(|source| DumpError::Unwritable { path, source })?;
+        let len = finished.map_err(|source| DumpError::Unwritable(path, source))?;
         Ok(Dumped { len, refused })
     }
 
@@ -163,11 +148,7 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
         } else if kind.is_symlink() {
             self.link()?;
         } else {
-            let path = self.path.clone();
-            return Err(DumpError::Unsupported {
-                path,
-                kind: describe(kind),
-            });
+            return Err(DumpError::Unsupported(self.path.clone(), describe(kind)));
         }
         self.path.pop();
         Ok(())
@@ -190,31 +171,20 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
     fn file(&mut self) -> Result<(), DumpError> {
         let mut file = File::open(&self.path).map_err(|source| self.unread(source))?;
         let metadata = file.metadata().map_err(|source| self.unread(source))?;
-        let begun = self
-            .writer
-            .regular(is_executable(&metadata), metadata.len());
+        let is_executable = metadata.permissions().mode() & OWNER_EXECUTE != 0;
+        let begun = self.writer.regular(is_executable, metadata.len());
         begun.map_err(|source| self.unwritable(source))?;
         let mut left = metadata.len();
         if left > 0 {
             (self.contents)(&self.path, left);
         }
         loop {
-            let len = file
-                .read(&mut self.buffer)
-                .map_err(|source| self.unread(source))?;
-            let unexpected = if len == 0 {
-                left > 0
-            } else {
-                len as u64 > left
+            let read = file.read(&mut self.buffer);
+            let len = match read.map_err(|source| self.unread(source))? {
+                0 if left == 0 => return Ok(()),
+                len if (1..=left).contains(&(len as u64)) => len,
+                _ => return Err(DumpError::Changed(self.path.clone())),
             };
-            if unexpected {
-                return Err(DumpError::Changed {
-                    path: self.path.clone(),
-                });
-            }
-            if len == 0 {
-                return Ok(());
-            }
             let written = self.writer.contents(&self.buffer[..len]);
             written.map_err(|source| self.unwritable(source))?;
             if self.stopped.get() {
@@ -225,17 +195,12 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
     }
 
     fn unread(&self, source: io::Error) -> DumpError {
-        DumpError::Read {
-            path: self.path.clone(),
-            source,
-        }
+        let path = self.path.clone();
+        DumpError::Read { path, source }
     }
 
     fn unwritable(&self, source: NarWriteError) -> DumpError {
-        DumpError::Unwritable {
-            path: self.path.clone(),
-            source,
-        }
+        DumpError::Unwritable(self.path.clone(), source)
     }
 }
 
@@ -251,10 +216,6 @@ fn archived(name: &OsStr) -> &[u8] {
     let text = name.to_str().filter(|_| cfg!(target_os = "macos"));
     let stem = text.and_then(|text| text.split_once("~nix~case~hack~"));
     stem.map_or(name.as_bytes(), |(stem, _)| stem.as_bytes())
-}
-
-fn is_executable(metadata: &Metadata) -> bool {
-    metadata.permissions().mode() & OWNER_EXECUTE != 0
 }
 
 fn describe(kind: FileType) -> &'static str {

@@ -25,15 +25,12 @@ pub(super) struct Details {
 impl Details {
     pub(super) fn parse(&self) -> Option<PathInfo> {
         let signatures = self.entry.signatures.split(' ');
+        let references = self.references.iter().map(|path| store_path(path));
         Some(PathInfo {
             path: store_path(&self.entry.path)?,
             nar_hash: self.nar_hash.parse().ok()?,
             nar_size: self.nar_size,
-            references: self
-                .references
-                .iter()
-                .map(|path| store_path(path))
-                .collect::<Option<_>>()?,
+            references: references.collect::<Option<_>>()?,
             deriver: store_path(&self.deriver),
             ca: self.entry.content_address.parse().ok(),
             signatures: signatures.filter_map(|text| text.parse().ok()).collect(),

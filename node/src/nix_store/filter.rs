@@ -40,39 +40,29 @@ impl PathSet {
             added: Vec::new(),
             removed: Vec::new(),
         };
-        Some(PathSet {
-            summary,
-            filter: filter.into(),
-        })
+        let filter = filter.into();
+        Some(PathSet { summary, filter })
     }
 
     /// The set of `keys` with this filter, which was built from `base`. `None` if a new filter is due.
     pub(super) fn amended(&self, base: &[u64], keys: &[u64]) -> Option<PathSet> {
         let only_in = |one: &[u64], other: &[u64]| {
-            let only = one
-                .iter()
-                .copied()
-                .filter(|key| other.binary_search(key).is_err());
-            Some(Vec::from_iter(only)).filter(|only| only.len() <= CHANGES_MAX)
+            let only = one.iter().filter(|key| other.binary_search(key).is_err());
+            Some(Vec::from_iter(only.copied())).filter(|only| only.len() <= CHANGES_MAX)
         };
         let summary = Summary {
             added: only_in(keys, base)?,
             removed: only_in(base, keys)?,
             ..self.summary
         };
-        Some(PathSet {
-            summary,
-            filter: self.filter.clone(),
-        })
+        let filter = self.filter.clone();
+        Some(PathSet { summary, filter })
     }
 
     /// A set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
     pub(crate) fn checked(summary: Summary, filter: Bytes) -> Option<PathSet> {
-        let number = |at: usize| {
-            Some(u64::from(u32::from_le_bytes(
-                *filter.get(at..)?.first_chunk()?,
-            )))
-        };
+        let word = |at: usize| filter.get(at..)?.first_chunk().copied();
+        let number = |at| word(at).map(u32::from_le_bytes).map(u64::from);
         let (segment, mask, starts) = (number(8)?, number(12)?, number(16)?);
         let fits = segment.is_power_of_two()
             && mask == segment - 1

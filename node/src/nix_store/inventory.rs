@@ -34,19 +34,14 @@ impl Inventory {
         let sets = keys.into_iter().filter_map(|(scope, mut keys)| {
             keys.sort_unstable();
             keys.dedup();
-            let amended = self
-                .sets
-                .get(&scope)
-                .and_then(|(set, base)| Some((set.amended(base, &keys)?, Arc::clone(base))));
-            Some((
-                scope,
-                amended.or_else(|| Some((PathSet::new(&keys)?, keys.into())))?,
-            ))
+            let old = self.sets.get(&scope);
+            let amended =
+                old.and_then(|(set, base)| Some((set.amended(base, &keys)?, Arc::clone(base))));
+            let set = amended.or_else(|| Some((PathSet::new(&keys)?, keys.into())))?;
+            Some((scope, set))
         });
-        Ok(Inventory {
-            sets: sets.collect(),
-            paths,
-        })
+        let sets = sets.collect();
+        Ok(Inventory { sets, paths })
     }
 
     pub(crate) fn sets(&self) -> impl Iterator<Item = (Scope, &PathSet)> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::api::sharing::ShareState;
+use crate::api::sharing::ShareState::{On, PausedByHook};
 use crate::caches::Caches;
 use crate::nix_store::NixStore;
 use crate::nix_store::rules::Rules;
@@ -22,15 +22,9 @@ impl NixStore {
     pub(crate) fn refresh(&self, caches: &Caches) {
         let mut scan = self.scan.lock();
         self.checks.tidy(&self.catalog);
-        let is_wanted = matches!(
-            self.switch.state(),
-            ShareState::On | ShareState::PausedByHook
-        );
-        if is_wanted
-            && scan
-                .probed_at
-                .is_none_or(|at| at.elapsed() >= PROBE_INTERVAL)
-        {
+        let is_wanted = matches!(self.switch.state(), On | PausedByHook);
+        let is_due = |probed_at: Instant| probed_at.elapsed() >= PROBE_INTERVAL;
+        if is_wanted && scan.probed_at.is_none_or(is_due) {
             scan.probed_at = Some(Instant::now());
             if let Some(command) = &self.config.pause_when {
                 self.switch.run_hook(command);

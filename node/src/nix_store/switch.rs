@@ -43,16 +43,12 @@ impl Switch {
     }
 
     pub(crate) fn state(&self) -> ShareState {
-        let Saved {
-            share,
-            paused,
-            until,
-        } = *self.saved.lock();
-        match self.configured.or(share) {
+        let saved = *self.saved.lock();
+        match self.configured.or(saved.share) {
             None => ShareState::Undecided,
             Some(false) => ShareState::Off,
-            Some(true) if paused && until.is_none_or(|until| unix_now() < until) => {
-                ShareState::Paused { until }
+            Some(true) if saved.paused && saved.until.is_none_or(|until| unix_now() < until) => {
+                ShareState::Paused { until: saved.until }
             }
             Some(true) if self.paused_by_hook.load(Ordering::Relaxed) => ShareState::PausedByHook,
             Some(true) => ShareState::On,
@@ -61,28 +57,20 @@ impl Switch {
 
     pub(crate) fn change(&self, change: ShareChange) -> Result<(), Failure> {
         let mut saved = self.saved.lock();
-        let next = match change {
+        let mut next = *saved;
+        match change {
             ShareChange::Share(share) if self.configured == Some(!share) => {
-                let message = format!(
-                    "the configuration sets nix-store.share = {}: change it there",
-                    !share
-                );
+                let setting = format!("nix-store.share = {}", !share);
+                let message = format!("the configuration sets {setting}: change it there");
                 return Err(Failure::new(Kind::Conflict, message));
             }
-            ShareChange::Share(share) => Saved {
-                share: Some(share),
-                ..*saved
-            },
-            ShareChange::Pause { seconds } => Saved {
-                paused: true,
-                until: seconds.map(|seconds| unix_now().saturating_add(seconds)),
-                ..*saved
-            },
-            ShareChange::Resume => Saved {
-                paused: false,
-                ..*saved
-            },
-        };
+            ShareChange::Share(share) => next.share = Some(share),
+            ShareChange::Pause { seconds } => {
+                next.paused = true;
+                next.until = seconds.map(|seconds| unix_now().saturating_add(seconds));
+            }
+            ShareChange::Resume => next.paused = false,
+        }
         let text = serde_json::to_string(&next).map_err(Failure::internal)?;
         replace_file(&self.file, &text, Secrecy::Public).map_err(Failure::internal)?;
         *saved = next;
