@@ -82,6 +82,7 @@ async fn local_chunks_are_not_fetched() {
     client.import(&old);
     let fetched = client.fetch(&wanted).await.unwrap();
     assert!(fetched == holders[0].frames(&wanted));
+    until("over", || client.flights.stats().flying == 0).await;
     let arrived = client.flights.stats().arrived;
     assert!(arrived < 3 << 20, "{arrived}");
 }
@@ -110,18 +111,15 @@ async fn p12_chunks_that_may_not_be_reused_are_refetched() {
     client.meet(&honest).await;
     client.sources.add(&wanted, &honest);
     flight.landed().await.unwrap();
+    until("over", || client.flights.stats().flying == 0).await;
     let arrived = client.flights.stats().arrived;
     assert_eq!(arrived, wanted.file.unwrap().1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn four_sources_share_the_work() {
-    let slow = || Serving::Slowly(8 << 20);
-    let (client, holders, wanted) = holders(
-        &noise("four", 16 << 20),
-        vec![slow(), slow(), slow(), slow()],
-    )
-    .await;
+    let serving = (0..4).map(|_| Serving::Slowly(8 << 20)).collect();
+    let (client, holders, wanted) = holders(&noise("four", 16 << 20), serving).await;
     let fetched = client.fetch(&wanted).await.unwrap();
     assert!(fetched == holders[0].frames(&wanted));
     until("all sent", || {
@@ -158,10 +156,7 @@ async fn s3_a_provider_may_die_at_any_byte() {
         let random = u64::from_le_bytes(noise(&format!("at {seed}"), 8).try_into().unwrap());
         let (at, victim) = (random % wanted.file.unwrap().1, seed % 2);
         let dies = async {
-            until("under way", || {
-                client.exchange.traffic().all().received >= at
-            })
-            .await;
+            until("under way", || client.received() >= at).await;
             holders[victim].network.shutdown().await;
         };
         let (fetched, ()) = join(client.fetch(&wanted), dies).await;
@@ -181,10 +176,7 @@ async fn losing_the_last_source_aborts_after_a_correct_prefix() {
     flight.ready(soon()).await.unwrap();
     let reader = FlightReader::frames(flight, 0..u64::MAX).unwrap();
     let dies = async {
-        until("under way", || {
-            client.exchange.traffic().all().received > 2 << 20
-        })
-        .await;
+        until("under way", || client.received() > 2 << 20).await;
         holders[0].network.shutdown().await;
     };
     let ((sofar, outcome), ()) = join(read(reader), dies).await;
@@ -237,7 +229,7 @@ async fn a_peer_without_read_access_gets_nothing() {
     let outcome = flight.ready(shortly).await.map(|_| ());
     assert!(matches!(outcome, Err(FlightError::Late)), "{outcome:?}");
     assert!(flight.manifest().is_none());
-    assert_eq!(client.exchange.traffic().all().received, 0);
+    assert_eq!(client.received(), 0);
     let outcome = flight.landed().await;
     assert!(matches!(outcome, Err(FlightError::Fetch(_))), "{outcome:?}");
 }
@@ -253,10 +245,7 @@ async fn a_flight_without_followers_ends() {
         .follow(wanted.clone(), Priority::Background)
         .unwrap();
     drop(flight);
-    until("goes on for the other", || {
-        client.exchange.traffic().all().received > 1 << 20
-    })
-    .await;
+    until("goes on for the other", || client.received() > 1 << 20).await;
     drop(other);
     until("over", || client.flights.stats().failed == 1).await;
     assert_eq!(client.flights.stats().flying, 0);
@@ -278,12 +267,10 @@ async fn two_readers_share_a_flight_and_one_may_leave() {
     let expected = holders[0].frames(&wanted);
     assert!(fetched.unwrap() == expected);
     assert!(expected.starts_with(&first));
+    until("over", || client.flights.stats().flying == 0).await;
     let stats = client.flights.stats();
     assert_eq!((stats.started, stats.landed), (1, 1));
-    assert_eq!(
-        client.exchange.traffic().all().received,
-        expected.len() as u64
-    );
+    assert_eq!(client.received(), expected.len() as u64);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -310,7 +297,7 @@ async fn ranges_are_slices_of_the_whole() {
         let clipped = range.start.min(size) as usize..range.end.min(size) as usize;
         assert!(part.1.unwrap() == expected[clipped], "{range:?}");
     }
-    assert_eq!(client.exchange.traffic().all().received, size);
+    assert_eq!(client.received(), size);
 }
 
 #[tokio::test(flavor = "multi_thread")]

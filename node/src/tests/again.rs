@@ -12,12 +12,12 @@ use attic_store::{PathInfo, StorePath, StorePathHash};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::api::{PlanPath, PushPlan, PushSession};
+use crate::api::PushSession;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::service::Services;
 use crate::tests::private::Member;
-use crate::tests::world::{noise, until};
+use crate::tests::world::{noise, numbered_hash, until};
 
 /// Two members that write a cache, and a path that the first pushed and both hold.
 struct Pair {
@@ -39,19 +39,11 @@ impl Pair {
             let create = json!({ "name": name, "settings": { "public": false } });
             one.post("/caches", create).await;
         }
-        let id = one
-            .services
-            .local
-            .caches
-            .find(name)
-            .unwrap()
-            .settings
-            .shared_as;
-        let id = id.unwrap();
+        let id = one.cache_id(name);
         until("both may write", || {
             [&one, &two].iter().all(|member| {
                 let writes = |of: &Member| member.mesh().view.may_write(of.mesh().me, id);
-                let key = member.services.local.caches.find_shared(&id);
+                let key = member.shared(&id);
                 writes(&one) && writes(&two) && key.is_some_and(|cache| cache.secret.is_some())
             })
         })
@@ -65,10 +57,10 @@ impl Pair {
             hash,
             first: Vec::new(),
         };
-        until("the path is said", || !pair.dots(&pair.one).is_empty()).await;
+        until("the path is announced", || !pair.dots(&pair.one).is_empty()).await;
         pair.first = pair.dots(&pair.one);
         until("both know of it", || pair.dots(&pair.two) == pair.first).await;
-        pair.two.publish_pending(name, 1, noise(name, 50_000)).await;
+        pair.two.store_copy(name, 1, noise(name, 50_000)).await;
         assert!(pair.is_here(&pair.two));
         pair
     }
@@ -78,37 +70,16 @@ impl Pair {
     }
 
     fn is_here(&self, at: &Member) -> bool {
-        let row = at
-            .services
-            .local
-            .store
-            .path(&self.name.parse().unwrap(), &self.hash);
-        row.unwrap().is_some()
+        at.row(self.name, &self.hash).is_some()
     }
 
     fn row(&self, at: &Member) -> PathRow {
-        let row = at
-            .services
-            .local
-            .store
-            .path(&self.name.parse().unwrap(), &self.hash);
-        row.unwrap().unwrap()
+        at.row(self.name, &self.hash).unwrap()
     }
 
     /// Sends a push plan for the path.
     async fn plan(&self, at: &Member, dry_run: bool) {
-        let name = self.name.parse().unwrap();
-        let path = PlanPath {
-            hash: self.hash,
-            nar_hash: self.row(at).info.nar_hash,
-            nar_size: None,
-        };
-        let plan = PushPlan {
-            dry_run,
-            ..PushPlan::new(name, vec![path])
-        };
-        let answer = at.post("/push", serde_json::to_value(&plan).unwrap()).await;
-        let answer: PushSession = serde_json::from_value(answer).unwrap();
+        let answer = at.plan(self.name, self.hash, dry_run).await;
         assert!(answer.missing.is_empty() && answer.session.is_none());
     }
 
@@ -116,12 +87,10 @@ impl Pair {
     async fn remove_first_at_two(&self) {
         let (dots, reason) = (self.first.clone(), DelReason::Removed);
         let removal = Record::Del(Del { dots, reason });
-        let announcer = self.two.mesh().announcer.clone();
-        let said = spawn_blocking(move || announcer.append(vec![removal]));
-        said.await.unwrap();
+        self.two.append(vec![removal]).await;
         for member in [&self.one, &self.two] {
             let removals = || member.mesh().view.sizes().0.removals;
-            until("the removal is heard", || removals() == 1).await;
+            until("the removal arrives", || removals() == 1).await;
         }
     }
 
@@ -134,12 +103,11 @@ impl Pair {
         };
         for member in [&self.one, &self.two] {
             until("the new record is left", || is_new(&self.dots(member))).await;
-            let path = || member.mesh().view.path(self.id, &self.hash);
-            until("the path is believed", || path().is_some()).await;
+            member.until_known(self.id, &self.hash).await;
         }
         assert!(self.is_here(author));
         let announcer = || author.mesh().announcer.noted();
-        until("nothing is left to say", || announcer() == 0).await;
+        until("nothing is left to announce", || announcer() == 0).await;
     }
 
     /// Removes the path on `two` as its user does, and waits until it is gone from both.
@@ -156,30 +124,12 @@ impl Pair {
     }
 }
 
-impl Member {
-    /// Stores a path as if fetched from a peer, without announcing it.
-    async fn publish_pending(&self, cache: &str, number: u8, contents: Vec<u8>) {
-        self.publish_by(cache, number, contents, |services, cache, info| {
-            let id = cache.settings.shared_as.unwrap();
-            let said = services.mesh.get().unwrap().view.path(id, info.path.hash());
-            assert!(
-                services
-                    .local
-                    .publisher
-                    .keep(cache, said.unwrap().info)
-                    .unwrap()
-            );
-        })
-        .await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn repush_of_own_path_survives_a_concurrent_removal() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         pair.plan(&pair.one, false).await;
-        until("it is said again", || pair.dots(&pair.two) != pair.first).await;
+        until("announced again", || pair.dots(&pair.two) != pair.first).await;
         pair.remove_first_at_two().await;
         pair.check_stays(&pair.one).await;
         pair.remove_for_good().await;
@@ -191,7 +141,7 @@ async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         pair.plan(&pair.two, false).await;
-        until("both say it", || pair.dots(&pair.one).len() == 2).await;
+        until("both announce it", || pair.dots(&pair.one).len() == 2).await;
         pair.remove_first_at_two().await;
         pair.check_stays(&pair.two).await;
         pair.remove_for_good().await;
@@ -230,7 +180,7 @@ async fn republishing_an_unchanged_path_announces_it_again() {
     let pair = Pair::holding("main").await;
     let contents = noise("main", 50_000);
     pair.one.publish("main", 1, contents).await;
-    until("it is said again", || pair.dots(&pair.two) != pair.first).await;
+    until("announced again", || pair.dots(&pair.two) != pair.first).await;
     pair.remove_first_at_two().await;
     pair.check_stays(&pair.one).await;
     pair.remove_for_good().await;
@@ -256,13 +206,10 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
     let reader = Member::start().await;
     pair.one.admit(&reader, "*", &[]).await;
     until("the reader knows of the path", || {
-        pair.dots(&reader) == pair.first
-            && reader.services.local.caches.find_shared(&pair.id).is_some()
+        pair.dots(&reader) == pair.first && reader.shared(&pair.id).is_some()
     })
     .await;
-    reader
-        .publish_pending("main", 1, noise("main", 50_000))
-        .await;
+    reader.store_copy("main", 1, noise("main", 50_000)).await;
     pair.plan(&reader, false).await;
     assert_eq!(reader.mesh().announcer.noted(), 0);
     assert_eq!(pair.dots(&reader), pair.first);
@@ -272,17 +219,12 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn repush_signs_a_path_without_a_valid_signature() {
     let pair = Pair::holding("main").await;
-    let (services, hash) = (pair.two.services.clone(), pair.hash);
-    let unsigned = spawn_blocking(move || {
-        let name = "main".parse().unwrap();
-        let mut row = services.local.store.path(&name, &hash).unwrap().unwrap();
-        row.info.signatures.clear();
-        services.local.store.publish(vec![row]).unwrap();
-    });
-    unsigned.await.unwrap();
+    let mut row = pair.row(&pair.two);
+    row.info.signatures.clear();
+    pair.two.services.local.store.publish(vec![row]).unwrap();
     pair.plan(&pair.two, false).await;
     assert_eq!(pair.row(&pair.two).info.signatures.len(), 1);
-    until("it is said with the signature", || {
+    until("it is announced with the signature", || {
         let record = pair.one.mesh().view.path(pair.id, &pair.hash);
         let is_new = pair.dots(&pair.one) != pair.first;
         is_new && record.is_some_and(|record| record.info.signatures.len() == 1)
@@ -291,6 +233,14 @@ async fn repush_signs_a_path_without_a_valid_signature() {
 }
 
 impl Member {
+    /// Sends a push plan for a stored path.
+    async fn plan(&self, cache: &str, hash: StorePathHash, dry_run: bool) -> PushSession {
+        let nar_hash = self.row(cache, &hash).expect("it is stored").info.nar_hash;
+        let paths = [json!({ "hash": hash, "nar_hash": nar_hash })];
+        let plan = json!({ "cache": cache, "paths": paths, "dry_run": dry_run });
+        serde_json::from_value(self.post("/push", plan).await).unwrap()
+    }
+
     /// Publishes a path with `count` references.
     async fn publish_referring(
         &self,
@@ -298,19 +248,13 @@ impl Member {
         count: u32,
     ) -> (StorePathHash, BTreeSet<StorePath>) {
         let name = "a-package-of-a-usual-name-1.2.3";
-        let reference = |number: u32| {
-            let mut hash = [0; 20];
-            hash[..4].copy_from_slice(&number.to_le_bytes());
-            StorePath::new(StorePathHash::from_bytes(hash), name).unwrap()
-        };
+        let reference = |number| StorePath::new(numbered_hash(number), name).unwrap();
         let references: BTreeSet<StorePath> = (0..count).map(reference).collect();
         let wanted = references.clone();
         let publish = move |services: &Services, cache: &Cache, info: PathInfo| {
             let info = PathInfo { references, ..info };
-            let outcomes = services
-                .local
-                .publisher
-                .publish(cache, vec![info], Arrival::Pushed);
+            let publisher = &services.local.publisher;
+            let outcomes = publisher.publish(cache, vec![info], Arrival::Pushed);
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         };
         let (hash, _) = self
@@ -327,7 +271,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         let (hash, _) = pair.one.publish_referring(name, 3000).await;
-        let (services, announcer) = (pair.one.services.clone(), pair.one.mesh().announcer.clone());
+        let announcer = pair.one.mesh().announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
         let look = move || {
@@ -335,25 +279,12 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
             announcer.prune_all().unwrap();
             (announcer.untold_paths(), announcer.noted())
         };
-        until("the other path is said", || {
+        until("the other path is announced", || {
             pair.one.mesh().announcer.noted() == 0
         })
         .await;
         assert_eq!(spawn_blocking(look).await.unwrap(), (1, 0), "{name}");
-        let row = services
-            .local
-            .store
-            .path(&name.parse().unwrap(), &hash)
-            .unwrap();
-        let nar_hash = row.expect("it is here").info.nar_hash;
-        let path = PlanPath {
-            hash,
-            nar_hash,
-            nar_size: None,
-        };
-        let plan = PushPlan::new(name.parse().unwrap(), vec![path]);
-        let answer = pair.one.post("/push", serde_json::to_value(&plan).unwrap());
-        let answer: PushSession = serde_json::from_value(answer.await).unwrap();
+        let answer = pair.one.plan(name, hash, false).await;
         assert_eq!((answer.missing, answer.untold), (vec![], vec![hash]));
         assert!(pair.two.mesh().view.path(pair.id, &hash).is_none());
 
@@ -381,17 +312,7 @@ async fn a_path_with_a_thousand_references_is_known_to_the_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_local_pushes_are_signed_with_the_next_key() {
     let pair = Pair::holding("main").await;
-    let services = pair.two.services.clone();
-    let secret = || {
-        services
-            .local
-            .caches
-            .find("main")
-            .unwrap()
-            .secret
-            .clone()
-            .unwrap()
-    };
+    let secret = || pair.two.cache("main").secret.clone().unwrap();
     let old = secret();
     let (own, _) = pair.two.publish("main", 2, noise("own", 1000)).await;
     let (changed, _) = pair.two.publish("main", 3, noise("changed", 1000)).await;
@@ -400,16 +321,15 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
     let rotate = json!({ "keep_old_seconds": 0 });
     pair.one.post("/caches/main/key/rotate", rotate).await;
     let keys_known = |member: &Member| member.mesh().view.cache(pair.id).unwrap().public_keys.len();
-    until("the old key is given up", || {
-        let signing = &services.local.caches.find("main").unwrap().settings.signing;
+    until("the old key is retired", || {
+        let signing = &pair.two.cache("main").settings.signing;
         secret().public() != old.public() && keys_known(&pair.two) == 1 && signing.is_none()
     })
     .await;
     let new = secret();
 
     let signed_by = |hash: &StorePathHash| {
-        let row = services.local.store.path(&"main".parse().unwrap(), hash);
-        let signatures = row.unwrap().unwrap().info.signatures;
+        let signatures = pair.two.row("main", hash).unwrap().info.signatures;
         let names = signatures.iter().map(|signature| signature.key_name());
         names.map(str::to_owned).collect::<Vec<_>>()
     };
@@ -420,12 +340,12 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         .await;
     }
     let announced_at = || pair.two.mesh().view.announced_at(pair.id, &own);
-    let said_before = announced_at();
+    let first_announced = announced_at();
     // Simulate these paths arriving under the old key, then the new key arriving.
-    let (giving, before, after) = (services.clone(), old.clone(), new.clone());
-    let give = move || {
+    let (before, after) = (old.clone(), new.clone());
+    let give = move |services: &Services| {
         let name = "main".parse().unwrap();
-        let row = |hash| giving.local.store.path(&name, &hash).unwrap().unwrap();
+        let row = |hash| services.local.store.path(&name, &hash).unwrap().unwrap();
         let contents = row(own).info;
         for hash in [own, changed, theirs] {
             let mut row = row(if hash == theirs { own } else { hash });
@@ -439,25 +359,18 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
             let fingerprint = row.info.fingerprint(&Default::default());
             row.info.signatures.clear();
             row.info.add_signature(before.sign(fingerprint.as_ref()));
-            giving.local.store.publish(vec![row]).unwrap();
+            services.local.store.publish(vec![row]).unwrap();
         }
-        giving.local.caches.give_key(&name, before).unwrap();
-        giving.local.caches.give_key(&name, after).unwrap();
+        services.local.caches.give_key(&name, before).unwrap();
+        services.local.caches.give_key(&name, after).unwrap();
     };
-    spawn_blocking(give).await.unwrap();
+    pair.two.work(give).await;
     until("all was looked through", || {
-        services
-            .local
-            .caches
-            .find("main")
-            .unwrap()
-            .settings
-            .signing
-            .is_none()
+        pair.two.cache("main").settings.signing.is_none()
     })
     .await;
     assert_eq!(signed_by(&own), [new.name()]);
     assert_eq!(signed_by(&changed), [old.name()]);
     assert_eq!(signed_by(&theirs), [old.name()]);
-    until("it is said anew", || announced_at() > said_before).await;
+    until("it is announced again", || announced_at() > first_announced).await;
 }

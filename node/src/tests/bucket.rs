@@ -19,22 +19,18 @@ use attic_store::bucket::{Answer, Bucket, Counters, Health, Operation, Page};
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::{Request, Response, StatusCode};
+use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::caches::nar_file::NarFile;
 use crate::cluster::Mesh;
 use crate::cluster::pins::Unkept;
-use crate::http::body::Body;
-use crate::http::state::Server;
-use crate::http::{nar, narinfo};
 use crate::metrics::Source;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, soon, until};
-use crate::transfer::flight::Wanted;
+use crate::transfer::flight::{FlightError, Wanted};
 
 mod outage;
 mod rotated;
@@ -44,19 +40,13 @@ mod unreadable;
 /// A member that shares a bucket.
 pub(super) struct Keeper {
     pub(super) member: Member,
-    pub(super) bucket: Arc<MemoryBucket>,
+    bucket: Arc<MemoryBucket>,
 }
 
 impl Keeper {
     async fn start(bucket: MemoryBucket) -> Keeper {
-        let (member, bucket) = (Member::start().await, Arc::new(bucket));
-        let remote = Arc::clone(&bucket);
-        let set = member
-            .services
-            .local
-            .bucket
-            .set((remote, "memory/".to_owned()));
-        assert!(set.is_ok());
+        let bucket = Arc::new(bucket);
+        let member = member_with(bucket.clone()).await;
         Keeper { member, bucket }
     }
 
@@ -65,6 +55,31 @@ impl Keeper {
         let keeper = Keeper::start(bucket).await;
         keeper.member.post("/cluster/init", json!({})).await;
         keeper
+    }
+
+    /// A founder with one durable path of about `len` bytes.
+    async fn with_path(len: usize) -> (Keeper, StorePathHash, Wanted) {
+        let keeper = Keeper::founding(MemoryBucket::new()).await;
+        let (path, wanted) = keeper.push_durable(1, noise("one", len)).await;
+        (keeper, path, wanted)
+    }
+
+    pub(super) fn lose(self) -> Remains {
+        let (key, bucket) = (self.cluster_key(), self.bucket.beside());
+        Remains { key, bucket }
+    }
+
+    fn object_of(&self, pack: &PackId) -> String {
+        format!("{}/{}", self.member.mesh().cluster, pack.object_key())
+    }
+
+    /// Writes a condemnation in this keeper's name.
+    fn condemn(&self, condemned: BTreeSet<PackId>) {
+        let (mesh, doomed) = (self.member.mesh(), BTreeSet::new());
+        let identity = self.member.services.local.identity();
+        let signed = Signed::new(Condemnations { condemned, doomed }, &identity);
+        let key = format!("{}/{}", mesh.cluster, condemnations_key(&mesh.me, 1, 0));
+        self.bucket.set(&key, signed.encode().into());
     }
 
     /// Makes a private cache with something in it.
@@ -149,51 +164,47 @@ impl Keeper {
     async fn remove(&self, path: &StorePathHash) {
         let (dots, reason) = (self.dots(path), DelReason::Removed);
         let removal = Record::Del(Del { dots, reason });
-        let announcer = Arc::clone(&self.member.mesh().announcer);
-        let said = spawn_blocking(move || announcer.append(vec![removal]));
-        said.await.unwrap();
+        self.member.append(vec![removal]).await;
         until("it is removed", || self.dots(path).is_empty()).await;
     }
 
     fn cache(&self) -> CacheId {
-        let cache = self.member.services.local.caches.find("main").unwrap();
-        cache.settings.shared_as.unwrap()
+        self.member.cache_id("main")
     }
 
     async fn push(&self, number: u8, contents: Vec<u8>) -> (StorePathHash, Wanted) {
         self.member.publish("main", number, contents).await
     }
 
-    async fn is_durable(&self, path: StorePathHash, seconds: u64) -> bool {
-        let request = json!({
-            "cache": "main", "paths": [path.to_string()], "timeout_seconds": seconds,
-        });
-        let reply = self.member.post("/bucket/durable", request).await;
-        reply["left"].as_array().unwrap().is_empty()
+    /// Whether a path is durable, or why it cannot become durable.
+    pub(super) async fn is_durable(
+        &self,
+        cache: &str,
+        path: StorePathHash,
+        seconds: u64,
+    ) -> Result<bool, String> {
+        let request = json!({ "cache": cache, "paths": [path], "timeout_seconds": seconds });
+        let reply = self.member.try_post("/bucket/durable", request).await?;
+        Ok(reply["left"].as_array().unwrap().is_empty())
+    }
+
+    async fn push_durable(&self, number: u8, contents: Vec<u8>) -> (StorePathHash, Wanted) {
+        let pushed = self.push(number, contents).await;
+        self.until_durable(pushed.0).await;
+        pushed
     }
 
     async fn until_durable(&self, path: StorePathHash) {
+        self.until_durable_in("main", path).await;
+    }
+
+    pub(super) async fn until_durable_in(&self, cache: &str, path: StorePathHash) {
         for _ in 0..6 {
-            if self.is_durable(path, 10).await {
+            if self.is_durable(cache, path, 10).await.unwrap() {
                 return;
             }
         }
         panic!("not durable: {:?}", self.member.mesh().backlog.progress());
-    }
-
-    /// Requests a NAR from `main`.
-    async fn nar(&self, wanted: &Wanted) -> Response<Body> {
-        let services = &self.member.services;
-        let file = NarFile::canonical(&wanted.nar);
-        let wanted = nar::Wanted { file, path: None };
-        let head = Request::new(()).into_parts().0;
-        nar::get(
-            &Server::new(services),
-            services.local.caches.find("main").unwrap(),
-            wanted,
-            &head,
-        )
-        .await
     }
 
     fn dots(&self, path: &StorePathHash) -> Vec<Dot> {
@@ -201,15 +212,9 @@ impl Keeper {
     }
 
     /// The text of the cluster's key.
-    pub(super) fn cluster_key(&self) -> String {
-        let path = self
-            .member
-            .services
-            .local
-            .data
-            .cluster()
-            .join("cluster.key");
-        std::fs::read_to_string(path).unwrap()
+    fn cluster_key(&self) -> String {
+        let dir = self.member.services.local.data.cluster();
+        std::fs::read_to_string(dir.join("cluster.key")).unwrap()
     }
 
     /// This cluster's objects in the bucket.
@@ -262,11 +267,23 @@ impl Keeper {
     }
 }
 
+/// A cluster whose nodes are lost.
+pub(super) struct Remains {
+    key: String,
+    bucket: MemoryBucket,
+}
+
+impl Remains {
+    pub(super) async fn rebuild(&self) -> (Keeper, Value) {
+        let keeper = Keeper::start(self.bucket.beside()).await;
+        let request = json!({ "cluster_key": self.key });
+        let reply = keeper.member.post("/cluster/rebuild", request).await;
+        (keeper, reply)
+    }
+}
+
 /// Fetches a NAR and checks its hash.
-pub(super) async fn fetch(
-    member: &Member,
-    wanted: &Wanted,
-) -> Result<(), crate::transfer::flight::FlightError> {
+pub(super) async fn fetch(member: &Member, wanted: &Wanted) -> Result<(), FlightError> {
     let mesh = member.mesh();
     let flight = mesh.flights.follow(wanted.clone(), Priority::Client)?;
     flight.ready(soon()).await?;
@@ -282,11 +299,11 @@ fn flip(bucket: &MemoryBucket, object: &str, at: usize) {
     bucket.set(object, bytes.into());
 }
 
-pub(super) async fn rebuild(bucket: &MemoryBucket, key: &str) -> (Keeper, Value) {
-    let keeper = Keeper::start(bucket.beside()).await;
-    let request = json!({ "cluster_key": key });
-    let reply = keeper.member.post("/cluster/rebuild", request).await;
-    (keeper, reply)
+async fn member_with(bucket: Arc<dyn Bucket>) -> Member {
+    let member = Member::start().await;
+    let slot = &member.services.local.bucket;
+    assert!(slot.set((bucket, "memory/".to_owned())).is_ok());
+    member
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -306,24 +323,18 @@ async fn c7_a_cluster_is_rebuilt_from_its_bucket_alone() {
     let stored: usize = keeper.objects().values().map(Vec::len).sum();
     assert!(
         stored < 3_500_000,
-        "{stored} bytes: what they share is there once"
+        "{stored} bytes: shared chunks are stored once"
     );
 
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-    drop(keeper);
-    let (rebuilt, reply) = rebuild(&bucket, &key).await;
+    let (rebuilt, reply) = keeper.lose().rebuild().await;
     let cache = &reply["caches"][0];
     assert_eq!(
         (&cache["name"], &cache["paths"], &cache["lost"]),
         (&json!("main"), &json!(3), &json!(0))
     );
     for (path, wanted) in &pushed {
-        let found = rebuilt
-            .member
-            .mesh()
-            .finder
-            .path(rebuilt.cache(), *path)
-            .await;
+        let mesh = rebuilt.member.mesh();
+        let found = mesh.finder.path(rebuilt.cache(), *path).await;
         assert_eq!(found.map(|record| record.info.nar_hash), Some(wanted.nar));
         fetch(&rebuilt.member, wanted).await.unwrap();
     }
@@ -340,17 +351,12 @@ async fn c7_a_push_beside_a_private_cache_is_rebuilt_whoever_made_it() {
     keeper.make_vault().await;
     let pusher = Member::start().await;
     keeper.member.admit(&pusher, "main", &["main"]).await;
-    let main = keeper.cache();
-    until("it may sign", || {
-        let cache = pusher.services.local.caches.find_shared(&main);
-        cache.is_some_and(|cache| cache.secret.is_some())
-    })
-    .await;
+    pusher.until_signer(keeper.cache()).await;
     let (path, wanted) = pusher.publish("main", 1, noise("one", 300_000)).await;
     keeper.until_durable(path).await;
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-    drop((keeper, pusher));
-    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let remains = keeper.lose();
+    drop(pusher);
+    let (rebuilt, _) = remains.rebuild().await;
     fetch(&rebuilt.member, &wanted).await.unwrap();
 }
 
@@ -375,9 +381,7 @@ async fn c10_a_forged_path_is_not_marked_durable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, _) = keeper.push(1, noise("one", 100_000)).await;
-    keeper.until_durable(path).await;
+    let (keeper, _, _) = Keeper::with_path(100_000).await;
     let other = Keeper::founding(MemoryBucket::new()).await;
     let newcomer = Keeper::start(keeper.bucket.beside()).await;
     for (member, key, word) in [
@@ -410,21 +414,15 @@ async fn c7_lost_requests_and_answers_lose_and_leak_nothing() {
             let keeper = Keeper::founding(bucket).await;
             keeper.bucket.script_next(Operation::Put, fault);
             keeper.bucket.script_next(Operation::Put, fault);
-            let (one, wanted) = keeper.push(1, noise("one", 700_000)).await;
-            keeper.until_durable(one).await;
-            let (two, _) = keeper.push(2, noise("two", 500_000)).await;
-            keeper.until_durable(two).await;
+            let (one, wanted) = keeper.push_durable(1, noise("one", 700_000)).await;
+            let (two, _) = keeper.push_durable(2, noise("two", 500_000)).await;
             keeper.check_nothing_lost_or_leaked(&[one, two]);
-            let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-            drop(keeper);
-            let (rebuilt, _) = rebuild(&bucket, &key).await;
+            let (rebuilt, _) = keeper.lose().rebuild().await;
             let outcome = fetch(&rebuilt.member, &wanted).await;
             assert!(outcome.is_ok(), "{fault:?} at {at}: {outcome:?}");
         });
     }
-    while let Some(done) = running.join_next().await {
-        done.unwrap();
-    }
+    running.join_all().await;
 }
 
 /// Condemned or missing packs are not reused, even if they are indexed.
@@ -432,21 +430,12 @@ async fn c7_lost_requests_and_answers_lose_and_leak_nothing() {
 async fn c7_a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let shared = noise("shared", 1_000_000);
-    let (one, _) = keeper.push(1, shared.clone()).await;
-    keeper.until_durable(one).await;
+    keeper.push_durable(1, shared.clone()).await;
     let condemned = keeper.packs();
     assert_eq!(condemned.len(), 1);
-    let sets = Condemnations {
-        condemned: condemned.clone(),
-        doomed: BTreeSet::new(),
-    };
-    let mesh = keeper.member.mesh();
-    let signed = Signed::new(sets, &keeper.member.services.local.identity());
-    let key = format!("{}/{}", mesh.cluster, condemnations_key(&mesh.me, 1, 0));
-    keeper.bucket.set(&key, signed.encode().into());
+    keeper.condemn(condemned.clone());
 
-    let (two, _) = keeper.push(2, [&shared[..], b"two"].concat()).await;
-    keeper.until_durable(two).await;
+    let (two, _) = keeper.push_durable(2, [&shared[..], b"two"].concat()).await;
     let relied = |path: &StorePathHash| {
         let references = keeper.references();
         let dots = keeper.dots(path);
@@ -458,12 +447,11 @@ async fn c7_a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
 
     let gone = relied(&two);
     for pack in &gone {
-        keeper
-            .bucket
-            .unset(&format!("{}/{}", mesh.cluster, pack.object_key()));
+        keeper.bucket.unset(&keeper.object_of(pack));
     }
-    let (three, _) = keeper.push(3, [&shared[..], b"three"].concat()).await;
-    keeper.until_durable(three).await;
+    let (three, _) = keeper
+        .push_durable(3, [&shared[..], b"three"].concat())
+        .await;
     let relied = relied(&three);
     assert!(relied.is_disjoint(&gone) && relied.is_disjoint(&condemned));
     assert!(relied.is_subset(&keeper.packs()));
@@ -477,8 +465,7 @@ async fn g5_a_dead_keepers_records_are_read_from_the_bucket() {
     let two = one.admit_keeper().await;
     two.part_from(&one).await;
     let cache = one.cache();
-    let (path, _) = one.push(1, noise("one", 100_000)).await;
-    one.until_durable(path).await;
+    let (path, _) = one.push_durable(1, noise("one", 100_000)).await;
     drop(one);
     let collected = two.collect(true).await;
     assert_eq!(collected["stops"], json!([]), "{collected}");
@@ -489,19 +476,10 @@ async fn g5_a_dead_keepers_records_are_read_from_the_bucket() {
 /// Regression: packs condemned by a keeper that never returned were never deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn g5_packs_condemned_by_a_dead_keeper_are_deleted() {
-    let one = Keeper::founding(MemoryBucket::new()).await;
-    let (path, _) = one.push(1, noise("one", 100_000)).await;
-    one.until_durable(path).await;
+    let (one, path, _) = Keeper::with_path(100_000).await;
     let two = one.admit_keeper().await;
-    let sets = Condemnations {
-        condemned: one.packs(),
-        doomed: BTreeSet::new(),
-    };
-    let mesh = two.member.mesh();
-    let signed = Signed::new(sets, &two.member.services.local.identity());
-    let key = format!("{}/{}", mesh.cluster, condemnations_key(&mesh.me, 1, 0));
-    one.bucket.set(&key, signed.encode().into());
-    drop((mesh, two));
+    two.condemn(one.packs());
+    drop(two);
     one.remove(&path).await;
     let collected = one.collect(false).await;
     assert_eq!(collected["deleted"]["count"], 1, "{collected}");
@@ -512,9 +490,7 @@ async fn g5_packs_condemned_by_a_dead_keeper_are_deleted() {
 /// delete it before receiving the pin.
 #[tokio::test(flavor = "multi_thread")]
 async fn g4_pinning_a_bucket_only_path_needs_a_reachable_keeper() {
-    let one = Keeper::founding(MemoryBucket::new()).await;
-    let (path, _) = one.push(1, noise("one", 100_000)).await;
-    one.until_durable(path).await;
+    let (one, path, _) = Keeper::with_path(100_000).await;
     let two = one.admit_keeper().await;
     let member = Member::start().await;
     one.member.admit(&member, "*", &["*"]).await;
@@ -522,13 +498,13 @@ async fn g4_pinning_a_bucket_only_path_needs_a_reachable_keeper() {
     until(
         "the member is connected to both, and knows the path",
         || {
-            let is_here = member.services.local.caches.find_shared(&id).is_some();
+            let is_here = member.shared(&id).is_some();
             let is_known = mesh.view.path(id, &path).is_some() && mesh.view.is_durable(id, path);
             is_here && is_known && mesh.network.peers().len() == 2
         },
     )
     .await;
-    let hearers = async || {
+    let recipients = async || {
         let (services, mesh) = (Arc::clone(&member.services), member.mesh());
         let found = spawn_blocking(move || {
             let cache = services.local.caches.find_shared(&id).unwrap();
@@ -543,10 +519,10 @@ async fn g4_pinning_a_bucket_only_path_needs_a_reachable_keeper() {
         matches!(&peers[..], [peer] if peer.node == keeper)
     })
     .await;
-    assert_eq!(hearers().await.unwrap(), BTreeSet::from([keeper]));
+    assert_eq!(recipients().await.unwrap(), BTreeSet::from([keeper]));
     drop(two);
     until("nobody is", || mesh.network.peers().is_empty()).await;
-    let refused = hearers().await;
+    let refused = recipients().await;
     assert!(matches!(refused, Err(Unkept::NoKeeper(_))), "{refused:?}");
 }
 
@@ -554,15 +530,13 @@ async fn g4_pinning_a_bucket_only_path_needs_a_reachable_keeper() {
 #[tokio::test(flavor = "multi_thread")]
 async fn g5_damaged_packs_are_rewritten_and_deleted() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let cluster = keeper.member.mesh().cluster;
     let shared = keeper.member.mesh().bucket.clone().unwrap();
-    let (path, _) = keeper.push(1, noise("one", 500_000)).await;
-    keeper.until_durable(path).await;
+    let (path, _) = keeper.push_durable(1, noise("one", 500_000)).await;
     for is_cut in [true, false] {
         let damaged = keeper.packs();
         assert_eq!(damaged.len(), 1);
         let pack = *damaged.first().unwrap();
-        let object = format!("{cluster}/{}", pack.object_key());
+        let object = keeper.object_of(&pack);
         match is_cut {
             true => {
                 let bytes = keeper.bucket.objects()[&object].clone();
@@ -576,7 +550,7 @@ async fn g5_damaged_packs_are_rewritten_and_deleted() {
                 shared.suspect(pack);
             }
         }
-        until("it was written anew", || keeper.packs().len() > 1).await;
+        until("it was rewritten", || keeper.packs().len() > 1).await;
         keeper.until_gone(&pack).await;
         keeper.check_nothing_lost_or_leaked(&[path]);
         until("nothing is damaged", || shared.damaged_count() == 0).await;
@@ -587,18 +561,13 @@ async fn g5_damaged_packs_are_rewritten_and_deleted() {
 /// prefer the damaged pack.
 #[tokio::test(flavor = "multi_thread")]
 async fn g8_a_keeper_repairs_damage_found_by_a_reader() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, wanted) = keeper.push(1, noise("one", 500_000)).await;
-    keeper.until_durable(path).await;
+    let (keeper, path, wanted) = Keeper::with_path(500_000).await;
     let reader = Keeper::start(keeper.bucket.beside()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;
-    let (shared, cluster) = (
-        reader.member.mesh().bucket.clone().unwrap(),
-        keeper.member.mesh().cluster,
-    );
+    let shared = reader.member.mesh().bucket.clone().unwrap();
     until("it knows the bucket", || shared.has(&wanted.manifest)).await;
     let place = shared.find(wanted.manifest.as_bytes()).unwrap().unwrap();
-    let object = format!("{cluster}/{}", place.pack.object_key());
+    let object = keeper.object_of(&place.pack);
     // Give the damaged pack the newest timestamp.
     let later = SystemTime::now() + Duration::from_secs(30 * 60);
     keeper.bucket.clock(later);
@@ -606,7 +575,7 @@ async fn g8_a_keeper_repairs_damage_found_by_a_reader() {
 
     keeper.allow_collection();
     assert!(shared.manifest(wanted.manifest).await.unwrap().is_none());
-    until("it was written anew", || keeper.packs().len() == 2).await;
+    until("it was rewritten", || keeper.packs().len() == 2).await;
     until("the reader finds it there", || shared.has(&wanted.manifest)).await;
     assert!(shared.manifest(wanted.manifest).await.unwrap().is_some());
     let other = keeper.admit_keeper().await;
@@ -617,20 +586,17 @@ async fn g8_a_keeper_repairs_damage_found_by_a_reader() {
 /// Row G8: corruption in transit hides an intact path only briefly and removes nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn g8_a_path_recovers_from_transient_corruption() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, wanted) = keeper.push(1, noise("one", 700_000)).await;
-    keeper.until_durable(path).await;
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    let (keeper, _, wanted) = Keeper::with_path(700_000).await;
     let pack = *keeper.packs().first().unwrap();
-    let object = format!("{}/{}", keeper.member.mesh().cluster, pack.object_key());
-    drop(keeper);
-    let whole = bucket.objects()[&object].clone();
-    flip(&bucket, &object, 200_000);
-    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let object = keeper.object_of(&pack);
+    let remains = keeper.lose();
+    let whole = remains.bucket.objects()[&object].clone();
+    flip(&remains.bucket, &object, 200_000);
+    let (rebuilt, _) = remains.rebuild().await;
     assert!(fetch(&rebuilt.member, &wanted).await.is_err());
     let shared = rebuilt.member.mesh().bucket.clone().unwrap();
     assert!(!shared.has(&wanted.manifest));
-    bucket.set(&object, whole);
+    remains.bucket.set(&object, whole);
     until("it is there again", || shared.has(&wanted.manifest)).await;
     assert_eq!(shared.damaged_count(), 0);
     let fetching = async {
@@ -642,72 +608,52 @@ async fn g8_a_path_recovers_from_transient_corruption() {
 
     // A keeper rechecks recorded damage before advising a push or a removal.
     shared.note_damaged(pack);
-    let told = rebuilt.collect(false).await;
-    assert_eq!(told["stops"], json!([]), "{told}");
+    let reply = rebuilt.collect(false).await;
+    assert_eq!(reply["stops"], json!([]), "{reply}");
 }
 
 /// Row G8: a path with no remaining copy is reported, and blocks collection until it is removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn g8_permanently_lost_paths_are_reported() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, _) = keeper.push(1, noise("one", 300_000)).await;
-    keeper.until_durable(path).await;
+    let (keeper, path, _) = Keeper::with_path(300_000).await;
     let pack = *keeper.packs().first().unwrap();
-    let (kept, _) = keeper.push(2, noise("two", 300_000)).await;
-    keeper.until_durable(kept).await;
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-    let object = format!("{}/{}", keeper.member.mesh().cluster, pack.object_key());
-    drop(keeper);
-    bucket.unset(&object);
-    let (rebuilt, _) = rebuild(&bucket, &key).await;
-    let told = rebuilt.collect(false).await;
+    let (kept, _) = keeper.push_durable(2, noise("two", 300_000)).await;
+    let object = keeper.object_of(&pack);
+    let remains = keeper.lose();
+    remains.bucket.unset(&object);
+    let (rebuilt, _) = remains.rebuild().await;
+    let reply = rebuilt.collect(false).await;
     let named = format!("no node that answers has a copy of {path}-");
-    let stop = told["stops"][0].as_str().unwrap_or_default();
+    let stop = reply["stops"][0].as_str().unwrap_or_default();
     assert!(
         stop.contains(&named) && !stop.contains(&kept.to_string()),
-        "{told}"
+        "{reply}"
     );
     rebuilt.remove(&path).await;
-    let told = rebuilt.collect(false).await;
-    assert_eq!(told["stops"], json!([]), "{told}");
+    let reply = rebuilt.collect(false).await;
+    assert_eq!(reply["stops"], json!([]), "{reply}");
 }
 
 /// Pushes and local reads continue during an outage. The backlog is written afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_an_outage_of_the_bucket_queues_and_replays() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (before, _) = keeper.push(1, noise("before", 100_000)).await;
-    keeper.until_durable(before).await;
+    let (before, _) = keeper.push_durable(1, noise("before", 100_000)).await;
     keeper.bucket.down(true);
     let mut during = Vec::new();
     for number in 2..=20 {
-        during.push(
-            keeper
-                .push(number, noise(&number.to_string(), 50_000))
-                .await
-                .0,
-        );
+        let contents = noise(&number.to_string(), 50_000);
+        during.push(keeper.push(number, contents).await.0);
     }
-    until("the outage is told of", || {
-        keeper.member.mesh().backlog.progress().trouble.is_some()
-    })
-    .await;
-    assert!(!keeper.is_durable(during[0], 0).await);
-    let found = keeper
-        .member
-        .services
-        .local
-        .store
-        .path(&"main".parse().unwrap(), &during[3]);
-    assert!(found.unwrap().is_some());
+    let has_trouble = || keeper.member.mesh().backlog.progress().trouble.is_some();
+    until("the outage is reported", has_trouble).await;
+    assert!(!keeper.is_durable("main", during[0], 0).await.unwrap());
+    assert!(keeper.member.row("main", &during[3]).is_some());
     keeper.bucket.down(false);
     for path in &during {
         keeper.until_durable(*path).await;
     }
-    until("the trouble is over", || {
-        keeper.member.mesh().backlog.progress().trouble.is_none()
-    })
-    .await;
+    until("the trouble is over", || !has_trouble()).await;
     during.push(before);
     keeper.check_nothing_lost_or_leaked(&during);
 }
@@ -720,19 +666,15 @@ async fn c8_many_small_paths_take_few_requests() {
     keeper.bucket.down(true);
     let mut pushed = Vec::new();
     for number in 1..=100 {
-        pushed.push(
-            keeper
-                .push(number, noise(&number.to_string(), 20_000))
-                .await
-                .0,
-        );
+        let contents = noise(&number.to_string(), 20_000);
+        pushed.push(keeper.push(number, contents).await.0);
     }
     let (mesh, cache) = (keeper.member.mesh(), keeper.cache());
-    until("all of them are said", || {
+    until("all of them are announced", || {
         mesh.view.count_paths(cache) == 100
     })
     .await;
-    let said = BTreeMap::from([(mesh.me, mesh.view.log_end())]);
+    let before = BTreeMap::from([(mesh.me, mesh.view.log_end())]);
     keeper.bucket.down(false);
     for path in &pushed {
         keeper.until_durable(*path).await;
@@ -740,24 +682,20 @@ async fn c8_many_small_paths_take_few_requests() {
     let counters = keeper.bucket.counters();
     let puts = keeper.objects().len();
     assert!(puts <= 12, "{puts} objects, {counters:?}");
-    let since = mesh.view.segments_beyond(&said, 1 << 20).segments;
+    let since = mesh.view.segments_beyond(&before, 1 << 20).segments;
     let len: usize = since.iter().map(Vec::len).sum();
-    println!("=> {len} bytes said of 100 paths");
+    println!("=> {len} bytes announced for 100 paths");
     assert!((100..=100 * 250).contains(&len), "{len}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn c6_damaged_bytes_of_the_bucket_are_not_served() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, wanted) = keeper.push(1, noise("one", 700_000)).await;
-    keeper.until_durable(path).await;
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-    let cluster = keeper.member.mesh().cluster;
+    let (keeper, _, wanted) = Keeper::with_path(700_000).await;
     let pack = *keeper.packs().first().unwrap();
-    drop(keeper);
-    let object = format!("{cluster}/{}", pack.object_key());
-    flip(&bucket, &object, 200_000);
-    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let object = keeper.object_of(&pack);
+    let remains = keeper.lose();
+    flip(&remains.bucket, &object, 200_000);
+    let (rebuilt, _) = remains.rebuild().await;
     let outcome = fetch(&rebuilt.member, &wanted).await;
     assert!(outcome.is_err(), "{outcome:?}");
     let shared = rebuilt.member.mesh().bucket.clone().unwrap();
@@ -767,44 +705,33 @@ async fn c6_damaged_bytes_of_the_bucket_are_not_served() {
 /// The status line is not sent until the first chunk is verified.
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, wanted) = keeper.push(1, noise("one", 3_000_000)).await;
-    keeper.until_durable(path).await;
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
+    let (keeper, path, wanted) = Keeper::with_path(3_000_000).await;
     let manifest = keeper.member.services.local.store.manifest(&wanted.nar);
     let first = manifest.unwrap().unwrap().chunks()[0].id;
     let mesh = keeper.member.mesh();
     let place = mesh.bucket.as_ref().unwrap().find(first.as_bytes());
     let place = place.unwrap().unwrap();
-    let object = format!("{}/{}", mesh.cluster, place.pack.object_key());
-    drop((mesh, keeper));
-    flip(&bucket, &object, place.range().start as usize + 10);
-    let (rebuilt, _) = rebuild(&bucket, &key).await;
-    let answer = rebuilt.nar(&wanted).await;
+    let object = keeper.object_of(&place.pack);
+    drop(mesh);
+    let remains = keeper.lose();
+    flip(&remains.bucket, &object, place.range().start as usize + 10);
+    let (rebuilt, _) = remains.rebuild().await;
+    let answer = rebuilt.member.get_nar("main", &wanted).await;
     assert_eq!(answer.status(), StatusCode::NOT_FOUND);
     // From now on the narinfo is a 404 too.
-    let services = &rebuilt.member.services;
-    let main = services.local.caches.find("main").unwrap();
-    let head = Request::new(()).into_parts().0;
-    let answer = narinfo::get(&Server::new(services), main, path, &head).await;
+    let answer = rebuilt.member.get_narinfo(path).await;
     assert_eq!(answer.status(), StatusCode::NOT_FOUND);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_hits_are_counted_as_s3() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, wanted) = keeper.push(1, noise("one", 3_000_000)).await;
-    keeper.until_durable(path).await;
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-    drop(keeper);
-    let (rebuilt, _) = rebuild(&bucket, &key).await;
+    let (keeper, path, wanted) = Keeper::with_path(3_000_000).await;
+    let (rebuilt, _) = keeper.lose().rebuild().await;
     let services = &rebuilt.member.services;
-    let main = services.local.caches.find("main").unwrap();
-    let head = Request::new(()).into_parts().0;
     let mut sent = 0;
     for answer in [
-        narinfo::get(&Server::new(services), main, path, &head).await,
-        rebuilt.nar(&wanted).await,
+        rebuilt.member.get_narinfo(path).await,
+        rebuilt.member.get_nar("main", &wanted).await,
     ] {
         assert_eq!(answer.status(), StatusCode::OK);
         let body = answer.into_body().collect().await.unwrap();
@@ -819,9 +746,7 @@ async fn bucket_hits_are_counted_as_s3() {
 #[tokio::test(flavor = "multi_thread")]
 async fn s10_nodes_share_the_reading_of_the_bucket() {
     const NODES: usize = 5;
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, wanted) = keeper.push(1, noise("one", 24_000_000)).await;
-    keeper.until_durable(path).await;
+    let (keeper, path, wanted) = Keeper::with_path(24_000_000).await;
     let stored = wanted.file.unwrap().1;
     let mut others = Vec::new();
     for _ in 0..NODES {
@@ -853,11 +778,8 @@ async fn s10_nodes_share_the_reading_of_the_bucket() {
     for other in others {
         fetching.spawn(async move {
             let mesh = other.member.mesh();
-            let record = mesh
-                .finder
-                .path(cache, path)
-                .await
-                .expect("it is in the bucket");
+            let record = mesh.finder.path(cache, path).await;
+            let record = record.expect("it is in the bucket");
             let flight = mesh.fetch(record, Priority::Client).unwrap();
             flight.landed().await.unwrap();
             other
@@ -879,24 +801,12 @@ async fn s10_nodes_share_the_reading_of_the_bucket() {
 /// bucket read continues, so a retry hits.
 #[tokio::test(flavor = "multi_thread")]
 async fn s2_a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
-    let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (path, wanted) = keeper.push(1, noise("one", 100_000)).await;
-    keeper.until_durable(path).await;
-    let (member, cache) = (Member::start().await, keeper.cache());
+    let (keeper, path, wanted) = Keeper::with_path(100_000).await;
     let bucket = Arc::new(Late::new(keeper.bucket.beside()));
-    let remote = Arc::clone(&bucket);
-    let set = member
-        .services
-        .local
-        .bucket
-        .set((remote, "memory/".to_owned()));
-    assert!(set.is_ok());
+    let (member, cache) = (member_with(bucket.clone()).await, keeper.cache());
     keeper.member.admit(&member, "*", &[]).await;
     let mesh = member.mesh();
-    until("it knows of the path", || {
-        mesh.view.path(cache, &path).is_some()
-    })
-    .await;
+    member.until_known(cache, &path).await;
     drop(keeper);
     until("the keeper is gone", || mesh.network.peers().is_empty()).await;
 

@@ -8,33 +8,15 @@ use attic_p2p::private::EpochKey;
 use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::memory::MemoryBucket;
-use attic_store::{SecretKey, StoreDir, StorePathHash};
+use attic_store::{SecretKey, StoreDir};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::tests::bucket::{Keeper, fetch, rebuild};
+use crate::tests::bucket::{Keeper, fetch};
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
 const VAULT: &str = "geheimfach-7q";
-
-/// Whether a private path is durable, or why it cannot become durable.
-async fn is_durable(keeper: &Keeper, path: StorePathHash, seconds: u64) -> Result<bool, String> {
-    let request = json!({
-        "cache": VAULT, "paths": [path.to_string()], "timeout_seconds": seconds,
-    });
-    let reply = keeper.member.try_post("/bucket/durable", request).await?;
-    Ok(reply["left"].as_array().unwrap().is_empty())
-}
-
-async fn until_durable(keeper: &Keeper, path: StorePathHash) {
-    for _ in 0..6 {
-        if is_durable(keeper, path, 10).await.unwrap() {
-            return;
-        }
-    }
-    panic!("not durable: {:?}", keeper.member.mesh().backlog.progress());
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
@@ -43,14 +25,11 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
     keeper.member.post("/caches", create).await;
     let secret = noise("secret", 300_000);
     let (path, wanted) = keeper.member.publish(VAULT, 200, secret).await;
-    until_durable(&keeper, path).await;
-    let (mesh, vault) = (
-        keeper.member.mesh(),
-        keeper.member.services.local.caches.find(VAULT).unwrap(),
-    );
+    keeper.until_durable_in(VAULT, path).await;
+    let (mesh, vault) = (keeper.member.mesh(), keeper.member.cache(VAULT));
     let id = vault.settings.shared_as.unwrap();
-    let said = mesh.view.path(id, &path);
-    assert!(said.is_some());
+    let record = mesh.view.path(id, &path);
+    assert!(record.is_some());
 
     let seed = mesh.announcer.files.owner_seed(&id).unwrap().unwrap();
     let reading = EpochKey::derive(&seed, 1).unwrap();
@@ -60,10 +39,10 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
         ("the name of the cache", VAULT.as_bytes()),
         ("the hash of the path", path.as_bytes()),
         ("the hash of the path", hash.as_bytes()),
-        ("what owns the cache", &seed),
-        ("what reads it", reading.key().as_bytes()),
+        ("the owner's key", &seed),
+        ("the readers' key", reading.key().as_bytes()),
         // The other half is the public key.
-        ("what signs for it", &signing.as_bytes()[..40]),
+        ("the signing key", &signing.as_bytes()[..40]),
     ];
     for (key, object) in keeper.objects() {
         for (what, secret) in secrets {
@@ -73,29 +52,24 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
     }
 
     let trusted = vault.public_key();
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-    drop((mesh, vault, keeper));
-    let (rebuilt, reply) = rebuild(&bucket, &key).await;
+    drop((mesh, vault));
+    let (rebuilt, reply) = keeper.lose().rebuild().await;
     assert_eq!(reply["unopened"], 0, "{reply}");
     let member = &rebuilt.member;
-    assert_eq!(member.mesh().view.path(id, &path), said);
+    assert_eq!(member.mesh().view.path(id, &path), record);
     fetch(member, &wanted).await.unwrap();
 
     // The cache keeps its key and its access control.
-    let vault = member.services.local.caches.find(VAULT).unwrap();
+    let vault = member.cache(VAULT);
     assert_eq!(vault.secret.as_ref().map(SecretKey::public), trusted);
     let (later, _) = member.publish(VAULT, 201, noise("later", 50_000)).await;
-    until_durable(&rebuilt, later).await;
+    rebuilt.until_durable_in(VAULT, later).await;
     let (reader, outsider) = (Member::start().await, Member::start().await);
     member.admit(&reader, "*", &[]).await;
     member.admit(&outsider, "main", &[]).await;
-    until("the reader knows both paths", || {
-        let mesh = reader.mesh();
-        let knows = |path| mesh.view.path(id, path).is_some();
-        [path, later].iter().all(knows)
-    })
-    .await;
-    assert!(outsider.services.local.caches.find_shared(&id).is_none());
+    reader.until_known(id, &path).await;
+    reader.until_known(id, &later).await;
+    assert!(outsider.shared(&id).is_none());
     assert!(outsider.mesh().view.path(id, &path).is_none());
 }
 
@@ -104,7 +78,7 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_a_path_without_an_escrowed_key_is_not_durable() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (seed, services) = ([7; 32], Arc::clone(&keeper.member.services));
+    let (seed, caches) = ([7; 32], &keeper.member.services.local.caches);
     let (owner, name) = (Identity::from_seed(seed), VAULT.parse().unwrap());
     let signing = SecretKey::generate("vault-1", [5; 32]).unwrap();
     let config = CacheConfig {
@@ -124,26 +98,19 @@ async fn c7_a_path_without_an_escrowed_key_is_not_durable() {
     };
     let (id, mesh) = (config.genesis.cache_id(), keeper.member.mesh());
     let announcer = Arc::clone(&mesh.announcer);
-    let said = spawn_blocking(move || {
+    let founded = spawn_blocking(move || {
         announcer.keys.found(id, &seed).unwrap();
         let config = Record::Cache(Signed::new(config, &owner));
         announcer.append(announcer.keys.seal(id, &[config]).unwrap());
     });
-    said.await.unwrap();
-    until("the cache is here", || {
-        services.local.caches.find_shared(&id).is_some()
-    })
-    .await;
-    let vault = services.local.caches.find_shared(&id).unwrap();
-    services
-        .local
-        .caches
-        .give_key(&vault.name, signing)
-        .unwrap();
+    founded.await.unwrap();
+    until("the cache is here", || caches.find_shared(&id).is_some()).await;
+    let vault = caches.find_shared(&id).unwrap();
+    caches.give_key(&vault.name, signing).unwrap();
     let contents = noise("one", 100_000);
     let (path, _) = keeper.member.publish(VAULT, 1, contents).await;
     until("the bucket has the path", || mesh.view.is_durable(id, path)).await;
-    let refused = is_durable(&keeper, path, 0).await.unwrap_err();
+    let refused = keeper.is_durable(VAULT, path, 0).await.unwrap_err();
     assert!(refused.contains("`cluster rebuild`"), "{refused}");
 
     let announcer = Arc::clone(&mesh.announcer);
@@ -155,5 +122,5 @@ async fn c7_a_path_without_an_escrowed_key_is_not_durable() {
     // The key reaches the journal with the next write.
     let contents = noise("two", 1000);
     keeper.member.publish(VAULT, 2, contents).await;
-    until_durable(&keeper, path).await;
+    keeper.until_durable_in(VAULT, path).await;
 }

@@ -79,17 +79,13 @@ async fn lie(stream: BulkStream, store: Store, answer: fn(&[Bytes], usize) -> Ve
             }
             Frame::ManifestQuery { req, object } => {
                 let manifest = store.manifest(&object.nar).unwrap().unwrap().encode();
-                let total = manifest.len() as u32;
-                let bytes = manifest.into();
-                let offset = 0;
-                asker
-                    .send(Frame::Manifest {
-                        req,
-                        offset,
-                        total,
-                        bytes,
-                    })
-                    .await;
+                let answer = Frame::Manifest {
+                    req,
+                    offset: 0,
+                    total: manifest.len() as u32,
+                    bytes: manifest.into(),
+                };
+                asker.send(answer).await;
             }
             Frame::Get {
                 req,

@@ -8,12 +8,11 @@ use attic_p2p::record::Record;
 use attic_store::record::Pin;
 use attic_store::{CacheName, StorePath, StorePathHash};
 use serde_json::json;
-use tokio::task::spawn_blocking;
 
 use crate::api::{CachePatch, RetentionPeriod};
+use crate::caches::local::Local;
 use crate::cluster::announce::uses::Needed;
 use crate::keeper::retention::{Order, expire, note_use};
-use crate::service::Services;
 use crate::service::caches::patch_cache;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
@@ -29,44 +28,20 @@ pub(super) async fn pair() -> (Member, Member, CacheId) {
     let (one, two) = (Member::start().await, Member::start().await);
     one.post("/cluster/init", json!({})).await;
     one.admit(&two, "*", &["*"]).await;
-    let id = one
-        .services
-        .local
-        .caches
-        .find("main")
-        .unwrap()
-        .settings
-        .shared_as;
-    let id = id.unwrap();
-    until("the other may write", || {
-        let has_key = two.services.local.caches.find_shared(&id);
-        has_key.is_some_and(|cache| cache.secret.is_some())
-    })
-    .await;
+    let id = one.cache_id("main");
+    two.until_signer(id).await;
     (one, two, id)
 }
 
 impl Member {
-    /// Runs `work` on a blocking thread.
-    pub(super) async fn work<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Services) -> T + Send + 'static,
-    ) -> T {
-        let services = self.services.clone();
-        spawn_blocking(move || work(&services)).await.unwrap()
-    }
-
     async fn set_period(&self, seconds: u64) {
         self.work(move |services| {
             let patch = CachePatch {
                 retention_period: Some(RetentionPeriod::Period(seconds)),
                 ..CachePatch::default()
             };
-            let cache = services
-                .local
-                .caches
-                .patch(&main_cache(), &patch, &services.local.store)
-                .unwrap();
+            let Local { caches, store, .. } = &*services.local;
+            let cache = caches.patch(&main_cache(), &patch, store).unwrap();
             let mesh = services.mesh.get().unwrap();
             mesh.announcer.reconfigure(&cache, false).unwrap();
         })
@@ -90,17 +65,10 @@ impl Member {
 #[tokio::test(flavor = "multi_thread")]
 async fn g4_unannounced_paths_are_pruned_unless_pinned() {
     let (one, two, id) = pair().await;
-    let row = {
-        let (hash, _) = two.publish("main", 1, noise("said", 1000)).await;
-        let is_announced = || one.mesh().view.is_announced(id, &hash);
-        until("the other path is said", is_announced).await;
-        two.services
-            .local
-            .store
-            .path(&main_cache(), &hash)
-            .unwrap()
-            .unwrap()
-    };
+    let (hash, _) = two.publish("main", 1, noise("announced", 1000)).await;
+    let is_announced = |hash| one.mesh().view.is_announced(id, &hash);
+    until("the other path is announced", || is_announced(hash)).await;
+    let row = two.row("main", &hash).unwrap();
     let [pinned, unpinned] = [8, 9].map(|byte| StorePathHash::from_bytes([byte; 20]));
     two.work(move |services| {
         for hash in [pinned, unpinned] {
@@ -122,11 +90,8 @@ async fn g4_unannounced_paths_are_pruned_unless_pinned() {
     })
     .await;
     assert!(two.is_here("main", &pinned) && !two.is_here("main", &unpinned));
-    until("it is said again", || {
-        one.mesh().view.is_announced(id, &pinned)
-    })
-    .await;
-    assert!(!one.mesh().view.is_announced(id, &unpinned));
+    until("it is announced again", || is_announced(pinned)).await;
+    assert!(!is_announced(unpinned));
 }
 
 /// Row G4: `keep_references` is a cluster setting that every node applies.
@@ -136,22 +101,12 @@ async fn g4_references_are_kept_until_the_setting_is_disabled() {
     one.set_period(100 * HOUR).await;
     let (root, _) = two.publish("main", 1, noise("root", 1000)).await;
     let (leaf, _) = two.publish("main", 2, noise("leaf", 1000)).await;
-    two.work(move |services| {
-        let row = |hash| {
-            services
-                .local
-                .store
-                .path(&main_cache(), &hash)
-                .unwrap()
-                .unwrap()
-        };
-        let (mut root, mut leaf) = (row(root), row(leaf));
-        root.info.references.insert(leaf.info.path.clone());
-        // As if it had been pushed long ago.
-        leaf.published_at = 1000;
-        services.local.store.publish(vec![leaf, root]).unwrap();
-    })
-    .await;
+    let mut rows = [leaf, root].map(|hash| two.row("main", &hash).unwrap());
+    let [leaf_row, root_row] = &mut rows;
+    root_row.info.references.insert(leaf_row.info.path.clone());
+    // As if it had been pushed long ago.
+    leaf_row.published_at = 1000;
+    two.services.local.store.publish(rows.into()).unwrap();
     for keep_references in [true, false] {
         let patch = CachePatch {
             keep_references: Some(keep_references),
@@ -166,7 +121,7 @@ async fn g4_references_are_kept_until_the_setting_is_disabled() {
         assert!(!set(&two).await, "the other made the cache");
         assert!(set(&one).await);
         until("the setting is known", || {
-            let cache = two.services.local.caches.find_shared(&id).unwrap();
+            let cache = two.shared(&id).unwrap();
             let settings = &cache.settings;
             settings.keep_references == keep_references
                 && settings.retention_period == Some(100 * HOUR)
@@ -189,38 +144,22 @@ async fn g3_a_read_of_an_evicted_copy_is_announced() {
     let (one, two, id) = pair().await;
     let contents = noise("read", 1000);
     let (hash, _) = one.publish("main", 1, contents.clone()).await;
-    until("both know of it", || {
-        two.mesh().view.path(id, &hash).is_some()
-    })
-    .await;
+    two.until_known(id, &hash).await;
     one.set_period(100 * HOUR).await;
     // As if it had been pushed long ago.
-    one.work(move |services| {
-        let announcer = &services.mesh.get().unwrap().announcer;
-        let mut record = announcer.view.path(id, &hash).unwrap();
-        record.used_at = UnixTime(1000);
-        announcer.append(vec![Record::Path(record)]);
-    })
-    .await;
+    let mut record = one.mesh().view.path(id, &hash).unwrap();
+    record.used_at = UnixTime(1000);
+    one.append(vec![Record::Path(record)]).await;
     until("both know that", || {
         let known = two.mesh().view.path(id, &hash);
-        let cache = two.services.local.caches.find_shared(&id).unwrap();
+        let cache = two.shared(&id).unwrap();
         known.is_some_and(|record| record.used_at == UnixTime(1000))
             && cache.settings.retention_period == Some(100 * HOUR)
     })
     .await;
     let read_at = crate::sys::clock::unix_now();
-    let looked = two.work(move |services| {
-        let mesh = services.mesh.get().unwrap();
-        let cache = services.local.caches.find("main").unwrap();
-        let record = mesh.view.path(id, &hash).unwrap();
-        (mesh, cache, record)
-    });
-    let (mesh, cache, record) = looked.await;
-    two.publish_by("main", 1, contents, move |services, cache, _| {
-        assert!(services.local.publisher.keep(cache, record.info).unwrap());
-    })
-    .await;
+    let (mesh, cache) = (two.mesh(), two.cache("main"));
+    two.store_copy("main", 1, contents).await;
     two.work(move |services| {
         // Evict the copy before the read is announced.
         note_use(&services.upkeep, &cache.name, &hash);
@@ -244,7 +183,7 @@ async fn g3_nothing_expires_by_a_period_that_is_new() {
     let (one, two, id) = pair().await;
     one.set_period(100 * HOUR).await;
     let seen = |member: &Member| {
-        let cache = member.services.local.caches.find_shared(&id).unwrap();
+        let cache = member.shared(&id).unwrap();
         cache.settings.period_seen.map(|seen| seen.seconds)
     };
     for member in [&one, &two] {
@@ -252,22 +191,15 @@ async fn g3_nothing_expires_by_a_period_that_is_new() {
         let why = member.held_back().await;
         assert!(why.len() == 1 && why[0].contains("is new"), "{why:?}");
     }
-    let meet = |seconds: u64, at: u64| {
-        one.work(move |services| {
-            services
-                .local
-                .caches
-                .see_period(&main_cache(), seconds, at)
-                .unwrap()
-        })
-    };
+    let caches = &one.services.local.caches;
+    let see = |seconds, at| caches.see_period(&main_cache(), seconds, at).unwrap();
     // Backdate when the period was first seen.
-    meet(1, 5).await;
-    assert_eq!(meet(100 * HOUR, 10).await, 10);
-    assert_eq!(meet(100 * HOUR, 20).await, 10, "it was known");
+    see(1, 5);
+    assert_eq!(see(100 * HOUR, 10), 10);
+    assert_eq!(see(100 * HOUR, 20), 10, "it was known");
     assert_eq!(one.held_back().await, [""; 0]);
     // A first-seen time from a clock that ran ahead must not persist.
-    assert_eq!(meet(100 * HOUR, 9).await, 9);
+    assert_eq!(see(100 * HOUR, 9), 9);
 }
 
 /// A huge period means forever.
@@ -275,7 +207,10 @@ async fn g3_nothing_expires_by_a_period_that_is_new() {
 async fn g3_the_longest_period_there_is_keeps_everything() {
     let (one, _two, id) = pair().await;
     let (hash, _) = one.publish("main", 1, noise("kept", 1000)).await;
-    until("it is said", || one.mesh().view.is_announced(id, &hash)).await;
+    until("it is announced", || {
+        one.mesh().view.is_announced(id, &hash)
+    })
+    .await;
     one.set_period(u64::MAX).await;
     let order = Order::default();
     let expired = one.work(move |services| expire(&services.upkeep, order, Some(Duration::ZERO)));

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::StorePathHash;
 use http_body_util::BodyExt;
 use hyper::header::RANGE;
 use hyper::{Request, Response, StatusCode};
@@ -11,21 +10,18 @@ use tokio::time::sleep;
 
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::http::body::Body;
+use crate::http::nar;
 use crate::http::state::Server;
-use crate::http::{nar, narinfo};
+use crate::tests::holders;
 use crate::tests::private::Member;
-use crate::tests::world::{Peer, Serving, noise, read, soon, until};
+use crate::tests::world::{Peer, Serving, noise, read, soon};
 use crate::transfer::flight::body::FlightReader;
 use crate::transfer::flight::{Follower, Wanted};
 
 /// Two peers, the second of which has the NAR of a file.
 async fn parted(contents: &[u8]) -> (Peer, Peer, Wanted) {
-    let client = Peer::start(1, Serving::Honestly).await;
-    let holder = Peer::start(2, Serving::Honestly).await;
-    let wanted = holder.import(contents);
-    client.meet(&holder).await;
-    client.sources.add(&wanted, &holder);
-    (client, holder, wanted)
+    let (client, mut holders, wanted) = holders(contents, vec![Serving::Honestly]).await;
+    (client, holders.remove(0), wanted)
 }
 
 async fn pass(client: &Peer, wanted: &Wanted) -> Follower {
@@ -77,14 +73,17 @@ async fn no_more_is_fetched_than_the_client_takes() {
     let (client, _holder, wanted) = parted(&noise("slow", 32 << 20)).await;
     let mut reader = FlightReader::frames(pass(&client, &wanted).await, 0..u64::MAX).unwrap();
     let mut taken = 0;
-    let received = || client.exchange.traffic().all().received;
     while let Some((_, block)) = reader.next().await.unwrap() {
         taken += block.len() as u64;
         if taken < 2 << 20 {
             // Time enough for a peer on the same machine to send all of it.
             sleep(Duration::from_millis(10)).await;
         }
-        assert!(received() <= taken + (12 << 20), "{} {taken}", received());
+        assert!(
+            client.received() <= taken + (12 << 20),
+            "{} {taken}",
+            client.received()
+        );
     }
     assert_eq!(taken, wanted.file.unwrap().1);
 }
@@ -96,26 +95,10 @@ impl Member {
             ..NarFile::canonical(&wanted.nar)
         };
         let head = Request::get("/").header(RANGE, range).body(()).unwrap();
-        let cache = self.services.local.caches.find("main").unwrap();
+        let cache = self.cache("main");
         let wanted = nar::Wanted { file, path: None };
-        nar::get(
-            &Server::new(&self.services),
-            cache,
-            wanted,
-            &head.into_parts().0,
-        )
-        .await
-    }
-
-    async fn knows(&self, hash: &StorePathHash) -> StatusCode {
-        let (cache, head) = (
-            self.services.local.caches.find("main").unwrap(),
-            Request::new(()),
-        );
-        let head = head.into_parts().0;
-        narinfo::get(&Server::new(&self.services), cache, *hash, &head)
-            .await
-            .status()
+        let server = Server::new(&self.services);
+        nar::get(&server, cache, wanted, &head.into_parts().0).await
     }
 }
 
@@ -126,13 +109,10 @@ async fn a_full_node_relays_nars_from_peers() {
     let (one, two) = (Member::start().await, Member::with(&small).await);
     one.admit(&two, "*", &[]).await;
     let (hash, wanted) = one.publish("main", 1, noise("room", 3 << 20)).await;
-    until("the path is known", || {
-        two.mesh().view.path(wanted.cache, &hash).is_some()
-    })
-    .await;
+    two.until_known(wanted.cache, &hash).await;
     let record = Arc::new(two.mesh().view.path(wanted.cache, &hash).unwrap());
     assert!(!two.mesh().has_room_for(&record).await);
-    assert_eq!(two.knows(&hash).await, StatusCode::OK);
+    assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
     for (suffix, len) in [
         (NarSuffix::Zstd, wanted.file.unwrap().1),
         (NarSuffix::Plain, wanted.nar_size),

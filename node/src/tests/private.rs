@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::fetch::Tier;
-use attic_p2p::ids::{CacheId, ManifestId, NodeId};
-use attic_store::nar::NarWriter;
-use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::Record;
+use attic_store::record::PathRow;
+use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
+use hyper::{Request, Response};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -20,15 +21,17 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 
 use crate::caches::Cache;
+use crate::caches::nar_file::NarFile;
 use crate::caches::publish::Arrival;
 use crate::cluster::Mesh;
 use crate::cluster::query::{Query, Reply};
 use crate::config::{Config, Sources as ConfigSources};
-use crate::http::admin;
+use crate::http::body::Body;
 use crate::http::state::Server;
+use crate::http::{admin, nar, narinfo};
 use crate::node::Node;
 use crate::service::Services;
-use crate::tests::world::{noise, until};
+use crate::tests::world::{import, noise, path_info, soon, until};
 use crate::transfer::flight::{Flights, Sources, Wanted, gains};
 
 pub(super) struct Member {
@@ -50,23 +53,13 @@ impl Member {
 
     /// The same node after a restart.
     pub(super) async fn restart(self) -> Member {
-        let Member {
-            services,
-            node,
-            dir,
-            ..
-        } = self;
-        drop(services);
-        node.shutdown().await.unwrap();
+        drop(self.services);
+        self.node.shutdown().await.unwrap();
         // Blocking work of an aborted task may hold the store a moment longer.
-        let is_free = || {
-            File::open(dir.path().join("data/store/lock"))
-                .unwrap()
-                .try_lock()
-                .is_ok()
-        };
+        let lock = self.dir.path().join("data/store/lock");
+        let is_free = || File::open(&lock).unwrap().try_lock().is_ok();
         until("the store is released", is_free).await;
-        Member::start_in(dir, &[]).await
+        Member::start_in(self.dir, &[]).await
     }
 
     async fn start_in(dir: TempDir, more: &[(&'static str, &str)]) -> Member {
@@ -128,6 +121,70 @@ impl Member {
         self.services.mesh.get().unwrap()
     }
 
+    pub(super) fn cache(&self, name: &str) -> Arc<Cache> {
+        self.services.local.caches.find(name).unwrap()
+    }
+
+    pub(super) fn cache_id(&self, name: &str) -> CacheId {
+        self.cache(name).settings.shared_as.unwrap()
+    }
+
+    pub(super) fn shared(&self, id: &CacheId) -> Option<Arc<Cache>> {
+        self.services.local.caches.find_shared(id)
+    }
+
+    pub(super) fn row(&self, cache: &str, hash: &StorePathHash) -> Option<PathRow> {
+        let cache = cache.parse().unwrap();
+        self.services.local.store.path(&cache, hash).unwrap()
+    }
+
+    pub(super) async fn until_known(&self, cache: CacheId, hash: &StorePathHash) {
+        let is_known = || self.mesh().view.path(cache, hash).is_some();
+        until("the path is known", is_known).await;
+    }
+
+    pub(super) async fn until_signer(&self, id: CacheId) {
+        let has_key = || self.shared(&id).is_some_and(|cache| cache.secret.is_some());
+        until("the cache's key has arrived", has_key).await;
+    }
+
+    /// Runs `work` on a blocking thread.
+    pub(super) async fn work<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Services) -> T + Send + 'static,
+    ) -> T {
+        let services = self.services.clone();
+        spawn_blocking(move || work(&services)).await.unwrap()
+    }
+
+    pub(super) async fn append(&self, records: Vec<Record>) {
+        let mesh = self.mesh();
+        self.work(move |_| mesh.announcer.append(records)).await;
+    }
+
+    /// Requests a narinfo from `main`.
+    pub(super) async fn get_narinfo(&self, hash: StorePathHash) -> Response<Body> {
+        let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
+        narinfo::get(&server, self.cache("main"), hash, &head).await
+    }
+
+    pub(super) async fn get_nar(&self, cache: &str, wanted: &Wanted) -> Response<Body> {
+        let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
+        let (file, path) = (NarFile::canonical(&wanted.nar), None);
+        let wanted = nar::Wanted { file, path };
+        nar::get(&server, self.cache(cache), wanted, &head).await
+    }
+
+    /// Stores a known path as if fetched from a peer, without announcing it.
+    pub(super) async fn store_copy(&self, cache: &str, number: u8, contents: Vec<u8>) {
+        let (mesh, id) = (self.mesh(), self.cache_id(cache));
+        self.publish_by(cache, number, contents, move |services, cache, info| {
+            let record = mesh.view.path(id, info.path.hash()).unwrap();
+            assert!(services.local.publisher.keep(cache, record.info).unwrap());
+        })
+        .await;
+    }
+
     /// Publishes a file. Returns its path hash and fetch parameters.
     pub(super) async fn publish(
         &self,
@@ -136,10 +193,8 @@ impl Member {
         contents: Vec<u8>,
     ) -> (StorePathHash, Wanted) {
         self.publish_by(cache, number, contents, |services, cache, info| {
-            let outcomes = services
-                .local
-                .publisher
-                .publish(cache, vec![info], Arrival::Put);
+            let publisher = &services.local.publisher;
+            let outcomes = publisher.publish(cache, vec![info], Arrival::Put);
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         })
         .await
@@ -153,76 +208,42 @@ impl Member {
         contents: Vec<u8>,
         publish: impl FnOnce(&Services, &Cache, PathInfo) + Send + 'static,
     ) -> (StorePathHash, Wanted) {
-        let (services, cache) = (
-            Arc::clone(&self.services),
-            self.services.local.caches.find(cache).unwrap(),
-        );
-        let published = spawn_blocking(move || {
-            let mut nar = Vec::new();
-            let mut writer = NarWriter::new(|bytes: &[u8]| nar.extend_from_slice(bytes));
-            writer.regular(false, contents.len() as u64).unwrap();
-            writer.contents(&contents).unwrap();
-            writer.finish().unwrap();
+        let cache = self.cache(cache);
+        let hash = StorePathHash::from_bytes([number; 20]);
+        let published = self.work(move |services| {
             let lease = services.local.store.lease();
-            let imported = services.local.store.import(&lease, &mut &nar[..]).unwrap();
-            let hash = StorePathHash::from_bytes([number; 20]);
-            let info = PathInfo {
-                path: StorePath::new(hash, "file").unwrap(),
-                nar_hash: imported.nar_hash,
-                nar_size: imported.nar_size,
-                references: Default::default(),
-                deriver: None,
-                ca: None,
-                signatures: Vec::new(),
-                other_lines: Default::default(),
-            };
-            publish(&services, &cache, info);
-            let manifest = services
-                .local
-                .store
-                .manifest(&imported.nar_hash)
-                .unwrap()
-                .unwrap();
-            let wanted = Wanted {
-                cache: cache
-                    .settings
-                    .shared_as
-                    .unwrap_or(CacheId::from_bytes([0; 16])),
-                nar: imported.nar_hash,
-                manifest: ManifestId::of(&manifest.encode()),
-                nar_size: imported.nar_size,
-                file: Some((imported.file_hash, imported.file_size)),
-            };
-            (hash, wanted)
+            let mut wanted = import(&services.local.store, &lease, &contents);
+            wanted.cache = cache.settings.shared_as.unwrap_or(wanted.cache);
+            let info = path_info(hash, wanted.nar, wanted.nar_size);
+            publish(services, &cache, info);
+            wanted
         });
-        published.await.unwrap()
+        (hash, published.await)
     }
 
     pub(super) async fn ask(&self, other: &Member, query: Query) -> Bytes {
-        let network = self.mesh().network.clone();
-        network
-            .request(other.mesh().me, query.encode())
-            .await
-            .unwrap()
+        let (mesh, peer) = (self.mesh(), other.mesh().me);
+        mesh.network.request(peer, query.encode()).await.unwrap()
+    }
+
+    /// Whether `other` withholds a NAR. A refusal is silent, so this waits only briefly.
+    pub(super) async fn is_refused(&self, other: &Member, wanted: &Wanted) -> bool {
+        let shortly = Instant::now() + Duration::from_millis(500);
+        !self.can_fetch(other, wanted, shortly).await
     }
 
     /// Tries to fetch a NAR directly from `other`, given all its metadata.
-    pub(super) async fn can_fetch(&self, other: &Member, wanted: &Wanted) -> bool {
+    async fn can_fetch(&self, other: &Member, wanted: &Wanted, deadline: Instant) -> bool {
         let mesh = self.mesh();
         let before = mesh.exchange.traffic().all().received;
         let (gains, _gained) = gains();
         let sources = Arc::new(Only(other.mesh().me));
-        let flights = Flights::new(
-            self.services.local.store.clone(),
-            mesh.exchange.clone(),
-            sources,
-            gains,
-        );
+        let store = self.services.local.store.clone();
+        let flights = Flights::new(store, mesh.exchange.clone(), sources, gains);
         let flight = flights
             .follow(wanted.clone(), attic_p2p::wire::Priority::Client)
             .unwrap();
-        let shortly = Instant::now() + Duration::from_millis(500);
-        let fetched = match flight.ready(shortly).await {
+        let fetched = match flight.ready(deadline).await {
             Ok(_) => flight.landed().await.is_ok(),
             Err(_) => false,
         };
@@ -269,10 +290,9 @@ pub(super) async fn parted_from(write: &[&str]) -> ([Member; 3], CacheId) {
     let create = json!({ "name": "vault", "settings": { "public": false } });
     let created = founder.post("/caches", create).await;
     assert_eq!(created["shared"], true);
-    let vault = founder.services.local.caches.find("vault").unwrap();
-    let id = vault.settings.shared_as.unwrap();
+    let id = founder.cache_id("vault");
     until("the reader knows the cache", || {
-        reader.services.local.caches.find_shared(&id).is_some()
+        reader.shared(&id).is_some()
     })
     .await;
     until("both can be asked", || {
@@ -296,11 +316,11 @@ async fn c10_private_paths_look_absent_to_outsiders() {
         cache,
         hashes: vec![hash],
     };
-    let told = reader.ask(&founder, paths(present)).await;
-    let Some(Reply::Paths(told)) = Reply::decode(&told) else {
+    let reply = reader.ask(&founder, paths(present)).await;
+    let Some(Reply::Paths(reply)) = Reply::decode(&reply) else {
         panic!("no answer");
     };
-    assert!(told[0].is_some(), "readers are answered");
+    assert!(reply[0].is_some(), "readers are answered");
     for query in [&paths as &dyn Fn(StorePathHash) -> Query, &hold] {
         let of_present = outsider.ask(&founder, query(present)).await;
         let of_absent = outsider.ask(&founder, query(absent)).await;
@@ -312,14 +332,8 @@ async fn c10_private_paths_look_absent_to_outsiders() {
     };
     let of_no_cache = outsider.ask(&founder, elsewhere).await;
     assert_eq!(outsider.ask(&founder, paths(present)).await, of_no_cache);
-    assert!(
-        outsider
-            .mesh()
-            .view
-            .caches()
-            .iter()
-            .all(|(id, ..)| *id != cache)
-    );
+    let known = outsider.mesh().view.caches();
+    assert!(known.iter().all(|(id, ..)| *id != cache));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -327,29 +341,22 @@ async fn c10_knowing_a_hash_opens_nothing() {
     let ([founder, reader, outsider], _) = parted().await;
     let (_, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
     let (_, open) = founder.publish("main", 2, noise("open", 3 << 20)).await;
-    assert!(
-        outsider.can_fetch(&founder, &open).await,
-        "what it may read"
-    );
-    assert!(!outsider.can_fetch(&founder, &secret).await);
+    assert!(outsider.can_fetch(&founder, &open, soon()).await);
+    assert!(outsider.is_refused(&founder, &secret).await);
     let as_if_open = Wanted {
         cache: open.cache,
         ..secret.clone()
     };
-    assert!(!outsider.can_fetch(&founder, &as_if_open).await);
-    assert!(reader.can_fetch(&founder, &secret).await);
+    assert!(outsider.is_refused(&founder, &as_if_open).await);
+    assert!(reader.can_fetch(&founder, &secret, soon()).await);
     // The reader refuses the outsider too.
-    let (local, nar) = (Arc::clone(&reader.services), secret.nar);
-    assert!(
-        spawn_blocking(move || local.local.store.nar(&nar).unwrap().is_some())
-            .await
-            .unwrap()
-    );
-    assert!(!outsider.can_fetch(&reader, &secret).await);
+    let stored = reader.services.local.store.nar(&secret.nar);
+    assert!(stored.unwrap().is_some());
+    assert!(outsider.is_refused(&reader, &secret).await);
     // A NAR that is also in a public cache is readable.
-    let (_, told) = founder.publish("main", 3, noise("secret", 3 << 20)).await;
-    assert_eq!(told, as_if_open);
-    assert!(outsider.can_fetch(&founder, &told).await);
+    let (_, public) = founder.publish("main", 3, noise("secret", 3 << 20)).await;
+    assert_eq!(public, as_if_open);
+    assert!(outsider.can_fetch(&founder, &public, soon()).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -359,8 +366,7 @@ async fn c10_a_path_of_a_private_cache_is_asked_of_readers_only() {
     let own = json!({ "name": "own", "settings": { "public": false, "shared": false } });
     reader.post("/caches", own).await;
     let (at_home, _) = reader.publish("own", 4, noise("at home", 10_000)).await;
-    let main = reader.services.local.caches.find("main").unwrap();
-    let main = main.settings.shared_as.unwrap();
+    let main = reader.cache_id("main");
     let mesh = reader.mesh();
     until("the reader knows the path", || {
         mesh.view.is_announced(vault, &secret)
@@ -379,14 +385,6 @@ async fn c10_a_path_of_a_private_cache_is_asked_of_readers_only() {
             of(main, at_home),
         ]
     });
-    let everybody = vec![one, other];
-    let readers = vec![one];
-    let expected = [
-        everybody,
-        readers.clone(),
-        readers.clone(),
-        readers,
-        Vec::new(),
-    ];
+    let expected = [vec![one, other], vec![one], vec![one], vec![one], vec![]];
     assert_eq!(asked.await.unwrap(), expected);
 }

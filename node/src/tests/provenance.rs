@@ -4,18 +4,15 @@
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, PathRecord, Record};
-use attic_store::{PathInfo, StorePath, StorePathHash};
-use hyper::{Request, StatusCode};
+use attic_store::StorePathHash;
+use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::caches::nar_file::NarFile;
 use crate::cluster::query::{Query, Reply};
-use crate::http::nar;
-use crate::http::state::Server;
 use crate::keeper::replicate::fetch_copies;
 use crate::tests::private::{Member, parted_from};
-use crate::tests::world::{noise, until};
+use crate::tests::world::{noise, path_info, until};
 use crate::transfer::flight::Wanted;
 use crate::transfer::offer::{Access, Permission};
 
@@ -29,30 +26,18 @@ impl Member {
         let create = json!({ "name": name, "settings": { "public": true } });
         let created = self.post("/caches", create).await;
         assert_eq!(created["shared"], true);
-        let cache = self.services.local.caches.find(name).unwrap();
-        let id = cache.settings.shared_as.unwrap();
-        until("others have the cache", || {
-            let mut others = others.iter();
-            others.all(|other| other.services.local.caches.find_shared(&id).is_some())
-        })
-        .await;
+        let id = self.cache_id(name);
+        for other in others {
+            until("it has the cache", || other.shared(&id).is_some()).await;
+        }
         id
     }
 
     /// Announces a signed record for a NAR that this node never had.
     pub(super) async fn forge(&self, name: &str, number: u8, nar: &Wanted) -> StorePathHash {
         let hash = StorePathHash::from_bytes([number; 20]);
-        let mut info = PathInfo {
-            path: StorePath::new(hash, "file").unwrap(),
-            nar_hash: nar.nar,
-            nar_size: nar.nar_size,
-            references: Default::default(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
-        };
-        let cache = self.services.local.caches.find(name).unwrap();
+        let mut info = path_info(hash, nar.nar, nar.nar_size);
+        let cache = self.cache(name);
         let fingerprint = info.fingerprint(&cache.settings.store_dir);
         let secret = cache.secret.as_ref().unwrap();
         info.add_signature(secret.sign(fingerprint.as_ref()));
@@ -67,18 +52,8 @@ impl Member {
             renews: Vec::new(),
         });
         let records = vec![Record::Hold(vec![NarTag::of(&nar.nar)]), path];
-        let mesh = self.mesh();
-        let said = spawn_blocking(move || mesh.announcer.append(records));
-        said.await.unwrap();
+        self.append(records).await;
         hash
-    }
-
-    async fn was_found_by_query(&self, cache: CacheId, hash: &StorePathHash) {
-        let mesh = self.mesh();
-        until("the path is known", || {
-            mesh.view.path(cache, hash).is_some()
-        })
-        .await;
     }
 
     async fn access(&self, peer: &Member, wanted: &Wanted) -> Access {
@@ -95,13 +70,8 @@ impl Member {
     }
 
     fn has_path(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let local = self.services.local.caches.find_shared(&cache).unwrap();
-        self.services
-            .local
-            .store
-            .path(&local.name, hash)
-            .unwrap()
-            .is_some()
+        let local = self.shared(&cache).unwrap();
+        self.row(local.name.as_str(), hash).is_some()
     }
 
     /// Replicates a path to this node, as if a pusher had requested it.
@@ -109,19 +79,6 @@ impl Member {
         let accepted = fetch_copies(&self.mesh(), cache, &[hash]).await;
         assert_eq!(accepted, 1);
         until("the path is kept", || self.has_path(cache, &hash)).await;
-    }
-
-    /// The status of a NAR request through `cache`.
-    async fn status_of(&self, cache: CacheId, wanted: &Wanted) -> StatusCode {
-        let file = NarFile::canonical(&wanted.nar);
-        let (cache, head) = (
-            self.services.local.caches.find_shared(&cache).unwrap(),
-            Request::new(()).into_parts().0,
-        );
-        let wanted = nar::Wanted { file, path: None };
-        nar::get(&Server::new(&self.services), cache, wanted, &head)
-            .await
-            .status()
     }
 }
 
@@ -131,7 +88,7 @@ impl Member {
 async fn c10_a_forged_record_opens_no_private_nar() {
     let ([founder, reader, outsider], vault) = parted_from(&["den"]).await;
     let (path, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
-    reader.was_found_by_query(vault, &path).await;
+    reader.until_known(vault, &path).await;
     reader.keep(vault, path).await;
 
     let den = outsider.make("den", &[&founder, &reader]).await;
@@ -141,20 +98,21 @@ async fn c10_a_forged_record_opens_no_private_nar() {
         ..secret.clone()
     };
     for victim in [&founder, &reader] {
-        victim.was_found_by_query(den, &forged).await;
-        assert!(!outsider.can_fetch(victim, &lie).await);
+        victim.until_known(den, &forged).await;
+        assert!(outsider.is_refused(victim, &lie).await);
         let hold = Query::Hold {
             cache: den,
             hashes: vec![forged],
         };
         let reply = Reply::decode(&outsider.ask(victim, hold).await);
         assert_eq!(reply, Some(Reply::Hold { accepted: 1 }), "it tries");
-        assert!(!outsider.can_fetch(victim, &lie).await, "while it tries");
-        assert_eq!(victim.status_of(den, &lie).await, StatusCode::NOT_FOUND);
+        assert!(outsider.is_refused(victim, &lie).await, "while it tries");
+        let response = victim.get_nar("den", &lie).await;
+        assert_eq!(response.status(), StatusCode::NOT_FOUND);
         let mesh = victim.mesh();
-        until("it has given up", || mesh.flights.stats().flying == 0).await;
+        until("the fetch has ended", || mesh.flights.stats().flying == 0).await;
         assert!(!victim.has_path(den, &forged));
-        assert!(!outsider.can_fetch(victim, &lie).await, "afterwards");
+        assert!(outsider.is_refused(victim, &lie).await, "afterwards");
         let paths = Query::Paths {
             cache: den,
             hashes: vec![forged],
@@ -175,7 +133,7 @@ async fn p12_supplying_the_bytes_allows_a_nar_in_another_cache() {
     founder.publish("vault", 1, noise("both", 3 << 20)).await;
     let den = outsider.make("den", &[&founder]).await;
     let (path, own) = outsider.publish("den", 2, noise("both", 3 << 20)).await;
-    founder.was_found_by_query(den, &path).await;
+    founder.until_known(den, &path).await;
     assert!(!founder.may_reuse(&own).await);
     assert_eq!(founder.access(&outsider, &own).await, Access::Coming);
     founder.keep(den, path).await;
@@ -193,24 +151,24 @@ async fn p12_chunk_reuse_across_caches_needs_read_access() {
     let (_, secret) = founder.publish("vault", 1, noise("shared", 300_000)).await;
     let den = outsider.make("den", &[&founder, &reader]).await;
     let (path, own) = outsider.publish("den", 2, noise("own", 300_000)).await;
-    let (told, open) = founder.publish("main", 3, noise("shared", 300_000)).await;
+    let (public, open) = founder.publish("main", 3, noise("shared", 300_000)).await;
     let main = open.cache;
-    reader.was_found_by_query(main, &told).await;
-    reader.was_found_by_query(den, &path).await;
+    reader.until_known(main, &public).await;
+    reader.until_known(den, &path).await;
     let other_chunks = Wanted {
         manifest: own.manifest,
         ..open.clone()
     };
-    let unsaid = Wanted {
+    let unannounced = Wanted {
         cache: den,
         ..secret
     };
     // The reader has the private cache but stores no paths yet.
     for (what, wanted, expected) in [
-        ("said by who reads everything", &open, true),
-        ("said by who does not", &own, false),
-        ("cut as nobody says", &other_chunks, false),
-        ("said by nobody", &unsaid, false),
+        ("its author reads everything", &open, true),
+        ("its author does not", &own, false),
+        ("another manifest", &other_chunks, false),
+        ("not announced", &unannounced, false),
     ] {
         assert_eq!(reader.may_reuse(wanted).await, expected, "{what}");
     }

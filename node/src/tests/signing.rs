@@ -37,14 +37,14 @@ async fn cluster() -> (Member, Member, Caller) {
 /// Pushes a file to `main`.
 async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publication) {
     let (services, caller) = (Arc::clone(&to.services), caller.clone());
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, info| {
         let cache = services.local.caches.find("main").unwrap();
         let publication = services.publish(&caller, &cache, vec![info], Arrival::Pushed);
-        assert!(tell.send(publication).is_ok());
+        assert!(sender.send(publication).is_ok());
     });
     let (hash, _) = publish.await;
-    (hash, told.await.unwrap())
+    (hash, receiver.await.unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,17 +53,7 @@ async fn c11_remote_signing_survives_a_client_disconnect() {
     let (hash, publication) = push(&reader, &caller).await;
     // The client disconnects as soon as the signing request is sent.
     let _ = timeout(Duration::ZERO, publication.results()).await;
-    let main: CacheName = "main".parse().unwrap();
-    until("the path is here", || {
-        reader
-            .services
-            .local
-            .store
-            .path(&main, &hash)
-            .unwrap()
-            .is_some()
-    })
-    .await;
+    until("the path is stored", || reader.row("main", &hash).is_some()).await;
 }
 
 /// Regression: this was reported as a missing push permission.
@@ -86,23 +76,15 @@ async fn c11_a_push_without_a_reachable_signer_gets_busy() {
 async fn c11_the_original_signer_may_be_offline_after_rotation() {
     let (signer, reader, _) = cluster().await;
     let (hash, wanted) = signer.publish("main", 1, noise("c11", 50_000)).await;
-    let said = |member: &Member| member.mesh().view.path(wanted.cache, &hash);
-    until("the path is known", || said(&reader).is_some()).await;
+    reader.until_known(wanted.cache, &hash).await;
     // The record without re-signing.
-    let old = said(&reader).unwrap();
+    let old = reader.mesh().view.path(wanted.cache, &hash).unwrap();
     assert_eq!(old.info.signatures.len(), 1);
     let services = Arc::clone(&signer.services);
     let main: CacheName = "main".parse().unwrap();
     let rotated = spawn_blocking(move || replace_key(&services, &main, None, None)).await;
     let newest = rotated.unwrap().unwrap().public_key();
-    let local = |member: &Member| {
-        member
-            .services
-            .local
-            .caches
-            .find_shared(&wanted.cache)
-            .unwrap()
-    };
+    let local = |member: &Member| member.shared(&wanted.cache).unwrap();
     until("both know the next key", || {
         local(&reader).public_key() == newest
     })
@@ -127,15 +109,7 @@ async fn c11_pushes_after_rotation_get_both_signatures() {
     let keys = rotated.unwrap().unwrap().own_keys.keys().to_vec();
     assert_eq!(keys.len(), 2);
     let (hash, _) = member.publish("main", 1, noise("both", 1000)).await;
-    let main: CacheName = "main".parse().unwrap();
-    let info = member
-        .services
-        .local
-        .store
-        .path(&main, &hash)
-        .unwrap()
-        .unwrap()
-        .info;
+    let info = member.row("main", &hash).unwrap().info;
     let signers: Vec<_> = info.signatures.iter().map(|it| it.key_name()).collect();
     assert!(
         keys.iter().all(|key| signers.contains(&key.name())),

@@ -3,26 +3,13 @@
 use std::time::Duration;
 
 use attic_store::StorePathHash;
-use hyper::{Request, StatusCode};
+use hyper::StatusCode;
 use tokio::time::timeout;
 
 use crate::caches::announce::AnnounceSlot;
 use crate::cluster::slot::MeshSlot;
-use crate::http::narinfo;
-use crate::http::state::Server;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
-
-impl Member {
-    /// The answer to a request for a path of the cache `main`.
-    async fn status_of_path(&self, hash: &StorePathHash) -> StatusCode {
-        let cache = self.services.local.caches.find("main").unwrap();
-        let head = Request::new(()).into_parts().0;
-        narinfo::get(&Server::new(&self.services), cache, *hash, &head)
-            .await
-            .status()
-    }
-}
 
 /// Regression: cluster paths were 404 for up to 500 ms after startup while `/readyz` returned 200.
 /// Nix caches a 404 for an hour.
@@ -36,14 +23,17 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
     })
     .await;
     let two = two.restart().await;
-    assert_eq!(two.status_of_path(&hash).await, StatusCode::OK);
+    assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
 
     let two = two.restart().await;
     until("it is ready", || two.services.is_ready()).await;
-    assert_eq!(two.mesh().network.peers().len(), 1, "ready is who has met");
-    assert_eq!(two.status_of_path(&hash).await, StatusCode::OK);
+    assert_eq!(two.mesh().network.peers().len(), 1, "ready means connected");
+    assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
     let absent = StorePathHash::from_bytes([9; 20]);
-    assert_eq!(two.status_of_path(&absent).await, StatusCode::NOT_FOUND);
+    assert_eq!(
+        two.get_narinfo(absent).await.status(),
+        StatusCode::NOT_FOUND
+    );
 }
 
 /// A node serves local paths while its mesh starts.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
+use attic_store::NarHash;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
@@ -15,7 +15,7 @@ use crate::http::state::Server;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
 use crate::tests::private::{Member, parted};
-use crate::tests::world::until;
+use crate::tests::world::{numbered_hash, path_info, until};
 
 impl Member {
     /// A token for all caches, to do anything.
@@ -27,48 +27,36 @@ impl Member {
     }
 
     async fn revoke(&self, subject: &str) {
-        let (services, what) = (
-            Arc::clone(&self.services),
-            TokenRevoke::Subject(subject.to_owned()),
-        );
-        let revoke = move || {
-            services.tokens.revoke(&what, unix_now()).unwrap();
+        let subject = TokenRevoke::Subject(subject.to_owned());
+        let revoke = move |services: &Services| {
+            services.tokens.revoke(&subject, unix_now()).unwrap();
             let mesh = services.mesh.get().unwrap();
             mesh.announcer.announce_revoked_tokens(&services.tokens);
         };
-        spawn_blocking(revoke).await.unwrap();
+        self.work(revoke).await;
     }
 }
 
 /// Authenticates `token` on a node.
-fn holder(services: &Arc<Services>, token: &str) -> Caller {
+fn holder(at: &Member, token: &str) -> Caller {
     let bearer = format!("Bearer {token}").parse().unwrap();
-    caller(
-        &Server::new(services),
-        &HeaderMap::from_iter([(AUTHORIZATION, bearer)]),
-    )
+    let headers = HeaderMap::from_iter([(AUTHORIZATION, bearer)]);
+    caller(&Server::new(&at.services), &headers)
 }
 
-fn rights(services: &Arc<Services>, token: &str, cache: &str) -> Rights {
-    services.rights(&holder(services, token), cache)
+fn rights(at: &Member, token: &str, cache: &str) -> Rights {
+    at.services.rights(&holder(at, token), cache)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn c12_tokens_work_everywhere_within_issuer_rights_until_revoked() {
-    let (owner, writer, reader) = (
-        Member::start().await,
-        Member::start().await,
-        Member::start().await,
-    );
+    let (owner, writer) = (Member::start().await, Member::start().await);
+    let reader = Member::start().await;
     owner.admit(&writer, "*", &["main"]).await;
     owner.admit(&reader, "*", &[]).await;
     let of_writer = writer.issue("ci").await;
     let of_reader = reader.issue("laptop").await;
-    assert_eq!(
-        rights(&writer.services, &of_writer, "main"),
-        Rights::ALL,
-        "at home"
-    );
+    assert_eq!(rights(&writer, &of_writer, "main"), Rights::ALL, "at home");
 
     let reads = Rights {
         pull: true,
@@ -79,31 +67,31 @@ async fn c12_tokens_work_everywhere_within_issuer_rights_until_revoked() {
         delete: true,
         ..reads
     };
-    until("who issued them is known", || {
-        rights(&owner.services, &of_writer, "main") == writes
-            && rights(&owner.services, &of_reader, "main") == reads
-            && rights(&reader.services, &of_writer, "main") == writes
+    until("the issuers are known", || {
+        rights(&owner, &of_writer, "main") == writes
+            && rights(&owner, &of_reader, "main") == reads
+            && rights(&reader, &of_writer, "main") == writes
     })
     .await;
-    assert!(!rights(&owner.services, &of_writer, "absent").is_any());
-    assert_eq!(rights(&reader.services, &of_reader, "absent"), Rights::ALL);
+    assert!(!rights(&owner, &of_writer, "absent").is_any());
+    assert_eq!(rights(&reader, &of_reader, "absent"), Rights::ALL);
 
     // A reader cannot revoke other nodes' write tokens cluster-wide.
     reader.revoke("ci").await;
     owner.revoke("laptop").await;
-    until("a revocation is heard of", || {
-        !rights(&writer.services, &of_reader, "main").is_any()
-            && !rights(&reader.services, &of_reader, "absent").is_any()
+    until("the revocation arrives", || {
+        !rights(&writer, &of_reader, "main").is_any()
+            && !rights(&reader, &of_reader, "absent").is_any()
     })
     .await;
-    assert_eq!(rights(&owner.services, &of_writer, "main"), writes);
+    assert_eq!(rights(&owner, &of_writer, "main"), writes);
     assert!(
-        !rights(&reader.services, &of_writer, "main").is_any(),
+        !rights(&reader, &of_writer, "main").is_any(),
         "there it counts"
     );
     writer.revoke("ci").await;
     until("its issuer's word counts", || {
-        !rights(&owner.services, &of_writer, "main").is_any()
+        !rights(&owner, &of_writer, "main").is_any()
     })
     .await;
     let report = owner
@@ -121,22 +109,15 @@ async fn c12_tokens_of_a_node_that_left_count_no_more() {
     let (owner, leaver) = (Member::start().await, Member::start().await);
     owner.admit(&leaver, "*", &["main"]).await;
     let token = leaver.issue("ci").await;
-    until("who issued it is known", || {
-        rights(&owner.services, &token, "main").push
+    until("the issuer is known", || {
+        rights(&owner, &token, "main").push
     })
     .await;
     leaver.post("/cluster/leave", json!({})).await;
-    until("it has left", || {
-        !rights(&owner.services, &token, "main").is_any()
-    })
-    .await;
-    let stranger = holder(&owner.services, &token);
+    until("it has left", || !rights(&owner, &token, "main").is_any()).await;
+    let stranger = holder(&owner, &token);
     assert!(matches!(stranger, Caller::Stranger(_)), "{stranger:?}");
-    assert_eq!(
-        rights(&leaver.services, &token, "main"),
-        Rights::ALL,
-        "at home"
-    );
+    assert_eq!(rights(&leaver, &token, "main"), Rights::ALL, "at home");
 }
 
 /// Regression: a member without read access was listed as not responding.
@@ -148,20 +129,8 @@ async fn c12_pushed_by_queries_the_readers_of_a_cache() {
     let count: u32 = 40_000;
     let services = Arc::clone(&reader.services);
     let note = move || {
-        let infos = (0..count).map(|number| {
-            let mut hash = [0; 20];
-            hash[..4].copy_from_slice(&number.to_le_bytes());
-            PathInfo {
-                path: StorePath::new(StorePathHash::from_bytes(hash), "x").unwrap(),
-                nar_hash: NarHash::from_bytes([1; 32]),
-                nar_size: 1,
-                references: Default::default(),
-                deriver: None,
-                ca: None,
-                signatures: Vec::new(),
-                other_lines: Default::default(),
-            }
-        });
+        let nar = NarHash::from_bytes([1; 32]);
+        let infos = (0..count).map(|number| path_info(numbered_hash(number), nar, 1));
         let caller = services.doorkeeper.know(token.as_bytes());
         let vault = services.local.caches.find("vault").unwrap();
         let noted = services.note_pusher(&caller, &vault, &infos.collect::<Vec<_>>());
@@ -169,8 +138,8 @@ async fn c12_pushed_by_queries_the_readers_of_a_cache() {
     };
     spawn_blocking(note).await.unwrap();
     let by = json!({"subject": "ci"});
-    let told = founder.post("/caches/vault/pushed-by", by).await;
-    assert_eq!(told["silent"], json!([]));
-    assert_eq!(told["cut"], json!([]));
-    assert_eq!(told["paths"].as_array().unwrap().len(), count as usize);
+    let reply = founder.post("/caches/vault/pushed-by", by).await;
+    assert_eq!(reply["silent"], json!([]));
+    assert_eq!(reply["cut"], json!([]));
+    assert_eq!(reply["paths"].as_array().unwrap().len(), count as usize);
 }

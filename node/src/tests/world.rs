@@ -14,8 +14,7 @@ use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::network::{Network, NetworkEvent, NetworkOptions};
 use attic_p2p::provider::ProviderStats;
 use attic_p2p::wire::{Object, Priority};
-use attic_store::nar::NarWriter;
-use attic_store::{NarHash, Options, Store};
+use attic_store::{Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -23,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::caches::samples::nar_of_file;
 use crate::transfer::exchange::Exchange;
 use crate::transfer::flight::body::FlightReader;
 use crate::transfer::flight::{FlightError, Flights, Follower, Sources, Wanted, gains};
@@ -68,12 +68,7 @@ impl Peer {
         let exchange = Exchange::new(network.clone(), node, CLUSTER);
         let (sources, doors) = (Arc::new(Listed::default()), Arc::new(Doors::default()));
         let (gains, gained) = gains();
-        let flights = Flights::new(
-            store.clone(),
-            exchange.clone(),
-            Arc::clone(&sources) as Arc<dyn Sources>,
-            gains,
-        );
+        let flights = Flights::new(store.clone(), exchange.clone(), sources.clone(), gains);
         let rate = match serving {
             Serving::Slowly(rate) => NonZeroU64::new(rate),
             Serving::Honestly | Serving::By(_) => None,
@@ -87,9 +82,9 @@ impl Peer {
             pace: Arc::new(Pace::new(rate)),
             gained,
         });
-        let (told, offered) = watch::channel(ProviderStats::default());
+        let (stats, offered) = watch::channel(ProviderStats::default());
         let mut tasks = JoinSet::new();
-        tasks.spawn(serve(events, offer, serving, store.clone(), told));
+        tasks.spawn(serve(events, offer, serving, store.clone(), stats));
         Peer {
             node,
             network,
@@ -106,35 +101,15 @@ impl Peer {
 
     /// Connects to another peer.
     pub(super) async fn meet(&self, other: &Peer) {
-        let mut addresses = Vec::new();
-        while addresses.is_empty() {
-            addresses = other.network.listen_addresses();
-            sleep(Duration::from_millis(5)).await;
-        }
-        self.network.dial(addresses.remove(0)).await.unwrap();
+        let addresses = || other.network.listen_addresses();
+        until("the peer listens", || !addresses().is_empty()).await;
+        self.network.dial(addresses().remove(0)).await.unwrap();
         self.sources.near.lock().insert(other.node);
         other.sources.near.lock().insert(self.node);
     }
 
-    /// Stores the NAR of a file and returns its fetch parameters.
     pub(super) fn import(&self, contents: &[u8]) -> Wanted {
-        let mut nar = Vec::new();
-        let mut writer = NarWriter::new(|bytes: &[u8]| nar.extend_from_slice(bytes));
-        writer.regular(false, contents.len() as u64).unwrap();
-        writer.contents(contents).unwrap();
-        writer.finish().unwrap();
-        let imported = self
-            .store
-            .import(&self.store.lease(), &mut &nar[..])
-            .unwrap();
-        let manifest = self.store.manifest(&imported.nar_hash).unwrap().unwrap();
-        Wanted {
-            cache: CacheId::from_bytes([1; 16]),
-            nar: imported.nar_hash,
-            manifest: ManifestId::of(&manifest.encode()),
-            nar_size: imported.nar_size,
-            file: Some((imported.file_hash, imported.file_size)),
-        }
+        import(&self.store, &self.store.lease(), contents)
     }
 
     /// The `.nar.zst` of a NAR in its store.
@@ -163,10 +138,48 @@ impl Peer {
             .1
     }
 
+    pub(super) fn received(&self) -> u64 {
+        self.exchange.traffic().all().received
+    }
+
     /// Bytes of chunks it sent.
     pub(super) fn sent(&self) -> u64 {
         self.offered.borrow().sent
     }
+}
+
+/// Stores the NAR of a file and returns its fetch parameters, with a made-up cache.
+pub(super) fn import(store: &Store, lease: &Lease, contents: &[u8]) -> Wanted {
+    let nar = nar_of_file(contents);
+    let imported = store.import(lease, &mut &nar[..]).unwrap();
+    let manifest = store.manifest(&imported.nar_hash).unwrap().unwrap();
+    Wanted {
+        cache: CacheId::from_bytes([1; 16]),
+        nar: imported.nar_hash,
+        manifest: ManifestId::of(&manifest.encode()),
+        nar_size: imported.nar_size,
+        file: Some((imported.file_hash, imported.file_size)),
+    }
+}
+
+/// An unsigned path without references.
+pub(super) fn path_info(hash: StorePathHash, nar_hash: NarHash, nar_size: u64) -> PathInfo {
+    PathInfo {
+        path: StorePath::new(hash, "file").unwrap(),
+        nar_hash,
+        nar_size,
+        references: Default::default(),
+        deriver: None,
+        ca: None,
+        signatures: Vec::new(),
+        other_lines: Default::default(),
+    }
+}
+
+pub(super) fn numbered_hash(number: u32) -> StorePathHash {
+    let mut hash = [0; 20];
+    hash[..4].copy_from_slice(&number.to_le_bytes());
+    StorePathHash::from_bytes(hash)
 }
 
 /// Drains a reader. Returns the bytes read before any error, and the overall result.
@@ -212,7 +225,7 @@ async fn serve(
     offer: Offer,
     serving: Serving,
     store: Store,
-    told: watch::Sender<ProviderStats>,
+    stats: watch::Sender<ProviderStats>,
 ) {
     let mut streams = JoinSet::new();
     loop {
@@ -226,7 +239,7 @@ async fn serve(
                 (None, _) => return,
             },
             () = sleep(Duration::from_millis(50)) => {
-                told.send_replace(offer.stats());
+                stats.send_replace(offer.stats());
             }
         }
     }
@@ -241,12 +254,8 @@ impl Gate for AllIn {
     }
 
     fn answer(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, Answer> {
-        Box::pin(async {
-            Answer {
-                reply: Vec::new(),
-                admit: true,
-            }
-        })
+        let (reply, admit) = (Vec::new(), true);
+        Box::pin(async move { Answer { reply, admit } })
     }
 
     fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {

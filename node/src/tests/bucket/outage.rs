@@ -18,15 +18,15 @@ async fn view(node: &Keeper) -> BucketView {
 
 /// Waits until the bucket views of both nodes satisfy `is_so`.
 async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
-    let saying = async {
+    let waiting = async {
         for node in nodes {
             while !is_so(&view(node).await) {
                 sleep(Duration::from_millis(10)).await;
             }
         }
     };
-    let said = timeout(Duration::from_secs(60), saying).await;
-    assert!(said.is_ok(), "{:?}", view(nodes[1]).await);
+    let waited = timeout(Duration::from_secs(60), waiting).await;
+    assert!(waited.is_ok(), "{:?}", view(nodes[1]).await);
 }
 
 /// Regression: during an outage a read-only node reported a reachable bucket and no backlog, and a

@@ -14,9 +14,8 @@ async fn with_small_packs() -> (Keeper, Vec<StorePathHash>) {
     let mut paths = Vec::new();
     for number in 1..=8 {
         let (path, _) = keeper
-            .push(number, noise(&number.to_string(), 20_000))
+            .push_durable(number, noise(&number.to_string(), 20_000))
             .await;
-        keeper.until_durable(path).await;
         paths.push(path);
     }
     assert_eq!(keeper.packs().len(), 8);

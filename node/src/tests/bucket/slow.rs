@@ -12,8 +12,7 @@ async fn c7_pack_size_follows_uplink_speed() {
     for speed in [None, Some(100_000), Some(10_000_000)] {
         let keeper = Keeper::founding(MemoryBucket::new()).await;
         keeper.bucket.uplink(speed);
-        let (path, _) = keeper.push(1, noise("one", 10_000_000)).await;
-        keeper.until_durable(path).await;
+        keeper.push_durable(1, noise("one", 10_000_000)).await;
         packs.push(keeper.packs().len());
     }
     assert_eq!(packs, [3, 3, 1]);

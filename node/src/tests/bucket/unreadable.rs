@@ -3,23 +3,20 @@
 use attic_store::bucket::memory::MemoryBucket;
 use serde_json::json;
 
-use crate::tests::bucket::{Keeper, fetch, rebuild};
+use crate::tests::bucket::{Keeper, fetch};
 use crate::tests::world::noise;
 
 /// Regression: one pack archived by a lifecycle rule hid the whole bucket from a new node.
 #[tokio::test(flavor = "multi_thread")]
 async fn c7_a_pack_in_cold_storage_hides_no_other() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (cold, _) = keeper.push(1, noise("cold", 300_000)).await;
-    keeper.until_durable(cold).await;
+    keeper.push_durable(1, noise("cold", 300_000)).await;
     let pack = *keeper.packs().first().unwrap();
-    let (path, wanted) = keeper.push(2, noise("warm", 300_000)).await;
-    keeper.until_durable(path).await;
-    let object = format!("{}/{}", keeper.member.mesh().cluster, pack.object_key());
-    let (key, bucket) = (keeper.cluster_key(), keeper.bucket.beside());
-    drop(keeper);
-    bucket.archive(&object);
-    let (rebuilt, reply) = rebuild(&bucket, &key).await;
+    let (_, wanted) = keeper.push_durable(2, noise("warm", 300_000)).await;
+    let object = keeper.object_of(&pack);
+    let remains = keeper.lose();
+    remains.bucket.archive(&object);
+    let (rebuilt, reply) = remains.rebuild().await;
     let cache = &reply["caches"][0];
     assert_eq!((&cache["paths"], &cache["lost"]), (&json!(1), &json!(1)));
     fetch(&rebuilt.member, &wanted).await.unwrap();
