@@ -11,54 +11,48 @@ use attic_store::store_path::StoreDir;
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
+use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Verb};
+use self::import::ImportVerb;
+use self::setup::{DoctorArgs, InstallArgs, UninstallArgs};
+use self::share::{ShareArgs, ShareVerb};
+use self::token::TokenVerb;
+use self::unattended::{QueueDirArgs, QueueVerb, WatchArgs};
 use crate::pasted::{NoKey, public_key};
 
-pub use self::cluster::{
-    ClusterVerb, InviteArgs, InviteRole, JoinArgs, LeaveArgs, RebuildArgs, RevokeArgs, S3GcArgs,
-    S3Verb,
-};
-pub use self::import::{DatabaseFile, ImportAtticArgs, ImportHow, ImportNixCacheArgs, ImportVerb};
-pub use self::names::{Expiry, PathName, PinName};
-pub use self::setup::{DoctorArgs, InstallArgs, UninstallArgs};
-pub use self::share::{ShareArgs, ShareVerb};
-pub use self::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
-pub use self::unattended::{
-    HookArgs, QueueDirArgs, QueueFlushArgs, QueueHookArgs, QueueRunArgs, QueueVerb, WatchArgs,
-};
+pub(crate) use self::names::{Expiry, PathName, PinName};
 
-mod cluster;
-mod import;
+pub(crate) mod cluster;
+pub(crate) mod import;
 mod names;
-mod setup;
-mod share;
-mod token;
-mod unattended;
+pub(crate) mod setup;
+pub(crate) mod share;
+#[cfg(test)]
+mod tests;
+pub(crate) mod token;
+pub(crate) mod unattended;
 
 /// Peer-to-peer replicated Nix binary cache
 ///
 /// `install` sets a machine up, and `up` runs a node by hand; the other commands are its clients.
 #[derive(Debug, Parser)]
 #[command(name = "attic-node", version, max_term_width = 100, after_help = AFTER_HELP)]
-pub struct Cli {
-    /// Global options.
+pub(crate) struct Cli {
     #[command(flatten)]
-    pub global: GlobalArgs,
-    /// The subcommand.
+    pub(crate) global: GlobalArgs,
     #[command(subcommand)]
-    pub verb: Verb,
+    pub(crate) verb: Verb,
 }
 
-/// Global options.
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Global options")]
-pub struct GlobalArgs {
+pub(crate) struct GlobalArgs {
     /// Configuration file [env: ATTIC_NODE_CONFIG] [default: $XDG_CONFIG_HOME/attic-node/config.toml,
     /// /etc/attic-node/config.toml]
     #[arg(long, global = true, value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// The node's data directory [env: ATTIC_NODE_DATA_DIR] [default: $XDG_DATA_HOME/attic-node]
     #[arg(long, global = true, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
+    pub(crate) data_dir: Option<PathBuf>,
     /// Address of the node, `http(s)://host:port` or `unix:/path` [default: the node running on the
     /// data directory]
     ///
@@ -70,18 +64,17 @@ pub struct GlobalArgs {
         env = "ATTIC_NODE_ENDPOINT",
         hide_env_values = true
     )]
-    pub endpoint: Option<String>,
+    pub(crate) endpoint: Option<String>,
     /// File with a token to use in place of the admin token [env: ATTIC_NODE_TOKEN, the token itself]
     #[arg(long, global = true, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<PathBuf>,
     /// PEM file with certificate authorities to trust for https, beside those of the system
     #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE")]
-    pub ca_file: Option<PathBuf>,
+    pub(crate) ca_file: Option<PathBuf>,
 }
 
-/// The subcommands.
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub(crate) enum Verb {
     /// Make this machine use the cache (run with sudo)
     ///
     /// Starts the node as a service, joins the cluster of the ticket, adds the public caches to the
@@ -118,7 +111,7 @@ pub enum Verb {
     /// `queue hook` writes the script that calls this command. Reads the paths from OUT_PATHS,
     /// which Nix sets. When run by root, acts as the owner of the queue. Always exits with 0,
     /// because Nix would otherwise stop building; errors go to stderr.
-    Hook(HookArgs),
+    Hook(QueueDirArgs),
     /// Push the paths queued by `hook`
     #[command(subcommand)]
     Queue(QueueVerb),
@@ -223,124 +216,115 @@ pub enum Verb {
     },
 }
 
-/// Options of `up`.
 #[derive(Args, Debug)]
-pub struct UpArgs {
+pub(crate) struct UpArgs {
     /// Address and port to serve on; port 0 takes a free one
     #[arg(long, value_name = "ADDRESS")]
-    pub listen: Option<String>,
-    /// Sharing options.
+    pub(crate) listen: Option<String>,
     #[command(flatten)]
-    pub share: ShareArgs,
+    pub(crate) share: ShareArgs,
 }
 
-/// A condition that a push can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum PushWait {
+pub(crate) enum PushWait {
     /// The paths are in the cluster's bucket and survive the loss of every node
     #[value(alias = "s3")]
     Durable,
 }
 
-/// Options of `push`.
 #[derive(Args, Debug)]
 #[command(override_usage = "attic-node push [OPTIONS] <CACHE> <PATHS>...")]
 #[command(group = ArgGroup::new("what").required(true).multiple(true).args(["paths", "stdin"]))]
-pub struct PushArgs {
+pub(crate) struct PushArgs {
     /// Cache to push to
-    pub cache: CacheName,
+    pub(crate) cache: CacheName,
     /// Store paths, files in them, or links to them, as `nix path-info` takes them
-    pub paths: Vec<PathBuf>,
+    pub(crate) paths: Vec<PathBuf>,
     /// Read more paths from standard input, one per line
     #[arg(long)]
-    pub stdin: bool,
-    /// How to push.
+    pub(crate) stdin: bool,
     #[command(flatten)]
-    pub send: SendArgs,
+    pub(crate) send: SendArgs,
     /// Make the node verify its copies of these paths, and push any that are damaged
     #[arg(long)]
-    pub recheck: bool,
+    pub(crate) recheck: bool,
     /// Condition to wait for before the push counts as done
     #[arg(long, value_enum, value_name = "WHAT", conflicts_with = "dry_run")]
-    pub wait: Option<PushWait>,
+    pub(crate) wait: Option<PushWait>,
     /// Time limit for --wait
     #[arg(long, value_name = "TIME", default_value = "10m", requires = "wait")]
-    pub wait_timeout: Expiry,
+    pub(crate) wait_timeout: Expiry,
     /// Show whether and why each path would be pushed, without pushing
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Print events as JSON, one object per line
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Options shared by all commands that push.
 #[derive(Args, Clone, Debug)]
-pub struct SendArgs {
+pub(crate) struct SendArgs {
     /// Push only the paths themselves, not their closures
     #[arg(long)]
-    pub no_closure: bool,
+    pub(crate) no_closure: bool,
     /// Also push paths signed by one of the cache's upstream caches
     #[arg(long)]
-    pub ignore_upstream_cache_filter: bool,
+    pub(crate) ignore_upstream_cache_filter: bool,
     /// How many uploads to run at once
     #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
-    pub jobs: NonZeroUsize,
+    pub(crate) jobs: NonZeroUsize,
     /// Compression threads; uploads to a node on this machine are not compressed [default: one per
     /// processor]
     #[arg(long, value_name = "N", value_parser = positive)]
-    pub compress_threads: Option<NonZeroUsize>,
+    pub(crate) compress_threads: Option<NonZeroUsize>,
     /// Do not push the build logs of the paths
     #[arg(long)]
-    pub no_logs: bool,
+    pub(crate) no_logs: bool,
     /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
     #[arg(long, value_name = "ROOT")]
-    pub store: Option<PathBuf>,
+    pub(crate) store: Option<PathBuf>,
 }
 
-/// Options of `use`.
 #[derive(Args, Debug)]
-pub struct UseArgs {
+pub(crate) struct UseArgs {
     /// Cache to use
-    pub cache: CacheName,
+    pub(crate) cache: CacheName,
     /// Print the lines for a nix.conf and change nothing
     #[arg(long, conflicts_with = "nixos")]
-    pub print: bool,
+    pub(crate) print: bool,
     /// Print a NixOS module and change nothing
     #[arg(long)]
-    pub nixos: bool,
+    pub(crate) nixos: bool,
     /// Set it for all users in the system's nix.conf, and restart the Nix daemon (run with sudo)
     #[arg(long, conflicts_with_all = ["print", "nixos"])]
-    pub system: bool,
+    pub(crate) system: bool,
     /// Print the changes instead of making them
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
 }
 
-/// Options of `unuse`.
 #[derive(Args, Debug)]
-pub struct UnuseArgs {
+pub(crate) struct UnuseArgs {
     /// Cache to stop using
-    pub cache: CacheName,
+    pub(crate) cache: CacheName,
     /// Undo `use --system` (run with sudo)
     #[arg(long)]
-    pub system: bool,
+    pub(crate) system: bool,
 }
 
-/// Options of `status`.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     /// Show it again every two seconds, until Ctrl-C
     #[arg(long)]
-    pub watch: bool,
+    pub(crate) watch: bool,
     /// Print JSON; with --watch, one object per line
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Subcommands of `cache`.
 #[derive(Debug, Subcommand)]
-pub enum CacheVerb {
+pub(crate) enum CacheVerb {
     /// Create a cache
     ///
     /// In a cluster the cache is shared unless --local is given. A private cache is shared only
@@ -350,13 +334,7 @@ pub enum CacheVerb {
     /// List the caches
     List(JsonArgs),
     /// Show the settings of a cache
-    Info {
-        /// Cache name
-        cache: CacheName,
-        /// How to print
-        #[command(flatten)]
-        json: JsonArgs,
-    },
+    Info(CacheArgs),
     /// Change the given settings of a cache
     ///
     /// The visibility of a cluster cache cannot be changed.
@@ -369,87 +347,88 @@ pub enum CacheVerb {
     Destroy {
         /// Cache name
         cache: CacheName,
-        /// Confirmation options.
         #[command(flatten)]
         confirm: ConfirmArgs,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
 }
 
-/// Options of `cache create`.
 #[derive(Args, Debug)]
-pub struct CacheCreateArgs {
-    /// Name of the new cache: letters, digits, `-`, `_` and `+`
-    pub cache: CacheName,
-    /// Initial settings.
-    #[command(flatten)]
-    pub settings: CacheSettings,
-    /// Sign with the key in this file instead of a new one
-    #[arg(long, value_name = "FILE")]
-    pub key_file: Option<PathBuf>,
-    /// Do not share the cache with the cluster
+pub(crate) struct CacheArgs {
+    /// Cache name
+    pub(crate) cache: CacheName,
+    /// Print JSON
     #[arg(long)]
-    pub local: bool,
-    /// How to print
-    #[command(flatten)]
-    pub json: JsonArgs,
+    pub(crate) json: bool,
 }
 
-/// Options of `cache configure`.
 #[derive(Args, Debug)]
-pub struct CacheConfigureArgs {
-    /// Cache name
-    pub cache: CacheName,
-    /// Settings to change.
+pub(crate) struct CacheCreateArgs {
+    /// Name of the new cache: letters, digits, `-`, `_` and `+`
+    pub(crate) cache: CacheName,
     #[command(flatten)]
-    pub settings: CacheSettings,
+    pub(crate) settings: CacheSettings,
+    /// Sign with the key in this file instead of a new one
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Do not share the cache with the cluster
+    #[arg(long)]
+    pub(crate) local: bool,
+    #[command(flatten)]
+    pub(crate) json: JsonArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct CacheConfigureArgs {
+    /// Cache name
+    pub(crate) cache: CacheName,
+    #[command(flatten)]
+    pub(crate) settings: CacheSettings,
     /// Share the cache with the cluster (if private, only with members that may read it); cannot be
     /// undone
     #[arg(long)]
-    pub share: bool,
-    /// How to print
+    pub(crate) share: bool,
     #[command(flatten)]
-    pub json: JsonArgs,
+    pub(crate) json: JsonArgs,
 }
 
 /// Cache settings. Omitted settings are left unchanged.
 #[derive(Args, Clone, Debug, Default)]
-pub struct CacheSettings {
+pub(crate) struct CacheSettings {
     /// Allow anyone who can reach the node to read
     #[arg(long, conflicts_with = "private")]
-    pub public: bool,
+    pub(crate) public: bool,
     /// Require a token to read; in a cluster, hide the cache from members without read access
     #[arg(long)]
-    pub private: bool,
+    pub(crate) private: bool,
     /// Order in which Nix asks its caches, lower first
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub priority: Option<i32>,
+    pub(crate) priority: Option<i32>,
     /// Do not push paths that carry a valid signature of this key, `name:base64` (repeatable)
     ///
     /// An empty argument empties the list.
     #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = key_or_empty)]
-    pub skip_signed_by: Vec<OptionalKey>,
+    pub(crate) skip_signed_by: Vec<OptionalKey>,
     /// Push all paths regardless of their signatures [possible values: true, false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
-    pub cache_everything: Option<bool>,
+    pub(crate) cache_everything: Option<bool>,
     /// Accept only paths that carry a valid signature of this key (repeatable)
     ///
     /// An empty argument empties the list.
     #[arg(long, value_name = "KEY", value_parser = key_or_empty)]
-    pub require_signed_by: Vec<OptionalKey>,
+    pub(crate) require_signed_by: Vec<OptionalKey>,
     /// Store directory of the cache's paths
     #[arg(long, value_name = "DIR")]
-    pub store_dir: Option<StoreDir>,
+    pub(crate) store_dir: Option<StoreDir>,
     /// How long to keep a path after its last push or read, such as 30d; 0s is forever
     #[arg(long, value_name = "DURATION", value_parser = parse_period,
           conflicts_with = "reset_retention_period")]
-    pub retention_period: Option<Duration>,
+    pub(crate) retention_period: Option<Duration>,
     /// Use the node's `gc.default-retention-period`
     #[arg(long)]
-    pub reset_retention_period: bool,
+    pub(crate) reset_retention_period: bool,
     /// Keep a path's references for as long as the path [default: true] [possible values: true,
     /// false]
     ///
@@ -457,12 +436,12 @@ pub struct CacheSettings {
     /// missing.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
-    pub keep_references: Option<bool>,
+    pub(crate) keep_references: Option<bool>,
     /// Size limit on this node, in NAR bytes as shown by `du`, such as 10GiB; or none
     ///
     /// A push that would exceed the quota is refused. Each node of a cluster has its own quota.
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
-    pub quota: Option<u64>,
+    pub(crate) quota: Option<u64>,
 }
 
 fn parse_period(text: &str) -> Result<Duration, String> {
@@ -482,82 +461,76 @@ fn parse_quota(text: &str) -> Result<u64, String> {
     quota.ok_or_else(|| "wanted a size such as 10GiB, or none".to_owned())
 }
 
-/// Options of `ls`.
 #[derive(Args, Debug)]
-pub struct LsArgs {
+pub(crate) struct LsArgs {
     /// Cache name
-    pub cache: CacheName,
+    pub(crate) cache: CacheName,
     /// Only these paths: full path, base name, hash part, or a link like `./result` [default: all]
-    pub paths: Vec<PathName>,
+    pub(crate) paths: Vec<PathName>,
     /// Include their closures
     #[arg(long, requires = "paths")]
-    pub closure: bool,
+    pub(crate) closure: bool,
     /// Print sizes and times too
     #[arg(short, long)]
-    pub long: bool,
+    pub(crate) long: bool,
     /// Print JSON, one object per line
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Options of `du`.
 #[derive(Args, Debug)]
-pub struct DuArgs {
+pub(crate) struct DuArgs {
     /// Only this cache
-    pub cache: Option<CacheName>,
+    pub(crate) cache: Option<CacheName>,
     /// Print JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Options of `rm`.
 #[derive(Args, Debug)]
-pub struct RmArgs {
+pub(crate) struct RmArgs {
     /// Cache name
-    pub cache: CacheName,
+    pub(crate) cache: CacheName,
     /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required = true)]
-    pub paths: Vec<PathName>,
+    pub(crate) paths: Vec<PathName>,
     /// Also remove their closures, except paths needed by another path of the cache anywhere in the
     /// cluster
     #[arg(long)]
-    pub closure: bool,
-    /// Also remove pinned paths
-    #[arg(long)]
-    pub force: bool,
-    /// Show what would be removed, without removing it
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
+    pub(crate) closure: bool,
+    #[command(flatten)]
+    pub(crate) how: RemoveArgs,
 }
 
-/// Options of `quarantine`.
 #[derive(Args, Debug)]
-pub struct QuarantineArgs {
+pub(crate) struct QuarantineArgs {
     /// Cache name
-    pub cache: CacheName,
+    pub(crate) cache: CacheName,
     /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required_unless_present = "by")]
-    pub paths: Vec<PathName>,
+    pub(crate) paths: Vec<PathName>,
     /// Also remove all paths pushed with this subject's tokens
     #[arg(long, value_name = "SUB")]
-    pub by: Option<String>,
-    /// Also remove pinned paths
-    #[arg(long)]
-    pub force: bool,
-    /// Show what would be removed, without removing it
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
+    pub(crate) by: Option<String>,
+    #[command(flatten)]
+    pub(crate) how: RemoveArgs,
 }
 
-/// Subcommands of `pin`.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct RemoveArgs {
+    /// Also remove pinned paths
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Show what would be removed, without removing it
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
 #[derive(Debug, Subcommand)]
-pub enum PinVerb {
+pub(crate) enum PinVerb {
     /// Pin a path; the newest revisions of a pin are kept
     Add {
         /// Cache name
@@ -570,84 +543,65 @@ pub enum PinVerb {
         #[arg(long, value_name = "N", default_value = "1",
               value_parser = clap::value_parser!(u32).range(1..))]
         keep: u32,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
     /// List the pins of a cache
-    List {
-        /// Cache name
-        cache: CacheName,
-        /// How to print
-        #[command(flatten)]
-        json: JsonArgs,
-    },
+    List(CacheArgs),
     /// Remove a pin, with all its revisions
     Rm {
         /// Cache name
         cache: CacheName,
         /// Name of the pin
         name: PinName,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
 }
 
-/// Options of `gc`.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct GcArgs {
-    /// Optional subcommand.
+pub(crate) struct GcArgs {
     #[command(subcommand)]
-    pub verb: Option<GcVerb>,
+    pub(crate) verb: Option<GcVerb>,
     /// Show what would be deleted and freed, without changing anything
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Allow deleting more than a fifth of the bucket's packs at once
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
     /// Rewrite every file that holds garbage, however little
     #[arg(long)]
-    pub full: bool,
+    pub(crate) full: bool,
     /// Print JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Subcommands of `gc`.
 #[derive(Debug, Subcommand)]
-pub enum GcVerb {
+pub(crate) enum GcVerb {
     /// Show the results of the last collections, any blockers, and the next scheduled runs
     Status(JsonArgs),
 }
 
-/// Options of `verify`.
-#[derive(Args, Debug)]
-pub struct VerifyArgs {
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct VerifyArgs {
     /// Remove damaged data and fetch it from the cluster; paths that no peer has must be pushed
     /// again
     #[arg(long)]
-    pub repair: bool,
+    pub(crate) repair: bool,
     /// Rebuild the index from the pack files first; the node must be stopped
     #[arg(long)]
-    pub rebuild_index: bool,
+    pub(crate) rebuild_index: bool,
     /// Print JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
-pub enum KeyVerb {
+pub(crate) enum KeyVerb {
     /// Print the public keys of a cache: the current key first, then previous keys
-    Show {
-        /// Cache name
-        cache: CacheName,
-        /// How to print
-        #[command(flatten)]
-        json: JsonArgs,
-    },
+    Show(CacheArgs),
     /// Sign with the secret key in a file
     ///
     /// Existing paths are also signed with the key and keep their signatures. In a cluster, all
@@ -661,7 +615,6 @@ pub enum KeyVerb {
         /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
         keep_old: Option<Expiry>,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
@@ -675,18 +628,15 @@ pub enum KeyVerb {
         /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
         keep_old: Option<Expiry>,
-        /// Confirmation options.
         #[command(flatten)]
         confirm: ConfirmArgs,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
 }
 
-/// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
-pub enum ConfigVerb {
+pub(crate) enum ConfigVerb {
     /// Print every key with its description, value and source
     Show {
         /// Print the defaults
@@ -697,24 +647,22 @@ pub enum ConfigVerb {
     Check,
 }
 
-/// How to print.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct JsonArgs {
+pub(crate) struct JsonArgs {
     /// Print JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Confirmation options for irreversible actions.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct ConfirmArgs {
+pub(crate) struct ConfirmArgs {
     /// Do not ask for confirmation
     #[arg(long, alias = "yes")]
-    pub no_confirm: bool,
+    pub(crate) no_confirm: bool,
 }
 
 /// A key, or the empty argument that empties a list of keys.
-pub type OptionalKey = Option<Box<PublicKey>>;
+pub(crate) type OptionalKey = Option<Box<PublicKey>>;
 
 fn positive(text: &str) -> Result<NonZeroUsize, String> {
     text.parse()

@@ -9,37 +9,34 @@ use std::collections::BTreeMap;
 use attic_store::store_path::StorePath;
 use serde::{Deserialize, Serialize};
 
-/// Paths that wait to be pushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
+pub(crate) struct Backlog {
     entries: Batch,
 }
 
 /// Paths that are pushed together, each once.
-pub type Batch = BTreeMap<StorePath, Entry>;
+pub(crate) type Batch = BTreeMap<StorePath, Entry>;
 
-/// State of a waiting path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub(crate) struct Entry {
     /// Time the path was added.
-    pub since: u64,
+    pub(crate) since: u64,
     /// The derivation that was built, when that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub derivation: Option<StorePath>,
-    /// Number of failed attempts.
+    pub(crate) derivation: Option<StorePath>,
     #[serde(default)]
-    pub failures: u32,
+    pub(crate) failures: u32,
     /// Time of the next attempt.
     #[serde(default)]
-    pub due: u64,
+    pub(crate) due: u64,
     /// Reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
+    pub(crate) reason: Option<String>,
 }
 
 impl Entry {
     /// An entry added at `since` and due immediately.
-    pub fn new(since: u64) -> Entry {
+    pub(crate) fn new(since: u64) -> Entry {
         Entry {
             since,
             ..Entry::default()
@@ -56,30 +53,23 @@ impl Entry {
 }
 
 impl Backlog {
-    /// Number of waiting paths.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether no path is waiting.
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
-    /// All entries, ordered by path.
-    pub fn entries(&self) -> &Batch {
+    pub(crate) fn entries(&self) -> &Batch {
         &self.entries
     }
 
     /// Adds a path. An existing entry is left unchanged.
-    pub fn add(&mut self, path: StorePath, entry: Entry) {
+    pub(crate) fn add(&mut self, path: StorePath, entry: Entry) {
         self.entries.entry(path).or_insert(entry);
     }
 
     /// Removes and returns at most `len_max` due paths, earliest due first.
     ///
     /// The batch must then be [settled](Backlog::settle) or [put back](Backlog::put_back).
-    pub fn take(&mut self, now: u64, len_max: usize) -> Batch {
+    pub(crate) fn take(&mut self, now: u64, len_max: usize) -> Batch {
         let due = |(path, entry): (&StorePath, &Entry)| {
             let due = entry.due_at(now);
             (due <= now).then(|| (due, path.clone()))
@@ -92,12 +82,12 @@ impl Backlog {
     }
 
     /// When the next path can be pushed; `None` when nothing waits.
-    pub fn next_due(&self, now: u64) -> Option<u64> {
+    pub(crate) fn next_due(&self, now: u64) -> Option<u64> {
         self.entries.values().map(|entry| entry.due_at(now)).min()
     }
 
     /// Requeues a batch that was not attempted.
-    pub fn put_back(&mut self, batch: Batch) {
+    pub(crate) fn put_back(&mut self, batch: Batch) {
         for (path, entry) in batch {
             self.add(path, entry);
         }
@@ -105,7 +95,7 @@ impl Backlog {
 
     /// Schedules the `failed` paths for retry, including closure paths that were not in `batch`.
     /// Returns the paths dropped after failing for a week.
-    pub fn settle(
+    pub(crate) fn settle(
         &mut self,
         mut batch: Batch,
         failed: Vec<(StorePath, String)>,
@@ -127,7 +117,7 @@ impl Backlog {
     }
 
     /// Resets all failure counts and makes every path due now.
-    pub fn start_afresh(&mut self) {
+    pub(crate) fn start_afresh(&mut self) {
         for entry in self.entries.values_mut() {
             entry.failures = 0;
             entry.due = 0;
@@ -136,7 +126,7 @@ impl Backlog {
 }
 
 /// Seconds to wait after `failures` consecutive failures.
-pub fn pause(failures: u32) -> u64 {
+pub(crate) fn pause(failures: u32) -> u64 {
     let doublings = failures.saturating_sub(1).min(16);
     (1 << doublings).min(PAUSE_MAX)
 }
@@ -148,15 +138,8 @@ const KEPT_MAX: u64 = 7 * 86_400;
 
 #[cfg(test)]
 mod tests {
-    use attic_store::store_path::StorePathHash;
-
     use super::*;
-
-    fn path(number: u64) -> StorePath {
-        let mut hash = [0; 20];
-        hash[..8].copy_from_slice(&number.to_le_bytes());
-        StorePath::new(StorePathHash::from_bytes(hash), "path").unwrap()
-    }
+    use crate::fixtures::path;
 
     fn failed(numbers: &[u64]) -> Vec<(StorePath, String)> {
         let failure = |number: &u64| (path(*number), "no".to_owned());
@@ -184,7 +167,7 @@ mod tests {
         assert_eq!(backlog.entries()[&path(2)].failures, 14);
         let batch = backlog.take(now, 10);
         assert_eq!(backlog.settle(batch, Vec::new(), now), []);
-        assert!(backlog.is_empty());
+        assert_eq!(backlog.len(), 0);
     }
 
     #[test]
@@ -217,14 +200,9 @@ mod tests {
     fn earliest_due_paths_go_first() {
         let mut backlog = Backlog::default();
         for number in 0..100 {
-            let due = 100 - number;
-            backlog.add(
-                path(number),
-                Entry {
-                    due,
-                    ..Entry::new(0)
-                },
-            );
+            let mut entry = Entry::new(0);
+            entry.due = 100 - number;
+            backlog.add(path(number), entry);
         }
         let first = backlog.take(100, 3);
         assert_eq!(Vec::from_iter(first.into_keys()), [97, 98, 99].map(path));

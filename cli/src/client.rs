@@ -1,34 +1,35 @@
 //! Client for a node's admin and push API, with bounded retries, idle timeouts and typed responses.
 //!
-//! All requests go through [`Client::call`]. Transient failures (no connection, a reset, 408, 429,
-//! 500, 502, 503, 504) are retried after a random delay, as often as [`Patience`] allows. There is
-//! no overall timeout; a request fails after being idle for its `silence_max`. The routes are in
-//! [`routes`].
+//! Transient failures (no connection, a reset, 408, 429, 500, 502, 503, 504) are retried after a
+//! random delay. There is no overall timeout; a request fails after being idle for its `silence_max`.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use attic_node_core::api::PREFIX;
 use bytes::{Bytes, BytesMut};
 use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, Response};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
-pub use self::address::{Endpoint, EndpointError, Token, TokenError};
-pub use self::error::{ClientError, HttpCause};
-use self::error::{error_body, is_web_page};
-pub use self::owner::Owner;
-pub(crate) use self::owner::reachable;
+pub(crate) use self::address::TokenError;
+pub use self::address::{Endpoint, Token};
+pub(crate) use self::error::ClientError;
+use self::error::{Result, error_body, is_web_page, root_cause};
+pub(crate) use self::owner::{Owner, reachable};
 use self::pace::{Paced, Pulse};
-pub use self::retry::Patience;
-use crate::client::tls::Authorities;
+pub(crate) use self::retry::Patience;
+use self::tls::Authorities;
 
 mod address;
 mod error;
 mod owner;
 mod pace;
 mod retry;
-pub mod routes;
-pub mod tls;
+mod routes;
+pub(crate) mod tls;
 
 /// A handle on one node; clones share its connections.
 #[derive(Clone, Debug)]
@@ -43,18 +44,16 @@ pub struct Client {
 
 impl Client {
     /// A client of the node at `endpoint`. Does not connect yet.
-    ///
-    /// **Errors**: [`ClientError::Setup`] when the system's proxy settings are unusable.
-    pub fn new(endpoint: Endpoint, token: Option<Token>) -> Result<Client, ClientError> {
+    pub fn new(endpoint: Endpoint, token: Option<Token>) -> Result<Client> {
         Client::trusting(Authorities::default(), endpoint, token)
     }
 
     /// Like [`Client::new`], for a node whose certificate `authorities` may have signed.
-    pub fn trusting(
+    pub(crate) fn trusting(
         authorities: Authorities,
         endpoint: Endpoint,
         token: Option<Token>,
-    ) -> Result<Client, ClientError> {
+    ) -> Result<Client> {
         let mut builder = authorities
             .builder_for(endpoint.base_url())
             .connect_timeout(CONNECT_TIMEOUT);
@@ -76,15 +75,12 @@ impl Client {
 
     /// Makes the client check before each request that `owner` is running, and send nothing
     /// otherwise.
-    pub fn only_to(self, owner: Owner) -> Client {
-        Client {
-            owner: Some(owner),
-            ..self
-        }
+    pub(crate) fn only_to(mut self, owner: Owner) -> Client {
+        self.owner = Some(owner);
+        self
     }
 
-    /// Returns a clone with different retry limits.
-    pub fn with_patience(&self, patience: Patience) -> Client {
+    pub(crate) fn with_patience(&self, patience: Patience) -> Client {
         Client {
             patience,
             ..self.clone()
@@ -93,46 +89,56 @@ impl Client {
 
     /// Whether the node is known to run on this machine. A loopback address is not proof: it may be
     /// a tunnel.
-    pub fn stays_on_this_machine(&self) -> bool {
+    pub(crate) fn stays_on_this_machine(&self) -> bool {
         self.owner.is_some()
     }
 
-    /// The node's address.
-    pub fn endpoint(&self) -> &Endpoint {
+    pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    /// Sends `call`, retrying as needed, and returns the body of the successful response.
+    /// Sends `call`, retrying as needed, and returns the successful response or the last error.
     ///
     /// Dropping the future abandons the request; the node may or may not have executed it.
-    ///
-    /// **Errors**: any [`ClientError`] but `Setup`, of the last attempt.
-    pub async fn call(&self, call: &Call) -> Result<Bytes, ClientError> {
-        Ok(self.call_noting_loss(call).await?.0)
+    fn call(&self, call: Call) -> Pending<'_> {
+        Box::pin(async move {
+            let (body, answer_lost) = self.retry(&call).await?;
+            Ok(Reply {
+                request: call.describe(),
+                body,
+                answer_lost,
+            })
+        })
     }
 
-    /// Like [`call`](Client::call); also returns whether an earlier attempt may have been executed.
-    async fn call_noting_loss(&self, call: &Call) -> Result<(Bytes, bool), ClientError> {
+    fn get(&self, path: &str) -> Pending<'_> {
+        self.call(Call::new(Method::GET, path))
+    }
+
+    fn post(&self, path: &str, body: &impl Serialize) -> Pending<'_> {
+        self.call(Call::post(path, body))
+    }
+
+    async fn retry(&self, call: &Call) -> Result<(Bytes, bool)> {
         let (mut failed, mut answer_lost) = (0, false);
+        let deletes = call.method == Method::DELETE && call.repeatable;
         loop {
-            // Only retries are preceded by the probe.
-            let question = call.asks_first.as_deref().filter(|_| failed > 0);
-            let error = match self.attempt_after(question, call).await {
+            let attempt = async {
+                if let Some(probe) = call.probe.as_deref().filter(|_| failed > 0) {
+                    self.attempt(probe).await?;
+                }
+                self.attempt(call).await
+            };
+            let error = match attempt.await {
                 Ok(body) => return Ok((body, answer_lost)),
                 // An earlier delete succeeded, but its response was lost.
-                Err(error) if answer_lost && call.deletes() && error.is_unknown() => {
+                Err(error) if answer_lost && deletes && error.is_unknown() => {
                     return Ok((Bytes::new(), true));
                 }
                 Err(error) => error,
             };
             failed += 1;
-            answer_lost |= match &error {
-                ClientError::Broken { .. } | ClientError::Silent { .. } => true,
-                ClientError::Refused { status, .. } => {
-                    matches!(status.as_u16(), 408 | 500 | 502 | 504)
-                }
-                _ => false,
-            };
+            answer_lost |= error.may_have_run();
             if failed >= self.attempts(call, &error) {
                 return Err(error);
             }
@@ -149,33 +155,14 @@ impl Client {
         match error {
             ClientError::Unreachable { .. } | ClientError::NotRunning(_) => connects_max,
             ClientError::NotServing(_) => connects_max.max(STARTING_MAX),
-            ClientError::Refused { status, .. } => match status.as_u16() {
-                429 | 503 => attempts_max,
-                408 | 500 | 502 | 504 if call.repeatable => attempts_max,
-                _ => 1,
-            },
-            ClientError::Broken { .. } if call.repeatable => attempts_max,
             ClientError::Silent { .. } if call.repeatable => attempts_max.min(SILENCES_MAX),
-            ClientError::Broken { .. } | ClientError::Silent { .. } => 1,
-            ClientError::Setup(_)
-            | ClientError::Moved { .. }
-            | ClientError::DataFile(_)
-            | ClientError::Unintelligible { .. } => 1,
+            _ if call.repeatable && error.may_have_run() => attempts_max,
+            _ if matches!(error.status(), Some(429 | 503)) => attempts_max,
+            _ => 1,
         }
     }
 
-    async fn attempt_after(
-        &self,
-        question: Option<&Call>,
-        call: &Call,
-    ) -> Result<Bytes, ClientError> {
-        if let Some(question) = question {
-            self.attempt(question).await?;
-        }
-        self.attempt(call).await
-    }
-
-    async fn attempt(&self, call: &Call) -> Result<Bytes, ClientError> {
+    async fn attempt(&self, call: &Call) -> Result<Bytes> {
         if let Some(owner) = &self.owner {
             owner.check()?;
         }
@@ -183,149 +170,127 @@ impl Client {
         let url = format!("{}{}{}", self.endpoint.base_url(), call.prefix, call.path);
         let mut request = self.http.request(call.method.clone(), url);
         if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, token.header());
+            request = request.header(AUTHORIZATION, token.0.clone());
         }
-        if let Some(kind) = call.payload.content_type() {
-            let body = reqwest::Body::wrap(Paced::new(call.payload.segments(), pulse.clone()));
-            request = request.header(CONTENT_TYPE, kind).body(body);
-            if let Some(encoding) = call.payload.content_encoding() {
-                request = request.header(CONTENT_ENCODING, encoding);
-            }
+        if let Some((content_type, segments)) = &call.body {
+            let body = reqwest::Body::wrap(Paced::new(segments, pulse.clone()));
+            request = request.header(CONTENT_TYPE, *content_type).body(body);
+        }
+        if let Some(encoding) = call.content_encoding {
+            request = request.header(CONTENT_ENCODING, encoding);
         }
         let exchange = async {
-            let response = request
-                .send()
-                .await
-                .map_err(|error| self.broken(call, error))?;
+            let response = request.send().await.map_err(|e| self.broken(call, e))?;
             self.read(call, response, &pulse).await
         };
         match call.silence_max {
             None => exchange.await,
             Some(limit) => tokio::select! {
                 answer = exchange => answer,
-                () = pulse.silent_for(limit) => {
-                    Err(ClientError::Silent { what: call.describe(), limit })
-                }
+                () = pulse.silent_for(limit) => Err(ClientError::Silent { request: call.describe(), limit }),
             },
         }
     }
 
-    async fn read(
-        &self,
-        call: &Call,
-        mut response: Response,
-        pulse: &Pulse,
-    ) -> Result<Bytes, ClientError> {
+    async fn read(&self, call: &Call, mut response: Response, pulse: &Pulse) -> Result<Bytes> {
         let status = response.status();
         let retry_after = seconds(response.headers().get(RETRY_AFTER));
         let mut body = BytesMut::new();
         while let Some(piece) = response.chunk().await.map_err(|e| self.broken(call, e))? {
             pulse.beat();
             if body.len() + piece.len() > ANSWER_LEN_MAX {
-                return Err(ClientError::Unintelligible {
-                    what: call.describe(),
-                    source: None,
-                });
+                return Err(ClientError::Unintelligible(call.describe(), None));
             }
             body.extend_from_slice(&piece);
         }
         if status.is_success() && !is_web_page(response.headers()) {
             return Ok(body.freeze());
         }
-        let what = call.describe();
-        let error = error_body(status, response.headers(), &what, &body);
         Err(ClientError::Refused {
-            what,
             status,
-            error,
+            error: error_body(status, response.headers(), &call.describe(), &body),
             retry_after,
         })
     }
 
     fn broken(&self, call: &Call, error: reqwest::Error) -> ClientError {
-        let source = HttpCause(error);
-        if source.0.is_connect() {
-            ClientError::Unreachable {
-                endpoint: self.endpoint.clone(),
-                source,
-            }
-        } else {
-            ClientError::Broken {
-                what: call.describe(),
-                source,
-            }
+        match error.is_connect() {
+            true => ClientError::Unreachable(self.endpoint.clone(), root_cause(&error)),
+            false => ClientError::Broken(call.describe(), root_cause(&error)),
         }
     }
 }
 
-/// One request.
-#[derive(Clone, Debug)]
-pub struct Call {
+/// Boxed, so that the retry loop is not part of the future of every route and command.
+type Pending<'a> = Pin<Box<dyn Future<Output = Result<Reply>> + Send + 'a>>;
+
+struct Reply {
+    request: String,
+    body: Bytes,
+    /// Whether an earlier attempt may have been executed.
+    answer_lost: bool,
+}
+
+impl Reply {
+    fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        serde_json::from_slice(&self.body).map_err(ClientError::unintelligible(&self.request))
+    }
+}
+
+struct Call {
     method: Method,
     /// [`PREFIX`], or `/` for an object of a cache.
     prefix: &'static str,
     path: String,
-    payload: Payload,
+    /// The content type, and the bytes in segments.
+    body: Option<(&'static str, Vec<Bytes>)>,
+    content_encoding: Option<&'static str>,
     /// Whether the request is idempotent.
     repeatable: bool,
     silence_max: Option<Duration>,
-    /// A small probe sent before each retry. The large request is not resent while the probe fails.
-    asks_first: Option<Box<Call>>,
+    /// A small request sent before each retry. The large one is not resent while this fails.
+    probe: Option<Box<Call>>,
 }
 
 impl Call {
-    /// A repeatable request without a body.
-    pub fn new(method: Method, path: impl Into<String>) -> Call {
+    fn new(method: Method, path: &str) -> Call {
         Call {
             method,
             prefix: PREFIX,
-            path: path.into(),
-            payload: Payload::None,
+            path: path.to_owned(),
+            body: None,
+            content_encoding: None,
             repeatable: true,
             silence_max: Some(SILENCE_MAX),
-            asks_first: None,
+            probe: None,
         }
     }
 
-    /// A repeatable `PUT` of an object of a cache, as Nix itself makes it.
-    pub fn put_object(path: impl Into<String>, payload: Payload) -> Call {
-        Call {
-            prefix: "/",
-            ..Call::new(Method::PUT, path).payload(payload)
-        }
+    fn post(path: &str, body: &impl Serialize) -> Call {
+        Call::new(Method::POST, path).json(body)
     }
 
-    /// Sets the body.
-    pub fn payload(self, payload: Payload) -> Call {
-        Call { payload, ..self }
+    fn json(mut self, body: &impl Serialize) -> Call {
+        let text = serde_json::to_vec(body).expect("requests are plain data");
+        self.body = Some(("application/json", vec![text.into()]));
+        self
+    }
+
+    fn binary(mut self, segments: Vec<Bytes>) -> Call {
+        self.body = Some(("application/octet-stream", segments));
+        self
     }
 
     /// Disables retries once the node may have received the request.
-    pub fn once(self) -> Call {
-        Call {
-            repeatable: false,
-            ..self
-        }
+    fn once(mut self) -> Call {
+        self.repeatable = false;
+        self
     }
 
-    /// Requires the probe `question` to succeed before each retry.
-    pub fn asks_first(self, question: Call) -> Call {
-        Call {
-            asks_first: Some(Box::new(question)),
-            ..self
-        }
-    }
-
-    /// Sets the idle timeout; `None` disables it.
-    pub fn silence_max(self, silence_max: Option<Duration>) -> Call {
-        Call {
-            silence_max,
-            ..self
-        }
-    }
-
-    fn deletes(&self) -> bool {
-        self.method == Method::DELETE && self.repeatable
+    /// Disables the idle timeout, for a node that responds only when long work is done.
+    fn slow(mut self) -> Call {
+        self.silence_max = None;
+        self
     }
 
     fn describe(&self) -> String {
@@ -333,53 +298,9 @@ impl Call {
     }
 }
 
-/// Body of a request.
-#[derive(Clone, Debug)]
-pub enum Payload {
-    /// Nothing.
-    None,
-    /// JSON text.
-    Json([Bytes; 1]),
-    /// One of the binary bodies, in segments.
-    Binary(Vec<Bytes>),
-    /// Text, as a zstd frame.
-    ZstdText([Bytes; 1]),
-}
-
-impl Payload {
-    fn content_type(&self) -> Option<HeaderValue> {
-        match self {
-            Payload::None => None,
-            Payload::Json(_) => Some(HeaderValue::from_static("application/json")),
-            Payload::Binary(_) => Some(HeaderValue::from_static("application/octet-stream")),
-            Payload::ZstdText(_) => Some(HeaderValue::from_static("text/plain; charset=utf-8")),
-        }
-    }
-
-    fn content_encoding(&self) -> Option<HeaderValue> {
-        match self {
-            Payload::ZstdText(_) => Some(HeaderValue::from_static("zstd")),
-            Payload::None | Payload::Json(_) | Payload::Binary(_) => None,
-        }
-    }
-
-    fn segments(&self) -> &[Bytes] {
-        match self {
-            Payload::None => &[],
-            Payload::Json(text) | Payload::ZstdText(text) => text,
-            Payload::Binary(segments) => segments,
-        }
-    }
-}
-
 fn seconds(header: Option<&HeaderValue>) -> Option<Duration> {
-    header?
-        .to_str()
-        .ok()?
-        .trim()
-        .parse()
-        .ok()
-        .map(Duration::from_secs)
+    let text = header?.to_str().ok()?;
+    text.trim().parse().ok().map(Duration::from_secs)
 }
 
 /// Uniform in 0..1. Falls back to 0.5 without system randomness, which only loses jitter.

@@ -3,7 +3,7 @@
 
 use crate::args::Verb;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::Result;
 
 mod cache;
 mod cluster;
@@ -41,10 +41,7 @@ mod use_cache;
 mod verify;
 mod watch_store;
 
-/// Runs a subcommand.
-///
-/// **Errors**: the reason the command did not complete. Details may already have been printed.
-pub(crate) async fn run(context: Context, verb: Verb) -> Result<(), CliError> {
+pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
     match verb {
         Verb::Install(args) => install::run(&context, &args).await,
         Verb::Uninstall(args) => uninstall::run(&context, &args).await,
@@ -55,7 +52,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<(), CliError> {
             Ok(())
         }
         Verb::Up(args) => up::run(context, args).await,
-        Verb::Push(args) => push::run(&context, args).await,
+        Verb::Push(args) => signals::interruptible(push::run(&context, args)).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,
         // Only reached when options precede the subcommand; otherwise `hook::main` runs.
         Verb::Hook(args) => {

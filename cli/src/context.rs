@@ -10,28 +10,24 @@ use attic_node_core::sys::data_dir::{DataDir, read_secret};
 use crate::args::GlobalArgs;
 use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, Token, reachable};
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::pasted;
 use crate::shell::quote;
 use crate::system::service;
 use crate::ui::Ui;
 
-/// The context of one invocation.
 #[derive(Debug)]
-pub struct Context {
-    /// Terminal output.
-    pub ui: Ui,
-    sources: Sources,
-    endpoint: Option<String>,
-    token_file: Option<PathBuf>,
-    ca_file: Option<PathBuf>,
+pub(crate) struct Context {
+    pub(crate) ui: Ui,
+    pub(crate) sources: Sources,
+    args: GlobalArgs,
     is_service: bool,
 }
 
 impl Context {
     /// Captures flags and environment. Reads no files, so a bad file only fails the commands that
     /// need it.
-    pub fn new(args: &GlobalArgs, ui: Ui) -> Context {
+    pub(crate) fn new(args: &GlobalArgs, ui: Ui) -> Context {
         let mut flags = Vec::new();
         if let Some(dir) = &args.data_dir {
             flags.push(("data-dir", dir.to_string_lossy().into_owned()));
@@ -45,26 +41,13 @@ impl Context {
         Context {
             ui,
             sources,
-            endpoint: args.endpoint.clone(),
-            token_file: args.token_file.clone(),
-            ca_file: args.ca_file.clone(),
+            args: args.clone(),
             is_service: false,
         }
     }
 
-    /// Adds a configuration override from the command line.
-    pub fn with_flag(mut self, key: &'static str, value: String) -> Context {
-        self.sources.flags.push((key, value));
-        self
-    }
-
-    /// The configuration sources.
-    pub fn sources(&self) -> &Sources {
-        &self.sources
-    }
-
     /// The settings of the system's service, which sees neither this user's files nor variables.
-    pub(crate) fn of_service(&self) -> Result<Context, CliError> {
+    pub(crate) fn of_service(&self) -> Result<Context> {
         if self.sources.file.is_some() || !self.sources.flags.is_empty() {
             return Err(CliError::Usage(format!(
                 "the service takes its settings from {}: put them there",
@@ -80,38 +63,29 @@ impl Context {
         Ok(Context {
             ui: self.ui.clone(),
             sources,
-            endpoint: None,
-            token_file: None,
-            ca_file: None,
+            args: GlobalArgs::default(),
             is_service: true,
         })
     }
 
     /// Whether an endpoint was given, in which case the node may be remote.
-    pub fn names_endpoint(&self) -> bool {
-        self.endpoint.is_some()
+    pub(crate) fn names_endpoint(&self) -> bool {
+        self.args.endpoint.is_some()
     }
 
-    /// The explicitly given endpoint, if any.
-    ///
-    /// **Errors**: [`CliError::Endpoint`].
-    pub fn named_endpoint(&self) -> Result<Option<Endpoint>, CliError> {
-        self.endpoint.as_deref().map(parse_endpoint).transpose()
+    pub(crate) fn named_endpoint(&self) -> Result<Option<Endpoint>> {
+        let endpoint = self.args.endpoint.as_deref();
+        endpoint.map(parse_endpoint).transpose()
     }
 
     /// The endpoint of the data directory's node, or its configured endpoint if it is not running.
-    ///
-    /// **Errors**: [`CliError::Config`].
-    pub fn own_endpoint(&self) -> Result<Endpoint, CliError> {
+    pub(crate) fn own_endpoint(&self) -> Result<Endpoint> {
         let config = self.config()?;
         let owner = Owner::of(DataDir::new(config.data_dir), config.http.listen);
         endpoint_at(owner.address())
     }
 
-    /// The configuration.
-    ///
-    /// **Errors**: [`CliError::Config`].
-    pub fn config(&self) -> Result<Config, CliError> {
+    pub(crate) fn config(&self) -> Result<Config> {
         Ok(Config::load(&self.sources)?)
     }
 
@@ -119,18 +93,13 @@ impl Context {
     ///
     /// With an explicit endpoint, the token is sent to any listener there. Otherwise it is sent
     /// only to the node running on the data directory.
-    ///
-    /// **Errors**: [`CliError::Config`], [`CliError::Endpoint`]; [`CliError::DataFile`] and
-    /// [`CliError::Token`] when there is a token that cannot be used.
-    pub fn client(&self) -> Result<Client, CliError> {
+    pub(crate) fn client(&self) -> Result<Client> {
         let mut named = self.named_endpoint()?;
         let config = self.config()?;
         let data = DataDir::new(config.data_dir);
         // Other users of the machine reach its service like clients from elsewhere.
-        let is_closed = data
-            .root()
-            .read_dir()
-            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        let listing = data.root().read_dir();
+        let is_closed = listing.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
         let is_guest =
             is_closed && Layers::read(&self.sources)?.file() == Some(Path::new(service::CONFIG));
         if is_guest && named.is_none() {
@@ -148,14 +117,10 @@ impl Context {
         let client = Client::new(endpoint_at(owner.address())?, token)?;
         Ok(client.only_to(owner))
     }
-}
 
-impl Context {
     /// A shell command that prints the token [`Context::client`] uses.
-    ///
-    /// **Errors**: [`CliError::Config`].
-    pub fn token_command(&self) -> Result<String, CliError> {
-        let file = match &self.token_file {
+    pub(crate) fn token_command(&self) -> Result<String> {
+        let file = match &self.args.token_file {
             None if token_in_environment().is_some() => {
                 return Ok(format!("printenv {TOKEN_VARIABLE}"));
             }
@@ -166,16 +131,16 @@ impl Context {
         Ok(format!("cat {}", quote(&file.display().to_string())))
     }
 
-    fn authorities(&self) -> Result<Authorities, CliError> {
-        match &self.ca_file {
+    fn authorities(&self) -> Result<Authorities> {
+        match &self.args.ca_file {
             Some(file) => Authorities::read(file).map_err(CliError::file("read", file)),
             None => Ok(Authorities::default()),
         }
     }
 
     /// The token from `--token-file` or the environment.
-    fn named_token(&self) -> Result<Option<Token>, CliError> {
-        if let Some(file) = &self.token_file {
+    fn named_token(&self) -> Result<Option<Token>> {
+        if let Some(file) = &self.args.token_file {
             let text = pasted::token(&pasted::read_private(file)?);
             return parse_token(&text, file).map(Some);
         }
@@ -193,16 +158,14 @@ fn token_in_environment() -> Option<String> {
 const TOKEN_VARIABLE: &str = "ATTIC_NODE_TOKEN";
 
 /// The endpoint of a server on this machine that is bound to `address`.
-pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint, CliError> {
+pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint> {
     parse_endpoint(&format!("http://{}", reachable(address)))
 }
 
 /// The user's `nix.conf` with the highest precedence.
 ///
 /// **Source**: `nixUserConfFiles` in Nix's `globals.cc`, `getConfigDir` in `users.cc`.
-///
-/// **Errors**: [`CliError::Usage`] without a home directory.
-pub fn user_nix_conf() -> Result<PathBuf, CliError> {
+pub(crate) fn user_nix_conf() -> Result<PathBuf> {
     let absolute = |name| {
         std::env::var_os(name)
             .map(PathBuf::from)
@@ -224,7 +187,7 @@ pub fn user_nix_conf() -> Result<PathBuf, CliError> {
         .ok_or_else(|| CliError::Usage("neither XDG_CONFIG_HOME nor HOME is set".to_owned()))
 }
 
-fn read_token(path: &Path) -> Result<Option<Token>, CliError> {
+fn read_token(path: &Path) -> Result<Option<Token>> {
     let text = match read_secret(path) {
         Err(error) if error.is_not_found() => return Ok(None),
         read => read?,
@@ -232,16 +195,12 @@ fn read_token(path: &Path) -> Result<Option<Token>, CliError> {
     parse_token(&text, path).map(Some)
 }
 
-fn parse_token(text: &str, from: &Path) -> Result<Token, CliError> {
-    text.parse().map_err(|source| CliError::Token {
-        path: from.to_owned(),
-        source,
-    })
+fn parse_token(text: &str, from: &Path) -> Result<Token> {
+    text.parse()
+        .map_err(|error| CliError::Token(from.to_owned(), error))
 }
 
-fn parse_endpoint(text: &str) -> Result<Endpoint, CliError> {
-    text.parse().map_err(|source| CliError::Endpoint {
-        text: text.to_owned(),
-        source,
-    })
+fn parse_endpoint(text: &str) -> Result<Endpoint> {
+    text.parse()
+        .map_err(|error| CliError::Usage(format!("endpoint {text}: {error}")))
 }

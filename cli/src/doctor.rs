@@ -6,7 +6,7 @@ use attic_node_core::api::insight::{About, Problem};
 
 use crate::client::{Client, ClientError};
 use crate::exit::CliError;
-use crate::nix::effect::Settings;
+use crate::nix::effect::{Settings, setting};
 use crate::system::substituters::substituter;
 use crate::ui::{Ui, unix_now};
 use crate::words::chain;
@@ -17,62 +17,48 @@ mod nix;
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
 pub(crate) fn examine(client: &Client, about: &About, caches: &[&CacheView]) -> Vec<Problem> {
     let mut problems = about.problems.clone();
-    problems.extend(
-        [
-            clock(about),
-            version(about),
-            machine::proxy(client.endpoint()),
-            machine::store_disk(),
-        ]
-        .into_iter()
-        .flatten(),
-    );
+    problems.extend(clock(about));
+    problems.extend(version(about));
+    problems.extend(machine::proxy(client.endpoint()));
+    problems.extend(machine::store_disk());
     if !caches.is_empty() {
         problems.extend(nix::version());
     }
-    problems.extend(
-        caches.iter().filter_map(|cache| {
-            nix::settings(&cache.name, &substituter(client.endpoint(), cache)?)
-        }),
-    );
+    for cache in caches {
+        let substituter = substituter(client.endpoint(), cache);
+        problems.extend(substituter.and_then(|wanted| nix::settings(&cache.name, &wanted)));
+    }
     problems.sort_by_key(|problem| problem.severity);
     problems
 }
 
 /// Has Nix substitute a new path from `cache`, and returns that path.
 pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, Problem> {
-    let path = client
-        .sample(&cache.name)
-        .await
-        .map_err(|error| unreachable(client, error))?;
+    let sample = client.sample(&cache.name).await;
+    let path = sample.map_err(|error| unreachable(client, error))?;
     let path = format!("{}/{path}", cache.store_dir);
     nix::substitute(cache, &path).map(|()| path)
 }
 
 pub(crate) fn remembered_misses() -> Option<Problem> {
-    let seconds = Settings::ask(&[])?
-        .get("narinfo-cache-negative-ttl")?
-        .to_owned();
+    let seconds = setting("narinfo-cache-negative-ttl")?;
+    let title = format!(
+        "Nix remembers a miss for {seconds} s, and does not see a path that was pushed since"
+    );
     let remedy =
         "Set `narinfo-cache-negative-ttl = 0`, as `sudo attic-node use CACHE --system` does.";
-    (seconds != "0").then(|| Notice.of(format!("Nix remembers a miss for {seconds} s, and does not see a path that was pushed since"), "", remedy))
+    (seconds != "0").then(|| Notice.of(title, "", remedy))
 }
 
 /// The caches that Nix is set to use.
 pub(crate) fn in_use<'a>(client: &Client, about: &'a About) -> Vec<&'a CacheView> {
-    let settings = Settings::ask(&[]);
+    let settings = Settings::ask(&[]).unwrap_or_default();
     let is_named = |cache: &&CacheView| {
-        settings
-            .as_ref()
-            .zip(client.endpoint().cache_url(&cache.name))
-            .is_some_and(|(settings, url)| settings.has("substituters", &url))
+        let url = client.endpoint().cache_url(&cache.name);
+        url.is_some_and(|url| settings.has("substituters", &url))
     };
-    about
-        .caches
-        .iter()
-        .map(|cache| &cache.view)
-        .filter(is_named)
-        .collect()
+    let caches = about.caches.iter().map(|cache| &cache.view);
+    caches.filter(is_named).collect()
 }
 
 /// The short form, with which other commands end. It prints nothing if all is well.
@@ -81,11 +67,10 @@ pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheV
     if let Ok(about) = client.about().await {
         let mut caches = in_use(client, &about);
         caches.retain(|cache| !is_reported(cache));
-        for problem in examine(client, &about, &caches)
-            .iter()
-            .filter(|problem| problem.severity != Notice)
-        {
-            ui.note(describe(problem));
+        for problem in examine(client, &about, &caches) {
+            if problem.severity != Notice {
+                ui.note(describe(&problem));
+            }
         }
     }
 }
@@ -102,24 +87,15 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
     } else {
         let hint = CliError::from(error).hint();
-        Error.of(
-            "The node gives no usable answer",
-            detail,
-            hint.as_deref()
-                .unwrap_or("Check the address and any proxy, and upgrade an older node."),
-        )
+        let hint =
+            hint.unwrap_or("Check the address and any proxy, and upgrade an older node.".into());
+        Error.of("The node gives no usable answer", detail, hint)
     }
 }
 
-pub(crate) fn describe(
-    Problem {
-        severity,
-        title,
-        detail,
-        remedy,
-    }: &Problem,
-) -> String {
-    let mark = match severity {
+pub(crate) fn describe(problem: &Problem) -> String {
+    let (title, detail, remedy) = (&problem.title, &problem.detail, &problem.remedy);
+    let mark = match problem.severity {
         Error => "❌",
         Warning => "⚠️",
         Notice => "ℹ️",
@@ -132,21 +108,12 @@ fn clock(about: &About) -> Option<Problem> {
     let minutes = about.now.abs_diff(unix_now()) / 60;
     let remedy =
         "Tokens and certificates need the right time: run `sudo timedatectl set-ntp true`.";
-    (minutes >= 2).then(|| {
-        Warning.of(
-            format!("This machine's clock differs from the node's by {minutes} minutes"),
-            "",
-            remedy,
-        )
-    })
+    let title = format!("This machine's clock differs from the node's by {minutes} minutes");
+    (minutes >= 2).then(|| Warning.of(title, "", remedy))
 }
 
 fn version(about: &About) -> Option<Problem> {
-    let own = env!("CARGO_PKG_VERSION");
-    let title = format!(
-        "This program is version {own}, and the node {}",
-        about.version
-    );
-    (own != about.version)
-        .then(|| Notice.of(title, "", "Upgrade the older one, and restart the node."))
+    let (own, node) = (env!("CARGO_PKG_VERSION"), &about.version);
+    let title = format!("This program is version {own}, and the node {node}");
+    (own != node).then(|| Notice.of(title, "", "Upgrade the older one, and restart the node."))
 }

@@ -1,17 +1,17 @@
 //! Exit codes, errors and their hints.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use attic_node_core::S3Error;
+use attic_node_core::api::ErrorBody;
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::data_dir::FileError;
-use attic_store::cache_name::CacheName;
 use thiserror::Error;
+use tokio::task::JoinError;
 
-use crate::client::{ClientError, EndpointError, TokenError};
+use crate::client::{ClientError, TokenError};
 use crate::import::ImportError;
 use crate::nix::NixError;
 use crate::push::PushError;
@@ -19,153 +19,85 @@ use crate::queue::QueueError;
 use crate::shell::quote;
 use crate::words::count;
 
-/// The process exit code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Exit {
-    /// Success, or stdout was closed early.
-    Ok = 0,
-    /// Some work failed and was reported on stderr; the rest was done.
-    Failed = 1,
-    /// The command line or the configuration is wrong. Nothing was done.
-    Usage = 2,
-    /// Interrupted by SIGINT or SIGTERM. Running the same command again resumes the work.
-    Interrupted = 130,
-}
-
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> ExitCode {
-        ExitCode::from(exit as u8)
-    }
-}
+pub(crate) type Result<T, E = CliError> = std::result::Result<T, E>;
 
 /// Why a command did not do all it was asked.
 #[derive(Debug, Error)]
-pub enum CliError {
+pub(crate) enum CliError {
     /// Arguments that contradict each other or mean nothing here.
     #[error("{0}")]
     Usage(String),
-    /// The configuration is wrong.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// `--endpoint` is not an address.
-    #[error("endpoint {text}")]
-    Endpoint {
-        /// The given text.
-        text: String,
-        /// The parse error.
-        source: EndpointError,
-    },
-    /// A request to the node failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A query to the local Nix store failed.
     #[error(transparent)]
     Nix(#[from] NixError),
-    /// A push could not begin.
     #[error(transparent)]
     Push(#[from] PushError),
-    /// The queue of paths to push cannot be used.
     #[error(transparent)]
     Queue(#[from] QueueError),
-    /// The import source cannot be read at all.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// A file cannot be read or written.
     #[error("{action} {}", path.display())]
     File {
-        /// The failed action: `read`, `write`.
         action: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The underlying error.
         source: io::Error,
     },
-    /// Writing the file requires root.
     #[error("only root may write {}", path.display())]
-    OnlyRoot {
-        /// The file.
-        path: PathBuf,
-        /// The equivalent command to run as root.
-        command: String,
-    },
-    /// A file of the data directory cannot be used.
+    OnlyRoot { path: PathBuf, command: String },
     #[error(transparent)]
     DataFile(#[from] FileError),
-    /// The admin token file is malformed.
-    #[error("admin token in {}", path.display())]
-    Token {
-        /// The file.
-        path: PathBuf,
-        /// The parse error.
-        source: TokenError,
-    },
-    /// A node cannot start, or its data directory cannot be used without one.
+    #[error("admin token in {}", .0.display())]
+    Token(PathBuf, #[source] TokenError),
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The node stopped uncleanly.
     #[error(transparent)]
     Stop(#[from] StopError),
     /// Verification found damage; it has been reported already.
     #[error("{nars} damaged NARs, {records} damaged records")]
-    Damaged {
-        /// NARs that are not served.
-        nars: u64,
-        /// Records whose bytes are wrong.
-        records: u64,
-    },
-    /// The paths are not in the cache.
-    #[error("not in cache {cache}: {}", paths.join(", "))]
-    NotInCache {
-        /// The cache.
-        cache: CacheName,
-        /// The paths as given by the user.
-        paths: Vec<String>,
-    },
+    Damaged { nars: u64, records: u64 },
     /// Part of the work was not done; each part has been reported already.
     #[error("{0}")]
     Incomplete(String),
     /// Paths were not pushed; each has been named with its reason.
     #[error("{failed} of {} not pushed", count(*wanted, "path"))]
     NotPushed {
-        /// Number of failed paths.
         failed: u64,
-        /// Total number of paths to push.
         wanted: u64,
         /// Whether any path is invalid in the local store.
         invalid: bool,
     },
-    /// A destructive command was not confirmed.
     #[error("not confirmed; nothing was changed")]
     NotConfirmed,
-    /// The ticket is malformed.
     #[error("{0}")]
     Ticket(String),
-    /// The node is in a different cluster than the ticket's.
     #[error("this node is in cluster \"{0}\", and the ticket is for another one")]
     OtherCluster(String),
     /// No peer goes by this name, or several do.
-    #[error("{}", which_peer(text, meant))]
-    WhichPeer {
-        /// The given name or id prefix.
-        text: String,
-        /// Ids of the matching peers.
-        meant: Vec<String>,
-    },
-    /// The peer id prefix is too short.
-    #[error(
-        "no peer is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
-    )]
-    ShortId {
-        /// The given prefix.
-        text: String,
-    },
-    /// A signal stopped the work.
+    #[error("{0}")]
+    WhichPeer(String),
     #[error("interrupted")]
     Interrupted,
-    /// Standard output cannot be written.
     #[error("write to standard output")]
     Output(#[source] io::Error),
+}
+
+/// A blocking task fails when the runtime stops.
+impl From<JoinError> for CliError {
+    fn from(_: JoinError) -> CliError {
+        CliError::Interrupted
+    }
+}
+
+/// Fails as [`CliError::Incomplete`] if there are any `reasons`.
+pub(crate) fn fail_with(reasons: impl IntoIterator<Item: Into<String>>) -> Result<()> {
+    let reasons: Vec<String> = reasons.into_iter().map(Into::into).collect();
+    match reasons.is_empty() {
+        true => Ok(()),
+        false => Err(CliError::Incomplete(reasons.join("; "))),
+    }
 }
 
 impl CliError {
@@ -181,228 +113,142 @@ impl CliError {
         }
     }
 
-    /// The exit code for this error.
-    pub fn exit(&self) -> Exit {
+    pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            CliError::Usage(_) | CliError::Config(_) | CliError::Endpoint { .. } => Exit::Usage,
-            CliError::Interrupted => Exit::Interrupted,
-            CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Ok,
-            CliError::Client(_)
-            | CliError::Nix(_)
-            | CliError::Push(_)
-            | CliError::Queue(_)
-            | CliError::Import(_)
-            | CliError::File { .. }
-            | CliError::OnlyRoot { .. }
-            | CliError::DataFile(_)
-            | CliError::Token { .. }
-            | CliError::Start(_)
-            | CliError::Stop(_)
-            | CliError::Damaged { .. }
-            | CliError::NotInCache { .. }
-            | CliError::Incomplete(_)
-            | CliError::NotPushed { .. }
-            | CliError::NotConfirmed
-            | CliError::WhichPeer { .. }
-            | CliError::ShortId { .. }
-            | CliError::OtherCluster(_)
-            | CliError::Ticket(_)
-            | CliError::Output(_) => Exit::Failed,
+            CliError::Output(error) if error.kind() == ErrorKind::BrokenPipe => 0,
+            CliError::Usage(_) | CliError::Config(_) => 2,
+            CliError::Interrupted => 130,
+            _ => 1,
         }
     }
 
     /// A suggested remedy, if one is known.
-    pub fn hint(&self) -> Option<String> {
-        match self {
-            CliError::Client(error) | CliError::Push(PushError::Client(error)) => {
-                client_hint(error)
+    pub(crate) fn hint(&self) -> Option<String> {
+        let hint: &str = match self {
+            Self::Client(error) | Self::Push(PushError::Client(error)) => &client_hint(error)?,
+            Self::Start(error) => &start_hint(error)?,
+            Self::DataFile(error) => &data_file_hint(error)?,
+            Self::Nix(NixError::Run(_)) => "install Nix, or put it on PATH",
+            Self::Nix(NixError::Invalid(_)) | Self::NotPushed { invalid: true, .. } => BUILD_HINT,
+            Self::Nix(NixError::Failed(message)) if message.contains("is not valid") => BUILD_HINT,
+            Self::Import(ImportError::Open { has_log: true, .. }) => LOG_HINT,
+            Self::Import(ImportError::Database(_)) => SCHEMA_HINT,
+            Self::Import(ImportError::File(_, source)) if is_denied(source) => {
+                "run as the user that atticd runs as; name the node with --data-dir"
             }
-            CliError::Nix(error) => nix_hint(error),
-            CliError::Import(error) => import_hint(error),
-            CliError::Start(error) => start_hint(error),
-            CliError::Damaged { nars: 0, .. } => None,
-            CliError::Damaged { .. } => Some("push the paths named above again".to_owned()),
-            CliError::Token { .. } => Some(TOKEN_HINT.to_owned()),
-            CliError::DataFile(error) => data_file_hint(error),
-            CliError::File { source, .. } => file_hint(source),
-            CliError::OnlyRoot { command, .. } => Some(command.clone()),
-            CliError::Queue(error) => queue_hint(error),
-            CliError::Push(PushError::StoreDir { ours, .. }) => Some(format!(
+            Self::Damaged { nars: 1.., .. } => "push the paths named above again",
+            Self::Token(..) => TOKEN_HINT,
+            Self::File { source, .. } if source.kind() == ErrorKind::ReadOnlyFilesystem => {
+                MANAGED_HINT
+            }
+            Self::OnlyRoot { command, .. } => command,
+            Self::Queue(QueueError::Owner(_, id)) => {
+                &format!("run as that user: sudo -u '#{id}' …")
+            }
+            Self::Queue(QueueError::Full(_)) => "push the queue with: attic-node queue run CACHE",
+            Self::Push(PushError::StoreDir { ours, .. }) => &format!(
                 "create a cache for it: attic-node cache create NAME --store-dir {}",
                 quote(ours.as_str())
-            )),
-            CliError::Push(PushError::Chunker { .. }) => {
-                Some("use the same version of attic-node on both sides".into())
-            }
-            CliError::Push(PushError::Quota { .. }) => Some(QUOTA_HINT.to_owned()),
-            CliError::NotPushed { invalid, .. } => invalid.then(|| BUILD_HINT.to_owned()),
-            CliError::NotConfirmed => Some(CONFIRM_HINT.to_owned()),
-            CliError::WhichPeer { .. } | CliError::ShortId { .. } => Some(PEERS_HINT.to_owned()),
-            CliError::Ticket(_) => Some(COPY_HINT.to_owned()),
-            CliError::OtherCluster(_) => Some(LEAVE_HINT.to_owned()),
-            CliError::Interrupted => {
-                Some("run the same command again; what was sent is not sent twice".into())
-            }
-            CliError::Usage(_)
-            | CliError::Config(_)
-            | CliError::Endpoint { .. }
-            | CliError::Stop(_)
-            | CliError::NotInCache { .. }
-            | CliError::Incomplete(_)
-            | CliError::Output(_) => None,
-        }
+            ),
+            Self::Push(PushError::Chunker(_)) => VERSION_HINT,
+            Self::Push(PushError::Quota { .. }) => QUOTA_HINT,
+            Self::NotConfirmed => "pass --no-confirm when running non-interactively",
+            Self::WhichPeer(_) => PEERS_HINT,
+            Self::Ticket(_) => COPY_HINT,
+            Self::OtherCluster(_) => LEAVE_HINT,
+            Self::Interrupted => "run the same command again; uploaded data is not sent twice",
+            _ => return None,
+        };
+        Some(hint.to_owned())
     }
 }
 
 fn client_hint(error: &ClientError) -> Option<String> {
-    match error {
-        ClientError::Unreachable { source, .. } if source.to_string().contains("certificate") => {
-            Some(CERTIFICATE_HINT.to_owned())
-        }
-        ClientError::Unreachable { source, .. } if source.to_string().contains("tunnel") => Some(
-            "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
-                .to_owned(),
-        ),
-        ClientError::Unreachable { .. } => Some(START_HINT.to_owned()),
-        ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => {
-            Some("start the service with: sudo attic-node install".to_owned())
-        }
-        ClientError::NotRunning(_) => Some(format!(
-            "{START_HINT}, or name the data directory of one that runs with --data-dir"
-        )),
-        ClientError::NotServing(_) => Some(WAIT_HINT.to_owned()),
-        ClientError::Moved { .. } => Some(
-            "run the same command again; http.listen with a port of its own keeps the node there"
-                .to_owned(),
-        ),
-        ClientError::DataFile(error) => data_file_hint(error),
-        ClientError::Refused { status, error, .. } => match (status.as_u16(), &*error.error) {
-            (_, "NotIssuer") => Some("only the node that made the cluster can".to_owned()),
-            (_, "NotAdmitted" | "TicketExpired" | "TicketUsedUp") => Some(TICKET_HINT.to_owned()),
-            (_, "BadTicket") => Some(COPY_HINT.to_owned()),
-            (_, "NobodyReached") => Some(REACH_HINT.to_owned()),
-            (_, "NoBucket") => Some(BUCKET_HINT.to_owned()),
-            (_, "NoCluster") => Some(CLUSTER_HINT.to_owned()),
-            (_, "InCluster") => Some(
-                "see it with: attic-node cluster info; leave it with: attic-node leave".to_owned(),
-            ),
-            (_, "HoldsClusterKey") => Some(
-                "delete it with the membership: attic-node leave --delete-cluster-key".to_owned(),
-            ),
-            (404, _) if error.message == "no such route" => {
-                Some("the node is older than this program: upgrade it".to_owned())
+    let hint: &str = match error {
+        ClientError::Unreachable(_, cause) => match cause.to_string() {
+            cause if cause.contains("certificate") => CERTIFICATE_HINT,
+            cause if cause.contains("tunnel") => {
+                "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
             }
-            (_, "NoSuchPeer") => Some(PEERS_HINT.to_owned()),
-            (_, "Unauthorized" | "WrongToken") => Some(TOKEN_HINT.to_owned()),
-            (_, "NoSuchCache") => Some("see the caches with: attic-node cache list".to_owned()),
-            (_, "CapReached") => Some(CAP_HINT.to_owned()),
-            (_, "QuotaReached") => Some(QUOTA_HINT.to_owned()),
-            (507, _) => Some(SPACE_HINT.to_owned()),
-            _ => None,
+            _ => START_HINT,
         },
-        ClientError::Unintelligible { .. } => {
-            Some("use the same version of attic-node on both sides".to_owned())
+        ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => {
+            "start the service with: sudo attic-node install"
         }
-        ClientError::Setup(_) | ClientError::Broken { .. } | ClientError::Silent { .. } => None,
-    }
+        ClientError::NotRunning(_) => {
+            &format!("{START_HINT}, or name the data directory of one that runs with --data-dir")
+        }
+        ClientError::NotServing(_) => WAIT_HINT,
+        ClientError::Moved { .. } => {
+            "run the same command again; http.listen with a port of its own keeps the node there"
+        }
+        ClientError::DataFile(error) => return data_file_hint(error),
+        ClientError::Refused { status, error, .. } => refusal_hint(status.as_u16(), error)?,
+        ClientError::Unintelligible(..) => VERSION_HINT,
+        ClientError::Setup(_) | ClientError::Broken(..) | ClientError::Silent { .. } => {
+            return None;
+        }
+    };
+    Some(hint.to_owned())
 }
 
-fn which_peer(text: &str, meant: &[String]) -> String {
-    match meant {
-        [] => format!("no peer is called {text}"),
-        meant => format!("{text} could be {}", meant.join(" or ")),
-    }
+fn refusal_hint(status: u16, error: &ErrorBody) -> Option<&'static str> {
+    Some(match &*error.error {
+        "NotIssuer" => "only the node that made the cluster can",
+        "NotAdmitted" | "TicketExpired" | "TicketUsedUp" => TICKET_HINT,
+        "BadTicket" => COPY_HINT,
+        "NobodyReached" => REACH_HINT,
+        "NoBucket" => BUCKET_HINT,
+        "NoCluster" => CLUSTER_HINT,
+        "InCluster" => "see it with: attic-node cluster info; leave it with: attic-node leave",
+        "HoldsClusterKey" => "delete it with the membership: attic-node leave --delete-cluster-key",
+        _ if status == 404 && error.message == "no such route" => {
+            "the node is older than this program: upgrade it"
+        }
+        "NoSuchPeer" => PEERS_HINT,
+        "Unauthorized" | "WrongToken" => TOKEN_HINT,
+        "NoSuchCache" => "see the caches with: attic-node cache list",
+        "CapReached" => CAP_HINT,
+        "QuotaReached" => QUOTA_HINT,
+        _ if status == 507 => SPACE_HINT,
+        _ => return None,
+    })
 }
 
 fn start_hint(error: &StartError) -> Option<String> {
-    match error {
+    let hint: &str = match error {
         StartError::File(FileError::Io { path, source, .. })
-            if path.starts_with("/var/lib") && source.kind() == io::ErrorKind::PermissionDenied =>
+            if path.starts_with("/var/lib") && is_denied(source) =>
         {
-            Some(SERVICE_HINT.to_owned())
+            SERVICE_HINT
         }
-        StartError::File(error) => data_file_hint(error),
-        StartError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
-            Some(PORT_HINT.to_owned())
-        }
-        StartError::Mesh(error) if error.is_port_taken() => Some(MESH_PORT_HINT.to_owned()),
-        StartError::S3(S3Error::File(error)) => data_file_hint(error),
-        StartError::Listen { .. }
-        | StartError::TokenKey { .. }
-        | StartError::Tokens(_)
-        | StartError::Tls(_)
-        | StartError::S3(_)
-        | StartError::Mesh(_)
-        | StartError::Identity(_)
-        | StartError::Cache(_)
-        | StartError::Store(_) => None,
-    }
-}
-
-fn nix_hint(error: &NixError) -> Option<String> {
-    match error {
-        NixError::Run(_) => Some("install Nix, or put it on PATH".to_owned()),
-        NixError::Invalid(_) => Some(BUILD_HINT.to_owned()),
-        NixError::Failed(message) if message.contains("is not valid") => {
-            Some(BUILD_HINT.to_owned())
-        }
-        NixError::Read { .. }
-        | NixError::NotInStore { .. }
-        | NixError::Failed(_)
-        | NixError::Answer(_) => None,
-    }
-}
-
-fn import_hint(error: &ImportError) -> Option<String> {
-    match error {
-        ImportError::Open { has_log: true, .. } => Some(LOG_HINT.to_owned()),
-        ImportError::Database(_) => Some(SCHEMA_HINT.to_owned()),
-        ImportError::File { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-            Some("run as the user that atticd runs as; name the node with --data-dir".to_owned())
-        }
-        ImportError::File { .. }
-        | ImportError::Bucket(_)
-        | ImportError::NotSqlite(_)
-        | ImportError::Open { .. }
-        | ImportError::NoNar
-        | ImportError::ChunkMissing { .. }
-        | ImportError::Nar { .. }
-        | ImportError::Web { .. }
-        | ImportError::NarInfo(_)
-        | ImportError::Malformed(_) => None,
-    }
+        StartError::File(error) | StartError::S3(S3Error::File(error)) => &data_file_hint(error)?,
+        StartError::Listen { source, .. } if source.kind() == ErrorKind::AddrInUse => PORT_HINT,
+        StartError::Mesh(error) if error.is_port_taken() => MESH_PORT_HINT,
+        _ => return None,
+    };
+    Some(hint.to_owned())
 }
 
 fn data_file_hint(error: &FileError) -> Option<String> {
-    match error {
-        FileError::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-            Some("run as the user that runs the node, or pass --data-dir".to_owned())
+    Some(match error {
+        FileError::Io { source, .. } if is_denied(source) => {
+            "run as the user that runs the node, or pass --data-dir".to_owned()
         }
-        FileError::Mode { path, .. } => Some(format!("chmod 600 {}", path.display())),
-        FileError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => Some(format!(
-            "{START_HINT}, or name its data directory with --data-dir"
-        )),
-        FileError::Locked(_) => Some(LOCKED_HINT.to_owned()),
-        FileError::Io { .. } | FileError::Long(_) => None,
-    }
+        FileError::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
+            format!("{START_HINT}, or name its data directory with --data-dir")
+        }
+        FileError::Mode { path, .. } => format!("chmod 600 {}", path.display()),
+        FileError::Locked(_) => LOCKED_HINT.to_owned(),
+        _ => return None,
+    })
 }
 
-fn queue_hint(error: &QueueError) -> Option<String> {
-    match error {
-        QueueError::Owner { owner, .. } => Some(format!("run as that user: sudo -u '#{owner}' …")),
-        QueueError::Full(_) => Some(QUEUE_HINT.to_owned()),
-        QueueError::Io { .. } | QueueError::Busy(_) => None,
-    }
+fn is_denied(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::PermissionDenied
 }
 
-fn file_hint(source: &io::Error) -> Option<String> {
-    let managed = source.kind() == io::ErrorKind::ReadOnlyFilesystem;
-    managed.then(|| MANAGED_HINT.to_owned())
-}
-
-/// All ids share their first eight characters; a few more make an accidental match unlikely.
-pub(crate) const ID_PREFIX_LEN_MIN: usize = 12;
-
+const VERSION_HINT: &str = "use the same version of attic-node on both sides";
 const CERTIFICATE_HINT: &str =
     "use the host name of the certificate; name a private certificate authority with --ca-file";
 const SERVICE_HINT: &str = "this is the directory of the service, which `sudo attic-node install` starts; \
@@ -416,7 +262,6 @@ const MESH_PORT_HINT: &str = "another program listens there, perhaps another nod
                               or ATTIC_NODE_MESH_LISTEN";
 const LOCKED_HINT: &str = "stop that node first, with ^C or SIGTERM; a second one on this machine needs a --data-dir and \
                            ports of its own: http.listen, mesh.listen";
-const QUEUE_HINT: &str = "push what is queued with: attic-node queue run CACHE";
 const WAIT_HINT: &str =
     "try again in a moment; `attic-node verify` without a node also keeps its data directory busy";
 const LOG_HINT: &str = "atticd runs, or was killed: run as its user, or copy the database with the files \
@@ -440,13 +285,11 @@ const CLUSTER_HINT: &str =
 const LEAVE_HINT: &str =
     "start the node with `attic-node up`, and while it runs: attic-node leave; then join again";
 const COPY_HINT: &str = "copy the whole ticket, it is one long word";
-const CONFIRM_HINT: &str = "pass --no-confirm when running non-interactively";
 const PEERS_HINT: &str = "see them with: attic-node peers";
 const BUILD_HINT: &str = "build or fetch it first, for example with: nix-store --realise PATH";
 
 #[cfg(test)]
 mod tests {
-    use attic_node_core::api::ErrorBody;
     use reqwest::StatusCode;
 
     use super::*;
@@ -463,7 +306,6 @@ mod tests {
             (StatusCode::FORBIDDEN, "Revoked", None),
         ] {
             let error = CliError::Client(ClientError::Refused {
-                what: "PATCH caches/main".to_owned(),
                 status,
                 error: ErrorBody {
                     code: status.as_u16(),

@@ -10,7 +10,7 @@
 
 use std::io::{self, Read};
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use attic_node_core::objects::ObjectsError;
 use attic_node_core::sys::web::WebError;
@@ -19,97 +19,62 @@ use thiserror::Error;
 
 use crate::nix::LocalPath;
 
-pub mod attic;
-pub mod static_cache;
+pub(crate) mod attic;
+pub(crate) mod static_cache;
 
-/// The usable and unusable entries of a source.
+/// Receives a NAR in pieces, and breaks to stop the reading.
+pub(crate) type Sink<'a> = dyn FnMut(&[u8]) -> ControlFlow<()> + 'a;
+
+type Result<T, E = ImportError> = std::result::Result<T, E>;
+
+/// The entries of a source, each once.
 #[derive(Debug, Default)]
-pub struct Found {
-    /// The paths, each once.
-    pub paths: Vec<LocalPath>,
-    /// Entries that cannot be imported.
-    pub unusable: Vec<Unusable>,
+pub(crate) struct Found {
+    pub(crate) paths: Vec<LocalPath>,
+    pub(crate) unusable: Vec<Unusable>,
 }
 
-/// A source entry that cannot be imported.
-#[derive(Debug)]
-pub struct Unusable {
-    /// The entry's name in the source.
-    pub name: String,
-    /// The error message.
-    pub reason: String,
-}
+/// The name of an entry that cannot be imported, and the reason.
+pub(crate) type Unusable = (String, String);
 
-/// Why something cannot be read from a source.
 #[derive(Debug, Error)]
-pub enum ImportError {
-    /// A file or directory cannot be read.
-    #[error("read {}", path.display())]
-    File {
-        /// The affected path.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
+pub(crate) enum ImportError {
+    #[error("read {}", .0.display())]
+    File(PathBuf, #[source] io::Error),
     /// The bucket client cannot be set up; not a server error.
     #[error(transparent)]
     Bucket(#[from] ObjectsError),
-    /// The file is not an SQLite database.
     #[error("{} is not an SQLite database", .0.display())]
     NotSqlite(PathBuf),
-    /// The database cannot be opened.
     #[error("open {}", path.display())]
     Open {
-        /// Its file.
         path: PathBuf,
         /// Whether there is a write-ahead log that has not been checkpointed.
         has_log: bool,
-        /// The SQLite error.
         source: rusqlite::Error,
     },
     /// The database is damaged, or lacks attic's schema of 2023 or later.
     #[error("read the database of attic")]
     Database(#[from] rusqlite::Error),
-    /// Attic has no whole NAR for the path.
     #[error("attic has no valid NAR for it")]
     NoNar,
-    /// A part of the NAR is gone from the storage, or was never there.
     #[error("chunk {number} of {count} is missing in attic's storage")]
-    ChunkMissing {
-        /// Position of the chunk, counted from 1.
-        number: usize,
-        /// Number of chunks in the NAR.
-        count: usize,
-    },
-    /// A NAR, or a part of one, cannot be read or decompressed.
-    #[error("read {file}")]
-    Nar {
-        /// Its file, as the source names it.
-        file: String,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// An HTTP request failed.
-    #[error("read {url}")]
-    Web {
-        /// The requested URL.
-        url: String,
-        /// The underlying error.
-        source: WebError,
-    },
-    /// A narinfo is malformed.
+    ChunkMissing { number: usize, count: usize },
+    #[error("read {0}")]
+    Web(String, #[source] WebError),
     #[error(transparent)]
     NarInfo(#[from] NarInfoError),
-    /// The source's data is inconsistent.
     #[error("{0}")]
     Malformed(String),
 }
 
+/// Makes the error of a failed read, for `map_err`.
+fn unreadable(path: &Path) -> impl Fn(io::Error) -> ImportError + Copy {
+    |source| ImportError::File(path.to_owned(), source)
+}
+
 /// Streams `reader` to `sink` until EOF or until `sink` breaks.
-fn pass(
-    mut reader: impl Read,
-    sink: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
-) -> io::Result<ControlFlow<()>> {
+fn pass(mut reader: impl Read, sink: &mut Sink<'_>) -> io::Result<ControlFlow<()>> {
     let mut buffer = vec![0; READ_LEN];
     loop {
         let len = match reader.read(&mut buffer) {

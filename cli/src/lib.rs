@@ -1,6 +1,6 @@
 //! The command line of attic-node.
 //!
-//! Each subcommand is a file in `commands` and prints through [`ui`]. Logic that needs no output is
+//! Each subcommand is a file in `commands` and prints through `ui`. Logic that needs no output is
 //! in the other modules, so tests need no terminal. Five terms: the *node* is the server that
 //! stores data; a *cache* is a named set of store paths on it; a *closure* is a set of paths with
 //! their transitive references; *push* uploads a closure to a cache; *use* makes Nix substitute
@@ -30,33 +30,35 @@ use tokio::runtime::Runtime;
 use crate::args::Cli;
 use crate::commands::hook;
 use crate::context::Context;
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 use crate::ui::Ui;
 
-pub mod args;
-pub mod backlog;
+mod args;
+mod backlog;
 pub mod client;
 mod commands;
-pub mod context;
+mod context;
 mod doctor;
-pub mod exit;
-pub mod import;
+mod exit;
+#[cfg(test)]
+mod fixtures;
+mod import;
 pub mod nix;
 pub mod nix_conf;
-pub mod pasted;
+mod pasted;
 pub mod push;
-pub mod queue;
-pub mod shell;
+mod queue;
+mod shell;
 mod system;
-pub mod ui;
-pub mod watch;
-pub mod words;
+mod ui;
+mod watch;
+mod words;
 
 /// Parses the command line, runs the subcommand and prints any error.
 pub fn main() -> ExitCode {
     if hook::is_called() {
         hook::main();
-        return Exit::Ok.into();
+        return ExitCode::SUCCESS;
     }
     let cli = Cli::parse();
     let ui = Ui::new();
@@ -68,16 +70,13 @@ pub fn main() -> ExitCode {
         runtime.shutdown_timeout(SHUTDOWN_MAX);
         ended
     });
-    let exit = match &ended {
-        Ok(()) => Exit::Ok,
-        Err(error) => error.exit(),
-    };
-    if let Err(error) = &ended
-        && exit != Exit::Ok
-    {
-        ui.fail(error);
+    match ended {
+        Err(error) if error.exit_code() != 0 => {
+            ui.fail(&error);
+            error.exit_code().into()
+        }
+        _ => ExitCode::SUCCESS,
     }
-    exit.into()
 }
 
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);

@@ -14,9 +14,8 @@
 //! `extra-` settings add to earlier values, so the rest of the file is unchanged. The begin marker
 //! records whether a final line break had to be added or the file created.
 
-use std::fmt::Write as _;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use attic_store::cache_name::CacheName;
@@ -33,25 +32,17 @@ pub struct Substituter {
 impl Substituter {
     /// The two lines of a `nix.conf`.
     pub fn nix_conf_lines(&self) -> String {
-        let keys = self.public_keys.join(" ");
-        format!(
-            "{URL_LINE}{}\nextra-trusted-public-keys = {keys}\n",
-            self.url
-        )
+        let (url, keys) = (&self.url, self.public_keys.join(" "));
+        format!("{URL_LINE}{url}\nextra-trusted-public-keys = {keys}\n")
     }
 
     /// The same as a NixOS module.
     pub fn nixos_module(&self) -> String {
-        let keys: Vec<_> = self
-            .public_keys
-            .iter()
-            .map(|key| format!("\"{key}\""))
-            .collect();
+        let keys = self.public_keys.iter().map(|key| format!("\"{key}\""));
+        let (url, keys) = (&self.url, Vec::from_iter(keys).join(" "));
         format!(
-            "{{\n  nix.settings = {{\n    extra-substituters = [ \"{}\" ];\n    \
-             extra-trusted-public-keys = [ {} ];\n  }};\n}}\n",
-            self.url,
-            keys.join(" ")
+            "{{\n  nix.settings = {{\n    extra-substituters = [ \"{url}\" ];\n    \
+             extra-trusted-public-keys = [ {keys} ];\n  }};\n}}\n"
         )
     }
 }
@@ -77,7 +68,6 @@ enum Part {
 /// The change made to the file before appending a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seam {
-    /// Nothing.
     Clean,
     /// A line break was added.
     Break,
@@ -106,11 +96,8 @@ impl NixConf {
     /// Sets the block for `cache` at the substituter's URL. Updates in place, or appends if the
     /// block is new or a later line would override it. Returns whether the file changed.
     pub fn add(&mut self, cache: &CacheName, substituter: &Substituter) -> bool {
-        self.put(
-            cache.as_str(),
-            &substituter.url,
-            substituter.nix_conf_lines(),
-        )
+        let lines = substituter.nix_conf_lines();
+        self.put(cache.as_str(), &substituter.url, lines)
     }
 
     /// Sets or removes the block of settings that belong to no single cache.
@@ -130,14 +117,7 @@ impl NixConf {
             None if !self.exists => Seam::File,
             Some(Part::Other(_)) | None => Seam::Clean,
         };
-        self.parts.insert(
-            0,
-            Part::Block {
-                cache: DEFAULTS.to_owned(),
-                seam,
-                body: lines.to_owned(),
-            },
-        );
+        self.parts.insert(0, Part::block(DEFAULTS, seam, lines));
     }
 
     /// The name and URL of each cache that has a block.
@@ -163,11 +143,7 @@ impl NixConf {
             Some(Part::Other(text)) if !text.ends_with('\n') => Seam::Break,
             None | Some(_) => Seam::Clean,
         };
-        self.parts.push(Part::Block {
-            cache: cache.to_string(),
-            seam,
-            body: wanted,
-        });
+        self.parts.push(Part::block(cache, seam, &wanted));
         true
     }
 
@@ -218,17 +194,18 @@ impl NixConf {
         Some(text)
     }
 
-    fn position(&self, cache: &str, url: &str) -> Option<usize> {
-        let is_wanted = |part: &Part| {
-            part.is_of(cache) && matches!(part, Part::Block { body, .. } if url_of(body) == url)
-        };
-        self.parts.iter().position(is_wanted)
+    fn position(&self, name: &str, url: &str) -> Option<usize> {
+        self.parts.iter().position(|part| match part {
+            Part::Block { cache, body, .. } => cache == name && url_of(body) == url,
+            Part::Other(_) => false,
+        })
     }
 }
 
 impl Part {
-    fn is_of(&self, wanted: &str) -> bool {
-        matches!(self, Part::Block { cache, .. } if cache == wanted)
+    fn block(cache: &str, seam: Seam, body: &str) -> Part {
+        let (cache, body) = (cache.to_owned(), body.to_owned());
+        Part::Block { cache, seam, body }
     }
 
     /// Whether this part overrides the lists that blocks extend, or includes a file that might.
@@ -299,11 +276,7 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
 }
 
 fn write_draft(draft: &Path, original: &Path, text: &str) -> io::Result<()> {
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .open(draft)?;
+    let mut file = File::create(draft)?;
     if let Ok(metadata) = fs::metadata(original) {
         file.set_permissions(metadata.permissions())?;
     }
@@ -331,11 +304,7 @@ fn settle(block: Block<'_>, before: &mut Vec<Part>) -> Part {
     if matches!(before.last(), Some(Part::Other(text)) if text.is_empty()) {
         before.pop();
     }
-    Part::Block {
-        cache: block.cache.to_owned(),
-        seam,
-        body: block.body.to_owned(),
-    }
+    Part::block(block.cache, seam, block.body)
 }
 
 struct Block<'a> {
@@ -364,11 +333,8 @@ fn split_block(text: &str) -> Option<(&str, Block<'_>, &str)> {
 /// Splits before the first line that begins as a marker does.
 fn split_before_marker(text: &str) -> (&str, &str) {
     let lines = text.split_inclusive('\n');
-    let len = lines
-        .take_while(|line| !line.starts_with(MARKER))
-        .map(str::len)
-        .sum();
-    text.split_at(len)
+    let before = lines.take_while(|line| !line.starts_with(MARKER));
+    text.split_at(before.map(str::len).sum())
 }
 
 fn parse_begin(line: &str) -> Option<(&str, Seam)> {
@@ -382,12 +348,8 @@ fn write_block(text: &mut String, cache: &str, seam: Seam, body: &str) {
     if seam == Seam::Break {
         text.push('\n');
     }
-    let _ = write!(
-        text,
-        "{MARKER}{cache}: begin{}\n{body}{}",
-        seam.note(),
-        end_marker(cache)
-    );
+    *text += &format!("{MARKER}{cache}: begin{}\n{body}", seam.note());
+    *text += &end_marker(cache);
 }
 
 fn end_marker(cache: &str) -> String {

@@ -17,17 +17,13 @@ use thiserror::Error;
 
 /// An error extracting a key. Messages never include the text, which may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum NoKey {
-    /// Nothing in the text looks like a key.
+pub(crate) enum NoKey {
     #[error("no key: expected name:base64")]
     Missing,
-    /// A word looks like a key but does not parse.
     #[error(transparent)]
     Malformed(#[from] KeyError),
-    /// The text contains several keys.
     #[error("{0} keys, where one is wanted")]
     Several(usize),
-    /// A public key was given instead of a secret key.
     #[error(
         "public key {0}, where the secret one is wanted: that is in the first of the two files which \
          `nix-store --generate-binary-cache-key` writes"
@@ -38,7 +34,7 @@ pub enum NoKey {
 /// Reads a file of at most a MiB, or standard input for `-`.
 ///
 /// **Errors**: I/O errors; [`io::ErrorKind::InvalidData`] if the input is not text.
-pub fn read(path: &Path) -> io::Result<String> {
+pub(crate) fn read(path: &Path) -> io::Result<String> {
     match path.to_str() {
         Some("-") => text::read(io::stdin(), LEN_MAX),
         _ => text::read(File::open(path)?, LEN_MAX),
@@ -46,9 +42,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 }
 
 /// Like `read`, but the file must be accessible only to its owner.
-///
-/// **Errors**: as [`read_secret`].
-pub fn read_private(path: &Path) -> Result<String, FileError> {
+pub(crate) fn read_private(path: &Path) -> Result<String, FileError> {
     match path.to_str() {
         Some("-") => read(path).map_err(|source| FileError::Io {
             action: "read",
@@ -63,7 +57,7 @@ pub fn read_private(path: &Path) -> Result<String, FileError> {
 /// the node can report the error.
 ///
 /// **Errors**: the number of distinct tickets, if there are several.
-pub fn ticket(text: &str) -> Result<String, usize> {
+pub(crate) fn ticket(text: &str) -> Result<String, usize> {
     // `=` is never part of a ticket: it is an assignment or a soft line break in raw mail.
     let text = text.to_ascii_lowercase().replace('=', " ");
     let words = words(&text);
@@ -81,13 +75,9 @@ pub fn ticket(text: &str) -> Result<String, usize> {
 }
 
 /// The secret key in `text`, as `name:base64`.
-///
-/// **Errors**: [`NoKey`].
-pub fn secret_key(text: &str) -> Result<String, NoKey> {
+pub(crate) fn secret_key(text: &str) -> Result<String, NoKey> {
     let words = words(text);
-    let mut keys = find(&words, begins_key, |text| {
-        Some(text.parse::<SecretKey>().ok()?.to_text())
-    });
+    let mut keys = find(&words, begins_key, |text| Some(secret(text)?.to_text()));
     match keys.len() {
         0 => Err(match public_keys(&words).first() {
             Some(key) => NoKey::Public(key.name().to_owned()),
@@ -99,15 +89,11 @@ pub fn secret_key(text: &str) -> Result<String, NoKey> {
 }
 
 /// The public key in `text`; of a secret key, its public half.
-///
-/// **Errors**: [`NoKey`].
-pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
+pub(crate) fn public_key(text: &str) -> Result<PublicKey, NoKey> {
     let words = words(text);
     let mut keys = public_keys(&words);
     if keys.is_empty() {
-        keys = find(&words, begins_key, |text| {
-            Some(text.parse::<SecretKey>().ok()?.public())
-        });
+        keys = find(&words, begins_key, |text| Some(secret(text)?.public()));
     }
     match keys.len() {
         0 => Err(malformed::<PublicKey>(&words)),
@@ -117,7 +103,7 @@ pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
 }
 
 /// The only JSON web token or admin token in `text`, or else the trimmed text.
-pub fn token(text: &str) -> String {
+pub(crate) fn token(text: &str) -> String {
     let words = words(text);
     let begins = |word: &str| Some(word.rfind('=').map_or(0, |at| at + 1));
     let mut tokens = find(&words, begins, |text| {
@@ -130,7 +116,7 @@ pub fn token(text: &str) -> String {
 }
 
 /// The only word in `text`, or else the trimmed text.
-pub fn word(text: &str) -> String {
+pub(crate) fn word(text: &str) -> String {
     match &words(text)[..] {
         [word] => word.clone(),
         _ => text.trim().to_owned(),
@@ -139,7 +125,7 @@ pub fn word(text: &str) -> String {
 
 /// The non-empty lines of a list, without surrounding quotes and trailing commas. Lines beginning
 /// with `# ` are comments.
-pub fn lines(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
     let lines = text.split(['\n', '\0']).map(|line| {
         let line = line.trim_matches(|c: char| c.is_whitespace() || is_invisible(c));
         let line = line.strip_suffix(',').unwrap_or(line);
@@ -148,6 +134,10 @@ pub fn lines(text: &str) -> impl Iterator<Item = &str> {
         quoted.next().unwrap_or(line)
     });
     lines.filter(|line| !line.is_empty() && !line.starts_with("# "))
+}
+
+fn secret(text: &str) -> Option<SecretKey> {
+    text.parse().ok()
 }
 
 fn public_keys(words: &[String]) -> Vec<PublicKey> {
@@ -178,26 +168,18 @@ fn find<T: PartialEq>(
     parse: impl Fn(&str) -> Option<T>,
 ) -> Vec<T> {
     let mut found = Vec::new();
-    let mut at = 0;
-    while let Some(word) = words.get(at) {
-        at += 1;
+    for (at, word) in words.iter().enumerate() {
         let Some(begin) = begins(word) else {
             continue;
         };
         let mut whole = word[begin..].to_owned();
-        let mut rest = words[at..].iter().take(PARTS_MAX).enumerate();
-        loop {
-            if let Some(thing) = parse(&whole) {
-                if !found.contains(&thing) {
-                    found.push(thing);
-                }
-                break;
-            }
-            let Some((_, part)) = rest.next() else {
-                break;
-            };
-            whole.push_str(part);
-        }
+        let value = parse(&whole).or_else(|| {
+            words[at + 1..].iter().take(PARTS_MAX).find_map(|part| {
+                whole.push_str(part);
+                parse(&whole)
+            })
+        });
+        found.extend(value.filter(|value| !found.contains(value)));
     }
     found
 }
@@ -249,16 +231,11 @@ const LEN_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
-    use attic_store::signature::SecretKey;
-
     use super::*;
 
     fn wrapped(text: &str, len: usize, line_break: &str) -> String {
-        let lines: Vec<&str> = (0..text.len())
-            .step_by(len)
-            .map(|at| &text[at..text.len().min(at + len)])
-            .collect();
-        lines.join(line_break)
+        let lines = text.as_bytes().chunks(len).map(String::from_utf8_lossy);
+        Vec::from_iter(lines).join(line_break)
     }
 
     #[test]
@@ -279,10 +256,8 @@ mod tests {
             assert_eq!(public_key(&saved), Ok(secret.public()), "{saved}");
         }
         let other = SecretKey::generate("b", [8; 32]).unwrap().to_text();
-        assert_eq!(
-            secret_key(&format!("{text} {other}")),
-            Err(NoKey::Several(2))
-        );
+        let refused = secret_key(&format!("{text} {other}"));
+        assert_eq!(refused, Err(NoKey::Several(2)));
         let refused = secret_key(&format!("trusted-public-keys = {public}"));
         assert_eq!(refused, Err(NoKey::Public("cache.example-1".to_owned())));
         assert_eq!(secret_key("-----BEGIN KEY-----"), Err(NoKey::Missing));

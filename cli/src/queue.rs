@@ -1,9 +1,9 @@
 //! An on-disk queue of paths to push, so a post-build-hook does not hold up the build.
 //!
 //! ```text
-//! incoming   what hooks add, one record a line
-//! taken      the same, while a worker takes it in
-//! pending    what waits beside that, written by workers
+//! incoming   records that hooks add, one a line
+//! taken      the same, while a worker reads it
+//! pending    all other waiting paths, written by workers
 //! lock       held by the worker whose turn it is
 //! ```
 //!
@@ -28,34 +28,24 @@ use thiserror::Error;
 
 use crate::backlog::{Backlog, Batch, Entry};
 
-/// A queue in a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Queue {
+pub(crate) struct Queue {
     dir: PathBuf,
 }
 
 /// A worker's exclusive access to a queue. Dropping it discards unsaved changes.
 #[derive(Debug)]
-pub struct Turn {
+pub(crate) struct Turn {
     /// The queued paths. [`Turn::save`] writes them back.
-    pub backlog: Backlog,
+    pub(crate) backlog: Backlog,
     queue: Queue,
     _lock: File,
 }
 
-/// Why a queue cannot be used.
 #[derive(Debug, Error)]
-pub enum QueueError {
-    /// An I/O operation failed.
-    #[error("{action} {}", path.display())]
-    Io {
-        /// The failed action.
-        action: &'static str,
-        /// The affected path.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
+pub(crate) enum QueueError {
+    #[error("{0} {path}", path = .1.display())]
+    Io(&'static str, PathBuf, #[source] io::Error),
     /// No worker has drained the queue for too long. Nothing was added.
     #[error("queue {} is full: no worker is draining it", .0.display())]
     Full(PathBuf),
@@ -63,13 +53,8 @@ pub enum QueueError {
     #[error("queue {} is in use", .0.display())]
     Busy(PathBuf),
     /// The queue belongs to another user, who could not use files written by this user.
-    #[error("queue {} belongs to the user with id {owner}", dir.display())]
-    Owner {
-        /// The directory.
-        dir: PathBuf,
-        /// The owner's user id.
-        owner: u32,
-    },
+    #[error("queue {dir} belongs to the user with id {1}", dir = .0.display())]
+    Owner(PathBuf, u32),
 }
 
 /// One line of the files.
@@ -81,23 +66,18 @@ struct Record {
 }
 
 impl Queue {
-    /// The queue in `dir`. Does not touch disk.
-    pub fn new(dir: impl Into<PathBuf>) -> Queue {
+    pub(crate) fn new(dir: impl Into<PathBuf>) -> Queue {
         Queue { dir: dir.into() }
     }
 
-    /// Its directory.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// The user and group that control the queue's location: the owner of the first path component,
     /// symlinks included, not owned by root. `None` if root owns all components.
-    ///
-    /// **Errors**: [`QueueError::Io`].
-    pub fn owner(&self) -> Result<Option<(u32, u32)>, QueueError> {
-        let wrong = |path: &Path, source| io_error("read", path, source);
-        let whole = std::path::absolute(&self.dir).map_err(|source| wrong(&self.dir, source))?;
+    pub(crate) fn owner(&self) -> Result<Option<(u32, u32)>, QueueError> {
+        let whole = std::path::absolute(&self.dir).map_err(failed("read", &self.dir))?;
         let names = |path: &Path| -> Vec<OsString> {
             let names = path.components().rev();
             names.map(|name| name.as_os_str().to_owned()).collect()
@@ -111,16 +91,16 @@ impl Queue {
             at.push(name);
             let metadata = match fs::symlink_metadata(&at) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-                metadata => metadata.map_err(|source| wrong(&at, source))?,
+                metadata => metadata.map_err(failed("read", &at))?,
             };
             if metadata.uid() != 0 {
                 return Ok(Some((metadata.uid(), metadata.gid())));
             }
             if metadata.is_symlink() {
                 links += 1;
-                let target = fs::read_link(&at).map_err(|source| wrong(&at, source))?;
+                let target = fs::read_link(&at).map_err(failed("read", &at))?;
                 if links > LINKS_MAX {
-                    return Err(wrong(&at, io::ErrorKind::InvalidInput.into()));
+                    return Err(failed("read", &at)(io::ErrorKind::InvalidInput.into()));
                 }
                 at.pop();
                 left.extend(names(&target));
@@ -133,12 +113,9 @@ impl Queue {
     ///
     /// **Errors**: [`QueueError::Io`]; [`QueueError::Owner`] when it is another user's, or would be root's
     /// among another user's files.
-    pub fn create(&self) -> Result<(), QueueError> {
+    pub(crate) fn create(&self) -> Result<(), QueueError> {
         let user = rustix::process::geteuid();
-        let others = |owner| QueueError::Owner {
-            dir: self.dir.clone(),
-            owner,
-        };
+        let others = |owner| QueueError::Owner(self.dir.clone(), owner);
         if user.is_root()
             && let Some((owner, _)) = self.owner()?
         {
@@ -146,10 +123,9 @@ impl Queue {
         }
         match DirBuilder::new().mode(0o700).create(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made.map_err(|source| io_error("create", &self.dir, source))?,
+            made => made.map_err(failed("create", &self.dir))?,
         }
-        let metadata = fs::metadata(&self.dir);
-        let metadata = metadata.map_err(|source| io_error("read", &self.dir, source))?;
+        let metadata = fs::metadata(&self.dir).map_err(failed("read", &self.dir))?;
         match metadata.uid() == user.as_raw() {
             true => Ok(()),
             false => Err(others(metadata.uid())),
@@ -160,42 +136,31 @@ impl Queue {
     ///
     /// **Errors**: [`QueueError::Io`], [`QueueError::Full`], and [`QueueError::Busy`] when workers come and
     /// go faster than a file can be opened. Some of the paths may have been added when the disk is full.
-    pub fn add(&self, batch: &Batch) -> Result<(), QueueError> {
+    pub(crate) fn add(&self, batch: &Batch) -> Result<(), QueueError> {
         // Start on a new line, in case a full disk truncated the previous record.
         let mut lines = vec![b'\n'];
-        write_records(&mut lines, batch).map_err(|source| io_error("write", &self.dir, source))?;
+        write_records(&mut lines, batch).map_err(failed("write", &self.dir))?;
         let path = self.incoming();
         for _ in 0..OPENS_MAX {
-            let open = OpenOptions::new()
-                .create(true)
-                .append(true)
-                .mode(0o600)
-                .open(&path);
-            let mut file = open.map_err(|source| io_error("open", &path, source))?;
-            match file.try_lock_shared() {
-                Ok(()) => {}
-                Err(TryLockError::WouldBlock) => continue,
-                Err(TryLockError::Error(source)) => return Err(io_error("lock", &path, source)),
+            let open = private_file().append(true).open(&path);
+            let mut file = open.map_err(failed("open", &path))?;
+            if !is_locked(file.try_lock_shared(), &path)? {
+                continue;
             }
-            let metadata = file
-                .metadata()
-                .map_err(|source| io_error("read", &path, source))?;
+            let metadata = file.metadata().map_err(failed("read", &path))?;
             if !fs::metadata(&path).is_ok_and(|now| now.ino() == metadata.ino()) {
                 continue;
             }
             if metadata.len() > INCOMING_LEN_MAX {
                 return Err(QueueError::Full(self.dir.clone()));
             }
-            let written = file.write_all(&lines);
-            return written.map_err(|source| io_error("write", &path, source));
+            return file.write_all(&lines).map_err(failed("write", &path));
         }
         Err(QueueError::Busy(self.dir.clone()))
     }
 
     /// All queued paths, including those a worker is pushing.
-    ///
-    /// **Errors**: [`QueueError::Io`].
-    pub fn read(&self) -> Result<Backlog, QueueError> {
+    pub(crate) fn read(&self) -> Result<Backlog, QueueError> {
         let mut backlog = Backlog::default();
         // Records go from the first file to the last, and are in two of them for a moment.
         for path in [self.incoming(), self.taken(), self.pending()] {
@@ -207,19 +172,11 @@ impl Queue {
     /// Locks and loads the queue; `None` while another worker holds the lock. Blocks on the disk.
     ///
     /// **Errors**: [`QueueError::Io`]; [`QueueError::Busy`] if a hook does not release its lock.
-    pub fn begin(&self) -> Result<Option<Turn>, QueueError> {
+    pub(crate) fn begin(&self) -> Result<Option<Turn>, QueueError> {
         let path = self.dir.join("lock");
-        let open = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .mode(0o600)
-            .open(&path);
-        let lock = open.map_err(|source| io_error("open", &path, source))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(source)) => return Err(io_error("lock", &path, source)),
+        let lock = private_file().open(&path).map_err(failed("open", &path))?;
+        if !is_locked(lock.try_lock(), &path)? {
+            return Ok(None);
         }
         let mut turn = Turn {
             backlog: Backlog::default(),
@@ -236,7 +193,7 @@ impl Queue {
             match fs::rename(self.incoming(), self.taken()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => {
-                    renamed.map_err(|source| io_error("rename", &self.incoming(), source))?;
+                    renamed.map_err(failed("rename", &self.incoming()))?;
                     self.read_taken(&mut turn.backlog)?;
                 }
             }
@@ -246,20 +203,18 @@ impl Queue {
 
     fn read_taken(&self, backlog: &mut Backlog) -> Result<(), QueueError> {
         let taken = self.taken();
-        let file = File::open(&taken).map_err(|source| io_error("open", &taken, source))?;
+        let file = File::open(&taken).map_err(failed("open", &taken))?;
         // Hooks that opened it before it was renamed may still write to it.
         for _ in 0..WAITS_MAX {
-            match file.try_lock() {
-                Ok(()) => return read_records(&taken, backlog),
-                Err(TryLockError::WouldBlock) => thread::sleep(WAIT),
-                Err(TryLockError::Error(source)) => return Err(io_error("lock", &taken, source)),
+            if is_locked(file.try_lock(), &taken)? {
+                return read_records(&taken, backlog);
             }
+            thread::sleep(WAIT);
         }
         Err(QueueError::Busy(self.dir.clone()))
     }
 
-    /// File that hooks write to.
-    pub fn incoming(&self) -> PathBuf {
+    fn incoming(&self) -> PathBuf {
         self.dir.join(INCOMING)
     }
 
@@ -276,7 +231,7 @@ impl Turn {
     /// Durably writes the backlog and ends the turn.
     ///
     /// **Errors**: [`QueueError::Io`]; the queue is then in either its old or its new state.
-    pub fn save(self) -> Result<(), QueueError> {
+    pub(crate) fn save(self) -> Result<(), QueueError> {
         self.write()
     }
 
@@ -284,21 +239,15 @@ impl Turn {
         let (pending, taken) = (self.queue.pending(), self.queue.taken());
         let draft = self.queue.dir.join("pending.tmp");
         let write = || {
-            let open = OpenOptions::new()
-                .create(true)
-                .truncate(true)
-                .write(true)
-                .mode(0o600)
-                .open(&draft);
-            let mut file = BufWriter::new(open?);
+            let mut file = BufWriter::new(private_file().truncate(true).open(&draft)?);
             write_records(&mut file, self.backlog.entries())?;
             file.into_inner()?.sync_data()?;
             fs::rename(&draft, &pending)
         };
-        write().map_err(|source| io_error("write", &pending, source))?;
+        write().map_err(failed("write", &pending))?;
         match fs::remove_file(&taken) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(|source| io_error("remove", &taken, source)),
+            removed => removed.map_err(failed("remove", &taken)),
         }
     }
 }
@@ -308,10 +257,10 @@ impl Turn {
 fn read_records(path: &Path, backlog: &mut Backlog) -> Result<(), QueueError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened.map_err(|source| io_error("open", path, source))?,
+        opened => opened.map_err(failed("open", path))?,
     };
     for line in BufReader::new(file).split(b'\n') {
-        let line = line.map_err(|source| io_error("read", path, source))?;
+        let line = line.map_err(failed("read", path))?;
         if let Ok(Record { path, entry }) = serde_json::from_slice(&line) {
             backlog.add(path, entry);
         }
@@ -321,26 +270,33 @@ fn read_records(path: &Path, backlog: &mut Backlog) -> Result<(), QueueError> {
 
 fn write_records(to: &mut impl Write, batch: &Batch) -> io::Result<()> {
     for (path, entry) in batch {
-        let record = Record {
-            path: path.clone(),
-            entry: entry.clone(),
-        };
-        serde_json::to_writer(&mut *to, &record)?;
+        let (path, entry) = (path.clone(), entry.clone());
+        serde_json::to_writer(&mut *to, &Record { path, entry })?;
         to.write_all(b"\n")?;
     }
     Ok(())
 }
 
-fn io_error(action: &'static str, path: &Path, source: io::Error) -> QueueError {
-    QueueError::Io {
-        action,
-        path: path.to_owned(),
-        source,
+fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.create(true).truncate(false).write(true).mode(0o600);
+    options
+}
+
+/// Whether an attempt to lock a file has succeeded.
+fn is_locked(attempt: Result<(), TryLockError>, path: &Path) -> Result<bool, QueueError> {
+    match attempt {
+        Err(TryLockError::Error(source)) => Err(failed("lock", path)(source)),
+        attempt => Ok(attempt.is_ok()),
     }
 }
 
+fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> QueueError {
+    move |source| QueueError::Io(action, path.to_owned(), source)
+}
+
 /// Name of the file that hooks write to.
-pub const INCOMING: &str = "incoming";
+pub(crate) const INCOMING: &str = "incoming";
 /// Tens of thousands of records. Beyond this size a hook warns and adds nothing.
 const INCOMING_LEN_MAX: u64 = 8 << 20;
 /// A worker leaves `incoming` alone while this many paths are pending.
@@ -355,18 +311,11 @@ const WAIT: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {
-    use attic_store::store_path::StorePathHash;
-
     use super::*;
+    use crate::fixtures::path;
 
     fn batch(numbers: std::ops::Range<u64>) -> Batch {
-        let entry = |number: u64| {
-            let mut hash = [0; 20];
-            hash[..8].copy_from_slice(&number.to_le_bytes());
-            let path = StorePath::new(StorePathHash::from_bytes(hash), "path").unwrap();
-            (path, Entry::new(number))
-        };
-        numbers.map(entry).collect()
+        numbers.map(|n| (path(n), Entry::new(n))).collect()
     }
 
     fn queue() -> (tempfile::TempDir, Queue) {

@@ -1,7 +1,7 @@
 //! Text for a shell: commands that people copy, and scripts.
 
 /// `text` as one word of a POSIX shell.
-pub fn quote(text: &str) -> String {
+pub(crate) fn quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:,@%=".contains(c);
     match !text.is_empty() && text.chars().all(plain) {
         true => text.to_owned(),
@@ -15,13 +15,9 @@ mod tests {
 
     #[test]
     fn a_word_stays_one_word() {
-        for (text, wanted) in [
-            ("/a/b-1", "/a/b-1"),
-            ("", "''"),
-            ("a b", "'a b'"),
-            ("it's $x", r"'it'\''s $x'"),
-        ] {
-            assert_eq!(quote(text), wanted);
-        }
+        assert_eq!(quote("/a/b-1"), "/a/b-1");
+        assert_eq!(quote(""), "''");
+        assert_eq!(quote("a b"), "'a b'");
+        assert_eq!(quote("it's $x"), r"'it'\''s $x'");
     }
 }

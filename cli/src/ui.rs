@@ -4,6 +4,7 @@
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
+use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_node_core::api::Revoked;
@@ -11,25 +12,24 @@ use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
 use crate::args::ConfirmArgs;
-use crate::exit::CliError;
-use crate::words::{chain, date};
+use crate::exit::{CliError, Result};
+use crate::words::{chain, count, date};
 
-pub use self::waiting::Waiting;
+pub(crate) use self::waiting::Waiting;
 
-pub mod progress;
+pub(crate) mod progress;
 mod waiting;
 
 /// A handle on the program's output. Clones share the progress bars.
 #[derive(Clone, Debug)]
-pub struct Ui {
+pub(crate) struct Ui {
     terminal: bool,
     colour: bool,
     bars: MultiProgress,
 }
 
 impl Ui {
-    /// Looks at stderr and the environment.
-    pub fn new() -> Ui {
+    pub(crate) fn new() -> Ui {
         let terminal = io::stderr().is_terminal();
         let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
@@ -46,107 +46,119 @@ impl Ui {
     }
 
     /// Whether progress bars can be animated.
-    pub fn is_terminal(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         self.terminal
     }
 
-    /// Whether colours are wanted.
-    pub fn is_coloured(&self) -> bool {
+    pub(crate) fn is_coloured(&self) -> bool {
         self.colour
     }
 
-    /// The shared progress bars.
-    pub fn bars(&self) -> &MultiProgress {
-        &self.bars
+    /// On a terminal, shows a spinner with the elapsed time until the guard is dropped.
+    pub(crate) fn wait(&self, step: &'static str) -> Waiting {
+        Waiting::new(&self.bars, step)
     }
 
-    /// On a terminal, shows a spinner with `what` and the elapsed time until the guard is dropped.
-    pub fn wait(&self, what: &'static str) -> Waiting {
-        Waiting::new(&self.bars, what)
-    }
-
-    /// Writes one line of data to stdout.
-    ///
-    /// **Errors**: [`CliError::Output`], including a closed pipe, which exits with 0.
-    pub fn data(&self, line: impl Display) -> Result<(), CliError> {
-        let written = self
-            .bars
-            .suspend(|| writeln!(io::stdout().lock(), "{line}"));
+    /// Writes one line to stdout. A closed pipe is an error that exits with 0.
+    pub(crate) fn data(&self, line: impl Display) -> Result<()> {
+        let written = self.write_line(&mut io::stdout(), &line);
         written.map_err(CliError::Output)
     }
 
-    /// Writes text to stdout as it is.
-    ///
-    /// **Errors**: as [`Ui::data`].
-    pub fn text(&self, text: &str) -> Result<(), CliError> {
-        let mut stdout = io::stdout().lock();
-        stdout
-            .write_all(text.as_bytes())
-            .and_then(|()| stdout.flush())
-            .map_err(CliError::Output)
+    pub(crate) fn lines(&self, lines: impl IntoIterator<Item: Display>) -> Result<()> {
+        lines.into_iter().try_for_each(|line| self.data(line))
     }
 
-    /// Writes a value to stdout, as one line of JSON.
-    ///
-    /// **Errors**: as [`Ui::data`].
-    pub fn json(&self, value: &impl Serialize) -> Result<(), CliError> {
+    pub(crate) fn field(&self, name: &str, value: impl Display) -> Result<()> {
+        self.data(format_args!("{name}: {value}"))
+    }
+
+    pub(crate) fn fields(&self, fields: &[(&str, String)]) -> Result<()> {
+        let mut fields = fields.iter();
+        fields.try_for_each(|(name, value)| self.field(name, value))
+    }
+
+    pub(crate) fn count_if_any(&self, name: &str, number: u64, noun: &str) -> Result<()> {
+        self.lines((number > 0).then(|| format!("{name}: {}", count(number, noun))))
+    }
+
+    /// Writes text to stdout as it is.
+    pub(crate) fn text(&self, text: &str) -> Result<()> {
+        let mut stdout = io::stdout().lock();
+        let written = write!(stdout, "{text}").and_then(|()| stdout.flush());
+        written.map_err(CliError::Output)
+    }
+
+    pub(crate) fn json(&self, value: &impl Serialize) -> Result<()> {
         let text = serde_json::to_string(value).map_err(io::Error::from);
         self.data(text.map_err(CliError::Output)?)
     }
 
-    /// Writes rows to stdout in aligned columns; `right` says which ones align to the right.
-    ///
-    /// **Errors**: as [`Ui::data`].
-    pub fn table<const N: usize>(
+    /// Writes `value` as JSON, or has `print` write it for people.
+    pub(crate) fn report<T: Serialize>(
         &self,
-        right: [bool; N],
-        rows: &[[String; N]],
-    ) -> Result<(), CliError> {
-        let mut widths = [0; N];
-        for row in rows {
-            for (width, cell) in widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count());
+        json: bool,
+        value: &T,
+        print: fn(&Ui, &T) -> Result<()>,
+    ) -> Result<()> {
+        match json {
+            true => self.json(value),
+            false => print(self, value),
+        }
+    }
+
+    /// Writes aligned columns, of which those in `right` align to the right.
+    pub(crate) fn table<const N: usize>(
+        &self,
+        head: [&str; N],
+        right: Range<usize>,
+        rows: impl Iterator<Item = [String; N]>,
+    ) -> Result<()> {
+        let rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
+        let mut lines = vec![String::new(); rows.len()];
+        for column in 0..N {
+            let cells = || rows.iter().map(|row| &row[column]);
+            let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
+            for (line, cell) in lines.iter_mut().zip(cells()) {
+                let padding = " ".repeat(width - cell.chars().count());
+                match right.contains(&column) {
+                    true => line.extend([&padding, cell, "  "]),
+                    false => line.extend([cell, &padding, "  "]),
+                }
             }
         }
-        for row in rows {
-            self.data(align(row, &widths, &right))?;
-        }
-        Ok(())
+        self.lines(lines.iter().map(|line| line.trim_end()))
     }
 
     /// Prints a message to stderr, ignoring write errors.
-    pub fn note(&self, line: impl Display) {
-        self.bars.suspend(|| {
-            let _ = writeln!(io::stderr().lock(), "{line}");
-        });
+    pub(crate) fn note(&self, line: impl Display) {
+        let _ = self.write_line(&mut io::stderr(), &line);
     }
 
-    /// Prints a warning.
-    pub fn warn(&self, line: impl Display) {
-        self.note(format_args!("{} {line}", self.paint(YELLOW, "warning:")));
+    fn write_line(&self, to: &mut dyn Write, line: &dyn Display) -> io::Result<()> {
+        self.bars.suspend(|| writeln!(to, "{line}"))
+    }
+
+    pub(crate) fn warn(&self, line: impl Display) {
+        self.labelled(YELLOW, "warning:", &line);
     }
 
     /// Prints an error with its causes and its hint, if any.
-    pub fn fail(&self, error: &CliError) {
-        self.note(format_args!(
-            "{} {}",
-            self.paint(RED, "error:"),
-            chain(error)
-        ));
+    pub(crate) fn fail(&self, error: &CliError) {
+        self.labelled(RED, "error:", &chain(error));
         if let Some(hint) = error.hint() {
             self.hint(hint);
         }
     }
 
-    /// Prints a hint.
-    pub fn hint(&self, line: impl Display) {
-        self.note(format_args!("{} {line}", self.paint(CYAN, "hint:")));
+    pub(crate) fn hint(&self, line: impl Display) {
+        self.labelled(CYAN, "hint:", &line);
     }
 
     /// Asks the user to confirm with `yes`, unless `--no-confirm` was given.
     ///
     /// **Errors**: [`CliError::NotConfirmed`], also without a terminal.
-    pub fn confirm(&self, args: ConfirmArgs, question: impl Display) -> Result<(), CliError> {
+    pub(crate) fn confirm(&self, args: ConfirmArgs, question: impl Display) -> Result<()> {
         match args.no_confirm || self.ask(question) {
             true => Ok(()),
             false => Err(CliError::NotConfirmed),
@@ -154,7 +166,7 @@ impl Ui {
     }
 
     /// Whether a person can answer a question.
-    pub fn can_ask(&self) -> bool {
+    pub(crate) fn can_ask(&self) -> bool {
         self.terminal && io::stdin().is_terminal() && is_in_foreground()
     }
 
@@ -172,23 +184,16 @@ impl Ui {
             && matches!(&*answer.trim().to_lowercase(), "y" | "yes")
     }
 
-    fn paint(&self, colour: &str, text: &str) -> String {
-        if self.colour {
-            format!("\x1b[1;{colour}m{text}\x1b[0m")
-        } else {
-            text.to_owned()
+    fn labelled(&self, colour: &str, label: &str, line: &dyn Display) {
+        match self.colour {
+            true => self.note(format_args!("\x1b[1;{colour}m{label}\x1b[0m {line}")),
+            false => self.note(format_args!("{label} {line}")),
         }
     }
 }
 
-impl Default for Ui {
-    fn default() -> Ui {
-        Ui::new()
-    }
-}
-
 /// Describes a certificate's expiry, with the remedy if it has expired.
-pub fn validity(not_after: u64) -> String {
+fn validity(not_after: u64) -> String {
     let end = date(not_after);
     match not_after < unix_now() {
         false => format!("good until {end}"),
@@ -199,30 +204,23 @@ pub fn validity(not_after: u64) -> String {
 }
 
 /// Describes a node's certificate: its expiry, or the fork or revocation and its evidence.
-pub fn standing(not_after: u64, revoked: Option<&Revoked>, forked: bool) -> String {
+pub(crate) fn standing(not_after: u64, revoked: Option<&Revoked>, forked: bool) -> String {
     if forked {
         return FORKED.to_owned();
     }
     let Some(revoked) = revoked else {
         return validity(not_after);
     };
-    let names = revoked.said_by.iter().map(|teller| match &teller.name {
+    let names = revoked.said_by.iter().map(|peer| match &peer.name {
         Some(name) => name.clone(),
-        None => teller.node.to_string(),
+        None => peer.node.to_string(),
     });
-    let names: Vec<String> = names.collect();
-    let (names, says) = match &names[..] {
-        [one] => (one.clone(), "says"),
-        several => (several.join(", "), "say"),
-    };
-    match revoked.proven_at {
-        Some(at) if names.is_empty() => format!("revoked at {}: {REVOKED_WAY_BACK}", date(at)),
-        Some(at) => format!(
-            "revoked at {}, {names} {says} so too: {REVOKED_WAY_BACK}",
-            date(at)
-        ),
+    let names = Vec::from_iter(names).join(", ");
+    match revoked.proven_at.map(date) {
+        Some(at) if names.is_empty() => format!("revoked at {at}: {REVOKED_WAY_BACK}"),
+        Some(at) => format!("revoked at {at}, also reported by {names}: {REVOKED_WAY_BACK}"),
         None => format!(
-            "{}, but {names} {says} this node is revoked; no word of the cluster's key on that is here",
+            "{}, but according to {names} this node is revoked; no revocation signed by the cluster's key is here",
             validity(not_after)
         ),
     }
@@ -235,7 +233,7 @@ const REVOKED_WAY_BACK: &str = "the cluster's key signed it; after `attic-node l
                                 this node in under another id";
 
 /// Seconds since 1970, by this machine's clock.
-pub fn unix_now() -> u64 {
+pub(crate) fn unix_now() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap_or_default().as_secs()
 }
@@ -247,27 +245,6 @@ fn is_in_foreground() -> bool {
         .is_none_or(|group| group == rustix::process::getpgrp())
 }
 
-fn align<const N: usize>(row: &[String; N], widths: &[usize; N], right: &[bool; N]) -> String {
-    let mut line = String::new();
-    for ((cell, width), right) in row.iter().zip(widths).zip(right) {
-        let padding = " ".repeat(width - cell.chars().count());
-        let (before, after) = if *right {
-            (&*padding, "")
-        } else {
-            ("", &*padding)
-        };
-        for piece in [before, cell, after, "  "] {
-            line.push_str(piece);
-        }
-    }
-    line.truncate(line.trim_end().len());
-    line
-}
-
 const RED: &str = "31";
-
 const YELLOW: &str = "33";
 const CYAN: &str = "36";
-
-#[cfg(test)]
-mod tests {}

@@ -14,36 +14,35 @@ use std::path::Path;
 use attic_store::store_path::StorePath;
 
 #[cfg(target_os = "linux")]
-pub use self::inotify::DirWatch;
+pub(crate) use self::inotify::DirWatch;
 #[cfg(not(target_os = "linux"))]
-pub use self::polling::DirWatch;
+pub(crate) use self::polling::DirWatch;
 
 #[cfg(target_os = "linux")]
 mod inotify;
-pub mod polling;
+#[cfg(any(test, not(target_os = "linux")))]
+mod polling;
 
-/// The kind of file event to watch for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     /// A file that was written to has been closed.
     Written,
-    /// A file has been removed.
     Removed,
 }
 
 /// Events since the previous read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct News {
+pub(crate) struct News {
     /// Names of the files, in the order of the events; at most some thousand. Names that are not UTF-8 are
     /// left out.
-    pub names: Vec<String>,
+    pub(crate) names: Vec<String>,
     /// After an overflow, the Unix time in seconds since which events may be lost.
-    pub missed_since: Option<u64>,
+    pub(crate) missed_since: Option<u64>,
 }
 
 /// The store path that may have become valid when the lock file `name` was removed. Skips
 /// derivations and sources, which are not worth caching.
-pub fn unlocked_path(name: &str) -> Option<StorePath> {
+pub(crate) fn unlocked_path(name: &str) -> Option<StorePath> {
     wanted(name.strip_suffix(".lock")?)
 }
 
@@ -55,16 +54,14 @@ fn wanted(name: &str) -> Option<StorePath> {
 /// Scans a store directory for recently changed paths, in pages to bound memory. The paths may not
 /// be valid.
 #[derive(Debug)]
-pub struct Sweep {
+pub(crate) struct Sweep {
     entries: ReadDir,
     since: i64,
 }
 
 impl Sweep {
     /// Starts scanning `dir` for paths added after `since`, in Unix seconds.
-    ///
-    /// **Errors**: when `dir` cannot be read.
-    pub fn new(dir: &Path, since: u64) -> io::Result<Sweep> {
+    pub(crate) fn new(dir: &Path, since: u64) -> io::Result<Sweep> {
         let since = since.saturating_sub(VALID_AFTER_MAX);
         Ok(Sweep {
             entries: fs::read_dir(dir)?,
@@ -73,9 +70,7 @@ impl Sweep {
     }
 
     /// The next at most `len_max` paths; empty at the end. Blocks on the disk.
-    ///
-    /// **Errors**: when the directory cannot be read any further.
-    pub fn next_page(&mut self, len_max: usize) -> io::Result<Vec<StorePath>> {
+    pub(crate) fn next_page(&mut self, len_max: usize) -> io::Result<Vec<StorePath>> {
         let mut page = Vec::new();
         while page.len() < len_max
             && let Some(entry) = self.entries.next()
@@ -134,8 +129,8 @@ mod tests {
         let mut watch = DirWatch::new(dir.path(), Change::Removed).unwrap();
         unlock(dir.path(), "first");
         let first = format!("{HASH}-first.lock");
-        let told = watch.next().await.unwrap();
-        assert_eq!((told.names, told.missed_since), (vec![first], None));
+        let news = watch.next().await.unwrap();
+        assert_eq!((news.names, news.missed_since), (vec![first], None));
         let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
         for number in 0..limit.trim().parse::<u64>().unwrap() + 10 {
             unlock(dir.path(), &number.to_string());

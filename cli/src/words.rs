@@ -1,33 +1,36 @@
 //! Formats sizes, counts, times and errors for people.
 
-pub use attic_node_core::sys::log::chain;
+pub(crate) use attic_node_core::sys::log::chain;
 use indicatif::BinaryBytes;
 
 /// Formats a byte count: `29.69 MiB`.
-pub fn bytes(bytes: u64) -> String {
+pub(crate) fn bytes(bytes: u64) -> String {
     BinaryBytes(bytes).to_string()
 }
 
 /// `1 path`, `2 paths`.
-pub fn count(number: u64, noun: &str) -> String {
+pub(crate) fn count(number: u64, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{number} {noun}{plural}")
 }
 
+/// An optional part of a line.
+pub(crate) fn suffix(text: Option<impl Into<String>>) -> String {
+    text.map(Into::into).unwrap_or_default()
+}
+
 /// Formats a duration in the largest unit that divides it: `30 days`.
-pub fn span(seconds: u64) -> String {
+pub(crate) fn span(seconds: u64) -> String {
     let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
-    let mut fitting = units
-        .iter()
-        .filter(|(unit, _)| seconds > 0 && seconds.is_multiple_of(*unit));
-    match fitting.next() {
+    let divides = |(unit, _): &(u64, _)| seconds > 0 && seconds.is_multiple_of(*unit);
+    match units.into_iter().find(divides) {
         Some((unit, noun)) => count(seconds / unit, noun),
         None => count(seconds, "second"),
     }
 }
 
 /// Formats a timestamp: `2026-11-22 18:36 UTC`.
-pub fn date(unix_seconds: u64) -> String {
+pub(crate) fn date(unix_seconds: u64) -> String {
     let (days, seconds) = (unix_seconds / 86_400, unix_seconds % 86_400);
     let (year, month, day) = civil(days);
     let (hour, minute) = (seconds / 3600, seconds / 60 % 60);
@@ -40,20 +43,14 @@ pub fn date(unix_seconds: u64) -> String {
 fn civil(days: u64) -> (u64, u64, u64) {
     const DAYS_PER_ERA: u64 = 146_097;
     let since_march_year_0 = days + 719_468;
-    let (era, day_of_era) = (
-        since_march_year_0 / DAYS_PER_ERA,
-        since_march_year_0 % DAYS_PER_ERA,
-    );
+    let era = since_march_year_0 / DAYS_PER_ERA;
+    let day_of_era = since_march_year_0 % DAYS_PER_ERA;
     let year_of_era =
         (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
+    let month = (month_from_march + 2) % 12 + 1;
     (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 
@@ -63,18 +60,11 @@ mod tests {
 
     #[test]
     fn spans_use_the_largest_exact_unit() {
-        let spans = [0, 1, 90, 120, 5_400, 7_200, 86_400, 2_592_000].map(span);
-        let told = [
-            "0 seconds",
-            "1 second",
-            "90 seconds",
-            "2 minutes",
-            "90 minutes",
-            "2 hours",
-            "1 day",
-            "30 days",
-        ];
-        assert_eq!(spans, told);
+        let seconds = ["0 seconds", "1 second", "90 seconds"];
+        assert_eq!([0, 1, 90].map(span), seconds);
+        assert_eq!([120, 5_400].map(span), ["2 minutes", "90 minutes"]);
+        assert_eq!(span(7_200), "2 hours");
+        assert_eq!([86_400, 2_592_000].map(span), ["1 day", "30 days"]);
     }
 
     #[test]
@@ -89,9 +79,7 @@ mod tests {
 
     #[test]
     fn counts_agree_with_their_noun() {
-        assert_eq!(
-            [0, 1, 2].map(|n| count(n, "path")),
-            ["0 paths", "1 path", "2 paths"]
-        );
+        let counts = [0, 1, 2].map(|n| count(n, "path"));
+        assert_eq!(counts, ["0 paths", "1 path", "2 paths"]);
     }
 }

@@ -1,15 +1,15 @@
 //! Options of the cluster commands.
 
-use attic_node_core::api::Role;
 use std::path::PathBuf;
 
+use attic_node_core::api::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{ConfirmArgs, Expiry, JsonArgs, ShareArgs};
+use super::share::ShareArgs;
+use super::{ConfirmArgs, Expiry, JsonArgs};
 
-/// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
-pub enum ClusterVerb {
+pub(crate) enum ClusterVerb {
     /// Create a cluster with this node as its only member
     ///
     /// The node's public caches become cluster caches. Private caches stay local until shared with
@@ -18,7 +18,6 @@ pub enum ClusterVerb {
         /// Display name of the cluster [default: the name of this host]
         #[arg(long)]
         name: Option<String>,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
@@ -32,26 +31,23 @@ pub enum ClusterVerb {
     Rebuild(RebuildArgs),
 }
 
-/// Options of `cluster rebuild`.
 #[derive(Args, Debug)]
-pub struct RebuildArgs {
+pub(crate) struct RebuildArgs {
     /// Rebuild from the bucket (currently the only source)
     #[arg(long, required = true)]
-    pub from_s3: bool,
+    pub(crate) from_s3: bool,
     /// Cluster key file, `cluster/cluster.key` on the founding node; `-` reads standard input
     #[arg(long, value_name = "FILE")]
-    pub cluster_key: PathBuf,
+    pub(crate) cluster_key: PathBuf,
     /// Cluster to rebuild, if the key has founded several
     #[arg(long, value_name = "ID")]
-    pub cluster: Option<String>,
-    /// How to print
+    pub(crate) cluster: Option<String>,
     #[command(flatten)]
-    pub json: JsonArgs,
+    pub(crate) json: JsonArgs,
 }
 
-/// Subcommands of `s3`.
 #[derive(Debug, Subcommand)]
-pub enum S3Verb {
+pub(crate) enum S3Verb {
     /// Check that the S3 server provides the required guarantees
     ///
     /// Writes, lists and deletes small objects under `check/`. Exits with 1 if a check fails.
@@ -64,52 +60,49 @@ pub enum S3Verb {
     Gc(S3GcArgs),
 }
 
-/// Options of `s3 gc`.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct S3GcArgs {
+pub(crate) struct S3GcArgs {
     /// Show what would be deleted, without deleting it
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Allow deleting more than a fifth of the bucket at once
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
     /// Print JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Options of `invite`.
 #[derive(Args, Debug)]
-pub struct InviteArgs {
+pub(crate) struct InviteArgs {
     /// Role of the new node; only matters with a shared bucket
     #[arg(long, value_enum, default_value = "member")]
-    pub role: InviteRole,
+    pub(crate) role: InviteRole,
     /// Caches the new node may read, including private ones; `*` matches any characters
     /// (repeatable)
     ///
     /// All members see these patterns, so naming a private cache reveals its name.
     #[arg(long, value_name = "PATTERN", default_value = "*")]
-    pub read: Vec<String>,
+    pub(crate) read: Vec<String>,
     /// Caches the new node may write (repeatable) [default: none]
     #[arg(long, value_name = "PATTERN")]
-    pub write: Vec<String>,
+    pub(crate) write: Vec<String>,
     /// How long the ticket is valid
     #[arg(long, value_name = "TIME", default_value = "7d")]
-    pub expires: Expiry,
+    pub(crate) expires: Expiry,
     /// Number of nodes the ticket admits [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub uses: Option<u32>,
+    pub(crate) uses: Option<u32>,
     /// Admit any number of nodes, through any member of the cluster
     #[arg(long, conflicts_with = "uses")]
-    pub open: bool,
+    pub(crate) open: bool,
     /// Print JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Roles that an invitation can grant.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum InviteRole {
+pub(crate) enum InviteRole {
     /// Reads and writes the caches it has access to
     Member,
     /// Also uploads the caches it may read to the shared bucket, and garbage-collects the bucket
@@ -125,47 +118,38 @@ impl From<InviteRole> for Role {
     }
 }
 
-/// Options of `join`.
 #[derive(Args, Debug)]
-pub struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// The ticket that `invite` printed, or a file with it; `-` reads it from standard input
     ///
     /// Quotation marks, line breaks and surrounding words are ignored.
     #[arg(required = true)]
-    pub ticket: Vec<String>,
-    /// Sharing options.
+    pub(crate) ticket: Vec<String>,
     #[command(flatten)]
-    pub share: ShareArgs,
-    /// How to print
+    pub(crate) share: ShareArgs,
     #[command(flatten)]
-    pub json: JsonArgs,
+    pub(crate) json: JsonArgs,
 }
 
-/// Options of `leave`.
 #[derive(Args, Debug)]
-pub struct LeaveArgs {
+pub(crate) struct LeaveArgs {
     /// Leave even if this node holds the cluster key, and delete the key: members can no longer be
     /// admitted, revoked or renewed
     #[arg(long)]
-    pub delete_cluster_key: bool,
-    /// Confirmation options.
+    pub(crate) delete_cluster_key: bool,
     #[command(flatten)]
-    pub confirm: ConfirmArgs,
-    /// How to print
+    pub(crate) confirm: ConfirmArgs,
     #[command(flatten)]
-    pub json: JsonArgs,
+    pub(crate) json: JsonArgs,
 }
 
-/// Options of `revoke`.
 #[derive(Args, Debug)]
-pub struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// Id or name of the node, as shown by `peers`; an id prefix of at least 12 characters also
     /// works
-    pub peer: String,
-    /// Confirmation options.
+    pub(crate) peer: String,
     #[command(flatten)]
-    pub confirm: ConfirmArgs,
-    /// How to print
+    pub(crate) confirm: ConfirmArgs,
     #[command(flatten)]
-    pub json: JsonArgs,
+    pub(crate) json: JsonArgs,
 }

@@ -2,7 +2,6 @@
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
@@ -11,9 +10,8 @@ use clap::{Args, Subcommand};
 use super::{PathName, positive};
 use crate::pasted::public_key;
 
-/// Subcommands of `import`.
 #[derive(Debug, Subcommand)]
-pub enum ImportVerb {
+pub(crate) enum ImportVerb {
     /// Import caches of attic, with their keys, settings and paths
     ///
     /// Reads attic's database and storage in place, without modifying them. A missing or still
@@ -24,84 +22,66 @@ pub enum ImportVerb {
     NixCache(ImportNixCacheArgs),
 }
 
-/// Options of `import attic`.
 #[derive(Args, Debug)]
-pub struct ImportAtticArgs {
+pub(crate) struct ImportAtticArgs {
     /// File of attic's SQLite database, or its `database.url`
-    #[arg(long, value_name = "FILE")]
-    pub database: DatabaseFile,
+    #[arg(long, value_name = "FILE", value_parser = database_file)]
+    pub(crate) database: PathBuf,
     /// Directory of attic's storage, or its bucket: `s3://BUCKET?endpoint=URL&region=REGION`
     ///
     /// Bucket credentials come from the standard AWS locations: AWS_ACCESS_KEY_ID and
     /// AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials.
     #[arg(long, value_name = "DIR|URL")]
-    pub storage: String,
+    pub(crate) storage: String,
     /// Only these caches [default: all]
     #[arg(long = "cache", value_name = "NAME", num_args = 1..)]
-    pub caches: Vec<CacheName>,
-    /// How to import.
+    pub(crate) caches: Vec<CacheName>,
     #[command(flatten)]
-    pub how: ImportHow,
+    pub(crate) how: ImportHow,
 }
 
-/// Options of `import nix-cache`.
 #[derive(Args, Debug)]
-pub struct ImportNixCacheArgs {
+pub(crate) struct ImportNixCacheArgs {
     /// Directory of the source cache, or its http:// or https:// URL
     #[arg(value_name = "DIR|URL")]
-    pub from: String,
+    pub(crate) from: String,
     /// Only these paths and their closures: full path, base name or hash part; required with a URL
-    pub paths: Vec<PathName>,
+    pub(crate) paths: Vec<PathName>,
     /// Cache to import to
     #[arg(long, value_name = "CACHE", default_value = "main")]
-    pub to: CacheName,
+    pub(crate) to: CacheName,
     /// Import only paths signed by this key, `name:base64` (repeatable) [default: all; the cache
     /// signs them]
     #[arg(long, value_name = "KEY", value_parser = public_key)]
-    pub signed_by: Vec<PublicKey>,
-    /// How to import.
+    pub(crate) signed_by: Vec<PublicKey>,
     #[command(flatten)]
-    pub how: ImportHow,
+    pub(crate) how: ImportHow,
 }
 
 /// Options shared by both import commands.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct ImportHow {
+pub(crate) struct ImportHow {
     /// How many uploads to run at once
     #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
-    pub jobs: NonZeroUsize,
+    pub(crate) jobs: NonZeroUsize,
     /// Show what would be imported, without changing anything
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Print events as JSON, one object per line
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// The file of an SQLite database.
-///
-/// **Shape**: a path, or `sqlite://` with a path and an optional query, as in attic's
-/// configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DatabaseFile(pub PathBuf);
-
-impl FromStr for DatabaseFile {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<DatabaseFile, &'static str> {
-        if ["postgres:", "postgresql:"]
-            .iter()
-            .any(|scheme| text.starts_with(scheme))
-        {
-            return Err(
-                "PostgreSQL is not read: copy its tables into an SQLite file (see docs/attic.md)",
-            );
+/// A path, or `sqlite://` with a path and an optional query, as in attic's configuration.
+fn database_file(text: &str) -> Result<PathBuf, &'static str> {
+    match text.split_once(':') {
+        Some(("postgres" | "postgresql", _)) => {
+            Err("PostgreSQL is not read: copy its tables into an SQLite file (see docs/attic.md)")
         }
-        let Some(rest) = text.strip_prefix("sqlite:") else {
-            return Ok(DatabaseFile(text.into()));
-        };
-        let path = rest.strip_prefix("//").unwrap_or(rest);
-        let path = path.split('?').next().unwrap_or(path);
-        Ok(DatabaseFile(path.into()))
+        Some(("sqlite", rest)) => {
+            let path = rest.strip_prefix("//").unwrap_or(rest);
+            Ok(path.split('?').next().unwrap_or(path).into())
+        }
+        _ => Ok(text.into()),
     }
 }

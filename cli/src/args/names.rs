@@ -15,13 +15,11 @@ use crate::nix::argument::{below, follow};
 /// **Shape**: a full store path, a base name, a hash part, or a file that stands for a store path as `nix path-info`
 /// takes it: a link to one, or a file inside. The path need not be in the local store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PathName {
-    /// The original text.
-    pub text: String,
-    /// The hash part.
-    pub hash: StorePathHash,
+pub(crate) struct PathName {
+    pub(crate) text: String,
+    pub(crate) hash: StorePathHash,
     /// The whole base name, unless only the hash part was written.
-    pub path: Option<StorePath>,
+    pub(crate) path: Option<StorePath>,
 }
 
 impl FromStr for PathName {
@@ -36,11 +34,8 @@ impl FromStr for PathName {
         let hash = hash.or_else(|| path.as_ref().map(|path| *path.hash()));
         let hash =
             hash.ok_or("neither a store path, nor the hash part of one, nor a link to one")?;
-        Ok(PathName {
-            text: text.to_owned(),
-            hash,
-            path,
-        })
+        let text = text.to_owned();
+        Ok(PathName { text, hash, path })
     }
 }
 
@@ -63,15 +58,11 @@ fn meant(file: &Path) -> Option<StorePath> {
     followed.or_else(named)
 }
 
-/// Name of a pin.
-///
-/// **Shape**: 1 to 128 of `[0-9A-Za-z+-._]`, not beginning with `.`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PinName(String);
+pub(crate) struct PinName(String);
 
 impl PinName {
-    /// The name.
-    pub fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
 }
@@ -93,11 +84,10 @@ impl FromStr for PinName {
 ///
 /// **Shape**: a whole number and a unit, `90s`, `15m`, `24h`, `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Expiry(Duration);
+pub(crate) struct Expiry(Duration);
 
 impl Expiry {
-    /// In whole seconds.
-    pub fn seconds(self) -> u64 {
+    pub(crate) fn seconds(self) -> u64 {
         self.0.as_secs()
     }
 }

@@ -4,9 +4,8 @@ use clap::{Args, Subcommand};
 
 use super::{Expiry, JsonArgs};
 
-/// Subcommands of `share`.
 #[derive(Debug, Subcommand)]
-pub enum ShareVerb {
+pub(crate) enum ShareVerb {
     /// Offer this machine's Nix store to the cluster
     ///
     /// Members can then find out which programs are installed here.
@@ -30,11 +29,11 @@ pub enum ShareVerb {
 
 /// Options of the commands that ask whether to share the Nix store.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct ShareArgs {
+pub(crate) struct ShareArgs {
     /// Offer this machine's Nix store to the cluster [default: ask once, on a terminal]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    pub share_store: Option<bool>,
+    pub(crate) share_store: Option<bool>,
     /// Change nothing; with --share-store, list the paths that would be offered
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
 }

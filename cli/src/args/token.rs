@@ -5,9 +5,8 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use super::{ConfirmArgs, Expiry, JsonArgs};
 
-/// Subcommands of `token`.
 #[derive(Debug, Subcommand)]
-pub enum TokenVerb {
+pub(crate) enum TokenVerb {
     /// Issue a token and print it
     ///
     /// Cache names may contain `*`. Permissions from all patterns matching a cache are combined. In
@@ -21,7 +20,6 @@ pub enum TokenVerb {
     Exchange {
         /// The provider's token; `-` reads it from standard input
         token: String,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
@@ -29,7 +27,6 @@ pub enum TokenVerb {
     Inspect {
         /// The token; `-` reads it from standard input
         token: String,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
@@ -42,80 +39,72 @@ pub enum TokenVerb {
     Revoke(TokenRevokeArgs),
 }
 
-/// Options of `token create`.
 #[derive(Args, Debug)]
-pub struct TokenCreateArgs {
+pub(crate) struct TokenCreateArgs {
     /// Subject of the token
     #[arg(long, value_name = "NAME")]
-    pub sub: String,
+    pub(crate) sub: String,
     /// How long the token is valid, such as 90d
     #[arg(long, value_name = "TIME")]
-    pub validity: Expiry,
+    pub(crate) validity: Expiry,
     /// Caches that may be read
     #[arg(long, value_name = "CACHE")]
-    pub pull: Vec<CachePattern>,
+    pub(crate) pull: Vec<CachePattern>,
     /// Caches that may be pushed to
     #[arg(long, value_name = "CACHE")]
-    pub push: Vec<CachePattern>,
+    pub(crate) push: Vec<CachePattern>,
     /// Caches from which paths may be removed
     #[arg(long, value_name = "CACHE")]
-    pub delete: Vec<CachePattern>,
+    pub(crate) delete: Vec<CachePattern>,
     /// Caches that may be created
     #[arg(long, value_name = "CACHE")]
-    pub create_cache: Vec<CachePattern>,
+    pub(crate) create_cache: Vec<CachePattern>,
     /// Caches that may be configured
     #[arg(long, value_name = "CACHE")]
-    pub configure_cache: Vec<CachePattern>,
+    pub(crate) configure_cache: Vec<CachePattern>,
     /// Caches whose retention period may be set
     #[arg(long, value_name = "CACHE")]
-    pub configure_cache_retention: Vec<CachePattern>,
+    pub(crate) configure_cache_retention: Vec<CachePattern>,
     /// Caches that may be destroyed
     #[arg(long, value_name = "CACHE")]
-    pub destroy_cache: Vec<CachePattern>,
-    /// How to print
+    pub(crate) destroy_cache: Vec<CachePattern>,
     #[command(flatten)]
-    pub json: JsonArgs,
+    pub(crate) json: JsonArgs,
 }
 
 impl TokenCreateArgs {
     /// The requested rights; `None` if there are too many cache patterns.
-    pub fn rights(&self) -> Option<CacheRights> {
-        let right = |patterns: &[CachePattern], grant: fn(&mut Rights)| {
+    pub(crate) fn rights(&self) -> Option<CacheRights> {
+        let mut granted = Vec::new();
+        let mut grant = |patterns: &[CachePattern], right: fn(&mut Rights) -> &mut bool| {
             let mut rights = Rights::default();
-            grant(&mut rights);
-            let each = patterns.iter().map(|pattern| (pattern.clone(), rights));
-            each.collect::<Vec<_>>()
+            *right(&mut rights) = true;
+            granted.extend(patterns.iter().map(|pattern| (pattern.clone(), rights)));
         };
-        CacheRights::adding_up(
-            [
-                right(&self.pull, |rights| rights.pull = true),
-                right(&self.push, |rights| rights.push = true),
-                right(&self.delete, |rights| rights.delete = true),
-                right(&self.create_cache, |rights| rights.create = true),
-                right(&self.configure_cache, |rights| rights.configure = true),
-                right(&self.configure_cache_retention, |rights| {
-                    rights.configure_retention = true;
-                }),
-                right(&self.destroy_cache, |rights| rights.destroy = true),
-            ]
-            .concat(),
-        )
+        grant(&self.pull, |may| &mut may.pull);
+        grant(&self.push, |may| &mut may.push);
+        grant(&self.delete, |may| &mut may.delete);
+        grant(&self.create_cache, |may| &mut may.create);
+        grant(&self.configure_cache, |may| &mut may.configure);
+        grant(&self.configure_cache_retention, |may| {
+            &mut may.configure_retention
+        });
+        grant(&self.destroy_cache, |may| &mut may.destroy);
+        CacheRights::adding_up(granted)
     }
 }
 
-/// Options of `token revoke`.
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("which").required(true).args(["id", "sub"]))]
-pub struct TokenRevokeArgs {
+pub(crate) struct TokenRevokeArgs {
     /// Id of a token, as `list` and `inspect` show it
     #[arg(value_parser = parse_id)]
-    pub id: Option<TokenId>,
+    pub(crate) id: Option<TokenId>,
     /// Revoke this subject's tokens, regardless of issuer
     #[arg(long, value_name = "NAME")]
-    pub sub: Option<String>,
-    /// Confirmation options
+    pub(crate) sub: Option<String>,
     #[command(flatten)]
-    pub confirm: ConfirmArgs,
+    pub(crate) confirm: ConfirmArgs,
 }
 
 fn parse_id(text: &str) -> Result<TokenId, &'static str> {

@@ -7,33 +7,22 @@ use clap::{Args, Subcommand};
 
 use super::{Expiry, JsonArgs, SendArgs};
 
-/// Options of `watch-store`.
 #[derive(Args, Debug)]
-pub struct WatchArgs {
+pub(crate) struct WatchArgs {
     /// Cache to push to
-    pub cache: CacheName,
-    /// How to push.
+    pub(crate) cache: CacheName,
     #[command(flatten)]
-    pub send: SendArgs,
+    pub(crate) send: SendArgs,
     /// Write metrics to this `*.prom` file every 15 seconds, for node_exporter's textfile collector
     #[arg(long, value_name = "FILE")]
-    pub metrics_file: Option<PathBuf>,
+    pub(crate) metrics_file: Option<PathBuf>,
     /// Print events as JSON, one object per line
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Options of `hook`.
-#[derive(Args, Debug)]
-pub struct HookArgs {
-    /// Queue location.
-    #[command(flatten)]
-    pub queue: QueueDirArgs,
-}
-
-/// Queue location.
 #[derive(Args, Clone, Debug)]
-pub struct QueueDirArgs {
+pub(crate) struct QueueDirArgs {
     /// Directory of the queue [env: ATTIC_NODE_QUEUE] [default: `queue` in the data directory]
     #[arg(
         long = "queue",
@@ -41,12 +30,11 @@ pub struct QueueDirArgs {
         env = "ATTIC_NODE_QUEUE",
         hide_env = true
     )]
-    pub dir: Option<PathBuf>,
+    pub(crate) dir: Option<PathBuf>,
 }
 
-/// Subcommands of `queue`.
 #[derive(Debug, Subcommand)]
-pub enum QueueVerb {
+pub(crate) enum QueueVerb {
     /// Push queued paths continuously until stopped by a signal
     ///
     /// Failed pushes are retried with backoff for a week.
@@ -63,60 +51,43 @@ pub enum QueueVerb {
     Hook(QueueHookArgs),
     /// List the queued paths
     List {
-        /// Queue location.
         #[command(flatten)]
         queue: QueueDirArgs,
-        /// How to print
         #[command(flatten)]
         json: JsonArgs,
     },
 }
 
-/// Options of `queue hook`.
 #[derive(Args, Debug)]
-pub struct QueueHookArgs {
+pub(crate) struct QueueHookArgs {
     /// Output file; `-` prints the script
     #[arg(default_value = "/etc/nix/attic-node-hook")]
-    pub file: PathBuf,
-    /// Queue location.
+    pub(crate) file: PathBuf,
     #[command(flatten)]
-    pub queue: QueueDirArgs,
+    pub(crate) queue: QueueDirArgs,
 }
 
-/// Options of `queue run`.
 #[derive(Args, Debug)]
-pub struct QueueRunArgs {
+pub(crate) struct QueueRunArgs {
     /// Cache to push to
-    pub cache: CacheName,
-    /// Queue location.
+    pub(crate) cache: CacheName,
     #[command(flatten)]
-    pub queue: QueueDirArgs,
-    /// How to push.
+    pub(crate) queue: QueueDirArgs,
     #[command(flatten)]
-    pub send: SendArgs,
+    pub(crate) send: SendArgs,
     /// Print events as JSON, one object per line
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
-/// Options of `queue flush`.
 #[derive(Args, Debug)]
-pub struct QueueFlushArgs {
-    /// Cache to push to
-    pub cache: CacheName,
-    /// Queue location.
+pub(crate) struct QueueFlushArgs {
     #[command(flatten)]
-    pub queue: QueueDirArgs,
-    /// How to push.
-    #[command(flatten)]
-    pub send: SendArgs,
+    pub(crate) run: QueueRunArgs,
     /// Retry failures a few times, and wait for an unreachable node
     #[arg(long)]
-    pub wait: bool,
+    pub(crate) wait: bool,
     /// Overall time limit
     #[arg(long, value_name = "TIME", default_value = "1h", requires = "wait")]
-    pub wait_timeout: Expiry,
-    /// Print events as JSON, one object per line
-    #[arg(long)]
-    pub json: bool,
+    pub(crate) wait_timeout: Expiry,
 }

@@ -1,6 +1,6 @@
 //! Node endpoints and tokens.
 
-use std::fmt::{self, Debug, Display, Formatter};
+use std::fmt::{self, Display, Formatter};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -11,10 +11,10 @@ use reqwest::header::HeaderValue;
 use thiserror::Error;
 
 /// A node's address: `http://host[:port]`, without a trailing slash, or `unix:/path`.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint(Place);
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Place {
     Http(Url),
     /// Absolute path of a Unix socket.
@@ -23,11 +23,8 @@ enum Place {
 
 impl Endpoint {
     /// The substituter URL of `cache`; `None` for a Unix socket, which Nix cannot use.
-    pub fn cache_url(&self, cache: &CacheName) -> Option<String> {
-        match &self.0 {
-            Place::Http(_) => Some(format!("{self}/{cache}")),
-            Place::Unix(_) => None,
-        }
+    pub(crate) fn cache_url(&self, cache: &CacheName) -> Option<String> {
+        self.host().map(|_| format!("{self}/{cache}"))
     }
 
     /// Has no trailing slash.
@@ -46,7 +43,7 @@ impl Endpoint {
     }
 
     /// The host name or IP address; `None` for a socket.
-    pub fn host(&self) -> Option<&str> {
+    pub(crate) fn host(&self) -> Option<&str> {
         match &self.0 {
             Place::Http(url) => url.host_str().map(|host| host.trim_matches(['[', ']'])),
             Place::Unix(_) => None,
@@ -54,7 +51,7 @@ impl Endpoint {
     }
 
     /// Whether the endpoint is a loopback address or a Unix socket.
-    pub fn is_loopback(&self) -> bool {
+    pub(crate) fn is_loopback(&self) -> bool {
         let Some(host) = self.host() else {
             return true;
         };
@@ -63,7 +60,7 @@ impl Endpoint {
     }
 
     /// The node's name in messages: `local` on this machine, otherwise its host.
-    pub fn display_name(&self) -> &str {
+    pub(crate) fn display_name(&self) -> &str {
         match &self.0 {
             Place::Http(url) if !self.is_loopback() => url.host_str().unwrap_or("node"),
             Place::Http(_) | Place::Unix(_) => "local",
@@ -80,17 +77,11 @@ impl FromStr for Endpoint {
             return absolute.map(Endpoint).ok_or(EndpointError);
         }
         let url = Url::parse(text).map_err(|_| EndpointError)?;
-        match url.scheme() {
-            "http" | "https" => {}
-            _ => return Err(EndpointError),
-        }
+        let web = matches!(url.scheme(), "http" | "https") && url.has_host();
         let bare = url.username().is_empty() && url.password().is_none();
         let plain = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
-        if bare && plain && url.has_host() {
-            Ok(Endpoint(Place::Http(url)))
-        } else {
-            Err(EndpointError)
-        }
+        let place = (web && bare && plain).then_some(Place::Http(url));
+        place.map(Endpoint).ok_or(EndpointError)
     }
 }
 
@@ -103,26 +94,13 @@ impl Display for Endpoint {
     }
 }
 
-impl Debug for Endpoint {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        Display::fmt(self, f)
-    }
-}
-
-/// An error parsing an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("not of the form http://host:port or unix:/path (https works too)")]
 pub struct EndpointError;
 
-/// The node's admin token. `Debug` does not show it.
-#[derive(Clone)]
-pub struct Token(HeaderValue);
-
-impl Token {
-    pub(super) fn header(&self) -> HeaderValue {
-        self.0.clone()
-    }
-}
+/// A token as a sensitive header, which `Debug` does not show.
+#[derive(Clone, Debug)]
+pub struct Token(pub(super) HeaderValue);
 
 impl FromStr for Token {
     type Err = TokenError;
@@ -136,13 +114,6 @@ impl FromStr for Token {
     }
 }
 
-impl Debug for Token {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(…)")
-    }
-}
-
-/// Not one line of visible characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("not one line of text")]
 pub struct TokenError;

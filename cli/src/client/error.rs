@@ -1,7 +1,6 @@
 //! Client errors.
 
 use std::error::Error;
-use std::fmt::{self, Display, Formatter};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,90 +12,65 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER};
 
 use super::Endpoint;
 
-/// A failed request, classified by what the caller can do.
+pub(super) type Result<T> = std::result::Result<T, ClientError>;
+type Cause = Box<dyn Error + Send + Sync>;
+
+/// A failed request, which messages name by its method and path.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The HTTP client could not be built.
     #[error("set up HTTP")]
     Setup(#[source] reqwest::Error),
-    /// The connection could not be established.
-    #[error("connect to {endpoint}")]
-    Unreachable {
-        /// The address.
-        endpoint: Endpoint,
-        /// The underlying error.
-        source: HttpCause,
-    },
-    /// The token's node is not running; nothing was sent.
+    #[error("connect to {0}")]
+    Unreachable(Endpoint, #[source] Cause),
     #[error("no node runs in {}", .0.display())]
     NotRunning(PathBuf),
-    /// A node is starting or stopping on the data directory; nothing was sent.
     #[error("the node in {} is starting or stopping", .0.display())]
     NotServing(PathBuf),
     /// The node started at an unexpected address; nothing was sent there.
     #[error("the node serves at {now}, not at {before}")]
-    Moved {
-        /// The node's address when the client was created, or its configured address.
-        before: SocketAddr,
-        /// The current address.
-        now: SocketAddr,
-    },
-    /// The data directory cannot be read; nothing was sent.
+    Moved { before: SocketAddr, now: SocketAddr },
     #[error(transparent)]
     DataFile(#[from] FileError),
-    /// The connection broke before the answer was complete.
-    #[error("{what}: connection broke")]
-    Broken {
-        /// Method and path.
-        what: String,
-        /// The underlying error.
-        source: HttpCause,
-    },
-    /// The request was idle for too long.
-    #[error("{what}: no answer for {} s", limit.as_secs())]
-    Silent {
-        /// Method and path.
-        what: String,
-        /// The idle timeout.
-        limit: Duration,
-    },
-    /// The node refused the request.
+    #[error("{0}: connection broke")]
+    Broken(String, #[source] Cause),
+    #[error("{request}: no answer for {} s", limit.as_secs())]
+    Silent { request: String, limit: Duration },
     #[error("{}", error.message)]
     Refused {
-        /// Method and path.
-        what: String,
-        /// The status.
         status: StatusCode,
-        /// The response body.
         error: ErrorBody,
-        /// The delay requested by `Retry-After`.
         retry_after: Option<Duration>,
     },
-    /// The response does not match this API version.
-    #[error("{what}: answer not understood")]
-    Unintelligible {
-        /// Method and path.
-        what: String,
-        /// The cause; `None` if the response was too long.
-        source: Option<Box<dyn Error + Send + Sync>>,
-    },
+    /// The response is too long, or does not match this API version.
+    #[error("{0}: answer not understood")]
+    Unintelligible(String, #[source] Option<Cause>),
 }
 
 impl ClientError {
+    pub(super) fn unintelligible<E: Into<Cause>>(request: &str) -> impl Fn(E) -> ClientError {
+        move |error| ClientError::Unintelligible(request.to_owned(), Some(error.into()))
+    }
+
+    pub(crate) fn status(&self) -> Option<u16> {
+        match self {
+            ClientError::Refused { status, .. } => Some(status.as_u16()),
+            _ => None,
+        }
+    }
+
+    /// Whether the node refused with the error of this name.
+    pub(crate) fn is(&self, name: &str) -> bool {
+        matches!(self, ClientError::Refused { error, .. } if error.error == name)
+    }
+
     /// Whether the requested resource, or the session in its URL, does not exist.
     pub(crate) fn is_unknown(&self) -> bool {
-        let by_name = |name: &str| matches!(name, "NoSuchSession" | "NotFound");
-        matches!(self, ClientError::Refused { status, error, .. }
-            if *status == StatusCode::NOT_FOUND && by_name(&error.error))
+        self.status() == Some(404) && (self.is("NoSuchSession") || self.is("NotFound"))
     }
 
-    pub(crate) fn is_no_such_cache(&self) -> bool {
-        matches!(self, ClientError::Refused { error, .. } if error.error == "NoSuchCache")
-    }
-
-    /// Whether creating or joining a cluster failed because the node is already in one.
-    pub(crate) fn is_in_cluster(&self) -> bool {
-        matches!(self, ClientError::Refused { error, .. } if error.error == "InCluster")
+    pub(crate) fn may_have_run(&self) -> bool {
+        matches!(self, ClientError::Broken(..) | ClientError::Silent { .. })
+            || matches!(self.status(), Some(408 | 500 | 502 | 504))
     }
 
     pub(super) fn retry_after(&self) -> Option<Duration> {
@@ -107,27 +81,19 @@ impl ClientError {
     }
 }
 
-/// An HTTP library error that displays only its root cause; the outer layers do not help users.
-#[derive(Debug)]
-pub struct HttpCause(pub(super) reqwest::Error);
-
-impl Display for HttpCause {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let mut innermost: &dyn Error = &self.0;
-        while let Some(source) = innermost.source() {
-            innermost = source;
-        }
-        Display::fmt(innermost, f)
+/// The outer layers of an HTTP library error do not help users.
+pub(super) fn root_cause(error: &dyn Error) -> Cause {
+    match error.source() {
+        Some(source) => root_cause(source),
+        None => error.to_string().into(),
     }
 }
-
-impl Error for HttpCause {}
 
 /// The node's reason for a refusal, or a description of an answer that did not come from a node.
 pub(super) fn error_body(
     status: StatusCode,
     headers: &HeaderMap,
-    what: &str,
+    request: &str,
     body: &[u8],
 ) -> ErrorBody {
     serde_json::from_slice(body).unwrap_or_else(|_| {
@@ -141,13 +107,11 @@ pub(super) fn error_body(
             502..=504 => "; it does not reach the node",
             _ => "",
         };
+        let sender = sender(headers);
         ErrorBody {
             code: status.as_u16(),
-            error: FOREIGN.to_owned(),
-            message: format!(
-                "{what}: {status}, answered by {} and not by a node{remedy}",
-                sender(headers)
-            ),
+            error: "Foreign".to_owned(),
+            message: format!("{request}: {status}, answered by {sender} and not by a node{remedy}"),
         }
     })
 }
@@ -168,6 +132,4 @@ fn sender(headers: &HeaderMap) -> String {
     }
 }
 
-/// Name of an error that did not come from a node.
-const FOREIGN: &str = "Foreign";
 const SENDER_LEN_MAX: usize = 60;

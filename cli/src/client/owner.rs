@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use attic_node_core::sys::data_dir::DataDir;
 
-use super::ClientError;
+use super::{ClientError, Result};
 
 /// The node that runs on a data directory of this machine.
 ///
@@ -13,28 +13,24 @@ use super::ClientError;
 /// points to that program. A running node holds the directory lock and removes the file before it
 /// stops listening, so the file is trusted only while the lock is held.
 #[derive(Clone, Debug)]
-pub struct Owner {
+pub(crate) struct Owner {
     data: DataDir,
     address: SocketAddr,
 }
 
 impl Owner {
     /// The node running on `data`. If it is not serving, its address is assumed to be `listen`.
-    pub fn of(data: DataDir, listen: SocketAddr) -> Owner {
+    pub(crate) fn of(data: DataDir, listen: SocketAddr) -> Owner {
         let address = serving_address(&data).unwrap_or(listen);
         Owner { data, address }
     }
 
-    /// The address to connect to from this machine. A wildcard address maps to loopback.
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         reachable(self.address)
     }
 
     /// Checks that the node is running at the expected address. Accesses two small files.
-    ///
-    /// **Errors**: [`ClientError::NotRunning`], [`ClientError::NotServing`], [`ClientError::Moved`],
-    /// [`ClientError::DataFile`].
-    pub(super) fn check(&self) -> Result<(), ClientError> {
+    pub(super) fn check(&self) -> Result<()> {
         let now = serving_address(&self.data)?;
         if now == self.address {
             return Ok(());
@@ -44,7 +40,7 @@ impl Owner {
     }
 }
 
-/// See [`Owner::address`].
+/// The address to connect to from this machine. A wildcard address maps to loopback.
 pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
@@ -54,7 +50,7 @@ pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-fn serving_address(data: &DataDir) -> Result<SocketAddr, ClientError> {
+fn serving_address(data: &DataDir) -> Result<SocketAddr> {
     if !data.is_in_use()? {
         return Err(ClientError::NotRunning(data.root().to_owned()));
     }

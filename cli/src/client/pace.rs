@@ -29,7 +29,6 @@ impl Pulse {
         }
     }
 
-    /// Records activity.
     pub(super) fn beat(&self) {
         self.last.store(self.elapsed_ms(), Ordering::Relaxed);
     }
@@ -37,9 +36,8 @@ impl Pulse {
     /// Returns after `limit` without activity. Cancel safe.
     pub(super) async fn silent_for(&self, limit: Duration) {
         loop {
-            let still = self
-                .elapsed_ms()
-                .saturating_sub(self.last.load(Ordering::Relaxed));
+            let last = self.last.load(Ordering::Relaxed);
+            let still = self.elapsed_ms().saturating_sub(last);
             let left = limit.saturating_sub(Duration::from_millis(still));
             if left.is_zero() {
                 return;
@@ -63,15 +61,10 @@ pub(super) struct Paced {
 
 impl Paced {
     pub(super) fn new(segments: &[Bytes], pulse: Pulse) -> Paced {
-        let len = segments.iter().map(|segment| segment.len() as u64).sum();
-        let segments = segments
-            .iter()
-            .filter(|segment| !segment.is_empty())
-            .cloned()
-            .collect();
+        let filled = segments.iter().filter(|segment| !segment.is_empty());
         Paced {
-            segments,
-            len,
+            segments: filled.cloned().collect(),
+            len: segments.iter().map(|segment| segment.len() as u64).sum(),
             pulse,
         }
     }

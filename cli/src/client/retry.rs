@@ -4,21 +4,21 @@ use std::time::Duration;
 
 /// How often a failed request is repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
+pub(crate) struct Patience {
     /// Total attempts while the node is reachable but requests fail.
-    pub attempts_max: u32,
+    pub(crate) attempts_max: u32,
     /// Total attempts while the node is unreachable.
-    pub connects_max: u32,
+    pub(crate) connects_max: u32,
 }
 
 impl Patience {
     /// For interactive use: reports a stopped node immediately.
-    pub const PROMPT: Patience = Patience {
+    pub(crate) const PROMPT: Patience = Patience {
         attempts_max: 12,
         connects_max: 2,
     };
     /// For work in progress: outlasts a node restart.
-    pub const STEADY: Patience = Patience {
+    pub(crate) const STEADY: Patience = Patience {
         attempts_max: 12,
         connects_max: 14,
     };
@@ -46,11 +46,8 @@ mod tests {
     fn pauses_double_up_to_a_limit_and_respect_the_node() {
         let ms = Duration::from_millis;
         let check = |failed, random, asked, wanted| {
-            assert_eq!(
-                pause(failed, random, asked),
-                wanted,
-                "{failed} {random} {asked:?}"
-            );
+            let found = pause(failed, random, asked);
+            assert_eq!(found, wanted, "{failed} {random} {asked:?}");
         };
         check(1, 0.0, None, ms(0));
         check(1, 0.5, None, ms(25));

@@ -12,545 +12,356 @@ use attic_node_core::api::sharing::{ShareChange, SharingStatus};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke, TokenView,
 };
-use attic_node_core::api::wire::{
-    CHUNK_PROOF_LEN, ChunkProof, commit_body, ids_body, parse_bitmap, proofs_body,
-};
+use attic_node_core::api::wire::{CHUNK_PROOF_LEN, commit_body, ids_body, parse_bitmap};
 use attic_node_core::api::{
     AtticNars, CacheCreate, CachePatch, CacheView, ChunksReply, ClusterInit, ClusterMade,
-    ClusterView, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus, InviteReply,
-    InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRotate, LeaveReply, LeaveRequest, NodeId,
-    Nothing, PathPage, PathView, PeerView, PinPut, PinView, PushPlan, PushSession, PushedByReply,
-    PushedByRequest, RemoveReply, RemoveRequest, RevokeReply, Status, UsageReply, VerifyReply,
-    VerifyRequest,
+    ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
+    InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRotate, LeaveReply,
+    LeaveRequest, NodeId, Nothing, PathPage, PeerView, PinPut, PinView, PushPlan, PushSession,
+    PushedByReply, PushedByRequest, RemoveReply, RemoveRequest, RevokeReply, Status, UsageReply,
+    VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
-use attic_store::hash::{ChunkId, NarHash};
+use attic_store::hash::ChunkId;
 use attic_store::store_path::{StorePath, StorePathHash};
 use bytes::Bytes;
 use reqwest::Method;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde_json::Value;
 
-use super::{Call, Client, ClientError, Payload};
-use crate::nix::realisations::Realisation;
+use super::{Call, Client, ClientError, Result};
 
+/// The node itself.
 impl Client {
-    /// `GET status`
-    pub async fn status(&self) -> Result<Status, ClientError> {
-        self.json(Call::new(Method::GET, "status")).await
-    }
-
-    /// `GET caches`
-    pub async fn caches(&self) -> Result<Vec<CacheView>, ClientError> {
-        self.json(Call::new(Method::GET, "caches")).await
-    }
-
-    /// `GET caches/{name}`
-    pub async fn cache(&self, name: &CacheName) -> Result<CacheView, ClientError> {
-        self.json(Call::new(Method::GET, of_cache(name, ""))).await
-    }
-
-    /// `POST caches`
-    pub async fn create_cache(&self, create: &CacheCreate) -> Result<CacheView, ClientError> {
-        self.json(
-            Call::new(Method::POST, "caches")
-                .payload(json(create)?)
-                .once(),
-        )
-        .await
-    }
-
-    /// `PATCH caches/{name}`
-    pub async fn patch_cache(
-        &self,
-        name: &CacheName,
-        patch: &CachePatch,
-    ) -> Result<CacheView, ClientError> {
-        self.json(Call::new(Method::PATCH, of_cache(name, "")).payload(json(patch)?))
-            .await
-    }
-
-    /// `DELETE caches/{name}`
-    pub async fn destroy_cache(&self, name: &CacheName) -> Result<CacheView, ClientError> {
-        self.json(Call::new(Method::DELETE, of_cache(name, "")).once())
-            .await
-    }
-
-    /// `POST caches/{name}/key/import`
-    pub async fn import_key(
-        &self,
-        name: &CacheName,
-        key: &KeyImport,
-    ) -> Result<CacheView, ClientError> {
-        self.json(Call::new(Method::POST, of_cache(name, "/key/import")).payload(json(key)?))
-            .await
-    }
-
-    /// `POST caches/{name}/key/rotate`
-    pub async fn rotate_key(
-        &self,
-        name: &CacheName,
-        rotate: &KeyRotate,
-    ) -> Result<CacheView, ClientError> {
-        let call = Call::new(Method::POST, of_cache(name, "/key/rotate"));
-        self.json(call.once().payload(json(rotate)?)).await
-    }
-
-    /// `GET caches/{name}/paths`: whether the node holds no path of the cache.
-    pub async fn is_empty(&self, name: &CacheName) -> Result<bool, ClientError> {
-        let path = of_cache(name, "/paths?limit=1");
-        let page: PathPage = self.json(Call::new(Method::GET, path)).await?;
-        Ok(page.paths.is_empty())
-    }
-
-    async fn paths(
-        &self,
-        name: &CacheName,
-        after: Option<StorePathHash>,
-    ) -> Result<PathPage, ClientError> {
-        let after = after
-            .map(|after| format!("?after={after}"))
-            .unwrap_or_default();
-        self.json(Call::new(
-            Method::GET,
-            of_cache(name, &format!("/paths{after}")),
-        ))
-        .await
-    }
-
-    /// `GET caches/{name}/paths`, all pages: passes every path to `visit`, ordered by hash part.
-    ///
-    /// **Errors**: stops at the first error from the node or from `visit`.
-    pub async fn for_each_path<E: From<ClientError>>(
-        &self,
-        name: &CacheName,
-        mut visit: impl FnMut(PathView) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut after = None;
-        loop {
-            let page = self.paths(name, after).await?;
-            page.paths.into_iter().try_for_each(&mut visit)?;
-            after = page.next;
-            if after.is_none() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// `POST caches/{name}/remove`
-    pub async fn remove(
-        &self,
-        name: &CacheName,
-        request: &RemoveRequest,
-    ) -> Result<RemoveReply, ClientError> {
-        let call = Call::new(Method::POST, of_cache(name, "/remove")).payload(json(request)?);
-        let (body, answer_lost) = self.call_noting_loss(&call).await?;
-        let mut reply: RemoveReply =
-            serde_json::from_slice(&body).map_err(|error| unintelligible(&call, error))?;
-        if answer_lost && !request.dry_run {
-            // The attempt whose answer was lost may have removed them.
-            reply.absent.clear();
-        }
-        Ok(reply)
-    }
-
-    /// `POST caches/{name}/pushed-by`
-    pub async fn pushed_by(
-        &self,
-        name: &CacheName,
-        request: &PushedByRequest,
-    ) -> Result<PushedByReply, ClientError> {
-        let call = Call::new(Method::POST, of_cache(name, "/pushed-by"));
-        self.json(call.payload(json(request)?)).await
-    }
-
-    /// `POST caches/{name}/attic-nars`
-    pub async fn note_attic_nars(
-        &self,
-        name: &CacheName,
-        nars: &AtticNars,
-    ) -> Result<(), ClientError> {
-        let call = Call::new(Method::POST, of_cache(name, "/attic-nars"));
-        self.call(&call.payload(json(nars)?)).await.map(drop)
-    }
-
-    /// `GET tokens`
-    pub async fn tokens(&self) -> Result<Vec<TokenView>, ClientError> {
-        self.json(Call::new(Method::GET, "tokens")).await
-    }
-
-    /// `POST tokens`
-    pub async fn create_token(&self, create: &TokenCreate) -> Result<TokenCreated, ClientError> {
-        let call = Call::new(Method::POST, "tokens").once();
-        self.json(call.payload(json(create)?)).await
-    }
-
-    /// `POST tokens/exchange`
-    pub async fn exchange_token(&self, token: String) -> Result<TokenCreated, ClientError> {
-        let call = Call::new(Method::POST, "tokens/exchange");
-        self.json(call.payload(json(&TokenExchange { token })?))
-            .await
-    }
-
-    /// `POST tokens/inspect`
-    pub async fn inspect_token(&self, token: String) -> Result<TokenReport, ClientError> {
-        let call = Call::new(Method::POST, "tokens/inspect");
-        self.json(call.payload(json(&TokenInspect { token })?))
-            .await
-    }
-
-    /// `POST tokens/revoke`
-    pub async fn revoke_token(&self, revoke: &TokenRevoke) -> Result<(), ClientError> {
-        let call = Call::new(Method::POST, "tokens/revoke").payload(json(revoke)?);
-        self.call(&call).await.map(drop)
-    }
-
-    /// `GET caches/{name}/pins`
-    pub async fn pins(&self, name: &CacheName) -> Result<Vec<PinView>, ClientError> {
-        self.json(Call::new(Method::GET, of_cache(name, "/pins")))
-            .await
-    }
-
-    /// `PUT caches/{name}/pins/{pin}`
-    pub async fn put_pin(
-        &self,
-        name: &CacheName,
-        pin: &str,
-        put: &PinPut,
-    ) -> Result<PinView, ClientError> {
-        let path = of_cache(name, &format!("/pins/{}", segment(pin)));
-        self.json(Call::new(Method::PUT, path).payload(json(put)?))
-            .await
-    }
-
-    /// `DELETE caches/{name}/pins/{pin}`
-    pub async fn delete_pin(&self, name: &CacheName, pin: &str) -> Result<(), ClientError> {
-        let path = of_cache(name, &format!("/pins/{}", segment(pin)));
-        self.call(&Call::new(Method::DELETE, path)).await.map(drop)
-    }
-
-    /// `GET usage`. Scans every path; no timeout.
-    pub async fn usage(&self) -> Result<UsageReply, ClientError> {
-        self.json(Call::new(Method::GET, "usage").silence_max(None))
-            .await
+    pub(crate) async fn status(&self) -> Result<Status> {
+        self.get("status").await?.json()
     }
 
     /// The node's health and caches, as far as this client may see them.
-    pub async fn about(&self) -> Result<About, ClientError> {
-        self.json(Call::new(Method::GET, "about")).await
+    pub(crate) async fn about(&self) -> Result<About> {
+        self.get("about").await?.json()
     }
 
     /// Like [`Client::about`], after the node has compared its clock with those of its peers.
-    pub async fn about_with_clocks(&self) -> Result<About, ClientError> {
-        self.json(
-            Call::new(Method::GET, "about?clock=true")
-                .once()
-                .silence_max(Some(Duration::from_secs(15))),
-        )
-        .await
+    pub(crate) async fn about_with_clocks(&self) -> Result<About> {
+        let mut call = Call::new(Method::GET, "about?clock=true").once();
+        call.silence_max = Some(Duration::from_secs(15));
+        self.call(call).await?.json()
     }
 
-    /// Has the node make a tiny new path that Nix can substitute.
-    pub async fn sample(&self, cache: &CacheName) -> Result<StorePath, ClientError> {
-        self.json(Call::new(Method::POST, of_cache(cache, "/sample")).payload(json(&Nothing {})?))
-            .await
-    }
-
-    /// A dry run of the next collection of the node's disk.
-    pub async fn next_collection(&self) -> Result<GcReply, ClientError> {
-        self.json(Call::new(Method::GET, "gc/next")).await
+    pub(crate) async fn usage(&self) -> Result<UsageReply> {
+        let call = Call::new(Method::GET, "usage").slow();
+        self.call(call).await?.json()
     }
 
     /// The progress of a verification or rebuild; `None` if the node does not report it.
-    pub async fn progress(&self) -> Option<Progress> {
-        self.json(Call::new(Method::GET, "progress")).await.ok()
+    pub(crate) async fn progress(&self) -> Option<Progress> {
+        self.get("progress").await.ok()?.json().ok()
     }
 
-    /// The state of Nix store sharing.
-    pub async fn sharing(&self) -> Result<SharingStatus, ClientError> {
-        self.json(Call::new(Method::GET, "nix-store")).await
+    pub(crate) async fn verify(&self, request: &VerifyRequest) -> Result<VerifyReply> {
+        let call = Call::post("verify", request).slow();
+        self.call(call).await?.json()
     }
 
-    /// Starts, stops or pauses the sharing of the node's Nix store.
-    pub async fn change_sharing(&self, change: ShareChange) -> Result<SharingStatus, ClientError> {
-        self.json(Call::new(Method::POST, "nix-store").payload(json(&change)?))
-            .await
+    pub(crate) async fn gc(&self, request: &GcRequest) -> Result<GcReply> {
+        self.call(Call::post("gc", request).slow()).await?.json()
+    }
+
+    pub(crate) async fn gc_status(&self) -> Result<GcStatus> {
+        self.get("gc").await?.json()
+    }
+
+    /// A dry run of the next collection of the node's disk.
+    pub(crate) async fn next_collection(&self) -> Result<GcReply> {
+        self.get("gc/next").await?.json()
+    }
+
+    pub(crate) async fn sharing(&self) -> Result<SharingStatus> {
+        self.get("nix-store").await?.json()
+    }
+
+    pub(crate) async fn change_sharing(&self, change: ShareChange) -> Result<SharingStatus> {
+        self.post("nix-store", &change).await?.json()
     }
 
     /// The paths of the node's Nix store that are offered, or would be.
-    pub async fn offered_paths(&self) -> Result<BTreeSet<StorePath>, ClientError> {
-        self.json(Call::new(Method::GET, "nix-store/paths")).await
+    pub(crate) async fn offered_paths(&self) -> Result<BTreeSet<StorePath>> {
+        self.get("nix-store/paths").await?.json()
     }
 
-    /// `GET gc`
-    pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {
-        self.json(Call::new(Method::GET, "gc")).await
+    pub(crate) async fn tokens(&self) -> Result<Vec<TokenView>> {
+        self.get("tokens").await?.json()
     }
 
-    /// `POST gc`. Returns when the collection finishes; no timeout.
-    pub async fn gc(&self, request: &GcRequest) -> Result<GcReply, ClientError> {
-        let call = Call::new(Method::POST, "gc").payload(json(request)?);
-        self.json(call.silence_max(None)).await
+    pub(crate) async fn create_token(&self, create: &TokenCreate) -> Result<TokenCreated> {
+        self.call(Call::post("tokens", create).once()).await?.json()
     }
 
-    /// `POST verify`. Returns when all data has been read; no timeout.
-    pub async fn verify(&self, request: &VerifyRequest) -> Result<VerifyReply, ClientError> {
-        let call = Call::new(Method::POST, "verify").payload(json(request)?);
-        self.json(call.silence_max(None)).await
+    pub(crate) async fn exchange_token(&self, token: String) -> Result<TokenCreated> {
+        let request = TokenExchange { token };
+        self.post("tokens/exchange", &request).await?.json()
     }
 
-    /// `GET cluster`
-    pub async fn cluster(&self) -> Result<ClusterView, ClientError> {
-        self.json(Call::new(Method::GET, "cluster")).await
+    pub(crate) async fn inspect_token(&self, token: String) -> Result<TokenReport> {
+        let request = TokenInspect { token };
+        self.post("tokens/inspect", &request).await?.json()
     }
 
-    /// `POST cluster/init`
-    pub async fn init_cluster(&self, init: &ClusterInit) -> Result<ClusterMade, ClientError> {
-        self.json(
-            Call::new(Method::POST, "cluster/init")
-                .payload(json(init)?)
-                .once(),
-        )
-        .await
+    pub(crate) async fn revoke_token(&self, revoke: &TokenRevoke) -> Result<()> {
+        self.post("tokens/revoke", revoke).await.map(drop)
+    }
+}
+
+/// Caches. Their names, like those of pins, need no escaping.
+impl Client {
+    pub(crate) async fn caches(&self) -> Result<Vec<CacheView>> {
+        self.get("caches").await?.json()
     }
 
-    /// `POST cluster/rebuild`. Returns once the whole bucket has been scanned.
-    pub async fn rebuild_cluster(
+    pub(crate) async fn cache(&self, name: &CacheName) -> Result<CacheView> {
+        self.get(&format!("caches/{name}")).await?.json()
+    }
+
+    pub(crate) async fn create_cache(&self, create: &CacheCreate) -> Result<CacheView> {
+        self.call(Call::post("caches", create).once()).await?.json()
+    }
+
+    pub(crate) async fn patch_cache(
         &self,
-        request: &RebuildRequest,
-    ) -> Result<RebuildReply, ClientError> {
-        let call = Call::new(Method::POST, "cluster/rebuild").payload(json(request)?);
-        self.json(call.once().silence_max(None)).await
+        name: &CacheName,
+        with: &CachePatch,
+    ) -> Result<CacheView> {
+        let call = Call::new(Method::PATCH, &format!("caches/{name}")).json(with);
+        self.call(call).await?.json()
     }
 
-    /// `POST bucket/check`. Returns once all checks have run.
-    pub async fn check_bucket(&self) -> Result<BucketCheck, ClientError> {
-        let call = Call::new(Method::POST, "bucket/check").payload(json(&Nothing {})?);
-        self.json(call.silence_max(None)).await
+    pub(crate) async fn destroy_cache(&self, name: &CacheName) -> Result<CacheView> {
+        let call = Call::new(Method::DELETE, &format!("caches/{name}")).once();
+        self.call(call).await?.json()
     }
 
-    /// `POST bucket/collect`. Returns when the collection finishes.
-    pub async fn collect_bucket(
+    pub(crate) async fn import_key(&self, name: &CacheName, key: &KeyImport) -> Result<CacheView> {
+        let path = format!("caches/{name}/key/import");
+        self.post(&path, key).await?.json()
+    }
+
+    pub(crate) async fn rotate_key(&self, name: &CacheName, how: &KeyRotate) -> Result<CacheView> {
+        let call = Call::post(&format!("caches/{name}/key/rotate"), how).once();
+        self.call(call).await?.json()
+    }
+
+    /// One page of the paths that the node holds, ordered by hash part.
+    pub(crate) async fn paths(&self, name: &CacheName, query: &str) -> Result<PathPage> {
+        let path = format!("caches/{name}/paths{query}");
+        self.get(&path).await?.json()
+    }
+
+    pub(crate) async fn remove(
         &self,
-        request: &CollectRequest,
-    ) -> Result<CollectReply, ClientError> {
-        let call = Call::new(Method::POST, "bucket/collect").payload(json(request)?);
-        self.json(call.once().silence_max(None)).await
+        name: &CacheName,
+        request: &RemoveRequest,
+    ) -> Result<RemoveReply> {
+        let reply = self.post(&format!("caches/{name}/remove"), request).await?;
+        let mut removal: RemoveReply = reply.json()?;
+        if reply.answer_lost && !request.dry_run {
+            // The attempt whose answer was lost may have removed them.
+            removal.absent.clear();
+        }
+        Ok(removal)
     }
 
-    /// `POST bucket/durable`. Returns when all paths are durable or the wait times out.
-    pub async fn await_durable(
-        &self,
-        request: &DurableRequest,
-    ) -> Result<DurableReply, ClientError> {
-        let call = Call::new(Method::POST, "bucket/durable").payload(json(request)?);
-        self.json(call.silence_max(None)).await
+    pub(crate) async fn pushed_by(&self, name: &CacheName, subject: &str) -> Result<PushedByReply> {
+        let (path, subject) = (format!("caches/{name}/pushed-by"), subject.to_owned());
+        self.post(&path, &PushedByRequest { subject }).await?.json()
     }
 
-    /// `POST cluster/invites`
-    pub async fn invite(&self, request: &InviteRequest) -> Result<InviteReply, ClientError> {
-        self.json(
-            Call::new(Method::POST, "cluster/invites")
-                .payload(json(request)?)
-                .once(),
-        )
-        .await
+    pub(crate) async fn note_attic_nars(&self, name: &CacheName, nars: &AtticNars) -> Result<()> {
+        let path = format!("caches/{name}/attic-nars");
+        self.post(&path, nars).await.map(drop)
     }
 
-    /// `POST cluster/join`. The node tries every address of the ticket before it gives up.
-    pub async fn join(&self, request: &JoinRequest) -> Result<JoinReply, ClientError> {
-        self.json(
-            Call::new(Method::POST, "cluster/join")
-                .payload(json(request)?)
-                .once(),
-        )
-        .await
+    /// Has the node make a tiny new path that Nix can substitute.
+    pub(crate) async fn sample(&self, name: &CacheName) -> Result<StorePath> {
+        let path = format!("caches/{name}/sample");
+        self.post(&path, &Nothing {}).await?.json()
     }
 
-    /// `POST cluster/leave`. Returns once data held only by this node has been handed off, or the
-    /// handoff times out.
-    pub async fn leave(&self, request: LeaveRequest) -> Result<LeaveReply, ClientError> {
-        let call = Call::new(Method::POST, "cluster/leave").payload(json(&request)?);
-        self.json(call.once().silence_max(None)).await
+    pub(crate) async fn pins(&self, name: &CacheName) -> Result<Vec<PinView>> {
+        self.get(&format!("caches/{name}/pins")).await?.json()
     }
 
-    /// `GET peers`
-    pub async fn peers(&self) -> Result<Vec<PeerView>, ClientError> {
-        self.json(Call::new(Method::GET, "peers")).await
+    pub(crate) async fn put_pin(&self, name: &CacheName, pin: &str, to: PinPut) -> Result<PinView> {
+        let call = Call::new(Method::PUT, &format!("caches/{name}/pins/{pin}")).json(&to);
+        self.call(call).await?.json()
     }
 
-    /// `POST peers/{node}/revoke`
-    pub async fn revoke(&self, node: &NodeId) -> Result<RevokeReply, ClientError> {
+    /// Removes a pin with all its revisions.
+    pub async fn delete_pin(&self, name: &CacheName, pin: &str) -> Result<()> {
+        let call = Call::new(Method::DELETE, &format!("caches/{name}/pins/{pin}"));
+        self.call(call).await.map(drop)
+    }
+}
+
+/// The cluster and its bucket.
+impl Client {
+    pub(crate) async fn cluster(&self) -> Result<ClusterView> {
+        self.get("cluster").await?.json()
+    }
+
+    pub(crate) async fn init_cluster(&self, init: &ClusterInit) -> Result<ClusterMade> {
+        let call = Call::post("cluster/init", init).once();
+        self.call(call).await?.json()
+    }
+
+    pub(crate) async fn rebuild_cluster(&self, request: &RebuildRequest) -> Result<RebuildReply> {
+        let call = Call::post("cluster/rebuild", request).once().slow();
+        self.call(call).await?.json()
+    }
+
+    pub(crate) async fn invite(&self, request: &InviteRequest) -> Result<InviteReply> {
+        let call = Call::post("cluster/invites", request).once();
+        self.call(call).await?.json()
+    }
+
+    pub(crate) async fn join(&self, request: &JoinRequest) -> Result<JoinReply> {
+        let call = Call::post("cluster/join", request).once();
+        self.call(call).await?.json()
+    }
+
+    /// Returns once data held only by this node has been handed off, or the handoff times out.
+    pub(crate) async fn leave(&self, delete_cluster_key: bool) -> Result<LeaveReply> {
+        let call = Call::post("cluster/leave", &LeaveRequest { delete_cluster_key });
+        self.call(call.once().slow()).await?.json()
+    }
+
+    pub(crate) async fn peers(&self) -> Result<Vec<PeerView>> {
+        self.get("peers").await?.json()
+    }
+
+    pub(crate) async fn revoke(&self, node: &NodeId) -> Result<RevokeReply> {
         let path = format!("peers/{node}/revoke");
-        self.json(Call::new(Method::POST, path).payload(json(&Nothing {})?))
-            .await
+        self.post(&path, &Nothing {}).await?.json()
     }
 
-    /// `POST push`. With `recheck`, waits without a timeout until the node has read all NARs.
-    pub async fn plan(&self, plan: &PushPlan) -> Result<PushSession, ClientError> {
-        let call = Call::new(Method::POST, "push").payload(json(plan)?);
-        let call = match plan.recheck {
-            true => call.silence_max(None),
-            false => call,
-        };
-        self.json(call).await
+    pub(crate) async fn check_bucket(&self) -> Result<BucketCheck> {
+        let call = Call::post("bucket/check", &Nothing {}).slow();
+        self.call(call).await?.json()
     }
 
-    /// `PUT push/{session}/list/{hash}`: all chunk ids of a path, in bodies of at most `body_max`
-    /// bytes.
+    pub(crate) async fn collect_bucket(&self, request: &CollectRequest) -> Result<CollectReply> {
+        let call = Call::post("bucket/collect", request).once().slow();
+        self.call(call).await?.json()
+    }
+
+    pub(crate) async fn await_durable(&self, request: &DurableRequest) -> Result<DurableReply> {
+        let call = Call::post("bucket/durable", request).slow();
+        self.call(call).await?.json()
+    }
+}
+
+/// Pushing.
+impl Client {
+    /// Asks which paths are missing. With `recheck`, the node first reads all NARs.
+    pub async fn plan(&self, plan: &PushPlan) -> Result<PushSession> {
+        let call = Call::post("push", plan);
+        let call = if plan.recheck { call.slow() } else { call };
+        self.call(call).await?.json()
+    }
+
+    /// Sends all chunk ids of a path, in bodies of at most `body_max` bytes.
     pub async fn list(
         &self,
         session: &str,
         path: &StorePathHash,
         ids: &[ChunkId],
         body_max: usize,
-    ) -> Result<(), ClientError> {
+    ) -> Result<()> {
         let part_len = (body_max / 32).max(1);
         for (number, part) in ids.chunks(part_len).enumerate() {
-            let from = number * part_len;
-            let route = format!("push/{session}/list/{path}?from={from}");
-            let body = Payload::Binary(vec![ids_body(part).into()]);
-            let call = Call::new(Method::PUT, route).payload(body);
-            self.call(&call).await?;
+            let route = format!("push/{session}/list/{path}?from={}", number * part_len);
+            let call = Call::new(Method::PUT, &route).binary(vec![ids_body(part).into()]);
+            self.call(call).await?;
         }
         Ok(())
     }
 
-    /// `POST push/{session}/missing`: for each id, whether the node wants its bytes.
-    pub async fn missing(
+    /// For each of the `count` ids or proofs in `body`, whether the node wants the chunk.
+    pub(crate) async fn missing(
         &self,
         session: &str,
         hint: Option<&StorePath>,
-        ids: &[ChunkId],
-    ) -> Result<Vec<bool>, ClientError> {
-        self.bitmap(missing(session, hint, ids_body(ids)), ids.len())
-            .await
+        body: Vec<u8>,
+        count: usize,
+    ) -> Result<Vec<bool>> {
+        let reply = self.call(missing(session, hint, body)).await?;
+        parse_bitmap(&reply.body, count).map_err(ClientError::unintelligible(&reply.request))
     }
 
-    /// Like `missing`, for sessions whose grant requires proofs.
-    pub async fn missing_or_unproven(
-        &self,
-        session: &str,
-        hint: Option<&StorePath>,
-        proofs: &[ChunkProof],
-    ) -> Result<Vec<bool>, ClientError> {
-        self.bitmap(missing(session, hint, proofs_body(proofs)), proofs.len())
-            .await
-    }
-
-    async fn bitmap(&self, call: Call, count: usize) -> Result<Vec<bool>, ClientError> {
-        let bitmap = self.call(&call).await?;
-        parse_bitmap(&bitmap, count).map_err(|error| unintelligible(&call, error))
-    }
-
-    /// `PUT push/{session}/chunks`: records in the [`attic_node_core::api::wire`] format.
-    pub async fn put_chunks(
-        &self,
-        session: &str,
-        records: Vec<Bytes>,
-    ) -> Result<ChunksReply, ClientError> {
-        let call = Call::new(Method::PUT, format!("push/{session}/chunks"));
-        let call = call.payload(Payload::Binary(records));
+    /// `body` holds records in the [`attic_node_core::api::wire`] format.
+    pub(crate) async fn put_chunks(&self, session: &str, body: Vec<Bytes>) -> Result<ChunksReply> {
+        let mut call = Call::new(Method::PUT, &format!("push/{session}/chunks")).binary(body);
         // Probe whether the session still exists. The zeros parse as two ids or one proof, for
         // nonexistent chunks.
-        let question = missing(session, None, vec![0; CHUNK_PROOF_LEN]);
-        self.json(call.asks_first(question)).await
+        call.probe = Some(Box::new(missing(session, None, vec![0; CHUNK_PROOF_LEN])));
+        self.call(call).await?.json()
     }
 
-    /// `POST push/{session}/commit`. The node reads and hashes `nar_bytes` before it answers.
-    ///
-    /// **Errors**: also [`ClientError::Unintelligible`] when the reply is not about these paths.
-    pub async fn commit<'a>(
+    /// One outcome per path. The node reads and hashes `nar_bytes` before it responds.
+    pub(crate) async fn commit(
         &self,
         session: &str,
         request: &CommitRequest,
-        ids: impl IntoIterator<Item = &'a ChunkId>,
+        ids: &[ChunkId],
         nar_bytes: u64,
-    ) -> Result<CommitReply, ClientError> {
-        let call = Call::new(Method::POST, format!("push/{session}/commit"));
-        let body = commit_body(request, ids).map_err(|error| unintelligible(&call, error))?;
-        let silence_max = COMMIT_WAIT_MAX + Duration::from_secs(nar_bytes / COMMIT_SPEED_MIN);
-        let call = call
-            .payload(Payload::Binary(vec![body.into()]))
-            .silence_max(Some(silence_max));
-        let reply: CommitReply = self.json(call.clone()).await?;
-        let answered = reply.results.iter().map(|result| &result.path);
-        if answered.eq(request.paths.iter().map(|path| path.info.path.hash())) {
-            return Ok(reply);
+    ) -> Result<Vec<CommitOutcome>> {
+        let mut call = Call::new(Method::POST, &format!("push/{session}/commit"));
+        let reading = Duration::from_secs(nar_bytes / COMMIT_SPEED_MIN);
+        call.silence_max = Some(COMMIT_WAIT_MAX + reading);
+        let body =
+            commit_body(request, ids).map_err(ClientError::unintelligible(&call.describe()))?;
+        let reply = self.call(call.binary(vec![body.into()])).await?;
+        let CommitReply { results } = reply.json()?;
+        let answered = results.iter().map(|result| &result.path);
+        match answered.eq(request.paths.iter().map(|path| path.info.path.hash())) {
+            true => Ok(results.into_iter().map(|result| result.outcome).collect()),
+            false => Err(ClientError::Unintelligible(reply.request, None)),
         }
-        Err(ClientError::Unintelligible {
-            what: call.describe(),
-            source: None,
-        })
     }
 
-    /// `DELETE push/{session}`
-    pub async fn end_session(&self, session: &str) -> Result<(), ClientError> {
-        let path = format!("push/{session}");
-        self.call(&Call::new(Method::DELETE, path)).await.map(drop)
+    pub(crate) async fn end_session(&self, session: &str) -> Result<()> {
+        let call = Call::new(Method::DELETE, &format!("push/{session}"));
+        self.call(call).await.map(drop)
     }
 
-    /// `PUT /{cache}/log/{derivation}`: a build log as a zstd frame.
-    pub async fn put_log(
-        &self,
-        cache: &CacheName,
-        derivation: &StorePath,
-        log: Vec<u8>,
-    ) -> Result<(), ClientError> {
-        let name = format!("log/{}", segment(&derivation.to_string()));
-        let path = format!("{}/{name}", segment(cache.as_str()));
-        let call = Call::put_object(path, Payload::ZstdText([log.into()]));
-        self.call(&call).await.map(drop)
+    pub(crate) async fn put_log(&self, cache: &CacheName, name: &str, zstd: Vec<u8>) -> Result<()> {
+        let mut call = put_object(cache, name);
+        call.body = Some(("text/plain; charset=utf-8", vec![zstd.into()]));
+        call.content_encoding = Some("zstd");
+        self.call(call).await.map(drop)
     }
 
-    /// `PUT /{cache}/debuginfo/{id}.debug`: which `member` of which NAR holds the debug information
-    /// of a build id.
-    pub async fn put_debug_info(
-        &self,
-        cache: &CacheName,
-        build_id: &str,
-        nar_hash: &NarHash,
-        member: &str,
-    ) -> Result<(), ClientError> {
-        let path = format!("{}/debuginfo/{build_id}.debug", segment(cache.as_str()));
-        // The node names NARs by hash, so the URL is known before the path is pushed.
-        let archive = format!("../nar/{}.nar.zst", nar_hash.nix32());
-        let body = json(&serde_json::json!({ "archive": archive, "member": member }))?;
-        self.call(&Call::put_object(path, body)).await.map(drop)
+    pub(crate) async fn put_json(&self, cache: &CacheName, name: &str, json: &Value) -> Result<()> {
+        let call = put_object(cache, name).json(json);
+        self.call(call).await.map(drop)
     }
+}
 
-    /// `PUT /{cache}/{name}`: the output path of a content-addressed derivation.
-    pub async fn put_realisation(
-        &self,
-        cache: &CacheName,
-        realisation: &Realisation,
-    ) -> Result<(), ClientError> {
-        let name = realisation.object.split('/').map(segment);
-        let name = name.collect::<Vec<_>>().join("/");
-        let path = format!("{}/{name}", segment(cache.as_str()));
-        let call = Call::put_object(path, json(&realisation.text)?);
-        self.call(&call).await.map(drop)
-    }
-
-    async fn json<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
-        let body = self.call(&call).await?;
-        serde_json::from_slice(&body).map_err(|error| unintelligible(&call, error))
+/// The upload of an object of a cache, as Nix itself makes it.
+fn put_object(cache: &CacheName, name: &str) -> Call {
+    let name = Vec::from_iter(name.split('/').map(segment)).join("/");
+    Call {
+        prefix: "/",
+        ..Call::new(Method::PUT, &format!("{cache}/{name}"))
     }
 }
 
 /// With a `hint` the node looks for the chunks in its own Nix store.
 fn missing(session: &str, hint: Option<&StorePath>, body: Vec<u8>) -> Call {
-    let query =
-        hint.map(|path| format!("?path={}", segment(&path.to_string()).replace('+', "%2B")));
-    Call::new(
-        Method::POST,
-        format!("push/{session}/missing{}", query.unwrap_or_default()),
-    )
-    .payload(Payload::Binary(vec![body.into()]))
-}
-
-fn of_cache(name: &CacheName, rest: &str) -> String {
-    format!("caches/{}{rest}", segment(name.as_str()))
+    let mut route = format!("push/{session}/missing");
+    if let Some(path) = hint {
+        route += &format!("?path={}", segment(&path.to_string()).replace('+', "%2B"));
+    }
+    Call::new(Method::POST, &route).binary(vec![body.into()])
 }
 
 /// `text` as one segment of a URL's path: all but unreserved characters escaped.
@@ -564,24 +375,6 @@ fn segment(text: &str) -> String {
         }
     }
     segment
-}
-
-fn json(value: &impl Serialize) -> Result<Payload, ClientError> {
-    let text = serde_json::to_vec(value).map_err(|source| ClientError::Unintelligible {
-        what: "write request".to_owned(),
-        source: Some(source.into()),
-    })?;
-    Ok(Payload::Json([text.into()]))
-}
-
-fn unintelligible(
-    call: &Call,
-    source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
-) -> ClientError {
-    ClientError::Unintelligible {
-        what: call.describe(),
-        source: Some(source.into()),
-    }
 }
 
 /// A commit may be queued behind other large commits at the node.

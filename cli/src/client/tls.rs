@@ -9,11 +9,11 @@ use crate::pasted;
 
 /// Certificate authorities that are trusted beside those of the system.
 #[derive(Debug, Default)]
-pub struct Authorities(Vec<Certificate>);
+pub(crate) struct Authorities(Vec<Certificate>);
 
 impl Authorities {
     /// Reads a PEM file with at least one certificate.
-    pub fn read(file: &Path) -> io::Result<Authorities> {
+    pub(crate) fn read(file: &Path) -> io::Result<Authorities> {
         let text = pasted::read(file)?;
         match Certificate::from_pem_bundle(text.as_bytes()) {
             Ok(certificates) if !certificates.is_empty() => Ok(Authorities(certificates)),

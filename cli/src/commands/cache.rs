@@ -1,7 +1,5 @@
 //! `cache create | list | info | configure | destroy`
 
-use std::path::Path;
-
 use attic_node_core::api::{CacheCreate, CachePatch, CacheView, RetentionPeriod};
 use attic_store::cache_name::CacheName;
 
@@ -11,15 +9,15 @@ use crate::args::{
 };
 use crate::commands::key::read_secret_key;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::ui::Ui;
 use crate::words::{bytes, span};
 
-pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<()> {
     match verb {
         CacheVerb::Create(args) => create(context, args).await,
         CacheVerb::List(json) => list(context, json).await,
-        CacheVerb::Info { cache, json } => info(context, &cache, json).await,
+        CacheVerb::Info(args) => info(context, &args.cache, args.json).await,
         CacheVerb::Configure(args) => configure(context, &args).await,
         CacheVerb::Destroy {
             cache,
@@ -29,13 +27,9 @@ pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<(), CliErr
     }
 }
 
-async fn create(context: &Context, args: CacheCreateArgs) -> Result<(), CliError> {
-    let key = args
-        .key_file
-        .as_deref()
-        .map(Path::new)
-        .map(read_secret_key)
-        .transpose()?;
+async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
+    let ui = &context.ui;
+    let key = args.key_file.as_deref().map(read_secret_key).transpose()?;
     let create = CacheCreate {
         name: args.cache,
         settings: CachePatch {
@@ -46,20 +40,18 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<(), CliError
     };
     let view = context.client()?.create_cache(&create).await?;
     if args.json.json {
-        return context.ui.json(&view);
+        return ui.json(&view);
     }
-    context
-        .ui
-        .note(format_args!("✅ Created cache \"{}\"", view.name));
+    ui.note(format_args!("✅ Created cache \"{}\"", view.name));
     if let Some(why) = &view.unshared_because {
-        context.ui.warn(format_args!(
+        ui.warn(format_args!(
             "the cache is on this node only, because {why}"
         ));
     }
-    show(&context.ui, &view)
+    show(ui, &view)
 }
 
-async fn list(context: &Context, json: JsonArgs) -> Result<(), CliError> {
+async fn list(context: &Context, json: JsonArgs) -> Result<()> {
     let caches = context.client()?.caches().await?;
     if json.json {
         return context.ui.json(&caches);
@@ -71,9 +63,8 @@ async fn list(context: &Context, json: JsonArgs) -> Result<(), CliError> {
             view.priority.to_string(),
         ]
     };
-    let mut rows = vec![["CACHE", "VISIBILITY", "PRIORITY"].map(str::to_owned)];
-    rows.extend(caches.iter().map(row));
-    context.ui.table([false, false, true], &rows)?;
+    let head = ["CACHE", "VISIBILITY", "PRIORITY"];
+    context.ui.table(head, 2..3, caches.iter().map(row))?;
     let renamed = caches.iter().filter_map(|view| {
         let founded = view.founded_as.as_ref()?;
         Some(format!("{} is the cluster's \"{founded}\"", view.name))
@@ -82,10 +73,10 @@ async fn list(context: &Context, json: JsonArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn info(context: &Context, cache: &CacheName, json: JsonArgs) -> Result<(), CliError> {
+async fn info(context: &Context, cache: &CacheName, json: bool) -> Result<()> {
     let client = context.client()?;
     let view = client.cache(cache).await?;
-    if json.json {
+    if json {
         return context.ui.json(&view);
     }
     if let Some(url) = client.endpoint().cache_url(cache) {
@@ -94,7 +85,8 @@ async fn info(context: &Context, cache: &CacheName, json: JsonArgs) -> Result<()
     show(&context.ui, &view)
 }
 
-async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<(), CliError> {
+async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
+    let ui = &context.ui;
     let patch = CachePatch {
         shared: args.share.then_some(true),
         ..patch(&args.settings)
@@ -106,12 +98,10 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<(), C
     }
     let view = context.client()?.patch_cache(&args.cache, &patch).await?;
     if args.json.json {
-        return context.ui.json(&view);
+        return ui.json(&view);
     }
-    context
-        .ui
-        .note(format_args!("✅ Configured cache \"{}\"", view.name));
-    show(&context.ui, &view)
+    ui.note(format_args!("✅ Configured cache \"{}\"", view.name));
+    show(ui, &view)
 }
 
 async fn destroy(
@@ -119,22 +109,21 @@ async fn destroy(
     cache: &CacheName,
     confirm: ConfirmArgs,
     json: JsonArgs,
-) -> Result<(), CliError> {
+) -> Result<()> {
+    let ui = &context.ui;
     let client = context.client()?;
     let view = client.cache(cache).await?;
     let question = format_args!("Destroy cache \"{cache}\" with all its paths and its key?");
-    context.ui.confirm(confirm, question)?;
+    ui.confirm(confirm, question)?;
     client.destroy_cache(cache).await?;
     if json.json {
-        return context.ui.json(&view);
+        return ui.json(&view);
     }
-    context
-        .ui
-        .note(format_args!("✅ Destroyed cache \"{cache}\""));
+    ui.note(format_args!("✅ Destroyed cache \"{cache}\""));
     Ok(())
 }
 
-fn show(ui: &Ui, view: &CacheView) -> Result<(), CliError> {
+fn show(ui: &Ui, view: &CacheView) -> Result<()> {
     let mut lines = vec![
         ("Name", view.name.to_string()),
         ("Visibility", visibility(view).to_owned()),
@@ -146,30 +135,13 @@ fn show(ui: &Ui, view: &CacheView) -> Result<(), CliError> {
         ("StoreDir", view.store_dir.clone()),
         ("PublicKey", view.public_key.clone()),
     ];
-    lines.extend(
-        view.old_public_keys
-            .iter()
-            .map(|key| ("OldPublicKey", key.clone())),
-    );
-    lines.extend(
-        view.skip_signed_by
-            .iter()
-            .map(|key| ("SkipSignedBy", key.clone())),
-    );
-    lines.extend(
-        view.upstream_key_names
-            .iter()
-            .map(|name| ("SkipSignedByName", name.clone())),
-    );
+    let each = |name, values: &[String]| Vec::from_iter(values.iter().map(|v| (name, v.clone())));
+    lines.extend(each("OldPublicKey", &view.old_public_keys));
+    lines.extend(each("SkipSignedBy", &view.skip_signed_by));
+    lines.extend(each("SkipSignedByName", &view.upstream_key_names));
     lines.push(("CacheEverything", view.cache_everything.to_string()));
-    lines.extend(
-        view.require_signed_by
-            .iter()
-            .map(|key| ("RequireSignedBy", key.clone())),
-    );
-    lines
-        .into_iter()
-        .try_for_each(|(name, value)| ui.data(format_args!("{name}: {value}")))
+    lines.extend(each("RequireSignedBy", &view.require_signed_by));
+    ui.fields(&lines)
 }
 
 fn visibility(view: &CacheView) -> &'static str {

@@ -6,36 +6,37 @@ use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};
 
-use crate::args::{ClusterVerb, JsonArgs, RebuildArgs};
+use crate::args::JsonArgs;
+use crate::args::cluster::{ClusterVerb, RebuildArgs};
 use crate::client::Client;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::pasted;
 use crate::ui::{Ui, standing};
-use crate::words::{bytes, count};
+use crate::words::{bytes, count, suffix};
 
-pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
     match verb {
         ClusterVerb::Init { name, json } => init(context, name, json).await,
-        ClusterVerb::Info(json) => info(context, json).await,
+        ClusterVerb::Info(args) => {
+            let cluster = context.client()?.cluster().await?;
+            context.ui.report(args.json, &cluster, print)
+        }
         ClusterVerb::Rebuild(args) => rebuild(context, args).await,
     }
 }
 
-async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result<(), CliError> {
+async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result<()> {
+    let ui = &context.ui;
     let client = context.client()?;
     let made = client.init_cluster(&ClusterInit { name }).await?;
     if args.json {
-        return context.ui.json(&made);
+        return ui.json(&made);
     }
-    context
-        .ui
-        .note(format_args!("✅ Made cluster \"{}\"", made.name));
-    show_port(&context.ui, &client).await;
-    context
-        .ui
-        .note("Run `attic-node invite` to add other nodes");
-    context.ui.data(made.cluster)
+    ui.note(format_args!("✅ Made cluster \"{}\"", made.name));
+    show_port(ui, &client).await;
+    ui.note("Run `attic-node invite` to add other nodes");
+    ui.data(made.cluster)
 }
 
 /// Shows the port that this node opened for the other nodes of its cluster.
@@ -57,37 +58,21 @@ pub(super) async fn show_port(ui: &Ui, client: &Client) {
     }
 }
 
-async fn info(context: &Context, args: JsonArgs) -> Result<(), CliError> {
-    let cluster = context.client()?.cluster().await?;
-    if args.json {
-        return context.ui.json(&cluster);
-    }
-    print(&context.ui, &cluster)
-}
-
-async fn rebuild(context: &Context, args: RebuildArgs) -> Result<(), CliError> {
+async fn rebuild(context: &Context, args: RebuildArgs) -> Result<()> {
     let key = pasted::read_private(&args.cluster_key)?;
     let request = RebuildRequest {
         cluster_key: pasted::word(&key),
         cluster: args.cluster,
     };
-    let (client, waiting) = (
-        context.client()?,
-        context.ui.wait("Looking for the cluster in the bucket"),
-    );
-    let rebuilt = waiting
-        .follow(client.rebuild_cluster(&request), async || {
-            client.progress().await
-        })
-        .await?;
+    let (ui, client) = (&context.ui, context.client()?);
+    let waiting = ui.wait("Looking for the cluster in the bucket");
+    let rebuild = client.rebuild_cluster(&request);
+    let rebuilt = waiting.follow(rebuild, || client.progress()).await?;
     if args.json.json {
-        return context.ui.json(&rebuilt);
+        return ui.json(&rebuilt);
     }
-    let ui = &context.ui;
-    ui.note(format_args!(
-        "✅ Rebuilt cluster \"{}\" on this node",
-        rebuilt.name
-    ));
+    let name = &rebuilt.name;
+    ui.note(format_args!("✅ Rebuilt cluster \"{name}\" on this node"));
     for cache in &rebuilt.caches {
         let lost = match cache.lost {
             0 => String::new(),
@@ -95,13 +80,10 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<(), CliError> {
                 format!(", {lost} more have no NAR in the bucket: never durable, or lost there")
             }
         };
-        let paths = count(cache.paths, "path");
+        let (paths, key) = (count(cache.paths, "path"), &cache.public_key);
         ui.note(format_args!("{}: {paths}{lost}", cache.name));
         ui.note(format_args!("extra-substituters = {}", cache.substituter));
-        ui.note(format_args!(
-            "extra-trusted-public-keys = {}",
-            cache.public_key
-        ));
+        ui.note(format_args!("extra-trusted-public-keys = {key}"));
     }
     if rebuilt.refused > 0 {
         let refused = count(rebuilt.refused, "object");
@@ -138,53 +120,31 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<(), CliError> {
     }
 }
 
-fn print(ui: &Ui, cluster: &ClusterView) -> Result<(), CliError> {
-    let issuer = if cluster.issuer {
-        ", makes tickets"
-    } else {
-        ""
-    };
+fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
+    let issuer = suffix(cluster.issuer.then_some(", makes tickets"));
+    let revoked = cluster.revoked.as_ref();
+    let certificate = standing(cluster.certificate_expires, revoked, cluster.forked);
+    let members = format!("{} ({} connected)", cluster.members, cluster.connected);
     let mut lines = vec![
         ("Name", cluster.name.clone()),
         ("Cluster", cluster.cluster.to_string()),
         ("Node", cluster.node.to_string()),
         ("Role", format!("{}{issuer}", cluster.role)),
-        (
-            "Certificate",
-            standing(
-                cluster.certificate_expires,
-                cluster.revoked.as_ref(),
-                cluster.forked,
-            ),
-        ),
-        (
-            "Members",
-            format!("{} ({} connected)", cluster.members, cluster.connected),
-        ),
+        ("Certificate", certificate),
+        ("Members", members),
     ];
-    let addresses = cluster.addresses.iter();
+    let (addresses, caches) = (cluster.addresses.iter(), cluster.caches.iter());
     lines.extend(addresses.map(|address| ("Address", address.clone())));
-    lines.extend(
-        cluster
-            .caches
-            .iter()
-            .map(|cache| ("Cache", describe(cache))),
-    );
-    let (segments, log) = (
-        count(cluster.log.segments, "segment"),
-        bytes(cluster.log.bytes),
-    );
+    lines.extend(caches.map(|cache| ("Cache", describe(cache))));
     lines.push(("Paths", cluster.paths.to_string()));
-    lines.push(("Log", format!("{segments}, {log}")));
+    let segments = count(cluster.log.segments, "segment");
+    lines.push(("Log", format!("{segments}, {}", bytes(cluster.log.bytes))));
     if let Some(bucket) = &cluster.bucket {
         lines.push(("Bucket", bucket_line(bucket)));
     }
-    lines
-        .into_iter()
-        .try_for_each(|(name, value)| ui.data(format_args!("{name}: {value}")))
+    ui.fields(&lines)
 }
 
-/// A one-line summary of the bucket's status.
 pub(super) fn bucket_line(bucket: &BucketView) -> String {
     let role = if bucket.writes { "writes" } else { "reads" };
     let waiting = count(bucket.waiting, "path");
@@ -200,28 +160,19 @@ pub(super) fn bucket_line(bucket: &BucketView) -> String {
         damaged => format!(", {} found", count(damaged, "damaged pack")),
     };
     let garbage = bucket.uncollected.as_ref();
-    let garbage = garbage.map(|why| format!("; garbage stays there: {why}"));
-    let garbage = garbage.unwrap_or_default();
-    format!(
-        "{} ({role}, {waiting} waiting, {state}{damaged}){garbage}",
-        bucket.name
-    )
+    let garbage = suffix(garbage.map(|why| format!("; garbage stays there: {why}")));
+    let name = &bucket.name;
+    format!("{name} ({role}, {waiting} waiting, {state}{damaged}){garbage}")
 }
 
 fn describe(cache: &ClusterCache) -> String {
-    let visibility = if cache.public { "public" } else { "private" };
-    let access = if cache.writable {
-        "read and write"
-    } else {
-        "read"
+    let write = suffix(cache.writable.then_some(" and write"));
+    let access = match cache.public {
+        true => format!("public, read{write}"),
+        false => format!("private, read{write}, {}", count(cache.readers, "reader")),
     };
-    let readers = match cache.public {
-        true => String::new(),
-        false => format!(", {}", count(cache.readers, "reader")),
-    };
-    let founded = match &cache.founded_as {
-        Some(founded) => format!(", the cluster's \"{founded}\""),
-        None => String::new(),
-    };
-    format!("{} ({visibility}, {access}{readers}{founded})", cache.name)
+    match &cache.founded_as {
+        Some(founded) => format!("{} ({access}, the cluster's \"{founded}\")", cache.name),
+        None => format!("{} ({access})", cache.name),
+    }
 }

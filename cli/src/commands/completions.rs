@@ -8,16 +8,15 @@ use clap_complete::{Shell, generate};
 
 use crate::args::Cli;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 
-/// Prints a completion script.
-pub(super) fn run(context: &Context, shell: Shell) -> Result<(), CliError> {
+pub(super) fn run(context: &Context, shell: Shell) -> Result<()> {
     let mut script = Vec::new();
     generate(shell, &mut Cli::command(), "attic-node", &mut script);
     context.ui.text(&String::from_utf8_lossy(&script))
 }
 
-pub(super) fn man(dir: &Path) -> Result<(), CliError> {
+pub(super) fn man(dir: &Path) -> Result<()> {
     let written =
         fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(Cli::command(), dir));
     written.map_err(CliError::file("write into", dir))

@@ -7,32 +7,26 @@ use attic_node_core::sys::data_dir::DataDir;
 
 use crate::args::ConfigVerb;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::Result;
 use crate::ui::Ui;
 
-/// Shows or checks the configuration.
-pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<(), CliError> {
+pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
+    let ui = &context.ui;
     match verb {
-        ConfigVerb::Show { defaults: true } => context.ui.text(&defaults_text()),
-        ConfigVerb::Show { defaults: false } => {
-            context.ui.text(&Layers::read(context.sources())?.show())
-        }
+        ConfigVerb::Show { defaults: true } => ui.text(&defaults_text()),
+        ConfigVerb::Show { defaults: false } => ui.text(&Layers::read(&context.sources)?.show()),
         ConfigVerb::Check => {
-            let mut faults = Layers::faults(context.sources());
+            let mut faults = Layers::faults(&context.sources);
             let last = faults.pop();
             for fault in faults {
-                context.ui.fail(&fault.into());
+                ui.fail(&fault.into());
             }
             last.map_or(Ok(()), Err)?;
-            let layers = Layers::read(context.sources())?;
-            warn_of_unknown_caches(&context.ui, &layers.config()?);
+            let layers = Layers::read(&context.sources)?;
+            warn_of_unknown_caches(ui, &layers.config()?);
             match layers.file() {
-                Some(file) => context
-                    .ui
-                    .note(format_args!("✅ {} is valid", file.display())),
-                None => context
-                    .ui
-                    .note("✅ no configuration file; the defaults are valid"),
+                Some(file) => ui.note(format_args!("✅ {} is valid", file.display())),
+                None => ui.note("✅ no configuration file; the defaults are valid"),
             }
             Ok(())
         }

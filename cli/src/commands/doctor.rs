@@ -5,15 +5,15 @@ use attic_node_core::api::insight::{Problem, Severity};
 use attic_store::cache_name::CacheName;
 use serde::Serialize;
 
-use crate::args::DoctorArgs;
+use crate::args::setup::DoctorArgs;
 use crate::client::Client;
 use crate::commands::share;
 use crate::context::Context;
 use crate::doctor::{describe, examine, in_use, prove, remembered_misses, unreachable};
-use crate::exit::CliError;
+use crate::exit::{Result, fail_with};
 use crate::ui::Ui;
 
-pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let report = Report::make(&client, args.cache.as_ref(), args.dry_run).await;
     if args.json {
@@ -37,33 +37,25 @@ pub(super) struct Report {
 impl Report {
     /// Without a name, checks the caches that Nix is set to use, or else all.
     pub(super) async fn make(client: &Client, name: Option<&CacheName>, dry_run: bool) -> Report {
+        let mut report = Report::default();
         let about = match client.about_with_clocks().await {
             Ok(about) => about,
             Err(error) => {
-                return Report {
-                    passed: Vec::new(),
-                    problems: vec![unreachable(client, error)],
-                };
+                report.problems.push(unreachable(client, error));
+                return report;
             }
         };
         let mut caches = in_use(client, &about);
         if name.is_some() || caches.is_empty() {
-            let all = about.caches.iter().map(|cache| &cache.view);
-            caches = all
-                .filter(|cache| name.is_none_or(|name| *name == cache.name))
-                .collect();
+            caches = about.caches.iter().map(|cache| &cache.view).collect();
+            caches.retain(|cache| name.is_none_or(|name| *name == cache.name));
         }
-        let mut report = Report {
-            passed: vec![format!("The node answers at {}", client.endpoint())],
-            problems: examine(client, &about, &caches),
-        };
+        report.passed = vec![format!("The node answers at {}", client.endpoint())];
+        report.problems = examine(client, &about, &caches);
         if caches.is_empty() {
+            let title = "The node has no such cache that you may read";
             let remedy = "See `attic-node cache list`. A private cache needs a token.";
-            report.problems.push(Severity::Error.of(
-                "The node has no such cache that you may read",
-                "",
-                remedy,
-            ));
+            report.problems.push(Severity::Error.of(title, "", remedy));
         }
         if !dry_run && report.outcome().is_ok() {
             report.prove(client, &caches).await;
@@ -84,23 +76,14 @@ impl Report {
         }
     }
 
-    pub(super) fn print(&self, ui: &Ui) -> Result<(), CliError> {
-        let passed = self.passed.iter().map(|line| format!("✅ {line}"));
-        passed
-            .chain(self.problems.iter().map(describe))
-            .try_for_each(|line| ui.data(line))
+    pub(super) fn print(&self, ui: &Ui) -> Result<()> {
+        ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
+        ui.lines(self.problems.iter().map(describe))
     }
 
-    pub(super) fn outcome(&self) -> Result<(), CliError> {
-        match self
-            .problems
-            .iter()
-            .any(|problem| problem.severity == Severity::Error)
-        {
-            true => Err(CliError::Incomplete(
-                "the cache does not work fully on this machine".to_owned(),
-            )),
-            false => Ok(()),
-        }
+    pub(super) fn outcome(&self) -> Result<()> {
+        let mut problems = self.problems.iter();
+        let is_broken = problems.any(|problem| problem.severity == Severity::Error);
+        fail_with(is_broken.then_some("the cache does not work fully on this machine"))
     }
 }

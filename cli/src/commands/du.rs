@@ -4,12 +4,11 @@ use attic_node_core::api::{CacheUsage, StoreUsage};
 
 use crate::args::DuArgs;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::Result;
 use crate::ui::Ui;
-use crate::words::{bytes, count};
+use crate::words::{bytes, count, suffix};
 
-/// Shows the size of one or all caches, and total disk usage.
-pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
     let client = context.client()?;
     let mut usage = client.usage().await?;
     if let Some(name) = &args.cache {
@@ -20,51 +19,30 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<(), CliError
         return context.ui.json(&usage);
     }
     let row = |cache: &CacheUsage| {
-        let plain = bytes(cache.nar_bytes);
+        let quota = suffix(cache.quota.map(|quota| format!(" of {}", bytes(quota))));
         [
             cache.name.to_string(),
             cache.paths.to_string(),
-            match cache.quota {
-                Some(quota) => format!("{plain} of {}", bytes(quota)),
-                None => plain,
-            },
+            bytes(cache.nar_bytes) + &quota,
             bytes(cache.file_bytes),
         ]
     };
-    let mut rows = vec![["CACHE", "PATHS", "PLAIN", "COMPRESSED"].map(str::to_owned)];
-    rows.extend(usage.caches.iter().map(row));
-    context.ui.table([false, true, true, true], &rows)?;
+    let head = ["CACHE", "PATHS", "PLAIN", "COMPRESSED"];
+    context.ui.table(head, 1..4, usage.caches.iter().map(row))?;
     print_store(&context.ui, &usage.store)
 }
 
-/// Prints total disk usage.
-pub(super) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<(), CliError> {
-    let limit = store
-        .size_cap
-        .map_or_else(|| "no limit".into(), |cap| format!("of {}", bytes(cap)));
-    let free = store
-        .free_bytes
-        .map(|free| format!(", {} free", bytes(free)))
-        .unwrap_or_default();
-    ui.data(format_args!(
-        "On disk, deduplicated: {} ({limit}{free})",
-        bytes(store.disk_bytes)
-    ))?;
-    ui.data(format_args!(
-        "Chunks: {} in {}",
-        store.chunks,
-        count(store.packs, "pack")
-    ))?;
+pub(super) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
+    let (used, packs) = (bytes(store.disk_bytes), count(store.packs, "pack"));
+    let [cap, free] = [store.size_cap, store.free_bytes].map(|len| len.map(bytes));
+    let limit = cap.map_or("no limit".into(), |cap| format!("of {cap}"));
+    let free = suffix(free.map(|free| format!(", {free} free")));
+    ui.field("On disk, deduplicated", format!("{used} ({limit}{free})"))?;
+    ui.field("Chunks", format!("{} in {packs}", store.chunks))?;
     if store.full {
         ui.data(
             "No room: pushes are refused, and paths from peers are served without being stored",
         )?;
     }
-    if store.damaged_nars > 0 {
-        ui.data(format_args!(
-            "Damaged and not served: {}",
-            count(store.damaged_nars, "NAR")
-        ))?;
-    }
-    Ok(())
+    ui.count_if_any("Damaged and not served", store.damaged_nars, "NAR")
 }

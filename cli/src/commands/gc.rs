@@ -3,21 +3,24 @@
 use attic_node_core::api::insight::Progress;
 use attic_node_core::api::{GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
 
-use crate::args::{GcArgs, GcVerb, JsonArgs};
+use crate::args::{GcArgs, GcVerb};
 use crate::commands::s3::print_collected;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{Result, fail_with};
 use crate::ui::Ui;
 use crate::words::{bytes, count, date, span};
 
-pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<()> {
     match &args.verb {
-        Some(GcVerb::Status(json)) => status(context, *json).await,
+        Some(GcVerb::Status(args)) => {
+            let status = context.client()?.gc_status().await?;
+            context.ui.report(args.json, &status, print_status)
+        }
         None => collect(context, args).await,
     }
 }
 
-async fn collect(context: &Context, args: &GcArgs) -> Result<(), CliError> {
+async fn collect(context: &Context, args: &GcArgs) -> Result<()> {
     let request = GcRequest {
         dry_run: args.dry_run,
         full: args.full,
@@ -31,27 +34,14 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let ask = async || progress(&client.gc_status().await.ok()?.progress);
     let reply = waiting.follow(client.gc(&request), ask).await?;
-    if args.json {
-        context.ui.json(&reply)?;
-    } else {
-        print(&context.ui, &reply)?;
-    }
-    let stops = reply.bucket.iter().flat_map(|bucket| &bucket.stops);
-    let against: Vec<&str> = stops
-        .chain(&reply.bucket_failed)
-        .map(String::as_str)
-        .collect();
-    match against.is_empty() {
-        true => Ok(()),
-        false => Err(CliError::Incomplete(against.join("; "))),
-    }
+    context.ui.report(args.json, &reply, print)?;
+    let stops = reply.bucket.into_iter().flat_map(|bucket| bucket.stops);
+    fail_with(stops.chain(reply.bucket_failed))
 }
 
 fn progress(at: &GcProgress) -> Option<Progress> {
-    let step = format!(
-        "Deleting and rewriting packs, {} freed",
-        bytes(at.freed_bytes)
-    );
+    let freed = bytes(at.freed_bytes);
+    let step = format!("Deleting and rewriting packs, {freed} freed");
     (at.packs_done < at.packs).then_some(Progress {
         step,
         done: at.packs_done,
@@ -59,15 +49,14 @@ fn progress(at: &GcProgress) -> Option<Progress> {
     })
 }
 
-fn print(ui: &Ui, reply: &GcReply) -> Result<(), CliError> {
+fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
+    let (expire, free) = match reply.dry_run {
+        true => ("Would expire", "Would free"),
+        false => ("Expired", "Freed"),
+    };
     for expired in &reply.expired {
-        let verb = if reply.dry_run {
-            "Would expire"
-        } else {
-            "Expired"
-        };
         ui.data(format_args!(
-            "{verb}: {} of cache {}, which nobody used for {}",
+            "{expire}: {} of cache {}, which nobody used for {}",
             count(expired.paths, "path"),
             expired.cache,
             span(expired.retention_seconds),
@@ -81,23 +70,18 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<(), CliError> {
         }
     }
     for held in &reply.held_back {
-        ui.data(format_args!(
-            "Nothing expires in cache {} now: {}",
-            held.cache, held.why
-        ))?;
+        let (cache, why) = (&held.cache, &held.why);
+        ui.data(format_args!("Nothing expires in cache {cache} now: {why}"))?;
     }
-    let verb = if reply.dry_run { "Would free" } else { "Freed" };
-    ui.data(format_args!("{verb}: {}", bytes(reply.freed_bytes)))?;
-    ui.data(format_args!(
-        "Evicted: {}; dropped: {}",
-        count(reply.evicted_paths, "path"),
-        count(reply.dropped_nars, "NAR"),
-    ))?;
+    ui.field(free, bytes(reply.freed_bytes))?;
+    let evicted = count(reply.evicted_paths, "path");
+    let dropped = count(reply.dropped_nars, "NAR");
+    ui.data(format_args!("Evicted: {evicted}; dropped: {dropped}"))?;
     ui.data(format_args!(
         "Packs: {} deleted, {} rewritten, {} in use and left alone",
         reply.deleted_packs, reply.rewritten_packs, reply.leased_packs,
     ))?;
-    ui.data(format_args!("On disk: {}", bytes(reply.bytes_after)))?;
+    ui.field("On disk", bytes(reply.bytes_after))?;
     match &reply.bucket {
         Some(bucket) => print_collected(ui, bucket),
         None if reply.bucket_is_keepers => {
@@ -107,15 +91,7 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<(), CliError> {
     }
 }
 
-async fn status(context: &Context, json: JsonArgs) -> Result<(), CliError> {
-    let status = context.client()?.gc_status().await?;
-    if json.json {
-        return context.ui.json(&status);
-    }
-    print_status(&context.ui, &status)
-}
-
-fn print_status(ui: &Ui, status: &GcStatus) -> Result<(), CliError> {
+fn print_status(ui: &Ui, status: &GcStatus) -> Result<()> {
     match &status.last {
         Some(last) => {
             ui.data(format_args!("Disk: collected at {}", date(last.at)))?;
@@ -124,7 +100,7 @@ fn print_status(ui: &Ui, status: &GcStatus) -> Result<(), CliError> {
         None => ui.data("Disk: not collected since the node's start")?,
     }
     print_failure(ui, status.failed.as_ref())?;
-    ui.data(format_args!("Next: {}", date(status.next_at)))?;
+    ui.field("Next", date(status.next_at))?;
     let Some(bucket) = &status.bucket else {
         return Ok(());
     };
@@ -143,19 +119,12 @@ fn print_status(ui: &Ui, status: &GcStatus) -> Result<(), CliError> {
     match bucket.next_at {
         // A manual collection ran before the next run was scheduled.
         0 => Ok(()),
-        at => ui.data(format_args!("Next: {}", date(at))),
+        at => ui.field("Next", date(at)),
     }
 }
 
-fn print_failure(ui: &Ui, failed: Option<&GcFailure>) -> Result<(), CliError> {
-    match failed {
-        Some(failed) => ui.data(format_args!(
-            "Failed at {}: {}",
-            date(failed.at),
-            failed.why
-        )),
-        None => Ok(()),
-    }
+fn print_failure(ui: &Ui, failed: Option<&GcFailure>) -> Result<()> {
+    ui.lines(failed.map(|failed| format!("Failed at {}: {}", date(failed.at), failed.why)))
 }
 
 #[cfg(test)]
@@ -164,7 +133,7 @@ mod tests {
 
     #[test]
     fn g6_progress_is_shown_while_packs_remain() {
-        let told = |packs_done, packs| {
+        let shown = |packs_done, packs| {
             progress(&GcProgress {
                 packs_done,
                 packs,
@@ -173,7 +142,7 @@ mod tests {
             .map(|at| format!("{} {}/{}", at.step, at.done, at.total))
         };
         let line = "Deleting and rewriting packs, 3.00 MiB freed 2/7";
-        assert_eq!(told(2, 7).as_deref(), Some(line));
-        assert_eq!((told(0, 0), told(7, 7)), (None, None));
+        assert_eq!(shown(2, 7).as_deref(), Some(line));
+        assert_eq!((shown(0, 0), shown(7, 7)), (None, None));
     }
 }

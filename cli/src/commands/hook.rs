@@ -11,13 +11,13 @@ use std::{env, fs, panic, process, thread};
 use attic_node_core::sys::data_dir::DataDir;
 use attic_store::store_path::StorePath;
 use clap::Parser;
-
 use thiserror::Error;
 
-use crate::args::{Cli, GlobalArgs, HookArgs, QueueDirArgs};
+use crate::args::unattended::QueueDirArgs;
+use crate::args::{Cli, GlobalArgs};
 use crate::backlog::{Batch, Entry};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, unix_now};
 use crate::words::chain;
@@ -59,11 +59,11 @@ struct Line {
     #[command(flatten)]
     global: GlobalArgs,
     #[command(flatten)]
-    args: HookArgs,
+    args: QueueDirArgs,
 }
 
 /// Queues the built paths. Errors are printed, never propagated.
-pub(crate) fn run(context: &Context, args: &HookArgs) {
+pub(crate) fn run(context: &Context, args: &QueueDirArgs) {
     if let Err(error) = add(context, args) {
         let ui = &context.ui;
         ui.warn(format_args!("not queued to be pushed: {}", chain(&error)));
@@ -75,10 +75,7 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
     }
 }
 
-/// Directory of the queue.
-///
-/// **Errors**: [`CliError::Config`] if the configuration is needed and cannot be loaded.
-pub(super) fn queue_dir(context: &Context, args: &QueueDirArgs) -> Result<PathBuf, CliError> {
+pub(super) fn queue_dir(context: &Context, args: &QueueDirArgs) -> Result<PathBuf> {
     match &args.dir {
         Some(dir) => Ok(dir.clone()),
         None => Ok(DataDir::new(context.config()?.data_dir).queue()),
@@ -107,9 +104,9 @@ enum HookError {
     Queue(#[from] QueueError),
 }
 
-fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
+fn add(context: &Context, args: &QueueDirArgs) -> Result<(), HookError> {
     let batch = built()?;
-    let queue = Queue::new(queue_dir(context, &args.queue)?);
+    let queue = Queue::new(queue_dir(context, args)?);
     if rustix::process::geteuid().is_root()
         && let Some((user, group)) = queue.owner()?
     {
@@ -143,11 +140,8 @@ fn become_user(user: u32, group: u32) -> io::Result<()> {
         return Ok(());
     }
     let mut again = std::process::Command::new(env::current_exe()?);
-    Err(again
-        .args(env::args_os().skip(1))
-        .uid(user)
-        .gid(group)
-        .exec())
+    again.args(env::args_os().skip(1));
+    Err(again.uid(user).gid(group).exec())
 }
 
 /// The paths that Nix reports as built.

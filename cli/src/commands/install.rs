@@ -3,12 +3,12 @@
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::{CacheView, JoinRequest};
 
-use crate::args::InstallArgs;
+use crate::args::setup::InstallArgs;
 use crate::client::{Client, Patience};
 use crate::commands::doctor::Report;
 use crate::commands::{join, share};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::nix::program::nix_command;
 use crate::nix::{LocalStore, NixError};
 use crate::nix_conf::{NixConf, Substituter};
@@ -19,26 +19,21 @@ use crate::system::offline;
 use crate::system::substituters::{self, correct, substituter};
 use crate::ui::Ui;
 
-pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
     let ticket = (!args.ticket.is_empty())
         .then(|| join::read_ticket(&args.ticket.join(" ")))
         .transpose()?;
-    let cluster = ticket
-        .as_deref()
-        .map(ticket_cluster)
-        .transpose()
-        .map_err(CliError::Ticket)?;
+    let cluster = ticket.as_deref().map(ticket_cluster).transpose();
+    let cluster = cluster.map_err(CliError::Ticket)?;
     let SystemConf::File(file) = SystemConf::find() else {
         return print_module(ui);
     };
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.share.dry_run)?;
     let manager = Manager::find().ok_or_else(|| CliError::Incomplete(NO_MANAGER.to_owned()))?;
-    nix_command("nix-store")
-        .arg("--version")
-        .output()
-        .map_err(NixError::Run)?;
+    let version = nix_command("nix-store").arg("--version").output();
+    version.map_err(NixError::Run)?;
     service.config()?;
 
     let is_offline = offline::is_offline(&substituters::read(&file));
@@ -46,13 +41,11 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<(), Cli
     let client = service.client()?;
     if !changes.dry_run {
         // launchd does not wait until the node is ready.
-        client
-            .with_patience(Patience {
-                attempts_max: 8,
-                connects_max: 8,
-            })
-            .about()
-            .await?;
+        let patience = Patience {
+            attempts_max: 8,
+            connects_max: 8,
+        };
+        client.with_patience(patience).about().await?;
     }
     if let Some((ticket, cluster)) = ticket.zip(cluster)
         && changes.step(format_args!("join cluster {cluster}"))
@@ -85,10 +78,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<(), Cli
 fn add_caches(conf: &mut NixConf, client: &Client, caches: &[CacheView]) {
     correct(conf, client.endpoint(), caches, &[]);
     let store = LocalStore::system();
-    for cache in caches
-        .iter()
-        .filter(|cache| cache.public && cache.store_dir == store.store_dir().as_str())
-    {
+    let is_usable =
+        |cache: &&CacheView| cache.public && cache.store_dir == store.store_dir.as_str();
+    for cache in caches.iter().filter(is_usable) {
         if let Some(substituter) = substituter(client.endpoint(), cache) {
             conf.add(&cache.name, &substituter);
         }
@@ -99,16 +91,11 @@ fn add_caches(conf: &mut NixConf, client: &Client, caches: &[CacheView]) {
 fn add_placeholder(conf: &mut NixConf, client: &Client) {
     let main = "main".parse().expect("the name is well-formed");
     let url = format!("{}/{main}", client.endpoint());
-    conf.add(
-        &main,
-        &Substituter {
-            url,
-            public_keys: vec!["(the key of the cache)".to_owned()],
-        },
-    );
+    let public_keys = vec!["(the key of the cache)".to_owned()];
+    conf.add(&main, &Substituter { url, public_keys });
 }
 
-fn print_module(ui: &Ui) -> Result<(), CliError> {
+fn print_module(ui: &Ui) -> Result<()> {
     ui.note("This system is built from a configuration, so nothing was changed. Add this module, and rebuild:");
     let (system, firewall) = match cfg!(target_os = "macos") {
         true => ("darwin", ""),

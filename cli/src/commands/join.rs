@@ -5,27 +5,28 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::{
-    ClusterView, JoinReply, JoinRequest, JoinedCache, PeerState, PeerView, ticket_cluster,
+    ClusterView, JoinReply, JoinRequest, JoinedCache, PeerState, PeerView, RenamedCache,
+    ticket_cluster,
 };
 use attic_store::cache_name::CacheName;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::args::{JoinArgs, JsonArgs};
+use crate::args::cluster::JoinArgs;
 use crate::client::{Client, ClientError};
 use crate::commands::cluster::show_port;
 use crate::commands::share;
 use crate::commands::up::Up;
 use crate::commands::use_cache::renew;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::nix_conf::Substituter;
 use crate::system::substituters;
 use crate::ui::Ui;
 use crate::{doctor, pasted};
 
 /// Joins with the running node, or starts a node in the foreground and joins with that.
-pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
     let request = JoinRequest {
         ticket: read_ticket(&args.ticket.join(" "))?,
     };
@@ -42,11 +43,8 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<(), CliErr
     }
 }
 
-/// Extracts the ticket from `given`, the file it names, or standard input for `-`. The node
-/// validates the ticket.
-///
-/// **Errors**: [`CliError::File`]; [`CliError::Ticket`] if there are several tickets.
-pub(super) fn read_ticket(given: &str) -> Result<String, CliError> {
+/// Extracts the ticket from `given`, the file it names, or standard input for `-`.
+pub(super) fn read_ticket(given: &str) -> Result<String> {
     let file = Path::new(given);
     let text = match given == "-" || file.is_file() {
         true => pasted::read(file).map_err(CliError::file("read ticket", given))?,
@@ -56,20 +54,15 @@ pub(super) fn read_ticket(given: &str) -> Result<String, CliError> {
     pasted::ticket(&text).map_err(several)
 }
 
-/// The result of using a ticket.
 enum Joined {
-    /// The node was admitted.
     Now(JoinReply),
     /// The node was already in the ticket's cluster.
     Before(Box<ClusterView>),
 }
 
-/// Hands the ticket to the node.
-///
-/// **Errors**: [`CliError::Client`]; [`CliError::OtherCluster`] if the node is in another cluster.
-async fn join(client: &Client, request: &JoinRequest) -> Result<Joined, CliError> {
+async fn join(client: &Client, request: &JoinRequest) -> Result<Joined> {
     match client.join(request).await {
-        Err(error) if error.is_in_cluster() => {
+        Err(error) if error.is("InCluster") => {
             let cluster = client.cluster().await?;
             let is_out = cluster.revoked.is_some() || cluster.forked;
             match ticket_cluster(&request.ticket) {
@@ -84,11 +77,7 @@ async fn join(client: &Client, request: &JoinRequest) -> Result<Joined, CliError
     }
 }
 
-async fn start_and_join(
-    context: &Context,
-    request: &JoinRequest,
-    args: &JoinArgs,
-) -> Result<(), CliError> {
+async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArgs) -> Result<()> {
     let ui = &context.ui;
     // Do not start a node for a mistyped ticket.
     ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
@@ -125,50 +114,40 @@ async fn conclude(
     client: &Client,
     joined: &Joined,
     args: &JoinArgs,
-) -> Result<(), CliError> {
-    show(&context.ui, client, joined, args.json).await?;
+) -> Result<()> {
+    let ui = &context.ui;
     let renamed = match joined {
         Joined::Now(reply) => &reply.renamed[..],
         Joined::Before(_) => &[],
     };
-    substituters::follow(&context.ui, client, renamed).await?;
-    doctor::brief(&context.ui, client, |_| false).await;
+    let caches = match joined {
+        Joined::Now(reply) => reply.caches.clone(),
+        Joined::Before(cluster) => caches_of(client, cluster),
+    };
+    match joined {
+        Joined::Now(reply) if args.json.json => ui.json(reply)?,
+        Joined::Before(cluster) if args.json.json => ui.json(&json!({
+            "cluster": cluster.cluster.to_string(), "name": cluster.name, "caches": caches,
+            "renamed": [], "dropped": [],
+        }))?,
+        _ => {
+            show_progress(ui, client, joined).await?;
+            show_caches(ui, client, caches, renamed).await?;
+        }
+    }
+    substituters::follow(ui, client, renamed).await?;
+    doctor::brief(ui, client, |_| false).await;
     share::decide(context, args.share).await
 }
 
 /// Joins for `install`, which sets Nix up itself.
-pub(super) async fn enter(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<(), CliError> {
-    match join(client, request).await? {
-        Joined::Now(reply) => show_joined(ui, &reply),
-        Joined::Before(cluster) => show_member(ui, &cluster),
-    }
+pub(super) async fn enter(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<()> {
+    show_joined(ui, &join(client, request).await?);
     watch_peers(ui, client).await
 }
 
-fn show_member(ui: &Ui, cluster: &ClusterView) {
-    ui.note(format_args!(
-        "✅ This node is in cluster \"{}\" already",
-        cluster.name
-    ));
-}
-
-/// Prints the join result, then briefly lists peers as they connect. JSON output omits the peers.
-async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Result<(), CliError> {
-    let (caches, renamed) = match joined {
-        Joined::Now(reply) => (reply.caches.clone(), &reply.renamed[..]),
-        Joined::Before(cluster) => (caches_of(client, cluster), &[][..]),
-    };
-    match joined {
-        Joined::Now(reply) if args.json => return ui.json(reply),
-        Joined::Before(cluster) if args.json => {
-            return ui.json(&json!({
-                "cluster": cluster.cluster.to_string(), "name": cluster.name, "caches": caches,
-                "renamed": [], "dropped": [],
-            }));
-        }
-        Joined::Now(reply) => show_joined(ui, reply),
-        Joined::Before(cluster) => show_member(ui, cluster),
-    }
+async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> {
+    show_joined(ui, joined);
     show_port(ui, client).await;
     watch_peers(ui, client).await?;
     if matches!(joined, Joined::Now(reply) if reply.incomplete) {
@@ -177,6 +156,15 @@ async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Resu
              caches, and `attic-node use CACHE --print` for a cache's keys",
         );
     }
+    Ok(())
+}
+
+async fn show_caches(
+    ui: &Ui,
+    client: &Client,
+    caches: Vec<JoinedCache>,
+    renamed: &[RenamedCache],
+) -> Result<()> {
     if caches.is_empty() {
         ui.note("The cluster has no cache that this node may read");
         return Ok(());
@@ -202,7 +190,14 @@ async fn show(ui: &Ui, client: &Client, joined: &Joined, args: JsonArgs) -> Resu
     ui.text(&all.nix_conf_lines())
 }
 
-fn show_joined(ui: &Ui, reply: &JoinReply) {
+fn show_joined(ui: &Ui, joined: &Joined) {
+    let reply = match joined {
+        Joined::Now(reply) => reply,
+        Joined::Before(cluster) => {
+            let name = &cluster.name;
+            return ui.note(format!("✅ This node is in cluster \"{name}\" already"));
+        }
+    };
     ui.note(format_args!(
         "✅ Joined cluster \"{}\", admitted by {}",
         reply.name, reply.admitted_by
@@ -255,7 +250,7 @@ fn substituter(cache: JoinedCache) -> (CacheName, Substituter) {
 }
 
 /// Prints peers as they connect, until all are connected or the wait times out.
-async fn watch_peers(ui: &Ui, client: &Client) -> Result<(), CliError> {
+async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
     let started = Instant::now();
     let mut newest = started;
     let mut connected = BTreeSet::new();

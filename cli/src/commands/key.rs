@@ -7,14 +7,15 @@ use attic_node_core::api::{KeyImport, KeyRotate};
 
 use crate::args::{Expiry, KeyVerb};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::pasted;
 use crate::words::date;
 
-pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
+    let ui = &context.ui;
     let client = context.client()?;
     let (view, changed, json) = match &verb {
-        KeyVerb::Show { cache, json } => (client.cache(cache).await?, false, json),
+        KeyVerb::Show(args) => (client.cache(&args.cache).await?, false, args.json),
         KeyVerb::Import {
             cache,
             file,
@@ -25,7 +26,7 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError
                 keep_old_seconds: keep_old.map(Expiry::seconds),
                 ..read_secret_key(file)?
             };
-            (client.import_key(cache, &key).await?, true, json)
+            (client.import_key(cache, &key).await?, true, json.json)
         }
         KeyVerb::Rotate {
             cache,
@@ -36,20 +37,18 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError
             client.cache(cache).await?;
             let question =
                 format_args!("Sign \"{cache}\" with a new key, which its users must trust?");
-            context.ui.confirm(*confirm, question)?;
+            ui.confirm(*confirm, question)?;
             let rotate = KeyRotate {
                 keep_old_seconds: keep_old.map(Expiry::seconds),
             };
-            (client.rotate_key(cache, &rotate).await?, true, json)
+            (client.rotate_key(cache, &rotate).await?, true, json.json)
         }
     };
-    if json.json {
-        return context.ui.json(&view);
+    if json {
+        return ui.json(&view);
     }
-    context.ui.data(&view.public_key)?;
-    view.old_public_keys
-        .iter()
-        .try_for_each(|key| context.ui.data(key))?;
+    ui.data(&view.public_key)?;
+    ui.lines(&view.old_public_keys)?;
     for old in &view.old_public_keys {
         let name = old.split(':').next().unwrap_or_default();
         let mut retiring = view.retiring_keys.iter();
@@ -57,24 +56,22 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<(), CliError
             Some(retiring) => format!("until {}", date(retiring.until)),
             None => "for ever, as it was replaced without --keep-old".to_owned(),
         };
-        context.ui.note(format_args!("{name} stays good {until}"));
+        ui.note(format_args!("{name} stays good {until}"));
     }
     if changed {
         let cache = &view.name;
-        context.ui.note(format_args!(
+        ui.note(format_args!(
             "✅ Paths in \"{cache}\" are signed with a new key"
         ));
-        context.ui.note(format_args!(
+        ui.note(format_args!(
             "Let its users trust it: attic-node use {cache}"
         ));
     }
     Ok(())
 }
 
-/// Reads a secret key from a file, or from standard input for `-`.
-///
-/// **Errors**: [`CliError::File`]; messages never include the key.
-pub(super) fn read_secret_key(path: &Path) -> Result<KeyImport, CliError> {
+/// Reads a file, or standard input for `-`. Error messages never include the key.
+pub(super) fn read_secret_key(path: &Path) -> Result<KeyImport> {
     let find = |text: String| {
         let key = pasted::secret_key(&text);
         key.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))

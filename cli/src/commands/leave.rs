@@ -1,45 +1,37 @@
 //! `leave`
 
-use attic_node_core::api::{LeaveReply, LeaveRequest};
+use attic_node_core::api::LeaveReply;
 
-use crate::args::LeaveArgs;
+use crate::args::cluster::LeaveArgs;
 use crate::context::{Context, user_nix_conf};
-use crate::exit::CliError;
+use crate::exit::Result;
 use crate::system::changes::Changes;
 use crate::system::substituters::{correct, follow};
 use crate::ui::Ui;
 use crate::words::{chain, count};
 
-/// Leaves the cluster after confirmation.
-pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<(), CliError> {
-    let client = context.client()?;
+pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
+    let (ui, client) = (&context.ui, context.client()?);
     let name = client.cluster().await?.name;
     let loss = match args.delete_cluster_key {
         true => "The cluster key is deleted: nobody is let in, revoked or renewed any more.",
         false => "Coming back takes a new ticket.",
     };
     let question = format_args!("Leave cluster \"{name}\"? {loss}");
-    context.ui.confirm(args.confirm, question)?;
-    let request = LeaveRequest {
-        delete_cluster_key: args.delete_cluster_key,
-    };
-    let reply = client.leave(request).await?;
+    ui.confirm(args.confirm, question)?;
+    let reply = client.leave(args.delete_cluster_key).await?;
     match args.json.json {
-        true => context.ui.json(&reply)?,
-        false => show(&context.ui, &name, &reply),
+        true => ui.json(&reply)?,
+        false => show(ui, &name, &reply),
     }
     if let (Ok(file), Ok(caches)) = (user_nix_conf(), client.caches().await) {
-        let changes = Changes {
-            ui: &context.ui,
-            dry_run: false,
-        };
-        if let Err(error) =
-            changes.edit(&file, |conf| correct(conf, client.endpoint(), &caches, &[]))
-        {
-            context.ui.warn(chain(&error));
+        let changes = Changes { ui, dry_run: false };
+        let edited = changes.edit(&file, |conf| correct(conf, client.endpoint(), &caches, &[]));
+        if let Err(error) = edited {
+            ui.warn(chain(&error));
         }
     }
-    follow(&context.ui, &client, &[]).await
+    follow(ui, &client, &[]).await
 }
 
 pub(super) fn show(ui: &Ui, name: &str, reply: &LeaveReply) {

@@ -1,6 +1,6 @@
 //! Logging to stderr and span export to a collector.
 
-use attic_node_core::config::{Config, LogConfig};
+use attic_node_core::config::Config;
 use attic_node_core::sys::log::TRACED;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::{
@@ -16,23 +16,17 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::client::ClientError;
 use crate::client::tls::choose_cryptography;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::ui::Ui;
+use crate::words::suffix;
 
-/// The process's logger and span exporter.
 pub(super) struct Logging {
     spans: Option<SdkTracerProvider>,
 }
 
 impl Logging {
-    /// Installs the global subscriber.
-    ///
-    /// **Errors**: [`CliError::Usage`] for an invalid log level or collector URL.
-    pub(super) fn start(ui: &Ui, config: &Config) -> Result<Logging, CliError> {
-        let LogConfig {
-            level,
-            otlp_endpoint,
-        } = &config.log;
+    pub(super) fn start(ui: &Ui, config: &Config) -> Result<Logging> {
+        let (level, otlp_endpoint) = (&config.log.level, &config.log.otlp_endpoint);
         let filter = filter(level)
             .map_err(|error| CliError::Usage(format!("log.level is {level:?}: {error}")))?;
         let log = tracing_subscriber::fmt::layer()
@@ -63,7 +57,7 @@ impl Logging {
 }
 
 /// Sends spans to a collector at this URL, from a thread of its own.
-fn sender(endpoint: &str) -> Result<SdkTracerProvider, CliError> {
+fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
     choose_cryptography();
     // A blocking client cannot be built on a thread of the runtime.
     let client = block_in_place(|| {
@@ -88,16 +82,11 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider, CliError> {
 }
 
 /// The log filter. Targets in [`QUIET`] stay quiet unless `level` names them.
-///
-/// **Errors**: `level` is not a valid filter.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
-    // The last directive for a target wins.
     // These libraries report routine work at the level `info`.
-    let routine = if level.split(',').any(|part| part.trim() == "info") {
-        "libp2p=warn,aws_=warn,"
-    } else {
-        ""
-    };
+    let is_info = level.split(',').any(|part| part.trim() == "info");
+    let routine = suffix(is_info.then_some("libp2p=warn,aws_=warn,"));
+    // The last directive for a target wins.
     EnvFilter::try_new(format!("{routine}{QUIET},{level}"))
 }
 

@@ -10,66 +10,62 @@ use attic_store::store_path::{StoreDir, StorePathHash};
 use crate::args::{LsArgs, PathName};
 use crate::client::Client;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{Result, fail_with};
 use crate::ui::Ui;
 use crate::words::{bytes, date};
 
-/// Lists the named paths, or all paths of the cache.
-pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let client = context.client()?;
     let store_dir = client.cache(&args.cache).await?.store_dir;
     let store_dir: StoreDir = store_dir.parse().unwrap_or_default();
-    let mut wanted = args
-        .paths
-        .iter()
-        .map(|path| path.hash)
-        .collect::<BTreeSet<_>>();
+    let mut wanted = BTreeSet::from_iter(args.paths.iter().map(|path| path.hash));
     if args.closure {
-        wanted = references(&client, &args.cache).await?.closure(&wanted);
+        let mut references = References::default();
+        let mut visit = |view: PathView| {
+            references.insert(&view.info);
+            Ok(())
+        };
+        for_each_path(&client, &args.cache, &mut visit).await?;
+        wanted = references.closure(&wanted);
     }
-    let everything = args.paths.is_empty();
     let mut found = BTreeSet::new();
-    let visit = |view: PathView| {
+    let mut visit = |view: PathView| {
         let hash = *view.info.path.hash();
-        if everything || wanted.contains(&hash) {
+        if args.paths.is_empty() || wanted.contains(&hash) {
             found.insert(hash);
-            return print(&context.ui, args, &store_dir, &view);
+            print(&context.ui, args, &store_dir, &view)?;
         }
-        Ok::<(), CliError>(())
+        Ok(())
     };
-    client.for_each_path(&args.cache, visit).await?;
+    for_each_path(&client, &args.cache, &mut visit).await?;
     all_found(&args.cache, &args.paths, |hash| found.contains(hash))
 }
 
-/// Fetches the reference graph of a cache.
-pub(super) async fn references(client: &Client, cache: &CacheName) -> Result<References, CliError> {
-    let mut references = References::default();
-    let visit = |view: PathView| {
-        references.insert(&view.info);
-        Ok::<(), CliError>(())
-    };
-    client.for_each_path(cache, visit).await?;
-    Ok(references)
+async fn for_each_path(
+    client: &Client,
+    cache: &CacheName,
+    visit: &mut dyn FnMut(PathView) -> Result<()>,
+) -> Result<()> {
+    let mut next = Some(String::new());
+    while let Some(query) = next {
+        let page = client.paths(cache, &query).await?;
+        page.paths.into_iter().try_for_each(&mut *visit)?;
+        next = page.next.map(|after| format!("?after={after}"));
+    }
+    Ok(())
 }
 
-/// **Errors**: [`CliError::NotInCache`] with the `asked` paths that are not `found`.
 pub(super) fn all_found(
     cache: &CacheName,
     asked: &[PathName],
     found: impl Fn(&StorePathHash) -> bool,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let absent = asked.iter().filter(|path| !found(&path.hash));
     let paths: Vec<_> = absent.map(|path| path.text.clone()).collect();
-    if paths.is_empty() {
-        return Ok(());
-    }
-    Err(CliError::NotInCache {
-        cache: cache.clone(),
-        paths,
-    })
+    fail_with((!paths.is_empty()).then(|| format!("not in cache {cache}: {}", paths.join(", "))))
 }
 
-fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Result<(), CliError> {
+fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Result<()> {
     if args.json {
         return ui.json(view);
     }

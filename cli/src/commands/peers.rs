@@ -3,18 +3,13 @@
 use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::JsonArgs;
+use crate::client::Client;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::Result;
 use crate::words::{bytes, date};
 
-/// Lists the other nodes of the cluster.
-pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<(), CliError> {
-    let client = context.client()?;
-    let peers = client.peers().await?;
-    if peers.is_empty() {
-        // The list is also empty without a cluster; this call fails in that case.
-        client.cluster().await?;
-    }
+pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
+    let peers = peers_in_cluster(&context.client()?).await?;
     if args.json {
         return context.ui.json(&peers);
     }
@@ -22,12 +17,16 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<(), CliErro
         "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS",
         "STRIKES", "ADDRESS", "PEER", "NOTE",
     ];
-    let mut rows = vec![head.map(str::to_owned)];
-    rows.extend(peers.iter().map(row));
-    let right = [
-        false, false, false, false, true, true, true, true, true, true, false, false, false,
-    ];
-    context.ui.table(right, &rows)
+    context.ui.table(head, 4..10, peers.iter().map(row))
+}
+
+pub(super) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {
+    let peers = client.peers().await?;
+    if peers.is_empty() {
+        // The list is also empty without a cluster; this call fails in that case.
+        client.cluster().await?;
+    }
+    Ok(peers)
 }
 
 fn row(peer: &PeerView) -> [String; 13] {

@@ -1,13 +1,14 @@
 //! `pin add | list | rm`
 
-use attic_node_core::api::{PinPut, PinView};
+use attic_node_core::api::PinPut;
 
 use crate::args::PinVerb;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::words::date;
 
-pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
+    let ui = &context.ui;
     let client = context.client()?;
     match verb {
         PinVerb::Add {
@@ -21,44 +22,33 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<(), CliError
                 let message = format!("{} is only a hash part; name the path in full", path.text);
                 return Err(CliError::Usage(message));
             };
-            let pin = client
-                .put_pin(&cache, name.as_str(), &PinPut { path, keep })
-                .await?;
+            let target = PinPut { path, keep };
+            let pin = client.put_pin(&cache, name.as_str(), target).await?;
             if json.json {
-                return context.ui.json(&pin);
+                return ui.json(&pin);
             }
-            context
-                .ui
-                .note(format_args!("✅ Pinned {} as \"{}\"", pin.path, pin.name));
+            ui.note(format_args!("✅ Pinned {} as \"{}\"", pin.path, pin.name));
             Ok(())
         }
-        PinVerb::List { cache, json } => {
-            let pins = client.pins(&cache).await?;
-            if json.json {
-                return context.ui.json(&pins);
+        PinVerb::List(args) => {
+            let pins = client.pins(&args.cache).await?;
+            if args.json {
+                return ui.json(&pins);
             }
-            let row = |pin: &PinView| {
-                [
-                    pin.name.clone(),
-                    pin.keep.to_string(),
-                    date(pin.created_at),
-                    pin.path.to_string(),
-                ]
-            };
-            let mut rows = vec![["PIN", "KEEP", "CREATED", "PATH"].map(str::to_owned)];
-            rows.extend(pins.iter().map(row));
-            context.ui.table([false, true, false, false], &rows)
+            let rows = pins.into_iter().map(|pin| {
+                let (keep, created) = (pin.keep.to_string(), date(pin.created_at));
+                [pin.name, keep, created, pin.path.to_string()]
+            });
+            ui.table(["PIN", "KEEP", "CREATED", "PATH"], 1..2, rows)
         }
         PinVerb::Rm { cache, name, json } => {
             let mut pins = client.pins(&cache).await?;
             pins.retain(|pin| pin.name == name.as_str());
             client.delete_pin(&cache, name.as_str()).await?;
             if json.json {
-                return context.ui.json(&pins);
+                return ui.json(&pins);
             }
-            context
-                .ui
-                .note(format_args!("✅ Removed pin \"{}\"", name.as_str()));
+            ui.note(format_args!("✅ Removed pin \"{}\"", name.as_str()));
             Ok(())
         }
     }

@@ -17,34 +17,21 @@ use tokio::task::spawn_blocking;
 use crate::args::{PushArgs, PushWait};
 use crate::client::{Client, Endpoint};
 use crate::commands::sending::{
-    extent, left_out, local_store, observer, options, too_large, upstream,
+    explain_path, left_out, observer, report_skipped, report_too_large,
 };
-use crate::commands::signals::Signals;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result, fail_with};
 use crate::nix::{Closure, LocalStore};
 use crate::pasted;
 use crate::push::plan::{Planned, Tally, Verdict};
-use crate::push::{Event, Held, Observer, Plan, Purpose};
+use crate::push::{Event, Plan, PlanOptions};
 use crate::ui::Ui;
-use crate::words::{bytes, chain, count};
+use crate::words::{bytes, chain, count, suffix};
 
-/// Runs the push until it finishes or a signal arrives.
-pub(super) async fn run(context: &Context, args: PushArgs) -> Result<(), CliError> {
-    let mut signals = Signals::new();
-    tokio::select! {
-        pushed = push(context, args) => pushed,
-        () = signals.next() => Err(CliError::Interrupted),
-    }
-}
-
-async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
-    let ui = &context.ui;
-    let client = context.client()?;
-    let store = local_store(&args.send)?;
-    let options = options(&args.send, &store);
-    let realisations = store.realisations();
-    let Selection { closure, unusable } = select(&args, store).await?;
+pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
+    let (ui, client) = (&context.ui, context.client()?);
+    let store = args.send.local_store()?;
+    let (closure, unusable) = select(&args, store.clone()).await?;
     if closure.paths.is_empty() && unusable.reasons.is_empty() {
         ui.note("🤷 Nothing selected.");
         // With `--json`, emit the usual events even for an empty push.
@@ -52,40 +39,39 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
             return Ok(());
         }
     }
-    let plan = plan(&client, &args, closure).await?;
+    let options = PlanOptions {
+        ignore_upstream: args.send.ignore_upstream_cache_filter,
+        recheck: args.recheck,
+        dry_run: args.dry_run,
+    };
+    let plan = match closure.paths.is_empty() {
+        true => None,
+        false => Some(Plan::make(&client, &args.cache, closure, options).await?),
+    };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);
     let tally = Tally::of(planned);
     let left_out = left_out(planned);
+    announce(ui, &args, client.endpoint(), tally)?;
     if args.dry_run {
         explain(ui, &args, planned, &unusable)?;
         left_out.iter().for_each(|left_out| ui.hint(left_out));
         if let Some(plan) = plan {
             plan.abandon().await?;
         }
-        return unusable.check(tally.too_large);
+        let bad = unusable.reasons.len() as u64 + tally.too_large;
+        return fail_with((bad > 0).then(|| format!("{} cannot be pushed", count(bad, "path"))));
     }
-    announce(ui, &args, client.endpoint(), tally)?;
-    let too_large = too_large(planned);
-    let wanted: Vec<StorePath> = planned
+    let mut awaited: Vec<StorePath> = planned
         .iter()
+        .filter(|planned| !matches!(planned.verdict, Verdict::Upstream { .. }))
         .map(|planned| planned.path.info.path.clone())
         .collect();
-    let in_upstream = |planned: &Planned| matches!(planned.verdict, Verdict::Upstream { .. });
-    let elsewhere: BTreeSet<StorePath> = planned
-        .iter()
-        .filter(|planned| in_upstream(planned))
-        .map(|planned| planned.path.info.path.clone())
-        .collect();
-    let observer = observer(ui, args.json);
+    let observer = observer(ui, args.json, true);
     for (argument, reason) in &unusable.reasons {
-        observer.event(&Event::Unusable { argument, reason });
+        observer.event(&Event::Unusable(argument, reason));
     }
-    for planned in planned {
-        report_skipped(&*observer, planned);
-    }
-    for (path, reason) in &too_large {
-        observer.event(&Event::Failed { path, reason });
-    }
+    report_skipped(&*observer, planned);
+    let too_large = report_too_large(&*observer, planned);
     if args.wait.is_some() {
         // Fail before uploading if paths cannot become durable.
         let nothing = DurableRequest {
@@ -96,39 +82,25 @@ async fn push(context: &Context, args: PushArgs) -> Result<(), CliError> {
         client.await_durable(&nothing).await?;
     }
     let mut failed = match plan {
-        Some(plan) => {
-            plan.realising(realisations)
-                .push(&options, observer)
-                .await?
-        }
+        Some(plan) => plan.push(&args.send.options(&store), observer).await?,
         None => Vec::new(),
     };
     failed.extend(too_large);
     let not_durable = match args.wait {
         Some(PushWait::Durable) => {
-            let arrived = |path: &StorePath| {
-                !elsewhere.contains(path) && failed.iter().all(|(failed, _)| failed != path)
-            };
-            let arrived = wanted.into_iter().filter(arrived).collect();
-            wait_until_durable(ui, &client, &args, arrived).await?
+            awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
+            wait_until_durable(ui, &client, &args, awaited).await?
         }
         None => Vec::new(),
     };
     let concluded = conclude(ui, &args, tally, &failed, &unusable);
     left_out.iter().for_each(|left_out| ui.hint(left_out));
     concluded?;
-    match not_durable.len() as u64 {
-        0 => Ok(()),
-        left => {
-            for path in not_durable {
-                ui.note(format_args!("not durable: {path}"));
-            }
-            Err(CliError::Incomplete(format!(
-                "{} pushed, and not durable within the time given",
-                count(left, "path")
-            )))
-        }
+    for path in &not_durable {
+        ui.note(format_args!("not durable: {path}"));
     }
+    let late = (!not_durable.is_empty()).then(|| count(not_durable.len() as u64, "path"));
+    fail_with(late.map(|paths| format!("{paths} pushed, and not durable within the time given")))
 }
 
 /// Waits until the bucket has these paths. Returns the paths still missing at the timeout.
@@ -137,15 +109,14 @@ async fn wait_until_durable(
     client: &Client,
     args: &PushArgs,
     paths: Vec<StorePath>,
-) -> Result<Vec<StorePath>, CliError> {
+) -> Result<Vec<StorePath>> {
     let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
     let mut left: BTreeMap<StorePathHash, StorePath> =
         paths.into_iter().map(|path| (*path.hash(), path)).collect();
     let mut trouble = None;
-    while let Some(seconds) = (!left.is_empty()).then(|| {
+    while !left.is_empty() {
         let rest = deadline.saturating_duration_since(Instant::now());
-        rest.as_secs().min(WAIT_SECONDS)
-    }) {
+        let seconds = rest.as_secs().min(WAIT_SECONDS);
         let request = DurableRequest {
             cache: args.cache.clone(),
             paths: left.keys().take(DURABLE_PATHS_MAX).copied().collect(),
@@ -168,43 +139,6 @@ async fn wait_until_durable(
     Ok(left.into_values().collect())
 }
 
-/// Asks the node which paths it needs; `None` for an empty closure.
-async fn plan(
-    client: &Client,
-    args: &PushArgs,
-    closure: Closure,
-) -> Result<Option<Plan>, CliError> {
-    if closure.paths.is_empty() {
-        return Ok(None);
-    }
-    let held = if args.recheck {
-        Held::Recheck
-    } else {
-        Held::Trust
-    };
-    let purpose = if args.dry_run {
-        Purpose::DryRun
-    } else {
-        Purpose::Push
-    };
-    let plan = Plan::make(
-        client,
-        &args.cache,
-        closure,
-        upstream(&args.send),
-        held,
-        purpose,
-    );
-    Ok(Some(plan.await?))
-}
-
-/// The paths selected by the arguments.
-struct Selection {
-    /// The valid paths, with their closures unless `--no-closure` is given.
-    closure: Closure,
-    unusable: Unusable,
-}
-
 /// Arguments that name no valid path of the local store.
 struct Unusable {
     /// Maps each argument to its error.
@@ -213,31 +147,14 @@ struct Unusable {
     invalid: bool,
 }
 
-impl Unusable {
-    /// **Errors**: [`CliError::Incomplete`] if any argument is unusable or any path too large.
-    fn check(&self, too_large: u64) -> Result<(), CliError> {
-        match self.reasons.len() as u64 + too_large {
-            0 => Ok(()),
-            len => Err(CliError::Incomplete(format!(
-                "{} cannot be pushed",
-                count(len, "path")
-            ))),
-        }
-    }
-}
-
-async fn select(args: &PushArgs, store: LocalStore) -> Result<Selection, CliError> {
-    let arguments = args.paths.clone();
-    let from_stdin = args.stdin;
-    let extent = extent(&args.send);
+async fn select(args: &PushArgs, store: LocalStore) -> Result<(Closure, Unusable)> {
+    let (mut arguments, from_stdin, extent) = (args.paths.clone(), args.stdin, args.send.extent());
     let read = spawn_blocking(move || {
-        let lines = if from_stdin {
-            read_lines()?
-        } else {
-            Vec::new()
-        };
+        if from_stdin {
+            arguments.extend(read_lines()?);
+        }
         let (mut named, mut reasons) = (BTreeSet::new(), BTreeMap::new());
-        for argument in arguments.iter().chain(&lines) {
+        for argument in &arguments {
             match store.find(argument) {
                 Ok(paths) => named.extend(paths),
                 Err(error) => {
@@ -248,25 +165,18 @@ async fn select(args: &PushArgs, store: LocalStore) -> Result<Selection, CliErro
         let closure = store.query(&named, extent)?;
         let invalid = closure.invalid.iter();
         reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
-        let unusable = Unusable {
-            reasons,
-            invalid: !closure.invalid.is_empty(),
-        };
-        Ok(Selection { closure, unusable })
+        let invalid = !closure.invalid.is_empty();
+        Ok((closure, Unusable { reasons, invalid }))
     });
-    read.await.map_err(|_| CliError::Interrupted)?
+    read.await?
 }
 
 /// Reads paths from standard input, one per line. A line of several absolute paths is split at
 /// whitespace.
-fn read_lines() -> Result<Vec<PathBuf>, CliError> {
+fn read_lines() -> Result<Vec<PathBuf>> {
     let mut bytes = Vec::new();
     let read = io::stdin().lock().read_to_end(&mut bytes);
-    read.map_err(|source| CliError::File {
-        action: "read",
-        path: "standard input".into(),
-        source,
-    })?;
+    read.map_err(CliError::file("read", "standard input"))?;
     let Ok(text) = decode(&bytes) else {
         // Names of files may be in any encoding.
         let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
@@ -281,19 +191,16 @@ fn read_lines() -> Result<Vec<PathBuf>, CliError> {
     Ok(paths.map(PathBuf::from).collect())
 }
 
-fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Result<(), CliError> {
+fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Result<()> {
+    let (cache, cached, upstream) = (&args.cache, tally.cached, tally.upstream);
     if args.json {
-        return ui.json(&plan_event(&args.cache, tally));
+        return ui.json(&json!({
+            "event": "plan", "cache": cache, "send": tally.send, "cached": cached,
+            "upstream": upstream, "too_large": tally.too_large,
+        }));
     }
-    let Tally {
-        send,
-        cached,
-        upstream,
-        ..
-    } = tally;
-    if send > 0 {
-        let (paths, cache) = (count(send, "path"), &args.cache);
-        let node = endpoint.display_name();
+    if tally.send > 0 && !args.dry_run {
+        let (paths, node) = (count(tally.send, "path"), endpoint.display_name());
         ui.note(format_args!(
             "⚙️ Pushing {paths} to \"{cache}\" on \"{node}\" \
              ({cached} already cached, {upstream} in upstream)..."
@@ -302,30 +209,8 @@ fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Resu
     Ok(())
 }
 
-fn plan_event(cache: &CacheName, tally: Tally) -> serde_json::Value {
-    let Tally {
-        send,
-        cached,
-        upstream,
-        too_large,
-    } = tally;
-    json!({
-        "event": "plan", "cache": cache, "send": send, "cached": cached, "upstream": upstream,
-        "too_large": too_large,
-    })
-}
-
 /// Prints the `--dry-run` report.
-fn explain(
-    ui: &Ui,
-    args: &PushArgs,
-    plan: &[Planned],
-    unusable: &Unusable,
-) -> Result<(), CliError> {
-    let tally = Tally::of(plan);
-    if args.json {
-        ui.json(&plan_event(&args.cache, tally))?;
-    }
+fn explain(ui: &Ui, args: &PushArgs, plan: &[Planned], unusable: &Unusable) -> Result<()> {
     for (argument, reason) in &unusable.reasons {
         if args.json {
             ui.json(&json!({
@@ -336,74 +221,29 @@ fn explain(
         }
     }
     for Planned { path, verdict } in plan {
-        let (word, reason) = describe(verdict, &args.cache);
-        let info = &path.info;
-        if args.json {
-            ui.json(&json!({
-                "event": "path", "path": info.path, "status": word, "reason": reason,
-                "nar_size": info.nar_size,
-            }))?;
-        } else {
-            ui.data(format_args!(
-                "{word} {} ({}): {reason}",
-                info.path,
-                bytes(info.nar_size)
-            ))?;
-        }
+        let (status, reason) = describe(verdict, &args.cache);
+        explain_path(ui, args.json, &path.info, status, Some(&reason))?;
     }
-    let Tally {
-        send,
-        cached,
-        upstream,
-        too_large: _,
-    } = tally;
-    let skipped = cached + upstream;
+    let tally = Tally::of(plan);
+    let (paths, skipped) = (count(tally.send, "path"), tally.cached + tally.upstream);
     ui.note(format_args!(
-        "{} to push, {skipped} to skip; nothing was pushed",
-        count(send, "path")
+        "{paths} to push, {skipped} to skip; nothing was pushed"
     ));
     Ok(())
 }
 
 fn describe(verdict: &Verdict, cache: &CacheName) -> (&'static str, String) {
+    let exceeds = |len, limit| ("fail", format!("larger than the {} {limit}", bytes(len)));
     match verdict {
-        Verdict::Send { unproven: None } => ("push", format!("not in cache {cache}")),
-        Verdict::Send {
-            unproven: Some(key),
-        } => {
-            let reason = format!("not in cache {cache}; its signature by {key} does not verify");
-            ("push", reason)
+        Verdict::Send { unproven } => {
+            let doubt = |key| format!("; its signature by {key} does not verify");
+            let doubt = suffix(unproven.as_ref().map(doubt));
+            ("push", format!("not in cache {cache}{doubt}"))
         }
         Verdict::Cached => ("skip", format!("already in cache {cache}")),
         Verdict::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
-        Verdict::TooLarge { nar_size_max } => (
-            "fail",
-            format!(
-                "larger than the {} that the node takes",
-                bytes(*nar_size_max)
-            ),
-        ),
-        Verdict::NoRoom { room } => (
-            "fail",
-            format!(
-                "larger than the {} that fit below the size cap of the node",
-                bytes(*room)
-            ),
-        ),
-    }
-}
-
-/// Reports a path that is skipped as cached or upstream.
-pub(super) fn report_skipped(observer: &dyn Observer, planned: &Planned) {
-    let (path, nar_size) = (&planned.path.info.path, planned.path.info.nar_size);
-    match &planned.verdict {
-        Verdict::Cached => observer.event(&Event::Cached { path, nar_size }),
-        Verdict::Upstream { key } => observer.event(&Event::Upstream {
-            path,
-            nar_size,
-            key,
-        }),
-        Verdict::Send { .. } | Verdict::TooLarge { .. } | Verdict::NoRoom { .. } => {}
+        Verdict::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
+        Verdict::NoRoom { room } => exceeds(*room, "that fit below the size cap of the node"),
     }
 }
 
@@ -413,14 +253,9 @@ fn conclude(
     tally: Tally,
     failed: &[(StorePath, String)],
     unusable: &Unusable,
-) -> Result<(), CliError> {
-    let Tally {
-        send,
-        cached,
-        upstream,
-        too_large,
-    } = tally;
-    let wanted = send + too_large + unusable.reasons.len() as u64;
+) -> Result<()> {
+    let (cached, upstream) = (tally.cached, tally.upstream);
+    let wanted = tally.send + tally.too_large + unusable.reasons.len() as u64;
     let missed = (failed.len() + unusable.reasons.len()) as u64;
     if args.json {
         ui.json(&json!({

@@ -9,13 +9,13 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::args::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
+use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
 use crate::backlog::{Backlog, Entry};
 use crate::commands::hook::queue_dir;
-use crate::commands::sending::{Courier, Outcome};
-use crate::commands::signals::Signals;
+use crate::commands::sending::{Courier, Outcome, observer};
+use crate::commands::signals::{Signals, interruptible};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::queue::{INCOMING, Queue, Turn};
 use crate::ui::{Ui, unix_now};
 use crate::watch::{Change, DirWatch};
@@ -23,28 +23,22 @@ use crate::words::{count, date, span};
 
 mod script;
 
-pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<(), CliError> {
-    let mut signals = Signals::new();
+pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<()> {
     match verb {
-        QueueVerb::Run(args) => tokio::select! {
-            ended = work(context, &args) => ended,
-            () = signals.next() => Ok(()),
-        },
-        QueueVerb::Flush(args) => tokio::select! {
-            flushed = flush(context, &args) => flushed,
-            () = signals.next() => Err(CliError::Interrupted),
-        },
+        QueueVerb::Run(args) => Signals::new().stop(work(context, &args)).await,
+        QueueVerb::Flush(args) => interruptible(flush(context, &args)).await,
         QueueVerb::Hook(args) => script::write(context, &args),
         QueueVerb::List { queue, json } => list(context, &queue, json.json),
     }
 }
 
 /// Pushes queued paths continuously. Cancel safe: paths in flight stay queued.
-async fn work(context: &Context, args: &QueueRunArgs) -> Result<(), CliError> {
+async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let queue = open(context, &args.queue)?;
     let watch = DirWatch::new(queue.dir(), Change::Written);
-    let mut watch = watch.map_err(|source| watch_error(&queue, source))?;
-    let mut courier = Courier::new(context, &args.cache, &args.send, args.json)?;
+    let mut watch = watch.map_err(CliError::file("watch", queue.dir()))?;
+    let observer = observer(&context.ui, args.json, false);
+    let mut courier = Courier::new(context, &args.cache, &args.send, observer)?;
     courier.introduce_patiently().await?;
     context.ui.note(format_args!(
         "👀 Pushing what is queued in {} to \"{}\"",
@@ -67,9 +61,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<(), CliError> {
             continue;
         }
         tokio::select! {
-            written = incoming(&mut watch) => {
-                written.map_err(|source| watch_error(&queue, source))?;
-            }
+            written = incoming(&mut watch) => written.map_err(CliError::file("watch", queue.dir()))?,
             () = sleep(wait.unwrap_or(Duration::MAX)) => {}
         }
     }
@@ -90,11 +82,11 @@ async fn push_next(
     context: &Context,
     queue: &Queue,
     courier: &mut Courier<'_>,
-) -> Result<Option<Duration>, CliError> {
+) -> Result<Option<Duration>> {
     let Some(mut turn) = begin(queue).await? else {
         return Ok(Some(OTHERS_TURN));
     };
-    let batch = turn.backlog.take(unix_now(), courier.batch_max());
+    let batch = turn.backlog.take(unix_now(), courier.batch_max);
     if !batch.is_empty() {
         let outcome = courier.push(&batch).await;
         report_gone(&context.ui, &outcome);
@@ -107,10 +99,10 @@ async fn push_next(
 }
 
 /// Pushes the currently queued paths.
-async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<(), CliError> {
-    let queue = open(context, &args.queue)?;
-    let courier = Courier::new(context, &args.cache, &args.send, args.json)?;
-    let mut courier = courier.of_one_run(args.json);
+async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
+    let queue = open(context, &args.run.queue)?;
+    let observer = observer(&context.ui, args.run.json, true);
+    let mut courier = Courier::new(context, &args.run.cache, &args.run.send, observer)?;
     if !args.wait {
         courier.introduce().await?;
         return push_queued(context, args, &queue, &mut courier, 1).await;
@@ -121,13 +113,8 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<(), CliError>
         push_queued(context, args, &queue, &mut courier, FAILURES_MAX).await
     };
     let pushed = timeout(Duration::from_secs(limit), pushed).await;
-    pushed.unwrap_or_else(|_| {
-        let text = format!(
-            "not all pushed within {}; the rest stays queued",
-            span(limit)
-        );
-        Err(CliError::Incomplete(text))
-    })
+    let late = |limit| format!("not all pushed within {limit}; the rest stays queued");
+    pushed.map_err(|_| CliError::Incomplete(late(span(limit))))?
 }
 
 /// Pushes the paths queued at the start, trying each up to `failures_max` times.
@@ -137,8 +124,9 @@ async fn push_queued(
     queue: &Queue,
     courier: &mut Courier<'_>,
     failures_max: u32,
-) -> Result<(), CliError> {
-    let mut turn = next_turn(&context.ui, queue).await?;
+) -> Result<()> {
+    let ui = &context.ui;
+    let mut turn = next_turn(ui, queue).await?;
     turn.backlog.start_afresh();
     let mut wanted: BTreeSet<StorePath> = turn.backlog.entries().keys().cloned().collect();
     let mut gone = 0;
@@ -146,15 +134,15 @@ async fn push_queued(
         let (open, failed) = standing(&turn.backlog, &wanted, failures_max);
         if !open {
             save(turn).await?;
-            return conclude(&context.ui, args, wanted.len() as u64, gone, &failed);
+            return conclude(ui, args, wanted.len() as u64, gone, &failed);
         }
-        let batch = turn.backlog.take(unix_now(), courier.batch_max());
+        let batch = turn.backlog.take(unix_now(), courier.batch_max);
         if batch.is_empty() {
             save(turn).await?;
             sleep(OTHERS_TURN).await;
         } else {
             let outcome = courier.push(&batch).await;
-            gone += report_gone(&context.ui, &outcome);
+            gone += report_gone(ui, &outcome);
             if let Outcome::Delivered { failed, .. } = &outcome {
                 // References that failed are now queued too.
                 wanted.extend(failed.iter().map(|(path, _)| path.clone()));
@@ -170,7 +158,7 @@ async fn push_queued(
             save(turn).await?;
             sleep(courier.pause()).await;
         }
-        turn = next_turn(&context.ui, queue).await?;
+        turn = next_turn(ui, queue).await?;
     }
 }
 
@@ -196,10 +184,10 @@ fn conclude(
     wanted: u64,
     gone: u64,
     failed: &[(StorePath, String)],
-) -> Result<(), CliError> {
+) -> Result<()> {
     let missed = failed.len() as u64;
     let pushed = wanted.saturating_sub(missed + gone);
-    if args.json {
+    if args.run.json {
         ui.json(&json!({ "event": "done", "pushed": pushed, "failed": missed, "gone": gone }))?;
     }
     for (path, reason) in failed {
@@ -207,10 +195,7 @@ fn conclude(
     }
     match (wanted, missed) {
         (0, _) => ui.note("🤷 Nothing is queued."),
-        (_, 0) => ui.note(format_args!(
-            "✅ All done! ({} queued)",
-            count(wanted, "path")
-        )),
+        (_, 0) => ui.note(format!("✅ All done! ({} queued)", count(wanted, "path"))),
         (_, failed) => {
             return Err(CliError::NotPushed {
                 failed,
@@ -236,7 +221,7 @@ fn report_gone(ui: &Ui, outcome: &Outcome) -> u64 {
 }
 
 /// Lists queued paths, oldest first.
-fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<(), CliError> {
+fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
     let ui = &context.ui;
     let backlog = Queue::new(queue_dir(context, args)?).read()?;
     let mut entries: Vec<_> = backlog.entries().iter().collect();
@@ -259,19 +244,18 @@ fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<(), CliErr
         let failures = entry.failures.to_string();
         [date(entry.since), failures, path.to_string(), reason]
     };
-    let mut rows = vec![["QUEUED", "FAILED", "PATH", "REASON"].map(str::to_owned)];
-    rows.extend(entries.into_iter().map(row));
-    ui.table([false, true, false, false], &rows)
+    let head = ["QUEUED", "FAILED", "PATH", "REASON"];
+    ui.table(head, 1..2, entries.into_iter().map(row))
 }
 
-fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue, CliError> {
+fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue> {
     let queue = Queue::new(queue_dir(context, args)?);
     queue.create()?;
     Ok(queue)
 }
 
 /// Waits until no other worker has its turn.
-async fn next_turn(ui: &Ui, queue: &Queue) -> Result<Turn, CliError> {
+async fn next_turn(ui: &Ui, queue: &Queue) -> Result<Turn> {
     let mut waiting = None;
     loop {
         if let Some(turn) = begin(queue).await? {
@@ -282,23 +266,13 @@ async fn next_turn(ui: &Ui, queue: &Queue) -> Result<Turn, CliError> {
     }
 }
 
-async fn begin(queue: &Queue) -> Result<Option<Turn>, CliError> {
+async fn begin(queue: &Queue) -> Result<Option<Turn>> {
     let queue = queue.clone();
-    let begun = spawn_blocking(move || queue.begin()).await;
-    Ok(begun.map_err(|_| CliError::Interrupted)??)
+    Ok(spawn_blocking(move || queue.begin()).await??)
 }
 
-async fn save(turn: Turn) -> Result<(), CliError> {
-    let saved = spawn_blocking(move || turn.save()).await;
-    Ok(saved.map_err(|_| CliError::Interrupted)??)
-}
-
-fn watch_error(queue: &Queue, source: io::Error) -> CliError {
-    CliError::File {
-        action: "watch",
-        path: queue.dir().to_owned(),
-        source,
-    }
+async fn save(turn: Turn) -> Result<()> {
+    Ok(spawn_blocking(move || turn.save()).await??)
 }
 
 /// Polling interval while another worker holds the queue.

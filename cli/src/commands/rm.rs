@@ -2,65 +2,48 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::{
-    PushedByReply, PushedByRequest, REMOVE_MAX, RemoveReply, RemoveRequest,
-};
+use attic_node_core::api::{PushedByReply, REMOVE_MAX, RemoveReply, RemoveRequest};
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::StorePathHash;
 
-use crate::args::{PathName, QuarantineArgs, RmArgs};
+use crate::args::{PathName, QuarantineArgs, RemoveArgs, RmArgs};
 use crate::client::Client;
 use crate::commands::ls::all_found;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result, fail_with};
 use crate::words::count;
 
-/// Removes paths from a cache.
-pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = Removal {
         cache: &args.cache,
         paths: &args.paths,
-        options: RemoveRequest {
-            paths: Vec::new(),
-            closure: args.closure,
-            dry_run: args.dry_run,
-            force: args.force,
-            quarantine: false,
-        },
-        json: args.json,
+        closure: args.closure,
+        quarantine: false,
+        how: args.how,
     };
-    removal.run(context, BTreeSet::new()).await
+    removal.run(context, &[]).await
 }
 
-/// Removes bad or suspect paths.
-pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Result<(), CliError> {
-    let mut pushed = PushedByReply::default();
-    if let Some(by) = &args.by {
-        let subject = by.clone();
-        let asked = PushedByRequest { subject };
-        pushed = context.client()?.pushed_by(&args.cache, &asked).await?;
-    }
+pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Result<()> {
+    let pushed = match &args.by {
+        Some(subject) => context.client()?.pushed_by(&args.cache, subject).await?,
+        None => PushedByReply::default(),
+    };
     let removal = Removal {
         cache: &args.cache,
         paths: &args.paths,
-        options: RemoveRequest {
-            paths: Vec::new(),
-            closure: false,
-            dry_run: args.dry_run,
-            force: args.force,
-            quarantine: true,
-        },
-        json: args.json,
+        closure: false,
+        quarantine: true,
+        how: args.how,
     };
-    let removed = removal
-        .run(context, pushed.paths.into_iter().collect())
-        .await;
+    let removed = removal.run(context, &pushed.paths).await;
     for node in &pushed.silent {
         context.ui.note(format_args!("did not tell: {node}"));
     }
     for node in &pushed.cut {
-        let what = "has records of recent pushes only";
-        context.ui.note(format_args!("{what}: {node}"));
+        context
+            .ui
+            .note(format_args!("has records of recent pushes only: {node}"));
     }
     removed?;
     let (nodes, advice) = match (pushed.silent.len(), pushed.cut.len()) {
@@ -78,63 +61,42 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
 struct Removal<'a> {
     cache: &'a CacheName,
     paths: &'a [PathName],
-    /// Template for each batch's request.
-    options: RemoveRequest,
-    json: bool,
+    closure: bool,
+    quarantine: bool,
+    how: RemoveArgs,
 }
 
 impl Removal<'_> {
     /// Removes `self.paths` and `more`. Paths in `more` need not exist.
-    async fn run(&self, context: &Context, more: BTreeSet<StorePathHash>) -> Result<(), CliError> {
+    async fn run(&self, context: &Context, more: &[StorePathHash]) -> Result<()> {
+        let ui = &context.ui;
         let mut named: BTreeSet<_> = self.paths.iter().map(|path| path.hash).collect();
         named.extend(more);
         let reply = self.send(&context.client()?, &named).await?;
-        if self.json {
-            context.ui.json(&reply)?;
-        } else {
-            reply
-                .removed
-                .iter()
-                .try_for_each(|path| context.ui.data(path))?;
-        }
-        let done = if self.options.dry_run {
-            "would be removed"
-        } else {
-            "removed"
-        };
-        context.ui.note(format_args!(
-            "{} {done}",
-            count(reply.removed.len() as u64, "path")
-        ));
+        ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
+        let paths = count(reply.removed.len() as u64, "path");
+        let mood = if self.how.dry_run { " would be" } else { "" };
+        ui.note(format_args!("{paths}{mood} removed"));
         let mut kept = 0;
         for pinned in &reply.pinned {
-            context.ui.warn(format_args!(
-                "kept {}: pin {} needs it",
-                pinned.path, pinned.pin
-            ));
+            ui.warn(format!("kept {}: pin {} needs it", pinned.path, pinned.pin));
             kept += u64::from(named.contains(pinned.path.hash()));
         }
         all_found(self.cache, self.paths, |hash| !reply.absent.contains(hash))?;
-        if kept > 0 {
-            let kept = count(kept, "path");
-            return Err(CliError::Incomplete(format!(
-                "{kept} kept by a pin; see `pin rm` and --force"
-            )));
-        }
-        Ok(())
+        let kept = (kept > 0).then(|| count(kept, "path"));
+        fail_with(kept.map(|kept| format!("{kept} kept by a pin; see `pin rm` and --force")))
     }
 
-    async fn send(
-        &self,
-        client: &Client,
-        named: &BTreeSet<StorePathHash>,
-    ) -> Result<RemoveReply, CliError> {
+    async fn send(&self, client: &Client, named: &BTreeSet<StorePathHash>) -> Result<RemoveReply> {
         let mut whole = RemoveReply::default();
         let named: Vec<_> = named.iter().copied().collect();
         for paths in named.chunks(REMOVE_MAX) {
             let request = RemoveRequest {
                 paths: paths.to_vec(),
-                ..self.options.clone()
+                closure: self.closure,
+                dry_run: self.how.dry_run,
+                force: self.how.force,
+                quarantine: self.quarantine,
             };
             let reply = client.remove(self.cache, &request).await?;
             whole.removed.extend(reply.removed);

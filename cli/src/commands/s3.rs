@@ -4,30 +4,24 @@ use attic_node_core::api::bucket::{
     BucketCheck, BucketCheckStep, CollectReply, CollectRequest, Packs,
 };
 
-use crate::args::{JsonArgs, S3GcArgs, S3Verb};
+use crate::args::JsonArgs;
+use crate::args::cluster::{S3GcArgs, S3Verb};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{Result, fail_with};
 use crate::ui::Ui;
 use crate::words::{bytes, count};
 
-pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<()> {
     match verb {
         S3Verb::Check(json) => check(context, json).await,
         S3Verb::Gc(args) => gc(context, args).await,
     }
 }
 
-async fn check(context: &Context, args: JsonArgs) -> Result<(), CliError> {
+async fn check(context: &Context, args: JsonArgs) -> Result<()> {
     let report = context.client()?.check_bucket().await?;
-    if args.json {
-        context.ui.json(&report)?;
-    } else {
-        print(&context.ui, &report)?;
-    }
-    match verdict(&report) {
-        None => Ok(()),
-        Some(fault) => Err(CliError::Incomplete(fault)),
-    }
+    context.ui.report(args.json, &report, print)?;
+    fail_with(verdict(&report))
 }
 
 /// The error message for a failed check, if any.
@@ -48,7 +42,7 @@ fn unknown(step: &BucketCheckStep) -> Option<&str> {
     step.found.strip_prefix("unknown: ")
 }
 
-fn print(ui: &Ui, report: &BucketCheck) -> Result<(), CliError> {
+fn print(ui: &Ui, report: &BucketCheck) -> Result<()> {
     // If nothing could be written, omit the untried steps and the leftovers.
     let answers = report.steps.iter().any(|step| unknown(step).is_none());
     for step in report.steps.iter().filter(|step| answers || step.tries > 0) {
@@ -61,16 +55,13 @@ fn print(ui: &Ui, report: &BucketCheck) -> Result<(), CliError> {
             1 => "1 try".to_owned(),
             tries => format!("{tries} tries"),
         };
-        ui.data(format_args!(
-            "{mark} {} ({tries}): {}",
-            step.guarantee, step.found
-        ))?;
+        ui.field(&format!("{mark} {} ({tries})", step.guarantee), &step.found)?;
     }
     if let Some(left) = report.left_behind.as_ref().filter(|_| answers) {
         ui.data(format_args!("Left behind: {left}"))?;
     }
     if report.keeps_versions {
-        ui.data(format_args!("{}", life_cycle_rule(&report.name)))?;
+        ui.data(life_cycle_rule(&report.name))?;
     }
     Ok(())
 }
@@ -87,36 +78,25 @@ fn life_cycle_rule(name: &str) -> String {
     )
 }
 
-async fn gc(context: &Context, args: S3GcArgs) -> Result<(), CliError> {
+async fn gc(context: &Context, args: S3GcArgs) -> Result<()> {
     let request = CollectRequest {
         dry_run: args.dry_run,
         force: args.force,
     };
     let waiting = context.ui.wait("Scanning the bucket for live data");
-    let reply = context.client()?.collect_bucket(&request).await;
+    let reply = context.client()?.collect_bucket(&request).await?;
     drop(waiting);
-    let reply = reply?;
-    if args.json {
-        context.ui.json(&reply)?;
-    } else {
-        print_collected(&context.ui, &reply)?;
-    }
-    match reply.stops.is_empty() {
-        true => Ok(()),
-        false => Err(CliError::Incomplete(reply.stops.join("; "))),
-    }
+    context.ui.report(args.json, &reply, print_collected)?;
+    fail_with(reply.stops)
 }
 
-/// Prints the result of a bucket collection.
-pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<(), CliError> {
+pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
     let packs = |packs: Packs| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
-    ui.data(format_args!("In the bucket: {}", packs(reply.packs)))?;
-    ui.data(format_args!("Needed by nothing: {}", packs(reply.going)))?;
+    ui.field("In the bucket", packs(reply.packs))?;
+    ui.field("Needed by nothing", packs(reply.going))?;
     if reply.in_grace.count > 0 {
         let waiting = packs(reply.in_grace);
-        ui.data(format_args!(
-            "… but not for long enough (s3.grace): {waiting}"
-        ))?;
+        ui.field("… but not for long enough (s3.grace)", waiting)?;
     }
     for (number, what) in [
         (reply.unknown, "that may or may not be needed"),
@@ -128,25 +108,15 @@ pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<(), CliEr
             ui.data(format_args!("{} {what}", count(number, "pack")))?;
         }
     }
-    if reply.rewritten > 0 {
-        ui.data(format_args!(
-            "Rewritten to free some of these packs: {}",
-            count(reply.rewritten, "path")
-        ))?;
-    }
-    if reply.healed > 0 {
-        ui.data(format_args!(
-            "Written again, because packs of them are gone: {}",
-            count(reply.healed, "path")
-        ))?;
-    }
+    let rewritten = "Rewritten to free some of these packs";
+    ui.count_if_any(rewritten, reply.rewritten, "path")?;
+    let healed = "Written again, because packs of them are gone";
+    ui.count_if_any(healed, reply.healed, "path")?;
     if !reply.dry_run {
-        ui.data(format_args!("Deleted: {}", packs(reply.deleted)))?;
+        ui.field("Deleted", packs(reply.deleted))?;
     }
     if reply.keeps_versions {
-        ui.data(format_args!(
-            "The bucket keeps old versions, which take space: see `attic-node s3 check`"
-        ))?;
+        ui.data("The bucket keeps old versions, which take space: see `attic-node s3 check`")?;
     }
     Ok(())
 }

@@ -5,62 +5,87 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::cache_name::CacheName;
+use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
+use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::args::SendArgs;
 use crate::backlog::{Backlog, Batch, pause};
-use crate::client::ClientError;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
+use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::push::plan::{Planned, Verdict};
-use crate::push::{Event, Held, Observer, Options, Plan, Purpose, PushError, Upstream};
+use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
 use crate::words::{bytes, chain, count};
 
-/// The store to push from.
-pub(super) fn local_store(args: &SendArgs) -> Result<LocalStore, CliError> {
-    match &args.store {
-        Some(store) => Ok(LocalStore::named(store)?),
-        None => Ok(LocalStore::system()),
+impl SendArgs {
+    pub(super) fn local_store(&self) -> Result<LocalStore> {
+        match &self.store {
+            Some(store) => Ok(LocalStore::named(store)?),
+            None => Ok(LocalStore::system()),
+        }
+    }
+
+    pub(super) fn extent(&self) -> Extent {
+        match self.no_closure {
+            true => Extent::Paths,
+            false => Extent::Closure,
+        }
+    }
+
+    pub(super) fn options(&self, store: &LocalStore) -> Options {
+        Options {
+            jobs: self.jobs,
+            compress_threads: self.compress_threads,
+            logs: (!self.no_logs).then(|| BuildLogs::at(&store.log_dir)),
+            state_dir: Some(store.state_dir.clone()),
+        }
     }
 }
 
-pub(super) fn extent(args: &SendArgs) -> Extent {
-    match args.no_closure {
-        true => Extent::Paths,
-        false => Extent::Closure,
-    }
-}
-
-pub(super) fn upstream(args: &SendArgs) -> Upstream {
-    match args.ignore_upstream_cache_filter {
-        true => Upstream::Send,
-        false => Upstream::Skip,
-    }
-}
-
-pub(super) fn options(args: &SendArgs, store: &LocalStore) -> Options {
-    Options {
-        jobs: args.jobs,
-        compress_threads: args.compress_threads,
-        logs: (!args.no_logs).then(|| store.build_logs()),
-    }
-}
-
-/// JSON or progress-bar output for a single run that ends with a list of failures.
-pub(super) fn observer(ui: &Ui, json: bool) -> Arc<dyn Observer> {
+/// Bars leave failures out if the caller `lists_failures` at the end.
+pub(super) fn observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn Observer> {
     match json {
         true => Arc::new(JsonLines(ui.clone())),
-        false => Arc::new(Bars::of_one_run(ui.clone())),
+        false => Arc::new(Bars::new(ui.clone(), lists_failures)),
     }
 }
 
-/// The paths too large for the node, with reasons.
-pub(super) fn too_large(plan: &[Planned]) -> Vec<(StorePath, String)> {
-    let judge = |Planned { path, verdict }: &Planned| {
+/// Prints one line of a dry run.
+pub(super) fn explain_path(
+    ui: &Ui,
+    json: bool,
+    info: &PathInfo,
+    status: &str,
+    reason: Option<&str>,
+) -> Result<()> {
+    if json {
+        return ui.json(&json!({
+            "event": "path", "path": info.path, "status": status, "reason": reason,
+            "nar_size": info.nar_size,
+        }));
+    }
+    let (size, reason) = (bytes(info.nar_size), reason.unwrap_or("not in the cache"));
+    ui.data(format_args!("{status} {} ({size}): {reason}", info.path))
+}
+
+pub(super) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
+    for Planned { path, verdict } in plan {
+        match verdict {
+            Verdict::Cached => observer.event(&Event::Cached(&path.info)),
+            Verdict::Upstream { key } => observer.event(&Event::Upstream(&path.info, key)),
+            Verdict::Send { .. } | Verdict::TooLarge { .. } | Verdict::NoRoom { .. } => {}
+        }
+    }
+}
+
+/// Reports and returns the paths too large for the node, with reasons.
+pub(super) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(StorePath, String)> {
+    let failure = |Planned { path, verdict }: &Planned| {
         let most = match verdict {
             Verdict::TooLarge { nar_size_max } => {
                 format!("the node takes at most {}", bytes(*nar_size_max))
@@ -72,9 +97,10 @@ pub(super) fn too_large(plan: &[Planned]) -> Vec<(StorePath, String)> {
             Verdict::Send { .. } | Verdict::Cached | Verdict::Upstream { .. } => return None,
         };
         let reason = format!("NAR of {}; {most}", bytes(path.info.nar_size));
+        to.event(&Event::Failed(&path.info.path, &reason));
         Some((path.info.path.clone(), reason))
     };
-    plan.iter().filter_map(judge).collect()
+    plan.iter().filter_map(failure).collect()
 }
 
 /// A hint about paths skipped because an upstream cache signed them; `None` if no path was.
@@ -101,20 +127,17 @@ pub(super) struct Courier<'a> {
     context: &'a Context,
     cache: &'a CacheName,
     args: &'a SendArgs,
-    store: LocalStore,
-    options: Options,
+    pub(super) store: LocalStore,
     observer: Arc<dyn Observer>,
     /// Size limit of the next batch.
-    batch_max: usize,
+    pub(super) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
     failures: u32,
-    /// The last warning, to avoid repeating it.
-    said: Option<String>,
+    last_warning: Option<String>,
     /// Whether the hint about skipped paths was shown.
     hinted_left_out: bool,
 }
 
-/// The result of pushing a batch.
 pub(super) enum Outcome {
     /// The batch was pushed, except for the listed paths.
     Delivered {
@@ -130,46 +153,23 @@ pub(super) enum Outcome {
 }
 
 impl<'a> Courier<'a> {
-    /// **Errors**: [`CliError::Nix`] when there is no such store.
     pub(super) fn new(
         context: &'a Context,
         cache: &'a CacheName,
         args: &'a SendArgs,
-        json: bool,
-    ) -> Result<Courier<'a>, CliError> {
-        let store = local_store(args)?;
+        observer: Arc<dyn Observer>,
+    ) -> Result<Courier<'a>> {
         Ok(Courier {
             context,
             cache,
             args,
-            options: options(args, &store),
-            store,
-            observer: match json {
-                true => observer(&context.ui, json),
-                false => Arc::new(Bars::new(context.ui.clone())),
-            },
+            store: args.local_store()?,
+            observer,
             batch_max: BATCH_MAX,
             failures: 0,
-            said: None,
+            last_warning: None,
             hinted_left_out: false,
         })
-    }
-
-    /// Switches output to that of a single run, which ends with a list of failures.
-    pub(super) fn of_one_run(self, json: bool) -> Courier<'a> {
-        Courier {
-            observer: observer(&self.context.ui, json),
-            ..self
-        }
-    }
-
-    pub(super) fn store(&self) -> &LocalStore {
-        &self.store
-    }
-
-    /// Size limit of the next batch.
-    pub(super) fn batch_max(&self) -> usize {
-        self.batch_max
     }
 
     /// Delay before the next batch.
@@ -181,19 +181,13 @@ impl<'a> Courier<'a> {
     }
 
     /// Checks that the node would accept a push to the cache.
-    pub(super) async fn introduce(&self) -> Result<(), CliError> {
-        let nothing = Closure {
-            store_dir: self.store.store_dir().clone(),
-            paths: Vec::new(),
-            invalid: BTreeSet::new(),
-        };
-        self.plan(nothing, Purpose::DryRun).await.map(drop)
+    pub(super) async fn introduce(&self) -> Result<()> {
+        let nothing = Closure::new(self.store.store_dir.clone(), Vec::new());
+        self.plan(nothing, true).await.map(drop)
     }
 
     /// Like `introduce`, but only warns if the node is unavailable.
-    ///
-    /// **Errors**: non-transient errors only.
-    pub(super) async fn introduce_patiently(&mut self) -> Result<(), CliError> {
+    pub(super) async fn introduce_patiently(&mut self) -> Result<()> {
         match self.introduce().await {
             Err(error) if is_away(&error) => {
                 self.complain(&error);
@@ -210,7 +204,7 @@ impl<'a> Courier<'a> {
             Ok(delivered) => {
                 self.batch_max = BATCH_MAX;
                 self.failures = 0;
-                self.said = None;
+                self.last_warning = None;
                 return delivered;
             }
             Err(error) => error,
@@ -226,10 +220,7 @@ impl<'a> Courier<'a> {
             Some(path) => {
                 let reason = chain(&error);
                 let gone = BTreeSet::new();
-                self.observer.event(&Event::Failed {
-                    path,
-                    reason: &reason,
-                });
+                self.observer.event(&Event::Failed(path, &reason));
                 let failed = vec![(path.clone(), reason)];
                 Outcome::Delivered { failed, gone }
             }
@@ -260,44 +251,43 @@ impl<'a> Courier<'a> {
         }
     }
 
-    async fn try_push(&mut self, batch: &Batch) -> Result<Outcome, CliError> {
+    async fn try_push(&mut self, batch: &Batch) -> Result<Outcome> {
         let paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
-        let (store, extent) = (self.store.clone(), extent(self.args));
-        let query = spawn_blocking(move || store.query(&paths, extent));
-        let mut closure = query.await.map_err(|_| CliError::Interrupted)??;
+        let (store, extent) = (self.store.clone(), self.args.extent());
+        let mut closure = spawn_blocking(move || store.query(&paths, extent)).await??;
         let gone = std::mem::take(&mut closure.invalid);
         if closure.paths.is_empty() {
             let failed = Vec::new();
             return Ok(Outcome::Delivered { failed, gone });
         }
-        let plan = self.plan(closure, Purpose::Push).await?;
+        let plan = self.plan(closure, false).await?;
         if let Some(left_out) = left_out(plan.paths()).filter(|_| !self.hinted_left_out) {
             self.context.ui.hint(left_out);
             self.hinted_left_out = true;
         }
-        let mut failed = too_large(plan.paths());
-        for (path, reason) in &failed {
-            self.observer.event(&Event::Failed { path, reason });
-        }
-        let pushed = plan.push(&self.options, Arc::clone(&self.observer));
-        failed.extend(pushed.await?);
+        let mut failed = report_too_large(&*self.observer, plan.paths());
+        let options = self.args.options(&self.store);
+        failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
         Ok(Outcome::Delivered { failed, gone })
     }
 
-    async fn plan(&self, closure: Closure, purpose: Purpose) -> Result<Plan, CliError> {
+    async fn plan(&self, closure: Closure, dry_run: bool) -> Result<Plan> {
         // Use a new client: the node may have restarted with another address or token.
         let client = self.context.client()?;
-        let (upstream, held) = (upstream(self.args), Held::Trust);
-        let plan = Plan::make(&client, self.cache, closure, upstream, held, purpose);
-        Ok(plan.await?.realising(self.store.realisations()))
+        let options = PlanOptions {
+            ignore_upstream: self.args.ignore_upstream_cache_filter,
+            recheck: false,
+            dry_run,
+        };
+        Ok(Plan::make(&client, self.cache, closure, options).await?)
     }
 
     /// Prints a warning unless it repeats the previous one.
     fn complain(&mut self, error: &CliError) {
         let text = chain(error);
-        if self.said.as_ref() != Some(&text) {
+        if self.last_warning.as_ref() != Some(&text) {
             self.context.ui.warn(format_args!("{text}; trying again"));
-            self.said = Some(text);
+            self.last_warning = Some(text);
         }
     }
 }
@@ -305,11 +295,9 @@ impl<'a> Courier<'a> {
 /// Whether the node is unavailable, regardless of the request.
 fn is_away(error: &CliError) -> bool {
     match error {
-        CliError::Client(ClientError::Refused { status, .. })
-        | CliError::Push(PushError::Client(ClientError::Refused { status, .. })) => {
-            status.is_server_error()
+        CliError::Client(error) | CliError::Push(PushError::Client(error)) => {
+            matches!(error.status(), None | Some(500..600))
         }
-        CliError::Client(_) | CliError::Push(PushError::Client(_)) => true,
         _ => false,
     }
 }
@@ -319,7 +307,7 @@ fn is_setup(error: &CliError) -> bool {
     matches!(
         error,
         CliError::Config(_)
-            | CliError::Endpoint { .. }
+            | CliError::Usage(_)
             | CliError::DataFile(_)
             | CliError::Token { .. }
             | CliError::Interrupted

@@ -7,17 +7,16 @@ use attic_node_core::nix_store;
 use attic_store::StorePath;
 use tokio::task::spawn_blocking;
 
-use crate::args::{ShareArgs, ShareVerb};
+use crate::args::share::{ShareArgs, ShareVerb};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::ui::Ui;
 use crate::words::{bytes, count, date};
 
-pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let change = match verb {
-        ShareVerb::Status(args) if args.json => return ui.json(&client.sharing().await?),
-        ShareVerb::Status(_) => return print(ui, &client.sharing().await?),
+        ShareVerb::Status(args) => return ui.report(args.json, &client.sharing().await?, print),
         ShareVerb::On { dry_run: true } => return list(ui, &client.offered_paths().await?),
         ShareVerb::On { dry_run: false } => ShareChange::Share(true),
         ShareVerb::Off => ShareChange::Share(false),
@@ -30,7 +29,7 @@ pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<(), CliErr
 }
 
 /// Follows `--share-store`, or asks unless the question was answered before.
-pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<(), CliError> {
+pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
     let mut share = args.share_store;
     if share.is_none() && context.ui.can_ask() {
         // A node of an older version has no such route.
@@ -47,7 +46,7 @@ pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<(), Cli
 }
 
 /// The dry run of [`decide`], which needs no node.
-pub(super) fn preview(context: &Context, args: ShareArgs) -> Result<(), CliError> {
+pub(super) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
     let config = context.config()?.nix_store;
     if args.share_store.or(config.share) != Some(true) {
         context.ui.note(
@@ -60,26 +59,21 @@ pub(super) fn preview(context: &Context, args: ShareArgs) -> Result<(), CliError
     list(&context.ui, &paths)
 }
 
-async fn apply(context: &Context, change: ShareChange) -> Result<(), CliError> {
+async fn apply(context: &Context, change: ShareChange) -> Result<()> {
+    let ui = &context.ui;
     let status = context.client()?.change_sharing(change).await?;
-    context
-        .ui
-        .note(format_args!("The Nix store is {}", state(&status)));
+    ui.note(format_args!("The Nix store is {}", state(&status)));
     Ok(())
 }
 
-fn list(ui: &Ui, paths: &BTreeSet<StorePath>) -> Result<(), CliError> {
-    paths
-        .iter()
-        .try_for_each(|path| ui.data(format_args!("/nix/store/{path}")))?;
-    ui.note(format_args!(
-        "{} would be offered; nothing was changed",
-        count(paths.len() as u64, "path")
-    ));
+fn list(ui: &Ui, paths: &BTreeSet<StorePath>) -> Result<()> {
+    ui.lines(paths.iter().map(|path| format!("/nix/store/{path}")))?;
+    let paths = count(paths.len() as u64, "path");
+    ui.note(format!("{paths} would be offered; nothing was changed"));
     Ok(())
 }
 
-pub(super) fn print(ui: &Ui, status: &SharingStatus) -> Result<(), CliError> {
+pub(super) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
     let [served, reused, taken] =
         [status.served_bytes, status.reused_bytes, status.taken_bytes].map(bytes);
     ui.data(format_args!(

@@ -2,24 +2,38 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Handlers for SIGINT and SIGTERM.
-pub(super) struct Signals {
-    caught: Option<(Signal, Signal)>,
+use crate::exit::{CliError, Result};
+
+/// Runs `work`, and fails if a signal arrives first.
+pub(super) async fn interruptible(work: impl Future<Output = Result<()>>) -> Result<()> {
+    let mut signals = Signals::new();
+    tokio::select! {
+        ended = work => ended,
+        () = signals.next() => Err(CliError::Interrupted),
+    }
 }
+
+pub(super) struct Signals(Option<(Signal, Signal)>);
 
 impl Signals {
     /// Installs the handlers. If that fails, the default action terminates the process.
     pub(super) fn new() -> Signals {
         let interrupt = signal(SignalKind::interrupt());
         let terminate = signal(SignalKind::terminate());
-        Signals {
-            caught: interrupt.ok().zip(terminate.ok()),
+        Signals(interrupt.ok().zip(terminate.ok()))
+    }
+
+    /// Runs endless `work`, for which a signal is the normal end.
+    pub(super) async fn stop(mut self, work: impl Future<Output = Result<()>>) -> Result<()> {
+        tokio::select! {
+            failed = work => failed,
+            () = self.next() => Ok(()),
         }
     }
 
     /// Waits for the next signal. Cancel safe.
     pub(super) async fn next(&mut self) {
-        match &mut self.caught {
+        match &mut self.0 {
             Some((interrupt, terminate)) => tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}

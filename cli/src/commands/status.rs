@@ -15,33 +15,25 @@ use crate::commands::signals::Signals;
 use crate::commands::{du, share};
 use crate::context::Context;
 use crate::doctor::describe;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::ui::{Ui, standing, unix_now};
-use crate::words::{bytes, count};
+use crate::words::{bytes, count, suffix};
 
-pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<(), CliError> {
-    let ui = &context.ui;
-    if !args.watch {
-        return Snapshot::take(context, None).await?.show(ui, args);
-    }
-    let mut signals = Signals::new();
-    tokio::select! {
-        failed = watch(context, args) => failed,
-        () = signals.next() => Ok(()),
+pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
+    match args.watch {
+        true => Signals::new().stop(watch(context, args)).await,
+        false => Snapshot::take(context, None).await?.show(&context.ui, args),
     }
 }
 
 /// Goes on while the node is down.
-async fn watch(context: &Context, args: StatusArgs) -> Result<(), CliError> {
+async fn watch(context: &Context, args: StatusArgs) -> Result<()> {
     let (ui, mut before) = (&context.ui, None);
     loop {
         let taken = Snapshot::take(context, before.take()).await;
         if !args.json {
-            ui.text(if ui.is_terminal() && stdout().is_terminal() {
-                CLEAR_SCREEN
-            } else {
-                "\n"
-            })?;
+            let is_screen = ui.is_terminal() && stdout().is_terminal();
+            ui.text(if is_screen { CLEAR_SCREEN } else { "\n" })?;
         }
         match taken {
             Ok(snapshot) => before.insert(snapshot).show(ui, args)?,
@@ -63,7 +55,7 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    async fn take(context: &Context, before: Option<Snapshot>) -> Result<Snapshot, CliError> {
+    async fn take(context: &Context, before: Option<Snapshot>) -> Result<Snapshot> {
         let client = context.client()?;
         let status = client.status().await?;
         // A dry run reads the whole index, so it is not repeated each time.
@@ -80,7 +72,7 @@ impl Snapshot {
         })
     }
 
-    fn show(&self, ui: &Ui, args: StatusArgs) -> Result<(), CliError> {
+    fn show(&self, ui: &Ui, args: StatusArgs) -> Result<()> {
         if args.json {
             return ui.json(self);
         }
@@ -89,17 +81,11 @@ impl Snapshot {
         if status.next_collection_at == 0 {
             return print(ui, status);
         }
-        if status
-            .problems
-            .iter()
-            .all(|problem| problem.severity == Severity::Notice)
-        {
+        let mut problems = status.problems.iter();
+        if problems.all(|problem| problem.severity == Severity::Notice) {
             ui.data("✅ This node is well")?;
         }
-        status
-            .problems
-            .iter()
-            .try_for_each(|problem| ui.data(describe(problem)))?;
+        ui.lines(status.problems.iter().map(describe))?;
         print(ui, status)?;
         share::print(ui, &status.nix_store)?;
         let due = span(status.next_collection_at.saturating_sub(unix_now()));
@@ -112,17 +98,10 @@ impl Snapshot {
 }
 
 fn removal(next: &GcReply) -> String {
-    let paths = next.evicted_paths
-        + next
-            .expired
-            .iter()
-            .map(|expired| expired.paths)
-            .sum::<u64>();
-    format!(
-        "as of now it would remove {} and free {}",
-        count(paths, "path"),
-        bytes(next.freed_bytes)
-    )
+    let expired: u64 = next.expired.iter().map(|expired| expired.paths).sum();
+    let paths = count(next.evicted_paths + expired, "path");
+    let freed = bytes(next.freed_bytes);
+    format!("as of now it would remove {paths} and free {freed}")
 }
 
 fn backlog_line(bucket: &BucketView) -> String {
@@ -138,46 +117,33 @@ fn backlog_line(bucket: &BucketView) -> String {
         _ if bucket.writes => "no rate is known yet".to_owned(),
         _ => "`status` on a keeper shows the rate".to_owned(),
     };
-    format!(
-        "Not yet durable: {}; {outlook}",
-        count(bucket.waiting, "path")
-    )
+    let waiting = count(bucket.waiting, "path");
+    format!("Not yet durable: {waiting}; {outlook}")
 }
 
-fn print(ui: &Ui, status: &Status) -> Result<(), CliError> {
-    let hits = status.narinfo_hits as f64;
-    let ratio = 100.0 * hits / (hits + status.narinfo_misses as f64).max(1.0);
+fn print(ui: &Ui, status: &Status) -> Result<()> {
+    let (hits, misses) = (status.narinfo_hits, status.narinfo_misses);
+    let ratio = 100.0 * hits as f64 / (hits + misses).max(1) as f64;
+    let narinfos = format!("{hits} found, {misses} not ({ratio:.1}% hits)");
     let now = unix_now();
-    let lines = [
+    ui.fields(&[
         ("Version", status.version.clone()),
         ("Peer", status.peer_id.clone()),
         ("Data", status.data_dir.clone()),
         ("Serving on", status.addresses.join(", ")),
         ("Ready", if status.ready { "yes" } else { "no" }.to_owned()),
         ("Running for", span(now.saturating_sub(status.started_at))),
-        (
-            "Memory",
-            status.rss_bytes.map_or_else(|| "unknown".to_owned(), bytes),
-        ),
+        ("Memory", status.rss_bytes.map_or("unknown".into(), bytes)),
         ("Connections", status.connections.to_string()),
         ("Push sessions", status.push_sessions.to_string()),
-        (
-            "Narinfo",
-            format!(
-                "{} found, {} not ({ratio:.1}% hits)",
-                status.narinfo_hits, status.narinfo_misses
-            ),
-        ),
+        ("Narinfo", narinfos),
         ("Sent", bytes(status.nar_bytes_sent)),
-    ];
-    lines
-        .iter()
-        .try_for_each(|(name, value)| ui.data(format_args!("{name}: {value}")))?;
+    ])?;
     if let Some(cluster) = &status.cluster {
         print_cluster(ui, cluster)?;
     }
     match (&status.bucket, &status.cluster) {
-        (Some(bucket), Some(_)) => ui.data(format_args!("Bucket: {}", bucket_line(bucket)))?,
+        (Some(bucket), Some(_)) => ui.field("Bucket", bucket_line(bucket))?,
         (Some(bucket), None) => ui.data(format_args!(
             "Bucket: {}, used by clusters alone: attic-node cluster init",
             bucket.name
@@ -188,25 +154,19 @@ fn print(ui: &Ui, status: &Status) -> Result<(), CliError> {
         ui.data(backlog_line(bucket))?;
     }
     for upstream in &status.upstreams {
-        ui.data(format_args!("Upstream: {}", upstream_line(upstream, now)))?;
+        ui.field("Upstream", upstream_line(upstream, now))?;
     }
     du::print_store(ui, &status.store)
 }
 
-fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<(), CliError> {
-    let banned = match cluster.banned {
-        0 => String::new(),
-        banned => format!(", {banned} kept out"),
-    };
+fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
+    let banned = suffix((cluster.banned > 0).then(|| format!(", {} kept out", cluster.banned)));
     let (name, members, connected) = (&cluster.name, cluster.members, cluster.connected);
     ui.data(format_args!(
         "Cluster: {name}, {members} members ({connected} connected{banned})"
     ))?;
-    let standing = standing(
-        cluster.certificate_expires,
-        cluster.revoked.as_ref(),
-        cluster.forked,
-    );
+    let revoked = cluster.revoked.as_ref();
+    let standing = standing(cluster.certificate_expires, revoked, cluster.forked);
     ui.data(format_args!("Certificate: {standing}"))?;
     cluster.renamed.iter().try_for_each(|cache| {
         let (from, to) = (&cache.from, &cache.to);
@@ -221,7 +181,6 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<(), CliError> {
     }
 }
 
-/// A one-line summary of an upstream's status.
 fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     let UpstreamStatus { url, priority, .. } = upstream;
     let state = match (upstream.healthy, upstream.latency_ms) {
@@ -277,24 +236,19 @@ mod tests {
             errors: 0,
             unknown_caches: Vec::new(),
         };
-        let start = "https://cache.example/ (priority 40): ";
-        let line = upstream_line(&upstream, 1000);
-        assert_eq!(line, format!("{start}no answer yet, 0 found, 0 B received"));
+        let check = |upstream: &UpstreamStatus, wanted: &str| {
+            let wanted = format!("https://cache.example/ (priority 40): {wanted}");
+            assert_eq!(upstream_line(upstream, 1000), wanted);
+        };
+        check(&upstream, "no answer yet, 0 found, 0 B received");
         upstream.last_error = Some("answered 500".to_owned());
         upstream.latency_ms = Some(12);
-        let line = upstream_line(&upstream, 1000);
-        assert_eq!(
-            line,
-            format!("{start}answers in 12 ms, 0 found, 0 B received")
-        );
+        check(&upstream, "answers in 12 ms, 0 found, 0 B received");
         upstream.healthy = false;
         upstream.failing_since = Some(910);
-        let line = upstream_line(&upstream, 1000);
         let wanted = "left alone, 0 found, 0 B received; failing for 1 min 30 s: answered 500";
-        assert_eq!(line, format!("{start}{wanted}"));
+        check(&upstream, wanted);
         upstream.unknown_caches = vec!["mian".parse().unwrap()];
-        let line = upstream_line(&upstream, 1000);
-        let unknown = "; there is no cache mian";
-        assert_eq!(line, format!("{start}{wanted}{unknown}"));
+        check(&upstream, &format!("{wanted}; there is no cache mian"));
     }
 }

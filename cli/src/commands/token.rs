@@ -6,18 +6,19 @@ use attic_node_core::api::token::{
     CacheRights, Rights, TokenCreate, TokenCreated, TokenReport, TokenRevoke,
 };
 
-use crate::args::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
+use crate::args::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result, fail_with};
 use crate::pasted;
+use crate::ui::Ui;
 use crate::words::date;
 
-pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<()> {
     match verb {
         TokenVerb::Create(args) => create(context, &args).await,
         TokenVerb::Exchange { token, json } => {
             let created = context.client()?.exchange_token(read(token)?).await?;
-            print(context, &created, json.json)
+            context.ui.report(json.json, &created, print)
         }
         TokenVerb::Inspect { token, json } => inspect(context, token, json.json).await,
         TokenVerb::List(json) => list(context, json.json).await,
@@ -25,7 +26,7 @@ pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<(), CliErr
     }
 }
 
-async fn create(context: &Context, args: &TokenCreateArgs) -> Result<(), CliError> {
+async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
     let caches = args.rights().filter(|rights| !rights.entries().is_empty());
     let caches = caches.ok_or_else(|| {
         CliError::Usage(format!(
@@ -39,25 +40,18 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<(), CliErro
         caches,
     };
     let created = context.client()?.create_token(&wanted).await?;
-    print(context, &created, args.json.json)
+    context.ui.report(args.json.json, &created, print)
 }
 
-fn print(context: &Context, created: &TokenCreated, json: bool) -> Result<(), CliError> {
-    if json {
-        return context.ui.json(created);
-    }
+fn print(ui: &Ui, created: &TokenCreated) -> Result<()> {
     let view = &created.view;
-    context.ui.note(format_args!(
-        "✅ Token {} for {}, good until {}",
-        view.id,
-        view.subject,
-        date(view.expires_at)
-    ));
-    context.ui.data(&created.token)
+    let (id, subject, until) = (&view.id, &view.subject, date(view.expires_at));
+    ui.note(format!("✅ Token {id} for {subject}, good until {until}"));
+    ui.data(&created.token)
 }
 
 /// Extracts the token from `given`, or from standard input for `-`.
-fn read(given: String) -> Result<String, CliError> {
+fn read(given: String) -> Result<String> {
     if given != "-" {
         return Ok(pasted::token(&given));
     }
@@ -65,55 +59,44 @@ fn read(given: String) -> Result<String, CliError> {
     Ok(pasted::token(&text))
 }
 
-async fn inspect(context: &Context, token: String, json: bool) -> Result<(), CliError> {
+async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {
     let report = context.client()?.inspect_token(read(token)?).await?;
-    match json {
-        true => context.ui.json(&report)?,
-        false => show(context, &report)?,
-    }
-    match report.refused_because {
-        Some(why) => Err(CliError::Incomplete(format!("token is not valid: {why}"))),
-        None => Ok(()),
-    }
+    context.ui.report(json, &report, show)?;
+    let refusal = report.refused_because;
+    fail_with(refusal.map(|why| format!("token is not valid: {why}")))
 }
 
-fn show(context: &Context, report: &TokenReport) -> Result<(), CliError> {
+fn show(ui: &Ui, report: &TokenReport) -> Result<()> {
+    ui.field("Id", report.id)?;
+    ui.lines(report.subject.iter().map(|name| format!("For: {name}")))?;
+    ui.lines(report.expires_at.map(|at| format!("Until: {}", date(at))))?;
+    ui.lines(grants(&report.caches))
+}
+
+fn grants(caches: &CacheRights) -> Vec<String> {
+    let entries = caches.entries().iter();
+    Vec::from_iter(entries.map(|(pattern, rights)| format!("{pattern}: {}", words(*rights))))
+}
+
+async fn list(context: &Context, json: bool) -> Result<()> {
     let ui = &context.ui;
-    ui.data(format_args!("Id: {}", report.id))?;
-    if let Some(subject) = &report.subject {
-        ui.data(format_args!("For: {subject}"))?;
-    }
-    if let Some(expires_at) = report.expires_at {
-        ui.data(format_args!("Until: {}", date(expires_at)))?;
-    }
-    for (pattern, rights) in report.caches.entries() {
-        ui.data(format_args!("{pattern}: {}", words(*rights)))?;
-    }
-    Ok(())
-}
-
-async fn list(context: &Context, json: bool) -> Result<(), CliError> {
     let tokens = context.client()?.tokens().await?;
     if json {
-        return context.ui.json(&tokens);
+        return ui.json(&tokens);
     }
     for token in tokens {
         let until = match token.revoked_at {
             Some(at) => format!("revoked {}", date(at)),
             None => format!("until {}", date(token.expires_at)),
         };
-        let allowed = token.caches.entries().iter();
-        let allowed = allowed.map(|(pattern, rights)| format!("{pattern}: {}", words(*rights)));
-        let allowed = allowed.collect::<Vec<_>>().join("; ");
+        let allowed = grants(&token.caches).join("; ");
         let (id, subject) = (token.id, token.subject);
-        context
-            .ui
-            .data(format_args!("{id}  {subject}  {until}  {allowed}"))?;
+        ui.data(format_args!("{id}  {subject}  {until}  {allowed}"))?;
     }
     Ok(())
 }
 
-async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<(), CliError> {
+async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
     let (what, whom) = match (args.id, args.sub) {
         (Some(id), _) => (TokenRevoke::Id(id), format!("token {id}")),
         (None, Some(subject)) => {

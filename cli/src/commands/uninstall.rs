@@ -2,19 +2,17 @@
 
 use std::path::Path;
 
-use attic_node_core::api::LeaveRequest;
-
-use crate::args::UninstallArgs;
+use crate::args::setup::UninstallArgs;
 use crate::commands::leave;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::Result;
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
 use crate::system::manager::Manager;
 use crate::system::service::{self, DATA_DIR};
 use crate::system::substituters;
 
-pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
     let SystemConf::File(file) = SystemConf::find() else {
         ui.note("This system is built from a configuration: remove services.attic-node there, and rebuild.");
@@ -23,10 +21,8 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<(), C
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.dry_run)?;
     if args.purge && !args.dry_run {
-        ui.confirm(
-            args.confirm,
-            format_args!("Delete {DATA_DIR}, with all paths and keys of this node?"),
-        )?;
+        let question = format!("Delete {DATA_DIR}, with all paths and keys of this node?");
+        ui.confirm(args.confirm, question)?;
     }
     // Nix stops asking the node before the node stops answering.
     substituters::edit(&changes, &file, |conf| {
@@ -60,7 +56,7 @@ async fn leave_cluster(
     service: &Context,
     changes: &Changes<'_>,
     delete_cluster_key: bool,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let Ok(client) = service.client() else {
         return Ok(());
     };
@@ -70,11 +66,8 @@ async fn leave_cluster(
     if cluster.issuer && !delete_cluster_key {
         changes.ui.warn("this node holds the cluster's key: without it no member is invited, revoked or renewed");
     } else if changes.step(format_args!("leave cluster \"{}\"", cluster.name)) {
-        leave::show(
-            changes.ui,
-            &cluster.name,
-            &client.leave(LeaveRequest { delete_cluster_key }).await?,
-        );
+        let reply = client.leave(delete_cluster_key).await?;
+        leave::show(changes.ui, &cluster.name, &reply);
     }
     Ok(())
 }

@@ -9,17 +9,15 @@ use crate::commands::logging::Logging;
 use crate::commands::share;
 use crate::commands::signals::Signals;
 use crate::context::{Context, endpoint_at};
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::nix_conf::Substituter;
 use crate::system::service::refuse_root_in;
 use crate::ui::Ui;
 
 /// Runs a node until a signal arrives. A second signal aborts requests in flight.
-pub(super) async fn run(context: Context, args: UpArgs) -> Result<(), CliError> {
-    let context = match args.listen {
-        Some(listen) => context.with_flag("http.listen", listen),
-        None => context,
-    };
+pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
+    let listen = args.listen.map(|listen| ("http.listen", listen));
+    context.sources.flags.extend(listen);
     if args.share.dry_run {
         return share::preview(&context, args.share);
     }
@@ -45,8 +43,7 @@ pub(super) struct Up {
 }
 
 impl Up {
-    /// **Errors**: [`CliError::Config`], [`CliError::Start`].
-    pub(super) async fn start(context: &Context) -> Result<Up, CliError> {
+    pub(super) async fn start(context: &Context) -> Result<Up> {
         let ui = &context.ui;
         let config = context.config()?;
         refuse_root_in(&config.data_dir)?;
@@ -65,7 +62,7 @@ impl Up {
     }
 
     /// On the first start, prints how to use the new cache.
-    fn welcome(&self, ui: &Ui) -> Result<(), CliError> {
+    fn welcome(&self, ui: &Ui) -> Result<()> {
         let Some(first) = self.node.first_start() else {
             return Ok(());
         };
@@ -73,19 +70,15 @@ impl Up {
         let Some(url) = endpoint_at(self.node.tcp_address())?.cache_url(cache) else {
             return Ok(());
         };
-        let substituter = Substituter {
-            url,
-            public_keys: vec![first.public_key.clone()],
-        };
+        let public_keys = vec![first.public_key.clone()];
         let data_dir = &self.data_dir;
         ui.note(format_args!("✅ Made a cache \"{cache}\" in {data_dir}"));
         ui.note(format_args!(
             "Nix uses it with these lines in its nix.conf; `attic-node use {cache}` adds them to yours:"
         ));
-        ui.text(&substituter.nix_conf_lines())
+        ui.text(&Substituter { url, public_keys }.nix_conf_lines())
     }
 
-    /// Prints the listening addresses.
     pub(super) fn print_addresses(&self, ui: &Ui) {
         let addresses = self.node.addresses().join(", ");
         ui.note(format_args!(
@@ -100,20 +93,18 @@ impl Up {
         self.signals.next().await;
     }
 
-    /// Serves until a signal comes, then stops.
-    pub(super) async fn until_signalled(mut self, ui: &Ui) -> Result<(), CliError> {
+    pub(super) async fn until_signalled(mut self, ui: &Ui) -> Result<()> {
         self.signalled().await;
         self.stop_on_signal(ui).await
     }
 
-    /// Stops because a signal came.
-    pub(super) async fn stop_on_signal(self, ui: &Ui) -> Result<(), CliError> {
+    pub(super) async fn stop_on_signal(self, ui: &Ui) -> Result<()> {
         ui.note("Stopping; a second signal stops at once");
         self.stop().await
     }
 
     /// Stops gracefully, or immediately if a signal arrives.
-    pub(super) async fn stop(mut self) -> Result<(), CliError> {
+    pub(super) async fn stop(mut self) -> Result<()> {
         tokio::select! {
             stopped = self.node.shutdown() => {
                 self.logging.stop().await;

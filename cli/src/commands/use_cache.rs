@@ -11,7 +11,7 @@ use crate::args::UseArgs;
 use crate::client::Client;
 use crate::context::{Context, user_nix_conf};
 use crate::doctor;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::nix::effect::{Effect, effect, system_conf_dir};
 use crate::nix_conf::{NixConf, Substituter, edit};
 use crate::shell::quote;
@@ -22,11 +22,10 @@ use crate::system::{daemon, service};
 use crate::ui::Ui;
 
 /// Adds a cache to the user's `nix.conf`, or prints what to add elsewhere.
-pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
     let cache = client.cache(&args.cache).await?;
-    let public = cache.public;
     let mut substituter = substituter(client.endpoint(), &cache).ok_or_else(|| {
         let endpoint = client.endpoint();
         CliError::Usage(format!(
@@ -66,7 +65,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<(), CliErro
         }
         _ => add_for_user(ui, args, &substituter).await?,
     }
-    if !public {
+    if !cache.public {
         ui.warn("the cache is private: Nix needs the node's token in its netrc-file");
         if let Some(host) = client.endpoint().host() {
             let netrc = quote(&system_conf_dir().join("netrc").display().to_string());
@@ -83,7 +82,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<(), CliErro
     Ok(())
 }
 
-async fn add_for_user(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<(), CliError> {
+async fn add_for_user(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<()> {
     let path = user_nix_conf()?;
     let mut others = Vec::new();
     let changed = edit(&path, |conf| {
@@ -111,7 +110,7 @@ pub(super) async fn renew(
     client: &Client,
     caches: &BTreeMap<CacheName, Substituter>,
     renamed: &[RenamedCache],
-) -> Result<BTreeSet<CacheName>, CliError> {
+) -> Result<BTreeSet<CacheName>> {
     let Ok(path) = user_nix_conf() else {
         return Ok(BTreeSet::new());
     };
@@ -130,19 +129,15 @@ pub(super) async fn renew(
             let here = client.endpoint().cache_url(name);
             for url in conf.urls(name) {
                 if url == cache.url || Some(&url) == here.as_ref() {
-                    let cache = Substituter {
-                        url,
-                        public_keys: cache.public_keys.clone(),
-                    };
+                    let public_keys = cache.public_keys.clone();
+                    let cache = Substituter { url, public_keys };
                     changed |= conf.add(name, &cache);
                     in_use.insert(name.clone(), cache);
                 }
             }
         }
-        for (_, to, cache) in own
-            .into_iter()
-            .filter(|(from, ..)| in_use.contains_key(*from))
-        {
+        own.retain(|(from, ..)| in_use.contains_key(*from));
+        for (_, to, cache) in own {
             changed |= conf.add(to, &cache);
         }
         changed
@@ -167,11 +162,10 @@ pub(super) async fn show_effect(
     cache: &CacheName,
     substituter: &Substituter,
     path: &Path,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let asked = substituter.clone();
-    let effect = spawn_blocking(move || effect(&asked)).await;
     let is_for_all = path.starts_with(system_conf_dir());
-    let effect = match effect.map_err(|_| CliError::Interrupted)? {
+    let effect = match spawn_blocking(move || effect(&asked)).await? {
         Effect::Used if is_for_all && daemon::predates(path) => Effect::Outdated,
         effect => effect,
     };
@@ -200,19 +194,14 @@ pub(super) async fn show_effect(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: its daemon ignores such settings of users \
                  who are not among its trusted-users"
             ));
-            ui.hint(format_args!(
-                "set it for all users: {}",
-                for_all_users(cache, substituter)
-            ));
+            let remedy = for_all_users(cache, substituter);
+            ui.hint(format_args!("set it for all users: {remedy}"));
         }
         Effect::Outdated => {
             ui.warn(format_args!(
                 "Nix does not substitute from \"{cache}\" yet: its daemon was started before that was set"
             ));
-            let restart = restart_command();
-            let restart = restart
-                .as_deref()
-                .unwrap_or("stop nix-daemon, and start it");
+            let restart = restart_command().unwrap_or("stop nix-daemon, and start it".into());
             ui.hint(format_args!("start it again: {restart}"));
         }
     }
@@ -220,18 +209,14 @@ pub(super) async fn show_effect(
 }
 
 /// A hint for finding the setting that overrides the user's file.
-fn overruling() -> String {
-    let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let variables = ["NIX_CONFIG", "NIX_CONFIG_HOME"];
-    match variables.iter().copied().find(|name| is_set(name)) {
-        Some("NIX_CONFIG") => {
-            "try it without the environment variable: unset NIX_CONFIG".to_owned()
-        }
-        Some(name) => format!("Nix reads {name} from 2.25 on; with an older one: unset {name}"),
-        None => {
-            "see what Nix reads with: nix --extra-experimental-features nix-command show-config"
-                .to_owned()
-        }
+fn overruling() -> &'static str {
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    if is_set("NIX_CONFIG") {
+        "try it without the environment variable: unset NIX_CONFIG"
+    } else if is_set("NIX_CONFIG_HOME") {
+        "Nix reads NIX_CONFIG_HOME from 2.25 on; with an older one: unset NIX_CONFIG_HOME"
+    } else {
+        "see what Nix reads with: nix --extra-experimental-features nix-command show-config"
     }
 }
 

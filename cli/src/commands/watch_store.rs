@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::args::WatchArgs;
+use crate::args::unattended::WatchArgs;
 use crate::backlog::{Backlog, Batch, Entry};
-use crate::commands::sending::Courier;
+use crate::commands::sending::{Courier, observer};
 use crate::commands::signals::Signals;
 use crate::commands::watch_store::pulse::{Pulse, Standing};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::ui::unix_now;
 use crate::watch::{Change, DirWatch, News, Sweep, unlocked_path};
 use crate::words::count;
@@ -22,17 +22,16 @@ use crate::words::count;
 mod pulse;
 
 /// Pushes new paths until a signal comes.
-pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<(), CliError> {
-    let mut signals = Signals::new();
-    let mut courier = Courier::new(context, &args.cache, &args.send, args.json)?;
+pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
+    let signals = Signals::new();
+    let observer = observer(&context.ui, args.json, false);
+    let mut courier = Courier::new(context, &args.cache, &args.send, observer)?;
     // Start watching first, so paths added during startup are seen.
-    let mut arrivals = Arrivals::new(courier.store().physical_dir().to_owned())?;
+    let mut arrivals = Arrivals::new(courier.store.physical_dir.clone())?;
     let pulse = |file| Pulse::new(file, args.cache.clone(), context.ui.clone());
     arrivals.pulse = args.metrics_file.clone().map(pulse);
-    let ended = tokio::select! {
-        ended = push_all(context, args, &mut courier, &mut arrivals) => ended,
-        () = signals.next() => Ok(()),
-    };
+    let pushing = push_all(context, args, &mut courier, &mut arrivals);
+    let ended = signals.stop(pushing).await;
     let left = arrivals.waiting();
     if left > 0 {
         let left = count(left as u64, "path");
@@ -46,12 +45,10 @@ async fn push_all(
     args: &WatchArgs,
     courier: &mut Courier<'_>,
     arrivals: &mut Arrivals,
-) -> Result<(), CliError> {
+) -> Result<()> {
     courier.introduce_patiently().await?;
-    context.ui.note(format_args!(
-        "👀 Pushing new store paths to \"{}\"",
-        args.cache
-    ));
+    let (ui, cache) = (&context.ui, &args.cache);
+    ui.note(format_args!("👀 Pushing new store paths to \"{cache}\""));
     loop {
         let batch = arrivals.next_batch(courier).await?;
         let outcome = {
@@ -95,10 +92,10 @@ struct Burst {
 }
 
 impl Arrivals {
-    fn new(dir: PathBuf) -> Result<Arrivals, CliError> {
+    fn new(dir: PathBuf) -> Result<Arrivals> {
         let watch = DirWatch::new(&dir, Change::Removed);
         Ok(Arrivals {
-            watch: watch.map_err(|source| watch_error(&dir, source))?,
+            watch: watch.map_err(CliError::file("watch", &dir))?,
             dir,
             backlog: Backlog::default(),
             under_way: Vec::new(),
@@ -110,15 +107,15 @@ impl Arrivals {
     }
 
     /// Waits until a batch is due.
-    async fn next_batch(&mut self, courier: &Courier<'_>) -> Result<Batch, CliError> {
+    async fn next_batch(&mut self, courier: &Courier<'_>) -> Result<Batch> {
         let rest = Instant::now() + courier.pause();
         loop {
             self.sweep().await?;
             let now = Instant::now();
-            let wait = self.wait(now, courier.batch_max());
+            let wait = self.wait(now, courier.batch_max);
             let wait = wait.map(|wait| wait.max(rest.saturating_duration_since(now)));
             if wait == Some(Duration::ZERO) {
-                let batch = self.backlog.take(unix_now(), courier.batch_max());
+                let batch = self.backlog.take(unix_now(), courier.batch_max);
                 self.burst = None;
                 if !batch.is_empty() {
                     self.under_way = batch.values().map(|entry| entry.since).collect();
@@ -151,8 +148,8 @@ impl Arrivals {
     }
 
     /// Records events from the store directory.
-    fn note(&mut self, news: io::Result<News>) -> Result<(), CliError> {
-        let news = news.map_err(|source| watch_error(&self.dir, source))?;
+    fn note(&mut self, news: io::Result<News>) -> Result<()> {
+        let news = news.map_err(CliError::file("watch", &self.dir))?;
         self.miss(news.missed_since);
         let (now, unix_now) = (Instant::now(), unix_now());
         for path in news.names.iter().filter_map(|name| unlocked_path(name)) {
@@ -196,7 +193,7 @@ impl Arrivals {
     }
 
     /// Scans for missed paths while the backlog has room.
-    async fn sweep(&mut self) -> Result<(), CliError> {
+    async fn sweep(&mut self) -> Result<()> {
         while self.backlog.len() < WAITING_MAX / 2 {
             let sweep = match (self.sweep.take(), self.missed_since) {
                 (Some(sweep), _) => Ok(sweep),
@@ -211,8 +208,7 @@ impl Arrivals {
                 let page = sweep.next_page(WAITING_MAX / 4)?;
                 Ok((sweep, page))
             });
-            let page = page.await.map_err(|_| CliError::Interrupted)?;
-            let (sweep, paths) = page.map_err(|source| watch_error(&self.dir, source))?;
+            let (sweep, paths) = page.await?.map_err(CliError::file("watch", &self.dir))?;
             if paths.is_empty() {
                 continue;
             }
@@ -231,14 +227,6 @@ async fn due(pulse: &mut Option<Pulse>) {
     match pulse {
         Some(pulse) => pulse.due().await,
         None => pending().await,
-    }
-}
-
-fn watch_error(dir: &std::path::Path, source: io::Error) -> CliError {
-    CliError::File {
-        action: "watch",
-        path: dir.to_owned(),
-        source,
     }
 }
 

@@ -1,6 +1,5 @@
 //! Checks of this machine: proxy variables, and room in the Nix store.
 
-use std::collections::BTreeMap;
 use std::env;
 
 use attic_node_core::api::insight::Problem;
@@ -13,16 +12,12 @@ use crate::words::bytes;
 /// Nix downloads with curl, which sends even requests for localhost to a proxy.
 pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
     let host = endpoint.host().filter(|_| endpoint.is_loopback())?;
-    let of_daemon = daemon::is_there()
-        .then(|| daemon::property("Environment"))
-        .flatten();
-    let set: Option<BTreeMap<_, _>> = of_daemon.as_ref().map(|text| {
-        text.split(' ')
-            .filter_map(|pair| pair.split_once('='))
-            .collect()
-    });
-    let variable = |name: &str| match &set {
-        Some(set) => set.get(name).map(|value| (*value).to_owned()),
+    let of_daemon = daemon::is_there().then(|| daemon::property("Environment"));
+    let of_daemon = of_daemon.flatten();
+    let variable = |name: &str| match &of_daemon {
+        Some(text) => text
+            .rsplit(' ')
+            .find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned())),
         None => env::var(name).ok(),
     };
     let name = ["http_proxy", "all_proxy", "ALL_PROXY"]
@@ -34,29 +29,18 @@ pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
     let is_exempt = exempt
         .split([',', ' '])
         .any(|exempt| [host, "*", "127.0.0.0/8"].contains(&exempt));
-    let place = if set.is_some() {
-        "with `sudo systemctl edit nix-daemon`"
-    } else {
-        "in your shell"
+    let remedy = match of_daemon {
+        Some(_) => format!("Add {host} to `no_proxy` with `sudo systemctl edit nix-daemon`."),
+        None => format!("Add {host} to `no_proxy` in your shell."),
     };
-    let remedy = format!("Add {host} to `no_proxy` {place}.");
-    (!is_exempt).then(|| {
-        Warning.of(
-            "Nix sends its requests for the node to a proxy",
-            format!("{name} is set"),
-            remedy,
-        )
-    })
+    let title = "Nix sends its requests for the node to a proxy";
+    (!is_exempt).then(|| Warning.of(title, format!("{name} is set"), remedy))
 }
 
 pub(super) fn store_disk() -> Option<Problem> {
     let disk = rustix::fs::statvfs("/nix/store").ok()?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    (free < 256 << 20).then(|| {
-        Warning.of(
-            "The disk of /nix/store is nearly full",
-            format!("{} are free", bytes(free)),
-            "Run `nix-collect-garbage`.",
-        )
-    })
+    let title = "The disk of /nix/store is nearly full";
+    let detail = format!("{} are free", bytes(free));
+    (free < 256 << 20).then(|| Warning.of(title, detail, "Run `nix-collect-garbage`."))
 }

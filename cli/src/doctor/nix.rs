@@ -13,11 +13,8 @@ use crate::system::daemon;
 
 pub(super) fn version() -> Option<Problem> {
     let Ok(output) = nix_command("nix-store").arg("--version").output() else {
-        return Some(Error.of(
-            "Nix is not installed",
-            "",
-            "Install Nix, or put it on PATH.",
-        ));
+        let remedy = "Install Nix, or put it on PATH.";
+        return Some(Error.of("Nix is not installed", "", remedy));
     };
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.lines().next()?.rsplit(' ').next()?;
@@ -26,50 +23,34 @@ pub(super) fn version() -> Option<Problem> {
         .map_while(|number| number.parse::<u32>().ok());
     let is_old = (numbers.next()?, numbers.next()?) < (2, 4);
     let remedy = "Upgrade to Nix 2.4 or later, or put the cache's key into `trusted-public-keys`.";
-    is_old.then(|| {
-        Warning.of(
-            format!("Nix {version} is too old for extra-trusted-public-keys"),
-            "",
-            remedy,
-        )
-    })
+    let title = format!("Nix {version} is too old for extra-trusted-public-keys");
+    is_old.then(|| Warning.of(title, "", remedy))
 }
 
 pub(super) fn settings(cache: &CacheName, substituter: &Substituter) -> Option<Problem> {
     let settings = Settings::ask(&[])?;
-    let trusts = |key: &&String| settings.has("trusted-public-keys", key);
-    let trusted = Substituter {
-        url: substituter.url.clone(),
-        public_keys: substituter
-            .public_keys
-            .iter()
-            .filter(trusts)
-            .cloned()
-            .collect(),
-    };
+    let trusts = |key: &String| settings.has("trusted-public-keys", key);
+    let mut trusted = substituter.clone();
+    trusted.public_keys.retain(trusts);
     let is_stale =
         || matches!(SystemConf::find(), SystemConf::File(file) if daemon::predates(file.path()));
-    let (severity, title) = match effect(&trusted) {
-        Effect::Overruled => (Error, format!("Nix is not set to use {}", substituter.url)),
-        _ if trusted.public_keys.is_empty() => (
-            Error,
-            format!("Nix does not trust the key of \"{cache}\": it is missing, or has changed"),
-        ),
-        Effect::Untrusted => (
-            Error,
-            format!(
-                "The Nix daemon ignores \"{cache}\", because this user is not in its trusted-users"
-            ),
-        ),
-        Effect::Outdated => (Error, STALE.to_owned()),
-        _ if trusted.public_keys.first() != substituter.public_keys.first() => (
-            Warning,
-            format!("The key of \"{cache}\" has changed, and Nix trusts only an older one"),
-        ),
-        _ if is_stale() => (Warning, STALE.to_owned()),
-        Effect::Used | Effect::Unknown => return None,
-    };
-    Some(severity.of(title, "", set_up(cache)))
+    let error = |title: &str| Some(Error.of(title, "", set_up(cache)));
+    let warning = |title: &str| Some(Warning.of(title, "", set_up(cache)));
+    match effect(&trusted) {
+        Effect::Overruled => error(&format!("Nix is not set to use {}", substituter.url)),
+        _ if trusted.public_keys.is_empty() => error(&format!(
+            "Nix does not trust the key of \"{cache}\": it is missing, or has changed"
+        )),
+        Effect::Untrusted => error(&format!(
+            "The Nix daemon ignores \"{cache}\", because this user is not in its trusted-users"
+        )),
+        Effect::Outdated => error(STALE),
+        _ if trusted.public_keys.first() != substituter.public_keys.first() => warning(&format!(
+            "The key of \"{cache}\" has changed, and Nix trusts only an older one"
+        )),
+        _ if is_stale() => warning(STALE),
+        Effect::Used | Effect::Unknown => None,
+    }
 }
 
 pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
@@ -85,28 +66,19 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
             .replace('\n', "\n     "),
         Err(error) => error.to_string(),
     };
-    let remedy = if [
-        "daemon-socket",
-        "not allowed to connect",
-        "cannot open connection",
-    ]
-    .iter()
-    .any(|sign| detail.contains(sign))
-    {
+    let name = &cache.name;
+    let lacks_daemon = detail.contains("daemon-socket")
+        || detail.contains("not allowed to connect")
+        || detail.contains("cannot open connection");
+    let remedy = if lacks_daemon {
         "Start the Nix daemon. This user must be in its `allowed-users`, and on Debian in the group nix-users.".to_owned()
     } else if cache.public {
-        set_up(&cache.name)
+        set_up(name)
     } else {
-        format!(
-            "Nix needs a token for a private cache: `attic-node use {}` shows how.",
-            cache.name
-        )
+        format!("Nix needs a token for a private cache: `attic-node use {name}` shows how.")
     };
-    Err(Error.of(
-        format!("Nix did not substitute a test path from \"{}\"", cache.name),
-        detail,
-        remedy,
-    ))
+    let title = format!("Nix did not substitute a test path from \"{name}\"");
+    Err(Error.of(title, detail, remedy))
 }
 
 fn set_up(cache: &CacheName) -> String {

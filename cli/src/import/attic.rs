@@ -8,7 +8,6 @@
 //! deterministic, so the signatures are identical.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
 use std::path::Path;
 
 use attic_node_core::api::{AtticNars, CachePatch, RetentionPeriod};
@@ -20,46 +19,38 @@ use attic_store::signature::{PublicKey, SecretKey};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 
 use self::database::{CacheRow, Database, ObjectRow};
-pub use self::storage::Storage;
+pub(crate) use self::storage::Storage;
 use self::storage::StoredChunk;
-use super::{Found, ImportError, Unusable, pass};
+use super::{Found, ImportError, Result, Sink, Unusable, pass, unreadable};
 use crate::nix::LocalPath;
 use crate::push::Nars;
 
 mod database;
 mod storage;
 
-/// An attic server's database and storage.
 #[derive(Debug)]
-pub struct Attic {
+pub(crate) struct Attic {
     database: Database,
     storage: Storage,
 }
 
-/// A cache of attic.
 #[derive(Debug)]
-pub struct AtticCache {
+pub(crate) struct AtticCache {
     id: i64,
-    /// Its name.
-    pub name: CacheName,
-    /// The signing key.
-    pub key: SecretKey,
-    /// The store directory of its paths.
-    pub store_dir: StoreDir,
-    /// Whether reading needs no token.
-    pub public: bool,
-    /// Substituter priority; lower is queried first.
-    pub priority: i32,
+    pub(crate) name: CacheName,
+    pub(crate) key: SecretKey,
+    pub(crate) store_dir: StoreDir,
+    pub(crate) public: bool,
+    pub(crate) priority: i32,
     /// Names of keys whose paths are not pushed. Attic does not know the keys themselves.
-    pub upstream_key_names: Vec<String>,
-    /// How long paths stay.
-    pub retention_period: RetentionPeriod,
+    pub(crate) upstream_key_names: Vec<String>,
+    pub(crate) retention_period: RetentionPeriod,
 }
 
 impl AtticCache {
     /// The equivalent settings for a node's cache. Upstream keys not in `known` are passed by name,
     /// which is all attic stores.
-    pub fn settings(&self, known: &[PublicKey]) -> CachePatch {
+    pub(crate) fn settings(&self, known: &[PublicKey]) -> CachePatch {
         let (mut keys, mut unknown) = (Vec::new(), Vec::new());
         for name in &self.upstream_key_names {
             match known.iter().find(|key| key.name() == name) {
@@ -81,47 +72,34 @@ impl AtticCache {
 
 impl Attic {
     /// Opens the database file. Blocks, like all methods of this type.
-    ///
-    /// **Errors**: [`ImportError::File`], [`ImportError::NotSqlite`], [`ImportError::Open`].
-    pub fn open(database: &Path, storage: Storage) -> Result<Attic, ImportError> {
+    pub(crate) fn open(database: &Path, storage: Storage) -> Result<Attic> {
         let database = Database::open(database)?;
         Ok(Attic { database, storage })
     }
 
     /// The usable caches, ordered by name, and the unusable caches with reasons.
-    ///
-    /// **Errors**: [`ImportError::Database`].
-    pub fn caches(&self) -> Result<(Vec<AtticCache>, Vec<Unusable>), ImportError> {
+    pub(crate) fn caches(&self) -> Result<(Vec<AtticCache>, Vec<Unusable>)> {
         let (mut caches, mut unusable) = (Vec::new(), Vec::new());
         for row in self.database.caches()? {
             let name = row.name.clone();
             match cache(row) {
                 Ok(cache) => caches.push(cache),
-                Err(reason) => unusable.push(Unusable { name, reason }),
+                Err(reason) => unusable.push((name, reason)),
             }
         }
         Ok((caches, unusable))
     }
 
     /// Object ids of all paths in a cache, references first.
-    ///
-    /// **Errors**: [`ImportError::Database`].
-    pub fn objects(&self, cache: &AtticCache) -> Result<Vec<i64>, ImportError> {
+    pub(crate) fn objects(&self, cache: &AtticCache) -> Result<Vec<i64>> {
         self.database.objects(cache.id)
     }
 
     /// Loads paths by object id, with the NAR compression given in attic's narinfos. Skips objects
     /// deleted in the meantime.
-    ///
-    /// **Errors**: [`ImportError::Database`].
-    pub fn paths(
-        &self,
-        cache: &AtticCache,
-        objects: &[i64],
-    ) -> Result<(Found, AtticNars), ImportError> {
+    pub(crate) fn paths(&self, cache: &AtticCache, objects: &[i64]) -> Result<(Found, AtticNars)> {
         let (mut found, mut nars) = (Found::default(), AtticNars::default());
         for row in self.database.paths(objects)? {
-            let name = row.store_path.clone();
             match path(cache, &row) {
                 Ok(path) => {
                     if let Some(Ok(compression)) = row.compression.as_deref().map(str::parse) {
@@ -130,14 +108,14 @@ impl Attic {
                     }
                     found.paths.push(path);
                 }
-                Err(reason) => found.unusable.push(Unusable { name, reason }),
+                Err(reason) => found.unusable.push((row.store_path, reason)),
             }
         }
         Ok((found, nars))
     }
 
     /// The chunks of a complete copy of the NAR.
-    fn chunks(&self, hash: &NarHash) -> Result<Vec<StoredChunk>, ImportError> {
+    fn chunks(&self, hash: &NarHash) -> Result<Vec<StoredChunk>> {
         let mut missing = ImportError::NoNar;
         for nar in self.database.nars(hash)? {
             match self.chunks_of(nar) {
@@ -148,7 +126,7 @@ impl Attic {
         Err(missing)
     }
 
-    fn chunks_of(&self, nar: i64) -> Result<Vec<StoredChunk>, ImportError> {
+    fn chunks_of(&self, nar: i64) -> Result<Vec<StoredChunk>> {
         let rows = self.database.chunks(nar)?;
         let count = rows.len();
         let mut chunks = Vec::with_capacity(count);
@@ -166,7 +144,7 @@ impl Attic {
     }
 
     /// Any stored chunk with this hash.
-    fn other(&self, hash: &str) -> Result<Option<StoredChunk>, ImportError> {
+    fn other(&self, hash: &str) -> Result<Option<StoredChunk>> {
         for row in self.database.chunks_by_hash(hash)? {
             if let Some(found) = self.storage.find(&row)? {
                 return Ok(Some(found));
@@ -177,15 +155,11 @@ impl Attic {
 }
 
 impl Nars for Attic {
-    fn look(&self, path: &LocalPath) -> Result<(), ImportError> {
+    fn look(&self, path: &LocalPath) -> Result<()> {
         self.chunks(&path.info.nar_hash).map(drop)
     }
 
-    fn read(
-        &self,
-        path: &LocalPath,
-        sink: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
-    ) -> Result<(), ImportError> {
+    fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<()> {
         let mut chunks = self.chunks(&path.info.nar_hash)?.into_iter();
         let mut open = VecDeque::new();
         loop {
@@ -197,10 +171,7 @@ impl Nars for Attic {
             let Some((file, chunk)) = open.pop_front() else {
                 return Ok(());
             };
-            let broken = |source| ImportError::Nar {
-                file: chunk.name.clone(),
-                source,
-            };
+            let broken = unreadable(Path::new(&chunk.name));
             let plain = Decoder::new(chunk.encoding, file).map_err(broken)?;
             if pass(plain, sink).map_err(broken)?.is_break() {
                 return Ok(());
@@ -232,18 +203,15 @@ fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
     let path = path.map_err(|error| error.to_string())?;
     let references = json_list(&row.references).map_err(|error| format!("references: {error}"))?;
     let references = references.iter().map(|name| base_name(store_dir, name));
+    let references = references.collect::<Result<_, _>>();
     let nar_hash = row.nar_hash.as_deref().ok_or("its NAR is gone")?;
+    let deriver = row.deriver.as_deref();
     let mut info = PathInfo {
         nar_hash: nar_hash.parse().map_err(|error| format!("{error}"))?,
         nar_size: row.nar_size.try_into().map_err(|_| "its size is wrong")?,
-        references: references
-            .collect::<Result<_, _>>()
-            .map_err(|error| format!("references: {error}"))?,
+        references: references.map_err(|error| format!("references: {error}"))?,
         // Attic stores `deriver` and `ca` from clients without validation.
-        deriver: row
-            .deriver
-            .as_deref()
-            .and_then(|name| base_name(store_dir, name).ok()),
+        deriver: deriver.and_then(|name| base_name(store_dir, name).ok()),
         ca: row.ca.as_deref().and_then(|ca| ca.parse().ok()),
         signatures: Vec::new(),
         other_lines: Default::default(),
@@ -255,10 +223,8 @@ fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
     }
     let signature = cache.key.sign(info.fingerprint(store_dir).as_ref());
     info.add_signature(signature);
-    Ok(LocalPath {
-        location: format!("nar/{}.nar", info.path.hash()).into(),
-        info,
-    })
+    let location = format!("nar/{}.nar", info.path.hash()).into();
+    Ok(LocalPath { info, location })
 }
 
 /// The signatures that a path was uploaded with, without those that bear the name of the cache's own key.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
-use std::ops::ControlFlow;
 use std::path::{Component, Path, PathBuf};
 
 use attic_node_core::sys::decode::{Decoder, Encoding};
@@ -15,15 +14,14 @@ use attic_store::store_path::{StoreDir, StorePathHash};
 use reqwest::Url;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::{Found, ImportError, Unusable, pass};
+use super::{Found, ImportError, Result, Sink, pass, unreadable};
 use crate::nix::LocalPath;
 use crate::push::Nars;
 
-/// A read-only binary cache.
 #[derive(Clone, Debug)]
-pub struct StaticCache {
+pub(crate) struct StaticCache {
     place: Place,
-    store_dir: StoreDir,
+    pub(crate) store_dir: StoreDir,
 }
 
 #[derive(Clone, Debug)]
@@ -35,9 +33,7 @@ enum Place {
 
 impl StaticCache {
     /// The cache in a directory, or at an `http://`, `https://` or `file://` URL.
-    ///
-    /// **Errors**: the cache is unreachable, or its `nix-cache-info` is malformed.
-    pub async fn open(location: &str) -> Result<StaticCache, ImportError> {
+    pub(crate) async fn open(location: &str) -> Result<StaticCache> {
         let place = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
                 let web = spawn_blocking(Web::new).await;
@@ -47,12 +43,10 @@ impl StaticCache {
             _ => Place::Directory(location.into()),
         };
         if let Place::Directory(dir) = &place {
-            dir.read_dir().map_err(|source| file(dir, source))?;
+            dir.read_dir().map_err(unreadable(dir))?;
         }
-        let mut cache = StaticCache {
-            place,
-            store_dir: StoreDir::default(),
-        };
+        let store_dir = StoreDir::default();
+        let mut cache = StaticCache { place, store_dir };
         if let Some(text) = cache.small("nix-cache-info", CacheInfo::LEN_MAX).await? {
             let info = CacheInfo::parse(&text, &cache.store_dir);
             let info = info.map_err(|error| ImportError::Malformed(error.to_string()))?;
@@ -61,26 +55,18 @@ impl StaticCache {
         Ok(cache)
     }
 
-    /// The store directory of the cache's paths.
-    pub fn store_dir(&self) -> &StoreDir {
-        &self.store_dir
-    }
-
-    /// Whether the cache's paths can be listed.
-    pub fn is_listable(&self) -> bool {
+    pub(crate) fn is_listable(&self) -> bool {
         matches!(self.place, Place::Directory(_))
     }
 
     /// The hash parts of all paths in a directory; empty for an HTTP cache.
-    ///
-    /// **Errors**: [`ImportError::File`].
-    pub fn all(&self) -> Result<BTreeSet<StorePathHash>, ImportError> {
+    pub(crate) fn all(&self) -> Result<BTreeSet<StorePathHash>> {
         let Place::Directory(dir) = &self.place else {
             return Ok(BTreeSet::new());
         };
         let mut hashes = BTreeSet::new();
-        for entry in dir.read_dir().map_err(|source| file(dir, source))? {
-            let name = entry.map_err(|source| file(dir, source))?.file_name();
+        for entry in dir.read_dir().map_err(unreadable(dir))? {
+            let name = entry.map_err(unreadable(dir))?.file_name();
             let hash = name.to_str().and_then(|name| name.strip_suffix(".narinfo"));
             hashes.extend(hash.and_then(|hash| hash.parse::<StorePathHash>().ok()));
         }
@@ -91,11 +77,11 @@ impl StaticCache {
     /// narinfos in memory, about a KiB each.
     ///
     /// **Errors**: the first narinfo that cannot be read, unless it is merely malformed.
-    pub async fn closure(
+    pub(crate) async fn closure(
         &self,
         roots: BTreeSet<StorePathHash>,
         trusted: &TrustedKeys,
-    ) -> Result<(Found, BTreeSet<StorePathHash>), ImportError> {
+    ) -> Result<(Found, BTreeSet<StorePathHash>)> {
         let (mut found, mut absent) = (BTreeMap::new(), BTreeSet::new());
         let mut unusable = Vec::new();
         let mut todo: Vec<StorePathHash> = roots.iter().copied().collect();
@@ -119,10 +105,7 @@ impl StaticCache {
                     continue;
                 }
                 Err(ImportError::NarInfo(error)) => {
-                    unusable.push(Unusable {
-                        name: format!("{hash}.narinfo"),
-                        reason: error.to_string(),
-                    });
+                    unusable.push((format!("{hash}.narinfo"), error.to_string()));
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -130,42 +113,25 @@ impl StaticCache {
             let info = &narinfo.info;
             let references = info.references.iter().map(|path| *path.hash());
             todo.extend(references.filter(|hash| seen.insert(*hash)));
-            if let Err(reason) = self.check(&hash, &narinfo, trusted) {
-                unusable.push(Unusable {
-                    name: info.path.to_string(),
-                    reason: reason.to_owned(),
-                });
-                continue;
+            let is_signed = || {
+                let fingerprint = info.fingerprint(&self.store_dir);
+                trusted.verify(&fingerprint, &info.signatures).is_some()
+            };
+            let mut refuse = |why: &str| unusable.push((info.path.to_string(), why.to_owned()));
+            if *info.path.hash() != hash {
+                refuse("its narinfo is about another path");
+            } else if !trusted.keys().is_empty() && !is_signed() {
+                refuse("no key that was named signed it");
+            } else {
+                let (info, location) = (narinfo.info, narinfo.url.into());
+                found.insert(info.path.clone(), LocalPath { info, location });
             }
-            let location = narinfo.url.into();
-            let info = narinfo.info;
-            found.insert(info.path.clone(), LocalPath { info, location });
         }
         let paths = found.into_values().collect();
         Ok((Found { paths, unusable }, absent))
     }
 
-    /// Checks that the narinfo matches `hash` and, unless `trusted` is empty, has a trusted
-    /// signature.
-    fn check(
-        &self,
-        hash: &StorePathHash,
-        narinfo: &NarInfo,
-        trusted: &TrustedKeys,
-    ) -> Result<(), &'static str> {
-        let info = &narinfo.info;
-        if info.path.hash() != hash {
-            return Err("its narinfo is about another path");
-        }
-        let fingerprint = info.fingerprint(&self.store_dir);
-        let verified = || trusted.verify(&fingerprint, &info.signatures).is_some();
-        match trusted.keys().is_empty() || verified() {
-            true => Ok(()),
-            false => Err("no key that was named signed it"),
-        }
-    }
-
-    async fn narinfo(&self, hash: &StorePathHash) -> Result<Option<NarInfo>, ImportError> {
+    async fn narinfo(&self, hash: &StorePathHash) -> Result<Option<NarInfo>> {
         let name = format!("{hash}.narinfo");
         let text = self.small(&name, NarInfo::LEN_MAX).await?;
         let parse = |text: Vec<u8>| NarInfo::parse(&text, &self.store_dir);
@@ -173,7 +139,7 @@ impl StaticCache {
     }
 
     /// A file of the cache, if it is there.
-    async fn small(&self, name: &str, len_max: usize) -> Result<Option<Vec<u8>>, ImportError> {
+    async fn small(&self, name: &str, len_max: usize) -> Result<Option<Vec<u8>>> {
         match &self.place {
             Place::Directory(dir) => {
                 let path = dir.join(name);
@@ -183,17 +149,14 @@ impl StaticCache {
             Place::Web(web, base) => {
                 let url = join(base, name)?;
                 let answer = web.small(&url, len_max).await;
-                let answer = answer.map_err(|source| ImportError::Web {
-                    url: url.to_string(),
-                    source,
-                })?;
+                let answer = answer.map_err(|source| ImportError::Web(url.to_string(), source))?;
                 Ok(answer.map(|bytes| bytes.to_vec()))
             }
         }
     }
 
     /// Opens the file of a NAR, as its narinfo names it.
-    fn open_nar(&self, url: &Path) -> Result<Box<dyn Read>, ImportError> {
+    fn open_nar(&self, url: &Path) -> Result<Box<dyn Read>> {
         let url = url.to_str().unwrap_or_default();
         match &self.place {
             Place::Directory(dir) => {
@@ -204,8 +167,7 @@ impl StaticCache {
                     return Err(ImportError::Malformed(message));
                 }
                 let path = dir.join(name);
-                let opened = File::open(&path).map_err(|source| file(&path, source))?;
-                Ok(Box::new(opened))
+                Ok(Box::new(File::open(&path).map_err(unreadable(&path))?))
             }
             Place::Web(web, base) => Ok(Box::new(web.open(&join(base, url)?))),
         }
@@ -213,7 +175,7 @@ impl StaticCache {
 }
 
 impl Nars for StaticCache {
-    fn look(&self, path: &LocalPath) -> Result<(), ImportError> {
+    fn look(&self, path: &LocalPath) -> Result<()> {
         // Over HTTP, existence is only checked on read.
         match &self.place {
             Place::Directory(_) => self.open_nar(&path.location).map(drop),
@@ -221,15 +183,8 @@ impl Nars for StaticCache {
         }
     }
 
-    fn read(
-        &self,
-        path: &LocalPath,
-        sink: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
-    ) -> Result<(), ImportError> {
-        let broken = |source| ImportError::Nar {
-            file: path.location.display().to_string(),
-            source,
-        };
+    fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<()> {
+        let broken = unreadable(&path.location);
         let mut file = self.open_nar(&path.location)?;
         let mut start = Vec::new();
         let begun = (&mut file).take(START_LEN as u64).read_to_end(&mut start);
@@ -252,26 +207,19 @@ fn recognise(start: &[u8]) -> Encoding {
     }
 }
 
-fn read_small(path: &Path, len_max: usize) -> Result<Option<Vec<u8>>, ImportError> {
+fn read_small(path: &Path, len_max: usize) -> Result<Option<Vec<u8>>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(|source| self::file(path, source))?,
+        opened => opened.map_err(unreadable(path))?,
     };
     let mut bytes = Vec::new();
     let read = file.take(len_max as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|source| self::file(path, source))?;
+    read.map_err(unreadable(path))?;
     // The parser reports oversized input.
     Ok(Some(bytes))
 }
 
-fn file(path: &Path, source: io::Error) -> ImportError {
-    ImportError::File {
-        path: path.to_owned(),
-        source,
-    }
-}
-
-fn join(base: &Url, name: &str) -> Result<Url, ImportError> {
+fn join(base: &Url, name: &str) -> Result<Url> {
     let joined = base.join(name);
     joined.map_err(|error| ImportError::Malformed(format!("{name}: {error}")))
 }
@@ -291,5 +239,5 @@ fn stopping() -> ImportError {
 /// Maximum narinfo requests in flight.
 const ASKING_MAX: usize = 16;
 const BUFFER_LEN: usize = 64 << 10;
-/// Bytes that tell a plain NAR from a compressed one.
+/// Enough bytes to distinguish a plain NAR from a compressed one.
 const START_LEN: usize = 21;

@@ -14,23 +14,12 @@ use thiserror::Error;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildLogs(PathBuf);
 
-/// An error reading an existing log.
 #[derive(Debug, Error)]
-pub enum BuildLogError {
-    /// The log is unreadable, or its compression does not match its extension.
-    #[error("read {}", path.display())]
-    Read {
-        /// Its file.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The log is longer than [`LOG_LEN_MAX`].
-    #[error("{} is longer than {LOG_LEN_MAX} bytes", path.display())]
-    TooLong {
-        /// Its file.
-        path: PathBuf,
-    },
+pub(crate) enum BuildLogError {
+    #[error("read {}", .0.display())]
+    Read(PathBuf, #[source] io::Error),
+    #[error("{} is longer than {LOG_LEN_MAX} bytes", .0.display())]
+    TooLong(PathBuf),
 }
 
 impl BuildLogs {
@@ -41,10 +30,8 @@ impl BuildLogs {
 
     /// The log of a derivation as one zstd frame; `None` when it was not built here. Blocks on the
     /// disk. Never holds the plain log in memory.
-    ///
-    /// **Errors**: any [`BuildLogError`].
-    pub fn zstd(&self, derivation: &StorePath) -> Result<Option<Vec<u8>>, BuildLogError> {
-        let Some(Found { path, bzip2 }) = self.find(derivation) else {
+    pub(crate) fn zstd(&self, derivation: &StorePath) -> Result<Option<Vec<u8>>, BuildLogError> {
+        let Some((path, bzip2)) = self.find(derivation) else {
             return Ok(None);
         };
         let recompressed = File::open(&path).and_then(|file| match bzip2 {
@@ -53,13 +40,14 @@ impl BuildLogs {
         });
         match recompressed {
             Ok(Some(frame)) => Ok(Some(frame)),
-            Ok(None) => Err(BuildLogError::TooLong { path }),
-            Err(source) => Err(BuildLogError::Read { path, source }),
+            Ok(None) => Err(BuildLogError::TooLong(path)),
+            Err(source) => Err(BuildLogError::Read(path, source)),
         }
     }
 
-    /// Nix shards logs by the first two characters of the hash; very old logs are not sharded.
-    fn find(&self, derivation: &StorePath) -> Option<Found> {
+    /// The file, and whether it is compressed. Nix shards logs by the first two characters of the
+    /// hash; very old logs are not sharded.
+    fn find(&self, derivation: &StorePath) -> Option<(PathBuf, bool)> {
         let name = derivation.to_string();
         let (start, rest) = name.split_at_checked(2)?;
         let dir = self.0.join("drvs");
@@ -70,16 +58,8 @@ impl BuildLogs {
             (dir.join(&name), false),
             (dir.join(format!("{name}.bz2")), true),
         ];
-        let mut found = places
-            .into_iter()
-            .map(|(path, bzip2)| Found { path, bzip2 });
-        found.find(|found| found.path.is_file())
+        places.into_iter().find(|(path, _)| path.is_file())
     }
-}
-
-struct Found {
-    path: PathBuf,
-    bzip2: bool,
 }
 
 /// `None` when `plain` is too long.
@@ -91,7 +71,7 @@ fn recompress(plain: impl Read) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// The longest log a node accepts, in uncompressed bytes.
-pub const LOG_LEN_MAX: u64 = 64 << 20;
+const LOG_LEN_MAX: u64 = 64 << 20;
 /// Logs are text: a higher level costs much and wins little.
 const LEVEL: i32 = 3;
 

@@ -7,13 +7,12 @@ use std::env;
 use std::path::PathBuf;
 
 use super::LocalStore;
-use crate::nix::program::nix_command;
+use crate::nix::program::{nix, nix_command, stdout_of};
 use crate::nix_conf::Substituter;
 
 /// The effect of a substituter that was written into a `nix.conf` of the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// Nix uses the substituter.
+pub(crate) enum Effect {
     Used,
     /// Nix does not read the setting, or replaces it by another.
     Overruled,
@@ -25,8 +24,7 @@ pub enum Effect {
     Unknown,
 }
 
-/// Checks whether Nix uses `substituter`.
-pub fn effect(substituter: &Substituter) -> Effect {
+pub(crate) fn effect(substituter: &Substituter) -> Effect {
     let Some(ours) = Settings::ask(&[]) else {
         return Effect::Unknown;
     };
@@ -49,37 +47,28 @@ pub fn effect(substituter: &Substituter) -> Effect {
 }
 
 /// Whether any of Nix's settings names this substituter.
-pub fn is_substituter(url: &str) -> bool {
+pub(crate) fn is_substituter(url: &str) -> bool {
     Settings::ask(&[]).is_some_and(|settings| settings.has("substituters", url))
 }
 
-/// The system-wide Nix configuration directory.
-pub fn system_conf_dir() -> PathBuf {
+pub(crate) fn system_conf_dir() -> PathBuf {
     let set = env::var_os("NIX_CONF_DIR").filter(|dir| !dir.is_empty());
     set.map_or_else(|| "/etc/nix".into(), PathBuf::from)
 }
 
 /// The value of a setting, as Nix reads it for this user.
-///
-/// `None` when Nix cannot be asked, or has no such setting.
-pub fn setting(name: &str) -> Option<String> {
+pub(crate) fn setting(name: &str) -> Option<String> {
     Settings::ask(&[])?.get(name).map(str::to_owned)
 }
 
 /// The settings as Nix prints them.
+#[derive(Default)]
 pub(crate) struct Settings(String);
 
 impl Settings {
     pub(crate) fn ask(environment: &[(&str, &str)]) -> Option<Settings> {
-        let output = nix_command("nix")
-            .args(["--extra-experimental-features", "nix-command"])
-            .arg("show-config")
-            .envs(environment.iter().copied())
-            .output();
-        let output = output.ok().filter(|output| output.status.success())?;
-        Some(Settings(
-            String::from_utf8_lossy(&output.stdout).into_owned(),
-        ))
+        let variables = environment.iter().copied();
+        stdout_of(nix("nix-command").arg("show-config").envs(variables)).map(Settings)
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
@@ -108,7 +97,7 @@ impl Settings {
 /// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. Any query makes the client send its
 /// settings.
 fn refused_settings() -> Option<String> {
-    let store_dir = LocalStore::system().store_dir().clone();
+    let store_dir = LocalStore::system().store_dir;
     let output = nix_command("nix-store")
         // Before 2.24, messages about keys are logged at debug level.
         .args(["-vvv", "--check-validity", "--print-invalid"])

@@ -2,69 +2,49 @@
 
 use std::env;
 use std::ffi::OsString;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use attic_store::store_path::StoreDir;
 use reqwest::Url;
 
-use crate::nix::program::nix_command;
+use super::program::{nix_command, stdout_of};
+use super::{LocalStore, NixError};
 
-/// A store, as `--store` names it, and its directories.
-#[derive(Clone, Debug)]
-pub(super) struct Place {
-    /// The argument of `--store`; `None` for the default store.
-    named: Option<OsString>,
-    /// The logical store directory.
-    pub(super) store_dir: StoreDir,
-    /// The store directory's location in the file system.
-    pub(super) physical_dir: PathBuf,
-    /// The directory of the build logs.
-    pub(super) log_dir: PathBuf,
-    /// The directory of its database.
-    pub(super) state_dir: PathBuf,
-}
-
-impl Place {
-    /// Nix's default store.
-    pub(super) fn system() -> Place {
-        let named = env::var("NIX_REMOTE").unwrap_or_default();
-        Place::at(None, &parameters(&named))
+impl LocalStore {
+    /// The default store. Runs Nix to locate it.
+    pub(crate) fn system() -> LocalStore {
+        LocalStore::at(&env::var("NIX_REMOTE").unwrap_or_default(), Vec::new())
     }
 
-    /// The store selected by `--store named`.
-    ///
-    /// **Errors**: an I/O error if `named` is neither a URL nor a directory.
+    /// The store selected by `nix --store named`: an existing chroot store directory or a URL.
     ///
     /// **Source**: `openStore` in Nix's `store-api.cc`, `LocalFSStoreConfig` in `local-fs-store.hh`.
-    pub(super) fn named(named: &Path) -> io::Result<Place> {
-        let root = match named.canonicalize() {
-            Ok(root) => root,
-            Err(error) => {
-                let url = named.to_str().filter(|text| is_url(text)).ok_or(error)?;
-                return Ok(Place::at(Some(url), &parameters(url)));
-            }
+    pub fn named(named: &Path) -> Result<LocalStore, NixError> {
+        let select = |store: &Path| vec!["--store".into(), store.into()];
+        let root = match (named.canonicalize(), named.to_str()) {
+            (Ok(root), _) => root,
+            (_, Some(url)) if is_url(url) => return Ok(LocalStore::at(url, select(named))),
+            (Err(error), _) => return Err(NixError::Read(named.to_owned(), error)),
         };
         let below_root = |path: &str| root.join(path.trim_start_matches('/'));
-        Ok(Place {
+        Ok(LocalStore {
+            options: select(&root),
             store_dir: store_dir_of_environment(),
             physical_dir: below_root(CHROOT_STORE_DIR),
             log_dir: below_root(LOG_DIR),
             state_dir: below_root(STATE_DIR),
-            named: Some(root.into()),
         })
     }
 
-    /// The store with these URL parameters. Queries Nix if they omit the store directory.
-    fn at(named: Option<&str>, parameters: &[(String, String)]) -> Place {
+    /// Queries Nix if the URL omits the store directory.
+    fn at(url: &str, options: Vec<OsString>) -> LocalStore {
+        let parameters = parameters(url);
         let parameter = |wanted: &str| {
             let mut found = parameters.iter().filter(|(name, _)| name == wanted);
             found.next().map(|(_, value)| value.as_str())
         };
-        let named = named.map(OsString::from);
         let store_dir = parameter("store").and_then(|dir| dir.parse().ok());
-        let store_dir: StoreDir = store_dir.unwrap_or_else(|| ask_store_dir(named.as_ref()));
+        let store_dir: StoreDir = store_dir.unwrap_or_else(|| ask_store_dir(&options));
         let root = parameter("root").map(Path::new);
         let below_root = |path: &str| Some(root?.join(path.trim_start_matches('/')));
         let real = parameter("real").map(PathBuf::from);
@@ -75,8 +55,8 @@ impl Place {
             let named = named.or_else(|| below_root(usual));
             named.unwrap_or_else(|| system_dir(&store_dir, variable, usual))
         };
-        Place {
-            named,
+        LocalStore {
+            options,
             // `/nix` may be a link.
             physical_dir: physical_dir.canonicalize().unwrap_or(physical_dir),
             log_dir: dir("log", "NIX_LOG_DIR", LOG_DIR),
@@ -84,18 +64,6 @@ impl Place {
             store_dir,
         }
     }
-
-    /// The options that select this store in Nix commands.
-    pub(super) fn option(&self) -> Vec<OsString> {
-        option(self.named.as_ref())
-    }
-}
-
-fn option(named: Option<&OsString>) -> Vec<OsString> {
-    let named = named.into_iter();
-    named
-        .flat_map(|store| ["--store".into(), store.clone()])
-        .collect()
 }
 
 /// Whether Nix parses `text` as a store URL rather than a directory.
@@ -109,10 +77,8 @@ fn parameters(url: &str) -> Vec<(String, String)> {
     let (place, query) = url.split_once('?').unwrap_or((url, ""));
     // A plus sign is literal, unlike in form encoding.
     let query = Url::parse(&format!("store:?{}", query.replace('+', "%2B")));
-    let pairs = query.iter().flat_map(Url::query_pairs);
-    let mut parameters: Vec<_> = pairs
-        .map(|(name, value)| (name.into_owned(), value.into_owned()))
-        .collect();
+    let pairs = query.iter().flat_map(|url| url.query_pairs().into_owned());
+    let mut parameters: Vec<_> = pairs.collect();
     let root = place.strip_prefix("local://").unwrap_or(place);
     if root.starts_with('/') {
         parameters.push(("root".to_owned(), root.to_owned()));
@@ -122,15 +88,10 @@ fn parameters(url: &str) -> Vec<(String, String)> {
 
 /// Asks Nix for its store directory, which depends on its build and configuration. Falls back to
 /// the environment, then the default.
-fn ask_store_dir(named: Option<&OsString>) -> StoreDir {
-    let output = nix_command("nix-instantiate")
-        .args(option(named))
-        .args(["--eval", "--expr", "builtins.storeDir"])
-        .stderr(Stdio::null())
-        .output();
-    let printed = output.ok().filter(|output| output.status.success());
-    let printed =
-        printed.and_then(|output| serde_json::from_slice::<StoreDir>(&output.stdout).ok());
+fn ask_store_dir(options: &[OsString]) -> StoreDir {
+    let query = ["--eval", "--expr", "builtins.storeDir"];
+    let printed = stdout_of(nix_command("nix-instantiate").args(options).args(query));
+    let printed = printed.and_then(|json| serde_json::from_str(&json).ok());
     printed.unwrap_or_else(store_dir_of_environment)
 }
 
@@ -164,38 +125,20 @@ mod tests {
 
     #[test]
     fn store_url_determines_directories() {
-        let check = |url: &str, store_dir: &str, physical_dir: &str, log_dir: &str| {
-            let place = Place::at(Some(url), &parameters(url));
-            assert_eq!(place.store_dir.as_str(), store_dir, "{url}");
-            assert_eq!(place.physical_dir, Path::new(physical_dir), "{url}");
-            assert_eq!(place.log_dir, Path::new(log_dir), "{url}");
+        let check = |url: &str, physical_dir: &str, log_dir: &str| {
+            let store = LocalStore::at(url, Vec::new());
+            assert_eq!(store.store_dir.as_str(), "/own/store", "{url}");
+            assert_eq!(store.physical_dir, Path::new(physical_dir), "{url}");
+            assert_eq!(store.log_dir, Path::new(log_dir), "{url}");
         };
-        check(
-            "local?store=/own/store&log=/own/log",
-            "/own/store",
-            "/own/store",
-            "/own/log",
-        );
-        check(
-            "local?store=/own/store&root=/a%20b+c",
-            "/own/store",
-            "/a b+c/nix/store",
-            "/a b+c/nix/var/log/nix",
-        );
-        check(
-            "local:///root?store=/own/store&real=/real",
-            "/own/store",
-            "/real",
-            "/root/nix/var/log/nix",
-        );
-        for (text, wanted) in [
-            ("daemon", true),
-            ("local?root=/x", true),
-            ("unix:///run/x", true),
-            ("missing/folder", false),
-            ("missing", false),
-        ] {
-            assert_eq!(is_url(text), wanted, "{text}");
-        }
+        let url = "local?store=/own/store&log=/own/log";
+        check(url, "/own/store", "/own/log");
+        let url = "local?store=/own/store&root=/a%20b+c";
+        check(url, "/a b+c/nix/store", "/a b+c/nix/var/log/nix");
+        let url = "local:///root?store=/own/store&real=/real";
+        check(url, "/real", "/root/nix/var/log/nix");
+        let urls = ["daemon", "local?root=/x", "unix:///run/x"];
+        assert_eq!(urls.map(is_url), [true; 3]);
+        assert_eq!(["missing/folder", "missing"].map(is_url), [false; 2]);
     }
 }

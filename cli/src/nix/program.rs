@@ -15,3 +15,16 @@ pub(crate) fn nix_command(program: &str) -> Command {
     command.stdin(Stdio::null());
     command
 }
+
+/// `nix` with these experimental features.
+pub(crate) fn nix(features: &str) -> Command {
+    let mut command = nix_command("nix");
+    command.args(["--extra-experimental-features", features]);
+    command
+}
+
+/// `None` if the command fails.
+pub(crate) fn stdout_of(command: &mut Command) -> Option<String> {
+    let output = command.output().ok().filter(|run| run.status.success())?;
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}

@@ -5,46 +5,33 @@
 //! Nix's database. The tables are missing if `ca-derivations` was never enabled.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use attic_node_core::sys::sqlite;
 use attic_store::store_path::StorePath;
 use rusqlite::{Connection, Row};
 use serde_json::{Value, json};
 
-/// The realisations that a local store knows.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Realisations(PathBuf);
-
 /// A realisation in binary cache format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Realisation {
-    /// The path of the output.
-    pub output: StorePath,
+pub(crate) struct Realisation {
+    pub(crate) output: StorePath,
     /// Name of the object in a cache.
-    pub object: String,
-    /// The contents of the object.
-    pub text: Value,
+    pub(crate) object: String,
+    pub(crate) text: Value,
 }
 
-impl Realisations {
-    /// The realisations in the Nix database under `state_dir`.
-    pub fn new(state_dir: &Path) -> Realisations {
-        Realisations(state_dir.join("db/db.sqlite"))
-    }
-
-    /// All realisations, ordered by object name. Blocks on the disk.
-    ///
-    /// Empty if the database is unreadable: from an older or newer Nix, or owned by another user.
-    pub fn all(&self) -> Vec<Realisation> {
-        let Ok(connection) = sqlite::open(&self.0) else {
-            return Vec::new();
-        };
-        let mut all = by_hash(&connection).unwrap_or_default();
-        all.extend(by_derivation(&connection).unwrap_or_default());
-        all.sort_by(|a, b| a.object.cmp(&b.object));
-        all
-    }
+/// All realisations, ordered by object name. Blocks on the disk.
+///
+/// Empty if the database is unreadable: from an older or newer Nix, or owned by another user.
+pub(crate) fn read_all(state_dir: &Path) -> Vec<Realisation> {
+    let Ok(connection) = sqlite::open(&state_dir.join("db/db.sqlite")) else {
+        return Vec::new();
+    };
+    let mut all = by_hash(&connection).unwrap_or_default();
+    all.extend(by_derivation(&connection).unwrap_or_default());
+    all.sort_by(|a, b| a.object.cmp(&b.object));
+    all
 }
 
 /// The schema up to Nix 2.34, which identifies a derivation by a hash that ignores how its inputs
@@ -104,9 +91,8 @@ fn query(
 }
 
 fn known(path: &str, object: String, text: Value) -> Option<Realisation> {
-    let output = base_name(path).parse().ok()?;
     Some(Realisation {
-        output,
+        output: base_name(path).parse().ok()?,
         object,
         text,
     })
@@ -143,7 +129,7 @@ mod tests {
         let database = Connection::open(dir.path().join("db/db.sqlite")).unwrap();
         database.execute_batch(sql).unwrap();
         drop(database);
-        Realisations::new(dir.path()).all()
+        read_all(dir.path())
     }
 
     #[test]
@@ -159,17 +145,13 @@ mod tests {
              INSERT INTO RealisationsRefs VALUES (2, 1);"
         ));
         let texts: Vec<_> = old.iter().map(|known| known.text.to_string()).collect();
-        assert_eq!(
-            texts,
-            [
-                format!(
-                    r#"{{"dependentRealisations":{{}},"id":"sha256:0a!out","outPath":"{A}","signatures":[]}}"#
-                ),
-                format!(
-                    r#"{{"dependentRealisations":{{"sha256:0a!out":"{A}"}},"id":"sha256:0b!dev","outPath":"{B}","signatures":["k:x","l:y"]}}"#
-                ),
-            ]
+        let a = format!(
+            r#"{{"dependentRealisations":{{}},"id":"sha256:0a!out","outPath":"{A}","signatures":[]}}"#
         );
+        let b = format!(
+            r#"{{"dependentRealisations":{{"sha256:0a!out":"{A}"}},"id":"sha256:0b!dev","outPath":"{B}","signatures":["k:x","l:y"]}}"#
+        );
+        assert_eq!(texts, [a, b]);
         assert_eq!(old[1].object, "realisations/sha256:0b!dev.doi");
         assert_eq!(old[1].output.to_string(), B);
         let new = realisations(&format!(
@@ -186,6 +168,6 @@ mod tests {
     #[test]
     fn missing_tables_or_database_yield_no_realisations() {
         assert_eq!(realisations("CREATE TABLE ValidPaths (id INTEGER)"), []);
-        assert_eq!(Realisations::new(Path::new("/nonexistent")).all(), []);
+        assert_eq!(read_all(Path::new("/nonexistent")), []);
     }
 }

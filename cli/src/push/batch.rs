@@ -12,20 +12,16 @@ use attic_store::store_path::StorePath;
 
 /// Some paths that are read, sent and committed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Batch {
+pub(crate) struct Batch {
     /// Positions in the list that was batched; never empty, references before referrers.
-    pub paths: Vec<usize>,
+    pub(crate) paths: Vec<usize>,
     /// Positions of the earlier batches that hold references of these paths.
-    pub after: BTreeSet<usize>,
+    pub(crate) after: BTreeSet<usize>,
 }
 
 /// Groups `infos`, each path once, into batches.
-pub fn batches(infos: &[&PathInfo]) -> Vec<Batch> {
-    let position: BTreeMap<_, _> = infos
-        .iter()
-        .enumerate()
-        .map(|(at, i)| (&i.path, at))
-        .collect();
+pub(crate) fn batches(infos: &[&PathInfo]) -> Vec<Batch> {
+    let position: BTreeMap<_, _> = infos.iter().map(|info| &info.path).zip(0..).collect();
     let references = |at: usize| {
         let references = infos[at].references.iter();
         references.filter_map(|path| position.get(path).copied())
@@ -52,11 +48,8 @@ fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
     for &at in order {
         let info = infos[at];
         if info.nar_size > BUNDLED_NAR_LEN_MAX {
-            if info
-                .references
-                .iter()
-                .any(|reference| bundle.names.contains(reference))
-            {
+            let mut references = info.references.iter();
+            if references.any(|reference| bundle.names.contains(reference)) {
                 groups.push(mem::take(&mut bundle).paths);
             }
             groups.push(vec![at]);
@@ -136,97 +129,50 @@ const BUNDLE_REFERENCES_MAX: usize = 2048;
 
 #[cfg(test)]
 mod tests {
-    use attic_store::hash::NarHash;
-    use attic_store::store_path::StorePathHash;
-
     use super::*;
+    use crate::fixtures::info;
 
-    fn path(number: u8) -> StorePath {
-        StorePath::new(StorePathHash::from_bytes([number; 20]), "x").unwrap()
+    /// Rows are the NAR sizes and references of paths that are numbered from 0.
+    fn batched(rows: &[(u64, &[u64])]) -> Vec<Batch> {
+        let numbered = rows.iter().zip(0..);
+        let infos = Vec::from_iter(numbered.map(|((size, refs), n)| info(n, *size, refs)));
+        batches(&Vec::from_iter(&infos))
     }
 
-    fn info(number: u8, nar_size: u64, references: &[u8]) -> PathInfo {
-        PathInfo {
-            path: path(number),
-            nar_hash: NarHash::from_bytes([number; 32]),
-            nar_size,
-            references: references.iter().copied().map(path).collect(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
-        }
-    }
-
-    /// Rows are (number, NAR size, references); batches are shown as numbers and `after`.
-    fn check(rows: &[(u8, u64, &[u8])], wanted: &[(&[usize], &[usize])]) {
-        let infos: Vec<_> = rows
-            .iter()
-            .map(|(n, size, refs)| info(*n, *size, refs))
-            .collect();
-        let batches = batches(&infos.iter().collect::<Vec<_>>());
-        let found: Vec<_> = batches
-            .into_iter()
-            .map(|b| (b.paths, Vec::from_iter(b.after)))
-            .collect();
-        let wanted: Vec<_> = wanted
-            .iter()
-            .map(|(p, a)| (p.to_vec(), a.to_vec()))
-            .collect();
-        assert_eq!(found, wanted);
+    fn batch(paths: &[usize], after: &[usize]) -> Batch {
+        let (paths, after) = (paths.to_vec(), after.iter().copied().collect());
+        Batch { paths, after }
     }
 
     const LARGE: u64 = BUNDLED_NAR_LEN_MAX + 1;
 
     #[test]
     fn small_paths_share_a_batch_and_references_come_first() {
-        check(&[], &[]);
-        check(&[(0, 1, &[0])], &[(&[0], &[])]);
-        check(
-            &[(0, 1, &[2]), (1, 1, &[]), (2, 1, &[1])],
-            &[(&[1, 2, 0], &[])],
-        );
+        assert_eq!(batched(&[]), []);
+        assert_eq!(batched(&[(1, &[0])]), [batch(&[0], &[])]);
+        let found = batched(&[(1, &[2]), (1, &[]), (1, &[1])]);
+        assert_eq!(found, [batch(&[1, 2, 0], &[])]);
     }
 
     #[test]
     fn a_large_path_goes_alone_and_before_a_bundle_it_does_not_need() {
-        check(
-            &[(0, 1, &[]), (1, LARGE, &[]), (2, 1, &[1])],
-            &[(&[1], &[]), (&[0, 2], &[0])],
-        );
-        check(
-            &[(0, 1, &[]), (1, LARGE, &[0]), (2, 1, &[1])],
-            &[(&[0], &[]), (&[1], &[0]), (&[2], &[1])],
-        );
+        let found = batched(&[(1, &[]), (LARGE, &[]), (1, &[1])]);
+        assert_eq!(found, [batch(&[1], &[]), batch(&[0, 2], &[0])]);
+        let wanted = [batch(&[0], &[]), batch(&[1], &[0]), batch(&[2], &[1])];
+        assert_eq!(batched(&[(1, &[]), (LARGE, &[0]), (1, &[1])]), wanted);
     }
 
     #[test]
     fn bundles_are_bounded_in_paths_and_bytes() {
-        let many: Vec<_> = (0..130).map(|n| (n, 1, &[] as &[u8])).collect();
-        let infos: Vec<_> = many
-            .iter()
-            .map(|(n, size, refs)| info(*n, *size, refs))
-            .collect();
-        let lens = |infos: &[PathInfo]| {
-            let batches = batches(&infos.iter().collect::<Vec<_>>());
-            batches
-                .iter()
-                .map(|batch| batch.paths.len())
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(lens(&infos), [64, 64, 2]);
-        let heavy: Vec<_> = (0..10).map(|n| info(n, BUNDLED_NAR_LEN_MAX, &[])).collect();
-        assert_eq!(lens(&heavy), [4, 4, 2]);
+        for (count, size, lens) in [(130, 1, [64, 64, 2]), (10, BUNDLED_NAR_LEN_MAX, [4, 4, 2])] {
+            let batches = batched(&vec![(size, &[][..]); count]);
+            assert_eq!(Vec::from_iter(batches.iter().map(|b| b.paths.len())), lens);
+        }
     }
 
     #[test]
     fn a_cycle_loses_no_path_and_never_waits_forward() {
-        let rows: Vec<_> = [(0, LARGE, &[1u8]), (1, LARGE, &[2]), (2, LARGE, &[0])].to_vec();
-        let infos: Vec<_> = rows
-            .iter()
-            .map(|(n, size, refs)| info(*n, *size, *refs))
-            .collect();
-        let batches = batches(&infos.iter().collect::<Vec<_>>());
+        let batches = batched(&[(LARGE, &[1]), (LARGE, &[2]), (LARGE, &[0])]);
         assert_eq!(batches.len(), 3);
         for (number, batch) in batches.iter().enumerate() {
             assert!(batch.after.iter().all(|earlier| *earlier < number));

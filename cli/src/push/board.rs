@@ -63,10 +63,7 @@ impl Board {
 
     pub(super) fn first_failed(&self, paths: &BTreeSet<StorePath>) -> Option<StorePath> {
         let state = self.lock();
-        paths
-            .iter()
-            .find(|path| state.failed_names.contains(path))
-            .cloned()
+        paths.intersection(&state.failed_names).next().cloned()
     }
 
     /// Ends the push; the first reason stands.

@@ -34,8 +34,6 @@ impl Encoders {
     /// after the other. None is longer than `body_max` as long as every single record is shorter.
     ///
     /// Dropping the future stops encoding after the groups in progress.
-    ///
-    /// **Errors**: when the runtime stops.
     pub(super) async fn encode(
         &self,
         window: &Arc<Window>,
@@ -43,23 +41,15 @@ impl Encoders {
         body_max: usize,
     ) -> Result<Vec<Vec<Bytes>>, JoinError> {
         let mut groups = Vec::new();
-        for group in split(pieces, GROUP_LEN.min(body_max / 2)) {
+        let group_len = GROUP_LEN.min(body_max / 2);
+        for group in split(pieces, |piece| piece.len() as usize, group_len) {
             groups.push(self.spawn(Arc::clone(window), group).await);
         }
-        let mut bodies: Vec<Vec<Bytes>> = Vec::new();
-        let mut len = 0;
+        let mut records = Vec::new();
         for group in groups {
-            let records = group.await?;
-            len += records.len();
-            match bodies.last_mut() {
-                Some(body) if len <= body_max => body.push(records),
-                _ => {
-                    len = records.len();
-                    bodies.push(vec![records]);
-                }
-            }
+            records.push(group.await?);
         }
-        Ok(bodies)
+        Ok(split(records, Bytes::len, body_max))
     }
 
     async fn spawn(&self, window: Arc<Window>, pieces: Vec<Piece>) -> JoinHandle<Bytes> {
@@ -67,13 +57,11 @@ impl Encoders {
         let permit = permit.expect("the semaphore is never closed");
         let (spare, make) = (Arc::clone(&self.spare), self.make);
         spawn_blocking(move || {
-            let resting = spare.lock().expect("no panic under this lock").pop();
-            let mut encoder = resting.unwrap_or_else(make);
+            let spare = || spare.lock().expect("no panic under this lock");
+            let idle = spare().pop();
+            let mut encoder = idle.unwrap_or_else(make);
             let records = encode(&mut encoder, &window, &pieces);
-            spare
-                .lock()
-                .expect("no panic under this lock")
-                .push(encoder);
+            spare().push(encoder);
             drop(permit);
             records
         })
@@ -101,20 +89,17 @@ fn encode(encoder: &mut FrameEncoder, window: &Window, pieces: &[Piece]) -> Byte
     records.into()
 }
 
-/// Groups of at most `len_max` plain bytes, or of one piece.
-fn split(pieces: Vec<Piece>, len_max: usize) -> Vec<Vec<Piece>> {
-    let mut groups: Vec<Vec<Piece>> = Vec::new();
+/// Groups of at most `len_max` bytes, or of one item.
+fn split<T>(items: Vec<T>, len_of: fn(&T) -> usize, len_max: usize) -> Vec<Vec<T>> {
+    let mut groups: Vec<Vec<T>> = Vec::new();
     let mut len = 0;
-    for piece in pieces {
-        let piece_len = piece.len() as usize;
+    for item in items {
+        len += len_of(&item);
         match groups.last_mut() {
-            Some(group) if len + piece_len <= len_max => {
-                group.push(piece);
-                len += piece_len;
-            }
+            Some(group) if len <= len_max => group.push(item),
             _ => {
-                groups.push(vec![piece]);
-                len = piece_len;
+                len = len_of(&item);
+                groups.push(vec![item]);
             }
         }
     }
@@ -127,12 +112,8 @@ const GROUP_LEN: usize = 1 << 20;
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::sync::Arc;
 
     use attic_store::chunker::ChunkerParams;
-    use attic_store::hash::NarHash;
-    use attic_store::narinfo::PathInfo;
-    use attic_store::store_path::{StorePath, StorePathHash};
 
     use super::*;
     use crate::nix::LocalPath;
@@ -155,16 +136,7 @@ mod tests {
             .take(3 * WINDOW_LEN)
             .collect();
         fs::write(&location, &text).unwrap();
-        let info = PathInfo {
-            path: StorePath::new(StorePathHash::from_bytes([0; 20]), "text").unwrap(),
-            nar_hash: NarHash::from_bytes([0; 32]),
-            nar_size: text.len() as u64 + 112,
-            references: [].into(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
-        };
+        let info = crate::fixtures::info(0, text.len() as u64 + 112, &[]);
         let path = Arc::new(LocalPath { info, location });
         let encoders = Encoders::new(threads, FrameEncoder::for_sending);
         let (params, pool) = (ChunkerParams::CURRENT, WindowPool::new(1));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::StorePath;
-use reqwest::StatusCode;
+use serde_json::json;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::client::{Client, ClientError};
@@ -20,177 +20,102 @@ use crate::push::debug_info::debug_files;
 use crate::push::{Event, Observer};
 use crate::words::chain;
 
-/// The objects that belong to some paths.
-pub(super) struct Objects {
-    sender: Sender,
-    sources: Vec<Source>,
-}
-
 /// A possible source of objects, inspected at send time.
-#[derive(Clone)]
-enum Source {
+pub(super) enum Source {
     /// A derivation that was perhaps built here.
     Derivation(BuildLogs, StorePath),
     /// A path that perhaps holds debug information.
     Path(Arc<LocalPath>),
-    /// The output path of a content-addressed derivation.
     Realisation(Realisation),
 }
 
-impl Objects {
+/// Sends [`SENDING_MAX`] objects at a time, until a failure would also affect the rest. Cancel safe.
+pub(super) async fn send(
+    sources: Vec<Source>,
+    client: &Client,
+    cache: &CacheName,
+    observer: &dyn Observer,
+) {
+    let mut sending = JoinSet::new();
+    let mut sources = sources.into_iter();
+    loop {
+        while sending.len() < SENDING_MAX
+            && let Some(source) = sources.next()
+        {
+            sending.spawn(source.send(client.clone(), cache.clone()));
+        }
+        let Some(sent) = sending.join_next().await else {
+            return;
+        };
+        if let Err((object, cause)) = sent.expect("senders do not panic") {
+            observer.event(&Event::ObjectFailed(&object, &chain(&cause)));
+            if cause.is_lasting() {
+                return;
+            }
+        }
+    }
+}
+
+impl Source {
     /// The debug information of `paths`, and their build logs if `logs` is given.
-    pub(super) fn of(
-        paths: &[Arc<LocalPath>],
-        logs: Option<&BuildLogs>,
-        client: Client,
-        cache: CacheName,
-    ) -> Objects {
-        let derivers: BTreeSet<_> = paths
-            .iter()
-            .filter_map(|path| path.info.deriver.clone())
-            .collect();
-        let of_derivers = logs.into_iter().flat_map(|logs| {
-            derivers
-                .iter()
-                .map(|deriver| Source::Derivation(logs.clone(), deriver.clone()))
-        });
-        let of_paths = paths.iter().cloned().map(Source::Path);
-        Objects {
-            sources: of_derivers.chain(of_paths).collect(),
-            sender: Sender { client, cache },
-        }
+    pub(super) fn of(paths: &[Arc<LocalPath>], logs: Option<&BuildLogs>) -> Vec<Source> {
+        let derivers = BTreeSet::from_iter(paths.iter().flat_map(|path| path.info.deriver.clone()));
+        let log = |deriver| Some(Source::Derivation(logs?.clone(), deriver));
+        let paths = paths.iter().cloned().map(Source::Path);
+        derivers.into_iter().filter_map(log).chain(paths).collect()
     }
 
-    /// The realisations whose outputs are among `outputs`. They are sent after the paths, because a client that finds one
-    /// fetches its output next.
-    pub(super) fn realising(
-        outputs: &BTreeSet<StorePath>,
-        known: Vec<Realisation>,
-        client: Client,
-        cache: CacheName,
-    ) -> Objects {
-        let known = known.into_iter();
-        let wanted = known.filter(|realisation| outputs.contains(&realisation.output));
-        Objects {
-            sources: wanted.map(Source::Realisation).collect(),
-            sender: Sender { client, cache },
-        }
-    }
-
-    /// Sends the objects, [`SENDING_MAX`] at a time. Stops at the first failure that would also
-    /// affect the rest.
-    ///
-    /// Cancel safe.
-    pub(super) async fn send(self, observer: &dyn Observer) {
-        let mut sending = JoinSet::new();
-        let mut sources = self.sources.into_iter();
-        loop {
-            while sending.len() < SENDING_MAX
-                && let Some(source) = sources.next()
-            {
-                sending.spawn(self.sender.clone().send(source));
+    /// An error names the object that did not arrive.
+    async fn send(self, client: Client, cache: CacheName) -> Result<(), (String, Cause)> {
+        match self {
+            Source::Derivation(logs, derivation) => {
+                let object = format!("log/{derivation}");
+                let put = async {
+                    let read = spawn_blocking(move || logs.zstd(&derivation)).await;
+                    match read.map_err(|_| Cause::Stopping)?? {
+                        Some(log) => Ok(client.put_log(&cache, &object, log).await?),
+                        None => Ok(()),
+                    }
+                };
+                put.await.map_err(|cause| (object, cause))
             }
-            let Some(sent) = sending.join_next().await else {
-                return;
-            };
-            let Err(unsent) = sent.expect("senders do not panic") else {
-                continue;
-            };
-            let reason = unsent.cause.reason();
-            observer.event(&Event::ObjectFailed {
-                object: &unsent.object,
-                reason: &reason,
-            });
-            if unsent.cause.is_lasting() {
-                return;
+            Source::Path(path) => {
+                // The node names NARs by hash, so the URL is known before the path is pushed.
+                let archive = format!("../nar/{}.nar.zst", path.info.nar_hash.nix32());
+                let files = spawn_blocking(move || debug_files(&path.location)).await;
+                for file in files.unwrap_or_default() {
+                    let object = format!("debuginfo/{}.debug", file.build_id);
+                    let index = json!({ "archive": archive, "member": file.member });
+                    let put = client.put_json(&cache, &object, &index).await;
+                    put.map_err(|error| (object, error.into()))?;
+                }
+                Ok(())
+            }
+            Source::Realisation(Realisation { object, text, .. }) => {
+                let put = client.put_json(&cache, &object, &text).await;
+                put.map_err(|error| (object, error.into()))
             }
         }
     }
 }
 
-#[derive(Clone)]
-struct Sender {
-    client: Client,
-    cache: CacheName,
-}
-
-impl Sender {
-    async fn send(self, source: Source) -> Result<(), Unsent> {
-        match source {
-            Source::Derivation(logs, derivation) => self.send_log(logs, derivation).await,
-            Source::Path(path) => self.send_debug_info(path).await,
-            Source::Realisation(realisation) => {
-                let put = self.client.put_realisation(&self.cache, &realisation);
-                put.await.map_err(|error| Unsent {
-                    object: realisation.object,
-                    cause: Cause::Client(error),
-                })
-            }
-        }
-    }
-
-    async fn send_log(&self, logs: BuildLogs, derivation: StorePath) -> Result<(), Unsent> {
-        let object = format!("log/{derivation}");
-        let unsent = |cause| Unsent { object, cause };
-        let read = spawn_blocking(move || logs.zstd(&derivation).map(|log| (derivation, log)));
-        match read.await {
-            Ok(Ok((_, None))) => Ok(()),
-            Ok(Ok((derivation, Some(log)))) => {
-                let put = self.client.put_log(&self.cache, &derivation, log);
-                put.await.map_err(|error| unsent(Cause::Client(error)))
-            }
-            Ok(Err(error)) => Err(unsent(Cause::Log(error))),
-            Err(_) => Err(unsent(Cause::Stopping)),
-        }
-    }
-
-    async fn send_debug_info(&self, path: Arc<LocalPath>) -> Result<(), Unsent> {
-        let location = path.location.clone();
-        let files = spawn_blocking(move || debug_files(&location)).await;
-        for file in files.unwrap_or_default() {
-            let (id, nar_hash) = (&file.build_id, &path.info.nar_hash);
-            let put = self
-                .client
-                .put_debug_info(&self.cache, id, nar_hash, &file.member);
-            put.await.map_err(|error| Unsent {
-                object: format!("debuginfo/{id}.debug"),
-                cause: Cause::Client(error),
-            })?;
-        }
-        Ok(())
-    }
-}
-
-/// One object that did not arrive.
-struct Unsent {
-    object: String,
-    cause: Cause,
-}
-
+#[derive(Debug, thiserror::Error)]
 enum Cause {
-    Log(BuildLogError),
-    Client(ClientError),
+    #[error(transparent)]
+    Log(#[from] BuildLogError),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("the program is stopping")]
     Stopping,
 }
 
 impl Cause {
-    fn reason(&self) -> String {
-        match self {
-            Cause::Log(error) => chain(error),
-            Cause::Client(error) => chain(error),
-            Cause::Stopping => "the program is stopping".to_owned(),
-        }
-    }
-
     /// Whether later objects would fail the same way.
     fn is_lasting(&self) -> bool {
         match self {
             Cause::Log(_) => false,
-            Cause::Client(ClientError::Refused { status, .. }) => !matches!(
-                *status,
-                StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE
-            ),
-            Cause::Client(_) | Cause::Stopping => true,
+            Cause::Client(error) => !matches!(error.status(), Some(400 | 413)),
+            Cause::Stopping => true,
         }
     }
 }

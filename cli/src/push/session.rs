@@ -32,16 +32,15 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// `None` when the challenge is not a key.
-    pub(super) fn new(grant: &SessionGrant, generation: u64) -> Option<Session> {
-        let challenge = HEXLOWER
-            .decode(grant.challenge.as_bytes())
-            .ok()?
-            .try_into()
-            .ok()?;
-        Some(Session {
+    pub(super) fn new(grant: &SessionGrant, generation: u64) -> Result<Session, ClientError> {
+        let bad = || ClientError::Unintelligible("challenge of push session".to_owned(), None);
+        let challenge = HEXLOWER.decode(grant.challenge.as_bytes());
+        Ok(Session {
             id: grant.id.clone(),
-            challenge,
+            challenge: challenge
+                .map_err(|_| bad())?
+                .try_into()
+                .map_err(|_| bad())?,
             prove_chunks: grant.prove_chunks,
             generation,
             ledger: Arc::default(),
@@ -88,21 +87,10 @@ impl Sessions {
     ///
     /// **Errors**: when a new session is needed and cannot be opened. The next call tries again.
     pub(super) async fn current(&self) -> Result<Option<Arc<Session>>, ClientError> {
-        let slot = self.slot();
-        let session = slot
-            .session
-            .get_or_try_init(|| self.open(slot.generation))
-            .await?
-            .clone();
-        match session {
-            Some(session) if session.ledger.len() >= LEDGER_LEN_MAX => {
+        match self.open().await? {
+            Some(session) if session.ledger.lock().len() >= LEDGER_LEN_MAX => {
                 self.replace(session.generation);
-                let slot = self.slot();
-                Ok(slot
-                    .session
-                    .get_or_try_init(|| self.open(slot.generation))
-                    .await?
-                    .clone())
+                self.open().await
             }
             session => Ok(session),
         }
@@ -112,15 +100,14 @@ impl Sessions {
     pub(super) fn replace(&self, generation: u64) {
         let mut current = self.current.lock().expect("no panic under this lock");
         if current.generation == generation {
-            let generation = generation + 1;
             *current = Arc::new(Slot {
-                generation,
+                generation: generation + 1,
                 session: OnceCell::new(),
             });
         }
     }
 
-    /// Releases what the last session held.
+    /// Releases the chunks that the last session holds.
     pub(super) async fn end(&self) -> Result<(), ClientError> {
         match self.slot().session.get() {
             Some(Some(session)) => self.client.end_session(&session.id).await,
@@ -128,27 +115,18 @@ impl Sessions {
         }
     }
 
-    async fn open(&self, generation: u64) -> Result<Option<Arc<Session>>, ClientError> {
-        let granted = super::ask(&self.client, &self.plan).await?.session;
-        let Some(grant) = granted else {
-            return Ok(None);
+    async fn open(&self) -> Result<Option<Arc<Session>>, ClientError> {
+        let slot = self.slot();
+        let open = || async {
+            let grant = super::ask(&self.client, &self.plan).await?.session;
+            let session = grant.map(|grant| Session::new(&grant, slot.generation));
+            Ok(session.transpose()?.map(Arc::new))
         };
-        match Session::new(&grant, generation) {
-            Some(session) => Ok(Some(Arc::new(session))),
-            None => Err(bad_challenge()),
-        }
+        slot.session.get_or_try_init(open).await.cloned()
     }
 
     fn slot(&self) -> Arc<Slot> {
         Arc::clone(&self.current.lock().expect("no panic under this lock"))
-    }
-}
-
-/// The error for a challenge that is not a valid key.
-pub(super) fn bad_challenge() -> ClientError {
-    ClientError::Unintelligible {
-        what: "challenge of push session".to_owned(),
-        source: None,
     }
 }
 
@@ -161,7 +139,6 @@ pub(super) struct Ledger {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// In flight.
     Flying,
     /// The node has it from this session.
     Landed,
@@ -234,11 +211,8 @@ impl Ledger {
         loop {
             let changed = self.changed.notified();
             let (flying, unsure) = self.outstanding(ids);
-            if unsure {
-                return false;
-            }
-            if !flying {
-                return true;
+            if unsure || !flying {
+                return !unsure;
             }
             changed.await;
         }
@@ -262,10 +236,6 @@ impl Ledger {
         (any(State::Flying), any(State::Unsure))
     }
 
-    fn len(&self) -> usize {
-        self.lock().len()
-    }
-
     fn lock(&self) -> MutexGuard<'_, HashMap<ChunkId, State>> {
         self.chunks.lock().expect("no panic under this lock")
     }
@@ -281,27 +251,22 @@ pub(super) struct Claims {
 impl Claims {
     /// Marks all claimed chunks as received by the node.
     pub(super) fn landed(mut self) {
-        let ids = std::mem::take(&mut self.ids);
-        self.settle(ids, State::Landed);
+        self.settle(State::Landed);
     }
 
-    fn settle(&self, ids: Vec<ChunkId>, state: State) {
-        if ids.is_empty() {
+    fn settle(&mut self, state: State) {
+        if self.ids.is_empty() {
             return;
         }
-        let mut chunks = self.ledger.lock();
-        for id in ids {
-            chunks.insert(id, state);
-        }
-        drop(chunks);
+        let settled = self.ids.drain(..).map(|id| (id, state));
+        self.ledger.lock().extend(settled);
         self.ledger.changed.notify_waiters();
     }
 }
 
 impl Drop for Claims {
     fn drop(&mut self) {
-        let ids = std::mem::take(&mut self.ids);
-        self.settle(ids, State::Unsure);
+        self.settle(State::Unsure);
     }
 }
 
@@ -313,8 +278,8 @@ const LEDGER_LEN_MAX: usize = 1 << 18;
 mod tests {
     use super::*;
 
-    fn ids(range: std::ops::Range<u8>) -> Vec<ChunkId> {
-        range.map(|n| ChunkId::of(&[n])).collect()
+    fn ledger_and_ids() -> (Arc<Ledger>, ChunkId, ChunkId) {
+        (Arc::default(), ChunkId::of(&[0]), ChunkId::of(&[1]))
     }
 
     fn decide(ledger: &Arc<Ledger>, ids: &[ChunkId], wanted: &[ChunkId]) -> (Vec<Fate>, Claims) {
@@ -323,10 +288,7 @@ mod tests {
 
     #[test]
     fn a_chunk_is_claimed_once_and_then_leaned_on() {
-        let ledger = Arc::<Ledger>::default();
-        let [a, b] = ids(0..2)[..] else {
-            unreachable!("two ids")
-        };
+        let (ledger, a, b) = ledger_and_ids();
         let (fates, claims) = decide(&ledger, &[a, b, a], &[a]);
         assert_eq!(fates, [Fate::Send, Fate::Prove, Fate::Lean]);
         assert_eq!(decide(&ledger, &[a], &[a]).0, [Fate::Lean]);
@@ -339,10 +301,7 @@ mod tests {
     /// wrong.
     #[test]
     fn chunks_of_a_dropped_claim_are_resent() {
-        let ledger = Arc::<Ledger>::default();
-        let [a] = ids(0..1)[..] else {
-            unreachable!("one id")
-        };
+        let (ledger, a, _) = ledger_and_ids();
         drop(decide(&ledger, &[a], &[a]).1);
         assert!(ledger.unknown([a].iter()).is_empty());
         assert_eq!(decide(&ledger, &[a], &[]).0, [Fate::Send]);
@@ -350,10 +309,7 @@ mod tests {
 
     #[test]
     fn chunks_lost_by_the_node_are_resent() {
-        let ledger = Arc::<Ledger>::default();
-        let [a, b] = ids(0..2)[..] else {
-            unreachable!("two ids")
-        };
+        let (ledger, a, b) = ledger_and_ids();
         decide(&ledger, &[a], &[a]).1.landed();
         ledger.doubt([a, b].iter());
         assert_eq!(decide(&ledger, &[a, b], &[]).0, [Fate::Send, Fate::Send]);
@@ -361,10 +317,7 @@ mod tests {
 
     #[tokio::test]
     async fn landed_waits_for_the_sender_and_reports_the_outcome() {
-        let ledger = Arc::<Ledger>::default();
-        let [a, b] = ids(0..2)[..] else {
-            unreachable!("two ids")
-        };
+        let (ledger, a, b) = ledger_and_ids();
         for (id, arrives) in [(a, true), (b, false)] {
             let (_, claims) = decide(&ledger, &[id], &[id]);
             let waiting = {

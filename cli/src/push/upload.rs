@@ -1,4 +1,4 @@
-//! Sends batches: read once, ask, compress, send what is missing, commit.
+//! Sends batches: read once, ask, compress, send the missing chunks, commit.
 //!
 //! A batch is sent in rounds. After a transient failure (a lost session, lost chunks, or a chunk
 //! that another batch failed to send), the next round rereads the NARs and sends only the missing
@@ -13,13 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::wire::{ChunkProof, IDS_MAX, Possession};
+use attic_node_core::api::wire::{ChunkProof, IDS_MAX, Possession, ids_body, proofs_body};
 use attic_node_core::api::{CommitOutcome, CommitPath, CommitRequest};
 use attic_store::chunker::ChunkerParams;
 use attic_store::hash::ChunkId;
 use attic_store::store_path::StorePath;
 use bytes::Bytes;
-use reqwest::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
@@ -60,9 +59,7 @@ impl Upload {
         for _ in 0..jobs.min(self.batches.len()) {
             workers.spawn(Arc::clone(self).work());
         }
-        while let Some(worker) = workers.join_next().await {
-            worker.expect("workers do not panic");
-        }
+        workers.join_all().await;
         self.board.failures()
     }
 
@@ -152,14 +149,12 @@ impl Upload {
                     self.succeed(at, draft.sent_bytes, draft.took);
                     if untold {
                         let path = &self.paths[at].info.path;
-                        self.observer.event(&Event::Untold { path });
+                        self.observer.event(&Event::Unannounced(path));
                     }
                 }
                 CommitOutcome::MissingChunks { missing } => {
-                    let lost = missing
-                        .iter()
-                        .filter_map(|&at| draft.chunks.get(at as usize));
-                    session.ledger.doubt(lost);
+                    let chunk = |&at: &u32| draft.chunks.get(at as usize);
+                    session.ledger.doubt(missing.iter().filter_map(chunk));
                     todo.push(at);
                 }
                 CommitOutcome::Rejected { message } => {
@@ -202,21 +197,14 @@ impl Upload {
         drafts: &mut [Draft],
     ) -> Result<(), Trouble> {
         let paths: Vec<_> = todo.iter().map(|&at| Arc::clone(&self.paths[at])).collect();
-        let mut windows = read(
-            paths,
-            self.nars.clone(),
-            Arc::clone(&self.observer),
-            self.params,
-            Arc::clone(&self.windows),
-        );
+        let (nars, observer) = (self.nars.clone(), Arc::clone(&self.observer));
+        let mut windows = read(paths, nars, observer, self.params, self.windows.clone());
         let mut leaning = HashSet::new();
         while let Some(window) = windows.recv().await {
-            let window = Arc::new(window?);
+            let window = Arc::new(window.map_err(Trouble::Unreadable)?);
+            let middle = window.pieces.get(window.pieces.len() / 2);
             // Bytes to a node on this machine cost less than its search for them.
-            let middle = window
-                .pieces
-                .get(window.pieces.len() / 2)
-                .filter(|_| !self.client.endpoint().is_loopback());
+            let middle = middle.filter(|_| !self.client.endpoint().is_loopback());
             let hint = middle.map(|piece| &self.paths[todo[piece.path]].info.path);
             let (fates, claims) = self.decide(session, hint, &window).await?;
             self.enter(session, todo, &window, &fates, drafts, &mut leaning);
@@ -287,23 +275,18 @@ impl Upload {
         let mut wanted = HashSet::new();
         for unknown in unknown.chunks(IDS_MAX) {
             let _permit = self.permit().await;
-            let missing = match session.prove_chunks {
-                true => {
-                    let proofs = prove(session, window, unknown);
-                    let client = &self.client;
-                    client
-                        .missing_or_unproven(&session.id, hint, &proofs)
-                        .await?
-                }
-                false => self.client.missing(&session.id, hint, unknown).await?,
+            let body = match session.prove_chunks {
+                true => proofs_body(&prove(session, window, unknown)),
+                false => ids_body(unknown),
             };
-            let pairs = unknown.iter().zip(missing);
+            let missing = self.client.missing(&session.id, hint, body, unknown.len());
+            let pairs = unknown.iter().zip(missing.await?);
             wanted.extend(pairs.filter(|(_, missing)| *missing).map(|(id, _)| *id));
         }
         Ok(session.ledger.decide(ids(), &wanted))
     }
 
-    /// Writes the window's chunks into the drafts of their paths. Hashing what must be proved takes a
+    /// Writes the window's chunks into the drafts of their paths. Hashing for the proofs takes a
     /// few milliseconds at most, as a window is small.
     fn enter(
         &self,
@@ -319,10 +302,7 @@ impl Upload {
             let info = &self.paths[todo[piece.path]].info;
             if draft.chunks.is_empty() {
                 draft.begun = Instant::now();
-                self.observer.event(&Event::Started {
-                    path: &info.path,
-                    nar_size: info.nar_size,
-                });
+                self.observer.event(&Event::Started(info));
             }
             draft.chunks.push(piece.id);
             draft.read_bytes += piece.len();
@@ -333,20 +313,15 @@ impl Upload {
                 }
                 Fate::Prove => {
                     let new = || Possession::new(&session.challenge);
-                    draft
-                        .proof
-                        .get_or_insert_with(new)
-                        .update(window.plain(piece));
+                    let proof = draft.proof.get_or_insert_with(new);
+                    proof.update(window.plain(piece));
                 }
             }
         }
         let seen: BTreeSet<_> = window.pieces.iter().map(|piece| piece.path).collect();
         for at in seen {
-            let path = &self.paths[todo[at]].info.path;
-            self.observer.event(&Event::Advanced {
-                path,
-                bytes: drafts[at].read_bytes,
-            });
+            let (path, bytes) = (&self.paths[todo[at]].info.path, drafts[at].read_bytes);
+            self.observer.event(&Event::Advanced(path, bytes));
         }
     }
 
@@ -386,47 +361,32 @@ impl Upload {
         todo: &[usize],
         drafts: &[Draft],
     ) -> Result<Vec<CommitOutcome>, Trouble> {
-        self.list(session, todo, drafts).await?;
-        let path = |(&at, draft): (&usize, &Draft)| CommitPath {
-            info: self.paths[at].info.clone(),
-            listed: draft.listed().len() as u32,
-            chunks: draft.inline().len() as u32,
-            proof: draft.proof.as_ref().map(Possession::finish),
-        };
-        let request = CommitRequest {
-            paths: todo.iter().zip(drafts).map(path).collect(),
-        };
-        let ids = drafts.iter().flat_map(Draft::inline);
+        let (mut paths, mut ids) = (Vec::new(), Vec::new());
+        for (&at, draft) in todo.iter().zip(drafts) {
+            let info = self.paths[at].info.clone();
+            // A chunk list that is too long for the commit is uploaded ahead of it.
+            let (listed, inline) = match draft.chunks.len() {
+                0..=INLINE_MAX => (&[][..], &draft.chunks[..]),
+                _ => (&draft.chunks[..], &[][..]),
+            };
+            if !listed.is_empty() {
+                let _permit = self.permit().await;
+                let (id, path) = (&session.id, info.path.hash());
+                self.client.list(id, path, listed, self.body_max).await?;
+            }
+            ids.extend_from_slice(inline);
+            paths.push(CommitPath {
+                info,
+                listed: listed.len() as u32,
+                chunks: inline.len() as u32,
+                proof: draft.proof.as_ref().map(Possession::finish),
+            });
+        }
+        let request = CommitRequest { paths };
         let nar_bytes = drafts.iter().map(|draft| draft.read_bytes).sum();
         let _permit = self.permit().await;
-        let reply = self
-            .client
-            .commit(&session.id, &request, ids, nar_bytes)
-            .await?;
-        Ok(reply
-            .results
-            .into_iter()
-            .map(|result| result.outcome)
-            .collect())
-    }
-
-    /// Uploads in advance the chunk lists too long for a commit body.
-    async fn list(
-        &self,
-        session: &Session,
-        todo: &[usize],
-        drafts: &[Draft],
-    ) -> Result<(), Trouble> {
-        for (&at, draft) in todo.iter().zip(drafts) {
-            if !draft.listed().is_empty() {
-                let path = self.paths[at].info.path.hash();
-                let _permit = self.permit().await;
-                self.client
-                    .list(&session.id, path, draft.listed(), self.body_max)
-                    .await?;
-            }
-        }
-        Ok(())
+        let outcomes = self.client.commit(&session.id, &request, &ids, nar_bytes);
+        Ok(outcomes.await?)
     }
 
     /// Fails paths that refer to a failed path. Imports are exempt: a path is worth keeping even if
@@ -438,12 +398,7 @@ impl Upload {
         let mut kept = Vec::new();
         for (at, draft) in mem::take(todo).into_iter().zip(mem::take(drafts)) {
             match self.board.first_failed(&self.paths[at].info.references) {
-                Some(reference) => {
-                    self.fail(
-                        at,
-                        &format!("it refers to {reference}, which was not pushed"),
-                    );
-                }
+                Some(path) => self.fail(at, &format!("it refers to {path}, which was not pushed")),
                 None => kept.push((at, draft)),
             }
         }
@@ -451,27 +406,19 @@ impl Upload {
     }
 
     fn succeed(&self, at: usize, sent_bytes: u64, elapsed: Duration) {
-        let info = &self.paths[at].info;
-        let (path, nar_size) = (&info.path, info.nar_size);
-        self.observer.event(&Event::Pushed {
-            path,
-            nar_size,
-            sent_bytes,
-            elapsed,
-        });
+        let event = Event::Pushed(&self.paths[at].info, sent_bytes, elapsed);
+        self.observer.event(&event);
     }
 
     fn fail(&self, at: usize, reason: &str) {
         let path = &self.paths[at].info.path;
-        self.observer.event(&Event::Failed { path, reason });
+        self.observer.event(&Event::Failed(path, reason));
         self.board.fail(path.clone(), reason.to_owned());
     }
 
     async fn permit(&self) -> SemaphorePermit<'_> {
-        self.requests
-            .acquire()
-            .await
-            .expect("the semaphore is never closed")
+        let permit = self.requests.acquire().await;
+        permit.expect("the semaphore is never closed")
     }
 }
 
@@ -503,15 +450,9 @@ impl Unanswered {
 
 /// Proves that the chunks `ids` of a window are here. Hashing them takes a few milliseconds at most.
 fn prove(session: &Session, window: &Window, ids: &[ChunkId]) -> Vec<ChunkProof> {
-    let pieces: HashMap<_, _> = window
-        .pieces
-        .iter()
-        .map(|piece| (piece.id, piece))
-        .collect();
-    let prove = |id: &ChunkId| {
-        let plain = window.plain(pieces[id]);
-        ChunkProof::new(&session.challenge, *id, plain)
-    };
+    let pieces = window.pieces.iter();
+    let plain: HashMap<_, _> = pieces.map(|p| (p.id, window.plain(p))).collect();
+    let prove = |id: &ChunkId| ChunkProof::new(&session.challenge, *id, plain[id]);
     ids.iter().map(prove).collect()
 }
 
@@ -559,22 +500,6 @@ impl Draft {
             took: Duration::ZERO,
         }
     }
-
-    /// The chunks that are listed ahead of the commit: all, or none.
-    fn listed(&self) -> &[ChunkId] {
-        match self.chunks.len() {
-            0..=INLINE_MAX => &[],
-            _ => &self.chunks,
-        }
-    }
-
-    /// The chunks that the commit itself names.
-    fn inline(&self) -> &[ChunkId] {
-        match self.chunks.len() {
-            0..=INLINE_MAX => &self.chunks,
-            _ => &[],
-        }
-    }
 }
 
 /// Why a round ended early.
@@ -591,12 +516,6 @@ enum Trouble {
     Client(ClientError),
 }
 
-impl From<Unreadable> for Trouble {
-    fn from(unreadable: Unreadable) -> Trouble {
-        Trouble::Unreadable(unreadable)
-    }
-}
-
 impl From<ClientError> for Trouble {
     /// Every request but the plan names the session and nothing else that could be unknown.
     fn from(error: ClientError) -> Trouble {
@@ -610,35 +529,23 @@ impl From<ClientError> for Trouble {
 
 /// The scope that an error aborts.
 enum Reach {
-    /// The current round.
     Round,
     /// The batch, without retries.
     Batch,
-    /// The whole push.
     Push,
 }
 
 fn reach(error: &ClientError) -> Reach {
-    match error {
-        ClientError::Broken { .. } | ClientError::Silent { .. } => Reach::Round,
-        ClientError::Unreachable { .. }
-        | ClientError::NotRunning(_)
-        | ClientError::NotServing(_)
-        | ClientError::Moved { .. }
-        | ClientError::DataFile(_)
-        | ClientError::Setup(_)
-        | ClientError::Unintelligible { .. } => Reach::Push,
-        ClientError::Refused { status, .. } => match status.as_u16() {
-            401 | 403 | 404 | 405 | 507 => Reach::Push,
-            408 | 429 | 500..600 => Reach::Round,
-            _ => Reach::Batch,
-        },
+    match error.status() {
+        None if error.may_have_run() => Reach::Round,
+        None | Some(401 | 403 | 404 | 405 | 507) => Reach::Push,
+        Some(408 | 429 | 500..600) => Reach::Round,
+        Some(_) => Reach::Batch,
     }
 }
 
-/// Whether the node has no space left.
 fn is_full(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused { status, .. } if *status == StatusCode::INSUFFICIENT_STORAGE)
+    error.status() == Some(507)
 }
 
 /// Chunks of a path that a commit names itself: 128 KiB, about half a GiB of NAR.

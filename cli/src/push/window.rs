@@ -57,11 +57,8 @@ impl Drop for Window {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.clear();
-        self.pool
-            .spare
-            .lock()
-            .expect("no panic under this lock")
-            .push(bytes);
+        let mut spare = self.pool.spare.lock().expect("no panic under this lock");
+        spare.push(bytes);
     }
 }
 
@@ -104,19 +101,12 @@ pub(super) struct Unreadable {
     pub(super) source: ReadError,
 }
 
-/// Why a path could not be read.
 #[derive(Debug, Error)]
-pub enum ReadError {
-    /// The tree cannot be serialised as a NAR.
+pub(crate) enum ReadError {
     #[error(transparent)]
     Dump(#[from] DumpError),
-    /// The NAR's length differs from Nix's database: the path changed after it was built.
     #[error("NAR does not have the {expected} bytes that Nix knows; the path was changed")]
-    Length {
-        /// The length in Nix's database.
-        expected: u64,
-    },
-    /// The import source cannot provide the NAR.
+    Length { expected: u64 },
     #[error(transparent)]
     Import(#[from] ImportError),
 }
@@ -146,10 +136,7 @@ pub(super) fn read(
         for (at, path) in paths.iter().enumerate() {
             match read_path(at, path, nars.as_deref(), params, &mut filler) {
                 Ok(None) => {}
-                Ok(Some(file)) => observer.event(&Event::Refused {
-                    path: &path.info.path,
-                    file: &file,
-                }),
+                Ok(Some(file)) => observer.event(&Event::Refused(&path.info.path, &file)),
                 Err(source) => {
                     filler.send(Err(Unreadable { path: at, source }));
                     return;
@@ -178,7 +165,10 @@ fn read_path(
             return ControlFlow::Break(());
         }
         chunker.push(bytes, &mut |chunk| filler.add(at, chunk));
-        filler.flow()
+        match filler.stopped {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
     };
     let read = match nars {
         None => dump_and_check(&path.location, sink)
@@ -215,26 +205,18 @@ struct Filler {
 impl Filler {
     fn add(&mut self, path: usize, chunk: &[u8]) {
         let id = ChunkId::of(chunk);
-        if self
-            .window
-            .as_ref()
-            .is_some_and(|w| w.bytes.len() + chunk.len() > WINDOW_LEN)
-        {
+        let is_full = |window: &Window| window.bytes.len() + chunk.len() > WINDOW_LEN;
+        if self.window.as_ref().is_some_and(is_full) {
             self.flush();
         }
         if self.stopped {
             return;
         }
-        let window = self
-            .window
-            .get_or_insert_with(|| self.runtime.block_on(self.pool.window()));
-        let start = window.bytes.len();
+        let new = || self.runtime.block_on(self.pool.window());
+        let window = self.window.get_or_insert_with(new);
+        let range = window.bytes.len()..window.bytes.len() + chunk.len();
         window.bytes.extend_from_slice(chunk);
-        window.pieces.push(Piece {
-            path,
-            id,
-            range: start..window.bytes.len(),
-        });
+        window.pieces.push(Piece { path, id, range });
     }
 
     fn flush(&mut self) {
@@ -245,14 +227,6 @@ impl Filler {
 
     fn send(&mut self, message: Result<Window, Unreadable>) {
         self.stopped |= self.sender.blocking_send(message).is_err();
-    }
-
-    fn flow(&self) -> ControlFlow<()> {
-        if self.stopped {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
     }
 }
 

@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use rustix::fs::Mode;
 use rustix::process::{geteuid, umask};
 
-use crate::exit::CliError;
+use crate::exit::{CliError, Result, fail_with};
+use crate::nix::program::stdout_of;
 use crate::nix_conf::{self, NixConf};
-use crate::shell::quote;
 use crate::ui::Ui;
 
 pub(crate) struct Changes<'a> {
@@ -22,15 +22,11 @@ pub(crate) struct Changes<'a> {
 
 impl Changes<'_> {
     /// Refuses before the first step if the steps need root and would fail.
-    pub(crate) fn as_root(ui: &Ui, dry_run: bool) -> Result<Changes<'_>, CliError> {
+    pub(crate) fn as_root(ui: &Ui, dry_run: bool) -> Result<Changes<'_>> {
         if !dry_run && !geteuid().is_root() {
-            let command =
-                "run the same command with sudo, or with --dry-run to see what it changes"
-                    .to_owned();
-            return Err(CliError::OnlyRoot {
-                path: "/etc".into(),
-                command,
-            });
+            let hint = "run the same command with sudo, or with --dry-run to see what it changes";
+            let (path, command) = ("/etc".into(), hint.to_owned());
+            return Err(CliError::OnlyRoot { path, command });
         }
         // All users read these files, whatever mask sudo has passed on.
         umask(Mode::WGRP | Mode::WOTH);
@@ -39,30 +35,23 @@ impl Changes<'_> {
 
     /// Prints a step, and returns whether to take it.
     pub(crate) fn step(&self, step: impl Display) -> bool {
-        self.ui.note(format_args!(
-            "{} {step}",
-            if self.dry_run { "would" } else { "⚙️" }
-        ));
+        let mark = if self.dry_run { "would" } else { "⚙️" };
+        self.ui.note(format_args!("{mark} {step}"));
         !self.dry_run
     }
 
-    pub(crate) fn run(&self, command: &[&str]) -> Result<(), CliError> {
-        let shown = Vec::from_iter(command.iter().map(|word| quote(word))).join(" ");
-        if !self.step(format_args!("run {shown}")) {
+    pub(crate) fn run(&self, line: &str) -> Result<()> {
+        if !self.step(format_args!("run {line}")) {
             return Ok(());
         }
-        let status = Command::new(command[0])
-            .args(&command[1..])
-            .stdin(Stdio::null())
-            .status();
-        match status.map_err(CliError::file("run", command[0]))?.success() {
-            true => Ok(()),
-            false => Err(CliError::Incomplete(format!("`{shown}` failed"))),
-        }
+        let mut command = command(line);
+        let status = command.status();
+        let status = status.map_err(CliError::file("run", command.get_program()))?;
+        fail_with((!status.success()).then(|| format!("`{line}` failed")))
     }
 
     /// Returns whether the file was different.
-    pub(crate) fn write(&self, file: &str, contents: &[u8], mode: u32) -> Result<bool, CliError> {
+    pub(crate) fn write(&self, file: &str, contents: &[u8], mode: u32) -> Result<bool> {
         let differs = fs::read(file).ok().as_deref() != Some(contents);
         if differs && self.step(format_args!("write {file}")) {
             replace(Path::new(file), contents, mode).map_err(CliError::file("write", file))?;
@@ -70,7 +59,7 @@ impl Changes<'_> {
         Ok(differs)
     }
 
-    pub(crate) fn remove(&self, path: &str) -> Result<(), CliError> {
+    pub(crate) fn remove(&self, path: &str) -> Result<()> {
         let removed = match fs::symlink_metadata(path) {
             Err(_) => Ok(()),
             Ok(_) if !self.step(format_args!("remove {path}")) => Ok(()),
@@ -81,24 +70,15 @@ impl Changes<'_> {
     }
 
     /// Prints the lines that `change` adds and removes, and returns whether it changes anything.
-    pub(crate) fn edit(
-        &self,
-        file: &Path,
-        change: impl FnOnce(&mut NixConf),
-    ) -> Result<bool, CliError> {
+    pub(crate) fn edit(&self, file: &Path, change: impl FnOnce(&mut NixConf)) -> Result<bool> {
         let mut differs = false;
         let edited = nix_conf::edit(file, |conf| {
             let old = conf.render().unwrap_or_default();
             change(conf);
             let new = conf.render().unwrap_or_default();
             differs = old != new;
-            differs
-                && self.step(format_args!(
-                    "edit {}{}{}",
-                    file.display(),
-                    only_in('-', &old, &new),
-                    only_in('+', &new, &old)
-                ))
+            let lines = only_in('-', &old, &new) + &only_in('+', &new, &old);
+            differs && self.step(format_args!("edit {}{lines}", file.display()))
         });
         edited.map_err(CliError::file("edit", file))?;
         Ok(differs)
@@ -106,16 +86,16 @@ impl Changes<'_> {
 }
 
 /// The trimmed output of a command that changes nothing; `None` if it fails.
-pub(crate) fn output_of(command: &[&str]) -> Option<String> {
-    let output = Command::new(command[0])
-        .args(&command[1..])
-        .stdin(Stdio::null())
-        .output()
-        .ok()?;
-    output
-        .status
-        .success()
-        .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+pub(crate) fn output_of(line: &str) -> Option<String> {
+    Some(stdout_of(&mut command(line))?.trim().to_owned())
+}
+
+/// Splits `line` at spaces, so it must be made of constants.
+fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words).stdin(Stdio::null());
+    command
 }
 
 /// A running program can be replaced only by renaming.

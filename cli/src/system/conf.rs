@@ -14,7 +14,6 @@ use crate::system::daemon;
 pub(crate) enum SystemConf {
     /// Generated from a system configuration, as on NixOS.
     Managed,
-    /// In a file.
     File(ConfFile),
 }
 
@@ -24,7 +23,7 @@ pub(crate) struct ConfFile(PathBuf);
 impl SystemConf {
     pub(crate) fn find() -> SystemConf {
         let dir = system_conf_dir();
-        let file = dir.join("nix.conf");
+        let mut file = dir.join("nix.conf");
         let is_generated = |file: &Path| {
             file.canonicalize()
                 .is_ok_and(|real| real.starts_with("/nix/store"))
@@ -37,11 +36,9 @@ impl SystemConf {
         let includes_custom = |line: &str| {
             line.trim_start_matches([' ', '!']).starts_with("include") && line.contains(CUSTOM_FILE)
         };
-        let file = if text.lines().any(includes_custom) {
-            dir.join(CUSTOM_FILE)
-        } else {
-            file
-        };
+        if text.lines().any(includes_custom) {
+            file = dir.join(CUSTOM_FILE);
+        }
         match is_generated(&file) {
             true => SystemConf::Managed,
             false => SystemConf::File(ConfFile(file)),
@@ -56,13 +53,9 @@ impl ConfFile {
 
     /// The command that appends these lines and restarts the daemon, if there is one.
     pub(crate) fn command(&self, lines: &str) -> String {
-        let lines: Vec<String> = lines.lines().map(quote).collect();
-        let add = format!(
-            "printf '%s\\n' '' {} | {}tee -a {}",
-            lines.join(" "),
-            sudo(),
-            quote(&self.0.display().to_string())
-        );
+        let lines = Vec::from_iter(lines.lines().map(quote)).join(" ");
+        let file = quote(&self.0.display().to_string());
+        let add = format!("printf '%s\\n' '' {lines} | {}tee -a {file}", sudo());
         match (daemon::is_there(), restart_command()) {
             (false, _) => add,
             (true, Some(restart)) => format!("{add} && {restart}"),
@@ -73,15 +66,12 @@ impl ConfFile {
 
 /// The command that restarts the daemon; `None` without a known service manager.
 pub(crate) fn restart_command() -> Option<String> {
-    daemon::restart_command().map(|command| format!("{}{}", sudo(), command.join(" ")))
+    daemon::restart_command().map(|command| format!("{}{command}", sudo()))
 }
 
 /// The prefix this user needs to run a command as root.
 pub(crate) fn sudo() -> &'static str {
-    match geteuid().is_root() {
-        true => "",
-        false => "sudo ",
-    }
+    if geteuid().is_root() { "" } else { "sudo " }
 }
 
 /// The invoking user, when running as root through `sudo`.

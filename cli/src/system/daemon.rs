@@ -7,68 +7,51 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::exit::CliError;
+use crate::exit::Result;
 use crate::system::changes::{Changes, output_of};
 use crate::system::manager::Manager;
 
 pub(crate) fn is_there() -> bool {
     let socket = env::var_os("NIX_DAEMON_SOCKET_PATH").filter(|path| !path.is_empty());
+    let socket = socket.map_or_else(|| SOCKET.into(), PathBuf::from);
     // An error means that this user may not enter the socket's directory.
-    socket
-        .map_or_else(|| SOCKET.into(), PathBuf::from)
-        .try_exists()
-        .unwrap_or(true)
+    socket.try_exists().unwrap_or(true)
 }
 
 /// A property of the daemon's systemd unit.
 pub(crate) fn property(name: &str) -> Option<String> {
     Manager::find().filter(|manager| *manager == Manager::Systemd)?;
-    output_of(&[
-        "systemctl",
-        "show",
-        "--value",
-        "--property",
-        name,
-        "nix-daemon.service",
-    ])
+    output_of(&format!(
+        "systemctl show --value --property {name} nix-daemon.service"
+    ))
 }
 
 /// Whether the daemon is known to have started before `conf` was last changed.
 pub(crate) fn predates(conf: &Path) -> bool {
     let compare = || {
         property("ActiveState").filter(|state| state == "active")?;
-        let started =
-            Duration::from_micros(property("ExecMainStartTimestampMonotonic")?.parse().ok()?);
-        let age = Duration::try_from(clock_gettime(ClockId::Monotonic))
-            .ok()?
-            .checked_sub(started)?;
+        let started = property("ExecMainStartTimestampMonotonic")?.parse().ok()?;
+        let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).ok()?;
+        let age = now.checked_sub(Duration::from_micros(started))?;
         Some(conf.metadata().ok()?.modified().ok()?.elapsed().ok()? < age)
     };
     compare() == Some(true)
 }
 
-pub(crate) fn restart_command() -> Option<&'static [&'static str]> {
+pub(crate) fn restart_command() -> Option<&'static str> {
     let is_determinate =
         Path::new("/Library/LaunchDaemons/systems.determinate.nix-daemon.plist").exists();
     Some(match Manager::find()? {
-        Manager::Systemd => &["systemctl", "restart", "nix-daemon"],
-        Manager::Launchd if is_determinate => &[
-            "launchctl",
-            "kickstart",
-            "-k",
-            "system/systems.determinate.nix-daemon",
-        ],
-        Manager::Launchd => &[
-            "launchctl",
-            "kickstart",
-            "-k",
-            "system/org.nixos.nix-daemon",
-        ],
+        Manager::Systemd => "systemctl restart nix-daemon",
+        Manager::Launchd if is_determinate => {
+            "launchctl kickstart -k system/systems.determinate.nix-daemon"
+        }
+        Manager::Launchd => "launchctl kickstart -k system/org.nixos.nix-daemon",
     })
 }
 
 /// Restarts a running daemon, after the builds that this would end.
-pub(crate) fn restart(changes: &Changes) -> Result<(), CliError> {
+pub(crate) fn restart(changes: &Changes) -> Result<()> {
     let has_unit = property("LoadState").is_none_or(|state| state == "loaded");
     if !is_there() || has_unit && property("ActiveState").is_some_and(|state| state != "active") {
         return Ok(());

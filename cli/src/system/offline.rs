@@ -1,7 +1,7 @@
 //! Spares Nix the wait for cache.nixos.org on a machine without internet.
 //!
 //! Nix wants the priority of every substituter before it asks the first, and each command tries
-//! again to fetch those that it does not remember. So such a machine gets cache.nixos.org as an
+//! again to fetch those that it does not remember. So an offline machine gets cache.nixos.org as an
 //! upstream of its node instead, which starts to work by itself when the internet appears.
 
 use attic_node_core::config::keys::NIXOS_KEY;
@@ -23,15 +23,8 @@ pub(crate) fn is_offline(conf: &NixConf) -> bool {
     let has_proxy =
         daemon::property("Environment").is_some_and(|text| text.to_lowercase().contains("proxy"));
     let mut open = nix_command("nix-store");
-    open.args([
-        "--store",
-        URL,
-        "--check-validity",
-        "--download-attempts",
-        "1",
-        "--connect-timeout",
-        "5",
-    ]);
+    open.args(["--store", URL, "--check-validity"]);
+    open.args(["--download-attempts", "1", "--connect-timeout", "5"]);
     is_wanted && !has_proxy && open.output().is_ok_and(|output| !output.status.success())
 }
 

@@ -6,7 +6,7 @@ use std::{env, fs};
 
 use rustix::process::geteuid;
 
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::system::changes::{Changes, output_of};
 use crate::system::manager::Manager;
 use crate::system::offline::node_config;
@@ -16,10 +16,9 @@ pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
 
 impl Manager {
     /// Sets up whatever the package has not, and starts the node.
-    pub(crate) fn install(self, changes: &Changes, is_offline: bool) -> Result<(), CliError> {
+    pub(crate) fn install(self, changes: &Changes, is_offline: bool) -> Result<()> {
         let mut is_changed = write_config(changes, is_offline)?;
         // The service cannot run a program in a home directory.
-
         if !exists(PACKAGED_UNIT) {
             let program = env::current_exe()
                 .and_then(fs::read)
@@ -33,16 +32,18 @@ impl Manager {
     }
 
     /// Stops the node, and removes the files that [`Manager::install`] wrote and nobody changed.
-    pub(crate) fn uninstall(self, changes: &Changes) -> Result<(), CliError> {
+    pub(crate) fn uninstall(self, changes: &Changes) -> Result<()> {
         match self {
             Manager::Systemd if unit_is("is-enabled") || unit_is("is-active") => {
-                changes.run(&["systemctl", "disable", "--quiet", "--now", NAME])?
+                changes.run(&format!("systemctl disable --quiet --now {NAME}"))?
             }
-            Manager::Launchd if is_job_loaded() => changes.run(&["launchctl", "bootout", JOB])?,
+            Manager::Launchd if is_job_loaded() => {
+                changes.run(&format!("launchctl bootout {JOB}"))?
+            }
             Manager::Systemd | Manager::Launchd => {}
         }
         if is_nix_user() {
-            changes.run(&["gpasswd", "--delete", NAME, NIX_GROUP])?;
+            changes.run(&format!("gpasswd --delete {NAME} {NIX_GROUP}"))?;
         }
         let (file, our_mark) = match self {
             Manager::Systemd => (UNIT, HEADER),
@@ -52,7 +53,7 @@ impl Manager {
             changes.remove(file)?;
             changes.remove(PROGRAM)?;
             if self == Manager::Systemd {
-                changes.run(&["systemctl", "daemon-reload"])?;
+                changes.run("systemctl daemon-reload")?;
             }
         }
         if !exists(PACKAGED_UNIT)
@@ -67,10 +68,10 @@ impl Manager {
 }
 
 /// Deletes the data, and the user who owned it unless the package needs that one.
-pub(crate) fn purge(changes: &Changes) -> Result<(), CliError> {
+pub(crate) fn purge(changes: &Changes) -> Result<()> {
     changes.remove(DATA_DIR)?;
-    if !exists(PACKAGED_UNIT) && output_of(&["id", NAME]).is_some() {
-        changes.run(&["userdel", NAME])?;
+    if !exists(PACKAGED_UNIT) && output_of(&format!("id {NAME}")).is_some() {
+        changes.run(&format!("userdel {NAME}"))?;
     }
     Ok(())
 }
@@ -82,7 +83,7 @@ pub(crate) fn owns(data_dir: &Path) -> bool {
 }
 
 /// Files that root creates in the service's directory would keep the service from starting.
-pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<(), CliError> {
+pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
     let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
     match geteuid().is_root() && owns(data_dir) && !is_roots {
         true => Err(CliError::Incomplete(format!(
@@ -92,7 +93,7 @@ pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<(), CliError> {
     }
 }
 
-fn write_config(changes: &Changes, is_offline: bool) -> Result<bool, CliError> {
+fn write_config(changes: &Changes, is_offline: bool) -> Result<bool> {
     let text = match exists(CONFIG) {
         true => fs::read_to_string(CONFIG).map_err(CliError::file("read", CONFIG))?,
         false => CONFIG_TEXT.to_owned(),
@@ -104,21 +105,14 @@ fn write_config(changes: &Changes, is_offline: bool) -> Result<bool, CliError> {
     changes.write(CONFIG, wanted.as_bytes(), 0o644)
 }
 
-fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<(), CliError> {
-    if output_of(&["id", NAME]).is_none() {
-        changes.run(&[
-            "useradd",
-            "--system",
-            "--user-group",
-            "--home-dir",
-            DATA_DIR,
-            "--shell",
-            "/bin/false",
-            NAME,
-        ])?;
+fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<()> {
+    if output_of(&format!("id {NAME}")).is_none() {
+        changes.run(&format!(
+            "useradd --system --user-group --home-dir {DATA_DIR} --shell /bin/false {NAME}"
+        ))?;
     }
-    if !is_nix_user() && output_of(&["getent", "group", NIX_GROUP]).is_some() {
-        changes.run(&["usermod", "--append", "--groups", NIX_GROUP, NAME])?;
+    if !is_nix_user() && output_of(&format!("getent group {NIX_GROUP}")).is_some() {
+        changes.run(&format!("usermod --append --groups {NIX_GROUP} {NAME}"))?;
         is_changed = true;
     }
     let unit = UNIT_TEXT.replace("/usr/bin/attic-node", PROGRAM);
@@ -128,56 +122,46 @@ fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<(), CliError>
         && !is_foreign
         && changes.write(UNIT, [HEADER, &unit].concat().as_bytes(), 0o644)?
     {
-        changes.run(&["systemctl", "daemon-reload"])?;
+        changes.run("systemctl daemon-reload")?;
         is_changed = true;
     }
     if !unit_is("is-enabled") {
-        changes.run(&["systemctl", "enable", "--quiet", NAME])?;
+        changes.run(&format!("systemctl enable --quiet {NAME}"))?;
     }
     if is_changed || !unit_is("is-active") {
-        changes
-            .run(&["systemctl", "restart", NAME])
-            .inspect_err(|_| {
-                let log = output_of(&[
-                    "journalctl",
-                    "--identifier",
-                    NAME,
-                    "--lines=2",
-                    "--output=cat",
-                ]);
-                changes.ui.note(log.unwrap_or_default());
-            })?;
+        let restarted = changes.run(&format!("systemctl restart {NAME}"));
+        return restarted.inspect_err(|_| {
+            let log = format!("journalctl --identifier {NAME} --lines=2 --output=cat");
+            changes.ui.note(output_of(&log).unwrap_or_default());
+        });
     }
     Ok(())
 }
 
-fn install_job(changes: &Changes, is_changed: bool) -> Result<(), CliError> {
+fn install_job(changes: &Changes, is_changed: bool) -> Result<()> {
     if !exists(DATA_DIR) {
-        changes.run(&["install", "-d", "-m", "700", "-o", "daemon", DATA_DIR])?;
+        changes.run(&format!("install -d -m 700 -o daemon {DATA_DIR}"))?;
     }
-    changes.write(
-        PLIST,
-        include_bytes!("../../packaging/attic-node.plist"),
-        0o644,
-    )?;
+    let plist = include_bytes!("../../packaging/attic-node.plist");
+    changes.write(PLIST, plist, 0o644)?;
     match (is_job_loaded(), is_changed) {
-        (false, _) => changes.run(&["launchctl", "bootstrap", "system", PLIST]),
-        (true, true) => changes.run(&["launchctl", "kickstart", "-k", JOB]),
+        (false, _) => changes.run(&format!("launchctl bootstrap system {PLIST}")),
+        (true, true) => changes.run(&format!("launchctl kickstart -k {JOB}")),
         (true, false) => Ok(()),
     }
 }
 
 fn is_nix_user() -> bool {
-    output_of(&["id", "-Gn", NAME])
+    output_of(&format!("id -Gn {NAME}"))
         .is_some_and(|groups| groups.split(' ').any(|group| group == NIX_GROUP))
 }
 
 fn unit_is(question: &str) -> bool {
-    output_of(&["systemctl", question, NAME]).is_some()
+    output_of(&format!("systemctl {question} {NAME}")).is_some()
 }
 
 fn is_job_loaded() -> bool {
-    output_of(&["launchctl", "print", JOB]).is_some()
+    output_of(&format!("launchctl print {JOB}")).is_some()
 }
 
 fn exists(path: &str) -> bool {

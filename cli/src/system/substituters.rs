@@ -7,7 +7,7 @@ use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
 
 use crate::client::{Client, Endpoint};
-use crate::exit::CliError;
+use crate::exit::Result;
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::{ConfFile, SystemConf};
@@ -16,9 +16,7 @@ use crate::ui::Ui;
 
 /// `None` for a unix socket, which Nix cannot use.
 pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Substituter> {
-    let keys = [&cache.public_key]
-        .into_iter()
-        .chain(&cache.old_public_keys);
+    let keys = std::iter::once(&cache.public_key).chain(&cache.old_public_keys);
     Some(Substituter {
         url: endpoint.cache_url(&cache.name)?,
         public_keys: keys.cloned().collect(),
@@ -30,7 +28,7 @@ pub(crate) fn edit(
     changes: &Changes,
     file: &ConfFile,
     change: impl FnOnce(&mut NixConf),
-) -> Result<(), CliError> {
+) -> Result<()> {
     let mut has_caches = false;
     let is_changed = changes.edit(file.path(), |conf| {
         if fs::read_to_string(service::CONFIG)
@@ -51,7 +49,7 @@ pub(crate) fn edit(
     }
 }
 
-/// Brings the lines for the node at `endpoint` in line with its `caches`.
+/// Updates the lines for the node at `endpoint` to match its `caches`.
 pub(crate) fn correct(
     conf: &mut NixConf,
     endpoint: &Endpoint,
@@ -64,11 +62,8 @@ pub(crate) fn correct(
         if endpoint.cache_url(&name).as_ref() != Some(&url) {
             continue;
         }
-        let new_names = renamed
-            .iter()
-            .filter(|cache| cache.from == name)
-            .map(|cache| &cache.to);
-        for name in new_names.chain([&name]) {
+        let renames = renamed.iter().filter(|cache| cache.from == name);
+        for name in renames.map(|cache| &cache.to).chain([&name]) {
             match current(name) {
                 Some(cache) => conf.add(name, &cache),
                 None => conf.remove(name, &url),
@@ -79,11 +74,7 @@ pub(crate) fn correct(
 
 /// Corrects the lines that joining or leaving has outdated. For a user other than root, `doctor`
 /// names the command instead.
-pub(crate) async fn follow(
-    ui: &Ui,
-    client: &Client,
-    renamed: &[RenamedCache],
-) -> Result<(), CliError> {
+pub(crate) async fn follow(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let SystemConf::File(file) = SystemConf::find() else {
         return Ok(());
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use attic_store::store_path::StorePath;
@@ -15,7 +15,7 @@ use crate::words::bytes;
 
 /// Lines on stderr, and bars above them on a terminal.
 #[derive(Debug)]
-pub struct Bars {
+pub(crate) struct Bars {
     ui: Ui,
     shown: Mutex<BTreeMap<StorePath, ProgressBar>>,
     /// Whether failures are listed at the end, and not as they come.
@@ -23,43 +23,31 @@ pub struct Bars {
 }
 
 impl Bars {
-    /// For a continuous push: prints each failure immediately.
-    pub fn new(ui: Ui) -> Bars {
+    pub(crate) fn new(ui: Ui, lists_failures: bool) -> Bars {
         Bars {
             ui,
             shown: Mutex::default(),
-            lists_failures: false,
+            lists_failures,
         }
     }
 
-    /// For a single push, whose caller lists the failures at the end.
-    pub fn of_one_run(ui: Ui) -> Bars {
-        Bars {
-            lists_failures: true,
-            ..Bars::new(ui)
-        }
+    fn shown(&self) -> MutexGuard<'_, BTreeMap<StorePath, ProgressBar>> {
+        self.shown.lock().expect("no panic under this lock")
     }
 
     fn start(&self, path: &StorePath, nar_size: u64) {
-        let mut shown = self.shown.lock().expect("no panic under this lock");
+        let mut shown = self.shown();
         if !self.ui.is_terminal() || shown.len() == BARS_MAX || shown.contains_key(path) {
             return;
         }
-        let bar = self
-            .ui
-            .bars()
-            .add(ProgressBar::new(nar_size).with_style(style()));
+        let bar = ProgressBar::new(nar_size).with_style(style());
+        let bar = self.ui.bars.add(bar);
         bar.set_message(path.name().to_owned());
         shown.insert(path.clone(), bar);
     }
 
     fn advance(&self, path: &StorePath, bytes: u64) {
-        if let Some(bar) = self
-            .shown
-            .lock()
-            .expect("no panic under this lock")
-            .get(path)
-        {
+        if let Some(bar) = self.shown().get(path) {
             bar.set_position(bytes);
         }
     }
@@ -72,14 +60,10 @@ impl Bars {
 
     /// Removes a path's bar.
     fn end(&self, path: &StorePath) {
-        let bar = self
-            .shown
-            .lock()
-            .expect("no panic under this lock")
-            .remove(path);
+        let bar = self.shown().remove(path);
         if let Some(bar) = bar {
             bar.finish_and_clear();
-            self.ui.bars().remove(&bar);
+            self.ui.bars.remove(&bar);
         }
     }
 }
@@ -87,34 +71,29 @@ impl Bars {
 impl Observer for Bars {
     fn event(&self, event: &Event<'_>) {
         match *event {
-            Event::Started { path, nar_size } => self.start(path, nar_size),
-            Event::Advanced { path, bytes } => self.advance(path, bytes),
-            Event::Pushed {
-                path,
-                nar_size,
-                sent_bytes,
-                elapsed,
-            } => {
-                self.end(path);
-                let line = pushed_line(path, nar_size, sent_bytes, elapsed);
+            Event::Started(info) => self.start(&info.path, info.nar_size),
+            Event::Advanced(path, bytes) => self.advance(path, bytes),
+            Event::Pushed(info, sent_bytes, elapsed) => {
+                self.end(&info.path);
+                let line = pushed_line(&info.path, info.nar_size, sent_bytes, elapsed);
                 self.ui.note(line);
             }
             // Counted in the summary line.
-            Event::Cached { .. } | Event::Upstream { .. } => {}
-            Event::Untold { path } => self.ui.warn(format_args!(
+            Event::Cached(_) | Event::Upstream(..) => {}
+            Event::Unannounced(path) => self.ui.warn(format_args!(
                 "{path} has too many references to announce to the cluster: only this node \
                  serves it"
             )),
-            Event::Refused { path, file } => self.ui.warn(format_args!(
+            Event::Refused(path, file) => self.ui.warn(format_args!(
                 "Nix 2.34.7 and later cannot fetch {path}: {} is 64 levels deep, or its name is longer than 255 bytes",
                 file.display()
             )),
-            Event::Failed { path, reason } => {
+            Event::Failed(path, reason) => {
                 self.end(path);
                 self.fail(&path.to_string(), reason);
             }
-            Event::Unusable { argument, reason } => self.fail(argument, reason),
-            Event::ObjectFailed { object, reason } => {
+            Event::Unusable(argument, reason) => self.fail(argument, reason),
+            Event::ObjectFailed(object, reason) => {
                 self.ui.warn(format_args!("not pushed: {object}: {reason}"));
             }
         }
@@ -123,44 +102,35 @@ impl Observer for Bars {
 
 /// Prints one JSON object per line to stdout as paths finish.
 #[derive(Debug)]
-pub struct JsonLines(pub Ui);
+pub(crate) struct JsonLines(pub Ui);
 
 impl Observer for JsonLines {
     /// A closed stdout does not stop the push.
     fn event(&self, event: &Event<'_>) {
         let object = match *event {
-            Event::Started { .. } | Event::Advanced { .. } => return,
-            Event::Pushed {
-                path,
-                nar_size,
-                sent_bytes,
-                elapsed,
-            } => json!({
-                "event": "path", "path": path, "status": "pushed", "nar_size": nar_size,
+            Event::Started(_) | Event::Advanced(..) => return,
+            Event::Pushed(info, sent_bytes, elapsed) => json!({
+                "event": "path", "path": info.path, "status": "pushed", "nar_size": info.nar_size,
                 "sent_bytes": sent_bytes, "millis": elapsed.as_millis() as u64,
             }),
-            Event::Cached { path, nar_size } => json!({
-                "event": "path", "path": path, "status": "cached", "nar_size": nar_size,
+            Event::Cached(info) => json!({
+                "event": "path", "path": info.path, "status": "cached", "nar_size": info.nar_size,
             }),
-            Event::Upstream {
-                path,
-                nar_size,
-                key,
-            } => json!({
-                "event": "path", "path": path, "status": "upstream", "nar_size": nar_size,
+            Event::Upstream(info, key) => json!({
+                "event": "path", "path": info.path, "status": "upstream", "nar_size": info.nar_size,
                 "key": key,
             }),
-            Event::Untold { path } => json!({ "event": "untold", "path": path }),
-            Event::Refused { path, file } => json!({
+            Event::Unannounced(path) => json!({ "event": "untold", "path": path }),
+            Event::Refused(path, file) => json!({
                 "event": "refused-by-nix", "path": path, "file": file.display().to_string(),
             }),
-            Event::Failed { path, reason } => json!({
+            Event::Failed(path, reason) => json!({
                 "event": "path", "path": path, "status": "failed", "reason": reason,
             }),
-            Event::Unusable { argument, reason } => json!({
+            Event::Unusable(argument, reason) => json!({
                 "event": "path", "path": argument, "status": "failed", "reason": reason,
             }),
-            Event::ObjectFailed { object, reason } => json!({
+            Event::ObjectFailed(object, reason) => json!({
                 "event": "object", "object": object, "status": "failed", "reason": reason,
             }),
         };
@@ -169,7 +139,7 @@ impl Observer for JsonLines {
 }
 
 /// Adds a bar that counts finished paths to another observer.
-pub struct Counted(pub Arc<dyn Observer>, pub Waiting);
+pub(crate) struct Counted(pub Arc<dyn Observer>, pub Waiting);
 
 impl Observer for Counted {
     fn event(&self, event: &Event<'_>) {
@@ -224,9 +194,7 @@ mod tests {
     /// P6: the wording matches attic's.
     #[test]
     fn p6_lines_are_attics() {
-        let path: StorePath = "psz32zc269jz40cx0spbf4rz4k0q39dj-libgcc-12"
-            .parse()
-            .unwrap();
+        let path = crate::fixtures::path(0);
         let check = |nar_size, sent_bytes, ms, wanted: &str| {
             let line = pushed_line(&path, nar_size, sent_bytes, Duration::from_millis(ms));
             assert_eq!(line, format!("✅ {path} ({wanted})"));

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 /// Disappears when it is dropped, and shows only on a terminal.
 #[derive(Debug)]
-pub struct Waiting(ProgressBar);
+pub(crate) struct Waiting(ProgressBar);
 
 impl Waiting {
     pub(super) fn new(bars: &MultiProgress, step: &str) -> Waiting {
@@ -19,7 +19,7 @@ impl Waiting {
     }
 
     /// A `total` of 0 means that it is unknown.
-    pub fn show(&self, step: &str, done: u64, total: u64) {
+    pub(crate) fn show(&self, step: &str, done: u64, total: u64) {
         let template = match total {
             0 => "{spinner} {msg} ({elapsed})",
             _ => "{spinner} {msg} {wide_bar:.green/blue} {human_pos}/{human_len} ({eta} left)",
@@ -33,12 +33,12 @@ impl Waiting {
     }
 
     /// Counts one more item as done.
-    pub fn advance(&self) {
+    pub(crate) fn advance(&self) {
         self.0.inc(1);
     }
 
     /// Awaits `work` on the node, and meanwhile shows the progress that `ask` reports.
-    pub async fn follow<T>(
+    pub(crate) async fn follow<T>(
         self,
         work: impl Future<Output = T>,
         ask: impl AsyncFn() -> Option<Progress>,

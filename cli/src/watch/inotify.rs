@@ -12,9 +12,8 @@ use tokio::io::unix::AsyncFd;
 use super::{Change, News};
 use crate::ui::unix_now;
 
-/// An inotify watch on a directory.
 #[derive(Debug)]
-pub struct DirWatch {
+pub(crate) struct DirWatch {
     inotify: AsyncFd<OwnedFd>,
     /// The last time the event queue was seen empty.
     quiet_at: u64,
@@ -24,7 +23,7 @@ impl DirWatch {
     /// Watches `dir`. Needs a runtime.
     ///
     /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
-    pub fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
+    pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
         let what = match change {
             Change::Written => WatchFlags::CLOSE_WRITE,
             Change::Removed => WatchFlags::DELETE,
@@ -45,36 +44,24 @@ impl DirWatch {
     /// Waits for events. Cancel safe: no event is lost.
     ///
     /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
-    pub async fn next(&mut self) -> io::Result<News> {
+    pub(crate) async fn next(&mut self) -> io::Result<News> {
         loop {
             let mut ready = self.inotify.readable().await?;
-            let Ok(events) = ready.try_io(|inotify| read(inotify.get_ref())) else {
-                self.quiet_at = unix_now();
-                continue;
-            };
-            let Events { names, overflow } = events?;
-            let missed_since = overflow.then_some(self.quiet_at);
-            return Ok(News {
-                names,
-                missed_since,
-            });
+            match ready.try_io(|inotify| read(inotify.get_ref(), self.quiet_at)) {
+                Ok(news) => return news,
+                Err(_would_block) => self.quiet_at = unix_now(),
+            }
         }
     }
-}
-
-#[derive(Default)]
-struct Events {
-    names: Vec<String>,
-    overflow: bool,
 }
 
 /// Reads one buffer of events.
 ///
 /// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
-fn read(inotify: &OwnedFd) -> io::Result<Events> {
+fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<News> {
     let mut buffer = vec![MaybeUninit::uninit(); EVENTS_LEN];
     let mut reader = Reader::new(inotify, &mut buffer);
-    let mut events = Events::default();
+    let mut events = News::default();
     loop {
         let event = match reader.next() {
             Err(Errno::INTR) => continue,
@@ -83,7 +70,9 @@ fn read(inotify: &OwnedFd) -> io::Result<Events> {
         if event.events().contains(ReadFlags::IGNORED) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        events.overflow |= event.events().contains(ReadFlags::QUEUE_OVERFLOW);
+        if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+            events.missed_since = Some(quiet_at);
+        }
         let name = event.file_name().and_then(|name| name.to_str().ok());
         events.names.extend(name.map(str::to_owned));
         if reader.is_buffer_empty() {

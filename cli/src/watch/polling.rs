@@ -12,7 +12,7 @@ use crate::ui::unix_now;
 
 /// A watch that reports every change as missed events, so that the caller scans the directory.
 #[derive(Debug)]
-pub struct DirWatch {
+pub(crate) struct DirWatch {
     dir: PathBuf,
     change: Change,
     seen: Vec<Stamp>,
@@ -22,7 +22,7 @@ pub struct DirWatch {
 
 impl DirWatch {
     /// Watches `dir`. Needs a runtime.
-    pub fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
+    pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
         let mut ticks = interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(DirWatch {
@@ -35,7 +35,7 @@ impl DirWatch {
     }
 
     /// Waits for a change. Cancel safe.
-    pub async fn next(&mut self) -> io::Result<News> {
+    pub(crate) async fn next(&mut self) -> io::Result<News> {
         loop {
             self.ticks.tick().await;
             let since = std::mem::replace(&mut self.seen_at, unix_now());
@@ -71,9 +71,7 @@ mod tests {
         std::fs::write(dir.path().join("queue"), "ab").unwrap();
         assert!(watch.next().await.unwrap().missed_since.is_some());
         drop(dir);
-        assert_eq!(
-            watch.next().await.unwrap_err().kind(),
-            io::ErrorKind::NotFound
-        );
+        let gone = watch.next().await.unwrap_err();
+        assert_eq!(gone.kind(), io::ErrorKind::NotFound);
     }
 }

@@ -7,35 +7,17 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::Command;
 
-use attic_node_core::nix_store::dump::{DumpError, dump};
+use attic_node_core::nix_store::dump::{DumpError, dump, dump_and_check};
 
-use crate::tree::{file, noise, odd_tree};
-
-fn dumped(path: &Path) -> Result<Vec<u8>, DumpError> {
-    let mut nar = Vec::new();
-    let len = dump(path, |bytes| {
-        nar.extend_from_slice(bytes);
-        ControlFlow::Continue(())
-    })?;
-    assert_eq!(len, nar.len() as u64);
-    Ok(nar)
-}
+use crate::program::succeed;
+use crate::tree::{dumped, file, noise, odd_tree};
 
 fn check(path: &Path) {
-    let real = Command::new("nix-store")
-        .arg("--dump")
-        .arg(path)
-        .output()
-        .unwrap();
-    assert!(
-        real.status.success(),
-        "{}",
-        String::from_utf8_lossy(&real.stderr)
-    );
+    let real = succeed(Command::new("nix-store").arg("--dump").arg(path));
     let ours = dumped(path).unwrap();
-    let differ = ours.iter().zip(&real.stdout).position(|(a, b)| a != b);
+    let differ = ours.iter().zip(&real).position(|(a, b)| a != b);
     assert_eq!(differ, None, "first difference in {}", path.display());
-    assert_eq!(ours.len(), real.stdout.len(), "{}", path.display());
+    assert_eq!(ours.len(), real.len(), "{}", path.display());
 }
 
 #[test]
@@ -44,17 +26,22 @@ fn odd_trees_are_archived_as_nix_does() {
     let root = dir.path().join("tree");
     odd_tree(&root);
     check(&root);
-    for part in [
-        "a",
-        "empty",
-        "links",
-        "links/dangling",
-        "modes",
-        "modes/owner",
-        "sizes/0",
-        "d",
-    ] {
+    for part in ["a", "empty", "links", "modes", "sizes/0", "d"] {
         check(&root.join(part));
+    }
+    check(&root.join("links/dangling"));
+    check(&root.join("modes/owner"));
+}
+
+/// Nix counts the root as the first of 64 levels.
+#[test]
+fn a_tree_too_deep_for_nix_is_detected() {
+    for (levels, wanted) in [(1, false), (63, false), (64, true), (80, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let nested = |levels| dir.path().join(vec!["d"; levels].join("/"));
+        fs::create_dir_all(nested(levels)).unwrap();
+        let dumped = dump_and_check(dir.path(), |_| ControlFlow::Continue(())).unwrap();
+        assert_eq!(dumped.refused, wanted.then(|| nested(64)), "{levels}");
     }
 }
 
@@ -77,16 +64,15 @@ fn a_sparse_file_reads_as_zeros() {
 fn unsupported_file_types_are_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let _socket = UnixListener::bind(dir.path().join("socket")).unwrap();
-    let error = dumped(dir.path()).unwrap_err().to_string();
-    assert!(
-        error.ends_with("socket is a socket, which no NAR can hold"),
-        "{error}"
-    );
-    let error = dumped(Path::new("/dev/null")).unwrap_err().to_string();
-    assert_eq!(
-        error,
-        "/dev/null is a character device, which no NAR can hold"
-    );
+    let socket = dir.path().join("socket");
+    let null = Path::new("/dev/null");
+    for (root, file, kind) in [
+        (dir.path(), &*socket, "socket"),
+        (null, null, "character device"),
+    ] {
+        let wanted = format!("{} is a {kind}, which no NAR can hold", file.display());
+        assert_eq!(dumped(root).unwrap_err().to_string(), wanted);
+    }
     let error = dumped(&dir.path().join("absent")).unwrap_err();
     assert!(matches!(error, DumpError::Read { .. }));
 }

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use crate::program::Home;
 
 /// The stderr of `status` for this response.
-fn said_of(answer: &str) -> String {
+fn stderr_of(answer: &str) -> String {
     let home = Home::new();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -18,11 +18,8 @@ fn said_of(answer: &str) -> String {
     assert!(stream.read(&mut request).unwrap() > 0);
     let page = "<html>\r\n<head><title>Hello</title></head></html>";
     let (head, len) = (answer.replace('\n', "\r\n"), page.len());
-    write!(
-        stream,
-        "HTTP/1.1 {head}\r\nContent-Length: {len}\r\nConnection: close\r\n\r\n{page}"
-    )
-    .unwrap();
+    let head = format!("HTTP/1.1 {head}\r\nContent-Length: {len}\r\nConnection: close");
+    write!(stream, "{head}\r\n\r\n{page}").unwrap();
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     String::from_utf8(output.stderr).unwrap()
@@ -49,8 +46,8 @@ fn error_names_the_server_the_status_and_a_remedy() {
             "; it wants a login of its own",
         ),
     ] {
-        let said = said_of(answer);
-        assert!(said.contains(wanted), "{said}");
-        assert!(!said.contains("<html>"), "{said}");
+        let stderr = stderr_of(answer);
+        assert!(stderr.contains(wanted), "{stderr}");
+        assert!(!stderr.contains("<html>"), "{stderr}");
     }
 }

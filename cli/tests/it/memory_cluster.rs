@@ -32,19 +32,14 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// In a cluster with two others: one connected, one banned.
     pub(crate) fn of_three() -> Cluster {
+        let banned = PeerState::Banned {
+            banned_until: 951_825_600,
+            reason: "wrong bytes".into(),
+        };
+        let desk = peer(1, "desk", PeerState::Connected);
         Cluster {
             name: Some("office".into()),
-            peers: vec![
-                peer(1, "desk", PeerState::Connected),
-                peer(
-                    2,
-                    "laptop",
-                    PeerState::Banned {
-                        banned_until: 951_825_600,
-                        reason: "wrong bytes".into(),
-                    },
-                ),
-            ],
+            peers: vec![desk, peer(2, "laptop", banned)],
             ..Cluster::default()
         }
     }
@@ -88,10 +83,8 @@ impl Cluster {
         }
         let name = init.name.clone().unwrap_or_else(|| "host".into());
         self.name = Some(name.clone());
-        json(&ClusterMade {
-            cluster: cluster_id(),
-            name,
-        })
+        let cluster = cluster_id();
+        json(&ClusterMade { cluster, name })
     }
 
     fn join(&mut self, request: &JoinRequest) -> Answer {
@@ -184,15 +177,14 @@ fn peer(number: usize, name: &str, state: PeerState) -> PeerView {
     }
 }
 
-/// A revocation reported by the peers in `said_by`.
-pub(crate) fn shut_out(proven_at: Option<u64>, said_by: &[(usize, Option<&str>)]) -> Revoked {
-    let teller = |(number, name): &(usize, Option<&str>)| Reporter {
+pub(crate) fn shut_out(proven_at: Option<u64>, reporters: &[(usize, Option<&str>)]) -> Revoked {
+    let reporter = |(number, name): &(usize, Option<&str>)| Reporter {
         node: node(*number),
         name: name.map(str::to_owned),
     };
     Revoked {
         proven_at,
-        said_by: said_by.iter().map(teller).collect(),
+        said_by: reporters.iter().map(reporter).collect(),
     }
 }
 

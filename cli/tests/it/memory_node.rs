@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use attic_node_cli::client::{Client, Endpoint};
+use attic_node_cli::client::Client;
 use attic_node_core::api::wire::{ChunkHeader, Possession, bitmap, parse_commit, parse_ids};
 use attic_node_core::api::{
     ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitResult, ErrorBody, PREFIX, PlanPath,
@@ -26,7 +26,7 @@ use crate::memory_cluster::Cluster;
 
 /// A running node; dropping it stops it.
 pub(crate) struct MemoryNode {
-    endpoint: Endpoint,
+    pub(crate) endpoint: String,
     state: Arc<Mutex<State>>,
     task: JoinHandle<()>,
 }
@@ -112,19 +112,19 @@ impl Faults {
 }
 
 impl MemoryNode {
-    pub(crate) async fn start(faults: Faults) -> MemoryNode {
-        MemoryNode::start_at("127.0.0.1:0", faults).await
+    pub(crate) async fn start() -> MemoryNode {
+        MemoryNode::with(|_| {}).await
     }
 
-    pub(crate) async fn start_at(address: &str, faults: Faults) -> MemoryNode {
+    pub(crate) async fn with(inject: impl FnOnce(&mut Faults)) -> MemoryNode {
+        MemoryNode::start_at("127.0.0.1:0", inject).await
+    }
+
+    pub(crate) async fn start_at(address: &str, inject: impl FnOnce(&mut Faults)) -> MemoryNode {
         let listener = TcpListener::bind(address).await.unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap())
-            .parse()
-            .unwrap();
-        let state = Arc::new(Mutex::new(State {
-            faults,
-            ..State::default()
-        }));
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let state = Arc::<Mutex<State>>::default();
+        inject(&mut state.lock().unwrap().faults);
         let for_task = Arc::clone(&state);
         let task = tokio::spawn(async move {
             loop {
@@ -143,16 +143,11 @@ impl MemoryNode {
     pub(crate) async fn stop(mut self) -> String {
         self.task.abort();
         let _ = (&mut self.task).await;
-        let endpoint = self.endpoint.to_string();
-        endpoint.trim_start_matches("http://").to_owned()
+        self.endpoint.trim_start_matches("http://").to_owned()
     }
 
     pub(crate) fn client(&self) -> Client {
-        Client::new(self.endpoint.clone(), None).unwrap()
-    }
-
-    pub(crate) fn endpoint(&self) -> &Endpoint {
-        &self.endpoint
+        Client::new(self.endpoint.parse().unwrap(), None).unwrap()
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -175,6 +170,8 @@ struct Request {
 /// A body, or a status and the name of an error, which is its message as well.
 pub(crate) type Answer = Result<Vec<u8>, (u16, &'static str)>;
 
+const BAD_REQUEST: (u16, &str) = (400, "BadRequest");
+
 async fn converse(stream: TcpStream, state: Arc<Mutex<State>>) {
     let mut stream = BufReader::new(stream);
     while let Some((head, len)) = read_head(&mut stream).await {
@@ -194,20 +191,13 @@ async fn converse(stream: TcpStream, state: Arc<Mutex<State>>) {
         let (method, path) = head;
         let request = Request { method, path, body };
         let answer = match fault {
-            Some(1) => {
-                let _ = state.lock().unwrap().answer(&request);
-                return;
-            }
             Some(2) => Err((503, "Busy")),
-            Some(3) => {
-                let _ = state.lock().unwrap().answer(&request);
-                Err((500, "Internal"))
-            }
-            Some(_) => {
-                let _ = state.lock().unwrap().answer(&request);
-                return;
-            }
-            None => state.lock().unwrap().answer(&request),
+            _ => state.lock().unwrap().answer(&request),
+        };
+        let answer = match fault {
+            Some(1 | 4) => return,
+            Some(3) => Err((500, "Internal")),
+            _ => answer,
         };
         if let Err((507, _)) = answer
             && request.path.ends_with("/chunks")
@@ -228,15 +218,10 @@ async fn converse(stream: TcpStream, state: Arc<Mutex<State>>) {
             }
         };
         drop(unanswered);
-        let head = format!(
-            "HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n",
-            body.len()
-        );
-        if stream
-            .write_all(&[head.as_bytes(), &body].concat())
-            .await
-            .is_err()
-        {
+        let len = body.len();
+        let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {len}\r\n\r\n");
+        let response = [head.as_bytes(), &body].concat();
+        if stream.write_all(&response).await.is_err() {
             return;
         }
     }
@@ -267,22 +252,13 @@ impl Drop for Unanswered {
 
 /// Method, path, and the length of the body.
 async fn read_head(stream: &mut BufReader<TcpStream>) -> Option<((String, String), usize)> {
-    let mut line = String::new();
-    stream
-        .read_line(&mut line)
-        .await
-        .ok()
-        .filter(|len| *len > 0)?;
+    let mut lines = stream.lines();
+    let line = lines.next_line().await.ok()??;
     let mut words = line.split(' ').map(str::to_owned);
     let head = (words.next()?, words.next()?);
     let mut len = 0;
     loop {
-        let mut line = String::new();
-        stream
-            .read_line(&mut line)
-            .await
-            .ok()
-            .filter(|len| *len > 0)?;
+        let line = lines.next_line().await.ok()??;
         match line.trim_end().split_once(": ") {
             Some(("content-length", value)) => len = value.parse().unwrap(),
             Some(_) => {}
@@ -301,10 +277,8 @@ impl State {
             return self.take_object(request);
         };
         let segments: Vec<_> = path.split('/').collect();
-        *self
-            .requests
-            .entry((*segments.last().unwrap()).to_owned())
-            .or_default() += 1;
+        let route = (*segments.last().unwrap()).to_owned();
+        *self.requests.entry(route).or_default() += 1;
         self.longest_body = self.longest_body.max(request.body.len());
         if request.body.len() as u64 > self.faults.body_max.unwrap_or(u64::MAX) {
             return Err((413, "TooLarge"));
@@ -316,9 +290,7 @@ impl State {
                 Err((404, "NoSuchSession"))
             }
             ("POST", ["push", _, "missing"]) => {
-                let Ok(ids) = parse_ids(&request.body) else {
-                    return Err((400, "BadRequest"));
-                };
+                let ids = parse_ids(&request.body).or(Err(BAD_REQUEST))?;
                 let missing: Vec<_> = ids.iter().map(|id| !self.chunks.contains_key(id)).collect();
                 Ok(bitmap(&missing))
             }
@@ -351,20 +323,14 @@ impl State {
     }
 
     fn plan(&mut self, body: &[u8]) -> Answer {
-        let Ok(plan) = serde_json::from_slice::<PushPlan>(body) else {
-            return Err((400, "BadRequest"));
-        };
+        let plan: PushPlan = serde_json::from_slice(body).or(Err(BAD_REQUEST))?;
         self.asked += plan.paths.len() as u64;
         let has = |path: &&PlanPath| {
             let nar = Some(&path.nar_hash);
             self.faults.claims.as_ref() == nar || self.paths.get(&path.hash) == nar
         };
-        let missing: Vec<_> = plan
-            .paths
-            .iter()
-            .filter(|path| !has(path))
-            .map(|path| path.hash)
-            .collect();
+        let missing = plan.paths.iter().filter(|path| !has(path));
+        let missing: Vec<_> = missing.map(|path| path.hash).collect();
         let untold = plan.paths.iter().map(|path| path.hash);
         let untold = untold
             .filter(|hash| self.faults.untold.contains(hash) && self.paths.contains_key(hash));
@@ -379,7 +345,7 @@ impl State {
                 id
             });
             SessionGrant {
-                challenge: challenge(&id),
+                challenge: HEXLOWER.encode(&challenge(&id)),
                 id,
                 prove_chunks: false,
             }
@@ -408,9 +374,7 @@ impl State {
         let mut decoder = FrameDecoder::new();
         let mut reply = ChunksReply { chunks: 0 };
         while !rest.is_empty() {
-            let Ok((header, frame, after)) = ChunkHeader::split(rest) else {
-                return Err((400, "BadRequest"));
-            };
+            let (header, frame, after) = ChunkHeader::split(rest).or(Err(BAD_REQUEST))?;
             let plain = decoder.decode(frame, header.raw_len as usize).unwrap();
             assert_eq!(ChunkId::of(&plain), header.id);
             let room = self.faults.room.unwrap_or(u64::MAX);
@@ -435,9 +399,8 @@ impl State {
 
     /// `list` is `<hash>?from=<n>`.
     fn list(&mut self, session: &str, list: &str, body: &[u8]) -> Answer {
-        let (Some((path, from)), Ok(ids)) = (list.split_once("?from="), parse_ids(body)) else {
-            return Err((400, "BadRequest"));
-        };
+        let (path, from) = list.split_once("?from=").ok_or(BAD_REQUEST)?;
+        let ids = parse_ids(body).or(Err(BAD_REQUEST))?;
         let session = self.sessions.get_mut(session).unwrap();
         let list = session.lists.entry(path.parse().unwrap()).or_default();
         let from: usize = from.parse().unwrap();
@@ -448,17 +411,13 @@ impl State {
     }
 
     fn commit(&mut self, session: &str, body: &[u8]) -> Answer {
-        if let Some(left) = &mut self.faults.lose_sessions_at_commit {
-            *left = left.wrapping_sub(1);
-            if *left == u64::MAX {
-                self.faults.lose_sessions_at_commit = None;
-                self.sessions.clear();
-                return Err((404, "NoSuchSession"));
-            }
+        let left = self.faults.lose_sessions_at_commit;
+        self.faults.lose_sessions_at_commit = left.and_then(|left| left.checked_sub(1));
+        if left == Some(0) {
+            self.sessions.clear();
+            return Err((404, "NoSuchSession"));
         }
-        let Ok((commit, mut lists)) = parse_commit(body) else {
-            return Err((400, "BadRequest"));
-        };
+        let (commit, mut lists) = parse_commit(body).or(Err(BAD_REQUEST))?;
         for (path, list) in commit.paths.iter().zip(&mut lists) {
             if path.listed > 0 {
                 let listed = &self.sessions[session].lists[path.info.path.hash()];
@@ -472,30 +431,20 @@ impl State {
                 self.chunks.remove(&list[0]);
             }
         }
-        let names: HashSet<_> = commit
-            .paths
-            .iter()
-            .map(|path| *path.info.path.hash())
-            .collect();
+        let names: HashSet<_> = commit.paths.iter().map(|p| *p.info.path.hash()).collect();
         let mut results = Vec::new();
         for (path, ids) in commit.paths.iter().zip(&lists) {
             let outcome = self.assemble(session, path, ids);
             let info = &path.info;
             if let CommitOutcome::Ok { .. } = outcome {
                 let known = |hash| self.paths.contains_key(hash) || names.contains(hash);
-                if !info
-                    .references
-                    .iter()
-                    .all(|reference| known(reference.hash()))
-                {
+                if !info.references.iter().map(StorePath::hash).all(known) {
                     self.dangling.push(info.path.clone());
                 }
                 self.paths.insert(*info.path.hash(), info.nar_hash);
             }
-            results.push(CommitResult {
-                path: *info.path.hash(),
-                outcome,
-            });
+            let path = *info.path.hash();
+            results.push(CommitResult { path, outcome });
         }
         json(&CommitReply { results })
     }
@@ -512,12 +461,7 @@ impl State {
         if !missing.is_empty() {
             return CommitOutcome::MissingChunks { missing };
         }
-        let key = HEXLOWER
-            .decode(challenge(session).as_bytes())
-            .unwrap()
-            .try_into()
-            .unwrap();
-        let mut possession = Possession::new(&key);
+        let mut possession = Possession::new(&challenge(session));
         let mut owes_proof = false;
         let mut nar = Vec::new();
         for id in ids {
@@ -527,12 +471,8 @@ impl State {
                 owes_proof = true;
             }
         }
-        if owes_proof
-            && !path
-                .proof
-                .as_ref()
-                .is_some_and(|proof| possession.matches(proof))
-        {
+        let proof = path.proof.as_ref();
+        if owes_proof && !proof.is_some_and(|proof| possession.matches(proof)) {
             return rejected("possession is not proven");
         }
         if NarHash::of(&nar) != path.info.nar_hash {
@@ -547,6 +487,6 @@ impl State {
 }
 
 /// A key that differs for every session.
-fn challenge(session: &str) -> String {
-    HEXLOWER.encode(ChunkId::of(session.as_bytes()).as_bytes())
+fn challenge(session: &str) -> [u8; 32] {
+    *ChunkId::of(session.as_bytes()).as_bytes()
 }

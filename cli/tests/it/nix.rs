@@ -2,17 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::ops::ControlFlow;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use attic_node_cli::nix::{Extent, LocalStore, NixError};
-use attic_node_core::nix_store::dump::dump;
 use attic_store::StorePath;
 use tempfile::TempDir;
 
-use crate::tree::odd_tree;
+use crate::program::succeed;
+use crate::tree::{dumped, odd_tree};
 
 /// A store with one path in it.
 struct Fixture {
@@ -25,13 +24,11 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let tree = dir.path().join("tree");
         odd_tree(&tree);
-        let text = nix(dir.path(), &["store", "add-path", tree.to_str().unwrap()]);
-        let path = text
-            .trim()
-            .strip_prefix("/nix/store/")
-            .unwrap()
-            .parse()
-            .unwrap();
+        let mut nix = Command::new("nix");
+        nix.args(["--extra-experimental-features", "nix-command", "--store"]);
+        nix.arg(dir.path().join("root")).args(["store", "add-path"]);
+        let text = String::from_utf8(succeed(nix.arg(tree).env("HOME", dir.path()))).unwrap();
+        let path = StorePath::parse_full(&Default::default(), text.trim()).unwrap();
         Fixture { dir, path }
     }
 
@@ -48,31 +45,12 @@ impl Fixture {
     }
 }
 
-fn nix(dir: &Path, arguments: &[&str]) -> String {
-    let mut command = Command::new("nix");
-    command.args(["--extra-experimental-features", "nix-command", "--store"]);
-    let output = command
-        .arg(dir.join("root"))
-        .args(arguments)
-        .env("HOME", dir)
-        .output()
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8(output.stdout).unwrap()
-}
-
 #[test]
 fn a_chroot_store_returns_path_info_and_location() {
     let fixture = Fixture::new();
     for extent in [Extent::Paths, Extent::Closure] {
-        let closure = fixture
-            .store()
-            .query(&[fixture.path.clone()].into(), extent)
-            .unwrap();
+        let asked = [fixture.path.clone()].into();
+        let closure = fixture.store().query(&asked, extent).unwrap();
         assert_eq!(closure.store_dir.as_str(), "/nix/store");
         let [path] = &closure.paths[..] else {
             panic!("one path: {closure:?}")
@@ -80,8 +58,8 @@ fn a_chroot_store_returns_path_info_and_location() {
         assert_eq!(path.info.path, fixture.path);
         assert_eq!(path.location, fixture.physical());
         assert!(path.info.ca.is_some());
-        let dumped = dump(&path.location, |_| ControlFlow::Continue(()));
-        assert_eq!(dumped.unwrap(), path.info.nar_size);
+        let nar = dumped(&path.location).unwrap();
+        assert_eq!(nar.len() as u64, path.info.nar_size);
     }
 }
 
@@ -117,29 +95,17 @@ fn non_store_paths_are_refused() {
     let dir = fixture.dir.path();
     symlink("loop", dir.join("loop")).unwrap();
     let store = fixture.store();
-    for argument in [
-        "/",
-        "/etc",
-        "/nix",
-        "/nix/store",
-        "/nix/store/.links",
-        "/nix/store/x",
-    ] {
-        let refused = store.resolve(Path::new(argument));
-        assert!(
-            matches!(refused, Err(NixError::NotInStore { .. })),
-            "{argument}: {refused:?}"
-        );
+    fs::write(dir.join("file"), "").unwrap();
+    let outside = ["/", "/etc", "/nix", "file"];
+    let inside = ["/nix/store", "/nix/store/.links", "/nix/store/x"];
+    for name in outside.into_iter().chain(inside) {
+        let error = store.resolve(&dir.join(name)).expect_err(name);
+        assert!(matches!(error, NixError::NotInStore(..)), "{error}");
     }
     for name in ["loop", "absent"] {
-        let refused = store.resolve(&dir.join(name));
-        assert!(matches!(refused, Err(NixError::Read { .. })), "{refused:?}");
+        let error = store.resolve(&dir.join(name)).expect_err(name);
+        assert!(matches!(error, NixError::Read(..)), "{error}");
     }
-    fs::write(dir.join("file"), "").unwrap();
-    assert!(matches!(
-        store.resolve(&dir.join("file")),
-        Err(NixError::NotInStore { .. })
-    ));
 }
 
 /// P5: invalid paths are reported, are not fetched, and do not affect the rest of the query.
@@ -167,9 +133,6 @@ fn p5_paths_that_are_not_valid_are_set_apart() {
 #[test]
 fn an_empty_query_returns_no_paths() {
     let fixture = Fixture::new();
-    let closure = fixture
-        .store()
-        .query(&BTreeSet::new(), Extent::Closure)
-        .unwrap();
-    assert!(closure.paths.is_empty());
+    let closure = fixture.store().query(&BTreeSet::new(), Extent::Closure);
+    assert!(closure.unwrap().paths.is_empty());
 }

@@ -6,6 +6,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use attic_node_cli::nix_conf::{NixConf, Substituter, edit};
 use attic_store::cache_name::CacheName;
 
+use crate::program::assert_contains;
+
 fn cache(name: &str) -> CacheName {
     name.parse().unwrap()
 }
@@ -58,37 +60,24 @@ fn p13_unuse_restores_the_file_byte_for_byte() {
     for original in ORIGINALS {
         let used = add(*original, "main").unwrap();
         assert!(used.starts_with(original.unwrap_or_default()));
-        assert!(
-            used.contains("\nextra-substituters = http://127.0.0.1:7745/main\n"),
-            "{used}"
-        );
-        assert!(
-            used.contains("\nextra-trusted-public-keys = main:AAAA main:BBBB\n"),
-            "{used}"
-        );
+        assert_contains(&used, "\nextra-substituters = http://127.0.0.1:7745/main\n");
+        assert_contains(&used, "\nextra-trusted-public-keys = main:AAAA main:BBBB\n");
         assert_eq!(remove(Some(&used), "main").as_deref(), *original);
     }
 }
 
 #[test]
 fn p13_several_caches_come_and_go_in_any_order() {
-    let orders = [
-        ["a", "b", "c"],
-        ["c", "b", "a"],
-        ["b", "a", "c"],
-        ["b", "c", "a"],
-    ];
     for original in ORIGINALS {
-        for order in orders {
-            let used = ["a", "b", "c"]
-                .iter()
-                .fold(original.map(str::to_owned), |text, name| {
-                    add(text.as_deref(), name)
-                });
-            let unused = order
-                .iter()
-                .fold(used, |text, name| remove(text.as_deref(), name));
-            assert_eq!(unused.as_deref(), *original, "{order:?}");
+        for order in ["a b c", "c b a", "b a c", "b c a"] {
+            let mut text = original.map(str::to_owned);
+            for name in ["a", "b", "c"] {
+                text = add(text.as_deref(), name);
+            }
+            for name in order.split(' ') {
+                text = remove(text.as_deref(), name);
+            }
+            assert_eq!(text.as_deref(), *original, "{order}");
         }
     }
 }
@@ -114,10 +103,8 @@ fn a_new_key_replaces_the_old_one_in_place() {
     assert!(conf.add(&cache("main"), &changed));
     let changed = conf.render().unwrap();
     assert_eq!(changed, used.replace("main:AAAA main:BBBB", "main:CCCC"));
-    assert_eq!(
-        remove(remove(Some(&changed), "main").as_deref(), "other").unwrap(),
-        "x = 1\ny = 2\n"
-    );
+    let unused = remove(remove(Some(&changed), "main").as_deref(), "other");
+    assert_eq!(unused.unwrap(), "x = 1\ny = 2\n");
 }
 
 /// The second node's cache used to take the place of the first's.
@@ -199,22 +186,13 @@ fn files_are_made_followed_and_removed_again() {
     symlink(&target, &path).unwrap();
     assert!(add());
     assert!(path.is_symlink());
-    assert!(
-        fs::read_to_string(&target)
-            .unwrap()
-            .starts_with("x = 1\n# attic-node")
-    );
-    assert_eq!(
-        fs::metadata(&target).unwrap().permissions().mode() & 0o777,
-        0o640
-    );
+    let text = || fs::read_to_string(&target).unwrap();
+    assert!(text().starts_with("x = 1\n# attic-node"));
+    let mode = fs::metadata(&target).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o640);
     assert!(remove());
-    assert_eq!(fs::read_to_string(&target).unwrap(), "x = 1\n");
-    assert_eq!(
-        fs::read_dir(dir.path()).unwrap().count(),
-        2,
-        "no drafts are left"
-    );
+    assert_eq!(text(), "x = 1\n");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 2, "no drafts");
 }
 
 #[test]

@@ -1,15 +1,15 @@
 //! A fake Nix: a script that responds in a millisecond and supports any number of paths.
 
 use std::fs::{self, Permissions};
-use std::ops::ControlFlow;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
-use attic_node_core::nix_store::dump::dump;
 use attic_store::{NarHash, StorePath, StorePathHash};
 use data_encoding::HEXLOWER;
 use tempfile::TempDir;
+
+use crate::tree::dumped;
 
 /// A chroot store, and a `nix` and a `nix-store` that know its paths.
 pub(crate) struct PaperNix(TempDir);
@@ -56,16 +56,9 @@ impl PaperNix {
         fs::write(&lock, "").unwrap();
         let location = self.store().join(path.to_string());
         fs::write(&location, format!("contents {number}")).unwrap();
-        let mut nar = Vec::new();
-        let dumped = dump(&location, |bytes| {
-            nar.extend_from_slice(bytes);
-            ControlFlow::Continue(())
-        });
+        let nar = dumped(&location).unwrap();
         let hash = HEXLOWER.encode(NarHash::of(&nar).as_bytes());
-        let info = format!(
-            "\"narHash\":\"sha256:{hash}\",\"narSize\":{}",
-            dumped.unwrap()
-        );
+        let info = format!("\"narHash\":\"sha256:{hash}\",\"narSize\":{}", nar.len());
         let draft = self.0.path().join("draft");
         fs::write(&draft, info).unwrap();
         fs::rename(&draft, self.info(&path)).unwrap();
@@ -124,10 +117,7 @@ pub(crate) fn numbered(number: u64) -> StorePath {
 
 /// The path including the store directory.
 pub(crate) fn full(path: &StorePath) -> String {
-    Path::new("/nix/store")
-        .join(path.to_string())
-        .display()
-        .to_string()
+    format!("/nix/store/{path}")
 }
 
 const SCRIPT: &str = r#"#!/bin/sh

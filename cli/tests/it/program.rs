@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// A home of its own, so that nothing of the user's is read or written.
@@ -24,58 +25,57 @@ impl Home {
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_attic-node"));
         let path = std::env::var_os("PATH").unwrap_or_default();
-        command
-            .env_clear()
-            .env("HOME", self.path())
-            .env("PATH", path);
+        command.env_clear();
+        command.env("HOME", self.path()).env("PATH", path);
         // Nothing listens on the loopback discard port.
         command.env("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:9");
         command.args(line.split_whitespace()).stdin(Stdio::null());
         command
     }
 
-    /// Runs `line`, checks the exit code and stderr, and returns stdout.
-    fn check(&self, line: &str, code: i32, said: &str) -> String {
-        let Output {
-            status,
-            stdout,
-            stderr,
-        } = self.command(line).output().unwrap();
-        let stderr = String::from_utf8_lossy(&stderr);
-        assert_eq!(status.code(), Some(code), "{line}: {stderr}");
-        assert!(
-            stderr.contains(said),
-            "{line} should say {said:?}: {stderr}"
-        );
-        assert!(
-            !stderr.contains('\x1b'),
-            "no colours without a terminal: {stderr}"
-        );
-        String::from_utf8(stdout).unwrap()
+    fn check(&self, line: &str, code: i32, message: &str) -> String {
+        check(&mut self.command(line), code, &[message])
     }
+}
+
+/// Runs `command`, checks the exit code and that stderr has all `messages`, and returns stdout.
+pub(crate) fn check(command: &mut Command, code: i32, messages: &[&str]) -> String {
+    println!("{command:?}");
+    check_output(command.output().unwrap(), code, messages)
+}
+
+fn check_output(output: Output, code: i32, messages: &[&str]) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{stderr}");
+    for message in messages {
+        assert_contains(&stderr, message);
+    }
+    assert!(!stderr.contains('\x1b'), "colours in a pipe: {stderr}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The stdout of another program, which must succeed.
+pub(crate) fn succeed(command: &mut Command) -> Vec<u8> {
+    let output = command.stderr(Stdio::inherit()).output().unwrap();
+    assert!(output.status.success(), "{command:?}");
+    output.stdout
+}
+
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, wanted: &str) {
+    assert!(text.contains(wanted), "no {wanted:?} in: {text}");
 }
 
 #[test]
 fn success_is_0() {
     let home = Home::new();
-    assert!(
-        home.check("--help", 0, "")
-            .contains("Exit codes: 0 all done")
-    );
+    let prints = |line: &str, wanted| assert_contains(&home.check(line, 0, ""), wanted);
+    prints("--help", "Exit codes: 0 all done");
     assert!(home.check("--version", 0, "").starts_with("attic-node "));
-    assert!(
-        home.check("config show --defaults", 0, "")
-            .contains("listen = \"127.0.0.1:7745\"")
-    );
-    assert!(
-        home.check("config show", 0, "")
-            .contains("listen = \"127.0.0.1:9\"")
-    );
+    prints("config show --defaults", "listen = \"127.0.0.1:7745\"");
+    prints("config show", "listen = \"127.0.0.1:9\"");
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        assert!(
-            home.check(&format!("completions {shell}"), 0, "")
-                .contains("attic-node")
-        );
+        prints(&format!("completions {shell}"), "attic-node");
     }
     home.check("unuse main", 0, "\"main\" was not in use");
 }
@@ -89,43 +89,29 @@ fn wrong_usage_is_2() {
     home.check("status --endpoint ftp://x", 2, "not of the form");
     home.check("status --endpoint nonsense", 2, "http://host:port");
     home.check("cache configure main", 2, "nothing to change");
-    home.check(
-        "pin add main x psz32zc269jz40cx0spbf4rz4k0q39dj",
-        2,
-        "name the path in full",
-    );
+    let by_hash = "pin add main x psz32zc269jz40cx0spbf4rz4k0q39dj";
+    home.check(by_hash, 2, "name the path in full");
 }
 
-/// G16: unknown keys are refused with a suggestion, and the exit code says so.
 #[test]
 fn g16_config_check_refuses_unknown_keys_with_a_suggestion() {
     let home = Home::new();
     home.check("config check", 0, "the defaults are valid");
     let file = home.path().join("config.toml");
     fs::write(&file, "[http]\nlisten = '127.0.0.1:1'\n").unwrap();
-    let check = format!("config check --config {}", file.display());
+    let [check, status, up] =
+        ["config check", "status", "up"].map(|verb| format!("{verb} --config {}", file.display()));
     home.check(&check, 0, "is valid");
     fs::write(&file, "[http]\nlisen = '127.0.0.1:1'\n").unwrap();
     home.check(&check, 2, "did you mean `http.listen`?");
-    home.check(
-        &format!("status --config {}", file.display()),
-        2,
-        "config.toml:2",
-    );
+    home.check(&status, 2, "config.toml:2");
     fs::write(&file, "[log]\nlevel = 'inof'\n").unwrap();
     home.check(&check, 2, "config.toml:2: `log.level` is `inof`, wanted");
-    home.check(
-        &format!("up --config {}", file.display()),
-        2,
-        "`log.level` is `inof`",
-    );
+    home.check(&up, 2, "`log.level` is `inof`");
     let cap = "[store]\nnar-size-max = '1.5 GiB'\nsize-cap = 0\n";
     fs::write(&file, cap).unwrap();
-    home.check(
-        &check,
-        2,
-        "config.toml:3: `store.size-cap` is `0`, wanted 1 MiB or more",
-    );
+    let too_small = "config.toml:3: `store.size-cap` is `0`, wanted 1 MiB or more";
+    home.check(&check, 2, too_small);
     home.check("config check --config /nonexistent", 2, "/nonexistent");
 }
 
@@ -150,11 +136,7 @@ fn failure_is_1_with_a_hint() {
     home.check("push main /etc/passwd", 1, "not in /nix/store");
     home.check("key import main /nonexistent", 1, "read key /nonexistent");
     home.check("verify", 1, "lock");
-    home.check(
-        "verify",
-        1,
-        "hint: start a node with: attic-node up, or name its",
-    );
+    home.check("verify", 1, &format!("{hint}, or name its"));
 }
 
 /// `join` starts a node if none is running, but an invalid ticket must not leave a node behind.
@@ -165,19 +147,16 @@ fn join_starts_no_node_for_a_malformed_ticket() {
     command.env("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:0");
     let output = command.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(!stderr.contains("Serving"), "{stderr}");
-    assert!(stderr.contains("error: "), "{stderr}");
-    assert!(stderr.contains("hint: copy the whole ticket"), "{stderr}");
+    check_output(output, 1, &["error: ", "hint: copy the whole ticket"]);
     let data = home.path().join(".local/share/attic-node");
     assert!(!data.exists(), "nothing was made");
 }
 
 #[test]
 fn a_token_that_others_can_read_is_refused() {
-    let home = Home::new();
+    let home = data_dir_with_token();
     let token = home.path().join("admin-token");
-    fs::write(&token, "secret\n").unwrap();
     fs::set_permissions(&token, Permissions::from_mode(0o644)).unwrap();
     let line = format!("status --data-dir {}", home.path().display());
     home.check(&line, 1, "hint: chmod 600");
@@ -201,17 +180,12 @@ fn the_token_is_not_sent_while_no_node_runs() {
     let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
     stranger.set_nonblocking(true).unwrap();
     let address = stranger.local_addr().unwrap().to_string();
-    let check = |verbs: &[&str], said: &str| {
+    let check = |verbs: &[&str], message: &str| {
         for verb in verbs {
             let line = format!("{verb} --data-dir {}", home.path().display());
-            let output = home
-                .command(&line)
-                .env("ATTIC_NODE_HTTP_LISTEN", &address)
-                .output()
-                .unwrap();
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            assert_eq!(output.status.code(), Some(1), "{line}: {stderr}");
-            assert!(stderr.contains(said), "{line}: {stderr}");
+            let mut command = home.command(&line);
+            command.env("ATTIC_NODE_HTTP_LISTEN", &address);
+            check(&mut command, 1, &[message]);
             let accepted = stranger.accept().map(|_| ()).map_err(|e| e.kind());
             assert_eq!(accepted, Err(ErrorKind::WouldBlock), "{line} connected");
         }
@@ -280,17 +254,10 @@ fn error_names_the_new_port_of_a_restarted_node() {
     let (stream, _) = first.accept().unwrap();
     fs::write(&address, &now).unwrap();
     drop(stream);
-    let output = child.wait_with_output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{stderr}");
-    let said = format!("error: the node serves at {now}, not at {before}\nhint: ");
-    assert!(stderr.contains(&said), "{stderr}");
+    let message = format!("error: the node serves at {now}, not at {before}\nhint: ");
+    check_output(child.wait_with_output().unwrap(), 1, &[&message]);
     let accepted = second.accept().map(|_| ()).map_err(|error| error.kind());
-    assert_eq!(
-        accepted,
-        Err(ErrorKind::WouldBlock),
-        "nothing was sent there"
-    );
+    assert_eq!(accepted, Err(ErrorKind::WouldBlock), "nothing was sent");
 }
 
 #[test]
@@ -303,23 +270,16 @@ fn pushing_nothing_is_success() {
 #[test]
 fn an_empty_push_emits_json_events() {
     let home = Home::new();
-    let plan = "{\"event\":\"plan\",\"cache\":\"main\",\"send\":0,\"cached\":0,\"upstream\":0,\
-                \"too_large\":0}\n";
-    let done = "{\"event\":\"done\",\"pushed\":0,\"failed\":0,\"cached\":0,\"upstream\":0}\n";
-    let rows = [
-        ("push main --stdin --json", format!("{plan}{done}")),
-        ("push main --stdin --json --dry-run", plan.to_owned()),
-    ];
-    for (line, events) in rows {
+    let plan = json!({
+        "event": "plan", "cache": "main", "send": 0, "cached": 0, "upstream": 0, "too_large": 0,
+    });
+    let done = json!({ "event": "done", "pushed": 0, "failed": 0, "cached": 0, "upstream": 0 });
+    let events = |line| -> Vec<Value> {
         let stdout = home.check(line, 0, "");
-        let parse = |text: &str| -> Vec<serde_json::Value> {
-            let lines = text.lines();
-            lines
-                .map(|line| serde_json::from_str(line).unwrap())
-                .collect()
-        };
-        assert_eq!(parse(&stdout), parse(&events), "{line}");
-    }
+        stdout.lines().map(|line| line.parse().unwrap()).collect()
+    };
+    assert_eq!(events("push main --stdin --json"), [plan.clone(), done]);
+    assert_eq!(events("push main --stdin --json --dry-run"), [plan]);
 }
 
 /// `attic-node … | head` must not complain.

@@ -1,23 +1,22 @@
 //! The push engine against an in-memory node, with and without faults.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::num::NonZeroUsize;
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use attic_node_cli::nix::build_log::BuildLogs;
 use attic_node_cli::nix::{Closure, LocalPath};
-use attic_node_cli::push::{Event, Held, Observer, Options, Plan, Purpose, PushError, Upstream};
+use attic_node_cli::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use attic_node_core::api::{PlanPath, PushPlan};
-use attic_node_core::nix_store::dump::dump;
 use attic_store::store_path::StoreDir;
 use attic_store::{ChunkId, NarHash, PathInfo, StorePath, StorePathHash};
 use tempfile::TempDir;
 
-use crate::memory_node::{Faults, MemoryNode};
-use crate::tree::{file, noise, odd_tree};
+use crate::memory_node::MemoryNode;
+use crate::paper_nix::numbered;
+use crate::tree::{dumped, file, noise, odd_tree};
 
 /// Store paths in a temporary directory, numbered from 0.
 struct Paths {
@@ -38,15 +37,11 @@ impl Paths {
         let number = self.paths.len();
         let location = self.dir.path().join(number.to_string());
         fill(&location);
-        let mut nar = Vec::new();
-        let dumped = dump(&location, |bytes| {
-            nar.extend_from_slice(bytes);
-            ControlFlow::Continue(())
-        });
+        let nar = dumped(&location).unwrap();
         let info = PathInfo {
             path: path(number),
             nar_hash: NarHash::of(&nar),
-            nar_size: dumped.unwrap(),
+            nar_size: nar.len() as u64,
             references: references.iter().copied().map(path).collect(),
             deriver: None,
             ca: None,
@@ -59,17 +54,13 @@ impl Paths {
 
     /// A path that is one file.
     fn add_file(&mut self, references: &[usize], contents: &[u8]) -> usize {
-        self.add(references, |location| {
-            fs::write(location, contents).unwrap()
-        })
+        self.add(references, |file| fs::write(file, contents).unwrap())
     }
 
-    fn closure(&self) -> Closure {
-        Closure {
-            store_dir: StoreDir::default(),
-            paths: self.paths.clone(),
-            invalid: BTreeSet::new(),
-        }
+    fn one_file(contents: &[u8]) -> Paths {
+        let mut paths = Paths::new();
+        paths.add_file(&[], contents);
+        paths
     }
 
     fn nar_bytes(&self) -> u64 {
@@ -95,162 +86,129 @@ impl Paths {
 }
 
 fn path(number: usize) -> StorePath {
-    let mut hash = [0; 20];
-    hash[..8].copy_from_slice(&(number as u64).to_le_bytes());
-    StorePath::new(StorePathHash::from_bytes(hash), "path").unwrap()
+    numbered(number as u64)
 }
 
-/// Records path outcomes, failed objects and unannounced paths.
+/// The events of a push.
 #[derive(Default)]
-struct Ends(
-    Mutex<Vec<(StorePath, Result<u64, String>)>>,
-    Mutex<Vec<String>>,
-    Mutex<Vec<StorePath>>,
-);
+struct Seen {
+    pushed: Vec<StorePath>,
+    failed: Vec<(StorePath, String)>,
+    failed_objects: Vec<String>,
+    unannounced: Vec<StorePath>,
+}
 
-impl Observer for Ends {
+#[derive(Default)]
+struct Recorder(Mutex<Seen>);
+
+impl Observer for Recorder {
     fn event(&self, event: &Event<'_>) {
-        let (path, end) = match *event {
-            Event::Pushed {
-                path, sent_bytes, ..
-            } => (path, Ok(sent_bytes)),
-            Event::Failed { path, reason } => (path, Err(reason.to_owned())),
-            Event::Started { .. }
-            | Event::Advanced { .. }
-            | Event::Cached { .. }
-            | Event::Upstream { .. }
-            | Event::Refused { .. }
-            | Event::Unusable { .. } => return,
-            Event::Untold { path } => return self.2.lock().unwrap().push(path.clone()),
-            Event::ObjectFailed { object, reason } => {
-                self.1.lock().unwrap().push(format!("{object}: {reason}"));
-                return;
-            }
-        };
-        self.0.lock().unwrap().push((path.clone(), end));
+        let mut seen = self.0.lock().unwrap();
+        match *event {
+            Event::Pushed(info, ..) => seen.pushed.push(info.path.clone()),
+            Event::Failed(path, reason) => seen.failed.push((path.clone(), reason.to_owned())),
+            Event::ObjectFailed(name, why) => seen.failed_objects.push(format!("{name}: {why}")),
+            Event::Unannounced(path) => seen.unannounced.push(path.clone()),
+            _ => {}
+        }
     }
 }
 
-async fn plan(node: &MemoryNode, paths: &Paths) -> Plan {
-    try_plan(node, paths).await.unwrap()
-}
-
-async fn try_plan(node: &MemoryNode, paths: &Paths) -> Result<Plan, PushError> {
+async fn plan(node: &MemoryNode, paths: &Paths) -> Result<Plan, PushError> {
     let cache = "main".parse().unwrap();
-    let (client, closure) = (node.client(), paths.closure());
-    let (upstream, held, purpose) = (Upstream::Skip, Held::Trust, Purpose::Push);
-    Plan::make(&client, &cache, closure, upstream, held, purpose).await
+    let closure = Closure::new(StoreDir::default(), paths.paths.clone());
+    Plan::make(&node.client(), &cache, closure, PlanOptions::default()).await
 }
 
-/// Pushes and returns the failures. Asserts exactly one outcome per planned path.
-async fn push(node: &MemoryNode, paths: &Paths) -> Vec<(StorePath, String)> {
-    push_at_once(node, paths, 5).await
+fn jobs(count: usize) -> Options {
+    Options::new(count.try_into().unwrap())
 }
 
-async fn push_at_once(node: &MemoryNode, paths: &Paths, jobs: usize) -> Vec<(StorePath, String)> {
-    let plan = plan(node, paths).await;
-    let send = plan.tally().send;
-    let ends = Arc::new(Ends::default());
-    let options = Options {
-        jobs: NonZeroUsize::new(jobs).unwrap(),
-        compress_threads: None,
-        logs: None,
-    };
-    let failed = plan
-        .push(&options, Arc::<Ends>::clone(&ends))
-        .await
-        .unwrap();
-    let ends = ends.0.lock().unwrap();
-    let ended: BTreeSet<_> = ends.iter().map(|(path, _)| path).collect();
-    assert_eq!((ended.len() as u64, ends.len() as u64), (send, send));
-    assert_eq!(
-        ends.iter().filter(|(_, end)| end.is_err()).count(),
-        failed.len()
-    );
-    failed
+/// Pushes, and asserts exactly one outcome per planned path.
+async fn try_push(node: &MemoryNode, paths: &Paths, options: Options) -> Seen {
+    let plan = plan(node, paths).await.unwrap();
+    let send = plan.to_send().count();
+    let recorder = Arc::new(Recorder::default());
+    let failed = plan.push(&options, recorder.clone()).await.unwrap();
+    let mut seen = std::mem::take(&mut *recorder.0.lock().unwrap());
+    seen.failed.sort();
+    assert_eq!(seen.failed, failed);
+    let ended = failed.iter().map(|(path, _)| path).chain(&seen.pushed);
+    assert_eq!(ended.clone().count(), send);
+    assert_eq!(BTreeSet::from_iter(ended).len(), send);
+    seen
 }
 
-/// Everything is in the cache, and at no moment was a path there without its references.
-fn assert_complete(node: &MemoryNode, paths: &Paths) {
+/// Afterwards everything is in the cache, and no path was ever there without its references.
+async fn push_with(node: &MemoryNode, paths: &Paths, options: Options) -> Seen {
+    let seen = try_push(node, paths, options).await;
+    assert_eq!(seen.failed, []);
     let state = node.state();
-    for path in &paths.paths {
-        let info = &path.info;
-        assert_eq!(
-            state.paths.get(info.path.hash()),
-            Some(&info.nar_hash),
-            "{}",
-            info.path
-        );
+    for LocalPath { info, .. } in &paths.paths {
+        let stored = state.paths.get(info.path.hash());
+        assert_eq!(stored, Some(&info.nar_hash), "{}", info.path);
     }
     assert_eq!(state.dangling, []);
+    seen
+}
+
+async fn push(node: &MemoryNode, paths: &Paths) {
+    push_with(node, paths, jobs(5)).await;
+}
+
+/// Requests under way at an interruption may have to be repeated.
+fn assert_few_chunks_resent(node: &MemoryNode) {
+    let arrivals = &node.state().arrivals;
+    let twice = arrivals.values().filter(|times| **times > 1).count();
+    assert!(twice <= arrivals.len() / 4, "{twice} of {}", arrivals.len());
 }
 
 /// P2, P3: chunks that several paths share travel once, in bodies far below the limit; pushing again
 /// is one request.
 #[tokio::test(flavor = "multi_thread")]
 async fn p2_p3_a_push_sends_each_chunk_once_and_a_repeat_sends_nothing() {
-    let (node, paths) = (MemoryNode::start(Faults::default()).await, Paths::mixed());
-    assert_eq!(push(&node, &paths).await, []);
-    assert_complete(&node, &paths);
+    let (node, paths) = (MemoryNode::start().await, Paths::mixed());
+    push(&node, &paths).await;
     {
         let mut state = node.state();
         let again = state.arrivals.values().filter(|times| **times > 1).count();
         assert_eq!(again, 0, "chunks arrived twice");
         assert!(state.longest_body <= 8 << 20);
-        assert!(
-            state.plain_bytes < paths.nar_bytes() - (17 << 20),
-            "nothing was deduplicated"
-        );
+        assert!(state.plain_bytes < paths.nar_bytes() - (17 << 20));
         state.requests.clear();
     }
-    assert_eq!(push(&node, &paths).await, []);
-    assert_eq!(
-        Vec::from_iter(&node.state().requests),
-        [(&"push".to_owned(), &1)]
-    );
+    push(&node, &paths).await;
+    assert_eq!(node.state().requests, [("push".to_owned(), 1)].into());
 }
 
 /// A session ended by a refusal is not treated as lost: the refusal is reported and nothing is
 /// resent, in any response order.
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_full_takes_precedence_over_a_lost_session() {
-    let node = MemoryNode::start(Faults {
-        no_space: true,
-        ..Faults::default()
-    });
-    let node = node.await;
-    let mut paths = Paths::new();
-    paths.add_file(&[], &noise(1, 20 << 20));
-    let failed = push(&node, &paths).await;
+    let node = MemoryNode::with(|faults| faults.no_space = true).await;
+    let paths = Paths::one_file(&noise(1, 20 << 20));
+    let failed = try_push(&node, &paths, jobs(5)).await.failed;
     let [(_, reason)] = &failed[..] else {
         panic!("one path fails: {failed:?}");
     };
     assert!(reason.contains("DiskFull"), "{reason}");
-    assert_eq!(
-        node.state().requests["push"],
-        1,
-        "no other session is opened"
-    );
+    assert_eq!(node.state().requests["push"], 1, "no other session");
 }
 
 /// P5: when the node fills up, complete paths are committed, references first, and the session is
 /// closed.
 #[tokio::test(flavor = "multi_thread")]
 async fn p5_complete_paths_are_committed_when_the_node_fills_up() {
-    for jobs in [1, 5] {
+    for count in [1, 5] {
         let mut paths = Paths::new();
         for n in 0..120 {
             let references = if n % 3 == 0 { vec![] } else { vec![n - 1] };
             paths.add_file(&references, &noise(n as u64, 300_000));
         }
-        let node = MemoryNode::start(Faults {
-            room: Some(21 << 20),
-            ..Faults::default()
-        });
-        let node = node.await;
-        let failed = push_at_once(&node, &paths, jobs).await;
+        let node = MemoryNode::with(|faults| faults.room = Some(21 << 20)).await;
+        let failed = try_push(&node, &paths, jobs(count)).await.failed;
         let state = node.state();
-        assert_eq!(state.paths.len() + failed.len(), 120, "{jobs} jobs");
+        assert_eq!(state.paths.len() + failed.len(), 120, "{count} jobs");
         // 73 paths fit, but the refused body is only partly stored.
         assert!(state.paths.len() >= 60, "{} paths", state.paths.len());
         assert_eq!(state.dangling, []);
@@ -259,11 +217,7 @@ async fn p5_complete_paths_are_committed_when_the_node_fills_up() {
             assert!(known, "{path}: {reason}");
             assert!(!state.paths.contains_key(path.hash()), "{path}");
         }
-        assert_eq!(
-            state.sessions.len(),
-            0,
-            "the session holds nothing any more"
-        );
+        assert_eq!(state.sessions.len(), 0, "the session is closed");
     }
 }
 
@@ -275,55 +229,34 @@ async fn g7_nothing_is_sent_of_a_push_beyond_the_quota() {
         paths.add_file(&[], &noise(n, 300_000));
     }
     let wanted = paths.nar_bytes();
-    for quota_left in [wanted - 1, wanted] {
-        let node = MemoryNode::start(Faults {
-            quota_left: Some(quota_left),
-            ..Faults::default()
-        });
-        let node = node.await;
-        if quota_left == wanted {
-            assert_eq!(push(&node, &paths).await, []);
-            continue;
-        }
-        let refused = try_plan(&node, &paths).await.unwrap_err();
-        assert!(
-            matches!(refused, PushError::Quota { left, .. } if left == quota_left),
-            "{refused}"
-        );
-        assert_eq!(node.state().sessions.len(), 0);
+    let node = MemoryNode::with(|faults| faults.quota_left = Some(wanted - 1)).await;
+    match plan(&node, &paths).await.unwrap_err() {
+        PushError::Quota { left, .. } => assert_eq!(left, wanted - 1),
+        other => panic!("{other}"),
     }
+    assert_eq!(node.state().sessions.len(), 0);
+    node.state().faults.quota_left = Some(wanted);
+    push(&node, &paths).await;
 }
 
 /// P4: compressible chunks are sent compressed, optionally using a single thread.
 #[tokio::test(flavor = "multi_thread")]
 async fn p4_chunks_travel_compressed() {
-    let node = MemoryNode::start(Faults::default()).await;
-    let mut paths = Paths::new();
+    let node = MemoryNode::start().await;
     let text: String = (0..2_000_000).map(|n: u32| format!("line {n}\n")).collect();
-    paths.add_file(&[], text.as_bytes());
-    let options = Options {
-        jobs: NonZeroUsize::MIN,
-        compress_threads: Some(NonZeroUsize::MIN),
-        logs: None,
-    };
-    let pushed = plan(&node, &paths)
-        .await
-        .push(&options, Arc::new(Ends::default()));
-    assert_eq!(pushed.await.unwrap(), []);
-    assert_complete(&node, &paths);
-    let state = node.state();
-    assert_eq!(state.plain_bytes, paths.nar_bytes());
-    assert!(
-        state.frame_bytes < state.plain_bytes / 2,
-        "{} bytes",
-        state.frame_bytes
-    );
+    let paths = Paths::one_file(text.as_bytes());
+    let mut options = jobs(1);
+    options.compress_threads = Some(NonZeroUsize::MIN);
+    push_with(&node, &paths, options).await;
+    assert_eq!(node.state().plain_bytes, paths.nar_bytes());
+    let sent = node.state().frame_bytes;
+    assert!(sent < paths.nar_bytes() / 2, "{sent} bytes");
 }
 
 /// P2: one changed file among many.
 #[tokio::test(flavor = "multi_thread")]
 async fn p2_a_changed_file_sends_little_and_possession_is_proven() {
-    let node = MemoryNode::start(Faults::default()).await;
+    let node = MemoryNode::start().await;
     let tree = |changed: &'static [u8]| {
         move |root: &Path| {
             (0..40).for_each(|n| file(root, format!("{n}"), &noise(n, 1 << 20)));
@@ -332,41 +265,30 @@ async fn p2_a_changed_file_sends_little_and_possession_is_proven() {
     };
     let mut paths = Paths::new();
     paths.add(&[], tree(b"before"));
-    assert_eq!(push(&node, &paths).await, []);
+    push(&node, &paths).await;
     node.state().plain_bytes = 0;
     paths.add(&[], tree(b"after"));
-    assert_eq!(push(&node, &paths).await, []);
-    assert_complete(&node, &paths);
+    push(&node, &paths).await;
     let sent = node.state().plain_bytes;
-    assert!(
-        sent <= 1 << 20,
-        "{sent} bytes sent of {}",
-        paths.nar_bytes() / 2
-    );
+    assert!(sent <= 1 << 20, "{sent} bytes sent");
 }
 
 /// P2, P12: the node already has every chunk, so the client only proves possession.
 #[tokio::test(flavor = "multi_thread")]
 async fn p2_p12_chunks_that_are_there_are_proven_instead_of_sent() {
-    let (node, paths) = (MemoryNode::start(Faults::default()).await, Paths::mixed());
-    assert_eq!(push(&node, &paths).await, []);
+    let (node, paths) = (MemoryNode::start().await, Paths::mixed());
+    push(&node, &paths).await;
     node.state().paths.clear();
     node.state().requests.clear();
-    assert_eq!(push(&node, &paths).await, []);
-    assert_complete(&node, &paths);
+    push(&node, &paths).await;
     assert_eq!(node.state().requests.get("chunks"), None);
 }
 
 /// P3: a proxy that lets only small bodies pass.
 #[tokio::test(flavor = "multi_thread")]
 async fn p3_bodies_keep_to_the_nodes_limit() {
-    let faults = Faults {
-        body_max: Some(1 << 20),
-        ..Faults::default()
-    };
-    let (node, paths) = (MemoryNode::start(faults).await, Paths::mixed());
-    assert_eq!(push(&node, &paths).await, []);
-    assert_complete(&node, &paths);
+    let node = MemoryNode::with(|faults| faults.body_max = Some(1 << 20)).await;
+    push(&node, &Paths::mixed()).await;
     let state = node.state();
     assert!(state.longest_body <= 1 << 20);
     // If the client dies, data in flight must be resent: at most one body.
@@ -379,14 +301,8 @@ async fn p3_bodies_keep_to_the_nodes_limit() {
 async fn p5_thirty_percent_faults_do_not_stop_a_push() {
     for seed in 0..4 {
         println!("seed {seed}");
-        let faults = Faults {
-            percent: 30,
-            random: seed,
-            ..Faults::default()
-        };
-        let (node, paths) = (MemoryNode::start(faults).await, Paths::mixed());
-        assert_eq!(push(&node, &paths).await, []);
-        assert_complete(&node, &paths);
+        let node = MemoryNode::with(|faults| (faults.percent, faults.random) = (30, seed)).await;
+        push(&node, &Paths::mixed()).await;
     }
 }
 
@@ -394,53 +310,28 @@ async fn p5_thirty_percent_faults_do_not_stop_a_push() {
 #[tokio::test(flavor = "multi_thread")]
 async fn p3_a_lost_session_is_resumed() {
     for commits in [0, 1, 3] {
-        let faults = Faults {
-            lose_sessions_at_commit: Some(commits),
-            ..Faults::default()
-        };
-        let (node, paths) = (MemoryNode::start(faults).await, Paths::mixed());
-        assert_eq!(push(&node, &paths).await, []);
-        assert_complete(&node, &paths);
-        // Requests under way when the session is lost may have to be repeated.
-        let state = node.state();
-        let twice = state.arrivals.values().filter(|times| **times > 1).count();
-        assert!(
-            twice <= state.arrivals.len() / 4,
-            "{twice} of {}",
-            state.arrivals.len()
-        );
+        let node = MemoryNode::with(|faults| faults.lose_sessions_at_commit = Some(commits)).await;
+        push(&node, &Paths::mixed()).await;
+        assert_few_chunks_resent(&node);
     }
 }
 
 /// G8: chunks that the node loses between upload and commit are sent again.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_chunks_are_sent_again() {
-    let faults = Faults {
-        lose_chunks: 3,
-        ..Faults::default()
-    };
-    let (node, paths) = (MemoryNode::start(faults).await, Paths::mixed());
-    assert_eq!(push(&node, &paths).await, []);
-    assert_complete(&node, &paths);
+    let node = MemoryNode::with(|faults| faults.lose_chunks = 3).await;
+    push(&node, &Paths::mixed()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_keeps_losing_chunks_is_given_up() {
-    let faults = Faults {
-        lose_chunks: u64::MAX,
-        ..Faults::default()
-    };
-    let node = MemoryNode::start(faults).await;
-    let mut paths = Paths::new();
-    paths.add_file(&[], b"x");
-    let failed = push(&node, &paths).await;
-    assert_eq!(
-        failed,
-        [(path(0), "the node keeps losing chunks".to_owned())]
-    );
+async fn a_node_that_keeps_losing_chunks_fails_the_path() {
+    let node = MemoryNode::with(|faults| faults.lose_chunks = u64::MAX).await;
+    let seen = try_push(&node, &Paths::one_file(b"x"), jobs(5)).await;
+    let reason = "the node keeps losing chunks".to_owned();
+    assert_eq!(seen.failed, [(path(0), reason)]);
 }
 
-/// P5: each path has its own result, and what refers to a failed path is not published either.
+/// P5: each path has its own result, and the referrers of a failed path are not published either.
 #[tokio::test(flavor = "multi_thread")]
 async fn p5_failures_are_listed_and_leave_no_dangling_references() {
     let mut paths = Paths::new();
@@ -450,27 +341,13 @@ async fn p5_failures_are_listed_and_leave_no_dangling_references() {
     let vanished = paths.add_file(&[], b"vanished");
     let changed = paths.add_file(&[], b"changed");
     let shrunk = paths.add_file(&[good], &noise(3, 9 << 20));
-    fs::remove_file(&paths.paths[vanished].location).unwrap();
-    fs::write(
-        &paths.paths[changed].location,
-        b"changed, and longer than it was",
-    )
-    .unwrap();
-    fs::write(&paths.paths[shrunk].location, b"shrunk").unwrap();
-    let reject = [*path(refused).hash()].into();
-    let node = MemoryNode::start(Faults {
-        reject,
-        ..Faults::default()
-    })
-    .await;
-    let failed = push(&node, &paths).await;
-    let reason = |number: usize| {
-        let path = path(number);
-        failed
-            .iter()
-            .find(|(failed, _)| *failed == path)
-            .map(|(_, reason)| reason.as_str())
-    };
+    let location = |number: usize| &paths.paths[number].location;
+    fs::remove_file(location(vanished)).unwrap();
+    fs::write(location(changed), b"changed, and longer than it was").unwrap();
+    fs::write(location(shrunk), b"shrunk").unwrap();
+    let node = MemoryNode::with(|faults| faults.reject = [*path(refused).hash()].into()).await;
+    let failed = BTreeMap::from_iter(try_push(&node, &paths, jobs(5)).await.failed);
+    let reason = |number| failed.get(&path(number)).map(String::as_str);
     assert_eq!(reason(good), None);
     assert_eq!(reason(refused), Some("not this one"));
     assert!(reason(referrer).unwrap().contains("which was not pushed"));
@@ -484,10 +361,9 @@ async fn p5_failures_are_listed_and_leave_no_dangling_references() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_plan_that_is_abandoned_ends_its_session() {
-    let node = MemoryNode::start(Faults::default()).await;
-    let mut paths = Paths::new();
-    paths.add_file(&[], b"x");
-    plan(&node, &paths).await.abandon().await.unwrap();
+    let node = MemoryNode::start().await;
+    let plan = plan(&node, &Paths::one_file(b"x")).await.unwrap();
+    plan.abandon().await.unwrap();
     assert_eq!(node.state().requests.len(), 2, "a plan and its end");
     assert!(node.state().paths.is_empty());
 }
@@ -495,76 +371,40 @@ async fn a_plan_that_is_abandoned_ends_its_session() {
 /// A push that is stopped midway leaves nothing running, and the next one goes on from there.
 #[tokio::test(flavor = "multi_thread")]
 async fn p3_a_stopped_push_is_resumed_by_the_next() {
-    let (node, paths) = (MemoryNode::start(Faults::default()).await, Paths::mixed());
-    let plan = plan(&node, &paths).await;
-    let options = Options {
-        jobs: NonZeroUsize::MIN,
-        compress_threads: None,
-        logs: None,
-    };
+    let (node, paths) = (MemoryNode::start().await, Paths::mixed());
+    let (plan, options) = (plan(&node, &paths).await.unwrap(), jobs(1));
     let push_some = async {
-        while node
-            .state()
-            .requests
-            .get("chunks")
-            .is_none_or(|puts| *puts < 3)
-        {
+        while node.state().requests.get("chunks") < Some(&3) {
             tokio::task::yield_now().await;
         }
     };
     tokio::select! {
-        _ = plan.push(&options, Arc::new(Ends::default())) => panic!("it was faster"),
+        _ = plan.push(&options, Arc::new(Recorder::default())) => panic!("it was faster"),
         () = push_some => {}
     }
-    assert_eq!(push(&node, &paths).await, []);
-    assert_complete(&node, &paths);
-    let state = node.state();
-    let twice = state.arrivals.values().filter(|times| **times > 1).count();
-    assert!(
-        twice <= state.arrivals.len() / 4,
-        "{twice} of {}",
-        state.arrivals.len()
-    );
+    push(&node, &paths).await;
+    assert_few_chunks_resent(&node);
 }
 
 /// P3: a closure of more paths than one plan may have is planned in parts, in one session, and a
 /// chunk list that is longer than a body is sent in parts.
 #[tokio::test]
 async fn p3_neither_closure_nor_chunk_list_is_limited_by_a_body() {
-    let node = MemoryNode::start(Faults::default()).await;
-    let mut template = Paths::new();
-    template.add_file(&[], b"x");
-    let mut closure = template.closure();
-    let one = closure.paths.remove(0);
-    closure.paths = (0..20_000u32)
-        .map(|n| {
-            let mut path = one.clone();
-            let digest = NarHash::of(&n.to_le_bytes());
-            let hash = StorePathHash::from_bytes(*digest.as_bytes().first_chunk().unwrap());
-            path.info.path = StorePath::new(hash, "p").unwrap();
-            path
-        })
-        .collect();
-    let cache = "main".parse().unwrap();
-    let plan = Plan::make(
-        &node.client(),
-        &cache,
-        closure,
-        Upstream::Skip,
-        Held::Trust,
-        Purpose::Push,
-    )
-    .await
-    .unwrap();
-    assert_eq!(plan.tally().send, 20_000);
+    let node = MemoryNode::start().await;
+    let mut paths = Paths::one_file(b"x");
+    let one = paths.paths[0].clone();
+    paths.paths.resize(20_000, one.clone());
+    for (number, copy) in paths.paths.iter_mut().enumerate() {
+        copy.info.path = path(number);
+    }
+    let plan = plan(&node, &paths).await.unwrap();
+    assert_eq!(plan.to_send().count(), 20_000);
     assert_eq!(node.state().requests["push"], 3);
     plan.abandon().await.unwrap();
 
     let grant = node.client().plan(&one_path_plan(&one)).await.unwrap();
     let session = grant.session.unwrap().id;
-    let ids: Vec<_> = (0..1000u32)
-        .map(|n| ChunkId::of(&n.to_le_bytes()))
-        .collect();
+    let ids = Vec::from_iter((0..1000u32).map(|n| ChunkId::of(&n.to_le_bytes())));
     let path = one.info.path.hash();
     for _ in 0..2 {
         let client = node.client();
@@ -594,53 +434,20 @@ fn with_log_and_debug_info(dir: &Path) -> (Paths, BuildLogs) {
         path.info.deriver =
             Some(StorePath::new(StorePathHash::from_bytes([0; 20]), &name).unwrap());
     }
-    let logs = dir.join("drvs/00");
-    fs::create_dir_all(&logs).unwrap();
-    fs::write(logs.join(format!("{}-a?=.drv", "0".repeat(30))), "the log").unwrap();
+    let log = format!("drvs/00/{}-a?=.drv", "0".repeat(30));
+    file(dir, log, b"the log");
     (paths, BuildLogs::at(dir))
-}
-
-async fn push_with(node: &MemoryNode, paths: &Paths, logs: Option<BuildLogs>) -> Vec<String> {
-    let options = Options {
-        jobs: NonZeroUsize::MIN,
-        compress_threads: None,
-        logs,
-    };
-    let ends = Arc::new(Ends::default());
-    let pushed = plan(node, paths)
-        .await
-        .push(&options, Arc::<Ends>::clone(&ends));
-    assert_eq!(pushed.await.unwrap(), []);
-    assert_complete(node, paths);
-    let objects = ends.1.lock().unwrap();
-    objects.clone()
 }
 
 /// An unannounceable path is pushed, and reported on every push.
 #[tokio::test(flavor = "multi_thread")]
 async fn unannounceable_paths_are_reported_without_failing() {
-    let mut paths = Paths::new();
-    paths.add_file(&[], b"told");
+    let mut paths = Paths::one_file(b"short");
     let long = paths.add_file(&[], b"long");
-    let long = paths.paths[long].info.path.clone();
-    let node = MemoryNode::start(Faults {
-        untold: HashSet::from([*long.hash()]),
-        ..Faults::default()
-    })
-    .await;
-    let options = Options {
-        jobs: NonZeroUsize::MIN,
-        compress_threads: None,
-        logs: None,
-    };
+    let node = MemoryNode::with(|faults| faults.untold = [*path(long).hash()].into()).await;
     for _ in 0..2 {
-        let ends = Arc::new(Ends::default());
-        let pushed = plan(&node, &paths)
-            .await
-            .push(&options, Arc::<Ends>::clone(&ends));
-        assert_eq!(pushed.await.unwrap(), []);
-        assert_eq!(*ends.2.lock().unwrap(), std::slice::from_ref(&long));
-        assert_complete(&node, &paths);
+        let seen = push_with(&node, &paths, jobs(1)).await;
+        assert_eq!(seen.unannounced, [path(long)]);
     }
 }
 
@@ -655,8 +462,9 @@ async fn s12_logs_and_debug_info_are_pushed() {
         (Some(logs), vec![&debug_info, &log]),
         (None, vec![&debug_info]),
     ] {
-        let node = MemoryNode::start(Faults::default()).await;
-        assert_eq!(push_with(&node, &paths, logs).await, [""; 0]);
+        let node = MemoryNode::start().await;
+        let seen = push_with(&node, &paths, Options { logs, ..jobs(1) }).await;
+        assert_eq!(seen.failed_objects, [""; 0]);
         let objects = node.state().objects.clone();
         assert_eq!(Vec::from_iter(objects.keys()), wanted);
         if let Some(log) = objects.get(&log) {
@@ -676,13 +484,10 @@ async fn s12_logs_and_debug_info_are_pushed() {
 async fn s12_a_refused_log_fails_no_path() {
     let dir = tempfile::tempdir().unwrap();
     let (paths, logs) = with_log_and_debug_info(dir.path());
-    let refuse_objects = true;
-    let node = MemoryNode::start(Faults {
-        refuse_objects,
-        ..Faults::default()
-    })
-    .await;
-    let failed = push_with(&node, &paths, Some(logs)).await;
+    let node = MemoryNode::with(|faults| faults.refuse_objects = true).await;
+    let mut options = jobs(1);
+    options.logs = Some(logs);
+    let failed = push_with(&node, &paths, options).await.failed_objects;
     assert_eq!(failed.len(), 1, "{failed:?}");
     assert!(failed[0].ends_with("DiskFull"), "{failed:?}");
 }

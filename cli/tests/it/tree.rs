@@ -1,10 +1,24 @@
-//! Trees of files with everything a NAR can hold, made afresh in a temporary directory.
+//! Trees of files with everything a NAR can hold.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
+use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
+
+use attic_node_core::nix_store::dump::{DumpError, dump};
+
+/// The NAR of a tree.
+pub(crate) fn dumped(path: &Path) -> Result<Vec<u8>, DumpError> {
+    let mut nar = Vec::new();
+    let len = dump(path, |bytes| {
+        nar.extend_from_slice(bytes);
+        ControlFlow::Continue(())
+    })?;
+    assert_eq!(len, nar.len() as u64);
+    Ok(nar)
+}
 
 /// Bytes that do not compress, the same for the same seed.
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
@@ -47,17 +61,8 @@ pub(crate) fn odd_tree(root: &Path) {
         let path = root.join("modes").join(name);
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     }
-    for len in [
-        0,
-        1,
-        7,
-        8,
-        9,
-        (256 << 10) - 1,
-        256 << 10,
-        (256 << 10) + 1,
-        1_000_003,
-    ] {
+    let buffer = 256 << 10;
+    for len in [0, 1, 7, 8, 9, buffer - 1, buffer, buffer + 1, 1_000_003] {
         file(root, format!("sizes/{len}"), &noise(len as u64, len));
     }
     file(root, vec!["d"; 60].join("/"), b"deep");

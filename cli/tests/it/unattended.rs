@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use attic_store::{NarHash, StorePath};
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::memory_node::{Faults, MemoryNode};
 use crate::paper_nix::{PaperNix, full, numbered};
-use crate::program::Home;
+use crate::program::{Home, check};
 
 struct User {
     home: Home,
@@ -32,7 +32,7 @@ impl User {
         User {
             home: Home::new(),
             nix: PaperNix::new(),
-            endpoint: node.endpoint().to_string(),
+            endpoint: node.endpoint.clone(),
         }
     }
 
@@ -58,9 +58,9 @@ impl User {
         let mut command = self.pushing(line);
         let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut stderr = BufReader::new(child.stderr.take().unwrap());
-        let mut said = String::new();
-        while !said.contains("👀") {
-            assert!(stderr.read_line(&mut said).unwrap() > 0, "{line}: {said}");
+        let mut text = String::new();
+        while !text.contains("👀") {
+            assert!(stderr.read_line(&mut text).unwrap() > 0, "{line}: {text}");
         }
         // A closed pipe would kill the worker and a full pipe would block it.
         std::thread::spawn(move || std::io::copy(&mut stderr, &mut std::io::stderr()));
@@ -119,21 +119,11 @@ fn has<'a>(path: &'a StorePath) -> impl Fn(&MemoryNode) -> bool + 'a {
     |node| node.state().paths.contains_key(path.hash())
 }
 
-fn succeeded(output: Output) -> String {
-    let stderr = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{stderr}");
-    stderr
-}
-
 /// P8: failed paths are retried whatever the cause. Attic drops them (its defect A9).
 #[tokio::test(flavor = "multi_thread")]
 async fn p8_new_paths_are_pushed_and_failures_retried() {
     let refused = numbered(2);
-    let node = MemoryNode::start(Faults {
-        reject: [*refused.hash()].into(),
-        ..Faults::default()
-    });
-    let node = node.await;
+    let node = MemoryNode::with(|faults| faults.reject = [*refused.hash()].into()).await;
     let user = User::new(&node);
     let old = user.nix.build(0);
     let worker = user.start("watch-store main");
@@ -162,7 +152,7 @@ async fn p8_new_paths_are_pushed_and_failures_retried() {
     let silent = TcpListener::bind(&address).await.unwrap();
     silent.accept().await.unwrap();
     drop(silent);
-    let node = MemoryNode::start_at(&address, Faults::default()).await;
+    let node = MemoryNode::start_at(&address, |_| {}).await;
     until(&node, "the node is back", has(&path)).await;
     assert!(!has(&old)(&node), "it was there before");
     assert_eq!(worker.terminate().code(), Some(0));
@@ -175,11 +165,7 @@ async fn p8_a_million_paths_leave_no_trace_in_memory() {
     let large = std::env::var("ATTIC_NODE_TEST_LARGE").is_ok_and(|value| value == "1");
     let bursts = if large { DAY / BURST } else { DAY / BURST / 5 };
     let known = NarHash::of(b"known");
-    let node = MemoryNode::start(Faults {
-        claims: Some(known),
-        ..Faults::default()
-    });
-    let node = node.await;
+    let node = MemoryNode::with(|faults| faults.claims = Some(known)).await;
     let user = User::new(&node);
     user.nix.know_all(&known);
     let worker = user.start("watch-store main");
@@ -189,10 +175,8 @@ async fn p8_a_million_paths_leave_no_trace_in_memory() {
         // With a larger backlog the kernel drops events, and a rescan would not find these fake
         // paths.
         let asked = first.saturating_sub(2 * BURST);
-        until(&node, "paths are asked about", |node| {
-            node.state().asked >= asked
-        })
-        .await;
+        let is_asked = |node: &MemoryNode| node.state().asked >= asked;
+        until(&node, "paths are asked about", is_asked).await;
         resident.push(worker.resident());
         // One path per burst is actually pushed.
         user.nix.build(first);
@@ -207,10 +191,7 @@ async fn p8_a_million_paths_leave_no_trace_in_memory() {
     let growth = resident[bursts as usize].saturating_sub(resident[settled as usize]);
     let passed = (bursts - settled) * BURST;
     println!("{growth} KiB more after {passed} paths: {resident:?}");
-    assert!(
-        growth * DAY / passed <= 50 << 10,
-        "{growth} KiB: {resident:?}"
-    );
+    assert!(growth * DAY / passed <= 50 << 10);
 }
 
 /// Paths per day on a large builder.
@@ -222,45 +203,33 @@ const BURST: u64 = 5_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn p8_a_rescan_finds_paths_lost_to_overflow() {
     let known = NarHash::of(b"known");
-    let node = MemoryNode::start(Faults::default()).await;
+    let node = MemoryNode::start().await;
     let user = User::new(&node);
     user.nix.know_all(&known);
     let _worker = user.start("watch-store main");
-    let address = node.endpoint().to_string();
-    drop(node);
+    let address = node.stop().await;
     user.nix.unlock(0..60_000);
     let path = user.nix.build(60_000);
-    let address = address.strip_prefix("http://").unwrap();
-    let faults = Faults {
-        claims: Some(known),
-        ..Faults::default()
-    };
-    let node = MemoryNode::start_at(address, faults).await;
+    let node = MemoryNode::start_at(&address, |faults| faults.claims = Some(known)).await;
     until(&node, "it is found", has(&path)).await;
 }
 
 /// P9: whatever is wrong, Nix goes on building.
 #[tokio::test(flavor = "multi_thread")]
 async fn p9_the_hook_reports_errors_but_always_exits_0() {
-    let node = MemoryNode::start(Faults::default()).await;
+    let node = MemoryNode::start().await;
     let user = User::new(&node);
-    let check = |mut command: Command, wanted: &str| {
-        let said = succeeded(command.output().unwrap());
-        assert!(said.contains(wanted), "{wanted}: {said}");
-    };
+    let check = |mut command: Command, wanted: &str| check(&mut command, 0, &[wanted]);
     let paths = [numbered(1), numbered(2)];
     check(user.hook(&paths), "");
     assert_eq!(user.queued().len(), 2);
     check(user.command("hook"), "OUT_PATHS is not set");
     check(user.command("hook --nonsense"), "--nonsense");
+    let absent = "/nonexistent/queue";
     for (name, value, wanted) in [
         ("OUT_PATHS", "/nix/store/x", "/nix/store/x is no store path"),
         ("OUT_PATHS", "", "OUT_PATHS is empty: read /nix/store/0000"),
-        (
-            "ATTIC_NODE_QUEUE",
-            "/nonexistent/queue",
-            "/nonexistent/queue",
-        ),
+        ("ATTIC_NODE_QUEUE", absent, absent),
         ("ATTIC_NODE_QUEUE", "/dev/null", "/dev/null"),
     ] {
         let mut command = user.hook(&paths);
@@ -272,7 +241,7 @@ async fn p9_the_hook_reports_errors_but_always_exits_0() {
     check(nowhere, "not queued to be pushed");
     let incoming = user.queue().join("incoming");
     fs::write(&incoming, vec![b'\n'; 9 << 20]).unwrap();
-    check(user.hook(&paths), "hint: push what is queued with");
+    check(user.hook(&paths), "hint: push the queue with");
     fs::remove_file(&incoming).unwrap();
     fs::create_dir(&incoming).unwrap();
     check(user.hook(&paths), "open ");
@@ -283,15 +252,14 @@ async fn p9_the_hook_reports_errors_but_always_exits_0() {
 /// P9: `queue flush --wait` is the last step of a CI job.
 #[tokio::test(flavor = "multi_thread")]
 async fn p9_flush_pushes_the_queue_and_reports_failures() {
-    let node = MemoryNode::start(Faults::default()).await;
+    let node = MemoryNode::start().await;
     let user = User::new(&node);
-    let flush = |line: &str| user.pushing(line).output().unwrap();
-    let said = succeeded(flush("queue flush main"));
-    assert!(said.contains("Nothing is queued"), "{said}");
+    let flush = |line, code, messages: &[&str]| check(&mut user.pushing(line), code, messages);
+    flush("queue flush main", 0, &["Nothing is queued"]);
 
     let paths: Vec<_> = (0..5).map(|number| user.nix.build(number)).collect();
-    succeeded(user.hook(&paths).output().unwrap());
-    succeeded(user.hook(&paths[2..]).output().unwrap());
+    check(&mut user.hook(&paths), 0, &[]);
+    check(&mut user.hook(&paths[2..]), 0, &[]);
     let queued = user.queued();
     assert_eq!(queued.len(), 5, "each once: {queued:?}");
     assert_eq!(queued[0]["derivation"], format!("{}.drv", numbered(0)));
@@ -299,24 +267,17 @@ async fn p9_flush_pushes_the_queue_and_reports_failures() {
     let refused = *paths[3].hash();
     node.state().faults.reject.insert(refused);
     for line in ["queue flush main", "queue flush main --wait"] {
-        let output = flush(line);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "{line}: {said}");
-        assert!(said.contains("not this one"), "{line}: {said}");
-        assert!(said.contains(" not pushed"), "{line}: {said}");
+        flush(line, 1, &["not this one", " not pushed"]);
     }
     let present: BTreeSet<_> = node.state().paths.keys().copied().collect();
-    assert_eq!(
-        present,
-        paths[..3].iter().map(|path| *path.hash()).collect()
-    );
+    let wanted = paths[..3].iter().map(|path| *path.hash());
+    assert_eq!(present, wanted.collect());
     let queued = user.queued();
-    assert_eq!(queued.len(), 1, "what was collected is dropped: {queued:?}");
+    assert_eq!(queued.len(), 1, "a collected path is dropped: {queued:?}");
     assert_eq!(queued[0]["path"], paths[3].to_string());
 
     node.state().faults.reject.clear();
-    let said = succeeded(flush("queue flush main"));
-    assert!(said.contains("✅ All done! (1 path queued)"), "{said}");
+    flush("queue flush main", 0, &["✅ All done! (1 path queued)"]);
     assert!(has(&paths[3])(&node));
     assert!(user.queued().is_empty());
 }
@@ -325,7 +286,7 @@ async fn p9_flush_pushes_the_queue_and_reports_failures() {
 #[tokio::test(flavor = "multi_thread")]
 async fn p9_the_queue_survives_kills_of_hooks_and_workers() {
     let kills = std::env::var("ATTIC_NODE_TEST_KILLS").map_or(20, |text| text.parse().unwrap());
-    let node = MemoryNode::start(Faults::default()).await;
+    let node = MemoryNode::start().await;
     let user = User::new(&node);
     let mut random = Faults::default();
     let mut promised = Vec::new();
@@ -349,7 +310,7 @@ async fn p9_the_queue_survives_kills_of_hooks_and_workers() {
         sleep(Duration::from_micros(random.next() % 200_000)).await;
         worker.0.kill().unwrap();
     }
-    succeeded(user.pushing("queue flush main --wait").output().unwrap());
+    check(&mut user.pushing("queue flush main --wait"), 0, &[]);
     for path in &promised {
         assert!(has(path)(&node), "{path} was queued and is lost");
     }
@@ -360,12 +321,12 @@ async fn p9_the_queue_survives_kills_of_hooks_and_workers() {
 /// P9: an idle worker picks up new entries, and two workers do not conflict.
 #[tokio::test(flavor = "multi_thread")]
 async fn p9_a_worker_pushes_newly_queued_paths() {
-    let node = MemoryNode::start(Faults::default()).await;
+    let node = MemoryNode::start().await;
     let user = User::new(&node);
     let workers = [user.start("queue run main"), user.start("queue run main")];
     for number in 0..5 {
         let path = user.nix.build(number);
-        succeeded(user.hook(std::slice::from_ref(&path)).output().unwrap());
+        check(&mut user.hook(std::slice::from_ref(&path)), 0, &[]);
         until(&node, "it is pushed", has(&path)).await;
     }
     for worker in workers {

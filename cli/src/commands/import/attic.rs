@@ -3,30 +3,30 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_node_core::api::{CacheCreate, CachePatch, CacheView, KeyImport};
+use attic_node_core::api::{CacheCreate, CacheView, KeyImport};
+use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::signature::PublicKey;
+use tokio::task::spawn_blocking;
 
-use crate::args::ImportAtticArgs;
+use crate::args::import::ImportAtticArgs;
 use crate::client::ClientError;
-use crate::commands::import::{Destination, Import, blocking};
+use crate::commands::import::{Destination, Import};
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::import::attic::{Attic, AtticCache, Storage};
-use crate::push::Event;
 use crate::words::chain;
 
 /// Imports each cache in turn. Failing to create one cache does not affect the others.
-pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> {
     let mut import = Import::new(context, args.how)?;
-    let (database, storage) = (args.database.0, args.storage);
-    let open = move || {
-        let attic = Attic::open(&database, Storage::open(&storage)?)?;
+    let open = move || -> Result<_> {
+        let attic = Attic::open(&args.database, Storage::open(&args.storage)?)?;
         let (caches, unusable) = attic.caches()?;
         Ok((Arc::new(attic), caches, unusable))
     };
-    let (attic, caches, unusable) = blocking(open).await?;
+    let (attic, caches, unusable) = spawn_blocking(open).await??;
     let names = caches.iter().map(|cache| cache.name.as_str());
-    let names = names.chain(unusable.iter().map(|cache| cache.name.as_str()));
+    let names = names.chain(unusable.iter().map(|(name, _)| name.as_str()));
     let names: BTreeSet<String> = names.map(str::to_owned).collect();
     let mut wanted = args.caches.iter();
     if let Some(absent) = wanted.find(|wanted| !names.contains(wanted.as_str())) {
@@ -37,8 +37,8 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<(), 
     let is_wanted = |name: &str| {
         args.caches.is_empty() || args.caches.iter().any(|wanted| wanted.as_str() == name)
     };
-    for cache in unusable.iter().filter(|cache| is_wanted(&cache.name)) {
-        import.fail_cache(&cache.name, &cache.reason);
+    for (name, reason) in unusable.iter().filter(|(name, _)| is_wanted(name)) {
+        import.unusable(&format!("cache {name}"), reason);
     }
     let known = known_keys(&caches);
     for cache in caches {
@@ -79,33 +79,24 @@ impl Target {
 }
 
 impl Import<'_> {
-    fn fail_cache(&mut self, name: &str, reason: &str) {
-        let argument = format!("cache {name}");
-        self.observer.event(&Event::Unusable {
-            argument: &argument,
-            reason,
-        });
-        self.failed.push((argument, reason.to_owned()));
-    }
-
     async fn attic_cache(
         &mut self,
         attic: &Arc<Attic>,
         cache: AtticCache,
         known: &[PublicKey],
-    ) -> Result<(), CliError> {
+    ) -> Result<()> {
         let target = match self.prepare(&cache, known).await {
             // These errors affect only this cache.
             Err(error @ CliError::Client(ClientError::Refused { .. }))
             | Err(error @ CliError::Incomplete(_)) => {
-                self.fail_cache(cache.name.as_str(), &chain(&error));
+                self.unusable(&format!("cache {}", cache.name), &chain(&error));
                 return Ok(());
             }
             target => target?,
         };
         let cache = Arc::new(cache);
         let (source, of) = (Arc::clone(attic), Arc::clone(&cache));
-        let objects = blocking(move || source.objects(&of)).await?;
+        let objects = spawn_blocking(move || source.objects(&of)).await??;
         self.announce(&cache.name, target.word(), objects.len() as u64)?;
         let destination = Destination {
             cache: cache.name.clone(),
@@ -115,7 +106,7 @@ impl Import<'_> {
         };
         for group in objects.chunks(GROUP_LEN) {
             let (source, of, group) = (Arc::clone(attic), Arc::clone(&cache), group.to_vec());
-            let (found, nars) = blocking(move || source.paths(&of, &group)).await?;
+            let (found, nars) = spawn_blocking(move || source.paths(&of, &group)).await??;
             self.paths(&destination, found).await?;
             if !self.how.dry_run {
                 self.client.note_attic_nars(&cache.name, &nars).await?;
@@ -125,9 +116,10 @@ impl Import<'_> {
     }
 
     /// Ensures that the cache exists, with attic's key and settings unless it is already in use.
-    async fn prepare(&self, cache: &AtticCache, known: &[PublicKey]) -> Result<Target, CliError> {
-        let target = match self.client.cache(&cache.name).await {
-            Err(error) if error.is_no_such_cache() => Target::New,
+    async fn prepare(&self, cache: &AtticCache, known: &[PublicKey]) -> Result<Target> {
+        let name = &cache.name;
+        let target = match self.client.cache(name).await {
+            Err(error) if error.is("NoSuchCache") => Target::New,
             view => self.choose_target(cache, &view?).await?,
         };
         if self.how.dry_run || target == Target::There {
@@ -139,59 +131,41 @@ impl Import<'_> {
             secret_key: cache.key.to_text(),
             keep_old_seconds: None,
         };
-        let unshared_because = match target {
-            Target::New => self.create(cache, settings, key).await?.unshared_because,
-            Target::Empty | Target::There => {
-                self.client.patch_cache(&cache.name, &settings).await?;
-                self.client.import_key(&cache.name, &key).await?;
-                None
+        if target == Target::New {
+            let create = CacheCreate {
+                name: name.clone(),
+                settings,
+                key: Some(key),
+            };
+            if let Some(why) = self.client.create_cache(&create).await?.unshared_because {
+                self.ui.warn(format_args!(
+                    "cache {name} is on this node only, because {why}"
+                ));
             }
-        };
-        if let Some(why) = unshared_because {
-            self.ui.warn(format_args!(
-                "cache {} is on this node only, because {why}",
-                cache.name
-            ));
+        } else {
+            self.client.patch_cache(name, &settings).await?;
+            self.client.import_key(name, &key).await?;
         }
         if !names.is_empty() {
             self.ui.warn(format_args!(
-                "attic knows only the names of upstream keys, so signatures cannot be checked: pushes to {} leave out all \
-                 paths with a signature by {}; `cache configure {} --skip-signed-by KEY` sets a whole key",
-                cache.name,
+                "attic knows only the names of upstream keys, so signatures cannot be checked: pushes to {name} leave out all \
+                 paths with a signature by {}; `cache configure {name} --skip-signed-by KEY` sets a whole key",
                 names.join(" or "),
-                cache.name
             ));
         }
         Ok(target)
     }
 
-    async fn create(
-        &self,
-        cache: &AtticCache,
-        settings: CachePatch,
-        key: KeyImport,
-    ) -> Result<CacheView, CliError> {
-        let create = CacheCreate {
-            name: cache.name.clone(),
-            settings,
-            key: Some(key),
-        };
-        Ok(self.client.create_cache(&create).await?)
-    }
-
     /// Classifies the node's existing cache of the same name.
     ///
     /// **Errors**: [`CliError::Incomplete`] if attic's signatures would be refused there.
-    async fn choose_target(
-        &self,
-        cache: &AtticCache,
-        view: &CacheView,
-    ) -> Result<Target, CliError> {
+    async fn choose_target(&self, cache: &AtticCache, view: &CacheView) -> Result<Target> {
         let ours = cache.key.public().to_string();
         if view.public_key == ours {
             return Ok(Target::There);
         }
-        if self.client.is_empty(&cache.name).await? {
+        let page = self.client.paths(&cache.name, "?limit=1").await?;
+        if page.paths.is_empty() {
             return Ok(Target::Empty);
         }
         let name = format!("{}:", cache.key.name());
@@ -213,4 +187,3 @@ impl Import<'_> {
 /// Paths held in memory at once and checked against the node in one request.
 const GROUP_LEN: usize = 8192;
 const OTHER_KEY: &str = "the node's cache of this name has paths, and another key of the same name";
-const NIXOS_KEY: &str = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";

@@ -6,20 +6,19 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::args::QueueHookArgs;
+use crate::args::unattended::QueueHookArgs;
 use crate::commands::hook::queue_dir;
 use crate::context::Context;
-use crate::exit::CliError;
+use crate::exit::{CliError, Result};
 use crate::nix::effect::setting;
 use crate::queue::Queue;
 use crate::shell::quote;
 use crate::system::conf::{SystemConf, sudo_user};
 
 /// Writes the script and shows how to configure Nix to call it.
-pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<(), CliError> {
+pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
     let ui = &context.ui;
-    let dir = queue_dir(context, &args.queue)?;
-    let dir = absolute(&dir)?;
+    let dir = absolute(&queue_dir(context, &args.queue)?)?;
     if args.queue.dir.is_none()
         && let Some(user) = sudo_user()
     {
@@ -84,12 +83,8 @@ fn script(program: &Path, queue: &Path) -> String {
 }
 
 /// A path of this program that survives updates: for a program in the Nix store, the link to it in a profile on `PATH`.
-fn program() -> Result<PathBuf, CliError> {
-    let program = env::current_exe().map_err(|source| CliError::File {
-        action: "find",
-        path: "this program".into(),
-        source,
-    })?;
+fn program() -> Result<PathBuf> {
+    let program = env::current_exe().map_err(CliError::file("find", "this program"))?;
     if !program.starts_with("/nix/store") {
         return Ok(program);
     }
@@ -112,12 +107,12 @@ fn install(file: &Path, script: &str) -> io::Result<()> {
 }
 
 /// Creates the data directory if no node has run yet.
-fn make_parent(dir: &Path) -> Result<(), CliError> {
+fn make_parent(dir: &Path) -> Result<()> {
     let parent = dir.parent().unwrap_or(dir);
     let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
     made.map_err(CliError::file("create", parent))
 }
 
-fn absolute(path: &Path) -> Result<PathBuf, CliError> {
+fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).map_err(CliError::file("find", path))
 }

@@ -12,16 +12,15 @@ use std::sync::{Mutex, MutexGuard};
 use attic_node_core::sys::sqlite::{self, OpenError};
 use attic_store::hash::NarHash;
 use attic_store::store_path::StorePathHash;
-use rusqlite::{Connection, Row};
+use rusqlite::{Connection, Row, ToSql};
 
-use crate::import::ImportError;
+use crate::import::{ImportError, Result};
 use crate::push::batch::references_first;
 
 /// A read-only connection.
 #[derive(Debug)]
 pub(super) struct Database(Mutex<Connection>);
 
-/// A row of `cache`.
 pub(super) struct CacheRow {
     pub(super) id: i64,
     pub(super) name: String,
@@ -50,7 +49,6 @@ pub(super) struct ObjectRow {
     pub(super) compression: Option<String>,
 }
 
-/// A row of `chunk`.
 pub(super) struct ChunkRow {
     /// `sha256:<hex>` of the plain chunk.
     pub(super) hash: String,
@@ -61,12 +59,9 @@ pub(super) struct ChunkRow {
 
 impl Database {
     /// Opens a file without changing it.
-    pub(super) fn open(path: &Path) -> Result<Database, ImportError> {
+    pub(super) fn open(path: &Path) -> Result<Database> {
         let connection = sqlite::open(path).map_err(|error| match error {
-            OpenError::File(source) => ImportError::File {
-                path: path.to_owned(),
-                source,
-            },
+            OpenError::File(source) => ImportError::File(path.to_owned(), source),
             OpenError::NotSqlite => ImportError::NotSqlite(path.to_owned()),
             OpenError::Open { has_log, source } => ImportError::Open {
                 path: path.to_owned(),
@@ -78,8 +73,8 @@ impl Database {
     }
 
     /// Caches that were not deleted, by name.
-    pub(super) fn caches(&self) -> Result<Vec<CacheRow>, ImportError> {
-        let row = |row: &Row<'_>| {
+    pub(super) fn caches(&self) -> Result<Vec<CacheRow>> {
+        self.rows(CACHES, &[], |row| {
             Ok(CacheRow {
                 id: row.get(0)?,
                 name: row.get(1)?,
@@ -90,15 +85,11 @@ impl Database {
                 upstream_key_names: row.get(6)?,
                 retention_period: row.get(7)?,
             })
-        };
-        let connection = self.lock();
-        let mut statement = connection.prepare(CACHES)?;
-        let rows = statement.query_map([], row)?;
-        Ok(rows.collect::<Result<_, _>>()?)
+        })
     }
 
     /// Ids of the objects of a cache, references first. Takes some hundred bytes of memory for each.
-    pub(super) fn objects(&self, cache: i64) -> Result<Vec<i64>, ImportError> {
+    pub(super) fn objects(&self, cache: i64) -> Result<Vec<i64>> {
         let connection = self.lock();
         let mut statement = connection.prepare(OBJECTS)?;
         let (mut ids, mut numbers) = (Vec::new(), HashMap::new());
@@ -128,7 +119,7 @@ impl Database {
     }
 
     /// Objects in the order of `ids`, skipping deleted objects.
-    pub(super) fn paths(&self, ids: &[i64]) -> Result<Vec<ObjectRow>, ImportError> {
+    pub(super) fn paths(&self, ids: &[i64]) -> Result<Vec<ObjectRow>> {
         let row = |row: &Row<'_>| {
             Ok(ObjectRow {
                 store_path: row.get(0)?,
@@ -153,24 +144,18 @@ impl Database {
     }
 
     /// Ids of the valid NARs with this hash.
-    pub(super) fn nars(&self, hash: &NarHash) -> Result<Vec<i64>, ImportError> {
-        let connection = self.lock();
-        let mut statement = connection.prepare(NARS)?;
-        let rows = statement.query_map([format!("sha256:{}", hash.hex())], |row| row.get(0))?;
-        Ok(rows.collect::<Result<_, _>>()?)
+    pub(super) fn nars(&self, hash: &NarHash) -> Result<Vec<i64>> {
+        let hash = format!("sha256:{}", hash.hex());
+        self.rows(NARS, &[&hash], |row| row.get(0))
     }
 
     /// The chunks of a NAR in order; `None` for a missing row.
-    pub(super) fn chunks(&self, nar: i64) -> Result<Vec<Option<ChunkRow>>, ImportError> {
-        let connection = self.lock();
-        let mut statement = connection.prepare(CHUNKS)?;
-        let row = |row: &Row<'_>| match row.get::<_, Option<String>>(0)? {
-            Some(_) => chunk(row).map(Some),
-            None => Ok(None),
-        };
-        let rows = statement.query_map([nar], row)?;
-        let mut chunks = rows.collect::<Result<Vec<_>, _>>()?;
-        let count: u32 = connection.query_row(CHUNK_COUNT, [nar], |row| row.get(0))?;
+    pub(super) fn chunks(&self, nar: i64) -> Result<Vec<Option<ChunkRow>>> {
+        let mut chunks = self.rows(CHUNKS, &[&nar], |row| {
+            let hash: Option<String> = row.get(0)?;
+            hash.map(|_| chunk(row)).transpose()
+        })?;
+        let count: u32 = self.lock().query_row(CHUNK_COUNT, [nar], |r| r.get(0))?;
         if chunks.len() < count as usize {
             chunks.push(None);
         }
@@ -178,11 +163,22 @@ impl Database {
     }
 
     /// The valid chunks with this hash, `sha256:<hex>`.
-    pub(super) fn chunks_by_hash(&self, hash: &str) -> Result<Vec<ChunkRow>, ImportError> {
-        let connection = self.lock();
-        let mut statement = connection.prepare(SAME_CHUNKS)?;
-        let rows = statement.query_map([hash], chunk)?;
-        Ok(rows.collect::<Result<_, _>>()?)
+    pub(super) fn chunks_by_hash(&self, hash: &str) -> Result<Vec<ChunkRow>> {
+        self.rows(SAME_CHUNKS, &[&hash], chunk)
+    }
+
+    fn rows<T>(
+        &self,
+        sql: &str,
+        parameters: &[&dyn ToSql],
+        read: fn(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>> {
+        let rows: Result<_, _> = self
+            .lock()
+            .prepare(sql)?
+            .query_map(parameters, read)?
+            .collect();
+        Ok(rows?)
     }
 
     fn lock(&self) -> MutexGuard<'_, Connection> {

@@ -15,14 +15,10 @@ use attic_store::narinfo::Compression;
 use serde::Deserialize;
 
 use super::database::ChunkRow;
-use crate::import::ImportError;
+use crate::import::{ImportError, Result, unreadable};
 
-/// The location of attic's chunk files.
-#[derive(Clone, Debug)]
-pub struct Storage(Place);
-
-#[derive(Clone, Debug)]
-enum Place {
+#[derive(Debug)]
+pub(crate) enum Storage {
     Directory(PathBuf),
     Bucket(Objects),
 }
@@ -47,29 +43,23 @@ enum RemoteFile {
 impl Storage {
     /// The directory that attic keeps files in, a copy of its bucket, or the bucket itself at an
     /// [`s3://` URL](Objects::open).
-    ///
-    /// **Errors**: [`ImportError::File`] if the directory cannot be listed, [`ImportError::Bucket`].
-    pub fn open(location: &str) -> Result<Storage, ImportError> {
+    pub(crate) fn open(location: &str) -> Result<Storage> {
         if location.starts_with("s3:") {
-            return Ok(Storage(Place::Bucket(Objects::open(location)?)));
+            return Ok(Storage::Bucket(Objects::open(location)?));
         }
         let dir = PathBuf::from(location);
-        match dir.read_dir() {
-            Ok(_) => Ok(Storage(Place::Directory(dir))),
-            Err(source) => Err(ImportError::File { path: dir, source }),
-        }
+        dir.read_dir().map_err(unreadable(&dir))?;
+        Ok(Storage::Directory(dir))
     }
 
     /// The file of a chunk, if it is there.
-    ///
-    /// **Errors**: the row is malformed, or the directory cannot be read.
-    pub(super) fn find(&self, row: &ChunkRow) -> Result<Option<StoredChunk>, ImportError> {
+    pub(super) fn find(&self, row: &ChunkRow) -> Result<Option<StoredChunk>> {
         let compression = row.compression.parse::<Compression>();
         let compression = compression.map_err(|error| ImportError::Malformed(error.to_string()))?;
         let name = file_name(&row.remote_file)?;
-        let path = match &self.0 {
-            Place::Directory(dir) => find_file(dir, &name)?,
-            Place::Bucket(_) => Some(PathBuf::new()),
+        let path = match self {
+            Storage::Directory(dir) => find_file(dir, &name)?,
+            Storage::Bucket(_) => Some(PathBuf::new()),
         };
         Ok(path.map(|path| StoredChunk {
             name,
@@ -79,41 +69,29 @@ impl Storage {
     }
 
     /// Opens a chunk file. Open bucket objects download concurrently.
-    ///
-    /// **Errors**: the file has disappeared or cannot be read.
-    pub(super) fn read(&self, chunk: &StoredChunk) -> Result<Reader, ImportError> {
-        let reader: Box<dyn Read> = match &self.0 {
-            Place::Directory(_) => {
-                let file = File::open(&chunk.path).map_err(|source| ImportError::File {
-                    path: chunk.path.clone(),
-                    source,
-                })?;
-                Box::new(file)
-            }
-            Place::Bucket(objects) => Box::new(objects.read(&chunk.name)),
+    pub(super) fn read(&self, chunk: &StoredChunk) -> Result<BufReader<Box<dyn Read>>> {
+        let StoredChunk { name, path, .. } = chunk;
+        let reader: Box<dyn Read> = match self {
+            Storage::Directory(_) => Box::new(File::open(path).map_err(unreadable(path))?),
+            Storage::Bucket(objects) => Box::new(objects.read(name)),
         };
         Ok(BufReader::with_capacity(BUFFER_LEN, reader))
     }
 }
 
-/// Compressed bytes of a chunk.
-pub(super) type Reader = BufReader<Box<dyn Read>>;
-
 /// Looks for a file in the sharded layout, then the flat layout.
-fn find_file(dir: &Path, name: &str) -> Result<Option<PathBuf>, ImportError> {
+fn find_file(dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     let nested = || Some(dir.join(name.get(..1)?).join(name.get(..2)?).join(name));
     for path in nested().into_iter().chain([dir.join(name)]) {
-        match path.try_exists() {
-            Ok(true) => return Ok(Some(path)),
-            Ok(false) => {}
-            Err(source) => return Err(ImportError::File { path, source }),
+        if path.try_exists().map_err(unreadable(&path))? {
+            return Ok(Some(path));
         }
     }
     Ok(None)
 }
 
 /// The name of a file below the storage.
-fn file_name(json: &str) -> Result<String, ImportError> {
+fn file_name(json: &str) -> Result<String> {
     let malformed = |why: String| ImportError::Malformed(format!("chunk location: {why}"));
     let name = match serde_json::from_str(json).map_err(|error| malformed(error.to_string()))? {
         RemoteFile::Local { name } | RemoteFile::S3 { key: name } => name,

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use attic_node_cli::args::PathName;
-use attic_node_cli::nix::LocalStore;
+use crate::args::PathName;
+use crate::nix::LocalStore;
 
 const TOOL: &str = "psz32zc269jz40cx0spbf4rz4k0q39dj-tool";
 const PROFILE: &str = "0c5b8vw40d1178xlpddw65q9gf1h2186-user-environment";
@@ -20,10 +20,8 @@ fn home(dir: &Path) {
     }
     let link = |to: &str, at: &Path| symlink(to, at).unwrap();
     let logical = |path: &str| format!("/nix/store/{path}");
-    link(
-        &logical(&format!("{TOOL}/bin/tool")),
-        &store.join(PROFILE).join("bin/tool"),
-    );
+    let program = logical(&format!("{TOOL}/bin/tool"));
+    link(&program, &store.join(PROFILE).join("bin/tool"));
     fs::write(store.join(TOOL).join("bin/tool"), "").unwrap();
     link("tool", &store.join(TOOL).join("bin/alias"));
     link(&logical(TOOL), &store.join(LINK));
@@ -81,10 +79,8 @@ fn the_folder_around_a_file_is_not_taken_for_a_store_path() {
 fn malformed_and_non_store_paths_get_different_errors() {
     let dir = tempfile::tempdir().unwrap();
     let store = LocalStore::named(dir.path()).unwrap();
-    let said = |path: &str| store.resolve(Path::new(path)).unwrap_err().to_string();
-    assert_eq!(said("/nix/store/x"), "/nix/store/x is not a store path");
-    assert_eq!(
-        said("/etc"),
-        "/etc is not in /nix/store, and no link to something there"
-    );
+    let error = |path: &str| store.resolve(Path::new(path)).unwrap_err().to_string();
+    assert_eq!(error("/nix/store/x"), "/nix/store/x is not a store path");
+    let outside = "/etc is not in /nix/store, and no link to something there";
+    assert_eq!(error("/etc"), outside);
 }

@@ -1,7 +1,10 @@
 //! Command-line parsing.
 
-use attic_node_cli::args::{CacheVerb, Cli, PinVerb, Verb};
 use clap::{CommandFactory, Parser};
+
+use super::{CacheVerb, Cli, PinVerb, Verb};
+
+mod paths;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(std::iter::once("attic-node").chain(line.split_whitespace()))
@@ -96,9 +99,7 @@ fn valid_command_lines_are_accepted() {
         "completions fish",
         "--endpoint http://127.0.0.1:1 status",
     ] {
-        if let Err(error) = parse(line) {
-            panic!("{line}: {error}");
-        }
+        parse(line).expect(line);
     }
 }
 
@@ -151,22 +152,16 @@ fn lines_that_are_refused() {
         "join",
         "revoke",
     ] {
-        let error = parse(line)
-            .err()
-            .unwrap_or_else(|| panic!("{line} was taken"));
-        assert!(error.exit_code() == 2, "{line}");
+        assert_eq!(parse(line).expect_err(line).exit_code(), 2, "{line}");
     }
 }
 
 #[test]
 fn a_number_of_jobs_is_explained() {
-    for line in [
-        "push main x --jobs 0",
-        "push main x --jobs many",
-        "push main x --compress-threads 0",
-    ] {
-        let said = parse(line).expect_err("refused").to_string();
-        assert!(said.contains("wanted a whole number, 1 or more"), "{said}");
+    for option in ["--jobs 0", "--jobs many", "--compress-threads 0"] {
+        let error = parse(&format!("push main x {option}")).unwrap_err();
+        let text = error.to_string();
+        assert!(text.contains("wanted a whole number, 1 or more"), "{text}");
     }
 }
 
@@ -193,10 +188,7 @@ fn paths_are_named_in_full_by_base_name_or_by_hash() {
             panic!("another verb")
         };
         assert_eq!(path.hash.to_string(), hash);
-        assert_eq!(
-            path.path.map(|path| path.to_string()),
-            whole.then(|| base_name.clone())
-        );
+        assert_eq!(path.path, whole.then(|| base_name.parse().unwrap()));
     };
     check(hash, false);
     check(&base_name, true);

@@ -1,8 +1,9 @@
 //! The output formats of `nix path-info --json` across Nix versions.
 
-use attic_node_cli::nix::path_info::{Answer, PathInfoError, parse};
 use attic_store::narinfo::PathInfo;
 use serde_json::{Value, json};
+
+use super::{Answer, PathInfoError, parse};
 
 const FOO: &str = "n5wkd9frr45pa74if5gpz9j7mifg27fh-foo";
 const BAR: &str = "g1w7hy3qg1w7hy3qg1w7hy3qg1w7hy3q-bar";
@@ -84,7 +85,7 @@ fn maps_of_nix_2_19() {
 }
 
 #[test]
-fn json_format_1_says_its_version_and_store_directory() {
+fn json_format_1_declares_its_version_and_store_directory() {
     let mut entry = plain_entry();
     entry["version"] = 1.into();
     entry["storeDir"] = "/nix/store".into();
@@ -143,10 +144,8 @@ fn absent_deriver_address_and_signatures_are_none() {
     });
     let answer = read(&json!({ full(FOO): entry }));
     let info = &answer.valid[0];
-    assert_eq!(
-        (&info.deriver, &info.ca, info.signatures.len()),
-        (&None, &None, 0)
-    );
+    assert_eq!((&info.deriver, &info.ca), (&None, &None));
+    assert!(info.signatures.is_empty());
 }
 
 #[test]
@@ -167,36 +166,27 @@ fn paths_that_are_named_twice_are_listed_once() {
 #[test]
 fn parse_errors_name_the_path() {
     let check = |document: Value, wanted: &str| {
-        let error = parse(document.to_string().as_bytes())
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains(wanted), "{error} should say {wanted}");
+        let error = parse(document.to_string().as_bytes()).unwrap_err();
+        assert!(error.to_string().contains(wanted), "{error} lacks {wanted}");
     };
-    let with = |field: &str, value: Value| {
+    let check_field = |field: &str, value: Value, wanted: &str| {
         let mut entry = plain_entry();
         entry[field] = value;
-        json!({ full(FOO): entry })
+        check(json!({ full(FOO): entry }), wanted);
     };
     check(json!(1), "neither a list nor an object");
     check(json!({"info": 1}), "neither a list nor an object");
     check(json!([{"narSize": 1}]), "neither a list nor an object");
-    check(
-        with("narHash", json!("sha1:x")),
-        &format!("narHash of {}", full(FOO)),
-    );
-    check(with("narHash", json!(1)), "narHash of");
-    check(with("narSize", json!(-1)), "narSize of");
-    check(with("narSize", Value::Null), "narSize of");
-    check(with("references", json!([1])), "references of");
-    check(
-        with("references", json!(["/nix/store/x"])),
-        "\"/nix/store/x\"",
-    );
-    check(
-        with("references", json!([format!("/other/{BAR}")])),
-        "/nix/store and in /other",
-    );
-    check(with("ca", json!("fixed:sha256:x")), "ca of");
+    let hash_of_foo = format!("narHash of {}", full(FOO));
+    check_field("narHash", json!("sha1:x"), &hash_of_foo);
+    check_field("narHash", json!(1), "narHash of");
+    check_field("narSize", json!(-1), "narSize of");
+    check_field("narSize", Value::Null, "narSize of");
+    check_field("references", json!([1]), "references of");
+    check_field("references", json!(["/nix/store/x"]), "\"/nix/store/x\"");
+    let elsewhere = json!([format!("/other/{BAR}")]);
+    check_field("references", elsewhere, "/nix/store and in /other");
+    check_field("ca", json!("fixed:sha256:x"), "ca of");
     check(json!({ "/nix/store/foo": plain_entry() }), "/nix/store/foo");
     assert!(matches!(parse(b"warning: x"), Err(PathInfoError::Json(_))));
     assert!(matches!(parse(b""), Err(PathInfoError::Json(_))));

@@ -1,0 +1,143 @@
+//! Which paths a push sends.
+
+use attic_node_core::api::PushSession;
+use attic_store::signature::SecretKey;
+use attic_store::store_path::StoreDir;
+
+use super::{Planned, Tally, Verdict, decide};
+use crate::fixtures;
+use crate::nix::{Closure, LocalPath};
+
+fn path(number: u64) -> LocalPath {
+    LocalPath {
+        info: fixtures::info(number, 1000 + number, &[]),
+        location: "/nonexistent".into(),
+    }
+}
+
+fn signed(number: u64, key: &SecretKey, message: Option<&[u8]>) -> LocalPath {
+    let mut path = path(number);
+    let fingerprint = path.info.fingerprint(&StoreDir::default());
+    path.info
+        .add_signature(key.sign(message.unwrap_or(fingerprint.as_ref())));
+    path
+}
+
+fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
+    PushSession {
+        session: None,
+        missing: missing.iter().map(|n| *fixtures::path(*n).hash()).collect(),
+        untold: Vec::new(),
+        skip_signed_by: keys.iter().map(|key| key.public().to_string()).collect(),
+        upstream_key_names: Vec::new(),
+        cache_everything: false,
+        store_dir: "/nix/store".into(),
+        public_key: "main:x".into(),
+        chunker_version: 1,
+        body_max: 1 << 20,
+        requests_max: 1,
+        nar_size_max: 1100,
+        room: None,
+        quota_left: None,
+    }
+}
+
+fn plan(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -> Vec<Planned> {
+    let closure = Closure::new(StoreDir::default(), paths.to_vec());
+    decide(closure, session, ignore_upstream)
+}
+
+fn verdicts(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -> Vec<Verdict> {
+    let plan = plan(paths, session, ignore_upstream);
+    plan.into_iter().map(|planned| planned.verdict).collect()
+}
+
+const SEND: Verdict = Verdict::Send { unproven: None };
+
+/// P7: a signature counts when the key made it, not when it bears the key's name.
+#[test]
+fn p7_only_a_signature_that_verifies_is_upstream() {
+    let upstream = SecretKey::generate("cache.nixos.org-1", [1; 32]).unwrap();
+    let impostor = SecretKey::generate("cache.nixos.org-1", [2; 32]).unwrap();
+    let stranger = SecretKey::generate("stranger", [3; 32]).unwrap();
+    let session = session(&[1, 2, 3, 4, 5], &[&upstream]);
+    let paths = [
+        signed(1, &upstream, None),
+        signed(2, &impostor, None),
+        signed(3, &upstream, Some(b"another path")),
+        signed(4, &stranger, None),
+        path(5),
+    ];
+    let name = || "cache.nixos.org-1".to_owned();
+    let unproven = || Verdict::Send {
+        unproven: Some(name()),
+    };
+    let upstream = Verdict::Upstream { key: name() };
+    let wanted = [upstream, unproven(), unproven(), SEND, SEND];
+    assert_eq!(verdicts(&paths, &session, false), wanted);
+    let wanted = [SEND, unproven(), unproven(), SEND, SEND];
+    assert_eq!(verdicts(&paths, &session, true), wanted);
+    let sent = plan(&paths, &session, true).into_iter();
+    let signatures = sent.map(|planned| planned.path.info.signatures.len());
+    assert_eq!(Vec::from_iter(signatures), [1, 0, 0, 1, 0]);
+}
+
+/// Attic knows upstream keys by their names alone.
+#[test]
+fn p7_upstream_key_names_match_without_a_public_key() {
+    let named = SecretKey::generate("named", [1; 32]).unwrap();
+    let key = "named".to_owned();
+    let mut session = session(&[1, 2], &[]);
+    session.upstream_key_names = vec![key.clone()];
+    let paths = [signed(1, &named, None), path(2)];
+    let upstream = Verdict::Upstream { key };
+    assert_eq!(verdicts(&paths, &session, false), [upstream, SEND]);
+    assert_eq!(verdicts(&paths, &session, true), [SEND, SEND]);
+}
+
+#[test]
+fn p7_cache_everything_overrules_the_keys() {
+    let upstream = SecretKey::generate("up", [1; 32]).unwrap();
+    let mut session = session(&[1], &[&upstream]);
+    session.cache_everything = true;
+    let paths = [signed(1, &upstream, None)];
+    assert_eq!(verdicts(&paths, &session, false), [SEND]);
+}
+
+#[test]
+fn a_key_that_cannot_be_read_filters_nothing() {
+    let mut session = session(&[1], &[]);
+    session.skip_signed_by = vec!["nonsense".into()];
+    assert_eq!(verdicts(&[path(1)], &session, false), [SEND]);
+}
+
+#[test]
+fn every_path_gets_a_verdict_and_is_counted() {
+    let upstream = SecretKey::generate("up", [1; 32]).unwrap();
+    let session = session(&[2, 3, 200, 201], &[&upstream]);
+    let mut paths = [1, 2, 3, 200, 100].map(path);
+    paths[2] = signed(3, &upstream, None);
+    let plan = plan(&paths, &session, false);
+    let wanted = Tally {
+        send: 1,
+        cached: 2,
+        upstream: 1,
+        too_large: 1,
+    };
+    assert_eq!(Tally::of(&plan), wanted);
+    assert_eq!(plan[3].verdict, Verdict::TooLarge { nar_size_max: 1100 });
+}
+
+#[test]
+fn a_nar_that_does_not_fit_below_the_size_cap_is_not_sent() {
+    let mut session = session(&[50, 51, 101], &[]);
+    session.room = Some(1050);
+    let wanted = [
+        SEND,
+        Verdict::NoRoom { room: 1050 },
+        Verdict::TooLarge { nar_size_max: 1100 },
+        Verdict::Cached,
+    ];
+    let paths = [50, 51, 101, 99].map(path);
+    assert_eq!(verdicts(&paths, &session, false), wanted);
+}
