@@ -101,11 +101,11 @@ impl Backlog {
         failed: Vec<(StorePath, String)>,
         now: u64,
     ) -> Vec<(StorePath, String)> {
-        let mut given_up = Vec::new();
+        let mut dropped = Vec::new();
         for (path, reason) in failed {
             let mut entry = batch.remove(&path).unwrap_or_else(|| Entry::new(now));
             if now.saturating_sub(entry.since) > KEPT_MAX {
-                given_up.push((path, reason));
+                dropped.push((path, reason));
                 continue;
             }
             entry.failures = entry.failures.saturating_add(1);
@@ -113,11 +113,11 @@ impl Backlog {
             entry.reason = Some(reason);
             self.add(path, entry);
         }
-        given_up
+        dropped
     }
 
     /// Resets all failure counts and makes every path due now.
-    pub(crate) fn start_afresh(&mut self) {
+    pub(crate) fn reset_failures(&mut self) {
         for entry in self.entries.values_mut() {
             entry.failures = 0;
             entry.due = 0;
@@ -175,15 +175,15 @@ mod tests {
         let mut backlog = Backlog::default();
         backlog.add(path(1), Entry::new(0));
         let mut now = 0;
-        let given_up = loop {
+        let dropped = loop {
             let batch = backlog.take(now, 1);
-            let given_up = backlog.settle(batch, failed(&[1]), now);
+            let dropped = backlog.settle(batch, failed(&[1]), now);
             match backlog.next_due(now) {
                 Some(due) => now = due,
-                None => break given_up,
+                None => break dropped,
             }
         };
-        assert_eq!(given_up, failed(&[1]));
+        assert_eq!(dropped, failed(&[1]));
         assert!((KEPT_MAX..=KEPT_MAX + PAUSE_MAX).contains(&now), "{now}");
     }
 

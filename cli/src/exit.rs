@@ -255,7 +255,7 @@ const SERVICE_HINT: &str = "this is the directory of the service, which `sudo at
     for a node of your own, create an empty ~/.config/attic-node/config.toml";
 const START_HINT: &str = "start a node with: attic-node up";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
-                            print what belongs there";
+                            print the lines for it";
 const PORT_HINT: &str = "another program listens there, perhaps another node; choose another port with http.listen, \
                          ATTIC_NODE_HTTP_LISTEN or `up --listen`";
 const MESH_PORT_HINT: &str = "another program listens there, perhaps another node; choose another port with mesh.listen \

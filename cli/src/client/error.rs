@@ -102,7 +102,7 @@ pub(super) fn error_body(
             401 | 403 | 407 => "; it wants a login of its own",
             413 => {
                 "; let it take larger bodies (with nginx: client_max_body_size 32m), or set push.body-max of the \
-                 node to what it takes"
+                 node to its limit"
             }
             502..=504 => "; it does not reach the node",
             _ => "",

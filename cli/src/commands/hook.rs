@@ -92,7 +92,7 @@ enum HookError {
          `attic-node push`"
     )]
     Unnamed,
-    #[error("{0} is no store path")]
+    #[error("{0} is not a store path")]
     NoPath(String),
     #[error("OUT_PATHS is empty: read {0}")]
     Derivation(String, #[source] io::Error),

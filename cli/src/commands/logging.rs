@@ -18,7 +18,6 @@ use crate::client::ClientError;
 use crate::client::tls::choose_cryptography;
 use crate::exit::{CliError, Result};
 use crate::ui::Ui;
-use crate::words::suffix;
 
 pub(super) struct Logging {
     spans: Option<SdkTracerProvider>,
@@ -84,8 +83,10 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
 /// The log filter. Targets in [`QUIET`] stay quiet unless `level` names them.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
     // These libraries report routine work at the level `info`.
-    let is_info = level.split(',').any(|part| part.trim() == "info");
-    let routine = suffix(is_info.then_some("libp2p=warn,aws_=warn,"));
+    let routine = match level.split(',').any(|part| part.trim() == "info") {
+        true => "libp2p=warn,aws_=warn,",
+        false => "",
+    };
     // The last directive for a target wins.
     EnvFilter::try_new(format!("{routine}{QUIET},{level}"))
 }

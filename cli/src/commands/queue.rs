@@ -41,7 +41,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let mut courier = Courier::new(context, &args.cache, &args.send, observer)?;
     courier.introduce_patiently().await?;
     context.ui.note(format_args!(
-        "👀 Pushing what is queued in {} to \"{}\"",
+        "👀 Pushing the paths queued in {} to \"{}\"",
         queue.dir().display(),
         args.cache
     ));
@@ -61,7 +61,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
             continue;
         }
         tokio::select! {
-            written = incoming(&mut watch) => written.map_err(CliError::file("watch", queue.dir()))?,
+            news = incoming(&mut watch) => news.map_err(CliError::file("watch", queue.dir()))?,
             () = sleep(wait.unwrap_or(Duration::MAX)) => {}
         }
     }
@@ -127,7 +127,7 @@ async fn push_queued(
 ) -> Result<()> {
     let ui = &context.ui;
     let mut turn = next_turn(ui, queue).await?;
-    turn.backlog.start_afresh();
+    turn.backlog.reset_failures();
     let mut wanted: BTreeSet<StorePath> = turn.backlog.entries().keys().cloned().collect();
     let mut gone = 0;
     loop {

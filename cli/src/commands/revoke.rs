@@ -40,7 +40,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     }
     if let Some(cache) = reply.caches.first() {
         ui.hint(format_args!(
-            "replace such a cache by one of the same name, and push again: \
+            "replace each of these caches by one of the same name, and push again: \
              attic-node cache destroy {cache}, then attic-node cache create {cache}"
         ));
     }

@@ -71,7 +71,7 @@ fn life_cycle_rule(name: &str) -> String {
     let path = name.strip_prefix("s3://").unwrap_or(name);
     let prefix = path.split_once('/').map_or("", |(_, prefix)| prefix);
     format!(
-        "The bucket keeps old versions: what is deleted takes space until a life-cycle rule removes it.\n\
+        "The bucket keeps old versions: deleted data takes space until a life-cycle rule removes it.\n\
          Add this rule to the bucket; on Backblaze \"Keep only the last version of the file\" does the same:\n\
          {{\"ID\":\"attic-node\",\"Status\":\"Enabled\",\"Filter\":{{\"Prefix\":\"{prefix}\"}},\
          \"NoncurrentVersionExpiration\":{{\"NoncurrentDays\":1}}}}"
@@ -98,14 +98,14 @@ pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
         let waiting = packs(reply.in_grace);
         ui.field("… but not for long enough (s3.grace)", waiting)?;
     }
-    for (number, what) in [
+    for (number, state) in [
         (reply.unknown, "that may or may not be needed"),
         (reply.young, "not yet referenced"),
         (reply.saved, "that were about to go and are needed again"),
         (reply.sparse, "that are small or needed in part only"),
     ] {
         if number > 0 {
-            ui.data(format_args!("{} {what}", count(number, "pack")))?;
+            ui.data(format_args!("{} {state}", count(number, "pack")))?;
         }
     }
     let rewritten = "Rewritten to free some of these packs";

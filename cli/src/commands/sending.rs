@@ -240,7 +240,9 @@ impl<'a> Courier<'a> {
             Outcome::Delivered { failed, .. } => {
                 for (path, reason) in backlog.settle(batch, failed, unix_now()) {
                     let ui = &self.context.ui;
-                    ui.warn(format_args!("given up: {path}: {reason}"));
+                    ui.warn(format_args!(
+                        "dropped after failing for a week: {path}: {reason}"
+                    ));
                 }
             }
             Outcome::TooMuch => backlog.put_back(batch),

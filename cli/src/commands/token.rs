@@ -97,18 +97,18 @@ async fn list(context: &Context, json: bool) -> Result<()> {
 }
 
 async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
-    let (what, whom) = match (args.id, args.sub) {
+    let (request, whom) = match (args.id, args.sub) {
         (Some(id), _) => (TokenRevoke::Id(id), format!("token {id}")),
         (None, Some(subject)) => {
             let whom = format!("all tokens of {subject}");
             (TokenRevoke::Subject(subject), whom)
         }
-        (None, None) => return Err(CliError::Usage("revoke what?".to_owned())),
+        (None, None) => return Err(CliError::Usage("name a token or a subject".to_owned())),
     };
     let client = context.client()?;
     let question = format_args!("Revoke {whom} for good?");
     context.ui.confirm(args.confirm, question)?;
-    client.revoke_token(&what).await?;
+    client.revoke_token(&request).await?;
     context.ui.note(format_args!("✅ Revoked {whom}"));
     Ok(())
 }

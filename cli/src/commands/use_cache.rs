@@ -21,7 +21,7 @@ use crate::system::substituters::{self, substituter};
 use crate::system::{daemon, service};
 use crate::ui::Ui;
 
-/// Adds a cache to the user's `nix.conf`, or prints what to add elsewhere.
+/// Adds a cache to the user's `nix.conf`, or prints the lines to add elsewhere.
 pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;

@@ -120,9 +120,9 @@ mod tests {
     use crate::push::window::{WINDOW_LEN, WindowPool, read};
     use crate::push::{Event, Observer};
 
-    struct Deaf;
+    struct Ignore;
 
-    impl Observer for Deaf {
+    impl Observer for Ignore {
         fn event(&self, _: &Event<'_>) {}
     }
 
@@ -140,7 +140,7 @@ mod tests {
         let path = Arc::new(LocalPath { info, location });
         let encoders = Encoders::new(threads, FrameEncoder::for_sending);
         let (params, pool) = (ChunkerParams::CURRENT, WindowPool::new(1));
-        let mut windows = read(vec![path], None, Arc::new(Deaf), params, pool);
+        let mut windows = read(vec![path], None, Arc::new(Ignore), params, pool);
         let mut encoding = Vec::new();
         while let Some(window) = windows.recv().await {
             let (window, encoders) = (Arc::new(window.unwrap()), encoders.clone());

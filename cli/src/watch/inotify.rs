@@ -24,15 +24,15 @@ impl DirWatch {
     ///
     /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
     pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
-        let what = match change {
+        let flags = match change {
             Change::Written => WatchFlags::CLOSE_WRITE,
             Change::Removed => WatchFlags::DELETE,
         };
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        inotify::add_watch(&inotify, dir, what | WatchFlags::ONLYDIR)?;
+        inotify::add_watch(&inotify, dir, flags | WatchFlags::ONLYDIR)?;
         #[allow(
             deprecated,
-            reason = "sound for a descriptor that is owned and never replaced; what replaces it is unsafe"
+            reason = "sound for a descriptor that is owned and never replaced; its successor is unsafe"
         )]
         let inotify = AsyncFd::new(inotify)?;
         Ok(DirWatch {

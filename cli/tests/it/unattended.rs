@@ -107,10 +107,10 @@ impl Drop for Worker {
     }
 }
 
-async fn until(node: &MemoryNode, what: &str, holds: impl Fn(&MemoryNode) -> bool) {
+async fn until(node: &MemoryNode, event: &str, holds: impl Fn(&MemoryNode) -> bool) {
     let start = Instant::now();
     while !holds(node) {
-        assert!(start.elapsed() < Duration::from_secs(120), "{what}");
+        assert!(start.elapsed() < Duration::from_secs(120), "{event}");
         sleep(Duration::from_millis(10)).await;
     }
 }
@@ -227,7 +227,11 @@ async fn p9_the_hook_reports_errors_but_always_exits_0() {
     check(user.command("hook --nonsense"), "--nonsense");
     let absent = "/nonexistent/queue";
     for (name, value, wanted) in [
-        ("OUT_PATHS", "/nix/store/x", "/nix/store/x is no store path"),
+        (
+            "OUT_PATHS",
+            "/nix/store/x",
+            "/nix/store/x is not a store path",
+        ),
         ("OUT_PATHS", "", "OUT_PATHS is empty: read /nix/store/0000"),
         ("ATTIC_NODE_QUEUE", absent, absent),
         ("ATTIC_NODE_QUEUE", "/dev/null", "/dev/null"),

@@ -3,7 +3,7 @@
 //! Supports attic's SQLite files since 2023, and tables copied from PostgreSQL as text, where
 //! numbers are strings, booleans are `t` or `f`, and NULL is empty.
 //!
-//! **Source**: `server/src/database` of attic: `migration` for the tables, `entity` for what is in them.
+//! **Source**: `server/src/database` of attic: `migration` for the tables, `entity` for their contents.
 
 use std::collections::HashMap;
 use std::path::Path;
