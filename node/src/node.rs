@@ -1,7 +1,7 @@
 //! Node startup and shutdown.
 
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use thiserror::Error;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
 use crate::api::CachePatch;
@@ -27,15 +26,14 @@ use crate::auth::{AdminToken, Doorkeeper};
 use crate::bucket::s3::S3Error;
 use crate::caches::{CacheError, Caches};
 use crate::cluster::MeshError;
-use crate::config::{AuthConfig, Config, HttpConfig, StoreConfig, UnixSocket};
-use crate::http::connection::Timeouts;
-use crate::http::serve::{ServeOptions, serve};
+use crate::config::{AuthConfig, Config, StoreConfig, UnixSocket};
+use crate::http::serve::serve;
 use crate::http::state::Server;
 use crate::http::tls::{self, TlsError};
 use crate::http::{Endpoint, Socket};
+use crate::service::Services;
 use crate::service::membership::resume;
 use crate::service::session_reaper::SessionReaper;
-use crate::service::{Parts, Services};
 use crate::sharing::offer::StoreWatcher;
 use crate::sys::data_dir::{
     DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
@@ -86,22 +84,14 @@ impl Node {
     /// called `main`. If the future is dropped, the next start completes this setup.
     ///
     /// Boxed, because callers in other crates would otherwise compile the whole node again.
-    ///
-    /// **Errors**: [`StartError`]; nothing listens then.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Node, StartError>> {
         Box::pin(Node::start_all(config))
     }
 
     async fn start_all(config: Config) -> Result<Node, StartError> {
         let open_files = raise_open_files();
-        let Prepared {
-            parts,
-            data,
-            lock,
-            first_start,
-        } = blocking(move || prepare(config)).await?;
-        let http = parts.config.http.clone();
-        let services = Arc::new(Services::new(parts));
+        let (lock, services, first_start) = blocking(move || prepare(config)).await?;
+        let (http, data) = (&services.local.config.http, services.local.data.clone());
         services.upkeep.guard_eviction();
         if let Some(s3) = services.local.config.s3.clone() {
             let opened = crate::bucket::s3::open(&s3).await?;
@@ -128,7 +118,7 @@ impl Node {
             workers: Workers::new(stopped),
             _mesh: MeshGuard(Arc::clone(&services)),
             _lock: lock,
-            services,
+            services: Arc::clone(&services),
         };
         if let Err(error) = node.write_address() {
             tracing::warn!(
@@ -137,18 +127,25 @@ impl Node {
             );
         }
         let connections_max = http.connections_max.min(connections_possible(open_files));
-        let http = HttpConfig {
-            connections_max,
-            ..http
-        };
-        node.services.mesh.await_start();
-        node.serve(tcp, https, unix.map(|(_, listener)| listener), &http);
-        node.work();
-        node.services.upstreams.start();
-        resume(&node.services).await?;
-        node.services
-            .upstreams
-            .warn_of_unknown_caches(&node.services.local.caches);
+        services.mesh.await_start();
+        let server = Server::new(&services);
+        let endpoint = |socket, tls| Endpoint::new(&server, socket, tls);
+        node.serve(undelayed(tcp), endpoint(Socket::Tcp, None), connections_max);
+        if let Some((tcp, tls)) = https {
+            let endpoint = endpoint(Socket::Tcp, Some(tls));
+            node.serve(undelayed(tcp), endpoint, connections_max);
+        }
+        if let Some((_, unix)) = unix {
+            node.serve(unix, endpoint(Socket::Unix, None), connections_max);
+        }
+        services.addresses.get_or_init(|| node.addresses());
+        let (local, upstreams) = (&services.local, &services.upstreams);
+        services.upkeep.start_jobs(&mut node.workers);
+        node.workers.spawn(StoreWatcher(Arc::clone(local)));
+        node.workers.spawn(SessionReaper(Arc::clone(&services)));
+        upstreams.start();
+        resume(&services).await?;
+        upstreams.warn_of_unknown_caches(&local.caches);
         node.note_served();
         Ok(node)
     }
@@ -160,16 +157,10 @@ impl Node {
 
     /// The listen addresses: `127.0.0.1:7745`, `unix:/path`.
     pub fn addresses(&self) -> Vec<String> {
-        let unix = self
-            .unix
-            .iter()
-            .map(|path| format!("unix:{}", path.display()));
-        let https = self.https.map(|address| format!("https://{address}"));
-        [self.tcp.to_string()]
-            .into_iter()
-            .chain(https)
-            .chain(unix)
-            .collect()
+        let mut all = vec![self.tcp.to_string()];
+        all.extend(self.https.map(|address| format!("https://{address}")));
+        all.extend(self.unix.as_deref().map(unix_address));
+        all
     }
 
     /// The TCP address it listens on.
@@ -219,53 +210,9 @@ impl Node {
         Ok(())
     }
 
-    fn serve(
-        &mut self,
-        tcp: TcpListener,
-        https: Option<(TcpListener, TlsAcceptor)>,
-        unix: Option<UnixListener>,
-        http: &HttpConfig,
-    ) {
-        let options = ServeOptions {
-            connections_max: http.connections_max,
-            timeouts: Timeouts {
-                head: http.header_timeout,
-                idle: http.idle_timeout,
-                send: http.send_idle_timeout,
-            },
-            shutdown: http.shutdown_timeout,
-        };
-        let server = Server::new(&self.services);
-        let stopped = || self.stop.subscribe();
-        self.servers.spawn(serve(
-            undelayed(tcp),
-            Endpoint::new(&server, Socket::Tcp),
-            options,
-            stopped(),
-        ));
-        if let Some((tcp, tls)) = https {
-            let endpoint = Endpoint::new(&server, Socket::Tcp).with_tls(tls);
-            self.servers
-                .spawn(serve(undelayed(tcp), endpoint, options, stopped()));
-        }
-        if let Some(unix) = unix {
-            self.servers.spawn(serve(
-                unix,
-                Endpoint::new(&server, Socket::Unix),
-                options,
-                stopped(),
-            ));
-        }
-        // Cannot fail: this runs once.
-        let _ = self.services.addresses.set(self.addresses());
-    }
-
-    fn work(&mut self) {
-        self.services.upkeep.start_jobs(&mut self.workers);
-        self.workers
-            .spawn(StoreWatcher(Arc::clone(&self.services.local)));
-        self.workers
-            .spawn(SessionReaper::new(Arc::clone(&self.services)));
+    fn serve(&mut self, listener: impl Listener, endpoint: Endpoint, connections_max: usize) {
+        let server = serve(listener, endpoint, connections_max, self.stop.subscribe());
+        self.servers.spawn(server);
     }
 
     /// Marks the data directory as having served.
@@ -290,15 +237,8 @@ impl Node {
     }
 }
 
-/// Everything that needs no network.
-struct Prepared {
-    parts: Parts,
-    data: DataDir,
-    lock: Lock,
-    first_start: Option<FirstStart>,
-}
-
-fn prepare(config: Config) -> Result<Prepared, StartError> {
+/// Opens everything that needs no network.
+fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), StartError> {
     let data = DataDir::new(&config.data_dir);
     data.create()?;
     let lock = data.lock()?;
@@ -317,33 +257,23 @@ fn prepare(config: Config) -> Result<Prepared, StartError> {
     let tokens = TokenBook::open(data.tokens())?;
     let caches = Caches::load(data.clone())?;
     let store = Store::open(&data.store(), store_options(&config.store))?;
-    if is_new {
-        make_first_cache(&caches)?;
+    // An interrupted first start, or the owner, may have made a cache already.
+    if is_new && caches.snapshot().is_empty() {
+        let name: CacheName = FIRST_CACHE.parse().expect("the name is well-formed");
+        caches.create(&name, &CachePatch::default(), None)?;
     }
-    let first_start = match data.served().exists() {
-        true => None,
-        false => first_cache(&caches),
-    };
+    let first_cache = caches.find(FIRST_CACHE).filter(|_| !data.served().exists());
+    let first_start = first_cache.map(|cache| FirstStart {
+        cache: cache.name.clone(),
+        public_key: cache.view().public_key,
+    });
     // Created last, so its presence means that first-start setup is complete.
     let identity = Identity::load_or_create(&data.identity())?;
 
-    let parts = Parts {
-        config,
-        store,
-        caches,
-        doorkeeper,
-        tokens,
-        identity,
-    };
-    Ok(Prepared {
-        parts,
-        data,
-        lock,
-        first_start,
-    })
+    let services = Services::new(config, identity, store, caches, doorkeeper, tokens);
+    Ok((lock, Arc::new(services), first_start))
 }
 
-/// Reads the configured token keys.
 fn token_keys(config: &AuthConfig) -> Result<TokenKeys, StartError> {
     let texts = config.token_keys.iter();
     let texts = texts.map(|file| Ok(Zeroizing::new(read_file(file)?)));
@@ -352,24 +282,6 @@ fn token_keys(config: &AuthConfig) -> Result<TokenKeys, StartError> {
     TokenKeys::new(&texts, issuer, &config.token_audiences).map_err(|(place, source)| {
         let path = config.token_keys[place].clone();
         StartError::TokenKey { path, source }
-    })
-}
-
-/// Makes the cache `main`, unless an interrupted first start or the owner made one.
-fn make_first_cache(caches: &Caches) -> Result<(), CacheError> {
-    if caches.snapshot().is_empty() {
-        let name: CacheName = FIRST_CACHE.parse().expect("the name is well-formed");
-        caches.create(&name, &CachePatch::default(), None)?;
-    }
-    Ok(())
-}
-
-/// The cache `main`, if it is there.
-fn first_cache(caches: &Caches) -> Option<FirstStart> {
-    let cache = caches.find(FIRST_CACHE)?;
-    Some(FirstStart {
-        cache: cache.name.clone(),
-        public_key: cache.view().public_key,
     })
 }
 
@@ -385,7 +297,10 @@ pub(crate) fn store_options(config: &StoreConfig) -> Options {
 }
 
 async fn bind_tcp(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
-    let failed = |source| StartError::listen(address, source);
+    let failed = |source| StartError::Listen {
+        address: address.to_string(),
+        source,
+    };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let bound = listener.local_addr().map_err(failed)?;
     Ok((listener, bound))
@@ -429,11 +344,7 @@ fn bind_unix(path: PathBuf) -> Result<(PathBuf, UnixListener), StartError> {
         if UnixStream::connect(path).is_ok() {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        let is_socket = |path: &Path| {
-            use std::os::unix::fs::FileTypeExt;
-            fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
-        };
-        if is_socket(path) {
+        if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
             fs::remove_file(path)?;
         }
         let was_there = fs::symlink_metadata(path).is_ok();
@@ -446,13 +357,13 @@ fn bind_unix(path: PathBuf) -> Result<(PathBuf, UnixListener), StartError> {
         fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
         Ok(listener)
     };
-    match bind(&path) {
-        Ok(listener) => Ok((path, listener)),
-        Err(source) => Err(StartError::Listen {
-            address: format!("unix:{}", path.display()),
-            source,
-        }),
-    }
+    let address = unix_address(&path);
+    let listener = bind(&path).map_err(|source| StartError::Listen { address, source })?;
+    Ok((path, listener))
+}
+
+fn unix_address(path: &Path) -> String {
+    format!("unix:{}", path.display())
 }
 
 /// Raises the soft open-file limit to the hard limit, as each connection needs a descriptor.
@@ -523,15 +434,6 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
-}
-
-impl StartError {
-    fn listen(address: SocketAddr, source: io::Error) -> StartError {
-        StartError::Listen {
-            address: address.to_string(),
-            source,
-        }
-    }
 }
 
 /// A node stopped, but not cleanly.

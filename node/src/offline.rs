@@ -42,8 +42,6 @@ impl Offline {
     }
 
     /// Re-hashes everything; `repair` hides damaged data.
-    ///
-    /// **Errors**: the store cannot be read.
     pub fn verify(
         &self,
         repair: bool,
@@ -55,8 +53,6 @@ impl Offline {
     }
 
     /// Collects garbage.
-    ///
-    /// **Errors**: store errors; work finished before the error stays consistent.
     pub fn gc(&self, dry_run: bool, full: bool) -> Result<GcReply, StartError> {
         let start = Instant::now();
         let report = self.store.collect(&CollectOptions { dry_run, full })?;
@@ -64,8 +60,6 @@ impl Offline {
     }
 
     /// Makes everything durable and unlocks the directory.
-    ///
-    /// **Errors**: store errors; the next open recovers.
     pub fn close(self) -> Result<(), StartError> {
         Ok(self.store.close()?)
     }

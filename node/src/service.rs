@@ -7,7 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use attic_p2p::identity::Identity;
-use attic_store::{Store, StorePathHash};
+use attic_p2p::ids::CacheId;
+use attic_store::{PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::api::GcReply;
@@ -16,9 +17,10 @@ use crate::auth::Doorkeeper;
 use crate::auth::book::TokenBook;
 use crate::auth::oidc::Providers;
 use crate::auth::pushers::Pushers;
-use crate::caches::Caches;
 use crate::caches::local::Local;
 use crate::caches::samples::Samples;
+use crate::caches::{Cache, Caches};
+use crate::cluster::Mesh;
 use crate::cluster::slot::MeshSlot;
 use crate::config::Config;
 use crate::keeper::Upkeep;
@@ -31,6 +33,7 @@ use crate::service::sessions::Sessions;
 use crate::sharing::Sharing;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::blocking;
 use crate::upstream::Upstreams;
 
 pub(crate) mod about;
@@ -79,7 +82,7 @@ pub(crate) struct Services {
     /// Held during a dry run for `status` or the web page; keeps a result until the given time.
     foreseeing: Arc<tokio::sync::Mutex<Option<(Instant, GcReply)>>>,
     /// Paths to prefetch from upstreams.
-    pub(crate) wishes: Prefetches,
+    prefetches: Prefetches,
     pub(crate) sessions: Sessions,
     pub(crate) doorkeeper: Doorkeeper,
     /// Tokens issued or revoked on this node.
@@ -98,21 +101,18 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub(crate) fn new(parts: Parts) -> Services {
+    pub(crate) fn new(
+        config: Config,
+        identity: Identity,
+        store: Store,
+        caches: Caches,
+        doorkeeper: Doorkeeper,
+        tokens: TokenBook,
+    ) -> Services {
         let mut metrics = Metrics::new();
-        let urls = parts
-            .config
-            .upstreams
-            .iter()
-            .map(|upstream| upstream.url.to_string());
-        let upstream_metrics = metrics.add_upstreams(&urls.collect::<Vec<_>>());
-        let local = Arc::new(Local::new(
-            parts.config,
-            parts.identity,
-            parts.store,
-            parts.caches,
-            metrics,
-        ));
+        let urls = Vec::from_iter(config.upstreams.iter().map(|it| it.url.to_string()));
+        let upstream_metrics = metrics.add_upstreams(&urls);
+        let local = Arc::new(Local::new(config, identity, store, caches, metrics));
         let (config, publisher) = (&local.config, local.publisher.clone());
         let mesh = Arc::new(MeshSlot::new(publisher.cluster.clone()));
         Services {
@@ -123,15 +123,15 @@ impl Services {
                 bucket_checked_at: Mutex::default(),
             }),
             upstreams: Upstreams::new(config, publisher, Arc::clone(&mesh), upstream_metrics),
-            wishes: Prefetches::default(),
+            prefetches: Prefetches::default(),
             samples: Samples::default(),
             progress: ProgressBoard::default(),
             recent_pushes: RecentPushes::default(),
             foreseeing: Arc::default(),
             sharing: Arc::new(Sharing::new()),
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
-            doorkeeper: parts.doorkeeper,
-            tokens: parts.tokens,
+            doorkeeper,
+            tokens,
             providers: Providers::new(&config.oidc),
             pushers: Pushers::new(local.data.pushers()),
             recently_announced: Mutex::new(Recent::new(Bounds {
@@ -162,16 +162,45 @@ impl Services {
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
-}
 
-/// The inputs of [`Services::new`].
-pub(crate) struct Parts {
-    pub(crate) config: Config,
-    pub(crate) store: Store,
-    pub(crate) caches: Caches,
-    pub(crate) doorkeeper: Doorkeeper,
-    pub(crate) tokens: TokenBook,
-    pub(crate) identity: Identity,
+    /// Runs `work` on a blocking thread. Dropping the future does not stop it.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Services>) -> T + Send + 'static,
+    ) -> T {
+        let services = Arc::clone(self);
+        blocking(move || work(&services)).await
+    }
+
+    /// The cache's id in the cluster, and the mesh; `None` for a local cache.
+    fn shared(&self, cache: &Cache) -> Option<(CacheId, Arc<Mesh>)> {
+        cache.settings.shared_as.zip(self.mesh.get())
+    }
+
+    /// Like `shared`, but during startup waits until membership is known.
+    pub(crate) async fn shared_once_started(&self, cache: &Cache) -> Option<(CacheId, Arc<Mesh>)> {
+        cache.settings.shared_as.zip(self.mesh.started().await)
+    }
+
+    /// A path as the cluster's directory has it.
+    fn announced(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
+        let (id, mesh) = self.shared(cache)?;
+        Some(mesh.view.path(id, hash)?.info)
+    }
+
+    /// A path from the store, or else from the cluster's directory.
+    fn info(&self, cache: &Cache, hash: &StorePathHash) -> Result<Option<PathInfo>, StoreError> {
+        let here = self.local.store.path(&cache.name, hash)?;
+        Ok(here
+            .map(|row| row.info)
+            .or_else(|| self.announced(cache, hash)))
+    }
+
+    /// The TCP listen address.
+    fn address(&self) -> &str {
+        let first = self.addresses.get().and_then(|all| all.first());
+        first.map_or("127.0.0.1:7745", String::as_str)
+    }
 }
 
 /// Minimum time between announcements of an individually uploaded path.

@@ -28,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout, timeout_at};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::instrument;
 use url::Url;
 
@@ -58,6 +59,7 @@ pub(crate) use self::flight::{Follower, PullError};
 /// All upstreams of a node. Dropping this stops their tasks.
 pub(crate) struct Upstreams {
     inner: Arc<Inner>,
+    _stop: DropGuard,
 }
 
 struct Inner {
@@ -75,10 +77,10 @@ struct Inner {
     shares: Arc<Semaphore>,
     /// One permit per lookup.
     lookups: Arc<Semaphore>,
-    /// Set at shutdown to end stalled work.
-    closing: watch::Sender<bool>,
-    /// Set to end all work.
-    stop: watch::Sender<bool>,
+    /// Ends stalled work at shutdown.
+    closing: CancellationToken,
+    /// Ends all work.
+    stop: CancellationToken,
 }
 
 struct Upstream {
@@ -117,18 +119,11 @@ struct State {
 #[derive(Clone)]
 struct UnderWay {
     begun: Instant,
-    outcome: watch::Receiver<Lookup>,
-}
-
-/// The state of a lookup.
-#[derive(Clone, Debug)]
-enum Lookup {
-    UnderWay,
-    Over(Option<Arc<Found>>),
+    /// Changes once, when the lookup ends.
+    outcome: watch::Receiver<Option<Arc<Found>>>,
 }
 
 /// An upstream's narinfo with a verified signature.
-#[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) info: PathInfo,
     /// Index of the upstream.
@@ -137,9 +132,7 @@ pub(crate) struct Found {
     url: Url,
     compression: Compression,
     file_hash: Option<FileHash>,
-    store_dir: StoreDir,
-    /// All upstreams eligible for this path.
-    asked: Arc<[usize]>,
+    question: Arc<Question>,
 }
 
 /// A narinfo query.
@@ -147,7 +140,7 @@ struct Question {
     hash: StorePathHash,
     store_dir: StoreDir,
     /// All eligible upstreams.
-    asked: Arc<[usize]>,
+    asked: Vec<usize>,
 }
 
 /// An upstream's response to a query.
@@ -177,8 +170,9 @@ impl Upstreams {
             config,
             metrics,
         });
-        let settings = config.pull_through.clone();
+        let (settings, stop) = (config.pull_through.clone(), CancellationToken::new());
         Upstreams {
+            _stop: stop.clone().drop_guard(),
             inner: Arc::new(Inner {
                 upstreams: upstreams.collect(),
                 nar_size_max: config.store.nar_size_max,
@@ -189,8 +183,8 @@ impl Upstreams {
                 downloads: Arc::new(Semaphore::new(settings.downloads_max)),
                 shares: Arc::new(Semaphore::new(settings.downloads_max)),
                 lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
-                closing: watch::Sender::new(false),
-                stop: watch::Sender::new(false),
+                closing: CancellationToken::new(),
+                stop,
                 settings,
             }),
         }
@@ -199,7 +193,8 @@ impl Upstreams {
     /// Starts fetching the priorities that are not configured. Needs a tokio runtime.
     pub(crate) fn start(&self) {
         if self.inner.upstreams.iter().any(Upstream::needs_priority) {
-            tokio::spawn(fetch_priorities(Arc::clone(&self.inner)));
+            let fetch = fetch_priorities(Arc::clone(&self.inner));
+            tokio::spawn(self.inner.stop.clone().run_until_cancelled_owned(fetch));
         }
     }
 
@@ -234,9 +229,7 @@ impl Upstreams {
         let tried = BTreeSet::from([found.upstream]);
         let other = self.inner.another(&found, &tried, is_it);
         let found = timeout_at(deadline.into(), other).await.ok()??;
-        self.inner
-            .state()
-            .found_nar(cache.id, &found, Instant::now());
+        self.inner.state().found_nar(cache.id, &found);
         Some(found)
     }
 
@@ -256,19 +249,9 @@ impl Upstreams {
             return Some(found);
         }
         let UnderWay { begun, mut outcome } = self.inner.lookup(cache, key, asked)?;
-        let over = outcome.wait_for(|lookup| matches!(lookup, Lookup::Over(_)));
-        let mut closing = self.inner.closing.subscribe();
-        let over = tokio::select! {
-            over = timeout_at(until(begun).into(), over) => over,
-            _ = closing.wait_for(|closing| *closing) => return None,
-        };
-        match over {
-            Ok(Ok(lookup)) => match &*lookup {
-                Lookup::Over(found) => found.clone(),
-                Lookup::UnderWay => None,
-            },
-            Ok(Err(_)) | Err(_) => None,
-        }
+        let over = timeout_at(until(begun).into(), outcome.changed());
+        let over = self.inner.closing.run_until_cancelled(over).await?;
+        over.ok().and_then(|_| outcome.borrow().clone())
     }
 
     /// Whether the cache has any upstream.
@@ -281,12 +264,8 @@ impl Upstreams {
         if !self.are_asked_for(cache) {
             return None;
         }
-        let found = self
-            .inner
-            .state()
-            .nars
-            .find(&(cache.id, *nar), Instant::now())
-            .cloned();
+        let (key, now) = ((cache.id, *nar), Instant::now());
+        let found = self.inner.state().nars.find(&key, now).cloned();
         found.filter(|found| may_show(cache, &found.info))
     }
 
@@ -296,15 +275,12 @@ impl Upstreams {
         let size = found.info.nar_size;
         let has_room = move || -> Result<bool, StoreError> {
             let store = &inner.publisher.store;
-            Ok(match inner.flights.others_len(&nar) {
-                None => true,
-                Some(others) => {
-                    store.nar(&nar)?.is_some() || store.admits(others.saturating_add(size))?
-                }
-            })
+            let Some(others) = inner.flights.others_len(&nar) else {
+                return Ok(true);
+            };
+            Ok(store.nar(&nar)?.is_some() || store.admits(others.saturating_add(size))?)
         };
-        let has_room = blocking(has_room).await;
-        has_room.unwrap_or_else(|error| {
+        blocking(has_room).await.unwrap_or_else(|error| {
             let cause = chain(&error);
             tracing::error!(cause, "check whether there is room for an upstream NAR");
             false
@@ -331,22 +307,6 @@ impl Upstreams {
         })
     }
 
-    /// Starts or joins the fetch of a path's NAR. The path is published on completion.
-    ///
-    /// **Errors**: [`PullError::TooMany`], [`PullError::Ended`].
-    pub(crate) fn fetch(
-        &self,
-        cache: &Arc<Cache>,
-        found: Arc<Found>,
-    ) -> Result<Follower, PullError> {
-        self.inner.flights.follow(&self.inner, cache, found)
-    }
-
-    /// Joins the fetch of a NAR, if one is in flight.
-    pub(crate) fn join(&self, nar: &NarHash) -> Option<Follower> {
-        self.inner.flights.join(nar)
-    }
-
     /// The status of each upstream, in configuration order.
     pub(crate) fn status(&self, caches: &Caches) -> Vec<UpstreamStatus> {
         let status = |upstream: &Upstream| upstream.status(caches);
@@ -366,59 +326,47 @@ impl Upstreams {
     /// Sets the gauges.
     pub(crate) fn measure(&self) {
         for upstream in &self.inner.upstreams {
-            let health = upstream.health();
-            upstream
-                .metrics
-                .unavailable
-                .set(u64::from(!health.is_well()));
-            let latency = health.latency().unwrap_or_default();
-            upstream.metrics.latency.set(latency.as_secs_f64());
+            let (health, metrics) = (upstream.health(), &upstream.metrics);
+            metrics.unavailable.set(u64::from(!health.is_well()));
+            let latency = health.latency.unwrap_or_default();
+            metrics.latency.set(latency.as_secs_f64());
         }
     }
 
     /// Begins shutdown: lookups stop waiting and stalled downloads end soon. Active downloads
     /// continue.
     pub(crate) fn close(&self) {
-        self.inner.closing.send_replace(true);
+        self.inner.closing.cancel();
     }
 
     /// Ends all downloads and waits until their threads have left the store.
     pub(crate) async fn shutdown(&self) {
-        self.inner.stop.send_replace(true);
+        self.inner.stop.cancel();
         self.inner.flights.finish().await;
-    }
-}
-
-impl Drop for Upstreams {
-    fn drop(&mut self) {
-        self.inner.stop.send_replace(true);
     }
 }
 
 impl Inner {
     /// Indices of the cache's upstreams.
-    fn of(&self, cache: &Cache) -> Arc<[usize]> {
-        let is_for =
-            |upstream: &Upstream| upstream.config.serves(&cache.name, cache.settings.public);
-        let numbered = self.upstreams.iter().enumerate();
-        let asked = numbered.filter(|(_, upstream)| is_for(upstream));
-        asked.map(|(index, _)| index).collect()
+    fn of(&self, cache: &Cache) -> Vec<usize> {
+        let (name, public) = (&cache.name, cache.settings.public);
+        let serves = |index: &usize| self.upstreams[*index].config.serves(name, public);
+        (0..self.upstreams.len()).filter(serves).collect()
     }
 
     /// A cached hit, if still usable.
     fn known(&self, cache: &Cache, key: &Key) -> Option<Arc<Found>> {
-        let now = Instant::now();
-        let found = self.state().known.find(key, now).cloned()?;
-        let is_good = self.is_sound(&found, now)
+        let found = self.state().known.find(key, Instant::now()).cloned()?;
+        let is_good = self.is_sound(&found)
             && !self.upstreams[found.upstream].health().is_dead()
             && may_show(cache, &found.info);
         is_good.then_some(found)
     }
 
     /// Whether this upstream's copy of the NAR is not marked bad.
-    fn is_sound(&self, found: &Found, now: Instant) -> bool {
+    fn is_sound(&self, found: &Found) -> bool {
         let key = (found.upstream, found.info.nar_hash);
-        self.state().spoilt.find(&key, now).is_none()
+        self.state().spoilt.find(&key, Instant::now()).is_none()
     }
 
     /// Joins or starts a lookup; `None` for a cached miss, or if too many are in flight.
@@ -426,7 +374,7 @@ impl Inner {
         self: &Arc<Self>,
         cache: &Arc<Cache>,
         key: Key,
-        asked: Arc<[usize]>,
+        asked: Vec<usize>,
     ) -> Option<UnderWay> {
         let mut state = self.state();
         if state.absent.find(&key, Instant::now()).is_some() {
@@ -436,18 +384,20 @@ impl Inner {
             return Some(lookup.clone());
         }
         let permit = Arc::clone(&self.lookups).try_acquire_owned().ok()?;
-        let (done, outcome) = watch::channel(Lookup::UnderWay);
+        let (done, outcome) = watch::channel(None);
         let begun = Instant::now();
         let lookup = UnderWay { begun, outcome };
         state.lookups.insert(key, lookup.clone());
         drop(state);
         let (inner, cache) = (Arc::clone(self), Arc::clone(cache));
-        let mut stop = self.stop.subscribe();
+        let question = Arc::new(Question {
+            hash: key.1,
+            store_dir: cache.settings.store_dir.clone(),
+            asked,
+        });
         tokio::spawn(async move {
-            tokio::select! {
-                () = inner.look(&cache, key, asked, done) => {}
-                _ = stop.wait_for(|stop| *stop) => {}
-            }
+            let look = inner.look(&cache, question, done);
+            inner.stop.run_until_cancelled(look).await;
             drop(permit);
         });
         Some(lookup)
@@ -457,18 +407,17 @@ impl Inner {
     /// to update their upstreams' health.
     async fn look(
         self: &Arc<Self>,
-        cache: &Arc<Cache>,
-        key: Key,
-        asked: Arc<[usize]>,
-        done: watch::Sender<Lookup>,
+        cache: &Cache,
+        question: Arc<Question>,
+        done: watch::Sender<Option<Arc<Found>>>,
     ) {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
-        let mut groups = groups(&asked, priority);
+        let mut groups = groups(&question.asked, priority);
         let deadline = self.settings.deadline;
         // Just before callers time out, so their next query sees the updated health.
         let late_at = Instant::now() + deadline - deadline / 10;
         let mut asking = JoinSet::new();
-        let (mut found, mut all_say_no) = (None, true);
+        let (mut found, mut all_lack_it) = (None, true);
         while found.is_none() && !(groups.is_empty() && asking.is_empty()) {
             let head_start = deadline / HEAD_START;
             let answer = tokio::select! {
@@ -477,56 +426,34 @@ impl Inner {
                 else => None,
             };
             let Some(answer) = answer else {
-                all_say_no &= self.ask_group(&mut asking, &mut groups, cache, key, &asked, late_at);
+                let left = late_at.saturating_duration_since(Instant::now());
+                // An upstream must not be marked slow just because it was queried late.
+                let patience = left.max(head_start);
+                for index in groups.pop_front().unwrap_or_default() {
+                    if self.upstreams[index].admits() {
+                        let (inner, question) = (Arc::clone(self), Arc::clone(&question));
+                        asking.spawn(async move { inner.ask(index, &question, patience).await });
+                    } else {
+                        all_lack_it = false;
+                    }
+                }
                 continue;
             };
             match answer {
                 Answer::Found(answer) if may_show(cache, &answer.info) => found = Some(answer),
                 Answer::Absent => {}
-                Answer::Found(_) | Answer::Unknown => all_say_no = false,
+                Answer::Found(_) | Answer::Unknown => all_lack_it = false,
             }
         }
-        self.state().looked(key, found.as_ref(), all_say_no);
+        let key = (cache.id, question.hash);
+        self.state().looked(key, found.as_ref(), all_lack_it);
         // If no caller is waiting, the result is still cached.
-        let _ = done.send(Lookup::Over(found));
+        let _ = done.send(found);
         while asking.join_next().await.is_some() {}
     }
 
-    /// Queries the next priority group. False if any upstream in it was skipped.
-    fn ask_group(
-        self: &Arc<Self>,
-        asking: &mut JoinSet<Answer>,
-        groups: &mut VecDeque<Vec<usize>>,
-        cache: &Arc<Cache>,
-        key: Key,
-        asked: &Arc<[usize]>,
-        late_at: Instant,
-    ) -> bool {
-        let left = late_at.saturating_duration_since(Instant::now());
-        // An upstream must not be marked slow just because it was queried late.
-        let patience = left.max(self.settings.deadline / HEAD_START);
-        let mut all = true;
-        for index in groups.pop_front().unwrap_or_default() {
-            if !self.upstreams[index].admits() {
-                all = false;
-                continue;
-            }
-            let (inner, asked) = (Arc::clone(self), Arc::clone(asked));
-            let store_dir = cache.settings.store_dir.clone();
-            asking.spawn(async move {
-                let question = Question {
-                    hash: key.1,
-                    store_dir,
-                    asked,
-                };
-                inner.ask(index, question, patience).await
-            });
-        }
-        all
-    }
-
     /// Queries one upstream. After `patience`, records a timeout but still waits for the response.
-    async fn ask(&self, index: usize, question: Question, patience: Duration) -> Answer {
+    async fn ask(&self, index: usize, question: &Arc<Question>, patience: Duration) -> Answer {
         let (upstream, begun) = (&self.upstreams[index], Instant::now());
         let name = format!("{}.narinfo", question.hash);
         let Ok(url) = upstream.config.url.join(&name) else {
@@ -540,78 +467,49 @@ impl Inner {
                 reply.await
             }
         };
-        match text {
-            Ok(text) => {
-                let parsed = text.map(|text| NarInfo::parse(&text, &question.store_dir));
-                // A response with a malformed field is still a narinfo.
-                if let Some(Err(error)) = &parsed
-                    && !matches!(error, NarInfoError::Field { .. })
-                {
-                    upstream.strange(&format!("{name} is not a narinfo: {error}"));
-                    return Answer::Unknown;
-                }
-                upstream.answered(|health| health.answered(begun.elapsed(), patience));
-                let Some(parsed) = parsed else {
-                    return Answer::Absent;
-                };
-                match self.believed(index, question, parsed) {
-                    Some(found) => Answer::Found(Arc::new(found)),
-                    None => Answer::Unknown,
-                }
-            }
-            Err(error) => {
-                upstream.failed(&error);
-                Answer::Unknown
-            }
+        let Ok(text) = text.inspect_err(|error| upstream.failed(error)) else {
+            return Answer::Unknown;
+        };
+        let parsed = text.map(|text| NarInfo::parse(&text, &question.store_dir));
+        // A response with a malformed field is still a narinfo.
+        if let Some(Err(error)) = &parsed
+            && !matches!(error, NarInfoError::Field { .. })
+        {
+            upstream.strange(&format!("{name} is not a narinfo: {error}"));
+            return Answer::Unknown;
         }
+        upstream.answered(|health| health.answered(begun.elapsed(), patience));
+        let fault = match parsed {
+            None => return Answer::Absent,
+            Some(Ok(narinfo)) if *narinfo.info.path.hash() == question.hash => {
+                let found = self.verify(index, question, narinfo).map(Arc::new);
+                return found.map_or(Answer::Unknown, Answer::Found);
+            }
+            Some(Ok(_)) => "that of another path".to_owned(),
+            Some(Err(error)) => format!("malformed: {error}"),
+        };
+        upstream.odd(&format!("the narinfo of {} is {fault}", question.hash));
+        Answer::Unknown
     }
 
-    /// Accepts a narinfo if it matches the query and is signed by one of the upstream's keys.
-    fn believed(
-        &self,
-        index: usize,
-        question: Question,
-        parsed: Result<NarInfo, NarInfoError>,
-    ) -> Option<Found> {
-        let Question {
-            hash,
-            store_dir,
-            asked,
-        } = question;
+    /// Accepts a narinfo that is signed by one of the upstream's keys.
+    fn verify(&self, index: usize, question: &Arc<Question>, narinfo: NarInfo) -> Option<Found> {
         let upstream = &self.upstreams[index];
-        let narinfo = match parsed {
-            Ok(narinfo) => narinfo,
-            Err(error) => {
-                upstream.odd(&format!("the narinfo of {hash} is malformed: {error}"));
-                return None;
-            }
-        };
-        if *narinfo.info.path.hash() != hash {
-            upstream.odd(&format!("the narinfo of {hash} is that of another path"));
-            return None;
-        }
-        let narinfo = match Unverified::new(narinfo).verify(&upstream.keys, &store_dir) {
-            Ok(narinfo) => narinfo,
-            Err(error) => {
-                upstream.mistrust(&chain(&error));
-                return None;
-            }
-        };
+        let narinfo = Unverified::new(narinfo).verify(&upstream.keys, &question.store_dir);
+        let narinfo = narinfo
+            .map_err(|why| upstream.mistrust(&chain(&why)))
+            .ok()?;
         let found = Found {
             url: upstream.config.url.join(&narinfo.url).ok()?,
             upstream: index,
             compression: narinfo.compression,
             file_hash: narinfo.file_hash,
             info: narinfo.info,
-            store_dir,
-            asked,
+            question: Arc::clone(question),
         };
-        let is_good = self.is_sound(&found, Instant::now());
-        let is_good = is_good && found.info.nar_size <= self.nar_size_max;
-        is_good.then(|| {
-            upstream.metrics.hits.inc();
-            found
-        })
+        let is_good = self.is_sound(&found) && found.info.nar_size <= self.nar_size_max;
+        upstream.metrics.hits.inc_by(u64::from(is_good));
+        is_good.then_some(found)
     }
 
     /// Queries untried upstreams for the same path, in turn, until a result satisfies `is_it`.
@@ -622,17 +520,11 @@ impl Inner {
         is_it: impl Fn(&PathInfo) -> bool,
     ) -> Option<Arc<Found>> {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
-        let others = groups(&first.asked, priority).into_iter().flatten();
-        for index in others.filter(|index| !tried.contains(index)) {
-            if !self.upstreams[index].admits() {
+        let (question, patience) = (&first.question, self.settings.deadline);
+        for index in groups(&question.asked, priority).into_iter().flatten() {
+            if tried.contains(&index) || !self.upstreams[index].admits() {
                 continue;
             }
-            let question = Question {
-                hash: *first.info.path.hash(),
-                store_dir: first.store_dir.clone(),
-                asked: Arc::clone(&first.asked),
-            };
-            let patience = self.settings.deadline;
             // A slow upstream is recorded as failing, then abandoned.
             let answer = timeout(patience * 2, self.ask(index, question, patience)).await;
             if let Ok(Answer::Found(found)) = answer
@@ -650,11 +542,11 @@ impl Inner {
         let (url, path) = (&upstream.config.url, &found.info.path);
         tracing::warn!(%url, %path, fault, "upstream gives wrong bytes");
         upstream.note(Trouble::Broken, fault.to_owned());
-        self.disbelieve(found);
+        self.skip_nar(found);
     }
 
     /// Temporarily skips this upstream for the NAR; others may have it.
-    fn disbelieve(&self, found: &Found) {
+    fn skip_nar(&self, found: &Found) {
         let key = (found.upstream, found.info.nar_hash);
         self.state().spoilt.keep(key, (), 1, Instant::now());
     }
@@ -690,26 +582,20 @@ impl State {
     }
 
     /// Notes the outcome of a look-up.
-    fn looked(&mut self, key: Key, found: Option<&Arc<Found>>, all_say_no: bool) {
+    fn looked(&mut self, key: Key, found: Option<&Arc<Found>>, all_lack_it: bool) {
         self.lookups.remove(&key);
         let now = Instant::now();
-        match found {
-            Some(found) => self.found(key, found, now),
-            None if all_say_no => self.absent.keep(key, (), 1, now),
-            None => {}
+        if let Some(found) = found {
+            self.known.keep(key, Arc::clone(found), found.weight(), now);
+            self.found_nar(key.0, found);
+        } else if all_lack_it {
+            self.absent.keep(key, (), 1, now);
         }
     }
 
-    fn found(&mut self, key: Key, found: &Arc<Found>, now: Instant) {
-        let weight = found.weight();
-        self.known.keep(key, Arc::clone(found), weight, now);
-        self.found_nar(key.0, found, now);
-    }
-
-    fn found_nar(&mut self, cache: u32, found: &Arc<Found>, now: Instant) {
-        let weight = found.weight();
-        let nar = (cache, found.info.nar_hash);
-        self.nars.keep(nar, Arc::clone(found), weight, now);
+    fn found_nar(&mut self, cache: u32, found: &Arc<Found>) {
+        let (nar, now) = ((cache, found.info.nar_hash), Instant::now());
+        self.nars.keep(nar, Arc::clone(found), found.weight(), now);
     }
 }
 
@@ -741,14 +627,10 @@ impl Upstream {
         !health.is_dead() || health.admits(Instant::now())
     }
 
-    fn recovered(&self) {
-        self.answered(Health::recovered);
-    }
-
     /// Records a good response, and logs the end of an outage.
     fn answered(&self, note: impl FnOnce(&mut Health)) {
         let mut health = self.health();
-        let failing_since = health.failing_since().filter(|_| !health.is_well());
+        let failing_since = health.failing_since.filter(|_| !health.is_well());
         note(&mut health);
         let is_well = health.is_well();
         drop(health);
@@ -762,13 +644,12 @@ impl Upstream {
         self.note(error.trouble(), chain(error));
     }
 
-    fn note(&self, trouble: Trouble, error: String) {
+    fn note(&self, trouble: Trouble, cause: String) {
         self.metrics.errors.inc();
         let mut health = self.health();
         let was_open = health.is_open();
-        health.failed(Instant::now(), trouble, error);
+        health.failed(Instant::now(), trouble, cause.clone());
         let opens = !was_open && health.is_open();
-        let cause = health.last_error().unwrap_or_default().to_owned();
         drop(health);
         if opens {
             let url = &self.config.url;
@@ -813,18 +694,15 @@ impl Upstream {
 
     fn status(&self, caches: &Caches) -> UpstreamStatus {
         let health = self.health();
-        let now = Instant::now();
-        let ago = |at: Instant| now.saturating_duration_since(at).as_secs();
+        let unix = |at: Instant| unix_now().saturating_sub(at.elapsed().as_secs());
         let millis = |latency: Duration| u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
         UpstreamStatus {
             url: self.config.url.to_string(),
             priority: self.priority.load(Ordering::Relaxed),
             healthy: health.is_well(),
-            failing_since: health
-                .failing_since()
-                .map(|at| unix_now().saturating_sub(ago(at))),
-            last_error: health.last_error().map(str::to_owned),
-            latency_ms: health.latency().map(millis),
+            failing_since: health.failing_since.map(unix),
+            last_error: health.last_error.clone(),
+            latency_ms: health.latency.map(millis),
             narinfo_hits: self.metrics.hits.get(),
             received_bytes: self.metrics.bytes.get(),
             errors: self.metrics.errors.get(),
@@ -835,22 +713,15 @@ impl Upstream {
 
 /// Fetches unconfigured priorities, retrying until successful and then refreshing daily.
 async fn fetch_priorities(inner: Arc<Inner>) {
-    let mut stop = inner.stop.subscribe();
-    let learn = async {
-        loop {
-            let mut rest = PRIORITIES_EVERY;
-            for upstream in inner.upstreams.iter().filter(|up| up.needs_priority()) {
-                match fetch_priority(upstream).await {
-                    Some(priority) => upstream.priority.store(priority, Ordering::Relaxed),
-                    None => rest = PRIORITIES_AGAIN,
-                }
+    loop {
+        let mut rest = PRIORITIES_EVERY;
+        for upstream in inner.upstreams.iter().filter(|up| up.needs_priority()) {
+            match fetch_priority(upstream).await {
+                Some(priority) => upstream.priority.store(priority, Ordering::Relaxed),
+                None => rest = PRIORITIES_AGAIN,
             }
-            sleep(rest).await;
         }
-    };
-    tokio::select! {
-        () = learn => {}
-        _ = stop.wait_for(|stop| *stop) => {}
+        sleep(rest).await;
     }
 }
 
@@ -863,14 +734,11 @@ async fn fetch_priority(upstream: &Upstream) -> Option<i32> {
         return None;
     }
     let info = CacheInfo::parse(&text, &StoreDir::default()).ok()?;
-    let says_it = text
-        .split(|byte| *byte == b'\n')
-        .any(|line| line.starts_with(b"Priority:"));
-    Some(if says_it {
-        info.priority
-    } else {
-        PRIORITY_UNKNOWN
-    })
+    let mut lines = text.split(|byte| *byte == b'\n');
+    match lines.any(|line| line.starts_with(b"Priority:")) {
+        true => Some(info.priority),
+        false => Some(PRIORITY_UNKNOWN),
+    }
 }
 
 /// Groups upstreams by priority, in query order. Pure.

@@ -6,18 +6,20 @@
 
 use std::collections::BTreeSet;
 use std::io::Read;
+use std::slice::from_ref;
 use std::sync::Arc;
 
 use attic_store::{
     Imported, NarHash, PathInfo, PublicKey, SecretKey, StoreDir, StorePath, StorePathHash,
 };
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use hyper::header::{HOST, HeaderMap};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::api::failure::{Failure, Kind};
 use crate::api::rights::Rights;
@@ -25,17 +27,16 @@ use crate::api::{CachePatch, CacheView, RetentionPeriod};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
-use crate::caches::publish_error::PublishError;
 use crate::caches::settings::Settings as CacheSettings;
 use crate::caches::signatures::{drop_namesakes, is_signed};
-use crate::http::body::Body;
-use crate::http::ingest::{Limits, announced_len, check_announced, ingest, read_front};
-use crate::http::request::{caller, json_body, parse_name};
-use crate::http::state::Server;
-use crate::service::caches::{create_cache, destroy_cache, find_cache, patch_cache, replace_key};
+use crate::http::ingest::announced_len;
+use crate::http::request::{Shared, caller, parse_name};
+use crate::http::state::{Server, acquire};
+use crate::service::caches::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::errors::try_blocking;
 use crate::service::signing::Publication;
 use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
 pub(crate) fn routes() -> Router<Arc<Server>> {
@@ -46,11 +47,7 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
             "/cache-config/{cache}",
             get(show).post(create).patch(configure).delete(destroy),
         )
-        .fallback(no_such_route)
-}
-
-async fn no_such_route() -> Failure {
-    Failure::new(Kind::NotFound, "no such route")
+        .fallback(async || Failure::new(Kind::NotFound, "no such route"))
 }
 
 /// A failure using attic's error names.
@@ -78,28 +75,23 @@ impl IntoResponse for Refusal {
 ///
 /// **Errors**: 401 without any right on the cache. With only other rights, 404 if the cache is
 /// missing, else 403.
-fn check(
-    server: &Server,
-    caller: &Caller,
-    name: &str,
-    right: impl Fn(&Rights) -> bool,
-) -> Result<(), Failure> {
+fn check(server: &Server, caller: &Caller, name: &str, right: Right) -> Result<(), Failure> {
     let rights = server.services.rights(caller, name);
-    if !right(&rights) && rights.is_any() {
-        find_cache(&server.services, &parse_name(name)?)?;
+    if right(&rights) {
+        return Ok(());
     }
-    check_right(&rights, right)
+    if rights.is_any() {
+        server.cache(name)?;
+    }
+    Err(denial(&rights))
 }
 
-/// Like `check`, but the cache need not exist.
-fn check_right(rights: &Rights, right: impl Fn(&Rights) -> bool) -> Result<(), Failure> {
-    match right(rights) {
-        true => Ok(()),
-        false if rights.is_any() => {
-            let message = "the token does not allow this";
-            Err(Failure::new(Kind::Forbidden, message))
-        }
-        false => Err(unauthorized()),
+type Right = fn(&Rights) -> bool;
+
+fn denial(rights: &Rights) -> Failure {
+    match rights.is_any() {
+        true => Failure::new(Kind::Forbidden, "the token does not allow this"),
+        false => Failure::new(Kind::Unauthorized, "Unauthorized."),
     }
 }
 
@@ -107,12 +99,8 @@ fn check_right(rights: &Rights, right: impl Fn(&Rights) -> bool) -> Result<(), F
 fn known(server: &Server, headers: &HeaderMap) -> Result<Caller, Failure> {
     match caller(server, headers) {
         caller @ (Caller::Admin | Caller::Holder(_)) => Ok(caller),
-        Caller::Anonymous | Caller::Stranger(_) => Err(unauthorized()),
+        Caller::Anonymous | Caller::Stranger(_) => Err(denial(&Rights::NONE)),
     }
-}
-
-fn unauthorized() -> Failure {
-    Failure::new(Kind::Unauthorized, "Unauthorized.")
 }
 
 /// Which of these paths a cache lacks.
@@ -122,37 +110,24 @@ struct MissingPathsRequest {
     store_path_hashes: Vec<StorePathHash>,
 }
 
-#[derive(Serialize)]
-struct MissingPathsReply {
-    missing_paths: Vec<StorePathHash>,
-}
-
-async fn missing_paths(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<MissingPathsReply>, Refusal> {
+async fn missing_paths(server: Shared, request: Request) -> Result<Json<Value>, Refusal> {
     let caller = known(&server, request.headers())?;
-    let wanted: MissingPathsRequest = json_body(&server, request, MISSING_LEN_MAX).await?;
+    let wanted: MissingPathsRequest = server.json_within(request, MISSING_LEN_MAX).await?;
     check(&server, &caller, &wanted.cache, |rights| rights.push)?;
     let look_up = move || {
-        let cache = find_cache(&server.services, &parse_name(&wanted.cache)?)?;
+        let cache = server.cache(&wanted.cache)?;
         // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.
         // The client must upload its own copy.
         let may_vouch = cache.settings.shared_as.is_some() && cache.secret.is_some();
         let (mut missing, mut present) = (Vec::new(), Vec::new());
         let now = unix_now();
-        for hash in wanted
-            .store_path_hashes
-            .into_iter()
-            .collect::<BTreeSet<_>>()
-        {
+        for hash in BTreeSet::from_iter(wanted.store_path_hashes) {
             let row = server.local.store.path(&cache.name, &hash)?;
-            match row.is_some_and(|row| !may_vouch || is_signed(&cache, &row.info)) {
-                true => {
-                    server.local.store.touch(&cache.name, &hash, now);
-                    present.push(hash);
-                }
-                false => missing.push(hash),
+            if row.is_some_and(|row| !may_vouch || is_signed(&cache, &row.info)) {
+                server.local.store.touch(&cache.name, &hash, now);
+                present.push(hash);
+            } else {
+                missing.push(hash);
             }
         }
         // The client treats these as pushed.
@@ -165,7 +140,7 @@ async fn missing_paths(
         Ok(missing)
     };
     let missing_paths = try_blocking(look_up).await?;
-    Ok(Json(MissingPathsReply { missing_paths }))
+    Ok(Json(json!({ "missing_paths": missing_paths })))
 }
 
 /// The client's metadata for an uploaded NAR.
@@ -185,106 +160,63 @@ struct UploadedPath {
 
 #[derive(Serialize)]
 struct UploadReply {
-    kind: UploadKind,
-    file_size: Option<u64>,
+    kind: &'static str,
+    file_size: u64,
     /// Fraction of the NAR's bytes that were already stored.
-    frac_deduplicated: Option<f64>,
+    frac_deduplicated: f64,
 }
 
-#[derive(Clone, Copy, Serialize)]
-enum UploadKind {
-    Uploaded,
-    Deduplicated,
-}
-
-async fn upload_path(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<UploadReply>, Refusal> {
+async fn upload_path(server: Shared, request: Request) -> Result<Json<UploadReply>, Refusal> {
     let caller = known(&server, request.headers())?;
-    let (head, mut body) = request.into_parts();
-    let announced = Announced::of(&head.headers)?;
-    let preamble_len = match &announced {
-        Announced::Here(_) => 0,
-        Announced::InBody(len) => *len,
-    };
-    let len_max = server
-        .local
-        .config
-        .store
-        .nar_size_max
-        .saturating_add(preamble_len);
-    check_announced(&head.headers, len_max)?;
+    let (head, body) = request.into_parts();
+    let (in_header, preamble_len) = announced(&head.headers)?;
+    let nar_size_max = server.local.config.store.nar_size_max;
+    let mut body = server.body(&head, body, nar_size_max.saturating_add(preamble_len))?;
     let nar_len = announced_len(&head.headers).map(|len| len.saturating_sub(preamble_len));
-    let limits = Limits {
-        len_max,
-        idle: server.local.config.http.body_idle_timeout,
-    };
     // Before taking a permit, so slow or unauthorized clients do not block others.
-    let (path, cache, begun) = admit(&server, &caller, announced, &mut body).await?;
-    let permit = server
-        .uploads
-        .acquire()
-        .await
-        .expect("the semaphore stays open");
+    let (preamble, begun) = body.read_front(preamble_len as usize).await?;
+    let path = in_header.map_or_else(|| parse_path(&preamble), Ok)?;
+    check(&server, &caller, &path.cache, |rights| rights.push)?;
+    let cache = server.cache(&path.cache)?;
+    let permit = acquire(&server.uploads).await;
     let taking = Arc::clone(&server);
-    let taken = ingest(body, limits, move |body| {
+    let taken = body.ingest(move |body| {
         let mut nar = begun.reader().chain(body);
         store_path(&taking, (&caller, &cache), path, nar_len, &mut nar)
     });
     let (imported, publication) = taken.await??;
     // Signing on a peer can take a long time.
     drop(permit);
-    let published = publication.results().await;
-    Ok(Json(conclude(&server, &imported, published)?))
+    let published: Result<(), _> = publication.results().await.into_iter().collect();
+    published.inspect_err(|_| server.services.refused())?;
+    let (metrics, nar_size) = (&server.local.metrics.push, imported.nar_size);
+    metrics.paths.inc();
+    metrics.nar_bytes.inc_by(nar_size);
+    metrics.received_bytes.inc_by(nar_size);
+    metrics.new_bytes.inc_by(imported.new_bytes);
+    let known = nar_size.saturating_sub(imported.new_raw_bytes);
+    Ok(Json(UploadReply {
+        kind: match imported.new_raw_bytes {
+            0 => "Deduplicated",
+            _ => "Uploaded",
+        },
+        file_size: imported.file_size,
+        frac_deduplicated: known as f64 / nar_size.max(1) as f64,
+    }))
 }
 
-/// Authorizes an upload. Returns its metadata, its cache, and any NAR bytes already read.
-async fn admit(
-    server: &Server,
-    caller: &Caller,
-    announced: Announced,
-    body: &mut axum::body::Body,
-) -> Result<(UploadedPath, Arc<Cache>, Bytes), Failure> {
-    let (path, begun) = match announced {
-        Announced::Here(path) => (*path, Bytes::new()),
-        Announced::InBody(len) => {
-            let idle = server.local.config.http.body_idle_timeout;
-            let (text, begun) = read_front(body, len as usize, idle).await?;
-            (parse_path(&text)?, begun)
-        }
-    };
-    check(server, caller, &path.cache, |rights| rights.push)?;
-    let cache = find_cache(&server.services, &parse_name(&path.cache)?)?;
-    Ok((path, cache, begun))
-}
-
-/// The location of the upload metadata.
-enum Announced {
-    Here(Box<UploadedPath>),
-    /// A preamble of this many bytes before the NAR.
-    InBody(u64),
-}
-
-impl Announced {
-    fn of(headers: &HeaderMap) -> Result<Announced, Failure> {
-        let text = |name| headers.get(name).map(|value| value.as_bytes());
-        if let Some(len) = text(PREAMBLE_LEN_HEADER) {
-            let len = std::str::from_utf8(len)
-                .ok()
-                .and_then(|len| len.parse().ok());
-            let len = len.filter(|len| *len <= PREAMBLE_LEN_MAX);
-            let message = "Upload info is too large";
-            let len = len.ok_or_else(|| Failure::new(Kind::TooLarge, message))?;
-            return Ok(Announced::InBody(len));
-        }
-        let info = text(INFO_HEADER).ok_or_else(|| {
-            Failure::bad_request(format_args!(
-                "neither {INFO_HEADER} nor {PREAMBLE_LEN_HEADER}"
-            ))
-        })?;
-        Ok(Announced::Here(Box::new(parse_path(info)?)))
+/// The upload's metadata if a header has it, or else its length as a preamble of the body.
+fn announced(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64), Failure> {
+    if let Some(len) = headers.get(PREAMBLE_LEN_HEADER) {
+        return match len.to_str().map(str::parse) {
+            Ok(Ok(len @ ..=PREAMBLE_LEN_MAX)) => Ok((None, len)),
+            _ => Err(Failure::new(Kind::TooLarge, "Upload info is too large")),
+        };
     }
+    let neither =
+        || Failure::bad_request(format!("neither {INFO_HEADER} nor {PREAMBLE_LEN_HEADER}"));
+    let info = headers.get(INFO_HEADER).ok_or_else(neither)?;
+    Ok((Some(parse_path(info.as_bytes())?), 0))
 }
 
 fn parse_path(text: &[u8]) -> Result<UploadedPath, Failure> {
@@ -317,58 +249,19 @@ fn store_path(
     let mut info = path_info(&path, &cache.settings.store_dir)?;
     drop_namesakes(cache, &mut info);
     if nar_len.is_some_and(|len| len != info.nar_size) {
-        return Err(Failure::bad_request(
-            "the NAR is not as long as nar_size says",
-        ));
+        return Err(Failure::bad_request("the NAR's length is not nar_size"));
     }
-    server.local.store.check_fits(info.nar_size)?;
-    server
-        .local
-        .publisher
-        .check_quota(cache, std::slice::from_ref(&info))?;
-    let lease = server.local.store.lease();
-    let imported = server.local.store.import(&lease, &mut *body)?;
+    let (services, store) = (&server.services, &server.local.store);
+    store.check_fits(info.nar_size)?;
+    server.local.publisher.check_quota(cache, from_ref(&info))?;
+    let lease = store.lease();
+    let imported = store.import(&lease, &mut *body)?;
     if imported.nar_size != info.nar_size || imported.nar_hash != info.nar_hash {
-        let message = "the NAR has another hash or size than nar_hash and nar_size say";
+        let message = "the NAR has another hash or size than nar_hash and nar_size";
         return Err(Failure::bad_request(message));
     }
-    let publication = server
-        .services
-        .publish(caller, cache, vec![info], Arrival::Pushed);
+    let publication = services.publish(caller, cache, vec![info], Arrival::Pushed);
     Ok((imported, publication))
-}
-
-/// Builds the response from the result of publishing.
-fn conclude(
-    server: &Server,
-    imported: &Imported,
-    published: Vec<Result<(), PublishError>>,
-) -> Result<UploadReply, Failure> {
-    let nar_size = imported.nar_size;
-    published
-        .into_iter()
-        .collect::<Result<(), _>>()
-        .inspect_err(|_| {
-            server.local.metrics.push.paths_refused.inc();
-        })?;
-    server.local.metrics.push.paths.inc();
-    server.local.metrics.push.nar_bytes.inc_by(nar_size);
-    server.local.metrics.push.received_bytes.inc_by(nar_size);
-    server
-        .local
-        .metrics
-        .push
-        .new_bytes
-        .inc_by(imported.new_bytes);
-    let known = nar_size.saturating_sub(imported.new_raw_bytes);
-    Ok(UploadReply {
-        kind: match imported.new_raw_bytes {
-            0 => UploadKind::Deduplicated,
-            _ => UploadKind::Uploaded,
-        },
-        file_size: Some(imported.file_size),
-        frac_deduplicated: Some(known as f64 / nar_size.max(1) as f64),
-    })
 }
 
 fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Failure> {
@@ -385,28 +278,22 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
     };
     let own = store_path("store_path", &path.store_path)?;
     if *own.hash() != path.store_path_hash {
-        return Err(Failure::bad_request(
-            "store_path_hash is not that of store_path",
-        ));
+        let message = "store_path_hash is not that of store_path";
+        return Err(Failure::bad_request(message));
     }
     let references = path.references.iter();
     let references = references.map(|text| store_path("references", text));
-    let deriver = path.deriver.as_deref();
+    let deriver = path.deriver.as_ref().map(|it| store_path("deriver", it));
     let ca = path.ca.as_deref().filter(|ca| !ca.is_empty());
+    let ca = ca.map(str::parse).transpose();
+    let nar_hash = path.nar_hash.parse::<NarHash>();
     let mut info = PathInfo {
         path: own,
-        nar_hash: path
-            .nar_hash
-            .parse::<NarHash>()
-            .map_err(|error| wrong("nar_hash", &error))?,
+        nar_hash: nar_hash.map_err(|error| wrong("nar_hash", &error))?,
         nar_size: path.nar_size,
         references: references.collect::<Result<_, _>>()?,
-        deriver: deriver
-            .map(|text| store_path("deriver", text))
-            .transpose()?,
-        ca: ca
-            .map(|text| text.parse().map_err(|error| wrong("ca", &error)))
-            .transpose()?,
+        deriver: deriver.transpose()?,
+        ca: ca.map_err(|error| wrong("ca", &error))?,
         signatures: Vec::new(),
         other_lines: Default::default(),
     };
@@ -432,17 +319,12 @@ struct CacheConfig {
 
 impl CacheConfig {
     fn new(view: CacheView, base: &str) -> CacheConfig {
-        let names = match view.cache_everything {
-            true => Vec::new(),
-            false => {
-                let known = view
-                    .skip_signed_by
-                    .iter()
-                    .filter_map(|key| key.parse().ok());
-                let known = known.map(|key: PublicKey| key.name().to_owned());
-                known.chain(view.upstream_key_names).collect()
-            }
-        };
+        let mut names = Vec::new();
+        if !view.cache_everything {
+            let known = view.skip_signed_by.iter().flat_map(|key| key.parse());
+            names.extend(known.map(|key: PublicKey| key.name().to_owned()));
+            names.extend(view.upstream_key_names);
+        }
         CacheConfig {
             substituter_endpoint: format!("{base}{}", view.name),
             api_endpoint: base.to_owned(),
@@ -462,31 +344,16 @@ impl CacheConfig {
     }
 }
 
-async fn show(
-    State(server): State<Arc<Server>>,
-    Path(name): Path<String>,
-    request: Request,
-) -> Result<Json<impl Serialize>, Refusal> {
-    config(&server, &name, request.headers()).map(Json)
-}
-
-/// Serves `/<cache>/attic-cache-info`, the older URL of the cache configuration.
-pub(crate) fn cache_info(
-    server: &Server,
-    name: &str,
-    headers: &HeaderMap,
-) -> hyper::Response<Body> {
-    let config = config(server, name, headers).map(Json);
-    config.into_response().map(Body::routed)
+/// Also serves `/<cache>/attic-cache-info`, the older URL of the cache configuration.
+pub(super) async fn show(server: Shared, name: Path<String>, headers: HeaderMap) -> Response {
+    config(&server, &name, &headers).map(Json).into_response()
 }
 
 fn config(server: &Server, name: &str, headers: &HeaderMap) -> Result<CacheConfig, Refusal> {
-    let found = server.local.caches.find(name);
-    let is_public = { found.as_ref() }.is_some_and(|cache| cache.settings.public);
-    if !is_public {
+    if !server.is_public(name) {
         check(server, &caller(server, headers), name, |rights| rights.pull)?;
     }
-    let cache = find_cache(&server.services, &parse_name(name)?)?;
+    let cache = server.cache(name)?;
     Ok(CacheConfig::new(cache.view(), &base_url(server, headers)))
 }
 
@@ -532,15 +399,11 @@ impl Settings {
             || self.upstream_cache_key_names.is_some()
     }
 
-    /// **Errors**: 400 for an invalid key.
     fn secret(&self) -> Result<Option<SecretKey>, Failure> {
-        match &self.keypair {
-            Some(Keypair::Keypair(text)) => {
-                let secret = text.trim().parse::<SecretKey>();
-                Ok(Some(secret.map_err(Failure::bad_request)?))
-            }
-            Some(Keypair::Generate) | None => Ok(None),
-        }
+        let Some(Keypair::Keypair(text)) = &self.keypair else {
+            return Ok(None);
+        };
+        text.trim().parse().map(Some).map_err(Failure::bad_request)
     }
 
     /// Converts to a patch. Names of `known` keys resolve to those keys; other names are stored for
@@ -566,16 +429,12 @@ impl Settings {
     }
 }
 
-async fn create(
-    State(server): State<Arc<Server>>,
-    Path(name): Path<String>,
-    request: Request,
-) -> Result<(), Refusal> {
-    let caller = caller(&server, request.headers());
-    check_right(&server.services.rights(&caller, &name), |rights| {
-        rights.create
-    })?;
-    let settings: Settings = json_body(&server, request, SETTINGS_LEN_MAX).await?;
+async fn create(server: Shared, name: Path<String>, request: Request) -> Result<(), Refusal> {
+    let rights = server.rights(request.headers(), &name);
+    if !rights.create {
+        return Err(denial(&rights).into());
+    }
+    let settings: Settings = server.json(request).await?;
     let name = name.parse().map_err(Failure::bad_request)?;
     let secret = settings.secret()?;
     let patch = settings.patch(&CacheSettings::default().skip_signed_by);
@@ -589,14 +448,10 @@ async fn create(
     }
 }
 
-async fn configure(
-    State(server): State<Arc<Server>>,
-    Path(name): Path<String>,
-    request: Request,
-) -> Result<(), Refusal> {
+async fn configure(server: Shared, name: Path<String>, request: Request) -> Result<(), Refusal> {
     let caller = caller(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.configure)?;
-    let mut settings: Settings = json_body(&server, request, SETTINGS_LEN_MAX).await?;
+    let mut settings: Settings = server.json(request).await?;
     match settings.retention_period {
         Some(RetentionPeriod::Period(_)) => {
             check(&server, &caller, &name, |rights| rights.configure_retention)?;
@@ -611,8 +466,8 @@ async fn configure(
         Some(RetentionPeriod::Global) | None => {}
     }
     let secret = settings.secret()?;
-    try_blocking(move || {
-        let cache = find_cache(&server.services, &parse_name(&name)?)?;
+    blocking(move || {
+        let cache = server.cache(&name)?;
         let known = &cache.settings.skip_signed_by;
         let known = [known.clone(), CacheSettings::default().skip_signed_by].concat();
         patch_cache(&server.services, &cache.name, &settings.patch(&known))?;
@@ -621,15 +476,10 @@ async fn configure(
         }
         Ok(())
     })
-    .await?;
-    Ok(())
+    .await
 }
 
-async fn destroy(
-    State(server): State<Arc<Server>>,
-    Path(name): Path<String>,
-    request: Request,
-) -> Result<(), Refusal> {
+async fn destroy(server: Shared, name: Path<String>, request: Request) -> Result<(), Refusal> {
     let caller = caller(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.destroy)?;
     let name = parse_name(&name)?;
@@ -640,6 +490,5 @@ async fn destroy(
 const INFO_HEADER: &str = "x-attic-nar-info";
 const PREAMBLE_LEN_HEADER: &str = "x-attic-nar-info-preamble-size";
 const PREAMBLE_LEN_MAX: u64 = 1 << 20;
-const SETTINGS_LEN_MAX: u64 = 1 << 20;
 /// Enough for a system closure, at 40 bytes per path.
 const MISSING_LEN_MAX: u64 = 32 << 20;

@@ -6,31 +6,22 @@
 use attic_store::StorePath;
 use bytes::Bytes;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value};
-use thiserror::Error;
 
 use crate::caches::nar_file::NarFile;
 use crate::http::target::{BlobKey, BlobKind};
 
-/// An object's contents do not match its name.
-#[derive(Debug, Error)]
-pub(crate) enum BlobFault {
-    /// Not JSON, or a field is absent or of another type.
-    #[error("not the JSON that Nix writes there: {0}")]
-    Json(#[from] serde_json::Error),
-    /// `archive` of debug information.
-    #[error("archive is not a NAR of this cache, ../nar/…")]
-    Archive,
-    /// `member` of debug information.
-    #[error("member is not a path inside a NAR")]
-    Member,
-    /// `outPath` of a realisation.
-    #[error("outPath is not a store path")]
-    OutPath,
-    /// `id` of a realisation.
-    #[error("id is not that of the file name")]
-    Id,
+/// The reason why an object's contents do not match its name.
+type Fault = String;
+
+fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Fault> {
+    serde_json::from_slice(text)
+        .map_err(|error| format!("not the JSON that Nix writes there: {error}"))
+}
+
+fn require(holds: bool, fault: &str) -> Result<(), Fault> {
+    holds.then_some(()).ok_or_else(|| fault.to_owned())
 }
 
 impl BlobKey {
@@ -44,22 +35,23 @@ impl BlobKey {
     }
 
     /// Checks an object that was sent under this name.
-    ///
-    /// **Errors**: the first thing that is wrong with it.
-    pub(crate) fn check(&self, text: &[u8]) -> Result<(), BlobFault> {
-        match self.kind {
-            BlobKind::Log => Ok(()),
-            BlobKind::DebugInfo => serde_json::from_slice::<DebugInfo>(text)?.check(),
-            BlobKind::BuildTrace => serde_json::from_slice::<BuildTrace>(text)?.check(),
+    pub(crate) fn check(&self, text: &[u8]) -> Result<(), Fault> {
+        let out_path = match self.kind {
+            BlobKind::Log => return Ok(()),
+            BlobKind::DebugInfo => return parse::<DebugInfo>(text)?.check(),
+            BlobKind::BuildTrace => match parse(text)? {
+                BuildTrace::Alone(value) | BuildTrace::Keyed { value } => value.out_path,
+            },
             BlobKind::Realisation => {
-                let realisation = serde_json::from_slice::<Realisation>(text)?;
-                let id = self.text.strip_prefix("realisations/");
-                match id.and_then(|name| name.strip_suffix(".doi")) == Some(&*realisation.id) {
-                    true => check_out_path(&realisation.out_path),
-                    false => Err(BlobFault::Id),
-                }
+                let Realisation { id, out_path, .. } = parse(text)?;
+                let name = format!("realisations/{id}.doi");
+                require(name == self.text, "id is not that of the file name")?;
+                out_path
             }
-        }
+        };
+        // Nix writes the base name.
+        let is_path = out_path.parse::<StorePath>().is_ok();
+        require(is_path, "outPath is not a store path")
     }
 }
 
@@ -87,11 +79,12 @@ impl DebugInfo {
         NarFile::parse(self.archive.strip_prefix("../nar/")?)
     }
 
-    fn check(&self) -> Result<(), BlobFault> {
-        self.file().ok_or(BlobFault::Archive)?;
+    fn check(&self) -> Result<(), Fault> {
+        let is_nar = self.file().is_some();
+        require(is_nar, "archive is not a NAR of this cache, ../nar/…")?;
         let is_step = |step: &str| !matches!(step, "" | "." | "..") && !step.contains('\0');
         let is_inside = self.member.split('/').all(is_step);
-        is_inside.then_some(()).ok_or(BlobFault::Member)
+        require(is_inside, "member is not a path inside a NAR")
     }
 }
 
@@ -121,20 +114,6 @@ struct TraceValue {
     _signatures: Vec<IgnoredAny>,
 }
 
-impl BuildTrace {
-    fn check(&self) -> Result<(), BlobFault> {
-        let (BuildTrace::Alone(value) | BuildTrace::Keyed { value }) = self;
-        check_out_path(&value.out_path)
-    }
-}
-
-/// Nix writes the base name.
-fn check_out_path(text: &str) -> Result<(), BlobFault> {
-    text.parse::<StorePath>()
-        .map(drop)
-        .map_err(|_| BlobFault::OutPath)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,10 +126,7 @@ mod tests {
             kind,
             text: name.to_owned(),
         };
-        let fault = key
-            .check(text.as_bytes())
-            .err()
-            .map(|fault| fault.to_string());
+        let fault = key.check(text.as_bytes()).err();
         let fits = match (&fault, wanted) {
             (Some(fault), Some(wanted)) => fault.contains(wanted),
             (fault, wanted) => fault.is_none() && wanted.is_none(),

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use attic_store::{BlockReader, StoreError};
+use attic_store::StoreError;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
+use futures::stream::{self, BoxStream};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
@@ -35,56 +36,48 @@ pub(crate) struct Body {
 
 enum Content {
     Bytes(Option<Bytes>),
-    Nar(Box<NarBody>),
-    Flight(Box<FlightBody>),
+    /// The blocks of a NAR, and the bytes left in them.
+    Nar(BoxStream<'static, Result<Bytes, NarBodyError>>, u64),
     Routed(axum::body::Body),
 }
 
 impl Body {
-    pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
+    fn new(content: Content) -> Body {
         Body {
-            content: Content::Bytes(Some(bytes.into())),
+            content,
             _busy: None,
         }
+    }
+
+    pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
+        Body::new(Content::Bytes(Some(bytes.into())))
     }
 
     pub(crate) fn empty() -> Body {
-        Body {
-            content: Content::Bytes(None),
-            _busy: None,
-        }
+        Body::new(Content::Bytes(None))
     }
 
-    /// A NAR, block by block.
-    pub(crate) fn nar(nar: NarBody) -> Body {
-        Body {
-            content: Content::Nar(Box::new(nar)),
-            _busy: None,
-        }
+    /// Yields exactly `len` bytes, or an error that makes the server break the connection.
+    pub(crate) fn nar(server: &Arc<Server>, reader: Reader, len: u64) -> Body {
+        let start = (Arc::clone(server), reader, len);
+        let blocks = stream::try_unfold(start, |(server, mut reader, left)| async move {
+            let block = reader.next(left).await?;
+            let block = block.filter(|(_, block)| block.len() as u64 <= left);
+            let (source, block) = block.ok_or(NarBodyError::Length)?;
+            server.count_sent(source, &block);
+            let left = left - block.len() as u64;
+            Ok(Some((block, (server, reader, left))))
+        });
+        Body::new(Content::Nar(Box::pin(blocks), len))
     }
 
-    /// A NAR streamed while it is fetched.
-    pub(crate) fn flight(flight: FlightBody) -> Body {
-        Body {
-            content: Content::Flight(Box::new(flight)),
-            _busy: None,
-        }
-    }
-
-    /// A body made by a route.
     pub(crate) fn routed(body: axum::body::Body) -> Body {
-        Body {
-            content: Content::Routed(body),
-            _busy: None,
-        }
+        Body::new(Content::Routed(body))
     }
 
-    /// Marks the connection busy until the body is dropped.
-    pub(crate) fn held(self, busy: Busy) -> Body {
-        Body {
-            _busy: Some(busy),
-            ..self
-        }
+    pub(super) fn held(mut self, busy: Busy) -> Body {
+        self._busy = Some(busy);
+        self
     }
 }
 
@@ -98,240 +91,130 @@ impl HttpBody for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match &mut self.content {
             Content::Bytes(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Content::Nar(nar) => {
-                let block = ready!(nar.poll_block(cx));
-                Poll::Ready(block.map(|block| Ok(Frame::data(block?))))
+            Content::Nar(_, 0) => Poll::Ready(None),
+            Content::Nar(blocks, left) => {
+                let block = ready!(blocks.as_mut().poll_next(cx)?);
+                *left -= block.as_ref().map_or(0, Bytes::len) as u64;
+                Poll::Ready(block.map(Frame::data).map(Ok))
             }
-            Content::Flight(flight) => {
-                let block = ready!(flight.poll_block(cx));
-                Poll::Ready(block.map(|block| Ok(Frame::data(block?))))
-            }
-            Content::Routed(body) => Pin::new(body)
-                .poll_frame(cx)
-                .map(|frame| frame.map(|frame| Ok(frame?))),
+            Content::Routed(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.content {
-            Content::Bytes(bytes) => bytes.as_ref().is_none_or(Bytes::is_empty),
-            Content::Nar(nar) => nar.left == 0,
-            Content::Flight(flight) => flight.left == 0,
             Content::Routed(body) => body.is_end_stream(),
+            _ => self.size_hint().exact() == Some(0),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Bytes(bytes) => {
-                SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
-            }
-            Content::Nar(nar) => SizeHint::with_exact(nar.left),
-            Content::Flight(flight) => SizeHint::with_exact(flight.left),
+            Content::Bytes(all) => SizeHint::with_exact(all.as_ref().map_or(0, Bytes::len) as u64),
+            Content::Nar(_, left) => SizeHint::with_exact(*left),
             Content::Routed(body) => body.size_hint(),
         }
     }
 }
 
-/// A range of a NAR, read one block ahead of the socket while few others are.
-///
-/// Yields exactly the announced length, or an error that makes the server break the connection.
-pub(crate) struct NarBody {
-    server: Arc<Server>,
-    /// The next block, once read.
-    ready: Option<Bytes>,
-    /// The read in flight.
-    ahead: Option<BoxFuture<'static, Block>>,
-    /// Present while no read is in flight.
-    reader: Option<BlockReader>,
-    /// Permit to read ahead of the socket.
-    leave: Option<OwnedSemaphorePermit>,
-    /// Repairs damage found while reading, at most once.
-    mender: Option<Mender>,
-    left: u64,
-}
-
-impl NarBody {
-    /// A body of `len` bytes: `first`, then the rest of `reader`.
-    pub(crate) fn new(
-        server: Arc<Server>,
-        (first, reader): (Bytes, BlockReader),
-        len: u64,
-        mender: Option<Mender>,
-    ) -> NarBody {
-        server.nar_bodies.fetch_add(1, Ordering::Relaxed);
-        NarBody {
-            server,
-            ready: Some(first),
-            ahead: None,
-            reader: Some(reader),
-            leave: None,
-            mender,
-            left: len,
-        }
-    }
-
-    fn poll_block(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, NarBodyError>>> {
-        if self.left == 0 {
-            return Poll::Ready(None);
-        }
-        if self.ready.is_none() && self.ahead.is_none() {
-            self.read_next();
-        }
-        while let Some(ahead) = &mut self.ahead {
-            let (reader, block) = ready!(ahead.as_mut().poll(cx));
-            self.ahead = None;
-            match (block, self.mender.take()) {
-                (Ok(block), mender) => {
-                    (self.ready, self.mender) = (block, mender);
-                    self.reader = Some(reader);
-                }
-                (Err(error @ StoreError::Chunk(_)), Some(mender)) => {
-                    self.server.local.read_failed("nar", &error);
-                    self.ahead = Some(Box::pin(mender.read_on(self.left, reader, error)));
-                }
-                (Err(error), _) => {
-                    self.server.local.read_failed("nar", &error);
-                    return Poll::Ready(Some(Err(NarBodyError::Read(error))));
-                }
-            }
-        }
-        let taken = self
-            .ready
-            .take()
-            .filter(|block| block.len() as u64 <= self.left);
-        let Some(block) = taken else {
-            return Poll::Ready(Some(Err(NarBodyError::Length)));
-        };
-        self.left -= block.len() as u64;
-        self.server
-            .local
-            .metrics
-            .sent(Source::Local)
-            .inc_by(block.len() as u64);
-        self.server
-            .local
-            .metrics
-            .nar_sent
-            .inc_by(block.len() as u64);
-        self.read_ahead();
-        Poll::Ready(Some(Ok(block)))
-    }
-
-    /// Prefetches the next block if a permit is free, so hundreds of slow clients cannot hold two
-    /// blocks each.
-    fn read_ahead(&mut self) {
-        if self.leave.is_none() {
-            self.leave = Arc::clone(&self.server.read_ahead).try_acquire_owned().ok();
-        }
-        if self.left > 0 && self.leave.is_some() {
-            self.read_next();
-        }
-    }
-
-    fn read_next(&mut self) {
-        if let Some(mut reader) = self.reader.take() {
-            let len_max = self.server.block_len();
-            let read = blocking(move || {
-                let block = reader.next_block_within(len_max);
-                (reader, block)
-            });
-            self.ahead = Some(Box::pin(read));
-        }
-    }
-}
-
-impl Drop for NarBody {
-    fn drop(&mut self) {
-        self.server.nar_bodies.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A range of a NAR in flight.
-///
-/// Yields exactly the announced length, or an error that makes the server break the connection.
-pub(crate) struct FlightBody {
-    server: Arc<Server>,
-    next: BoxFuture<'static, Landed>,
-    left: u64,
-}
-
-/// Reads a NAR while it is fetched.
+/// Reads a range of a NAR from the store, or while it is fetched.
 pub(crate) enum Reader {
+    Store(StoreReader),
     Peers(FlightReader),
     Upstream(PullReader),
     Passing(Passing),
     NixStores(Box<Download>),
 }
 
-/// A received block and its source, with the reader handed back.
-type Landed = (Reader, Result<Option<(Source, Bytes)>, NarBodyError>);
-
-impl FlightBody {
-    /// A body of `len` bytes from `reader`.
-    pub(crate) fn new(server: Arc<Server>, reader: Reader, len: u64) -> FlightBody {
-        FlightBody {
-            server,
-            next: Box::pin(landed(reader)),
-            left: len,
-        }
-    }
-
-    fn poll_block(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, NarBodyError>>> {
-        if self.left == 0 {
-            return Poll::Ready(None);
-        }
-        let (reader, block) = ready!(self.next.as_mut().poll(cx));
-        self.next = Box::pin(landed(reader));
-        let block = match block {
-            Ok(block) => block.filter(|(_, block)| block.len() as u64 <= self.left),
-            Err(error) => {
-                tracing::warn!(cause = chain(&error), "NAR broke off");
-                return Poll::Ready(Some(Err(error)));
-            }
+impl Reader {
+    /// The next block and its source, with `left` bytes to go.
+    async fn next(&mut self, left: u64) -> Result<Option<(Source, Bytes)>, NarBodyError> {
+        let (source, block) = match self {
+            Reader::Store(reader) => (Source::Local, reader.next(left).await?),
+            Reader::Peers(reader) => return reader.next().await.map_err(logged),
+            Reader::Upstream(reader) => (Source::Upstream, reader.next().await.map_err(logged)?),
+            Reader::Passing(reader) => (Source::Upstream, reader.next().await.map_err(logged)?),
+            Reader::NixStores(reader) => (Source::NixStore, reader.next().await.map_err(logged)?),
         };
-        let Some((source, block)) = block else {
-            return Poll::Ready(Some(Err(NarBodyError::Length)));
-        };
-        let len = block.len() as u64;
-        self.left -= len;
-        self.server.local.metrics.sent(source).inc_by(len);
-        self.server.local.metrics.nar_sent.inc_by(len);
-        Poll::Ready(Some(Ok(block)))
+        Ok(block.map(|block| (source, block)))
     }
 }
 
-async fn landed(mut reader: Reader) -> Landed {
-    let block = match &mut reader {
-        Reader::Peers(reader) => reader.next().await.map_err(NarBodyError::Flight),
-        Reader::Upstream(reader) => {
-            let block = reader.next().await.map_err(NarBodyError::Pull);
-            block.map(|block| block.map(|block| (Source::Upstream, block)))
+fn logged(error: impl Into<NarBodyError>) -> NarBodyError {
+    let error = error.into();
+    tracing::warn!(cause = chain(&error), "NAR broke off");
+    error
+}
+
+/// Reads a stored NAR, one block ahead of the socket while few others do.
+pub(crate) struct StoreReader {
+    server: Arc<Server>,
+    next: BoxFuture<'static, Block>,
+    /// Permits reading ahead, so hundreds of slow clients cannot hold two blocks each.
+    permit: Option<OwnedSemaphorePermit>,
+    /// Repairs damage found while reading, at most once.
+    mender: Option<Mender>,
+}
+
+impl StoreReader {
+    pub(crate) fn new(server: &Arc<Server>, first: Block, mender: Option<Mender>) -> StoreReader {
+        server.nar_bodies.fetch_add(1, Ordering::Relaxed);
+        StoreReader {
+            server: Arc::clone(server),
+            next: Box::pin(future::ready(first)),
+            permit: None,
+            mender,
         }
-        Reader::NixStores(download) => {
-            let block = download.next().await.map_err(NarBodyError::NixStores);
-            block.map(|block| block.map(|block| (Source::NixStore, block)))
+    }
+
+    /// Must not be called again after an error.
+    async fn next(&mut self, left: u64) -> Result<Option<Bytes>, StoreError> {
+        let (mut reader, block) = loop {
+            let (reader, error) = match self.next.as_mut().await {
+                (reader, Ok(Some(block))) => break (reader, block),
+                (_, Ok(None)) => return Ok(None),
+                (reader, Err(error)) => (reader, error),
+            };
+            self.server.local.read_failed("nar", &error);
+            let (StoreError::Chunk(_), Some(mender)) = (&error, self.mender.take()) else {
+                return Err(error);
+            };
+            self.next = Box::pin(mender.read_on(left, reader, error));
+        };
+        if self.permit.is_none() {
+            self.permit = Arc::clone(&self.server.read_ahead).try_acquire_owned().ok();
         }
-        Reader::Passing(passing) => {
-            let block = passing.next().await.map_err(NarBodyError::Pull);
-            block.map(|block| block.map(|block| (Source::Upstream, block)))
-        }
-    };
-    (reader, block)
+        let server = Arc::clone(&self.server);
+        let read = move || {
+            let block = reader.next_block_within(server.block_len());
+            (reader, block)
+        };
+        self.next = match self.permit.is_some() && left > block.len() as u64 {
+            true => Box::pin(blocking(read)),
+            // Starts only when the socket asks for the block.
+            false => Box::pin(async { blocking(read).await }),
+        };
+        Ok(Some(block))
+    }
+}
+
+impl Drop for StoreReader {
+    fn drop(&mut self) {
+        self.server.nar_bodies.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// Why a NAR broke off after its status line.
 #[derive(Debug, Error)]
 pub(crate) enum NarBodyError {
-    /// A block could not be read undamaged.
     #[error("read NAR")]
-    Read(#[source] StoreError),
+    Read(#[from] StoreError),
     #[error("fetch NAR from peers")]
-    Flight(#[source] FlightError),
+    Flight(#[from] FlightError),
     #[error("fetch NAR from upstream")]
-    Pull(#[source] PullError),
+    Pull(#[from] PullError),
     #[error(transparent)]
-    NixStores(PiecesError),
+    NixStores(#[from] PiecesError),
     /// The store yielded more or fewer bytes than it announced.
     #[error("NAR is not of its announced length")]
     Length,

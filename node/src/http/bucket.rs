@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 
 use crate::api::bucket::{BucketCheck, BucketView, CollectReply, DurableReply};
 use crate::api::cluster::RebuildReply;
-use crate::api::failure::Failure;
-use crate::http::request::{JSON_LEN_MAX, json_body};
+use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 use crate::keeper::bucket_run::{checked, collect_bucket, no_bucket};
 use crate::service::overview::current;
@@ -24,41 +23,25 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/cluster/rebuild", post(rebuild))
 }
 
-async fn show(State(server): State<Arc<Server>>) -> Result<Json<BucketView>, Failure> {
-    current(&server.services)
-        .await
-        .map(Json)
-        .ok_or_else(no_bucket)
+async fn show(server: Shared) -> Reply<BucketView> {
+    Ok(Json(current(&server.services).await.ok_or_else(no_bucket)?))
 }
 
-async fn run_check(State(server): State<Arc<Server>>) -> Result<Json<BucketCheck>, Failure> {
+async fn run_check(server: Shared) -> Reply<BucketCheck> {
     Ok(Json(checked(&server.services.upkeep).await?))
 }
 
-async fn run_collect(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<CollectReply>, Failure> {
-    let request = json_body(&server, request, JSON_LEN_MAX).await?;
-    Ok(Json(
-        collect_bucket(&server.services.upkeep, request).await?,
-    ))
-}
-
-async fn durable(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<DurableReply>, Failure> {
-    let request = json_body(&server, request, JSON_LEN_MAX).await?;
-    let reply = durability::wait(Arc::clone(&server.services), request);
+async fn run_collect(server: Shared, request: Request) -> Reply<CollectReply> {
+    let reply = collect_bucket(&server.services.upkeep, server.json(request).await?);
     Ok(Json(reply.await?))
 }
 
-async fn rebuild(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<RebuildReply>, Failure> {
-    let request = json_body(&server, request, JSON_LEN_MAX).await?;
-    let reply = recovery::rebuild(Arc::clone(&server.services), request);
+async fn durable(server: Shared, request: Request) -> Reply<DurableReply> {
+    let reply = durability::wait(&server.services, server.json(request).await?);
+    Ok(Json(reply.await?))
+}
+
+async fn rebuild(server: Shared, request: Request) -> Reply<RebuildReply> {
+    let reply = recovery::rebuild(&server.services, server.json(request).await?);
     Ok(Json(reply.await?))
 }

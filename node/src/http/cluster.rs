@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 
 use crate::api::cluster::{
-    ClusterInit, ClusterMade, ClusterView, InviteReply, InviteRequest, JoinReply, JoinRequest,
-    LeaveReply, LeaveRequest, PeerView, RevokeReply,
+    ClusterInit, ClusterMade, ClusterView, InviteReply, JoinReply, JoinRequest, LeaveReply,
+    LeaveRequest, PeerView, RevokeReply,
 };
-use crate::api::failure::Failure;
-use crate::http::request::{JSON_LEN_MAX, json_body};
+use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
 use crate::service::peers::views;
 use crate::service::{joining, membership, overview, tickets};
@@ -29,57 +28,34 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/peers/{node}/revoke", post(revoke))
 }
 
-async fn init(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<(StatusCode, Json<ClusterMade>), Failure> {
-    let ClusterInit { name } = json_body(&server, request, JSON_LEN_MAX).await?;
-    let reply = membership::init(Arc::clone(&server.services), name);
+async fn init(server: Shared, request: Request) -> Created<ClusterMade> {
+    let ClusterInit { name } = server.json(request).await?;
+    let reply = membership::init(&server.services, name);
     Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
-async fn invite(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<(StatusCode, Json<InviteReply>), Failure> {
-    let request: InviteRequest = json_body(&server, request, JSON_LEN_MAX).await?;
-    let reply = tickets::invite(Arc::clone(&server.services), request);
+async fn invite(server: Shared, request: Request) -> Created<InviteReply> {
+    let reply = tickets::invite(&server.services, server.json(request).await?);
     Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
-async fn join(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<JoinReply>, Failure> {
-    let JoinRequest { ticket } = json_body(&server, request, JSON_LEN_MAX).await?;
-    let reply = joining::join(Arc::clone(&server.services), &ticket);
-    Ok(Json(reply.await?))
+async fn join(server: Shared, request: Request) -> Reply<JoinReply> {
+    let JoinRequest { ticket } = server.json(request).await?;
+    Ok(Json(joining::join(&server.services, &ticket).await?))
 }
 
-async fn leave(
-    State(server): State<Arc<Server>>,
-    Json(request): Json<LeaveRequest>,
-) -> Result<Json<LeaveReply>, Failure> {
-    let reply = membership::leave(Arc::clone(&server.services), request);
-    Ok(Json(reply.await?))
+async fn leave(server: Shared, Json(request): Json<LeaveRequest>) -> Reply<LeaveReply> {
+    Ok(Json(membership::leave(&server.services, request).await?))
 }
 
-async fn show(State(server): State<Arc<Server>>) -> Result<Json<ClusterView>, Failure> {
-    Ok(Json(overview::cluster(Arc::clone(&server.services)).await?))
+async fn show(server: Shared) -> Reply<ClusterView> {
+    Ok(Json(overview::cluster(&server.services).await?))
 }
 
-async fn revoke(
-    State(server): State<Arc<Server>>,
-    Path(node): Path<String>,
-) -> Result<Json<RevokeReply>, Failure> {
-    let reply = membership::revoke(Arc::clone(&server.services), &node);
-    Ok(Json(reply.await?))
+async fn revoke(server: Shared, Path(node): Path<String>) -> Reply<RevokeReply> {
+    Ok(Json(membership::revoke(&server.services, &node).await?))
 }
 
-/// Lists the other nodes; empty in no cluster.
-async fn peers(State(server): State<Arc<Server>>) -> Json<Vec<PeerView>> {
-    let Some(mesh) = server.services.mesh.get() else {
-        return Json(Vec::new());
-    };
-    Json(blocking(move || views(&server.services, &mesh)).await)
+async fn peers(server: Shared) -> Json<Vec<PeerView>> {
+    Json(blocking(move || views(&server.services)).await)
 }

@@ -24,8 +24,9 @@ pub(crate) fn select(
     size: u64,
 ) -> Selection {
     let changed = if_range.is_some_and(|tag| tag.trim_ascii() != etag);
-    match range.and_then(parse_range) {
-        Some(wanted) if !changed => wanted.of(size),
+    match range.and_then(|range| parse_range(range, size)) {
+        Some(range) if !changed && range.is_empty() => Selection::Beyond,
+        Some(range) if !changed => Selection::Part(range),
         _ => Selection::Whole,
     }
 }
@@ -39,29 +40,8 @@ pub(crate) fn none_match(header: &[u8], etag: &[u8]) -> bool {
     header.trim_ascii() == b"*" || header.split(|byte| *byte == b',').any(same)
 }
 
-/// One range as written.
-enum Wanted {
-    From(u64),
-    Between(u64, u64),
-    Last(u64),
-}
-
-impl Wanted {
-    fn of(self, size: u64) -> Selection {
-        let range = match self {
-            Wanted::From(start) => start..size,
-            Wanted::Between(start, last) => start..size.min(last.saturating_add(1)),
-            Wanted::Last(len) => size.saturating_sub(len)..size,
-        };
-        if range.is_empty() {
-            Selection::Beyond
-        } else {
-            Selection::Part(range)
-        }
-    }
-}
-
-fn parse_range(header: &[u8]) -> Option<Wanted> {
+/// The part of `size` bytes that a single range selects.
+fn parse_range(header: &[u8], size: u64) -> Option<Range<u64>> {
     let header = std::str::from_utf8(header).ok()?.trim();
     let (unit, range) = header.split_once('=')?;
     let (start, last) = range.split_once('-')?;
@@ -69,11 +49,11 @@ fn parse_range(header: &[u8]) -> Option<Wanted> {
         return None;
     }
     match (start.trim_start(), last.trim_end()) {
-        ("", last) => number(last).map(Wanted::Last),
-        (start, "") => number(start).map(Wanted::From),
+        ("", len) => Some(size.saturating_sub(number(len)?)..size),
+        (start, "") => Some(number(start)?..size),
         (start, last) => {
             let (start, last) = (number(start)?, number(last)?);
-            (start <= last).then_some(Wanted::Between(start, last))
+            (start <= last).then_some(start..size.min(last.saturating_add(1)))
         }
     }
 }
@@ -117,17 +97,11 @@ mod tests {
             ("lines=1-2", Selection::Whole),
             ("", Selection::Whole),
         ];
+        let selected = |header: &[u8]| select(Some(header), None, b"\"e\"", 100);
         for (header, wanted) in rows {
-            assert_eq!(
-                select(Some(header.as_bytes()), None, b"\"e\"", 100),
-                wanted,
-                "{header}"
-            );
+            assert_eq!(selected(header.as_bytes()), wanted, "{header}");
         }
-        assert_eq!(
-            select(Some(b"bytes=\xff-"), None, b"\"e\"", 100),
-            Selection::Whole
-        );
+        assert_eq!(selected(b"bytes=\xff-"), Selection::Whole);
         assert_eq!(select(None, None, b"\"e\"", 100), Selection::Whole);
     }
 

@@ -73,9 +73,7 @@ impl Activity {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.head_since.store(0, Ordering::Relaxed);
         self.refused.store(false, Ordering::Relaxed);
-        Busy {
-            activity: Arc::clone(self),
-        }
+        Busy(Arc::clone(self))
     }
 
     /// Notes that a request with a body was refused, perhaps before its end.
@@ -96,20 +94,12 @@ impl Activity {
         if blocked != 0 || self.requests.load(Ordering::Relaxed) > 0 {
             return Verdict::Busy;
         }
-        let head = self.head_since.load(Ordering::Relaxed);
-        if head != 0 {
-            let slow = expired(head, timeouts.head);
-            return if slow {
-                Verdict::Close("request head takes too long")
-            } else {
-                Verdict::Head(head)
-            };
-        }
         let moved = self.moved_at.load(Ordering::Relaxed);
-        if expired(moved, timeouts.idle) {
-            Verdict::Close("idle")
-        } else {
-            Verdict::Idle(moved)
+        match self.head_since.load(Ordering::Relaxed) {
+            0 if expired(moved, timeouts.idle) => Verdict::Close("idle"),
+            0 => Verdict::Idle(moved),
+            head if expired(head, timeouts.head) => Verdict::Close("request head takes too long"),
+            head => Verdict::Head(head),
         }
     }
 
@@ -145,16 +135,12 @@ fn mark(start: Instant, now: Instant) -> u64 {
 
 /// Guard for a request in flight.
 #[derive(Debug)]
-pub(crate) struct Busy {
-    activity: Arc<Activity>,
-}
+pub(crate) struct Busy(Arc<Activity>);
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.activity
-            .moved_at
-            .store(self.activity.now(), Ordering::Relaxed);
-        self.activity.requests.fetch_sub(1, Ordering::Relaxed);
+        self.0.moved_at.store(self.0.now(), Ordering::Relaxed);
+        self.0.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -249,6 +235,7 @@ mod tests {
         idle: Duration::from_secs(90),
         send: Duration::from_secs(600),
     };
+    const SLOW_HEAD: Verdict = Verdict::Close("request head takes too long");
 
     /// The connection's state `seconds` after its server started.
     fn verdict(activity: &Activity, seconds: u64) -> Verdict {
@@ -263,10 +250,7 @@ mod tests {
     fn a_client_that_sends_no_head_is_closed() {
         let activity = connection();
         assert!(matches!(verdict(&activity, 9), Verdict::Head(_)));
-        assert_eq!(
-            verdict(&activity, 12),
-            Verdict::Close("request head takes too long")
-        );
+        assert_eq!(verdict(&activity, 12), SLOW_HEAD);
     }
 
     #[test]
@@ -277,10 +261,7 @@ mod tests {
         activity.read_some();
         activity.read_some();
         assert!(matches!(verdict(&activity, 9), Verdict::Head(_)));
-        assert_eq!(
-            verdict(&activity, 12),
-            Verdict::Close("request head takes too long")
-        );
+        assert_eq!(verdict(&activity, 12), SLOW_HEAD);
     }
 
     #[test]

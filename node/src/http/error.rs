@@ -9,18 +9,19 @@ use hyper::{Response, StatusCode};
 use crate::api::ErrorBody;
 use crate::api::failure::{Failure, Kind};
 use crate::http::body::Body;
-use crate::http::ingest::BodyFault;
 
 impl Kind {
     fn status(self) -> StatusCode {
         match self {
-            Kind::BadRequest | Kind::CacheAlreadyExists => StatusCode::BAD_REQUEST,
+            Kind::BadRequest | Kind::CacheAlreadyExists | Kind::BadTicket => {
+                StatusCode::BAD_REQUEST
+            }
             Kind::Unauthorized => StatusCode::UNAUTHORIZED,
             Kind::WrongToken | Kind::Forbidden => StatusCode::FORBIDDEN,
             Kind::NoSuchCache | Kind::NotFound => StatusCode::NOT_FOUND,
             Kind::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Kind::Timeout => StatusCode::REQUEST_TIMEOUT,
-            Kind::Conflict => StatusCode::CONFLICT,
+            Kind::Conflict | Kind::InCluster | Kind::HoldsClusterKey => StatusCode::CONFLICT,
             Kind::LengthRequired => StatusCode::LENGTH_REQUIRED,
             Kind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Kind::Unsupported => StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -31,20 +32,10 @@ impl Kind {
                 StatusCode::INSUFFICIENT_STORAGE
             }
             Kind::NoCluster | Kind::NoBucket | Kind::NoSuchPeer => StatusCode::NOT_FOUND,
-            Kind::InCluster | Kind::HoldsClusterKey => StatusCode::CONFLICT,
             Kind::NotIssuer | Kind::NotAdmitted | Kind::Revoked => StatusCode::FORBIDDEN,
-            Kind::BadTicket => StatusCode::BAD_REQUEST,
             Kind::TicketExpired | Kind::TicketUsedUp => StatusCode::GONE,
             Kind::NobodyReached => StatusCode::GATEWAY_TIMEOUT,
         }
-    }
-
-    /// Whether the rest of the connection is not worth reading.
-    fn closes(self) -> bool {
-        matches!(
-            self,
-            Kind::Timeout | Kind::LengthRequired | Kind::Misdirected
-        )
     }
 }
 
@@ -78,17 +69,15 @@ impl Failure {
 
     fn add_headers<B>(&self, response: &mut Response<B>) {
         *response.status_mut() = self.kind().status();
-        let headers = response.headers_mut();
-        if self.kind().closes() {
-            headers.insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        if self.kind() == Kind::Busy {
-            headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
-        }
-        if self.kind() == Kind::Unauthorized {
-            let basic = HeaderValue::from_static("Basic realm=\"attic-node\"");
-            headers.insert(WWW_AUTHENTICATE, basic);
-        }
+        let (name, value) = match self.kind() {
+            // The rest of the connection is not worth reading.
+            Kind::Timeout | Kind::LengthRequired | Kind::Misdirected => (CONNECTION, "close"),
+            Kind::Busy => (RETRY_AFTER, "1"),
+            Kind::Unauthorized => (WWW_AUTHENTICATE, "Basic realm=\"attic-node\""),
+            _ => return,
+        };
+        let value = HeaderValue::from_static(value);
+        response.headers_mut().insert(name, value);
     }
 }
 
@@ -96,19 +85,6 @@ impl IntoResponse for Failure {
     fn into_response(self) -> Response<axum::body::Body> {
         let name = self.kind().name();
         self.into_json(name)
-    }
-}
-
-impl From<BodyFault> for Failure {
-    fn from(fault: BodyFault) -> Failure {
-        let kind = match fault {
-            BodyFault::Idle => Kind::Timeout,
-            BodyFault::TooLarge(_) => Kind::TooLarge,
-            BodyFault::Unframed => Kind::LengthRequired,
-            BodyFault::Broken => Kind::BadRequest,
-            BodyFault::Encoding(_) => Kind::Unsupported,
-        };
-        Failure::new(kind, fault)
     }
 }
 

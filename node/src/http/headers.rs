@@ -1,39 +1,59 @@
 //! Response headers for caching and visibility.
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH};
+use bytes::Bytes;
+use hyper::header::{
+    CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH,
+};
+use hyper::{Response, StatusCode};
 
 use crate::caches::Cache;
+use crate::http::body::Body;
 use crate::http::condition::none_match;
 
 static VISIBILITY: HeaderName = HeaderName::from_static("x-attic-cache-visibility");
 
-/// Marks a response from a public cache for proxies, as attic does.
-pub(crate) fn show_visibility(headers: &mut HeaderMap, cache: &Cache) {
+pub(crate) const NAR_TYPE: &str = "application/x-nix-nar";
+
+/// A response with an object of a cache. A public one is marked for proxies, as attic does.
+pub(crate) fn object(cache: &Cache, content_type: &'static str, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     if cache.settings.public {
         headers.insert(&VISIBILITY, HeaderValue::from_static("public"));
     }
+    response
+}
+
+/// A strong entity tag.
+pub(crate) fn etag(digits: &str) -> HeaderValue {
+    HeaderValue::try_from(format!("\"{digits}\"")).expect("digits make a header value")
 }
 
 /// Whether `If-None-Match` matches `etag`.
 pub(crate) fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
-    headers
-        .get(IF_NONE_MATCH)
-        .is_some_and(|known| none_match(known.as_bytes(), etag))
+    let known = headers.get(IF_NONE_MATCH);
+    known.is_some_and(|known| none_match(known.as_bytes(), etag))
 }
 
-/// `Cache-Control` for mutable objects. Always revalidating costs a round trip without a body, but
-/// makes removals and pushes visible at once.
-pub(crate) fn revalidated(cache: &Cache) -> HeaderValue {
-    HeaderValue::from_static(match cache.settings.public {
+/// A mutable object, or 304 when the client has it. Always revalidating costs a round trip without
+/// a body, but makes removals and pushes visible at once.
+pub(crate) fn revalidated(
+    cache: &Cache,
+    content_type: &'static str,
+    (body, etag): (Bytes, HeaderValue),
+    request: &HeaderMap,
+) -> Response<Body> {
+    let mut response = object(cache, content_type, Body::full(body));
+    if is_known(request, etag.as_bytes()) {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        *response.body_mut() = Body::empty();
+    }
+    let freshness = HeaderValue::from_static(match cache.settings.public {
         true => "public, no-cache",
         false => "private, no-cache",
-    })
-}
-
-/// `Cache-Control` for immutable objects.
-pub(crate) fn immutable(cache: &Cache) -> HeaderValue {
-    HeaderValue::from_static(match cache.settings.public {
-        true => "public, max-age=31536000, immutable",
-        false => "private, max-age=31536000, immutable",
-    })
+    });
+    response.headers_mut().insert(CACHE_CONTROL, freshness);
+    response.headers_mut().insert(ETAG, etag);
+    response
 }

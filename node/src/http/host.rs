@@ -6,33 +6,20 @@
 
 use std::net::IpAddr;
 
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AllowedHosts {
-    /// Lower case.
-    names: Vec<String>,
-}
+/// Lower-case names that are allowed besides IP addresses and `localhost`.
+pub(crate) struct AllowedHosts(pub(crate) Vec<String>);
 
 impl AllowedHosts {
-    /// Allows the lower-case `names`, plus IP addresses and `localhost`.
-    pub(crate) fn new(names: Vec<String>) -> AllowedHosts {
-        AllowedHosts { names }
-    }
-
     /// Checks the value of a `Host` header, or the authority of an absolute target.
     pub(crate) fn allow(&self, authority: &[u8]) -> bool {
-        let Ok(authority) = std::str::from_utf8(authority) else {
-            return false;
-        };
-        let Some(host) = host(authority.trim()) else {
+        let Some(host) = str::from_utf8(authority).ok().map(str::trim).and_then(host) else {
             return false;
         };
         if is_address(host) || host.eq_ignore_ascii_case("localhost") {
             return true;
         }
         let host = host.strip_suffix('.').unwrap_or(host);
-        self.names
-            .iter()
-            .any(|name| name.eq_ignore_ascii_case(host))
+        self.0.iter().any(|name| name.eq_ignore_ascii_case(host))
     }
 }
 
@@ -49,10 +36,7 @@ fn host(authority: &str) -> Option<&str> {
 }
 
 fn is_address(host: &str) -> bool {
-    let unbracketed = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
-    match unbracketed {
+    match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
         Some(host) => host.parse().is_ok_and(|address: IpAddr| address.is_ipv6()),
         None => host.parse().is_ok_and(|address: IpAddr| address.is_ipv4()),
     }
@@ -64,7 +48,7 @@ mod tests {
 
     #[test]
     fn addresses_and_listed_names_are_allowed() {
-        let hosts = AllowedHosts::new(vec!["cache.lan".to_owned()]);
+        let hosts = AllowedHosts(vec!["cache.lan".to_owned()]);
         let allowed = [
             "127.0.0.1",
             "127.0.0.1:7745",

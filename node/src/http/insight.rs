@@ -3,18 +3,16 @@
 use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use serde::Deserialize;
 
 use crate::api::GcReply;
-use crate::api::failure::Failure;
 use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush};
 use crate::auth::Caller;
-use crate::http::request::parse_name;
+use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::service::caches::find_cache;
 use crate::service::{about, browse, maintenance};
 use crate::sys::task::blocking;
 
@@ -31,63 +29,43 @@ pub(super) fn routes() -> Router<Arc<Server>> {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Parameters {
+struct Options {
     clock: bool,
     q: String,
 }
 
-async fn about(
-    State(server): State<Arc<Server>>,
-    Extension(caller): Extension<Caller>,
-    Query(parameters): Query<Parameters>,
-) -> Result<Json<About>, Failure> {
-    about::about(&server.services, &caller, parameters.clock)
-        .await
-        .map(Json)
+async fn about(server: Shared, caller: Extension<Caller>, query: Query<Options>) -> Reply<About> {
+    let about = about::about(&server.services, &caller, query.clock);
+    Ok(Json(about.await?))
 }
 
-async fn sample(
-    State(server): State<Arc<Server>>,
-    Path(name): Path<String>,
-) -> Result<Json<StorePath>, Failure> {
-    let cache = find_cache(&server.services, &parse_name(&name)?)?;
+async fn sample(server: Shared, name: Path<String>) -> Reply<StorePath> {
+    let cache = server.cache(&name)?;
     Ok(Json(server.services.samples.make(&cache)))
 }
 
-async fn search(
-    State(server): State<Arc<Server>>,
-    Path(name): Path<String>,
-    Query(parameters): Query<Parameters>,
-) -> Result<Json<Matches>, Failure> {
-    let cache = find_cache(&server.services, &parse_name(&name)?)?;
-    Ok(Json(
-        blocking(move || browse::search(&server.services, &cache, &parameters.q)).await?,
-    ))
+async fn search(server: Shared, name: Path<String>, query: Query<Options>) -> Reply<Matches> {
+    let cache = server.cache(&name)?;
+    let matches = blocking(move || browse::search(&server.services, &cache, &query.q));
+    Ok(Json(matches.await?))
 }
 
 async fn report(
-    State(server): State<Arc<Server>>,
+    server: Shared,
     Path((name, hash)): Path<(String, StorePathHash)>,
-) -> Result<Json<PathReport>, Failure> {
-    let cache = find_cache(&server.services, &parse_name(&name)?)?;
-    blocking(move || browse::report(&server.services, &cache, hash))
-        .await
-        .map(Json)
+) -> Reply<PathReport> {
+    let cache = server.cache(&name)?;
+    blocking(move || browse::report(&server.services, &cache, hash).map(Json)).await
 }
 
-async fn pushes(
-    State(server): State<Arc<Server>>,
-    Extension(caller): Extension<Caller>,
-) -> Json<Vec<RecentPush>> {
+async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPush>> {
     Json(blocking(move || browse::recent_pushes(&server.services, &caller)).await)
 }
 
-async fn next_collection(State(server): State<Arc<Server>>) -> Result<Json<GcReply>, Failure> {
-    maintenance::foresee(Arc::clone(&server.services))
-        .await
-        .map(Json)
+async fn next_collection(server: Shared) -> Reply<GcReply> {
+    maintenance::foresee(&server.services).await.map(Json)
 }
 
-async fn progress(State(server): State<Arc<Server>>) -> Json<Progress> {
+async fn progress(server: Shared) -> Json<Progress> {
     Json(server.services.progress.now())
 }

@@ -5,7 +5,7 @@
 //! write side, and drains the socket until the client closes.
 
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
@@ -26,9 +26,9 @@ impl Linger {
     }
 
     /// Ready once the client has ended its side, pauses, or has sent for too long.
-    pub(crate) fn poll<S: AsyncRead + Unpin>(
+    pub(crate) fn poll(
         &mut self,
-        stream: &mut S,
+        stream: &mut (impl AsyncRead + Unpin),
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         let mut scratch = [0; SCRATCH_LEN];
@@ -40,10 +40,7 @@ impl Linger {
                     self.pause.as_mut().reset(pause.min(self.until));
                 }
                 Poll::Ready(_) => return Poll::Ready(()),
-                Poll::Pending => {
-                    ready!(self.pause.as_mut().poll(cx));
-                    return Poll::Ready(());
-                }
+                Poll::Pending => return self.pause.as_mut().poll(cx),
             }
         }
         if Instant::now() >= self.until {

@@ -14,11 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::narinfo::Compression;
-use attic_store::record::UploadName;
-use attic_store::{NarHash, NarRow, Store, StoreError, StorePathHash};
+use attic_store::{FileHash, NarHash, Store, StoreError, StorePathHash};
 use hyper::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue,
-    IF_RANGE, RANGE,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE, RANGE,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -27,10 +25,10 @@ use tracing::instrument;
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
-use crate::http::body::{Body, FlightBody, NarBody, Reader};
+use crate::http::body::{Body, Reader, StoreReader};
 use crate::http::condition::{Selection, select};
 use crate::http::error::not_found;
-use crate::http::headers::{immutable, is_known, show_visibility};
+use crate::http::headers::{NAR_TYPE, etag, is_known, object};
 use crate::http::recompress::recompressed;
 use crate::http::state::Server;
 use crate::service::fetch::{
@@ -54,273 +52,282 @@ pub(crate) struct Wanted {
     pub(crate) path: Option<StorePathHash>,
 }
 
-/// Answers `GET` and `HEAD` of a NAR. Dropping the future abandons the request.
+/// Answers `GET` and `HEAD` of a NAR.
 pub(crate) async fn get(
     server: &Arc<Server>,
     cache: Arc<Cache>,
     wanted: Wanted,
     head: &Parts,
 ) -> Response<Body> {
-    let file = wanted.file;
-    let (store, in_cache) = (server.local.store.clone(), Arc::clone(&cache));
-    let reads = head.method != Method::HEAD;
-    let entry = blocking(move || {
-        let entry = find(&store, &in_cache, &file, reads)?;
-        if let Some(entry) = &entry {
-            // Nix asks for a narinfo once in 30 days, and for the NAR each time.
-            store.touch_nar(&in_cache.name, &entry.nar_hash, unix_now())?;
-        }
-        Ok(entry)
-    });
-    let entry = match entry.await {
-        Ok(Some(entry)) => entry,
-        Ok(None) => return fetch(server, &cache, wanted, head).await,
-        Err(error) => {
-            server.local.read_failed("nar", &error);
-            return not_found();
-        }
+    let request = NarRequest {
+        server,
+        cache: &cache,
+        file: wanted.file,
+        path: wanted.path,
+        head,
     };
-    match entry.form {
-        Form::Served(form) => {
-            let nar = entry.nar_hash;
-            match serve(server, &cache, entry, form, head).await {
-                Some(response) => response,
-                None if is_held_elsewhere(&server.services, &cache, &nar) => {
-                    fetch(server, &cache, wanted, head).await
-                }
-                None => not_found(),
+    request.answer().await.unwrap_or_else(not_found)
+}
+
+/// A request for a NAR. Each source answers `None` if it cannot serve the NAR.
+struct NarRequest<'a> {
+    server: &'a Arc<Server>,
+    cache: &'a Arc<Cache>,
+    file: NarFile,
+    path: Option<StorePathHash>,
+    head: &'a Parts,
+}
+
+impl NarRequest<'_> {
+    async fn answer(&self) -> Option<Response<Body>> {
+        let (server, cache) = (self.server, Arc::clone(self.cache));
+        let (file, reads) = (self.file, self.head.method != Method::HEAD);
+        let entry = server.read("nar", move |store| {
+            let entry = find(store, &cache, &file, reads)?;
+            if let Some(entry) = &entry {
+                // Nix asks for a narinfo once in 30 days, and for the NAR each time.
+                store.touch_nar(&cache.name, &entry.nar_hash, unix_now())?;
+            }
+            Ok(entry)
+        });
+        let Some(entry) = entry.await.ok()? else {
+            return self.fetch().await;
+        };
+        let nar = entry.nar_hash;
+        match entry.form {
+            Form::Served(form) => match self.serve(&entry, form).await {
+                None if is_held_elsewhere(&server.services, self.cache, &nar) => self.fetch().await,
+                response => response,
+            },
+            Form::Recompressed(_) if !reads => Some(self.headers(&entry, entry.len)),
+            Form::Recompressed(to) => recompressed(server, self.cache, nar, to).await,
+        }
+    }
+
+    /// Serves a stored NAR; `None` if it turns out to be damaged.
+    async fn serve(&self, entry: &Entry, form: ServedForm) -> Option<Response<Body>> {
+        let (response, range) = self.begin(entry);
+        let hash = entry.nar_hash;
+        let body = match range {
+            Some(range) => self.open(hash, form, range).await,
+            None if response.status().is_success() => {
+                let nar = self.server.read("nar", move |store| store.open_nar(&hash));
+                nar.await.map(|nar| nar.map(|_| Body::empty()))
+            }
+            None => return Some(response),
+        };
+        match body {
+            Ok(Some(body)) => Some(response.map(|_| body)),
+            Ok(None) => {
+                // The store hid the NAR after the lookup, so its cached narinfos are stale.
+                self.server.local.narinfos.clear();
+                None
+            }
+            Err(StoreError::Chunk(_)) => None,
+            Err(_) => Some(not_found()),
+        }
+    }
+
+    /// A body whose first block is read. `None` when the NAR cannot be read whole.
+    async fn open(
+        &self,
+        nar_hash: NarHash,
+        form: ServedForm,
+        Range { start, end }: Range<u64>,
+    ) -> Result<Option<Body>, StoreError> {
+        let len_max = self.server.block_len();
+        let first = self.server.read("nar", move |store| {
+            let Some(nar) = store.open_nar(&nar_hash)? else {
+                return Ok(None);
+            };
+            let mut blocks = form.read(&nar, start..end);
+            let first = blocks.next_block_within(len_max)?;
+            Ok(first.map(|first| (first, blocks, nar.row().file_hash)))
+        });
+        Ok(first.await?.map(|(first, blocks, file_hash)| {
+            let mender = self.cache.settings.shared_as.map(|cache| Mender {
+                services: Arc::clone(&self.server.services),
+                cache,
+                nar_hash,
+                file_hash,
+                form,
+                end,
+            });
+            let reader = StoreReader::new(self.server, (blocks, Ok(Some(first))), mender);
+            Body::nar(self.server, Reader::Store(reader), end - start)
+        }))
+    }
+
+    /// Serves a missing NAR from the cluster or an upstream.
+    async fn fetch(&self) -> Option<Response<Body>> {
+        let nar = NarHash::from_bytes(self.file.hash);
+        let samples = &self.server.services.samples;
+        let sample = self.path.and_then(|path| samples.find(self.cache, &path));
+        if let Some((_, bytes)) = sample.filter(|(info, _)| info.nar_hash == nar) {
+            return Some(Response::new(Body::full(bytes)));
+        }
+        if let Some(response) = self.fetch_from_peers(nar).await {
+            return Some(response);
+        }
+        if let Some(response) = self.fetch_from_stores(nar, Ask::ByFilter).await {
+            return Some(response);
+        }
+        if let Some(response) = self.pull(nar).await {
+            return Some(response);
+        }
+        self.fetch_from_stores(nar, Ask::Everyone).await
+    }
+
+    async fn fetch_from_peers(&self, nar: NarHash) -> Option<Response<Body>> {
+        let (id, mesh) = self.server.services.shared_once_started(self.cache).await?;
+        match mesh.fetch_for_client(mesh.finder.nar(id, nar).await?).await {
+            Ok(flight) => self.serve_flight(flight).await,
+            Err(error) => {
+                tracing::warn!(cause = chain(&error), "NAR not fetched from peers");
+                None
             }
         }
-        Form::Recompressed(_) if head.method == Method::HEAD => {
-            with_headers(Response::new(Body::empty()), &cache, &entry, 0..entry.len)
-        }
-        Form::Recompressed(compression) => {
-            recompressed(server, &cache, entry.nar_hash, compression).await
-        }
     }
-}
 
-/// Serves a missing NAR from the cluster or an upstream.
-async fn fetch(
-    server: &Arc<Server>,
-    cache: &Arc<Cache>,
-    wanted: Wanted,
-    head: &Parts,
-) -> Response<Body> {
-    let sample = wanted
-        .path
-        .and_then(|path| server.services.samples.find(cache, &path));
-    if let Some((_, nar)) = sample.filter(|(info, _)| *info.nar_hash.as_bytes() == wanted.file.hash)
-    {
-        return Response::new(Body::full(nar));
-    }
-    let from_peers = fetch_from_peers(server, cache, wanted.file, head).await;
-    if let Some(response) = from_peers.filter(|found| found.status() != StatusCode::NOT_FOUND) {
-        return response;
-    }
-    if let Some(response) = fetch_from_stores(server, cache, wanted, head, Ask::ByFilter).await {
-        return response;
-    }
-    if let Some(response) = pull(server, cache, wanted, head).await {
-        return response;
-    }
-    fetch_from_stores(server, cache, wanted, head, Ask::Everyone)
-        .await
-        .unwrap_or_else(not_found)
-}
-
-async fn fetch_from_stores(
-    server: &Arc<Server>,
-    cache: &Arc<Cache>,
-    wanted: Wanted,
-    head: &Parts,
-    ask: Ask,
-) -> Option<Response<Body>> {
-    let path = wanted
-        .path
-        .filter(|_| wanted.file.suffix == NarSuffix::Plain)?;
-    let (mesh, sharing) = (server.services.mesh.get()?, &server.services.sharing);
-    let nar = NarHash::from_bytes(wanted.file.hash);
-    let found = sharing.find(&mesh, cache, path, Some(nar), ask).await?;
-    let entry = plain_entry(nar, found.info.nar_size);
-    let selection = match wanted_part(cache, &entry, head) {
-        Ok(selection) => selection,
-        Err(response) => return Some(*response),
-    };
-    let range = selection.range(&entry);
-    let download = sharing
-        .download(&server.local, cache, &found, range.clone())
-        .await;
-    let download = download
-        .inspect_err(|error| tracing::info!(%path, "{error}"))
-        .ok()?;
-    let body = flying(
-        server,
-        Reader::NixStores(Box::new(download)),
-        range.end - range.start,
-    );
-    Some(selected(Response::new(body), cache, &entry, &selection))
-}
-
-/// Serves a missing NAR from the cluster; `None` or 404 if unavailable.
-async fn fetch_from_peers(
-    server: &Arc<Server>,
-    cache: &Cache,
-    file: NarFile,
-    head: &Parts,
-) -> Option<Response<Body>> {
-    let (id, mesh) = cache
-        .settings
-        .shared_as
-        .zip(server.services.mesh.started().await)?;
-    let nar = NarHash::from_bytes(file.hash);
-    let record = mesh.finder.nar(id, nar).await?;
-    match mesh.fetch_for_client(record).await {
-        Ok(flight) => Some(serve_flight(server, cache, flight, file.suffix, head).await),
-        Err(error) => {
-            tracing::warn!(cause = chain(&error), "NAR not fetched from peers");
-            None
+    /// The status line waits, up to [`READY_MAX`], until every chunk is local or has a connected
+    /// source, and the first block is verified. Dropping the future, or the response, leaves the
+    /// flight.
+    #[instrument(target = TRACED, level = "debug", name = "cluster fetch", skip_all)]
+    async fn serve_flight(&self, flight: Follower) -> Option<Response<Body>> {
+        let form = match self.file.suffix {
+            NarSuffix::Zstd => ServedForm::Frames,
+            NarSuffix::Plain => ServedForm::Plain,
+            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
+        };
+        let (nar, deadline) = (flight.wanted().nar, Instant::now() + READY_MAX);
+        let failed = |error| unavailable(&self.server.services, &nar, &error);
+        let manifest = flight.ready(deadline).await.map_err(failed).ok()?;
+        let (response, range) = self.begin(&match form {
+            ServedForm::Frames => frames_entry(nar, manifest.file_size(), manifest.file_hash()),
+            ServedForm::Plain => plain_entry(nar, manifest.nar_size()),
+        });
+        let Some(Range { start, end }) = range else {
+            return Some(response);
+        };
+        let mut reader = match form {
+            ServedForm::Frames => FlightReader::frames(flight, start..end)?,
+            ServedForm::Plain => FlightReader::plain(flight, start..end)?,
+        };
+        if let Ok(begun) = timeout_at(deadline, reader.begun()).await {
+            begun.map_err(failed).ok()?;
         }
+        Some(response.map(|_| Body::nar(self.server, Reader::Peers(reader), end - start)))
     }
-}
 
-/// Serves a NAR from an upstream, if the file name is one this node generates.
-///
-/// If the NAR is no longer remembered, the path in the URL is looked up upstream again.
-async fn pull(
-    server: &Arc<Server>,
-    cache: &Arc<Cache>,
-    wanted: Wanted,
-    head: &Parts,
-) -> Option<Response<Body>> {
-    let Wanted { file, path } = wanted;
-    let nar = NarHash::from_bytes(file.hash);
-    let found = match server.services.upstreams.nar(cache, &nar) {
-        Some(found) => found,
-        None => {
-            server
-                .services
-                .upstreams
-                .path_with_nar(cache, path?, &nar)
-                .await?
+    async fn fetch_from_stores(&self, nar: NarHash, ask: Ask) -> Option<Response<Body>> {
+        let NarRequest { server, cache, .. } = *self;
+        let path = self.path.filter(|_| self.file.suffix == NarSuffix::Plain)?;
+        let (mesh, sharing) = (server.services.mesh.get()?, &server.services.sharing);
+        let found = sharing.find(&mesh, cache, path, Some(nar), ask).await?;
+        let (response, range) = self.begin(&plain_entry(nar, found.info.nar_size));
+        let Some(range) = range else {
+            return Some(response);
+        };
+        let len = range.end - range.start;
+        let download = sharing.download(&server.local, cache, &found, range).await;
+        let download = download.inspect_err(|error| tracing::info!(%path, "{error}"));
+        let reader = Reader::NixStores(Box::new(download.ok()?));
+        Some(response.map(|_| Body::nar(server, reader, len)))
+    }
+
+    /// Serves a NAR from an upstream, if the file name is one this node generates.
+    ///
+    /// If the NAR is no longer remembered, the path in the URL is looked up upstream again.
+    async fn pull(&self, nar: NarHash) -> Option<Response<Body>> {
+        let NarRequest { server, cache, .. } = *self;
+        let upstreams = &server.services.upstreams;
+        let found = match upstreams.nar(cache, &nar) {
+            Some(found) => found,
+            None => upstreams.path_with_nar(cache, self.path?, &nar).await?,
+        };
+        match self.file.suffix {
+            NarSuffix::Plain => {}
+            NarSuffix::Zstd => return self.pull_frames(&found).await,
+            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
         }
-    };
-    match file.suffix {
-        NarSuffix::Plain => {}
-        NarSuffix::Zstd => return pull_frames(server, cache, found, file, head).await,
-        NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
-    }
-    let entry = plain_entry(found.info.nar_hash, found.info.nar_size);
-    let selection = match wanted_part(cache, &entry, head) {
-        Ok(selection) => selection,
-        Err(response) => return Some(*response),
-    };
-    if server.services.upstreams.adopt(cache, &found).await {
-        return serve(server, cache, entry, ServedForm::Plain, head).await;
-    }
-    let range = selection.range(&entry);
-    let len = range.end - range.start;
-    let reader = match server.services.upstreams.has_room_for(&found).await {
-        true => {
+        let entry = plain_entry(nar, found.info.nar_size);
+        let (response, range) = self.begin(&entry);
+        let Some(range) = range else {
+            return Some(response);
+        };
+        if upstreams.adopt(cache, &found).await {
+            return self.serve(&entry, ServedForm::Plain).await;
+        }
+        let len = range.end - range.start;
+        let reader = if upstreams.has_room_for(&found).await {
             let pull = begin_pull(&server.services, cache, &found, range.start).await?;
             Reader::Upstream(PullReader::new(server.local.store.clone(), pull, range))
-        }
-        false => {
-            let mut passing = server.services.upstreams.pass(found, range).await.ok()?;
-            let deadline = Instant::now() + PULL_READY_MAX;
-            passing.begun(deadline).await.ok()?;
-            Reader::Passing(passing)
-        }
-    };
-    let body = flying(server, reader, len);
-    Some(selected(Response::new(body), cache, &entry, &selection))
-}
-
-/// Fetches a whole NAR from an upstream, then serves its frames. For clients whose narinfo predates
-/// the NAR's collection.
-async fn pull_frames(
-    server: &Arc<Server>,
-    cache: &Arc<Cache>,
-    found: Arc<Found>,
-    file: NarFile,
-    head: &Parts,
-) -> Option<Response<Body>> {
-    let lease = server.local.store.lease();
-    pull_whole(&server.services, cache, &found, &lease).await?;
-    let (store, in_cache) = (server.local.store.clone(), Arc::clone(cache));
-    let entry = blocking(move || find(&store, &in_cache, &file, true)).await;
-    let entry = entry.ok()??;
-    serve(server, cache, entry, ServedForm::Frames, head).await
-}
-
-fn flying(server: &Arc<Server>, reader: Reader, len: u64) -> Body {
-    Body::flight(FlightBody::new(Arc::clone(server), reader, len))
-}
-
-/// Serves `GET` and `HEAD` of a NAR while fetching it from peers.
-///
-/// The status line waits, up to [`READY_MAX`], until every chunk is local or has a connected
-/// source, and the first block is verified. Dropping the future, or the response, leaves the
-/// flight.
-#[instrument(target = TRACED, level = "debug", name = "cluster fetch", skip_all)]
-async fn serve_flight(
-    server: &Arc<Server>,
-    cache: &Cache,
-    flight: Follower,
-    suffix: NarSuffix,
-    head: &Parts,
-) -> Response<Body> {
-    let form = match suffix {
-        NarSuffix::Zstd => ServedForm::Frames,
-        NarSuffix::Plain => ServedForm::Plain,
-        NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return not_found(),
-    };
-    let deadline = Instant::now() + READY_MAX;
-    let manifest = match flight.ready(deadline).await {
-        Ok(manifest) => manifest,
-        Err(error) => {
-            unavailable(&server.services, &flight.wanted().nar, &error);
-            return not_found();
-        }
-    };
-    let (len, digits) = match form {
-        ServedForm::Frames => (manifest.file_size(), manifest.file_hash().nix32()),
-        ServedForm::Plain => (manifest.nar_size(), manifest.nar_hash().nix32()),
-    };
-    let entry = Entry {
-        nar_hash: *manifest.nar_hash(),
-        form: Form::Served(form),
-        len,
-        etag: etag(&digits),
-    };
-    let selection = match wanted_part(cache, &entry, head) {
-        Ok(selection) => selection,
-        Err(response) => return *response,
-    };
-    let range = selection.range(&entry);
-    let len = range.end - range.start;
-    let reader = match form {
-        ServedForm::Frames => FlightReader::frames(flight, range),
-        ServedForm::Plain => FlightReader::plain(flight, range),
-    };
-    let Some(mut reader) = reader else {
-        return not_found();
-    };
-    if let Ok(Err(error)) = timeout_at(deadline, reader.begun()).await {
-        unavailable(&server.services, &entry.nar_hash, &error);
-        return not_found();
+        } else {
+            Reader::Passing(upstreams.pass(found, range, PULL_READY_MAX).await?)
+        };
+        Some(response.map(|_| Body::nar(server, reader, len)))
     }
-    let body = flying(server, Reader::Peers(reader), len);
-    selected(Response::new(body), cache, &entry, &selection)
+
+    /// Fetches a whole NAR from an upstream, then serves its frames. For clients whose narinfo
+    /// predates the NAR's collection.
+    async fn pull_frames(&self, found: &Arc<Found>) -> Option<Response<Body>> {
+        let (store, cache) = (self.server.local.store.clone(), Arc::clone(self.cache));
+        let (lease, file) = (store.lease(), self.file);
+        pull_whole(&self.server.services, &cache, found, &lease).await?;
+        let entry = blocking(move || find(&store, &cache, &file, true)).await;
+        self.serve(&entry.ok()??, ServedForm::Frames).await
+    }
+
+    /// The response without its body, and the part of the file that belongs in the body, if any.
+    fn begin(&self, entry: &Entry) -> (Response<Body>, Option<Range<u64>>) {
+        let (head, etag) = (self.head, entry.etag.as_bytes());
+        let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
+        // Ranges are defined for GET alone.
+        let range = header(RANGE).filter(|_| head.method == Method::GET);
+        let (status, range, shown) = match select(range, header(IF_RANGE), etag, entry.len) {
+            _ if is_known(&head.headers, etag) => (StatusCode::NOT_MODIFIED, 0..0, None),
+            Selection::Whole => (StatusCode::OK, 0..entry.len, None),
+            Selection::Beyond => (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into())),
+            Selection::Part(range) => {
+                let shown = format!("{}-{}", range.start, range.end - 1);
+                (StatusCode::PARTIAL_CONTENT, range, Some(shown))
+            }
+        };
+        let mut response = self.headers(entry, range.end - range.start);
+        *response.status_mut() = status;
+        if let Some(shown) = shown {
+            let value = HeaderValue::try_from(format!("bytes {shown}/{}", entry.len));
+            let value = value.expect("numbers make a header value");
+            response.headers_mut().insert(CONTENT_RANGE, value);
+        }
+        let has_body = status.is_success() && head.method != Method::HEAD;
+        (response, has_body.then_some(range))
+    }
+
+    /// `Accept-Ranges` is on every response, partial ones too: Nix resumes only if the last had it.
+    fn headers(&self, entry: &Entry, len: u64) -> Response<Body> {
+        let freshness = match self.cache.settings.public {
+            true => "public, max-age=31536000, immutable",
+            false => "private, max-age=31536000, immutable",
+        };
+        let mut response = object(self.cache, NAR_TYPE, Body::empty());
+        let headers = response.headers_mut();
+        headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static(freshness));
+        headers.insert(ETAG, entry.etag.clone());
+        if len > 0 {
+            headers.insert(CONTENT_LENGTH, len.into());
+        }
+        response
+    }
 }
 
 /// A resolved NAR file name.
-struct Entry {
-    nar_hash: NarHash,
+pub(super) struct Entry {
+    pub(super) nar_hash: NarHash,
     form: Form,
     /// Bytes of the file.
     len: u64,
-    /// Quoted strong entity tag.
     etag: HeaderValue,
 }
 
@@ -333,31 +340,25 @@ enum Form {
     Recompressed(Compression),
 }
 
-/// The NAR that can be read under a file name of a cache.
-///
-/// **Errors**: store errors.
-pub(super) fn named(
-    store: &Store,
-    cache: &Cache,
-    file: &NarFile,
-) -> Result<Option<NarHash>, StoreError> {
-    Ok(find(store, cache, file, true)?.map(|entry| entry.nar_hash))
-}
-
 /// Looks up a NAR by its canonical name or the name it was uploaded under.
 ///
 /// Until a path in the cache references it, an upload is visible to existence checks but cannot be
 /// read.
-fn find(
+pub(super) fn find(
     store: &Store,
     cache: &Cache,
     file: &NarFile,
     reads: bool,
 ) -> Result<Option<Entry>, StoreError> {
     let nar_hash = NarHash::from_bytes(file.hash);
-    if let Some(row) = visible_nar(store, cache, &nar_hash)? {
+    // Storage is shared by all caches, so knowing a hash must not grant access.
+    if let Some(row) = store.nar(&nar_hash)?
+        && store.shows_nar(&cache.name, &nar_hash)?
+    {
         match file.suffix {
-            NarSuffix::Zstd => return Ok(Some(frames_entry(nar_hash, &row))),
+            NarSuffix::Zstd => {
+                return Ok(Some(frames_entry(nar_hash, row.file_size, &row.file_hash)));
+            }
             NarSuffix::Plain => return Ok(Some(plain_entry(nar_hash, row.nar_size))),
             NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => {}
         }
@@ -371,234 +372,40 @@ fn find(
     let Some(row) = store.nar(&upload.nar_hash)? else {
         return Ok(None);
     };
-    Ok(Some(match file.suffix {
-        NarSuffix::Zstd => frames_entry(upload.nar_hash, &row),
-        NarSuffix::Plain if upload.body_len == row.nar_size => {
-            plain_entry(upload.nar_hash, row.nar_size)
-        }
-        // A plain name over a shorter body was gzip.
-        NarSuffix::Plain => recompressed_entry(&upload, Compression::Gzip),
-        NarSuffix::Xz => recompressed_entry(&upload, Compression::Xz),
-        NarSuffix::Bzip2 => recompressed_entry(&upload, Compression::Bzip2),
-        NarSuffix::Br => recompressed_entry(&upload, Compression::Br),
-    }))
-}
-
-/// The NAR, if a path in this cache references it. Storage is shared by all caches, so knowing a
-/// hash must not grant access.
-fn visible_nar(store: &Store, cache: &Cache, hash: &NarHash) -> Result<Option<NarRow>, StoreError> {
-    let Some(row) = store.nar(hash)? else {
-        return Ok(None);
-    };
-    Ok(store.shows_nar(&cache.name, hash)?.then_some(row))
-}
-
-fn recompressed_entry(upload: &UploadName, compression: Compression) -> Entry {
-    Entry {
+    let recompressed = |compression| Entry {
         nar_hash: upload.nar_hash,
         form: Form::Recompressed(compression),
         len: upload.body_len,
         etag: etag(&upload.body_hash.nix32()),
-    }
+    };
+    Ok(Some(match file.suffix {
+        NarSuffix::Zstd => frames_entry(upload.nar_hash, row.file_size, &row.file_hash),
+        // A plain name over a shorter body was gzip.
+        NarSuffix::Plain if upload.body_len != row.nar_size => recompressed(Compression::Gzip),
+        NarSuffix::Plain => plain_entry(upload.nar_hash, row.nar_size),
+        NarSuffix::Xz => recompressed(Compression::Xz),
+        NarSuffix::Bzip2 => recompressed(Compression::Bzip2),
+        NarSuffix::Br => recompressed(Compression::Br),
+    }))
 }
 
-fn frames_entry(nar_hash: NarHash, row: &NarRow) -> Entry {
-    let (form, etag) = (
-        Form::Served(ServedForm::Frames),
-        etag(&row.file_hash.nix32()),
-    );
+fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> Entry {
     Entry {
         nar_hash,
-        form,
-        len: row.file_size,
-        etag,
+        form: Form::Served(ServedForm::Frames),
+        len,
+        etag: etag(&file_hash.nix32()),
     }
 }
 
 fn plain_entry(nar_hash: NarHash, len: u64) -> Entry {
-    let (form, etag) = (Form::Served(ServedForm::Plain), etag(&nar_hash.nix32()));
     Entry {
         nar_hash,
-        form,
+        form: Form::Served(ServedForm::Plain),
         len,
-        etag,
+        etag: etag(&nar_hash.nix32()),
     }
-}
-
-fn etag(digits: &str) -> HeaderValue {
-    HeaderValue::try_from(format!("\"{digits}\"")).expect("digits make a header value")
-}
-
-/// `None` if the NAR turns out to be damaged.
-async fn serve(
-    server: &Arc<Server>,
-    cache: &Cache,
-    entry: Entry,
-    form: ServedForm,
-    head: &Parts,
-) -> Option<Response<Body>> {
-    let selection = match chosen(cache, &entry, head) {
-        Ok(selection) => selection,
-        Err(response) => return Some(*response),
-    };
-    let body = match head.method {
-        Method::HEAD => {
-            let (store, hash) = (server.local.store.clone(), entry.nar_hash);
-            let here = blocking(move || store.open_nar(&hash)).await;
-            here.map(|reader| reader.map(|_| Body::empty()))
-        }
-        _ => open(server, cache, &entry, form, selection.range(&entry)).await,
-    };
-    match body {
-        Ok(Some(body)) => Some(selected(Response::new(body), cache, &entry, &selection)),
-        Ok(None) => {
-            // The store hid the NAR after the lookup, so its cached narinfos are stale.
-            server.local.narinfos.clear();
-            None
-        }
-        Err(error) => {
-            server.local.read_failed("nar", &error);
-            let decayed = matches!(error, StoreError::Chunk(_));
-            (!decayed).then(not_found)
-        }
-    }
-}
-
-/// The requested part of a file, or the final response if it has no body.
-fn chosen(cache: &Cache, entry: &Entry, head: &Parts) -> Result<Selection, Box<Response<Body>>> {
-    if is_known(&head.headers, entry.etag.as_bytes()) {
-        let response = with_headers(Response::new(Body::empty()), cache, entry, 0..0);
-        return Err(Box::new(with_status(response, StatusCode::NOT_MODIFIED)));
-    }
-    let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
-    // Ranges are defined for GET alone.
-    let range = header(RANGE).filter(|_| head.method == Method::GET);
-    match select(range, header(IF_RANGE), entry.etag.as_bytes(), entry.len) {
-        Selection::Beyond => Err(Box::new(beyond(cache, entry))),
-        selection => Ok(selection),
-    }
-}
-
-/// Like [`chosen`], and also answers a `HEAD` request.
-fn wanted_part(
-    cache: &Cache,
-    entry: &Entry,
-    head: &Parts,
-) -> Result<Selection, Box<Response<Body>>> {
-    let selection = chosen(cache, entry, head)?;
-    match head.method {
-        Method::HEAD => Err(Box::new(selected(
-            Response::new(Body::empty()),
-            cache,
-            entry,
-            &selection,
-        ))),
-        _ => Ok(selection),
-    }
-}
-
-impl Selection {
-    fn range(&self, entry: &Entry) -> Range<u64> {
-        match self {
-            Selection::Whole => 0..entry.len,
-            Selection::Part(range) => range.clone(),
-            Selection::Beyond => 0..0,
-        }
-    }
-}
-
-/// Adds the status and headers for `selection`.
-fn selected(
-    response: Response<Body>,
-    cache: &Cache,
-    entry: &Entry,
-    selection: &Selection,
-) -> Response<Body> {
-    let response = with_headers(response, cache, entry, selection.range(entry));
-    match selection {
-        Selection::Part(range) => with_range(response, range, entry),
-        Selection::Whole | Selection::Beyond => response,
-    }
-}
-
-/// A body whose first block is here. `None` when the NAR cannot be read whole.
-async fn open(
-    server: &Arc<Server>,
-    cache: &Cache,
-    entry: &Entry,
-    form: ServedForm,
-    range: Range<u64>,
-) -> Result<Option<Body>, StoreError> {
-    let (store, hash) = (server.local.store.clone(), entry.nar_hash);
-    let (len, end) = (range.end - range.start, range.end);
-    let len_max = server.block_len();
-    let first_block = move || -> Result<_, StoreError> {
-        let Some(nar) = store.open_nar(&hash)? else {
-            return Ok(None);
-        };
-        let mut blocks = form.read(&nar, range);
-        let first = blocks
-            .next_block_within(len_max)?
-            .map(|block| (block, blocks));
-        Ok(first.map(|first| (first, nar.row().file_hash)))
-    };
-    let first = blocking(first_block).await?;
-    Ok(first.map(|(first, file_hash)| {
-        let mender = cache.settings.shared_as.map(|cache| Mender {
-            services: Arc::clone(&server.services),
-            cache,
-            nar_hash: hash,
-            file_hash,
-            form,
-            end,
-        });
-        Body::nar(NarBody::new(Arc::clone(server), first, len, mender))
-    }))
 }
 
 /// How long a client waits for the status line of a NAR that peers have.
 const READY_MAX: Duration = Duration::from_secs(20);
-
-/// A response with the headers of a NAR. `Accept-Ranges` is on every one of them, partial ones too:
-/// Nix resumes only if the last answer had it.
-fn with_headers(
-    mut response: Response<Body>,
-    cache: &Cache,
-    entry: &Entry,
-    range: Range<u64>,
-) -> Response<Body> {
-    let headers = response.headers_mut();
-    headers.insert(
-        CONTENT_TYPE,
-        HeaderValue::from_static("application/x-nix-nar"),
-    );
-    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    headers.insert(CACHE_CONTROL, immutable(cache));
-    headers.insert(ETAG, entry.etag.clone());
-    show_visibility(headers, cache);
-    if !range.is_empty() {
-        headers.insert(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
-    }
-    response
-}
-
-fn with_range(mut response: Response<Body>, range: &Range<u64>, entry: &Entry) -> Response<Body> {
-    let value = format!("bytes {}-{}/{}", range.start, range.end - 1, entry.len);
-    let value = HeaderValue::try_from(value).expect("numbers make a header value");
-    response.headers_mut().insert(CONTENT_RANGE, value);
-    with_status(response, StatusCode::PARTIAL_CONTENT)
-}
-
-fn with_status(mut response: Response<Body>, status: StatusCode) -> Response<Body> {
-    *response.status_mut() = status;
-    response
-}
-
-fn beyond(cache: &Cache, entry: &Entry) -> Response<Body> {
-    let mut response = with_headers(Response::new(Body::empty()), cache, entry, 0..0);
-    let value = HeaderValue::try_from(format!("bytes */{}", entry.len));
-    response
-        .headers_mut()
-        .insert(CONTENT_RANGE, value.expect("numbers make a header value"));
-    with_status(response, StatusCode::RANGE_NOT_SATISFIABLE)
-}

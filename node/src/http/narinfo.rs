@@ -7,11 +7,8 @@
 use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
-use attic_store::record::PathRow;
 use attic_store::{FileHash, NarInfo, PathInfo, StoreError, StorePathHash};
-use hyper::header::{
-    AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, USER_AGENT,
-};
+use hyper::header::{AUTHORIZATION, HeaderMap, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 
@@ -20,16 +17,14 @@ use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::narinfo_memory::Rendered;
 use crate::http::body::Body;
 use crate::http::error::not_found;
-use crate::http::headers::{is_known, revalidated, show_visibility};
-use crate::http::request::caller;
+use crate::http::headers::revalidated;
 use crate::http::state::Server;
 use crate::http::target::{Object, Target};
 use crate::http::{Socket, check_request};
 use crate::metrics::{Route, Source};
-use crate::service::fetch::{is_held_elsewhere, keep};
+use crate::service::fetch::{is_held_elsewhere, prefetch};
 use crate::service::lookup::{Located, locate};
 use crate::sys::clock::unix_now;
-use crate::sys::task::blocking;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
 pub(crate) fn remembered<B>(
@@ -51,46 +46,32 @@ pub(crate) fn remembered<B>(
     {
         return None;
     }
-    let cache = server
-        .local
-        .caches
-        .find(target.cache)
-        .filter(|cache| cache.settings.public)?;
+    let cache = server.local.caches.find(target.cache);
+    let cache = cache.filter(|cache| cache.settings.public)?;
     let rendered = server.local.remembered(&(cache.id, hash))?;
     let response = found(server, &cache, &hash, &rendered, headers);
-    server
-        .local
-        .metrics
-        .answered(Route::Narinfo, response.status().as_u16());
+    let status = response.status().as_u16();
+    server.local.metrics.answered(Route::Narinfo, status);
     Some(response)
 }
 
-/// Serves from the store and caches the response. Dropping the future abandons the request.
+/// Serves from the store and caches the response.
 pub(crate) async fn get(
     server: &Arc<Server>,
     cache: Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let key = (cache.id, hash);
-    let rendered = match server.local.remembered(&key) {
-        _ if !reads_zstd(&head.headers) => {
-            let (server, cache) = (Arc::clone(server), Arc::clone(&cache));
-            blocking(move || render_plain(&server, &cache, &hash)).await
-        }
-        Some(rendered) => Ok(Some(rendered)),
-        None => {
-            let (server, cache) = (Arc::clone(server), Arc::clone(&cache));
-            blocking(move || render_and_keep(&server, &cache, &hash)).await
-        }
-    };
+    let zstd = reads_zstd(&head.headers);
+    let mut rendered = server.local.remembered(&(cache.id, hash)).filter(|_| zstd);
+    if rendered.is_none() {
+        let (reading, cache) = (Arc::clone(server), Arc::clone(&cache));
+        let read = server.read("narinfo", move |_| render(&reading, &cache, &hash, zstd));
+        rendered = read.await.ok().flatten();
+    }
     match rendered {
-        Ok(Some(rendered)) => found(server, &cache, &hash, &rendered, &head.headers),
-        Ok(None) => elsewhere(server, &cache, &hash, head).await,
-        Err(error) => {
-            server.local.read_failed("narinfo", &error);
-            elsewhere(server, &cache, &hash, head).await
-        }
+        Some(rendered) => found(server, &cache, &hash, &rendered, &head.headers),
+        None => elsewhere(server, &cache, &hash, head).await,
     }
 }
 
@@ -106,7 +87,6 @@ async fn elsewhere(
 ) -> Response<Body> {
     let (narinfo, source) = match locate(&server.services, cache, *hash).await {
         Some(Located::Cluster(record)) => {
-            let transport = offered(&record.file_hash, record.file_size);
             let source = match is_held_elsewhere(&server.services, cache, &record.info.nar_hash) {
                 true => Source::Peer,
                 false => Source::S3,
@@ -116,7 +96,7 @@ async fn elsewhere(
                 None => record.info.clone(),
             };
             let narinfo = match reads_zstd(&head.headers) {
-                true => narinfo_of(server, cache, info, transport),
+                true => zstd_narinfo(server, cache, info, (record.file_hash, record.file_size)),
                 false => plain_narinfo(info),
             };
             (narinfo, source)
@@ -125,8 +105,8 @@ async fn elsewhere(
         Some(Located::NixStore(info)) => (plain_narinfo(*info), Source::NixStore),
         Some(Located::Upstream(found)) => {
             let narinfo = plain_narinfo(found.info.clone());
-            if may_push(server, cache, &head.headers) {
-                keep(&server.services, cache, found);
+            if server.rights(&head.headers, cache.name.as_str()).push {
+                prefetch(&server.services, cache, found);
             }
             (narinfo, Source::Upstream)
         }
@@ -136,92 +116,62 @@ async fn elsewhere(
         }
     };
     let rendered = Rendered::new(narinfo.print(&cache.settings.store_dir));
-    server.local.metrics.narinfo_hits(source).inc();
     answered(server, cache, &rendered, &head.headers, source)
 }
 
-fn may_push(server: &Server, cache: &Cache, headers: &HeaderMap) -> bool {
-    headers.contains_key(AUTHORIZATION)
-        && server
-            .services
-            .rights(&caller(server, headers), cache.name.as_str())
-            .push
-}
-
-fn render_and_keep(
+/// The narinfo of a stored path. Clients without `zstd` are rare, so theirs is not cached.
+fn render(
     server: &Server,
     cache: &Cache,
     hash: &StorePathHash,
+    zstd: bool,
 ) -> Result<Option<Arc<Rendered>>, StoreError> {
-    let key = (cache.id, *hash);
-    let epoch = server.local.narinfos.epoch(&key);
-    let Some(row) = server.local.store.path(&cache.name, hash)? else {
+    let (local, key) = (&server.local, (cache.id, *hash));
+    let epoch = local.narinfos.epoch(&key);
+    let Some(row) = local.store.path(&cache.name, hash)? else {
         return Ok(None);
     };
-    let Some(rendered) = render(server, cache, row)? else {
+    let Some(nar) = local.store.nar(&row.info.nar_hash)? else {
         return Ok(None);
     };
-    let rendered = Arc::new(rendered);
-    server
-        .local
-        .narinfos
-        .keep(key, Arc::clone(&rendered), epoch);
-    Ok(Some(rendered))
-}
-
-/// The narinfo for a client without zstd support. Not cached, as these clients are rare.
-fn render_plain(
-    server: &Server,
-    cache: &Cache,
-    hash: &StorePathHash,
-) -> Result<Option<Arc<Rendered>>, StoreError> {
-    let Some(row) = server.local.store.path(&cache.name, hash)? else {
-        return Ok(None);
+    let narinfo = match zstd {
+        true => zstd_narinfo(server, cache, row.info, (nar.file_hash, nar.file_size)),
+        false => plain_narinfo(row.info),
     };
-    if server.local.store.nar(&row.info.nar_hash)?.is_none() {
-        return Ok(None);
+    let rendered = Arc::new(Rendered::new(narinfo.print(&cache.settings.store_dir)));
+    if zstd {
+        local.narinfos.keep(key, Arc::clone(&rendered), epoch);
     }
-    let text = plain_narinfo(row.info).print(&cache.settings.store_dir);
-    Ok(Some(Arc::new(Rendered::new(text))))
+    Ok(Some(rendered))
 }
 
 /// Whether the client supports zstd, going by its `User-Agent`. Nix does since 2.4.
 fn reads_zstd(headers: &HeaderMap) -> bool {
-    let agent = headers
-        .get(USER_AGENT)
-        .and_then(|agent| agent.to_str().ok());
-    let version = agent.and_then(|agent| agent.split("Nix/").nth(1));
-    let Some((major, rest)) = version.and_then(|version| version.split_once('.')) else {
-        return true;
+    let version = || -> Option<(u32, u32)> {
+        let agent = headers.get(USER_AGENT)?.to_str().ok()?;
+        let (major, rest) = agent.split("Nix/").nth(1)?.split_once('.')?;
+        let minor = rest.split(|digit: char| !digit.is_ascii_digit()).next()?;
+        major.parse().ok().zip(minor.parse().ok())
     };
-    let minor = rest.split(|digit: char| !digit.is_ascii_digit()).next();
-    let number = |text: &str| text.parse::<u32>().ok();
-    let version = number(major).zip(minor.and_then(number));
-    version.is_none_or(|version| version >= (2, 4))
+    version().is_none_or(|version| version >= (2, 4))
 }
 
-/// The narinfo of a row; `None` when its NAR is not here.
-fn render(server: &Server, cache: &Cache, row: PathRow) -> Result<Option<Rendered>, StoreError> {
-    let Some(nar) = server.local.store.nar(&row.info.nar_hash)? else {
-        return Ok(None);
-    };
-    let transport = offered(&nar.file_hash, nar.file_size);
-    let narinfo = narinfo_of(server, cache, row.info, transport);
-    Ok(Some(Rendered::new(
-        narinfo.print(&cache.settings.store_dir),
-    )))
-}
-
-fn narinfo_of(server: &Server, cache: &Cache, info: PathInfo, transport: Transport) -> NarInfo {
+/// The narinfo that offers the stored frames: fewer bytes to send, and nothing to decompress here.
+fn zstd_narinfo(
+    server: &Server,
+    cache: &Cache,
+    info: PathInfo,
+    (file_hash, file_size): (FileHash, u64),
+) -> NarInfo {
     let file = NarFile::canonical(&info.nar_hash);
     NarInfo {
         url: match server.services.upstreams.are_asked_for(cache) {
             true => file.url_for(info.path.hash()),
             false => file.url(),
         },
-        compression: transport.compression,
-        file_hash: Some(transport.file_hash),
-        file_size: Some(transport.file_size),
+        compression: Compression::Zstd,
+        file_hash: Some(file_hash),
+        file_size: Some(file_size),
         info,
     }
 }
@@ -241,22 +191,6 @@ fn plain_narinfo(info: PathInfo) -> NarInfo {
     }
 }
 
-/// The form in which a narinfo offers its NAR.
-struct Transport {
-    compression: Compression,
-    file_hash: FileHash,
-    file_size: u64,
-}
-
-/// Always the stored frames: fewer bytes through the socket, and nothing to decompress here.
-fn offered(file_hash: &FileHash, file_size: u64) -> Transport {
-    Transport {
-        compression: Compression::Zstd,
-        file_hash: *file_hash,
-        file_size,
-    }
-}
-
 fn found(
     server: &Server,
     cache: &Cache,
@@ -268,7 +202,6 @@ fn found(
     if rendered.due_for_touch(now) {
         server.local.store.touch(&cache.name, hash, now);
     }
-    server.local.metrics.narinfo_hits(Source::Local).inc();
     answered(server, cache, rendered, request, Source::Local)
 }
 
@@ -279,23 +212,13 @@ fn answered(
     request: &HeaderMap,
     source: Source,
 ) -> Response<Body> {
-    let mut response = if is_known(request, rendered.etag.as_bytes()) {
-        let mut response = Response::new(Body::empty());
-        *response.status_mut() = StatusCode::NOT_MODIFIED;
-        response
-    } else {
-        server
-            .local
-            .metrics
-            .sent(source)
-            .inc_by(rendered.body.len() as u64);
-        Response::new(Body::full(rendered.body.clone()))
-    };
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/x-nix-narinfo"));
-    headers.insert(CACHE_CONTROL, revalidated(cache));
-    headers.insert(ETAG, rendered.etag.clone());
-    show_visibility(headers, cache);
+    let metrics = &server.local.metrics;
+    metrics.narinfo_hits(source).inc();
+    let tagged = (rendered.body.clone(), rendered.etag.clone());
+    let response = revalidated(cache, "text/x-nix-narinfo", tagged, request);
+    if response.status() == StatusCode::OK {
+        metrics.sent(source).inc_by(rendered.body.len() as u64);
+    }
     response
 }
 
@@ -318,7 +241,7 @@ mod tests {
         ];
         for (agent, wanted) in rows {
             let mut headers = HeaderMap::new();
-            headers.insert(USER_AGENT, HeaderValue::from_static(agent));
+            headers.insert(USER_AGENT, agent.parse().unwrap());
             assert_eq!(reads_zstd(&headers), wanted, "{agent}");
         }
         assert!(reads_zstd(&HeaderMap::new()));

@@ -6,17 +6,15 @@ use hyper::header::{
 };
 use hyper::{Method, Request, Response, StatusCode};
 
-use crate::caches::{Caches, RESERVED};
+use crate::caches::RESERVED;
 use crate::http::body::Body;
 use crate::http::request::parse_name;
+use crate::http::state::Server;
 
 /// `None` unless a browser asks for the page or one of its files.
-pub(super) fn answer<B>(caches: &Caches, request: &Request<B>) -> Option<Response<Body>> {
-    let path = request
-        .uri()
-        .path()
-        .strip_prefix('/')
-        .filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))?;
+pub(super) fn answer<B>(server: &Server, request: &Request<B>) -> Option<Response<Body>> {
+    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+    let path = request.uri().path().strip_prefix('/').filter(|_| reads)?;
     if let Some(name) = path.strip_prefix("_node/page/") {
         let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
         let kind = match name.rsplit('.').next()? {
@@ -26,14 +24,8 @@ pub(super) fn answer<B>(caches: &Caches, request: &Request<B>) -> Option<Respons
         };
         return file(StatusCode::OK, kind, text);
     }
-    if !request
-        .headers()
-        .get(ACCEPT)?
-        .to_str()
-        .ok()?
-        .contains("text/html")
-        || RESERVED.contains(&path)
-    {
+    let accepted = request.headers().get(ACCEPT)?.to_str().ok()?;
+    if !accepted.contains("text/html") || RESERVED.contains(&path) {
         return None;
     }
     if let Some(cache) = path.strip_suffix('/') {
@@ -44,14 +36,9 @@ pub(super) fn answer<B>(caches: &Caches, request: &Request<B>) -> Option<Respons
         return moved.body(Body::empty()).ok();
     }
     // A private cache looks like one that does not exist.
-    let is_known = path.is_empty()
-        || caches
-            .find(parse_name(path).ok()?.as_str())
-            .is_some_and(|cache| cache.settings.public);
-    let status = if is_known {
-        StatusCode::OK
-    } else {
-        StatusCode::NOT_FOUND
+    let status = match path.is_empty() || server.is_public(parse_name(path).ok()?.as_str()) {
+        true => StatusCode::OK,
+        false => StatusCode::NOT_FOUND,
     };
     file(status, "text/html", include_str!("page/index.html"))
 }

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::State;
+use axum::response::IntoResponse;
 use axum::routing::get;
 use hyper::StatusCode;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap};
 use prometheus_client::metrics::counter::Counter;
 
+use crate::http::request::Shared;
 use crate::http::state::Server;
 use crate::metrics::mesh::MESH_NUMBERS;
 use crate::service::overview::{brief, current};
@@ -24,7 +25,7 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
 }
 
 /// A node with a full disk is still ready: it can serve local and remote paths.
-async fn ready(State(server): State<Arc<Server>>) -> (StatusCode, &'static str) {
+async fn ready(server: Shared) -> (StatusCode, &'static str) {
     match server.services.is_ready() {
         true if server.local.is_full() => (StatusCode::OK, READY_BUT_FULL),
         true => (StatusCode::OK, "ready\n"),
@@ -32,27 +33,21 @@ async fn ready(State(server): State<Arc<Server>>) -> (StatusCode, &'static str) 
     }
 }
 
-async fn metrics(
-    State(server): State<Arc<Server>>,
-    headers: HeaderMap,
-) -> ([(hyper::header::HeaderName, &'static str); 1], String) {
-    let usage = server.local.usage();
-    let gauges = &server.local.metrics.store;
+async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
+    let (metrics, usage) = (&server.local.metrics, server.local.usage());
+    let gauges = &metrics.store;
     gauges.bytes.set(usage.disk_bytes);
     gauges.packs.set(usage.packs);
     gauges.chunks.set(usage.chunks);
     gauges.damaged_nars.set(usage.damaged_nars);
     gauges.full.set(u64::from(usage.full));
-    // Writes near the size cap evict too, in the store.
     gauges.free_bytes.set(usage.free_bytes.unwrap_or(0));
-    let (gauges, sharing) = (
-        &server.local.metrics.nix_store,
-        server.services.sharing_status(),
-    );
+    let (gauges, sharing) = (&metrics.nix_store, server.services.sharing_status());
     gauges.paths.set(sharing.offer.paths);
     gauges.damaged_paths.set(sharing.offer.damaged.len() as u64);
     gauges.filter_bytes.set(sharing.filter_bytes);
-    let gc = &server.local.metrics.gc;
+    // Writes near the size cap evict too, in the store.
+    let gc = &metrics.gc;
     raise(&gc.evicted_paths, server.local.store.evicted_paths());
     raise(&gc.freed_bytes, server.local.store.freed_bytes());
     if let Some(bucket) = current(&server.services).await {
@@ -77,30 +72,20 @@ async fn metrics(
     server.services.upstreams.measure();
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     match accepted.is_some_and(prefers_open_metrics) {
-        true => (
-            [(CONTENT_TYPE, OPEN_METRICS)],
-            server.local.metrics.open_metrics(),
-        ),
-        false => (
-            [(CONTENT_TYPE, CONTENT_TYPE_TEXT)],
-            server.local.metrics.text(),
-        ),
+        true => ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics()),
+        false => ([(CONTENT_TYPE, CONTENT_TYPE_TEXT)], metrics.text()),
     }
 }
 
 fn prefers_open_metrics(accepted: &str) -> bool {
+    let weight = |range: &str| {
+        let mut parts = range.split(';');
+        let given = parts.find_map(|part| part.trim().strip_prefix("q=")?.parse().ok());
+        given.unwrap_or(1.0)
+    };
     let quality = |kind: &str| {
-        let ranges = accepted
-            .split(',')
-            .filter(|range| range.trim().starts_with(kind));
-        let weight = |range: &str| {
-            range
-                .split(';')
-                .find_map(|part| part.trim().strip_prefix("q=")?.parse().ok())
-        };
-        ranges
-            .map(|range| weight(range).unwrap_or(1.0))
-            .fold(0.0, f32::max)
+        let ranges = accepted.split(',').filter(|it| it.trim().starts_with(kind));
+        ranges.map(weight).fold(0.0, f32::max)
     };
     let open = quality("application/openmetrics-text");
     open > 0.0 && open >= quality("text/plain")
@@ -108,7 +93,7 @@ fn prefers_open_metrics(accepted: &str) -> bool {
 
 const READY_BUT_FULL: &str = "\
 ready
-no room for anything new: pushes are refused, and what other nodes have is passed on without being stored
+no room for anything new: pushes are refused, and NARs of other nodes are passed on without being stored
 ";
 const ABOUT: &str = "\
 This is attic-node, a binary cache for Nix.
@@ -128,6 +113,7 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 #[cfg(test)]
 mod tests {
     use attic_store::{Options, Store};
+    use axum::extract::State;
 
     use super::*;
     use crate::auth::book::TokenBook;
@@ -135,7 +121,7 @@ mod tests {
     use crate::auth::{AdminToken, Doorkeeper};
     use crate::caches::Caches;
     use crate::config::{Config, Sources};
-    use crate::service::{Parts, Services};
+    use crate::service::Services;
     use crate::sys::data_dir::DataDir;
 
     /// G11: a node is ready while listening and not stopping.
@@ -145,26 +131,22 @@ mod tests {
         let data = DataDir::new(tmp.path());
         data.create().unwrap();
         let flag = ("data-dir", tmp.path().display().to_string());
-        let server = Server::new(&Arc::new(Services::new(Parts {
-            config: Config::load(&Sources::only(vec![flag])).unwrap(),
-            store: Store::open(&data.store(), Options::default()).unwrap(),
-            caches: Caches::load(data.clone()).unwrap(),
-            doorkeeper: Doorkeeper {
+        let services = Arc::new(Services::new(
+            Config::load(&Sources::only(vec![flag])).unwrap(),
+            attic_p2p::identity::Identity::from_seed([1; 32]),
+            Store::open(&data.store(), Options::default()).unwrap(),
+            Caches::load(data.clone()).unwrap(),
+            Doorkeeper {
                 admin: AdminToken::load_or_create(&data.admin_token()).unwrap(),
                 keys: TokenKeys::default(),
             },
-            tokens: TokenBook::open(data.tokens()).unwrap(),
-            identity: attic_p2p::identity::Identity::from_seed([1; 32]),
-        })));
-        let status = async || ready(State(Arc::clone(&server))).await.0;
+            TokenBook::open(data.tokens()).unwrap(),
+        ));
+        let status = async || ready(State(Server::new(&services))).await.0;
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
-        server
-            .services
-            .addresses
-            .set(vec!["somewhere".to_owned()])
-            .unwrap();
+        services.addresses.set(vec!["somewhere".into()]).unwrap();
         assert_eq!(status().await, StatusCode::OK);
-        server.services.stop();
+        services.stop();
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
     }
 }

@@ -8,24 +8,23 @@ use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
 use attic_store::record::UploadName;
-use attic_store::{FileHash, NarHash, Store, StoreError, StorePathHash};
-use axum::extract::{Path, Request, State};
+use attic_store::{FileHash, NarHash, StorePathHash};
+use axum::extract::{Path, Request};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
 use crate::api::AtticNars;
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::http::body::Body;
 use crate::http::error::not_found;
+use crate::http::headers::{NAR_TYPE, object};
 use crate::http::nar::{self, Wanted};
-use crate::http::recompress::{recompressed, with_headers};
-use crate::http::request::{json_body, parse_name};
+use crate::http::recompress::recompressed;
+use crate::http::request::Shared;
 use crate::http::state::Server;
-use crate::service::caches::find_cache;
-use crate::service::errors::try_blocking;
-use crate::sys::task::blocking;
+use crate::service::errors::{no_such_cache, try_blocking};
 
 /// Serves a path's NAR under attic's URL for it.
 pub(super) async fn get_of_attic(
@@ -39,10 +38,11 @@ pub(super) async fn get_of_attic(
     };
     let suffix = match compression {
         Compression::Xz | Compression::Br => {
-            return match head.method {
-                Method::HEAD => with_headers(&cache, Body::empty()),
+            let response = match head.method {
+                Method::HEAD => Some(object(&cache, NAR_TYPE, Body::empty())),
                 _ => recompressed(server, &cache, nar, compression).await,
             };
+            return response.unwrap_or_else(not_found);
         }
         Compression::None => NarSuffix::Plain,
         Compression::Zstd | Compression::Bzip2 | Compression::Gzip => NarSuffix::Zstd,
@@ -55,50 +55,25 @@ pub(super) async fn get_of_attic(
 /// The NAR of a path, and how attic compressed it; zstd if that is not known.
 async fn find_of_attic(
     server: &Server,
-    cache: &Arc<Cache>,
+    cache: &Cache,
     path: StorePathHash,
 ) -> Option<(NarHash, Compression)> {
-    let (store, of) = (server.local.store.clone(), Arc::clone(cache));
-    let look = move || -> Result<_, StoreError> {
-        let promised = promised_by_attic(&store, &of, &path)?;
-        if promised.is_some() {
-            return Ok(promised);
+    let name = cache.name.clone();
+    let here = server.read("nar", move |store| {
+        for compression in OF_ATTIC {
+            if let Some(upload) = store.shown_upload(&name, &name_at_attic(&path, compression))? {
+                return Ok(Some((upload.nar_hash, compression)));
+            }
         }
-        let row = store.path(&of.name, &path)?;
+        let row = store.path(&name, &path)?;
         Ok(row.map(|row| (row.info.nar_hash, Compression::Zstd)))
-    };
-    match blocking(look).await {
-        Ok(Some(found)) => Some(found),
-        Ok(None) => {
-            let (id, mesh) = cache
-                .settings
-                .shared_as
-                .zip(server.services.mesh.started().await)?;
-            let record = mesh.finder.path(id, path).await?;
-            Some((record.info.nar_hash, Compression::Zstd))
-        }
-        Err(error) => {
-            server.local.read_failed("nar", &error);
-            None
-        }
+    });
+    if let Some(found) = here.await.ok()? {
+        return Some(found);
     }
-}
-
-/// The compression attic used for an imported path, unless it was zstd. Reads the index.
-///
-/// **Errors**: store errors.
-fn promised_by_attic(
-    store: &Store,
-    cache: &Cache,
-    path: &StorePathHash,
-) -> Result<Option<(NarHash, Compression)>, StoreError> {
-    for compression in OF_ATTIC {
-        let name = name_at_attic(path, compression);
-        if let Some(upload) = store.shown_upload(&cache.name, &name)? {
-            return Ok(Some((upload.nar_hash, compression)));
-        }
-    }
-    Ok(None)
+    let (id, mesh) = server.services.shared_once_started(cache).await?;
+    let record = mesh.finder.path(id, path).await?;
+    Some((record.info.nar_hash, Compression::Zstd))
 }
 
 /// The upload name recorded for an imported NAR. Attic used `<path>.nar` for every compression.
@@ -111,12 +86,12 @@ const OF_ATTIC: [Compression; 3] = [Compression::None, Compression::Xz, Compress
 
 /// Records attic's compression of imported NARs. Skips paths not in the cache.
 pub(super) async fn note_attic_nars(
-    State(server): State<Arc<Server>>,
-    Path(name): Path<String>,
+    server: Shared,
+    name: Path<String>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let nars: AtticNars = json_body(&server, request, NARS_LEN_MAX).await?;
-    let cache = find_cache(&server.services, &parse_name(&name)?)?;
+    let nars: AtticNars = server.json_within(request, NARS_LEN_MAX).await?;
+    let cache = server.cache(&name)?;
     let note = move || -> Result<(), Failure> {
         let mut names = Vec::new();
         for (path, compression) in &nars.compressions {
@@ -134,10 +109,8 @@ pub(super) async fn note_attic_nars(
                 body_len: row.info.nar_size,
             });
         }
-        let noted = cache
-            .life
-            .while_alive(|| server.local.store.set_upload_names(names));
-        Ok(noted.ok_or_else(|| Failure::new(Kind::NoSuchCache, "no such cache"))??)
+        let note = || server.local.store.set_upload_names(names);
+        Ok(cache.life.while_alive(note).ok_or_else(no_such_cache)??)
     };
     try_blocking(note).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -4,17 +4,14 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
-use attic_store::{BlockReader, NarHash, StoreError};
+use attic_store::{BlockReader, NarHash};
 use bytes::{Buf, Bytes};
-use futures::stream;
+use futures::{StreamExt, stream};
 use hyper::Response;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::caches::Cache;
 use crate::http::body::Body;
-use crate::http::error::not_found;
-use crate::http::headers::show_visibility;
+use crate::http::headers::{NAR_TYPE, object};
 use crate::http::state::Server;
 use crate::metrics::Source;
 use crate::sys::encode::encoded;
@@ -27,95 +24,38 @@ pub(super) async fn recompressed(
     cache: &Cache,
     nar: NarHash,
     compression: Compression,
-) -> Response<Body> {
-    let permits = Arc::clone(&server.recompressions);
-    let permit = permits.acquire_owned().await;
-    let store = server.local.store.clone();
-    let open = move || -> Result<_, StoreError> {
-        let Some(nar) = store.open_nar(&nar)? else {
-            return Ok(None);
-        };
-        let plain = Blocks {
-            blocks: nar.plain(0..nar.row().nar_size),
-            current: Bytes::new(),
-        };
-        Ok(Some(encoded(plain, compression).map(read_piece)))
-    };
-    let opened = match blocking(open).await {
-        Ok(Some(opened)) => opened.and_then(|(encoder, first)| Ok((encoder, first?))),
-        Ok(None) => return not_found(),
-        Err(error) => {
-            server.local.read_failed("nar", &error);
-            return not_found();
+) -> Option<Response<Body>> {
+    let permit = Arc::clone(&server.recompressions).acquire_owned().await;
+    let opened = server.read("nar", move |store| {
+        Ok(store.open_nar(&nar)?.map(|nar| {
+            let (blocks, current) = (nar.plain(0..nar.row().nar_size), Bytes::new());
+            encoded(Blocks { blocks, current }, compression).and_then(read_piece)
+        }))
+    });
+    let failed = |error: &io::Error| tracing::error!(cause = chain(error), "recompress NAR");
+    let (first, encoder) = opened.await.ok()??.inspect_err(failed).ok()??;
+    let rest = stream::try_unfold(encoder, |encoder| blocking(|| read_piece(encoder)));
+    let server = Arc::clone(server);
+    let pieces = stream::iter([Ok(first)]).chain(rest).inspect(move |piece| {
+        // The body owns the permit.
+        let _permit = &permit;
+        match piece {
+            Ok(piece) => server.count_sent(Source::Local, piece),
+            Err(error) => failed(error),
         }
-    };
-    let (encoder, first) = match opened {
-        Ok(opened) => opened,
-        Err(error) => {
-            tracing::error!(cause = chain(&error), "recompress NAR");
-            return not_found();
-        }
-    };
-    let pieces = Pieces {
-        server: Arc::clone(server),
-        encoder: Some(encoder),
-        ready: Some(first),
-        _permit: permit.expect("the semaphore stays open"),
-    };
-    let body = axum::body::Body::from_stream(stream::unfold(pieces, Pieces::next));
-    with_headers(cache, Body::routed(body))
-}
-
-pub(super) fn with_headers(cache: &Cache, body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    let headers = response.headers_mut();
-    let kind = HeaderValue::from_static("application/x-nix-nar");
-    headers.insert(CONTENT_TYPE, kind);
-    show_visibility(headers, cache);
-    response
-}
-
-/// A NAR on its way through an encoder.
-struct Pieces {
-    server: Arc<Server>,
-    /// `None` after an error.
-    encoder: Option<Encoder>,
-    ready: Option<Bytes>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Pieces {
-    /// The next bytes; an error breaks the connection.
-    async fn next(mut self) -> Option<(io::Result<Bytes>, Pieces)> {
-        let encoder = self.encoder.take()?;
-        let (encoder, piece) = match self.ready.take() {
-            Some(first) => (encoder, Ok(first)),
-            None => blocking(move || read_piece(encoder)).await,
-        };
-        match &piece {
-            Ok(piece) if piece.is_empty() => return None,
-            Ok(piece) => {
-                let len = piece.len() as u64;
-                self.server.local.metrics.sent(Source::Local).inc_by(len);
-                self.server.local.metrics.nar_sent.inc_by(len);
-                self.encoder = Some(encoder);
-            }
-            Err(error) => tracing::error!(cause = chain(error), "recompress NAR"),
-        }
-        Some((piece, self))
-    }
+    });
+    let body = axum::body::Body::from_stream(pieces);
+    Some(object(cache, NAR_TYPE, Body::routed(body)))
 }
 
 type Encoder = Box<dyn Read + Send>;
 
-/// The encoder's next bytes; empty at the end.
-fn read_piece(mut encoder: Encoder) -> (Encoder, io::Result<Bytes>) {
+/// The encoder's next bytes; `None` at the end.
+fn read_piece(encoder: Encoder) -> io::Result<Option<(Bytes, Encoder)>> {
     let mut piece = Vec::with_capacity(PIECE_LEN);
-    let read = encoder
-        .by_ref()
-        .take(PIECE_LEN as u64)
-        .read_to_end(&mut piece);
-    (encoder, read.map(|_| piece.into()))
+    let mut limited = encoder.take(PIECE_LEN as u64);
+    let len = limited.read_to_end(&mut piece)?;
+    Ok((len > 0).then(|| (piece.into(), limited.into_inner())))
 }
 
 /// A plain NAR as a reader.

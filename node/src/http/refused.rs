@@ -13,35 +13,25 @@ use crate::api::failure::{Failure, Kind};
 use crate::sys::recent::{Bounds, Recent};
 
 /// Recent refusals and their messages, by target.
-pub(crate) struct RecentRefusals {
-    refusals: Mutex<Recent<String, (Kind, String)>>,
-}
-
-impl Default for RecentRefusals {
-    fn default() -> RecentRefusals {
-        let refusals = Recent::new(Bounds {
-            ttl: LATELY,
-            len_max: REFUSALS_MAX,
-            weight_max: REFUSALS_MAX,
-        });
-        RecentRefusals {
-            refusals: Mutex::new(refusals),
-        }
-    }
-}
+pub(crate) struct RecentRefusals(Mutex<Recent<String, (Kind, String)>>);
 
 impl RecentRefusals {
-    /// Notes why an upload to `target` was refused.
-    pub(crate) fn note(&self, target: &str, kind: Kind, message: &str) {
-        let said = (kind, message.to_owned());
-        self.refusals
-            .lock()
-            .keep(target.to_owned(), said, 1, Instant::now());
+    pub(crate) fn new() -> RecentRefusals {
+        RecentRefusals(Mutex::new(Recent::new(Bounds {
+            ttl: REMEMBERED_FOR,
+            len_max: REFUSALS_MAX,
+            weight_max: REFUSALS_MAX,
+        })))
+    }
+
+    pub(crate) fn note(&self, target: &str, failure: &Failure) {
+        let cause = (failure.kind(), failure.to_string());
+        self.0.lock().keep(target.into(), cause, 1, Instant::now());
     }
 
     /// The earlier refusal of `target`, to repeat if the retry stalls or is malformed.
     pub(crate) fn find(&self, target: &str) -> Option<Failure> {
-        let refusals = self.refusals.lock();
+        let refusals = self.0.lock();
         let (kind, message) = refusals.find(&target.to_owned(), Instant::now())?;
         Some(Failure::new(*kind, message))
     }
@@ -50,5 +40,5 @@ impl RecentRefusals {
 /// Body idle timeout for a recently refused upload.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 /// Outlasts a client's retries: five attempts, each taking [`PATIENCE`] plus a pause.
-const LATELY: Duration = Duration::from_secs(60);
+const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const REFUSALS_MAX: usize = 1024;

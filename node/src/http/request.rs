@@ -1,34 +1,61 @@
 //! Reads the caller, cache names and JSON bodies from requests.
 
+use std::sync::Arc;
+
 use attic_store::CacheName;
-use axum::extract::Request;
+use axum::Json;
+use axum::extract::{Request, State};
+use bytes::Bytes;
+use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 
 use crate::api::failure::{Failure, Kind};
+use crate::api::rights::Rights;
 use crate::auth::Caller;
-use crate::http::ingest::{Limits, check_announced, read_small};
+use crate::caches::Cache;
 use crate::http::state::Server;
+use crate::service::caches::find_cache;
 
-/// The body of a request as JSON of at most `len_max` bytes. An empty body is an empty object.
-pub(crate) async fn json_body<T: DeserializeOwned>(
-    server: &Server,
-    request: Request,
-    len_max: u64,
-) -> Result<T, Failure> {
-    let (head, body) = request.into_parts();
-    check_announced(&head.headers, len_max)?;
-    let limits = Limits {
-        len_max,
-        idle: server.local.config.http.body_idle_timeout,
-    };
-    let body = read_small(body, limits).await?;
-    let text = if body.is_empty() {
-        &b"{}"[..]
-    } else {
-        &body[..]
-    };
-    serde_json::from_slice(text).map_err(Failure::bad_request)
+/// The server, as a route's handler receives it.
+pub(super) type Shared = State<Arc<Server>>;
+pub(super) type Reply<T> = Result<Json<T>, Failure>;
+pub(super) type Created<T> = Result<(StatusCode, Json<T>), Failure>;
+
+impl Server {
+    pub(super) async fn bytes(&self, request: Request, len_max: u64) -> Result<Bytes, Failure> {
+        let (head, body) = request.into_parts();
+        self.body(&head, body, len_max)?.read().await
+    }
+
+    pub(super) async fn json<T: DeserializeOwned>(&self, request: Request) -> Result<T, Failure> {
+        self.json_within(request, JSON_LEN_MAX).await
+    }
+
+    /// An empty body is an empty object.
+    pub(super) async fn json_within<T: DeserializeOwned>(
+        &self,
+        request: Request,
+        len_max: u64,
+    ) -> Result<T, Failure> {
+        let body = self.bytes(request, len_max).await?;
+        let text: &[u8] = if body.is_empty() { b"{}" } else { &body };
+        serde_json::from_slice(text).map_err(Failure::bad_request)
+    }
+
+    pub(super) fn cache(&self, name: &str) -> Result<Arc<Cache>, Failure> {
+        find_cache(&self.services, &parse_name(name)?)
+    }
+
+    pub(super) fn is_public(&self, name: &str) -> bool {
+        let cache = self.local.caches.find(name);
+        cache.is_some_and(|cache| cache.settings.public)
+    }
+
+    /// The rights of a request's token on a cache.
+    pub(super) fn rights(&self, headers: &HeaderMap, cache: &str) -> Rights {
+        self.services.rights(&caller(self, headers), cache)
+    }
 }
 
 pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
@@ -38,13 +65,9 @@ pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
 
 /// Authenticates a request.
 pub(crate) fn caller(server: &Server, headers: &HeaderMap) -> Caller {
-    let presented = headers.get(AUTHORIZATION);
-    server.services.vouched(
-        server
-            .services
-            .doorkeeper
-            .authenticate(presented.map(HeaderValue::as_bytes)),
-    )
+    let presented = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
+    let caller = server.services.doorkeeper.authenticate(presented);
+    server.services.vouched(caller)
 }
 
-pub(crate) const JSON_LEN_MAX: u64 = 1 << 20;
+const JSON_LEN_MAX: u64 = 1 << 20;

@@ -11,6 +11,7 @@ use axum::serve::Listener;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -19,32 +20,23 @@ use crate::http::connection::{Activity, Timeouts, Verdict, Watched};
 use crate::http::{ConnectionService, Endpoint};
 use crate::sys::log::chain;
 
-/// How a listener treats its connections.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ServeOptions {
-    pub(crate) connections_max: usize,
-    pub(crate) timeouts: Timeouts,
-    /// Grace period for requests in flight at shutdown.
-    pub(crate) shutdown: Duration,
-}
-
 /// Serves until `stop` turns true, then drains accepted connections.
 ///
 /// Dropping the future closes all connections at once.
 pub(crate) async fn serve<L: Listener>(
     mut listener: L,
     endpoint: Endpoint,
-    options: ServeOptions,
+    connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut connections = Connections::new(endpoint, options);
-    let mut sweep = interval(sweep_period(&options.timeouts));
+    let mut connections = Connections::new(endpoint, connections_max);
+    let mut sweep = interval(sweep_period(&connections.timeouts));
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => break,
             (stream, _) = listener.accept() => connections.admit(stream),
-            done = connections.next_done() => connections.forget(done),
+            Some(done) = connections.tasks.join_next_with_id() => connections.forget(done),
             _ = sweep.tick() => connections.sweep(),
         }
     }
@@ -61,7 +53,8 @@ fn sweep_period(timeouts: &Timeouts) -> Duration {
 /// The connections of one listener.
 struct Connections {
     endpoint: Endpoint,
-    options: ServeOptions,
+    max: usize,
+    timeouts: Timeouts,
     http: http1::Builder,
     start: Instant,
     tasks: JoinSet<()>,
@@ -69,10 +62,9 @@ struct Connections {
     graceful: GracefulShutdown,
 }
 
-type Done = Result<(Id, ()), JoinError>;
-
 impl Connections {
-    fn new(endpoint: Endpoint, options: ServeOptions) -> Connections {
+    fn new(endpoint: Endpoint, max: usize) -> Connections {
+        let config = &endpoint.server.local.config.http;
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
             // Heads are timed by the sweep, which costs nothing per request.
@@ -82,8 +74,13 @@ impl Connections {
             // A client may close its write side after sending a request.
             .half_close(true);
         Connections {
+            timeouts: Timeouts {
+                head: config.header_timeout,
+                idle: config.idle_timeout,
+                send: config.send_idle_timeout,
+            },
             endpoint,
-            options,
+            max,
             http,
             start: Instant::now(),
             tasks: JoinSet::new(),
@@ -93,16 +90,16 @@ impl Connections {
     }
 
     /// Serves a new connection, or closes it if the limit is reached and all others are busy.
-    fn admit<S>(&mut self, stream: S)
-    where
-        S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
-    {
-        if self.table.len() >= self.options.connections_max && !self.close_longest_waiting() {
+    fn admit(&mut self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        if self.table.len() >= self.max && !self.close_longest_waiting() {
             self.endpoint.server.local.metrics.connections_refused.inc();
             return;
         }
         let activity = Arc::new(Activity::new(self.start));
-        let service = ConnectionService::new(self.endpoint.clone(), &activity);
+        let service = ConnectionService {
+            endpoint: self.endpoint.clone(),
+            activity: Arc::clone(&activity),
+        };
         // Beneath TLS, so that the time limit of a request's head covers the handshake.
         let stream = Watched::new(stream, Arc::clone(&activity));
         let (http, watcher) = (self.http.clone(), self.graceful.watcher());
@@ -110,9 +107,8 @@ impl Connections {
         let connection = async move {
             let served = match tls {
                 None => {
-                    watcher
-                        .watch(http.serve_connection(TokioIo::new(stream), service))
-                        .await
+                    let stream = TokioIo::new(stream);
+                    watcher.watch(http.serve_connection(stream, service)).await
                 }
                 Some(tls) => {
                     let stream = TokioIo::new(Box::new(tls.accept(stream).await?));
@@ -130,19 +126,8 @@ impl Connections {
         self.endpoint.server.local.metrics.connections.inc();
     }
 
-    /// Waits for a connection to end; pending forever without connections.
-    async fn next_done(&mut self) -> Done {
-        match self.tasks.join_next_with_id().await {
-            Some(done) => done,
-            None => std::future::pending().await,
-        }
-    }
-
-    fn forget(&mut self, done: Done) {
-        let id = match &done {
-            Ok((id, ())) => *id,
-            Err(error) => error.id(),
-        };
+    fn forget(&mut self, done: Result<(Id, ()), JoinError>) {
+        let id = done.as_ref().map_or_else(JoinError::id, |(id, ())| *id);
         if let Err(error) = done
             && error.is_panic()
         {
@@ -157,7 +142,7 @@ impl Connections {
     fn sweep(&mut self) {
         let now = Instant::now();
         for (activity, handle) in self.table.values() {
-            if let Verdict::Close(reason) = activity.verdict(now, &self.options.timeouts) {
+            if let Verdict::Close(reason) = activity.verdict(now, &self.timeouts) {
                 tracing::debug!(reason, "connection closed");
                 handle.abort();
             }
@@ -169,7 +154,7 @@ impl Connections {
     fn close_longest_waiting(&mut self) -> bool {
         let now = Instant::now();
         let waiting = self.table.iter().filter_map(|(id, (activity, _))| {
-            match activity.verdict(now, &self.options.timeouts) {
+            match activity.verdict(now, &self.timeouts) {
                 Verdict::Close(_) => Some((0, 0, *id)),
                 Verdict::Idle(since) => Some((1, since, *id)),
                 Verdict::Head(since) => Some((2, since, *id)),
@@ -189,16 +174,10 @@ impl Connections {
 
     /// Drains requests in flight until the timeout; idle connections close at once.
     async fn finish(mut self) {
-        // Taken out: shutting down consumes it, and it waits for every watched connection.
-        let graceful = std::mem::take(&mut self.graceful);
-        if timeout(self.options.shutdown, graceful.shutdown())
-            .await
-            .is_err()
-        {
-            tracing::warn!(
-                connections = self.table.len(),
-                "closing connections still in use"
-            );
+        let patience = self.endpoint.server.local.config.http.shutdown_timeout;
+        if timeout(patience, self.graceful.shutdown()).await.is_err() {
+            let connections = self.table.len();
+            tracing::warn!(connections, "closing connections still in use");
         }
         self.tasks.shutdown().await;
         let left = i64::try_from(self.table.len()).unwrap_or(i64::MAX);

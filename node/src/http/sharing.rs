@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attic_store::StorePath;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::routing::get;
 use axum::{Json, Router};
 
 use crate::api::failure::{Failure, Kind};
 use crate::api::sharing::SharingStatus;
-use crate::http::request::{JSON_LEN_MAX, json_body};
+use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 use crate::sys::task::blocking;
 
@@ -20,15 +20,12 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/nix-store/paths", get(paths))
 }
 
-async fn show(State(server): State<Arc<Server>>) -> Json<SharingStatus> {
+async fn show(server: Shared) -> Json<SharingStatus> {
     Json(server.services.sharing_status())
 }
 
-async fn change(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<SharingStatus>, Failure> {
-    let change = json_body(&server, request, JSON_LEN_MAX).await?;
+async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
+    let change = server.json(request).await?;
     blocking(move || {
         server.local.nix_store.switch.change(change)?;
         server.local.nix_store.refresh(&server.local.caches);
@@ -38,9 +35,8 @@ async fn change(
     .await
 }
 
-async fn paths(State(server): State<Arc<Server>>) -> Result<Json<BTreeSet<StorePath>>, Failure> {
+async fn paths(server: Shared) -> Reply<BTreeSet<StorePath>> {
     let paths = blocking(move || server.local.nix_store.list(&server.local.caches)).await;
-    paths
-        .map(Json)
-        .map_err(|error| Failure::new(Kind::Conflict, error))
+    let conflict = |error| Failure::new(Kind::Conflict, error);
+    paths.map(Json).map_err(conflict)
 }

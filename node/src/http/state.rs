@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use attic_store::BLOCK_LEN;
-use tokio::sync::Semaphore;
+use attic_store::{BLOCK_LEN, Store, StoreError};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::caches::local::Local;
 use crate::http::host::AllowedHosts;
 use crate::http::refused::RecentRefusals;
+use crate::metrics::Source;
 use crate::service::Services;
+use crate::sys::task::blocking;
 
 /// The state that request handlers share.
 pub(crate) struct Server {
@@ -40,10 +42,10 @@ impl Server {
         Arc::new(Server {
             local: Arc::clone(&services.local),
             services: Arc::clone(services),
-            hosts: AllowedHosts::new(config.http.names()),
+            hosts: AllowedHosts(config.http.names()),
             uploads: Semaphore::new(config.push.uploads_max),
             narinfo_uploads: Semaphore::new(NARINFO_UPLOADS_MAX),
-            recent_refusals: RecentRefusals::default(),
+            recent_refusals: RecentRefusals::new(),
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_MAX)),
             nar_bodies: AtomicUsize::new(0),
             commits: Semaphore::new(config.store.threads),
@@ -58,6 +60,27 @@ impl Server {
         let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);
         (BLOCK_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
     }
+
+    /// Reads from the store on a blocking thread, and records a failure to read the `object`.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        object: &'static str,
+        read: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let store = self.local.store.clone();
+        let outcome = blocking(move || read(&store)).await;
+        outcome.inspect_err(|error| self.local.read_failed(object, error))
+    }
+
+    /// Counts a block of a NAR.
+    pub(super) fn count_sent(&self, source: Source, block: &[u8]) {
+        self.local.metrics.sent(source).inc_by(block.len() as u64);
+        self.local.metrics.nar_sent.inc_by(block.len() as u64);
+    }
+}
+
+pub(super) async fn acquire(permits: &Semaphore) -> SemaphorePermit<'_> {
+    permits.acquire().await.expect("the semaphore stays open")
 }
 
 /// Bodies that read a block ahead of their socket; others read when the socket asks.

@@ -3,9 +3,8 @@
 //! Targets never become file names. Still, only well-formed names pass, so everything looked up,
 //! stored or logged has a known shape.
 
-use std::borrow::Cow;
-
 use attic_store::{StorePath, StorePathHash};
+use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::caches::nar_file::{NarFile, PATH_PARAMETER};
 
@@ -63,10 +62,8 @@ impl<'a> Target<'a> {
     /// any cache.
     pub(crate) fn parse(target: &'a str) -> Option<Target<'a>> {
         let (cache, rest) = target.strip_prefix('/')?.split_once('/')?;
-        Some(Target {
-            cache,
-            object: Object::parse(rest),
-        })
+        let object = Object::parse(rest);
+        Some(Target { cache, object })
     }
 }
 
@@ -121,8 +118,7 @@ fn log(name: &str) -> Option<Object> {
         _ => name,
     };
     blob(BlobKind::Log, name, |name| {
-        derivation(name)?;
-        Some(format!("log/{name}"))
+        is_derivation(name).then(|| format!("log/{name}"))
     })
 }
 
@@ -134,8 +130,8 @@ fn realisation(name: &str) -> Option<String> {
 
 fn build_trace(name: &str) -> Option<String> {
     let (drv, output) = name.split_once('/')?;
-    derivation(drv)?;
-    is_output(output.strip_suffix(".doi")?).then(|| format!("build-trace-v2/{name}"))
+    let well_formed = is_derivation(drv) && is_output(output.strip_suffix(".doi")?);
+    well_formed.then(|| format!("build-trace-v2/{name}"))
 }
 
 /// The `.debug` suffix is optional; clients use both forms.
@@ -144,26 +140,18 @@ fn debug_info(name: &str) -> Option<String> {
     is_hex(id, 40).then(|| format!("debuginfo/{id}"))
 }
 
-fn blob(
-    kind: BlobKind,
-    name: &str,
-    canonical: impl FnOnce(&str) -> Option<String>,
-) -> Option<Object> {
+fn blob(kind: BlobKind, name: &str, canonical: fn(&str) -> Option<String>) -> Option<Object> {
     let text = canonical(&percent_decode(name)?)?;
     Some(Object::Blob(BlobKey { kind, text }))
 }
 
-fn derivation(name: &str) -> Option<StorePath> {
-    name.parse()
-        .ok()
-        .filter(|path: &StorePath| path.name().ends_with(".drv"))
+fn is_derivation(name: &str) -> bool {
+    name.ends_with(".drv") && name.parse::<StorePath>().is_ok()
 }
 
 fn is_hex(text: &str, len: usize) -> bool {
-    text.len() == len
-        && text
-            .bytes()
-            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    text.len() == len && text.bytes().all(is_digit)
 }
 
 /// Output names are made of the characters of store path names.
@@ -175,28 +163,15 @@ fn is_output(text: &str) -> bool {
 const OUTPUT_LEN_MAX: usize = 211;
 
 /// Decodes once; `None` for a bad escape or invalid UTF-8.
-fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
-    if !text.contains('%') {
-        return Some(Cow::Borrowed(text));
+fn percent_decode(text: &str) -> Option<String> {
+    let mut parts = text.split('%').map(str::as_bytes);
+    let mut bytes = parts.next()?.to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        bytes.extend(HEXLOWER_PERMISSIVE.decode(digits).ok()?);
+        bytes.extend(rest);
     }
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let (digits, after) = rest.split_first_chunk::<2>()?;
-        let digit = |digit: u8| {
-            char::from(digit)
-                .to_digit(16)
-                .and_then(|d| u8::try_from(d).ok())
-        };
-        bytes.push(digit(digits[0])? << 4 | digit(digits[1])?);
-        rest = after;
-    }
-    String::from_utf8(bytes).ok().map(Cow::Owned)
+    String::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]
@@ -262,37 +237,20 @@ mod tests {
     fn small_objects_have_one_spelling() {
         let hex = "a1".repeat(32);
         let id = "0f".repeat(20);
-        let rows = [
-            (format!("/main/log/{DRV}"), format!("log/{DRV}")),
-            (format!("/main/log/{DRV}?download=1"), format!("log/{DRV}")),
-            (
-                format!("/main/log/{HASH}-a?b=c.drv"),
-                format!("log/{HASH}-a?b=c.drv"),
-            ),
-            (
-                format!("/main/log/{HASH}-a%3Fb%3dc.drv"),
-                format!("log/{HASH}-a?b=c.drv"),
-            ),
-            (
-                format!("/main/realisations/sha256:{hex}!out.doi"),
-                format!("realisations/sha256:{hex}!out.doi"),
-            ),
-            (
-                format!("/main/realisations/sha256%3A{hex}%21out.doi"),
-                format!("realisations/sha256:{hex}!out.doi"),
-            ),
-            (
-                format!("/main/build-trace-v2/{DRV}/out.doi"),
-                format!("build-trace-v2/{DRV}/out.doi"),
-            ),
-            (
-                format!("/main/debuginfo/{id}.debug"),
-                format!("debuginfo/{id}"),
-            ),
-            (format!("/main/debuginfo/{id}"), format!("debuginfo/{id}")),
+        let (log, odd_log) = (format!("log/{DRV}"), format!("log/{HASH}-a?b=c.drv"));
+        let doi = format!("realisations/sha256:{hex}!out.doi");
+        let trace = format!("build-trace-v2/{DRV}/out.doi");
+        let debug_info = format!("debuginfo/{id}");
+        let canonical = [&log, &odd_log, &doi, &trace, &debug_info].map(|it| (it.clone(), it));
+        let others = [
+            (format!("{log}?download=1"), &log),
+            (format!("log/{HASH}-a%3Fb%3dc.drv"), &odd_log),
+            (format!("realisations/sha256%3A{hex}%21out.doi"), &doi),
+            (format!("{debug_info}.debug"), &debug_info),
         ];
-        for (target, wanted) in rows {
-            assert_eq!(blob_text(&target), Some(wanted), "{target}");
+        for (name, wanted) in canonical.into_iter().chain(others) {
+            let text = blob_text(&format!("/main/{name}"));
+            assert_eq!(text.as_ref(), Some(wanted), "{name}");
         }
     }
 

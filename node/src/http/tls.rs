@@ -76,11 +76,8 @@ fn stamps(files: &TlsConfig) -> [Stamp; 2] {
 fn load(files: &TlsConfig) -> Result<Arc<CertifiedKey>, TlsError> {
     let certificates = read_pem::<CertificateDer>(&files.certificate, "certificate")?;
     let key = read_pem::<PrivateKeyDer>(&files.key, "unencrypted private key")?.remove(0);
-    Ok(Arc::new(CertifiedKey::from_der(
-        certificates,
-        key,
-        &default_provider(),
-    )?))
+    let certified = CertifiedKey::from_der(certificates, key, &default_provider())?;
+    Ok(Arc::new(certified))
 }
 
 /// Returns at least one object.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use hyper::StatusCode;
@@ -13,9 +13,8 @@ use crate::api::token::{
     TokenRevoke, TokenView,
 };
 use crate::auth::Caller;
-use crate::auth::oidc::Standing;
 use crate::auth::token::issue;
-use crate::http::request::{JSON_LEN_MAX, json_body};
+use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
 use crate::service::errors::try_blocking;
 use crate::sys::clock::unix_now;
@@ -34,15 +33,12 @@ pub(crate) fn open_routes() -> Router<Arc<Server>> {
     Router::new().route("/tokens/exchange", post(exchange))
 }
 
-async fn list(State(server): State<Arc<Server>>) -> Json<Vec<TokenView>> {
+async fn list(server: Shared) -> Json<Vec<TokenView>> {
     Json(server.services.tokens.list(unix_now()))
 }
 
-async fn create(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<(StatusCode, Json<TokenCreated>), Failure> {
-    let wanted: TokenCreate = json_body(&server, request, JSON_LEN_MAX).await?;
+async fn create(server: Shared, request: Request) -> Created<TokenCreated> {
+    let wanted: TokenCreate = server.json(request).await?;
     if wanted.subject.is_empty() || wanted.subject.len() > SUBJECT_LEN_MAX {
         let message = format!("a subject has 1 to {SUBJECT_LEN_MAX} bytes");
         return Err(Failure::bad_request(message));
@@ -65,12 +61,8 @@ fn made(
     caches: CacheRights,
     (issued_at, expires_at): (u64, u64),
 ) -> Result<TokenCreated, Failure> {
-    let token = issue(
-        &server.local.identity(),
-        &subject,
-        &caches,
-        (issued_at, expires_at),
-    );
+    let identity = server.local.identity();
+    let token = issue(&identity, &subject, &caches, (issued_at, expires_at));
     let token = token.map_err(Failure::internal)?;
     let view = TokenView {
         id: TokenId::of(&token),
@@ -84,38 +76,28 @@ fn made(
 }
 
 /// Exchanges an identity provider's token. A refusal does not disclose its reason.
-async fn exchange(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<TokenCreated>, Failure> {
-    let TokenExchange { token } = json_body(&server, request, EXCHANGE_LEN_MAX).await?;
+async fn exchange(server: Shared, request: Request) -> Reply<TokenCreated> {
+    let TokenExchange { token } = server.json_within(request, EXCHANGE_LEN_MAX).await?;
     let good_for_nothing = |cause: &str| {
         tracing::info!(cause, "a token of an identity provider was refused");
         Failure::new(Kind::Unauthorized, "this token is good for nothing here")
     };
     let standing = server.services.providers.verify(token.trim()).await;
-    let Standing {
-        subject,
-        issued_at,
-        caches,
-    } = standing.map_err(|error| good_for_nothing(&chain(&error)))?;
-    if subject.len() > SUBJECT_LEN_MAX {
+    let standing = standing.map_err(|error| good_for_nothing(&chain(&error)))?;
+    if standing.subject.len() > SUBJECT_LEN_MAX {
         return Err(good_for_nothing("its subject is too long"));
     }
     let now = unix_now();
     // Inherit the issue time, so any later revocation of the subject covers this token.
-    let times = (issued_at.min(now), now.saturating_add(EXCHANGED_VALIDITY));
-    let created = made(&server, subject, caches, times)?;
+    let times = (standing.issued_at.min(now), now + EXCHANGED_VALIDITY);
+    let created = made(&server, standing.subject, standing.caches, times)?;
     let TokenView { id, subject, .. } = &created.view;
     tracing::info!(%id, subject, "a token of an identity provider was exchanged");
     Ok(Json(created))
 }
 
-async fn inspect(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<Json<TokenReport>, Failure> {
-    let TokenInspect { token } = json_body(&server, request, JSON_LEN_MAX).await?;
+async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {
+    let TokenInspect { token } = server.json(request).await?;
     let text = token.trim();
     let mut report = TokenReport {
         id: TokenId::of(text),
@@ -124,10 +106,8 @@ async fn inspect(
         expires_at: None,
         caches: Default::default(),
     };
-    match server
-        .services
-        .vouched(server.services.doorkeeper.know(text.as_bytes()))
-    {
+    let caller = server.services.doorkeeper.know(text.as_bytes());
+    match server.services.vouched(caller) {
         Caller::Admin => report.subject = Some("admin of this node".to_owned()),
         Caller::Holder(token) => {
             report.refused_because = server.services.why_revoked(&token).map(str::to_owned);
@@ -141,11 +121,8 @@ async fn inspect(
     Ok(Json(report))
 }
 
-async fn revoke(
-    State(server): State<Arc<Server>>,
-    request: Request,
-) -> Result<StatusCode, Failure> {
-    let what: TokenRevoke = json_body(&server, request, JSON_LEN_MAX).await?;
+async fn revoke(server: Shared, request: Request) -> Result<StatusCode, Failure> {
+    let what: TokenRevoke = server.json(request).await?;
     try_blocking(move || {
         server.services.tokens.revoke(&what, unix_now())?;
         if let Some(mesh) = server.services.mesh.get() {

@@ -7,65 +7,71 @@
 
 use std::sync::Arc;
 
-use attic_store::{NarHash, NarInfo, StorePathHash};
+use attic_store::{NarHash, NarInfo, Store, StorePathHash};
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Response, StatusCode};
 use serde::de::IgnoredAny;
 use tokio::sync::SemaphorePermit;
-use tokio::task::spawn_blocking;
 
 use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, unknown_ending};
+use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::http::body::Body;
-use crate::http::ingest::{
-    Limits, announced_len, check_announced, content_encoding, ingest, read_decoded,
-};
+use crate::http::ingest::{LimitedBody, announced_len, content_encoding};
 use crate::http::refused::PATIENCE;
 use crate::http::request::caller;
-use crate::http::state::Server;
+use crate::http::state::{Server, acquire};
 use crate::http::target::{BlobKey, BlobKind, Object, Target};
-use crate::service::fetch::bring;
-use crate::service::upload::{COMPRESSIONS, publish_narinfo, store_nar};
+use crate::service::Services;
+use crate::service::errors::no_such_cache;
+use crate::service::fetch::fetch_nar;
+use crate::service::upload::{COMPRESSIONS, store_nar};
 use crate::sys::decode::Encoding;
-use crate::sys::task::{blocking, joined};
+use crate::sys::task::blocking;
 
-/// Handles an authorized `PUT`. Dropping the future abandons it; an unanswered upload is not
-/// visible.
+/// Handles a `PUT` to the target `name`. An unanswered upload is not visible.
 pub(crate) async fn put(
     server: &Arc<Server>,
-    request: Request<Incoming>,
+    name: &str,
+    head: &Parts,
+    body: Incoming,
 ) -> Result<Response<Body>, Failure> {
-    let (head, body) = request.into_parts();
-    let target = head
-        .uri
-        .path_and_query()
-        .map_or("", |target| target.as_str());
-    let name = target;
+    let caller = caller(server, &head.headers);
+    let cache = Target::parse(head.uri.path()).map_or("", |target| target.cache);
+    if !server.services.rights(&caller, cache).push {
+        server.services.admitted(&caller)?;
+    }
     let target = Target::parse(name).ok_or_else(no_such_object)?;
     let cache = server.local.caches.find(target.cache);
-    let cache = cache.ok_or_else(|| Failure::new(Kind::NoSuchCache, "no such cache"))?;
+    let cache = cache.ok_or_else(no_such_cache)?;
     let object = target.object.ok_or_else(|| misnamed(name))?;
-    if let Object::NarOf(_) = object {
-        return Err(misnamed(name));
-    }
-    if object == Object::CacheInfo {
-        let message = "nix-cache-info is made by the node; use `cache configure`";
-        return Err(Failure::new(Kind::MethodNotAllowed, message));
-    }
-    let len_max = body_len_max(server, &object);
-    check_announced(&head.headers, len_max)?;
-    let refused = server.recent_refusals.find(name);
-    let idle = server.local.config.http.body_idle_timeout;
-    let limits = Limits {
-        len_max,
-        idle: refused.as_ref().map_or(idle, |_| idle.min(PATIENCE)),
+    let len_max = match &object {
+        Object::NarInfo(_) => NarInfo::LEN_MAX as u64,
+        // The bound that matters is on the decompressed NAR; no sane compressor expands it by half.
+        Object::Nar { .. } => server.local.config.store.nar_size_max.saturating_mul(3) / 2,
+        Object::Listing(_) => LISTING_LEN_MAX,
+        Object::Blob(key) => match key.kind {
+            BlobKind::Log => LOG_LEN_MAX,
+            BlobKind::Realisation | BlobKind::BuildTrace => TRACE_LEN_MAX,
+            BlobKind::DebugInfo => DEBUG_INFO_LEN_MAX,
+        },
+        Object::NarOf(_) => return Err(misnamed(name)),
+        Object::CacheInfo => {
+            let message = "nix-cache-info is made by the node; use `cache configure`";
+            return Err(Failure::new(Kind::MethodNotAllowed, message));
+        }
     };
-    let taken = take(server, cache, object, &head, body, limits).await;
+    let mut body = server.body(head, axum::body::Body::new(body), len_max)?;
+    let refused = server.recent_refusals.find(name);
+    if refused.is_some() {
+        body.idle = body.idle.min(PATIENCE);
+    }
+    let taken = take(server, cache, object, head, body).await;
     match (taken, refused) {
         (Ok(()), _) => {
             let mut response = Response::new(Body::empty());
@@ -80,8 +86,7 @@ pub(crate) async fn put(
         }
         (Err(failure), _) => {
             if failure.is_disk_full() {
-                let (kind, message) = (failure.kind(), failure.message());
-                server.recent_refusals.note(name, kind, message);
+                server.recent_refusals.note(name, &failure);
             }
             Err(failure)
         }
@@ -94,44 +99,30 @@ async fn take(
     cache: Arc<Cache>,
     object: Object,
     head: &Parts,
-    body: Incoming,
-    limits: Limits,
+    body: LimitedBody,
 ) -> Result<(), Failure> {
     let permits = match object {
         Object::NarInfo(_) => &server.narinfo_uploads,
         _ => &server.uploads,
     };
-    let permit = permits.acquire().await.expect("the semaphore stays open");
+    let permit = acquire(permits).await;
+    if let Object::Nar { file, .. } = object {
+        return put_nar(server, cache, file, head, body).await;
+    }
+    let bytes = body.decode(content_encoding(&head.headers)?).await?;
+    let metrics = &server.local.metrics.push;
+    metrics.received_bytes.inc_by(bytes.len() as u64);
     match object {
         Object::NarInfo(hash) => {
-            let text = small(server, head, body, limits).await?;
             let caller = caller(server, &head.headers);
-            put_narinfo(server, (caller, cache), hash, text, permit).await
+            put_narinfo(&server.services, (caller, cache), hash, bytes, permit).await
         }
-        Object::Nar { file, .. } => put_nar(server, cache, file, head, body, limits).await,
-        Object::Listing(_) => put_listing(small(server, head, body, limits).await?).await,
+        Object::Listing(_) => blocking(move || check_listing(&bytes)).await,
         Object::Blob(key) => {
-            let bytes = small(server, head, body, limits).await?;
-            put_blob(server, cache, key, bytes).await
+            let store = server.local.store.clone();
+            blocking(move || put_blob(&store, &cache, &key, &bytes)).await
         }
-        Object::NarOf(_) => Err(no_such_object()),
-        Object::CacheInfo => Ok(()),
-    }
-}
-
-/// Bytes that the body of an object may have.
-fn body_len_max(server: &Server, object: &Object) -> u64 {
-    match object {
-        Object::NarInfo(_) => NarInfo::LEN_MAX as u64,
-        // The bound that matters is on the decompressed NAR; no sane compressor expands it by half.
-        Object::Nar { .. } => server.local.config.store.nar_size_max.saturating_mul(3) / 2,
-        Object::Listing(_) => LISTING_LEN_MAX,
-        Object::Blob(key) => match key.kind {
-            BlobKind::Log => LOG_LEN_MAX,
-            BlobKind::Realisation | BlobKind::BuildTrace => TRACE_LEN_MAX,
-            BlobKind::DebugInfo => DEBUG_INFO_LEN_MAX,
-        },
-        Object::NarOf(_) | Object::CacheInfo => 0,
+        Object::Nar { .. } | Object::NarOf(_) | Object::CacheInfo => Err(no_such_object()),
     }
 }
 
@@ -162,7 +153,7 @@ fn misnamed(target: &str) -> Failure {
 }
 
 async fn put_narinfo(
-    server: &Arc<Server>,
+    services: &Arc<Services>,
     (caller, cache): (Caller, Arc<Cache>),
     hash: StorePathHash,
     text: Bytes,
@@ -172,38 +163,34 @@ async fn put_narinfo(
     let parse = blocking(move || NarInfo::parse(&text, &store_dir));
     let narinfo = parse.await.map_err(Failure::bad_request)?;
     if *narinfo.info.path.hash() != hash {
-        return Err(Failure::bad_request(
-            "StorePath is not that of the file name",
-        ));
+        let message = "StorePath is not that of the file name";
+        return Err(Failure::bad_request(message));
     }
-    let nar = narinfo.info.nar_hash;
-    let publish = |brought: Option<NarHash>| {
-        let (taking, of) = (Arc::clone(server), Arc::clone(&cache));
-        let (caller, narinfo) = (caller.clone(), narinfo.clone());
-        spawn_blocking(move || publish_narinfo(&taking.services, (&caller, &of), narinfo, brought))
+    let (nar, nar_size) = (narinfo.info.nar_hash, narinfo.info.nar_size);
+    let references = Vec::from_iter(narinfo.info.references.iter().map(|path| *path.hash()));
+    let publish = |fetched: Option<NarHash>| {
+        let (caller, cache, narinfo) = (caller.clone(), Arc::clone(&cache), narinfo.clone());
+        services.blocking(move |services| {
+            let publisher = &services.local.publisher;
+            publisher.check_upload(&cache, &narinfo, fetched)?;
+            Ok(services.publish(&caller, &cache, vec![narinfo.info], Arrival::Put))
+        })
     };
-    let mut taken = joined(publish(None).await);
+    let mut taken = publish(None).await;
     if matches!(taken, Err(PublishError::NarAbsent))
-        && let Some(_lease) = bring(&server.services, &cache, hash, nar).await
+        && let Some(_lease) = fetch_nar(services, &cache, hash, nar).await
     {
-        taken = joined(publish(Some(nar)).await);
+        taken = publish(Some(nar)).await;
     }
-    let (nar_size, references, publication) = taken.inspect_err(|_| server.services.refused())?;
+    let publication = taken.inspect_err(|_| services.refused())?;
     // Signing on a peer can take a long time.
     drop(permit);
-    let published = publication.results().await.into_iter();
-    published
-        .collect::<Result<(), _>>()
-        .inspect_err(|_| server.services.refused())?;
-    let saying = Arc::clone(server);
-    blocking(move || {
-        saying
-            .services
-            .reannounce_references(&cache, hash, references)
-    })
-    .await?;
-    server.local.metrics.push.paths.inc();
-    server.local.metrics.push.nar_bytes.inc_by(nar_size);
+    let published: Result<(), _> = publication.results().await.into_iter().collect();
+    published.inspect_err(|_| services.refused())?;
+    let announced = services.blocking(move |it| it.reannounce_references(&cache, hash, references));
+    announced.await?;
+    services.local.metrics.push.paths.inc();
+    services.local.metrics.push.nar_bytes.inc_by(nar_size);
     Ok(())
 }
 
@@ -212,8 +199,7 @@ async fn put_nar(
     cache: Arc<Cache>,
     file: NarFile,
     head: &Parts,
-    body: Incoming,
-    limits: Limits,
+    body: LimitedBody,
 ) -> Result<(), Failure> {
     if content_encoding(&head.headers)? != Encoding::Identity {
         let message = "a NAR is compressed by its file name, not by Content-Encoding";
@@ -223,65 +209,22 @@ async fn put_nar(
         let store = server.local.store.clone();
         blocking(move || store.check_fits(len)).await?;
     }
-    let publisher = server.local.publisher.clone();
-    let stored = ingest(body, limits, move |body| {
-        store_nar(&publisher, &cache, &file, body)
-    })
-    .await??;
-    server
-        .local
-        .metrics
-        .push
-        .received_bytes
-        .inc_by(stored.received);
-    server.local.metrics.push.new_bytes.inc_by(stored.new_bytes);
-    Ok(())
+    let local = Arc::clone(&server.local);
+    let stored = body.ingest(move |body| store_nar(&local, &cache, &file, body));
+    stored.await?
 }
 
 /// The node generates listings from the NAR. An uploaded listing is validated and dropped, so
 /// clients that send one succeed.
-async fn put_listing(text: Bytes) -> Result<(), Failure> {
-    blocking(move || check_json(&text)).await
+fn check_listing(text: &[u8]) -> Result<(), Failure> {
+    let checked = serde_json::from_slice::<IgnoredAny>(text).map(drop);
+    checked.map_err(|error| Failure::bad_request(format!("not JSON: {error}")))
 }
 
-async fn put_blob(
-    server: &Arc<Server>,
-    cache: Arc<Cache>,
-    key: BlobKey,
-    bytes: Bytes,
-) -> Result<(), Failure> {
-    let store = server.local.store.clone();
-    let put = move || {
-        key.check(&bytes).map_err(Failure::bad_request)?;
-        let put = cache
-            .life
-            .while_alive(|| store.put_blob(&cache.name, &key.stored(), &bytes));
-        Ok(put.ok_or_else(|| Failure::new(Kind::NoSuchCache, "no such cache"))??)
-    };
-    blocking(put).await
-}
-
-async fn small(
-    server: &Server,
-    head: &Parts,
-    body: Incoming,
-    limits: Limits,
-) -> Result<Bytes, Failure> {
-    let bytes = read_decoded(&head.headers, body, limits).await?;
-    server
-        .local
-        .metrics
-        .push
-        .received_bytes
-        .inc_by(bytes.len() as u64);
-    Ok(bytes)
-}
-
-fn check_json(text: &[u8]) -> Result<(), Failure> {
-    let checked = serde_json::from_slice::<IgnoredAny>(text);
-    checked
-        .map(drop)
-        .map_err(|error| Failure::bad_request(format!("not JSON: {error}")))
+fn put_blob(store: &Store, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
+    key.check(bytes).map_err(Failure::bad_request)?;
+    let put = || store.put_blob(&cache.name, &key.stored(), bytes);
+    Ok(cache.life.while_alive(put).ok_or_else(no_such_cache)??)
 }
 
 const LISTING_LEN_MAX: u64 = 64 << 20;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use url::Url;
+
 use crate::api::failure::Failure;
 use crate::api::insight::{About, ReadableCache};
 use crate::auth::Caller;
@@ -22,15 +24,13 @@ pub(crate) async fn about(
         _ => services.admitted(caller)?,
     }
     let (local, admin) = (&services.local, *caller == Caller::Admin);
-    let mut problems = overview::node(Arc::clone(services)).await.problems;
+    let mut problems = overview::node(services).await.problems;
     if let Some(mesh) = services.mesh.get().filter(|_| compare_clocks) {
         problems.extend(ahead_of_members(&mesh).await.and_then(health::clock));
         problems.sort_by_key(|problem| problem.severity);
     }
     if !admin {
-        problems
-            .iter_mut()
-            .for_each(|problem| problem.detail.clear());
+        problems.iter_mut().for_each(|it| it.detail.clear());
     }
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {
@@ -38,19 +38,13 @@ pub(crate) async fn about(
         retention_seconds: period(local, cache).map(|period| period.as_secs()),
         rights: services.rights(caller, cache.name.as_str()),
     });
+    let readable = caches.filter(|cache| cache.view.public || cache.rights.pull);
     Ok(About {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         now: unix_now(),
-        public_url: local
-            .config
-            .http
-            .public_url
-            .as_ref()
-            .map(ToString::to_string),
+        public_url: local.config.http.public_url.as_ref().map(Url::to_string),
         admin,
-        caches: caches
-            .filter(|cache| cache.view.public || cache.rights.pull)
-            .collect(),
+        caches: readable.collect(),
         problems,
     })
 }

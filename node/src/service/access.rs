@@ -10,7 +10,6 @@ use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::auth::book::{counts_for, mark_of_subject, marks_of};
 use crate::auth::token::{Issuer, Token, TokenError};
-use crate::caches::Cache;
 use crate::cluster::Mesh;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
@@ -33,8 +32,8 @@ impl Services {
         let Ok(name) = name.parse::<CacheName>() else {
             return Rights::default();
         };
-        let said = token.caches.of(&name);
-        if !said.is_any() || self.tokens.has_revoked(token) {
+        let claimed = token.caches.of(&name);
+        if !claimed.is_any() || self.tokens.has_revoked(token) {
             return Rights::default();
         }
         let cache = self.local.caches.find(name.as_str());
@@ -44,18 +43,12 @@ impl Services {
         if mesh.as_ref().is_some_and(is_revoked) {
             return Rights::default();
         }
-        let shared = shared.zip(mesh);
-        match token.issuer {
-            Issuer::Configured => said,
-            Issuer::Node(issuer) if issuer == self.local.identity().node_id() => said,
-            Issuer::Node(issuer) => {
-                let has_its_name = |cache: &Cache| cache.settings.founded_as.is_none();
-                let named = cache.as_deref().is_some_and(has_its_name);
-                let shared = shared.filter(|_| named);
-                said.and(
-                    shared.map_or(Rights::default(), |(id, mesh)| of_issuer(issuer, &mesh, id)),
-                )
-            }
+        let is_renamed = cache.is_some_and(|cache| cache.settings.founded_as.is_some());
+        match (token.issuer, shared.zip(mesh).filter(|_| !is_renamed)) {
+            (Issuer::Configured, _) => claimed,
+            (Issuer::Node(issuer), _) if issuer == self.local.identity().node_id() => claimed,
+            (Issuer::Node(issuer), Some((id, mesh))) => claimed.and(of_issuer(issuer, &mesh, id)),
+            (Issuer::Node(_), None) => Rights::default(),
         }
     }
 
@@ -90,39 +83,28 @@ impl Services {
     /// Downgrades the caller to a stranger if a non-member issued its token: anyone can generate a
     /// node key.
     pub(crate) fn vouched(&self, caller: Caller) -> Caller {
-        match matches!(&caller, Caller::Holder(token) if !self.trusts_issuer(token.issuer)) {
-            true => Caller::Stranger(TokenError::UnknownKey),
-            false => caller,
+        if let Caller::Holder(token) = &caller
+            && let Issuer::Node(issuer) = token.issuer
+            && issuer != self.local.identity().node_id()
+            && !self.mesh.get().is_some_and(|mesh| is_member(issuer, &mesh))
+        {
+            return Caller::Stranger(TokenError::UnknownKey);
         }
-    }
-
-    /// Whether this node accepts tokens from `issuer`.
-    fn trusts_issuer(&self, issuer: Issuer) -> bool {
-        let Issuer::Node(node) = issuer else {
-            return true;
-        };
-        let lets_in = |mesh: Arc<Mesh>| is_member(node, &mesh);
-        node == self.local.identity().node_id() || self.mesh.get().is_some_and(lets_in)
+        caller
     }
 
     /// Refuses everybody but the admin.
-    ///
-    /// **Errors**: 401 and 403, with the reason.
     pub(crate) fn admitted(&self, caller: &Caller) -> Result<(), Failure> {
         let (kind, message) = match caller {
             Caller::Admin => return Ok(()),
-            Caller::Anonymous => (
-                Kind::Unauthorized,
-                "this needs a token that allows it".to_owned(),
-            ),
+            Caller::Anonymous => (Kind::Unauthorized, "this needs a token that allows it"),
             Caller::Holder(token) if self.seems_revoked(token) => {
-                (Kind::Forbidden, "the token was revoked".to_owned())
+                (Kind::Forbidden, "the token was revoked")
             }
-            Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this".to_owned()),
+            Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this"),
             Caller::Stranger(error) => {
-                let message =
-                    format!("this is not the admin token or any other valid token: {error}");
-                (Kind::WrongToken, message)
+                let why = format!("this is not the admin token or any other valid token: {error}");
+                return Err(Failure::new(Kind::WrongToken, why));
             }
         };
         Err(Failure::new(kind, message))
@@ -157,8 +139,7 @@ fn is_revoked(token: &Token, mesh: &Mesh, shared: Option<CacheId>, name: &CacheN
         Some(cache) => mesh.view.may_write(node, cache),
         None => mesh.view.may_write_name(node, name),
     };
-    let has_a_say = |node: NodeId| token.issuer == Issuer::Node(node) || may_write(node);
-    revokers(token, mesh).any(has_a_say)
+    revokers(token, mesh).any(|node| token.issuer == Issuer::Node(node) || may_write(node))
 }
 
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.

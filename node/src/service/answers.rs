@@ -6,7 +6,6 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
-use tokio::sync::oneshot;
 
 use crate::cluster::Mesh;
 use crate::cluster::peer_exchange::{self, peers_for};
@@ -21,46 +20,31 @@ use crate::sys::task::blocking;
 
 pub(super) async fn answer(
     services: &Arc<Services>,
-    mesh: &Arc<Mesh>,
+    mesh: Arc<Mesh>,
     from: NodeId,
     query: Query,
-    reply: oneshot::Sender<Bytes>,
-) {
-    if let Query::Hold { cache, hashes } = &query {
-        let accepted = match mesh.view.may_write(from, *cache) {
-            true => fetch_copies(mesh, *cache, hashes).await,
-            false => 0,
-        };
-        let _ = reply.send(Reply::Hold { accepted }.encode());
-        return;
-    }
-    if let Query::PushedBy(question) = query {
-        if let Some(told) = answer_pushed_by(mesh, services, from, question).await {
-            let _ = reply.send(told.encode());
+) -> Option<Reply> {
+    Some(match query {
+        Query::Hold { cache, .. } if !mesh.view.may_write(from, cache) => {
+            Reply::Hold { accepted: 0 }
         }
-        return;
-    }
-    if let Query::Store(query) = query {
-        let answer = services.sharing.answer(mesh, from, query).await;
-        let _ = reply.send(Reply::Store(answer).encode());
-        return;
-    }
-    if let Query::Pull(pull) = query {
-        let pulled = pulled(mesh, services, from, pull).await;
-        let _ = reply.send(Reply::Pull(pulled).encode());
-        return;
-    }
-    if let Query::Sign(request) = query {
-        let signed = sign_for(mesh, services, from, request).await;
-        let _ = reply.send(Reply::Sign(signed).encode());
-        return;
-    }
-    let (services, mesh) = (Arc::clone(services), Arc::clone(mesh));
-    let answered = blocking(move || match query {
+        Query::Hold { cache, hashes } => Reply::Hold {
+            accepted: fetch_copies(&mesh, cache, &hashes).await,
+        },
+        Query::PushedBy(question) => answer_pushed_by(&mesh, services, from, question).await?,
+        Query::Store(query) => Reply::Store(services.sharing.answer(&mesh, from, query).await),
+        Query::Pull(pull) => Reply::Pull(pulled(&mesh, services, from, pull).await),
+        Query::Sign(request) => Reply::Sign(sign_for(&mesh, services, from, request).await),
+        query => blocking(move || answer_blocking(&mesh, from, query)).await?,
+    })
+}
+
+fn answer_blocking(mesh: &Arc<Mesh>, from: NodeId, query: Query) -> Option<Reply> {
+    match query {
         Query::Paths { cache, hashes } => {
             let may = mesh.view.may_read(from, cache);
             let found = hashes.iter().map(|hash| {
-                let local = services.local.caches.find_shared(&cache).filter(|_| may)?;
+                let local = mesh.local.caches.find_shared(&cache).filter(|_| may)?;
                 let record = mesh.announcer.path_record(&local, cache, hash).ok()??;
                 Record::Path(record).encode().ok().map(Bytes::from)
             });
@@ -76,8 +60,7 @@ pub(super) async fn answer(
             Some(Reply::Peers(peers))
         }
         Query::Promise { cache, hashes } => {
-            let given = mesh.promise(from, cache, &hashes);
-            Some(Reply::Promise(given))
+            Some(Reply::Promise(mesh.promise(from, cache, &hashes)))
         }
         Query::Blob { cache, key } => Some(Reply::Blob(mesh.blob_for(from, cache, &key))),
         Query::Clock => Some(Reply::Clock(unix_now())),
@@ -93,9 +76,5 @@ pub(super) async fn answer(
         | Query::Sign(_)
         | Query::Store(_)
         | Query::Sync(_) => None,
-    });
-    if let Some(answer) = answered.await {
-        // The requester may be gone.
-        let _ = reply.send(answer.encode());
     }
 }

@@ -19,11 +19,10 @@ pub(crate) fn search(
     cache: &Cache,
     query: &str,
 ) -> Result<Matches, StoreError> {
-    let hash = query
-        .split(|c: char| !c.is_ascii_alphanumeric())
-        .find_map(|word| word.parse().ok());
+    let mut words = query.split(|c: char| !c.is_ascii_alphanumeric());
+    let hash = words.find_map(|word| word.parse().ok());
     let mut paths = match hash {
-        Some(hash) => Vec::from_iter(info(services, cache, &hash)?.map(sized)),
+        Some(hash) => Vec::from_iter(services.info(cache, &hash)?.map(sized)),
         None => named(services, cache, &query.to_lowercase())?,
     };
     let more = paths.len() > LISTED_MAX;
@@ -44,21 +43,15 @@ fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPat
         let Some(last) = rows.last() else { break };
         after = Some(*last.info.path.hash());
         here.extend(rows.iter().map(|row| *row.info.path.hash()));
-        found.extend(
-            rows.into_iter()
-                .map(|row| row.info)
-                .filter(matches)
-                .map(sized),
-        );
+        let infos = rows.into_iter().map(|row| row.info);
+        found.extend(infos.filter(matches).map(sized));
     }
-    let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) else {
+    let Some((id, mesh)) = services.shared(cache) else {
         return Ok(found);
     };
     let mut after = None;
     while found.len() <= LISTED_MAX {
-        let hashes = mesh
-            .view
-            .with_directory(|directory| directory.paths(id, after, PAGE));
+        let hashes = mesh.view.with_directory(|it| it.paths(id, after, PAGE));
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
         let records = hashes
@@ -75,44 +68,28 @@ pub(crate) fn report(
     cache: &Cache,
     hash: StorePathHash,
 ) -> Result<PathReport, Failure> {
-    let root = info(services, cache, &hash)?
-        .ok_or_else(|| Failure::new(Kind::NotFound, "the cache has no such path"))?;
+    let root = services.info(cache, &hash)?;
+    let root = root.ok_or_else(|| Failure::new(Kind::NotFound, "the cache has no such path"))?;
     let (mut closure, mut seen, mut todo) = (Vec::new(), HashSet::from([hash]), vec![hash]);
     while let Some(next) = todo.pop() {
-        if let Some(info) = info(services, cache, &next)? {
-            todo.extend(
-                info.references
-                    .iter()
-                    .map(|path| *path.hash())
-                    .filter(|hash| seen.insert(*hash)),
-            );
+        if let Some(info) = services.info(cache, &next)? {
+            let references = info.references.iter().map(|path| *path.hash());
+            todo.extend(references.filter(|hash| seen.insert(*hash)));
             closure.push(sized(info));
         }
     }
     closure.sort_by_key(|path| Reverse(path.nar_size));
-    let (store, shared) = (
-        &services.local.store,
-        cache.settings.shared_as.zip(services.mesh.get()),
-    );
+    let (store, shared) = (&services.local.store, services.shared(cache));
     let holders = shared.iter().flat_map(|(_, mesh)| {
-        let nodes = mesh.view.holders(&root.nar_hash).into_iter();
-        nodes.map(|node| {
-            mesh.names
-                .of(&node, None)
-                .name
-                .unwrap_or_else(|| node.to_string())
-        })
+        let name = |node| mesh.names.of(&node, None).name.unwrap_or(node.to_string());
+        mesh.view.holders(&root.nar_hash).into_iter().map(name)
     });
-    let pins = store
-        .pins(&cache.name)?
-        .into_iter()
-        .filter(|pin| pin.path == root.path);
+    let pins = store.pins(&cache.name)?.into_iter();
+    let pins = pins.filter(|pin| pin.path == root.path);
+    let sizes = closure.iter().map(|path| path.nar_size);
     Ok(PathReport {
         closure_paths: closure.len(),
-        closure_bytes: closure
-            .iter()
-            .map(|path| path.nar_size)
-            .fold(0, u64::saturating_add),
+        closure_bytes: sizes.fold(0, u64::saturating_add),
         closure_missing: seen.len() - closure.len(),
         closure: closure.into_iter().take(LISTED_MAX).collect(),
         here: store.path(&cache.name, &hash)?.is_some(),
@@ -138,44 +115,19 @@ impl RecentPushes {
 
 /// Leaves out the paths that were refused, or removed since.
 pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentPush> {
-    let (pushes, caches) = (
-        services.recent_pushes.0.lock().clone(),
-        services.local.caches.snapshot(),
-    );
+    let pushes = services.recent_pushes.0.lock().clone();
+    let caches = services.local.caches.snapshot();
     let visible = pushes.into_iter().filter_map(|(id, hash, at)| {
         let cache = caches
             .values()
             .find(|cache| cache.id == id && services.rights(caller, cache.name.as_str()).pull)?;
         Some(RecentPush {
-            path: sized(info(services, cache, &hash).ok()??),
+            path: sized(services.info(cache, &hash).ok()??),
             cache: cache.name.clone(),
             at,
         })
     });
     visible.collect()
-}
-
-fn info(
-    services: &Services,
-    cache: &Cache,
-    hash: &StorePathHash,
-) -> Result<Option<PathInfo>, StoreError> {
-    let elsewhere = || {
-        Some(
-            services
-                .mesh
-                .get()?
-                .view
-                .path(cache.settings.shared_as?, hash)?
-                .info,
-        )
-    };
-    Ok(services
-        .local
-        .store
-        .path(&cache.name, hash)?
-        .map(|row| row.info)
-        .or_else(elsewhere))
 }
 
 fn sized(info: PathInfo) -> SizedPath {

@@ -9,6 +9,7 @@ use crate::api::failure::{Failure, Kind};
 use crate::api::{CachePatch, CacheView};
 use crate::caches::{Cache, CacheError};
 use crate::cluster::Mesh;
+use crate::cluster::slot::mesh_of;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
 
@@ -34,11 +35,10 @@ pub(crate) fn create_cache(
             None
         }
     };
-    let cache = services.local.caches.create(name, settings, secret)?;
-    let cache = match mesh {
-        Some(mesh) => share(services, &mesh, &cache)?,
-        None => cache,
-    };
+    let mut cache = services.local.caches.create(name, settings, secret)?;
+    if let Some(mesh) = mesh {
+        cache = share(services, &mesh, &cache)?;
+    }
     Ok(CacheView {
         unshared_because,
         ..cache.view()
@@ -55,7 +55,7 @@ pub(crate) fn patch_cache(
     name: &CacheName,
     patch: &CachePatch,
 ) -> Result<Arc<Cache>, Failure> {
-    let current = find_cache(services, name)?;
+    let (local, current) = (&services.local, find_cache(services, name)?);
     let others = CachePatch {
         quota: None,
         ..patch.clone()
@@ -70,10 +70,7 @@ pub(crate) fn patch_cache(
         (Some(true), None) => Some(mesh_to_share(services, name)?),
         (_, _) => None,
     };
-    let cache = services
-        .local
-        .caches
-        .patch(name, patch, &services.local.store)?;
+    let cache = local.caches.patch(name, patch, &local.store)?;
     if let Some(mesh) = mesh {
         mesh.announcer.reconfigure(&cache, false)?;
     }
@@ -86,11 +83,8 @@ pub(crate) fn patch_cache(
 }
 
 /// The mesh, if this node may share a cache of this name.
-///
-/// **Errors**: 404 in no cluster; 403 for a name that this node may not write.
 fn mesh_to_share(services: &Services, name: &CacheName) -> Result<Arc<Mesh>, Failure> {
-    let absent = || Failure::new(Kind::NoCluster, "this node is in no cluster");
-    let mesh = services.mesh.get().ok_or_else(absent)?;
+    let mesh = mesh_of(&services.mesh)?;
     match mesh.announcer.may_found(name) {
         true => Ok(mesh),
         false => Err(Failure::new(Kind::Forbidden, no_right_to(name))),
@@ -125,12 +119,12 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 /// Destroys a cache, cluster-wide if it is shared. Blocks on the disk.
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
-    match (cache.settings.shared_as, services.mesh.get()) {
-        (Some(id), Some(mesh)) if !mesh.announcer.owns(&id).map_err(Failure::internal)? => {
+    match services.shared(&cache) {
+        Some((id, mesh)) if !mesh.announcer.owns(&id)? => {
             mesh.announcer.end_cache(id)?;
         }
-        (Some(_), Some(mesh)) => mesh.announcer.reconfigure(&cache, true)?,
-        (_, _) => {}
+        Some((_, mesh)) => mesh.announcer.reconfigure(&cache, true)?,
+        None => {}
     }
     match services.local.caches.destroy(name, &services.local.store) {
         // The published deletion was already applied locally.
@@ -165,10 +159,10 @@ pub(crate) fn replace_key(
 ///
 /// **Errors**: 403 for a cache that another node owns.
 fn own_or_alone(services: &Services, cache: &Cache) -> Result<Option<Arc<Mesh>>, Failure> {
-    let (Some(id), Some(mesh)) = (cache.settings.shared_as, services.mesh.get()) else {
+    let Some((id, mesh)) = services.shared(cache) else {
         return Ok(None);
     };
-    match mesh.announcer.owns(&id).map_err(Failure::internal)? {
+    match mesh.announcer.owns(&id)? {
         true => Ok(Some(mesh)),
         false => Err(mesh.announcer.why_not(id).into()),
     }
@@ -182,7 +176,7 @@ pub(crate) fn shared_to_write(
     services: &Services,
     cache: &Cache,
 ) -> Result<Option<(CacheId, Arc<Mesh>)>, Failure> {
-    let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) else {
+    let Some((id, mesh)) = services.shared(cache) else {
         return Ok(None);
     };
     if mesh.view.may_write(mesh.me, id) {

@@ -12,31 +12,26 @@ use crate::api::failure::{Failure, Kind};
 use crate::cluster::Mesh;
 use crate::cluster::slot::mesh_of;
 use crate::service::Services;
+use crate::service::errors::no_such_cache;
 use crate::sys::task::blocking;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.
 pub(crate) async fn wait(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     request: DurableRequest,
 ) -> Result<DurableReply, Failure> {
-    let DurableRequest {
-        cache,
-        paths,
-        timeout_seconds,
-    } = request;
-    if paths.len() > DURABLE_PATHS_MAX {
-        return Err(Failure::bad_request(format!(
-            "more than {DURABLE_PATHS_MAX} paths"
-        )));
+    let (cache, mut left) = (request.cache, request.paths);
+    if left.len() > DURABLE_PATHS_MAX {
+        let message = format!("more than {DURABLE_PATHS_MAX} paths");
+        return Err(Failure::bad_request(message));
     }
     let mesh = mesh_of(&services.mesh)?;
     let local = services.local.caches.find(cache.as_str());
-    let local = local.ok_or_else(|| Failure::new(Kind::NoSuchCache, "no such cache"))?;
+    let local = local.ok_or_else(no_such_cache)?;
     let id = local.settings.shared_as.ok_or_else(|| {
-        Failure::new(
-            Kind::Conflict,
-            format!("cache {cache} is not the cluster's: the bucket only stores shared caches"),
-        )
+        let why = "the bucket only stores shared caches";
+        let message = format!("cache {cache} is not the cluster's: {why}");
+        Failure::new(Kind::Conflict, message)
     })?;
     let asked = Arc::clone(&mesh);
     if !blocking(move || may_write_behind(&asked)).await {
@@ -51,10 +46,9 @@ pub(crate) async fn wait(
         );
         return Err(Failure::new(Kind::Conflict, message));
     }
-    let deadline = Instant::now() + Duration::from_secs(timeout_seconds.min(WAIT_SECONDS_MAX));
-    let mut left = paths;
+    let deadline = Instant::now() + Duration::from_secs(request.timeout_seconds).min(WAIT_MAX);
     loop {
-        let told = mesh.durable_changed.notified();
+        let changed = mesh.durable_changed.notified();
         let looking = Arc::clone(&mesh);
         let looked = blocking(move || {
             let opens = !is_private || looking.announcer.is_escrow_durable(id);
@@ -72,7 +66,7 @@ pub(crate) async fn wait(
             };
             return Ok(DurableReply { left, trouble });
         }
-        let _ = timeout((deadline - now).min(LOOK_EVERY), told).await;
+        let _ = timeout((deadline - now).min(LOOK_EVERY), changed).await;
     }
 }
 
@@ -80,7 +74,7 @@ pub(crate) async fn wait(
 async fn is_in_escrow(mesh: &Arc<Mesh>, cache: CacheId) -> bool {
     let deadline = Instant::now() + ESCROW_PATIENCE;
     loop {
-        let told = mesh.caches_changed.notified();
+        let changed = mesh.caches_changed.notified();
         let looking = Arc::clone(mesh);
         if blocking(move || looking.announcer.is_in_escrow(cache)).await {
             return true;
@@ -89,7 +83,7 @@ async fn is_in_escrow(mesh: &Arc<Mesh>, cache: CacheId) -> bool {
         if rest.is_zero() {
             return false;
         }
-        let _ = timeout(rest, told).await;
+        let _ = timeout(rest, changed).await;
     }
 }
 
@@ -112,7 +106,7 @@ fn is_path_durable(mesh: &Mesh, cache: CacheId, hash: StorePathHash) -> bool {
 }
 
 /// Longest wait per request; clients repeat the request to wait longer.
-const WAIT_SECONDS_MAX: u64 = 60;
+const WAIT_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const NO_KEEPER: &str = "no keeper of the bucket is connected";
 const NO_KEYS: &str = "no keeper has confirmed that the bucket has the keys of this private cache";

@@ -8,6 +8,7 @@ use crate::caches::CacheError;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::announce::ShareError;
 use crate::cluster::announce::uses::ExpireError;
+use crate::cluster::files::ClusterFileError;
 use crate::service::sessions::SessionError;
 use crate::sys::task::blocking;
 
@@ -97,6 +98,16 @@ impl From<BookError> for Failure {
             BookError::File(_) | BookError::Damaged { .. } => Failure::internal(error),
         }
     }
+}
+
+impl From<ClusterFileError> for Failure {
+    fn from(error: ClusterFileError) -> Failure {
+        Failure::internal(error)
+    }
+}
+
+pub(crate) fn no_such_cache() -> Failure {
+    Failure::new(Kind::NoSuchCache, "no such cache")
 }
 
 /// Runs `work`, which may wait for the disk, on a blocking thread. Dropping the future does not

@@ -11,7 +11,7 @@ use attic_p2p::wire::Priority;
 use attic_store::{Lease, NarHash, StorePathHash};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 use tracing::instrument;
 
 use crate::caches::Cache;
@@ -22,41 +22,29 @@ use crate::upstream::{Follower as Pull, Found, PullError};
 
 /// Fetches and leases the NAR of a missing path, if the cluster or an upstream has the path with
 /// that NAR.
-pub(crate) async fn bring(
+pub(crate) async fn fetch_nar(
     services: &Arc<Services>,
     cache: &Arc<Cache>,
     path: StorePathHash,
     nar: NarHash,
 ) -> Option<Lease> {
     let lease = services.local.store.lease();
-    if fetch_from_members(services, cache, path, nar, &lease)
-        .await
-        .is_none()
-    {
+    let from_members = async {
+        let (id, mesh) = services.shared(cache)?;
+        let record = mesh.finder.path(id, path).await?;
+        if record.info.nar_hash != nar || !mesh.has_room_for(&record).await {
+            return None;
+        }
+        let flight = mesh.fetch(record, Priority::Client).ok()?;
+        timeout(PULL_READY_MAX, flight.landed()).await.ok()?.ok()?;
+        services.local.store.hold(&lease, [nar]);
+        Some(())
+    };
+    if from_members.await.is_none() {
         let found = services.upstreams.path_with_nar(cache, path, &nar).await?;
         pull_whole(services, cache, &found, &lease).await?;
     }
     Some(lease)
-}
-
-async fn fetch_from_members(
-    services: &Services,
-    cache: &Cache,
-    path: StorePathHash,
-    nar: NarHash,
-    lease: &Lease,
-) -> Option<()> {
-    let (id, mesh) = cache.settings.shared_as.zip(services.mesh.get())?;
-    let record = mesh.finder.path(id, path).await;
-    let record = record.filter(|record| record.info.nar_hash == nar)?;
-    if !mesh.has_room_for(&record).await {
-        return None;
-    }
-    let flight = mesh.fetch(record, Priority::Client).ok()?;
-    let landed = timeout_at(Instant::now() + PULL_READY_MAX, flight.landed());
-    landed.await.ok()?.ok()?;
-    services.local.store.hold(lease, [nar]);
-    Some(())
 }
 
 /// Fetches a path's NAR from an upstream, which publishes the path.
@@ -95,25 +83,22 @@ impl Default for Prefetches {
 
 /// Fetches an upstream path in the background after a caller with push rights requested its
 /// narinfo: `nix copy --to` then assumes the path is stored. Skipped if the queue is full.
-pub(crate) fn keep(services: &Arc<Services>, cache: &Arc<Cache>, found: Arc<Found>) {
+pub(crate) fn prefetch(services: &Arc<Services>, cache: &Arc<Cache>, found: Arc<Found>) {
     let key = (cache.id, *found.info.path.hash());
-    {
-        let mut open = services.wishes.open.lock();
-        if open.len() >= WISHES_MAX || !open.insert(key) {
-            return;
-        }
+    let mut open = services.prefetches.open.lock();
+    if open.len() >= PREFETCHES_MAX || !open.insert(key) {
+        return;
     }
+    drop(open);
     let (services, cache) = (Arc::clone(services), Arc::clone(cache));
     tokio::spawn(async move {
-        let fetch = async {
-            let _turn = services.wishes.turns.acquire().await.ok()?;
-            pull_whole(&services, &cache, &found, &services.local.store.lease()).await
-        };
-        if fetch.await.is_none() {
+        let _turn = services.prefetches.turns.acquire().await;
+        let pulled = pull_whole(&services, &cache, &found, &services.local.store.lease()).await;
+        if pulled.is_none() {
             let path = &found.info.path;
             tracing::info!(%path, cache = %cache.name, "a path that a pusher asked for is not kept");
         }
-        services.wishes.open.lock().remove(&key);
+        services.prefetches.open.lock().remove(&key);
     });
 }
 
@@ -131,7 +116,7 @@ pub(crate) async fn begin_pull(
     }
     let deadline = Instant::now() + PULL_READY_MAX;
     for _ in 0..PULLS_MAX {
-        let pull = services.upstreams.fetch(cache, Arc::clone(found)).ok()?;
+        let pull = services.upstreams.fetch(cache, Arc::clone(found))?;
         let pull = pull.for_client();
         match pull.ready(position, deadline).await {
             Ok(()) => return Some(pull),
@@ -158,7 +143,7 @@ pub(crate) fn unavailable(services: &Services, nar: &NarHash, error: &FlightErro
 /// Concurrent background downloads, not counting those that clients wait for.
 const AT_ONCE: usize = 8;
 /// The paths of a few systems.
-const WISHES_MAX: usize = 16 << 10;
+const PREFETCHES_MAX: usize = 16 << 10;
 /// Status line timeout for an upstream NAR. Long, because the requested range may be at its end; a
 /// stalled upstream times out much earlier. Nix gives up after 300 s.
 pub(crate) const PULL_READY_MAX: Duration = Duration::from_secs(240);

@@ -15,34 +15,19 @@ pub(super) fn problems(
     gc: &GcStatus,
     now: u64,
 ) -> Vec<Problem> {
-    let shut_out = status
-        .cluster
-        .as_ref()
-        .and_then(|cluster| membership(cluster, now));
+    let cluster = status.cluster.as_ref();
+    let shut_out = cluster.and_then(|cluster| membership(cluster, now));
     let single = [
         disk(&status.store),
         damage(&status.store),
-        status
-            .bucket
-            .as_ref()
-            .and_then(|view| match status.cluster {
-                Some(_) => bucket(view),
-                None => Some(Warning.of(
-                    "The bucket is not used, because this node is in no cluster",
-                    "",
-                    "Run `attic-node cluster init`, or join one.",
-                )),
-            }),
+        bucket(status),
         absent_members(peers).filter(|_| shut_out.is_none()),
         shut_out,
         nix_store(&status.nix_store.offer),
         collection(gc, status.bucket.as_ref()),
     ];
-    let mut problems: Vec<_> = single
-        .into_iter()
-        .flatten()
-        .chain(status.upstreams.iter().filter_map(upstream))
-        .collect();
+    let mut problems = Vec::from_iter(single.into_iter().flatten());
+    problems.extend(status.upstreams.iter().filter_map(upstream));
     problems.sort_by_key(|problem| problem.severity);
     problems
 }
@@ -51,9 +36,8 @@ fn disk(store: &StoreUsage) -> Option<Problem> {
     let free = store.free_bytes.unwrap_or(u64::MAX);
     let detail = format!("{} MiB are free", free >> 20);
     let remedy = "Downloads go on. Free some space on the node's disk, or limit the cache with `store.size-cap`.";
-    let is_capped = store
-        .size_cap
-        .is_some_and(|cap| cap.saturating_sub(store.disk_bytes) < free);
+    let below_cap = |cap: u64| cap.saturating_sub(store.disk_bytes);
+    let is_capped = store.size_cap.is_some_and(|cap| below_cap(cap) < free);
     Some(match store.full {
         true if is_capped => Error.of(
             "The cache is at its size cap, and pushes are refused",
@@ -75,13 +59,9 @@ fn disk(store: &StoreUsage) -> Option<Problem> {
 
 fn damage(store: &StoreUsage) -> Option<Problem> {
     let detail = format!("{} NARs", store.damaged_nars);
-    (store.damaged_nars > 0).then(|| {
-        Warning.of(
-            "Some stored paths are damaged and not served",
-            detail,
-            "Run `attic-node verify --repair`.",
-        )
-    })
+    let title = "Some stored paths are damaged and not served";
+    let remedy = "Run `attic-node verify --repair`.";
+    (store.damaged_nars > 0).then(|| Warning.of(title, detail, remedy))
 }
 
 fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
@@ -130,26 +110,21 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
     Some(severity.of(title, absent.join(", "), remedy))
 }
 
-fn bucket(bucket: &BucketView) -> Option<Problem> {
-    let cause = bucket
-        .trouble
-        .as_ref()
-        .or(bucket.last_error.as_ref())
-        .cloned()
-        .unwrap_or_default();
+fn bucket(status: &Status) -> Option<Problem> {
+    let bucket = status.bucket.as_ref()?;
+    let cause = bucket.trouble.as_ref().or(bucket.last_error.as_ref());
+    let cause = cause.cloned().unwrap_or_default();
     let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
-    if !bucket.reachable {
+    if status.cluster.is_none() {
+        let title = "The bucket is not used, because this node is in no cluster";
+        Some(Warning.of(title, "", "Run `attic-node cluster init`, or join one."))
+    } else if !bucket.reachable {
         Some(Warning.of("The bucket cannot be reached", cause, check))
     } else if bucket.trouble.is_some() || bucket.failing_since.is_some() {
         Some(Warning.of("Requests to the bucket fail", cause, check))
     } else {
-        (bucket.damaged > 0).then(|| {
-            Warning.of(
-                "Packs in the bucket are damaged",
-                "",
-                "Run `attic-node s3 gc` on a keeper.",
-            )
-        })
+        let remedy = "Run `attic-node s3 gc` on a keeper.";
+        (bucket.damaged > 0).then(|| Warning.of("Packs in the bucket are damaged", "", remedy))
     }
 }
 
@@ -157,23 +132,15 @@ fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
     let remedy =
         "Check the node's network; `attic-node status` shows the cause. The node keeps trying.";
-    Some(Warning.of(
-        "An upstream cache fails",
-        format!("{}: {cause}", upstream.url),
-        remedy,
-    ))
+    let detail = format!("{}: {cause}", upstream.url);
+    Some(Warning.of("An upstream cache fails", detail, remedy))
 }
 
 fn nix_store(offer: &OfferStatus) -> Option<Problem> {
     let admit =
         "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
-    let damaged = Vec::from_iter(
-        offer
-            .damaged
-            .iter()
-            .map(|path| format!("/nix/store/{path}")),
-    )
-    .join(" ");
+    let damaged = offer.damaged.iter().map(|it| format!("/nix/store/{it}"));
+    let damaged = Vec::from_iter(damaged).join(" ");
     Some(match &offer.unreadable {
         _ if !damaged.is_empty() => Warning.of(
             "This machine's Nix store has damaged paths",
@@ -195,31 +162,18 @@ fn nix_store(offer: &OfferStatus) -> Option<Problem> {
 }
 
 fn collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Problem> {
-    let cause = gc
-        .failed
-        .as_ref()
-        .map(|failed| &failed.why)
-        .or_else(|| bucket?.uncollected.as_ref())?;
-    Some(Warning.of(
-        "The last garbage collection did not finish",
-        cause,
-        "See `attic-node gc status`.",
-    ))
+    let cause = gc.failed.as_ref().map(|failed| &failed.why);
+    let cause = cause.or_else(|| bucket?.uncollected.as_ref())?;
+    let title = "The last garbage collection did not finish";
+    Some(Warning.of(title, cause, "See `attic-node gc status`."))
 }
 
 /// `ahead` is the number of seconds by which this node's clock is ahead of the members'.
 pub(super) fn clock(ahead: i64) -> Option<Problem> {
-    let title = format!(
-        "The node's clock differs from those of the members by {} minutes",
-        ahead.unsigned_abs() / 60
-    );
-    (ahead.unsigned_abs() >= 120).then(|| {
-        Warning.of(
-            title,
-            "",
-            "Run `sudo timedatectl set-ntp true` on the machine that is wrong.",
-        )
-    })
+    let minutes = ahead.unsigned_abs() / 60;
+    let title = format!("The node's clock differs from those of the members by {minutes} minutes");
+    let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    (minutes >= 2).then(|| Warning.of(title, "", remedy))
 }
 
 const FREE_MIN: u64 = 1 << 30;

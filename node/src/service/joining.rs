@@ -14,14 +14,13 @@ use crate::api::cluster::{JoinReply, JoinedCache, RenamedCache};
 use crate::api::failure::{Failure, Kind};
 use crate::cluster::Mesh;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::join::{Admitted, JoinError, ask_in};
+use crate::cluster::join::{JoinError, ask_in};
 use crate::service::Services;
-use crate::service::errors::try_blocking;
 use crate::service::membership::start;
-use crate::sys::task::{blocking, joined};
+use crate::sys::task::joined;
 
 /// Joins the ticket's cluster, and waits for its caches.
-pub(crate) async fn join(services: Arc<Services>, ticket: &str) -> Result<JoinReply, Failure> {
+pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinReply, Failure> {
     let ticket: Ticket = ticket.trim().parse().map_err(ticket_failure)?;
     let _membership = services.membership.lock().await;
     if let Some(mesh) = services.mesh.get() {
@@ -40,47 +39,36 @@ pub(crate) async fn join(services: Arc<Services>, ticket: &str) -> Result<JoinRe
         identity = Identity::generate();
         admitted = ask_in(&identity, &files, &ticket).await;
     }
-    let Admitted {
-        charter,
-        by,
-        addresses,
-    } = admitted.map_err(join_failure)?;
-    if is_revoked {
-        let (services, identity) = (Arc::clone(&services), identity.clone());
-        let replaced = blocking(move || services.local.replace_identity(identity)).await;
-        replaced.map_err(Failure::internal)?;
-    }
-    {
-        let (files, charter) = (files.clone(), charter.clone());
-        let made = blocking(move || {
-            files.found(&charter)?;
-            files.take_back_owned(charter.genesis.cluster_id())
-        });
-        made.await.map_err(Failure::internal)?;
-    }
-    let before: Vec<CacheName> = local_caches(&services);
-    let mesh = start(&services, &identity, files, charter, Some(addresses)).await?;
+    let admitted = admitted.map_err(join_failure)?;
+    let charter = admitted.charter.clone();
+    let stored = services.blocking(move |services| -> Result<_, Failure> {
+        if is_revoked {
+            let replaced = services.local.replace_identity(identity);
+            replaced.map_err(Failure::internal)?;
+        }
+        files.found(&charter)?;
+        Ok(files.take_back_owned(charter.genesis.cluster_id())?)
+    });
+    stored.await?;
+    let before = local_caches(services);
+    let mesh = start(services, admitted.charter, Some(admitted.addresses)).await?;
+    let services = Arc::clone(services);
     // Spawned, so it finishes even if the client disconnects.
-    let settling = {
-        let (services, mesh) = (Arc::clone(&services), Arc::clone(&mesh));
-        tokio::spawn(async move {
-            let caught_up = catch_up(&mesh).await;
-            let settled = settle(&services, &mesh, &before).await;
-            settled.map(|(renamed, dropped)| (caught_up, renamed, dropped))
+    let settling = tokio::spawn(async move {
+        let caught_up = catch_up(&mesh).await;
+        let (renamed, dropped) = settle(&services, &mesh, before).await?;
+        Ok(JoinReply {
+            cluster: mesh.cluster,
+            name: mesh.name.clone(),
+            admitted_by: admitted.by,
+            caches: joined_caches(&services, &mesh),
+            renamed,
+            dropped,
+            new_identity: is_revoked,
+            incomplete: !caught_up,
         })
-    };
-    let (caught_up, renamed, dropped) = joined(settling.await)?;
-    let caches = joined_caches(&services, &mesh);
-    Ok(JoinReply {
-        cluster: mesh.cluster,
-        name: mesh.name.clone(),
-        admitted_by: by,
-        caches,
-        renamed,
-        dropped,
-        new_identity: is_revoked,
-        incomplete: !caught_up,
-    })
+    });
+    joined(settling.await)
 }
 
 pub(crate) fn local_caches(services: &Services) -> Vec<CacheName> {
@@ -114,19 +102,19 @@ fn has_all_of_a_member(mesh: &Mesh) -> bool {
     // A new cluster's log is briefly empty. Its cache records come first, then the author's
     // membership record.
     let mut members = mesh.view.members().into_iter();
-    let is_told = members.any(|member| member.node != mesh.me);
-    is_told && mesh.view.has_caught_up() && mesh.view.has_all_of_a_peer()
+    let knows_another = members.any(|member| member.node != mesh.me);
+    knows_another && mesh.view.has_caught_up() && mesh.view.has_all_of_a_peer()
 }
 
 /// Adopts the cluster's known caches, freeing their names if local caches use them.
 pub(crate) async fn settle(
     services: &Arc<Services>,
     mesh: &Arc<Mesh>,
-    local: &[CacheName],
+    local: Vec<CacheName>,
 ) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
-    let (services, mesh, local) = (Arc::clone(services), Arc::clone(mesh), local.to_vec());
-    let settled = try_blocking(move || {
-        let made = make_room(&services, &mesh, &local);
+    let mesh = Arc::clone(mesh);
+    let settled = services.blocking(move |services| {
+        let made = make_room(services, &mesh, &local);
         // From now on caches of this node keep their names.
         mesh.announcer.settle();
         let adopted = mesh
@@ -149,9 +137,7 @@ fn lacks_no_key(mesh: &Mesh) -> bool {
     };
     let known = mesh.view.caches();
     let is_open = |pattern: &Pattern| match pattern.as_str().parse::<CacheName>() {
-        Ok(name) => !known
-            .iter()
-            .any(|(_, _, config)| config.genesis.name == name),
+        Ok(name) => known.iter().all(|(.., config)| config.genesis.name != name),
         // A wildcard may match any unopened cache.
         Err(_) => true,
     };
@@ -167,29 +153,23 @@ fn make_room(
     mesh: &Mesh,
     local: &[CacheName],
 ) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
+    let (caches, store) = (&services.local.caches, &services.local.store);
     let (mut renamed, mut dropped) = (Vec::new(), Vec::new());
     for (id, name, config) in mesh.announcer.readable_caches() {
         let returns = mesh.announcer.left_behind(id, &config);
-        let is_here = services.local.caches.find_shared(&id).is_some()
-            || returns.map_err(Failure::internal)?.is_some();
-        let taken = services.local.caches.find(name.as_str());
+        let is_here =
+            caches.find_shared(&id).is_some() || returns.map_err(Failure::internal)?.is_some();
+        let taken = caches.find(name.as_str());
         let Some(cache) = taken.filter(|_| !is_here && local.contains(&name)) else {
             continue;
         };
         // Preserve the key of a cache this node owns in another cluster.
         let is_owned = cache.settings.left.is_some() && cache.secret.is_some();
-        if services.local.store.paths(&cache.name, None, 1)?.is_empty() && !is_owned {
-            services
-                .local
-                .caches
-                .destroy(&cache.name, &services.local.store)?;
+        if store.paths(&cache.name, None, 1)?.is_empty() && !is_owned {
+            caches.destroy(&cache.name, store)?;
             dropped.push(name);
         } else {
-            let to =
-                services
-                    .local
-                    .caches
-                    .rename(&cache.name, mesh.cluster, &services.local.store)?;
+            let to = caches.rename(&cache.name, mesh.cluster, store)?;
             renamed.push(RenamedCache { from: name, to });
         }
         services.local.narinfos.clear();
@@ -198,34 +178,27 @@ fn make_room(
 }
 
 fn joined_caches(services: &Services, mesh: &Mesh) -> Vec<JoinedCache> {
-    let address = services
-        .addresses
-        .get()
-        .and_then(|addresses| addresses.first());
-    let address = address.map_or("127.0.0.1:7745", String::as_str);
     // A node that serves on all addresses is reached from here on the loopback one.
-    let address = address
-        .replace("0.0.0.0:", "127.0.0.1:")
-        .replace("[::]:", "[::1]:");
+    let address = services.address().replace("0.0.0.0:", "127.0.0.1:");
+    let address = address.replace("[::]:", "[::1]:");
     let known = mesh.view.caches();
     let snapshot = services.local.caches.snapshot();
     let shared = snapshot.values().filter(|cache| {
         let id = cache.settings.shared_as;
         known.iter().any(|(known, _, _)| Some(*known) == id)
     });
-    shared
-        .map(|cache| {
-            // For a cache this node owns, local settings may be newer than the cluster's.
-            let view = cache.view();
-            JoinedCache {
-                name: cache.name.clone(),
-                founded_as: cache.settings.founded_as.clone(),
-                public_key: view.public_key,
-                old_public_keys: view.old_public_keys,
-                substituter: format!("http://{address}/{}", cache.name),
-            }
-        })
-        .collect()
+    let joined = shared.map(|cache| {
+        // For a cache this node owns, local settings may be newer than the cluster's.
+        let view = cache.view();
+        JoinedCache {
+            name: cache.name.clone(),
+            founded_as: cache.settings.founded_as.clone(),
+            public_key: view.public_key,
+            old_public_keys: view.old_public_keys,
+            substituter: format!("http://{address}/{}", cache.name),
+        }
+    });
+    joined.collect()
 }
 
 fn ticket_failure(error: TicketError) -> Failure {
@@ -238,12 +211,10 @@ fn ticket_failure(error: TicketError) -> Failure {
 fn join_failure(error: JoinError) -> Failure {
     match error {
         JoinError::Ticket(error) => ticket_failure(error),
-        JoinError::Refused(refusal @ Refusal::TicketExpired { .. }) => {
-            Failure::new(Kind::TicketExpired, refusal)
+        JoinError::Refused(why @ Refusal::TicketExpired { .. }) => {
+            Failure::new(Kind::TicketExpired, why)
         }
-        JoinError::Refused(refusal @ Refusal::TicketUsedUp) => {
-            Failure::new(Kind::TicketUsedUp, refusal)
-        }
+        JoinError::Refused(why @ Refusal::TicketUsedUp) => Failure::new(Kind::TicketUsedUp, why),
         JoinError::Refused(refusal @ Refusal::Revoked) => Failure::new(Kind::Revoked, refusal),
         JoinError::Refused(_) | JoinError::Unclear(_) => Failure::new(Kind::NotAdmitted, error),
         JoinError::Nobody(_) => Failure::new(Kind::NobodyReached, error),

@@ -30,13 +30,8 @@ pub(crate) async fn locate(
         return Some(Located::Sample(Box::new(info)));
     }
     let mut near = pin!(among_members(services, cache, hash));
-    let far = async {
-        services
-            .upstreams
-            .path(cache, hash)
-            .await
-            .map(Located::Upstream)
-    };
+    let far = services.upstreams.path(cache, hash);
+    let far = async { far.await.map(Located::Upstream) };
     match timeout(HEAD_START, &mut near).await {
         Ok(Some(located)) => Some(located),
         Ok(None) => far.await,
@@ -47,18 +42,11 @@ pub(crate) async fn locate(
 async fn among_members(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<Located> {
     let id = cache.settings.shared_as?;
     let mesh = services.mesh.started().await?;
-    let in_store = async {
-        let found = services
-            .sharing
-            .find(&mesh, cache, hash, None, Ask::ByFilter)
-            .await?;
-        Some(Located::NixStore(Box::new(found.info)))
-    };
-    prefer(
-        async { mesh.finder.path(id, hash).await.map(Located::Cluster) },
-        in_store,
-    )
-    .await
+    let sharing = &services.sharing;
+    let in_store = sharing.find(&mesh, cache, hash, None, Ask::ByFilter);
+    let in_store = async { Some(Located::NixStore(Box::new(in_store.await?.info))) };
+    let in_cache = async { mesh.finder.path(id, hash).await.map(Located::Cluster) };
+    prefer(in_cache, in_store).await
 }
 
 /// Runs both, and takes the result of `second` only if `first` has none.

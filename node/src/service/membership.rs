@@ -27,21 +27,20 @@ use crate::sys::task::blocking;
 
 /// Founds a cluster.
 pub(crate) async fn init(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     name: Option<String>,
 ) -> Result<ClusterMade, Failure> {
     let _membership = services.membership.lock().await;
-    let mesh = found(&services, name).await?;
-    let made = ClusterMade {
+    let mesh = found(services, name).await?;
+    Ok(ClusterMade {
         cluster: mesh.cluster,
         name: mesh.name.clone(),
-    };
-    Ok(made)
+    })
 }
 
 /// Hands this node's last copies over, and leaves the cluster.
 pub(crate) async fn leave(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     request: LeaveRequest,
 ) -> Result<LeaveReply, Failure> {
     let _membership = services.membership.lock().await;
@@ -56,31 +55,25 @@ pub(crate) async fn leave(
     mesh.depart().await;
     services.mesh.set(None);
     mesh.stop_and_drain().await;
-    let files = ClusterFiles::new(&services.local.data);
-    let leaving = Arc::clone(&services);
+    let local = Arc::clone(&services.local);
     let done = try_blocking(move || {
-        let services = leaving;
-        files.keep_owned(mesh.cluster).map_err(Failure::internal)?;
-        for cache in services.local.caches.snapshot().values() {
+        let (files, caches) = (ClusterFiles::new(&local.data), &local.caches);
+        files.keep_owned(mesh.cluster)?;
+        for cache in caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
                 continue;
             };
-            match files.owner_seed(&id).map_err(Failure::internal)? {
-                Some(_) => services.local.caches.unshare(&cache.name, mesh.cluster)?,
-                None => services
-                    .local
-                    .caches
-                    .unshare_without_key(&cache.name, mesh.cluster)?,
+            match files.owner_seed(&id)? {
+                Some(_) => caches.unshare(&cache.name, mesh.cluster)?,
+                None => caches.unshare_without_key(&cache.name, mesh.cluster)?,
             };
         }
-        services.local.narinfos.clear();
-        files.leave().map_err(Failure::internal)?;
+        local.narinfos.clear();
+        files.leave()?;
         if is_forked {
             // That cluster ignores all records signed with this key.
-            services
-                .local
-                .replace_identity(Identity::generate())
-                .map_err(Failure::internal)?;
+            let replaced = local.replace_identity(Identity::generate());
+            replaced.map_err(Failure::internal)?;
         }
         Ok(())
     });
@@ -92,7 +85,7 @@ pub(crate) async fn leave(
 }
 
 /// Revokes a member, and withdraws the tickets that it used.
-pub(crate) async fn revoke(services: Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
+pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
     let mesh = mesh_of(&services.mesh)?;
     let node: NodeId = node
         .parse()
@@ -102,28 +95,19 @@ pub(crate) async fn revoke(services: Arc<Services>, node: &str) -> Result<Revoke
         return Err(Failure::new(Kind::BadRequest, message));
     }
     if mesh.view.member(node).is_none() && !mesh.view.is_quarantined(node) {
-        return Err(Failure::new(
-            Kind::NoSuchPeer,
-            "no member of the cluster has this id",
-        ));
+        let message = "no member of the cluster has this id";
+        return Err(Failure::new(Kind::NoSuchPeer, message));
     }
-    let revocation = mesh
-        .members
-        .sign_revocation(Subject::Node(node))
-        .map_err(issue_failure)?;
+    let revocation = mesh.members.sign_revocation(Subject::Node(node))?;
     mesh.members.revoke_known(&revocation);
     let members = Arc::clone(&mesh.members);
-    let withdrawn = try_blocking(move || {
-        let withdrawn = members.withdraw_tickets_of(node);
-        withdrawn.map_err(Failure::internal)
-    });
     // The revocation proceeds even if the tickets cannot be withdrawn.
-    let withdrawn = withdrawn.await;
+    let withdrawn = blocking(move || members.withdraw_tickets_of(node)).await;
     let announcer = Arc::clone(&mesh.announcer);
-    try_blocking(move || {
+    blocking(move || {
         announcer.append(vec![Record::Revoke(revocation)]);
         // Seal future pushes under keys the revoked node does not receive.
-        announcer.grant_to_all().map_err(Failure::from)
+        announcer.grant_to_all()
     })
     .await?;
     mesh.network.ban(node, REVOKED_BAN, "revoked").await;
@@ -133,7 +117,7 @@ pub(crate) async fn revoke(services: Arc<Services>, node: &str) -> Result<Revoke
         local.map_or(name, |cache| cache.name.clone())
     });
     Ok(RevokeReply {
-        tickets_withdrawn: withdrawn?,
+        tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
         caches: caches.collect(),
     })
 }
@@ -143,17 +127,19 @@ pub(crate) async fn revoke(services: Arc<Services>, node: &str) -> Result<Revoke
 /// **Errors**: [`MeshError`]; the node should then not run, as it would act as a standalone node.
 pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), MeshError> {
     let files = ClusterFiles::new(&services.local.data);
-    let charter = {
-        let files = files.clone();
-        blocking(move || files.load()).await?
-    };
-    let mesh = match charter {
-        Some(charter) => {
-            Some(launch(services, &services.local.identity(), files, charter, None).await?)
-        }
+    let mesh = match blocking(move || files.load()).await? {
+        Some(charter) => Some(launch(services, charter, None).await?),
         None => None,
     };
     services.mesh.set(mesh);
+    Ok(())
+}
+
+pub(super) fn check_alone(services: &Services) -> Result<(), Failure> {
+    if services.mesh.get().is_some() {
+        let message = "this node is in a cluster already";
+        return Err(Failure::new(Kind::InCluster, message));
+    }
     Ok(())
 }
 
@@ -163,30 +149,18 @@ pub(super) async fn found(
     services: &Arc<Services>,
     name: Option<String>,
 ) -> Result<Arc<Mesh>, Failure> {
-    if services.mesh.get().is_some() {
-        return Err(Failure::new(
-            Kind::InCluster,
-            "this node is in a cluster already",
-        ));
-    }
-    let name = name.unwrap_or_else(host_name);
-    let name = name
-        .parse()
-        .map_err(|error| Failure::bad_request(format!("name of the cluster: {error}")))?;
+    check_alone(services)?;
+    let misnamed = |error| Failure::bad_request(format!("name of the cluster: {error}"));
+    let name = name.unwrap_or_else(host_name).parse().map_err(misnamed)?;
     let key = ClusterKey::from_seed(random());
     let genesis = key.found(name, random());
     let charter = founder(&services.local.identity(), genesis, key);
     let files = ClusterFiles::new(&services.local.data);
-    {
-        let (files, charter) = (files.clone(), charter.clone());
-        blocking(move || files.found(&charter))
-            .await
-            .map_err(Failure::internal)?;
-    }
-    let mesh = start(services, &services.local.identity(), files, charter, None).await?;
-    let (sharing, shared) = (Arc::clone(services), Arc::clone(&mesh));
-    let done = blocking(move || {
-        for cache in sharing.local.caches.snapshot().values() {
+    let charter = blocking(move || files.found(&charter).map(|()| charter)).await?;
+    let mesh = start(services, charter, None).await?;
+    let shared = Arc::clone(&mesh);
+    let done = services.blocking(move |services| {
+        for cache in services.local.caches.snapshot().values() {
             if cache.settings.public && cache.settings.shared_as.is_none() {
                 shared.announcer.share(cache)?;
             }
@@ -202,21 +176,18 @@ pub(super) async fn found(
 
 pub(crate) async fn start(
     services: &Arc<Services>,
-    identity: &Identity,
-    files: ClusterFiles,
     charter: Charter,
     newcomer: Option<Vec<Multiaddr>>,
 ) -> Result<Arc<Mesh>, Failure> {
-    let started = launch(services, identity, files.clone(), charter, newcomer).await;
-    match started {
+    match launch(services, charter, newcomer).await {
         Ok(mesh) => {
             services.mesh.set(Some(Arc::clone(&mesh)));
             Ok(mesh)
         }
         Err(error) => {
             tracing::error!(cause = chain(&error), "the mesh does not start");
-            let left = blocking(move || files.leave()).await;
-            if let Err(error) = left {
+            let files = ClusterFiles::new(&services.local.data);
+            if let Err(error) = blocking(move || files.leave()).await {
                 tracing::error!(cause = chain(&error), "the cluster's files remain");
             }
             let remedy = match error.is_port_taken() {
@@ -232,22 +203,23 @@ pub(crate) async fn start(
 /// Starts a mesh with its reactor and jobs.
 async fn launch(
     services: &Arc<Services>,
-    identity: &Identity,
-    files: ClusterFiles,
     charter: Charter,
     newcomer: Option<Vec<Multiaddr>>,
 ) -> Result<Arc<Mesh>, MeshError> {
-    let (mesh, news) = Mesh::start(&services.local, identity, files, charter, newcomer).await?;
+    let (local, files) = (&services.local, ClusterFiles::new(&services.local.data));
+    let (mesh, news) = Mesh::start(local, &local.identity(), files, charter, newcomer).await?;
     mesh.spawn(react(Arc::clone(services), Arc::clone(&mesh), news));
     services.upkeep.start_member_jobs(&mesh);
     mesh.spawn(Arc::clone(&services.sharing).run(Arc::clone(&mesh)));
     Ok(mesh)
 }
 
-pub(super) fn issue_failure(error: IssueError) -> Failure {
-    match &error {
-        IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
-        IssueError::Invite(_) | IssueError::Ticket(_) => Failure::bad_request(error),
-        IssueError::File(_) => Failure::internal(error),
+impl From<IssueError> for Failure {
+    fn from(error: IssueError) -> Failure {
+        match &error {
+            IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
+            IssueError::Invite(_) | IssueError::Ticket(_) => Failure::bad_request(error),
+            IssueError::File(_) => Failure::internal(error),
+        }
     }
 }

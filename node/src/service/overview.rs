@@ -1,11 +1,11 @@
 //! Describes the node, its cluster and its bucket.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::Role as MemberRole;
-use attic_store::{Store, StoreError};
+use attic_store::StoreError;
 use tokio::time::timeout;
 
 use crate::api::bucket::{BucketRequests, BucketView};
@@ -14,28 +14,22 @@ use crate::api::cluster::{
 };
 use crate::api::failure::Failure;
 use crate::api::insight::SentBytes;
-use crate::api::{CacheUsage, PATHS_PAGE_MAX, Status, UsageReply};
+use crate::api::{CacheUsage, Status, UsageReply};
 use crate::caches::Cache;
+use crate::caches::local::Local;
+use crate::caches::rows::each_row;
 use crate::cluster::Mesh;
 use crate::cluster::slot::mesh_of;
 use crate::metrics::{Source, rss_bytes};
-use crate::service::errors::try_blocking;
 use crate::service::peers::{role, views};
 use crate::service::{Services, health};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 /// The state of this node.
-pub(crate) async fn node(services: Arc<Services>) -> Status {
+pub(crate) async fn node(services: &Arc<Services>) -> Status {
     let metrics = &services.local.metrics;
-    let asked = Arc::clone(&services);
-    let (cluster, peers) = blocking(move || {
-        (
-            brief(&asked),
-            asked.mesh.get().map(|mesh| views(&asked, &mesh)),
-        )
-    })
-    .await;
+    let (cluster, peers) = services.blocking(|it| (brief(it), views(it))).await;
     let gc = services.upkeep.collections.status();
     let sent = |source| metrics.sent(source).get();
     let mut status = Status {
@@ -53,7 +47,7 @@ pub(crate) async fn node(services: Arc<Services>) -> Status {
         nar_bytes_sent: metrics.nar_sent.get(),
         store: services.local.usage(),
         cluster,
-        bucket: current(&services).await,
+        bucket: current(services).await,
         upstreams: services.upstreams.status(&services.local.caches),
         problems: Vec::new(),
         sent: SentBytes {
@@ -66,16 +60,14 @@ pub(crate) async fn node(services: Arc<Services>) -> Status {
         nix_store: services.sharing_status(),
         next_collection_at: gc.next_at,
     };
-    status.problems = health::problems(&status, &peers.unwrap_or_default(), &gc, unix_now());
+    status.problems = health::problems(&status, &peers, &gc, unix_now());
     status
 }
 
 /// The cluster as this node sees it.
-pub(crate) async fn cluster(services: Arc<Services>) -> Result<ClusterView, Failure> {
+pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Failure> {
     let mesh = mesh_of(&services.mesh)?;
-    let certificate = mesh.members.certificate();
-    let certificate = certificate.as_ref().map(|signed| signed.value());
-    let is_keeper = certificate.is_some_and(|own| own.role == MemberRole::Keeper);
+    let certified = mesh.members.certificate().map(|own| own.value().role);
     let (_, segments, bytes) = mesh.view.sizes();
     let known = mesh.view.caches();
     let snapshot = services.local.caches.snapshot();
@@ -86,8 +78,7 @@ pub(crate) async fn cluster(services: Arc<Services>) -> Result<ClusterView, Fail
     });
     let view = mesh.view.clone();
     let ids: Vec<CacheId> = shared.clone().map(|(id, _, _)| id).collect();
-    let paths = try_blocking(move || Ok(ids.into_iter().map(|id| view.count_paths(id)).sum()));
-    let paths = paths.await?;
+    let paths = blocking(move || ids.into_iter().map(|id| view.count_paths(id)).sum()).await;
     let caches = shared.map(|(id, cache, config)| ClusterCache {
         name: cache.name.clone(),
         founded_as: cache.settings.founded_as.clone(),
@@ -101,19 +92,19 @@ pub(crate) async fn cluster(services: Arc<Services>) -> Result<ClusterView, Fail
         cluster: mesh.cluster,
         name: mesh.name.clone(),
         node: mesh.me,
-        role: role(is_keeper),
+        role: role(certified),
         certificate_expires: mesh.certificate_expires(),
         revoked: revoked(&mesh),
         forked: mesh.view.is_quarantined(mesh.me),
         issuer: mesh.members.issues(),
-        keeper: is_keeper,
+        keeper: certified == Some(MemberRole::Keeper),
         members: members(&mesh),
         connected: mesh.network.peers().len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
         caches: caches.collect(),
         paths,
         log: LogUsage { segments, bytes },
-        bucket: current(&services).await,
+        bucket: current(services).await,
     })
 }
 
@@ -155,13 +146,12 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
 /// Evidence of this node's revocation. Claims by non-members are ignored.
 fn revoked(mesh: &Mesh) -> Option<Revoked> {
     let proven_at = mesh.members.own_revocation().map(|own| own.at.0);
-    let said_by = mesh.members.shut_out_by().into_iter();
-    let said_by = said_by.filter(|node| mesh.view.member(*node).is_some());
-    let said_by = said_by.map(|node| Reporter {
+    let reporters = mesh.members.shut_out_by().into_iter();
+    let reporters = reporters.filter(|node| mesh.view.member(*node).is_some());
+    let said_by = Vec::from_iter(reporters.map(|node| Reporter {
         node,
         name: mesh.names.of(&node, None).name,
-    });
-    let said_by: Vec<Reporter> = said_by.collect();
+    }));
     (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
 }
 
@@ -173,8 +163,7 @@ pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
         Some(shared) => timeout(LOOK_MAX, shared.ask()).await.is_err(),
         None => false,
     };
-    let looking = Arc::clone(services);
-    let mut view = blocking(move || known(&looking)).await?;
+    let mut view = services.blocking(|services| known(services)).await?;
     if is_silent {
         view.reachable = false;
         view.last_error = Some(format!("no answer in {} s", LOOK_MAX.as_secs()));
@@ -186,17 +175,11 @@ pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
 fn known(services: &Services) -> Option<BucketView> {
     let (remote, name) = services.local.open_bucket("")?;
     let mesh = services.mesh.get();
-    let shared = mesh.as_ref().and_then(|mesh| mesh.bucket.clone());
+    let mesh = mesh.as_deref();
+    let shared = mesh.and_then(|mesh| mesh.bucket.as_ref());
     let health = remote.health();
-    let progress = mesh.as_ref().map(|mesh| mesh.backlog.progress());
-    let progress = progress.unwrap_or_default();
-    let waiting = mesh
-        .as_ref()
-        .map_or(0, |mesh| mesh.view.count_not_durable());
-    let seconds = |at: std::time::SystemTime| {
-        at.duration_since(UNIX_EPOCH)
-            .map_or(0, |since| since.as_secs())
-    };
+    let progress = mesh.map(|mesh| mesh.backlog.progress()).unwrap_or_default();
+    let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let counters = remote.counters();
     let all = [
         &counters.put,
@@ -206,16 +189,14 @@ fn known(services: &Services) -> Option<BucketView> {
         &counters.delete,
     ];
     Some(BucketView {
-        name: shared.as_ref().map_or(name, |shared| shared.name.clone()),
+        name: shared.map_or(name, |shared| shared.name.clone()),
         writes: mesh.is_some_and(|mesh| mesh.is_writing_behind()),
-        reachable: shared.as_ref().is_none_or(|shared| shared.is_reachable()),
+        reachable: shared.is_none_or(|shared| shared.is_reachable()),
         last_error: health.last_error,
         failing_since: health.failing_since.map(seconds),
-        objects: shared.as_ref().map_or(0, |shared| shared.index().len()),
-        damaged: shared
-            .as_ref()
-            .map_or(0, |shared| shared.damaged_count() as u64),
-        waiting,
+        objects: shared.map_or(0, |shared| shared.index().len()),
+        damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
+        waiting: mesh.map_or(0, |mesh| mesh.view.count_not_durable()),
         written: progress.written,
         uploaded: progress.packed,
         written_per_hour: progress.written_per_hour,
@@ -234,23 +215,17 @@ fn known(services: &Services) -> Option<BucketView> {
     })
 }
 
-/// The space that the store and each cache use.
-pub(crate) async fn usage(services: Arc<Services>) -> Result<UsageReply, Failure> {
-    let reply = try_blocking(move || {
-        let snapshot = services.local.caches.snapshot();
-        let caches = snapshot
-            .values()
-            .map(|cache| cache_usage(&services.local.store, cache));
-        let caches = caches.collect::<Result<_, StoreError>>()?;
-        Ok(UsageReply {
-            store: services.local.usage(),
-            caches,
-        })
-    });
-    reply.await
+/// The space that the store and each cache use. Blocks.
+pub(crate) fn usage(local: &Local) -> Result<UsageReply, StoreError> {
+    let snapshot = local.caches.snapshot();
+    let caches = snapshot.values().map(|cache| cache_usage(local, cache));
+    Ok(UsageReply {
+        caches: caches.collect::<Result<_, _>>()?,
+        store: local.usage(),
+    })
 }
 
-fn cache_usage(store: &Store, cache: &Cache) -> Result<CacheUsage, StoreError> {
+fn cache_usage(local: &Local, cache: &Cache) -> Result<CacheUsage, StoreError> {
     let mut usage = CacheUsage {
         name: cache.name.clone(),
         paths: 0,
@@ -258,21 +233,14 @@ fn cache_usage(store: &Store, cache: &Cache) -> Result<CacheUsage, StoreError> {
         file_bytes: 0,
         quota: cache.settings.quota,
     };
-    let mut after = None;
-    loop {
-        let rows = store.paths(&cache.name, after, PATHS_PAGE_MAX)?;
-        let Some(last) = rows.last() else {
-            return Ok(usage);
-        };
-        after = Some(*last.info.path.hash());
-        for row in &rows {
-            usage.paths += 1;
-            usage.nar_bytes += row.info.nar_size;
-            usage.file_bytes += store
-                .nar(&row.info.nar_hash)?
-                .map_or(0, |nar| nar.file_size);
-        }
-    }
+    each_row(local, cache, |row| {
+        let nar = local.store.nar(&row.info.nar_hash)?;
+        usage.paths += 1;
+        usage.nar_bytes += row.info.nar_size;
+        usage.file_bytes += nar.map_or(0, |nar| nar.file_size);
+        Ok(())
+    })?;
+    Ok(usage)
 }
 
 /// Timeout of the status probe.

@@ -1,6 +1,6 @@
 //! The peer list of the admin API.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use attic_p2p::ids::NodeId;
@@ -12,176 +12,126 @@ use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
 
 use crate::api::cluster::{Direction, PeerState, PeerView, Role};
 use crate::cluster::Mesh;
-use crate::cluster::members::{Met, now};
+use crate::cluster::members::now;
 use crate::cluster::names::Card;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
 
-pub(crate) fn views(services: &Services, mesh: &Mesh) -> Vec<PeerView> {
-    let members: BTreeMap<NodeId, Certificate> = {
-        let members = mesh.view.members().into_iter();
-        members.map(|member| (member.node, member)).collect()
-    };
-    // Members that left are listed until their certificates expire.
-    let left: BTreeMap<NodeId, (Certificate, UnixTime)> = {
-        let left = mesh.view.members_left().into_iter();
-        left.filter(|(member, _)| now() <= member.not_after)
-            .map(|(member, at)| (member.node, (member, at)))
-            .collect()
+/// The other nodes; empty in no cluster.
+pub(crate) fn views(services: &Services) -> Vec<PeerView> {
+    let Some(mesh) = services.mesh.get() else {
+        return Vec::new();
     };
     let status = mesh.network.status();
-    let peers: BTreeMap<_, _> = status.peers.iter().map(|peer| (peer.node, peer)).collect();
-    let bans: BTreeMap<_, _> = status.bans.iter().map(|ban| (ban.node, ban)).collect();
+    let mut nodes: BTreeMap<NodeId, Known> = BTreeMap::new();
+    // Members that left are listed until their certificates expire.
+    for (member, at) in mesh.view.members_left() {
+        if now() <= member.not_after {
+            let known = nodes.entry(member.node).or_default();
+            (known.member, known.left_at) = (Some(member), Some(at.0));
+        }
+    }
+    for member in mesh.view.members() {
+        let known = nodes.entry(member.node).or_default();
+        known.member = Some(member);
+    }
     // Include admitted nodes that have not written to their log yet.
-    let known = members.keys().chain(left.keys());
-    let known = known.chain(peers.keys()).chain(bans.keys());
-    let nodes: BTreeSet<NodeId> = known.copied().collect();
-    let others = { nodes }
-        .into_iter()
-        .filter(|node| *node != mesh.me && !mesh.view.is_revoked(*node));
-    let looker = PeerViewer {
-        services,
-        mesh,
-        unix: unix_now(),
-        instant: Instant::now(),
+    for peer in &status.peers {
+        nodes.entry(peer.node).or_default().peer = Some(peer);
+    }
+    for ban in &status.bans {
+        nodes.entry(ban.node).or_default().ban = Some(ban);
+    }
+    nodes.retain(|node, _| *node != mesh.me && !mesh.view.is_revoked(*node));
+    let view = |(node, known)| view(&mesh, node, &known, services.started_at);
+    nodes.into_iter().map(view).collect()
+}
+
+/// A node's entries in the logs and in the network.
+#[derive(Default)]
+struct Known<'a> {
+    member: Option<Certificate>,
+    left_at: Option<u64>,
+    peer: Option<&'a PeerInfo>,
+    ban: Option<&'a BanInfo>,
+}
+
+fn view(mesh: &Mesh, node: NodeId, known: &Known, started_at: u64) -> PeerView {
+    let (member, peer, met) = (known.member.as_ref(), known.peer, mesh.members.met(&node));
+    let Card { name, version } = mesh.names.of(&node, peer);
+    let (lag, moved) = (mesh.view.lag(node), mesh.exchange.traffic().of(&node));
+    // The node may have presented a newer certificate than its log has.
+    let end = met
+        .map(|it| it.not_after)
+        .max(member.map(|it| it.not_after));
+    let end = end.unwrap_or(UnixTime(0));
+    let (state, since) = match (peer, known.ban, known.left_at) {
+        (Some(peer), _, _) => {
+            let connected = peer.since.elapsed().as_secs();
+            (PeerState::Connected, unix_now().saturating_sub(connected))
+        }
+        (None, Some(ban), _) => {
+            let left = ban.until.saturating_duration_since(Instant::now());
+            let state = PeerState::Banned {
+                banned_until: unix_now() + left.as_secs(),
+                reason: ban.why.clone(),
+            };
+            (state, started_at)
+        }
+        (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
+        (None, None, None) => {
+            let reason = why_away(mesh, node, end);
+            (PeerState::Away { reason }, started_at)
+        }
     };
-    let views = others.map(|node| {
-        let (peer, ban) = (peers.get(&node).copied(), bans.get(&node).copied());
-        let left = left.get(&node);
-        let member = members.get(&node).or(left.map(|(member, _)| member));
-        let mut view = looker.view(node, member, peer, ban);
-        if let (Some((_, at)), PeerState::Away { .. }) = (left, &view.state) {
-            view.state = PeerState::Left { left_at: at.0 };
-            view.since = at.0;
-        }
-        view
-    });
-    views.collect()
-}
-
-/// Context for building peer views.
-struct PeerViewer<'a> {
-    services: &'a Services,
-    mesh: &'a Mesh,
-    /// Now, by both clocks.
-    unix: u64,
-    instant: Instant,
-}
-
-impl PeerViewer<'_> {
-    fn view(
-        &self,
-        node: NodeId,
-        member: Option<&Certificate>,
-        peer: Option<&PeerInfo>,
-        ban: Option<&BanInfo>,
-    ) -> PeerView {
-        let mesh = self.mesh;
-        let met = mesh.members.met(&node);
-        let card = mesh.names.of(&node, peer);
-        let lag = mesh.view.lag(node);
-        let moved = mesh.exchange.traffic().of(&node);
-        let certificate_expires = certificate_end(member, met);
-        let since = peer.map(|peer| {
-            let connected = self.instant.duration_since(peer.since).as_secs();
-            self.unix.saturating_sub(connected)
-        });
-        let Card { name, version } = card;
-        PeerView {
-            node,
-            name,
-            version,
-            address: peer
-                .and_then(|peer| peer.addresses.first().map(ToString::to_string))
-                .or_else(|| mesh.address_of(&node)),
-            direction: peer.map(|peer| match peer.direction {
-                NetworkDirection::Inbound => Direction::Inbound,
-                NetworkDirection::Outbound => Direction::Outbound,
-            }),
-            role: role(
-                member.map(|member| member.role).or(met.map(|met| met.role))
-                    == Some(MemberRole::Keeper),
-            ),
-            since: since.unwrap_or(self.services.started_at),
-            rtt_ms: peer
-                .and_then(|peer| peer.rtt)
-                .map(|rtt| rtt.as_secs_f64() * 1000.0),
-            sent_bytes: moved.sent,
-            received_bytes: moved.received,
-            behind: lag.map(|lag| lag.behind),
-            lacks: lag.map(|lag| lag.lacks),
-            strikes: mesh.exchange.strikes(&node),
-            quarantined: mesh.view.is_quarantined(node),
-            log_too_long: mesh.view.is_too_long(node),
-            state: self.state(node, peer, ban, certificate_expires),
-            certificate_expires: certificate_expires.0,
-        }
-    }
-
-    fn state(
-        &self,
-        node: NodeId,
-        peer: Option<&PeerInfo>,
-        ban: Option<&BanInfo>,
-        certificate_end: UnixTime,
-    ) -> PeerState {
-        match (peer, ban) {
-            (Some(_), _) => PeerState::Connected,
-            (None, Some(ban)) => {
-                let left = ban.until.saturating_duration_since(self.instant).as_secs();
-                PeerState::Banned {
-                    banned_until: self.unix + left,
-                    reason: ban.why.clone(),
-                }
-            }
-            (None, None) => PeerState::Away {
-                reason: self.reason(node, certificate_end),
-            },
-        }
-    }
-
-    /// Why a node is away: a refusal, or an expired certificate on either side.
-    fn reason(&self, node: NodeId, certificate_end: UnixTime) -> Option<String> {
-        let own_end = UnixTime(self.mesh.certificate_expires());
-        let refusals = self.mesh.members.refusals().into_iter();
-        let said = { refusals }.find(|(who, _)| *who == node);
-        match said {
-            Some((_, Refusal::Expired { not_after })) if not_after == own_end => {
-                Some(own_expired(own_end))
-            }
-            Some((_, Refusal::Expired { not_after })) => Some(its_expired(not_after)),
-            // Revoked peers are not listed, so this refusal is about this node.
-            Some((_, Refusal::Revoked)) => Some("it says that this node is revoked".to_owned()),
-            Some((_, refusal)) => Some(refusal.to_string()),
-            None if own_end < now() => Some(own_expired(own_end)),
-            None if certificate_end < now() => Some(its_expired(certificate_end)),
-            None => None,
-        }
+    let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
+    PeerView {
+        node,
+        name,
+        version,
+        address: address.or_else(|| mesh.address_of(&node)),
+        direction: peer.map(|peer| match peer.direction {
+            NetworkDirection::Inbound => Direction::Inbound,
+            NetworkDirection::Outbound => Direction::Outbound,
+        }),
+        role: role(member.map(|member| member.role).or(met.map(|met| met.role))),
+        since,
+        rtt_ms: peer.and_then(|peer| Some(peer.rtt?.as_secs_f64() * 1000.0)),
+        sent_bytes: moved.sent,
+        received_bytes: moved.received,
+        behind: lag.map(|lag| lag.behind),
+        lacks: lag.map(|lag| lag.lacks),
+        strikes: mesh.exchange.strikes(&node),
+        quarantined: mesh.view.is_quarantined(node),
+        log_too_long: mesh.view.is_too_long(node),
+        state,
+        certificate_expires: end.0,
     }
 }
 
-pub(super) fn role(is_keeper: bool) -> Role {
-    if is_keeper {
-        Role::Keeper
-    } else {
-        Role::Member
+/// A refusal, or an expired certificate on either side.
+fn why_away(mesh: &Mesh, node: NodeId, certificate_end: UnixTime) -> Option<String> {
+    let own_end = UnixTime(mesh.certificate_expires());
+    let mut refusals = mesh.members.refusals().into_iter();
+    let end = match refusals.find(|(by, _)| *by == node) {
+        Some((_, Refusal::Expired { not_after })) => not_after,
+        // Revoked peers are not listed, so this refusal is about this node.
+        Some((_, Refusal::Revoked)) => return Some("it says that this node is revoked".into()),
+        Some((_, refusal)) => return Some(refusal.to_string()),
+        None if own_end < now() => own_end,
+        None if certificate_end < now() => certificate_end,
+        None => return None,
+    };
+    let expired = format!("certificate expired at {end}: the node that made the cluster renews it");
+    Some(match end == own_end {
+        true => format!("this node's {expired} when it can be reached"),
+        false => format!("its {expired}"),
+    })
+}
+
+pub(super) fn role(certified: Option<MemberRole>) -> Role {
+    match certified {
+        Some(MemberRole::Keeper) => Role::Keeper,
+        Some(MemberRole::Member) | None => Role::Member,
     }
-}
-
-fn own_expired(end: UnixTime) -> String {
-    format!(
-        "this node's certificate expired at {end}: the node that made the cluster renews it when it \
-         can be reached"
-    )
-}
-
-fn its_expired(end: UnixTime) -> String {
-    format!("its certificate expired at {end}: the node that made the cluster renews it")
-}
-
-/// When a node's certificate expires. It may have presented a newer one than its log has.
-fn certificate_end(member: Option<&Certificate>, met: Option<Met>) -> UnixTime {
-    let told = member.map(|member| member.not_after);
-    let shown = met.map(|met| met.not_after);
-    told.max(shown).unwrap_or(UnixTime(0))
 }

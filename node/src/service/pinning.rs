@@ -2,26 +2,23 @@
 
 use std::sync::Arc;
 
-use attic_store::StorePath;
 use attic_store::record::Pin;
 
-use crate::api::PinView;
 use crate::api::failure::{Failure, Kind};
+use crate::api::{PinPut, PinView};
 use crate::caches::Cache;
 use crate::cluster::pins::Unkept;
 use crate::service::Services;
 use crate::service::caches::shared_to_write;
-use crate::service::errors::try_blocking;
 use crate::service::remove::elsewhere;
 use crate::sys::clock::unix_now;
 
 /// Pins a path, and waits until the members that hold it have the pin.
 pub(crate) async fn pin(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     cache: Arc<Cache>,
     pin: String,
-    path: StorePath,
-    keep: u32,
+    PinPut { path, keep }: PinPut,
 ) -> Result<PinView, Failure> {
     check_pin(&pin, keep)?;
     let pin = Pin {
@@ -31,35 +28,31 @@ pub(crate) async fn pin(
         keep,
         created_at: unix_now(),
     };
-    let setting = Arc::clone(&services);
-    let set = try_blocking(move || {
-        let services = setting;
+    let set = services.blocking(move |services| {
         let row = services.local.store.path(&cache.name, pin.path.hash())?;
         let path = row.map(|row| row.info.path);
-        let path = path.or_else(|| elsewhere(&services, &cache, pin.path.hash()));
+        let path = path.or_else(|| elsewhere(services, &cache, pin.path.hash()));
         if path.as_ref() != Some(&pin.path) {
             let message = format!("{} is not in cache {}", pin.path, cache.name);
             return Err(Failure::new(Kind::NotFound, message));
         }
-        let Some((id, mesh)) = shared_to_write(&services, &cache)? else {
+        let Some((id, mesh)) = shared_to_write(services, &cache)? else {
             services.local.store.pin(pin.clone())?;
             return Ok((pin, None));
         };
-        let hearers = mesh.members_needing_pin((id, &cache), pin.path.hash());
-        let hearers = hearers.map_err(|error| match error {
-            Unkept::OutOfReach(_) | Unkept::NoKeeper(_) => {
-                Failure::new(Kind::Conflict, error.to_string())
-            }
+        let members = mesh.members_needing_pin((id, &cache), pin.path.hash());
+        let members = members.map_err(|error| match error {
+            Unkept::OutOfReach(_) | Unkept::NoKeeper(_) => Failure::new(Kind::Conflict, error),
             Unkept::Store(error) => error.into(),
         })?;
         match mesh.announcer.pin((id, &cache), &pin)? {
-            true => Ok((pin, Some((mesh, hearers)))),
+            true => Ok((pin, Some((mesh, members)))),
             false => Err(log_does_not_take_it()),
         }
     });
-    let (pin, told) = set.await?;
-    if let Some((mesh, hearers)) = told
-        && !mesh.log_reaches_all(hearers).await
+    let (pin, shared) = set.await?;
+    if let Some((mesh, members)) = shared
+        && !mesh.log_reaches_all(members).await
     {
         let message = "the pin is set, but nodes that have or keep the path do not know of it yet: set it again";
         return Err(Failure::new(Kind::Busy, message));
@@ -69,11 +62,11 @@ pub(crate) async fn pin(
 
 /// Removes all revisions of a pin.
 pub(crate) async fn unpin(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     cache: Arc<Cache>,
     pin: String,
 ) -> Result<(), Failure> {
-    let removed = try_blocking(move || match shared_to_write(&services, &cache)? {
+    let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
         Some((id, mesh)) => {
             let removed = mesh.announcer.unpin(id, &pin)?;
             removed.ok_or_else(log_does_not_take_it)
@@ -102,12 +95,11 @@ fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {
         let message = "a pin's name is 1 to 128 of 0-9A-Za-z+-._ and does not begin with a dot";
         return Err(Failure::bad_request(message));
     }
-    match keep {
-        1..=PIN_KEEP_MAX => Ok(()),
-        _ => Err(Failure::bad_request(format!(
-            "a pin keeps 1 to {PIN_KEEP_MAX} revisions"
-        ))),
+    if !(1..=PIN_KEEP_MAX).contains(&keep) {
+        let message = format!("a pin keeps 1 to {PIN_KEEP_MAX} revisions");
+        return Err(Failure::bad_request(message));
     }
+    Ok(())
 }
 
 fn log_does_not_take_it() -> Failure {

@@ -5,147 +5,155 @@ use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_store::chunker::CHUNK_LEN_MAX;
+use attic_store::chunker::{CHUNK_LEN_MAX, ChunkerParams};
 use attic_store::frame::frame_len_max;
 use attic_store::{ImportError, Store, StoreError, StorePathHash};
 use data_encoding::HEXLOWER;
 
 use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
-use crate::api::{PlanPath, PushPlan, SessionGrant};
+use crate::api::{PlanPath, PushPlan, PushSession, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::caches::local::Local;
 use crate::service::Services;
 use crate::service::sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
 
-/// The paths of a plan that the cache lacks, or holds with another NAR.
-pub(crate) fn absent_paths(
+/// Finds the missing paths of a plan, and grants a session if there are any. Blocks.
+pub(crate) fn plan(
     services: &Services,
-    plan: &PushPlan,
-    recheck: bool,
-) -> Result<Vec<StorePathHash>, StoreError> {
-    let mut absent = Vec::new();
-    for PlanPath { hash, nar_hash, .. } in &plan.paths {
-        let row = services.local.store.path(&plan.cache, hash)?;
-        if row.is_none_or(|row| row.info.nar_hash != *nar_hash) {
-            absent.push(*hash);
-        } else if recheck && !services.local.store.recheck(nar_hash)? {
-            services.local.narinfos.clear();
-            absent.push(*hash);
-        }
-    }
-    Ok(absent)
-}
-
-/// Leases and touches the paths already present, so this push cannot evict them or their
-/// references.
-pub(crate) fn hold_present(
-    services: &Services,
-    plan: &PushPlan,
-    absent: &[StorePathHash],
-    session: &Session,
-) {
-    let absent: BTreeSet<_> = absent.iter().collect();
-    let paths = plan.paths.iter();
-    let present: Vec<_> = paths.filter(|path| !absent.contains(&path.hash)).collect();
-    let nars = present.iter().map(|path| path.nar_hash);
-    services.local.store.hold(&session.lease, nars);
-    let now = unix_now();
-    for path in present {
-        services.local.store.touch(&plan.cache, &path.hash, now);
-    }
-}
-
-/// Re-announces the paths already present, unless this is a dry run. Returns the paths now absent.
-pub(crate) fn reannounce_present(
-    services: &Services,
+    caller: &Caller,
     cache: &Cache,
     plan: &PushPlan,
-    absent: &[StorePathHash],
-) -> Result<Vec<StorePathHash>, Failure> {
-    if !plan.dry_run {
-        let absent: BTreeSet<_> = absent.iter().collect();
-        let hashes = plan.paths.iter().map(|path| path.hash);
-        let present: Vec<_> = hashes.filter(|hash| !absent.contains(hash)).collect();
-        // Touch first: the announcement carries the time of last use.
+) -> Result<PushSession, Failure> {
+    let local = &services.local;
+    let mut paths = split(local, plan, plan.recheck)?;
+    let room = room(&local.store, &paths.absent)?;
+    let quota_left = quota_left(local, cache, &paths)?;
+    let touch = |present: &[StorePathHash]| {
         let now = unix_now();
-        for hash in &present {
-            services.local.store.touch(&cache.name, hash, now);
+        for hash in present {
+            local.store.touch(&cache.name, hash, now);
         }
-        services.local.publisher.reannounce(cache, &present)?;
+    };
+    let reannounce = |present: &[StorePathHash]| -> Result<Split, Failure> {
+        if !plan.dry_run {
+            // Touch first: the announcement carries the time of last use.
+            touch(present);
+            local.publisher.reannounce(cache, present)?;
+        }
+        Ok(split(local, plan, false)?)
+    };
+    if paths.absent.is_empty() {
+        paths = reannounce(&hashes(&paths.present))?;
     }
-    Ok(absent_paths(services, plan, false)?)
+    let mut granted = None;
+    if !paths.absent.is_empty() {
+        let (session, grant) = grant(services, cache, caller, plan.session.as_deref())?;
+        granted = Some(grant);
+        if !paths.present.is_empty() {
+            // This push must not evict the present paths or their references.
+            let nars = paths.present.iter().map(|path| path.nar_hash);
+            local.store.hold(&session.lease, nars);
+            touch(&hashes(&paths.present));
+            // Also finds paths evicted before the hold.
+            paths = reannounce(&hashes(&paths.present))?;
+        }
+    }
+    let mut unannounced = hashes(&paths.present);
+    unannounced.retain(|hash| is_unannounceable(services, cache, hash));
+    let view = cache.view();
+    Ok(PushSession {
+        session: granted,
+        missing: hashes(&paths.absent),
+        untold: unannounced,
+        skip_signed_by: view.skip_signed_by,
+        upstream_key_names: view.upstream_key_names,
+        cache_everything: view.cache_everything,
+        store_dir: view.store_dir,
+        public_key: view.public_key,
+        chunker_version: ChunkerParams::CURRENT as u32,
+        body_max: local.config.push.body_max,
+        requests_max: u32::try_from(local.config.push.uploads_max).unwrap_or(u32::MAX),
+        nar_size_max: local.config.store.nar_size_max,
+        room,
+        quota_left,
+    })
+}
+
+/// The paths of a plan. One that the cache holds with another NAR is absent.
+#[derive(Default)]
+struct Split<'a> {
+    present: Vec<&'a PlanPath>,
+    absent: Vec<&'a PlanPath>,
+}
+
+fn split<'a>(local: &Local, plan: &'a PushPlan, recheck: bool) -> Result<Split<'a>, StoreError> {
+    let mut paths = Split::default();
+    for path in &plan.paths {
+        let row = local.store.path(&plan.cache, &path.hash)?;
+        if row.is_none_or(|row| row.info.nar_hash != path.nar_hash) {
+            paths.absent.push(path);
+        } else if recheck && !local.store.recheck(&path.nar_hash)? {
+            local.narinfos.clear();
+            paths.absent.push(path);
+        } else {
+            paths.present.push(path);
+        }
+    }
+    Ok(paths)
+}
+
+fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
+    paths.iter().map(|path| path.hash).collect()
 }
 
 /// Whether a path of a shared cache cannot be announced.
 pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
-    let shared = cache.settings.shared_as.zip(services.mesh.get());
+    let shared = services.shared(cache);
     shared.is_some_and(|(id, mesh)| mesh.announcer.is_unannounceable(id, hash))
 }
 
 /// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks
 /// whether that path fits once compressed.
-pub(crate) fn room(
-    services: &Services,
-    plan: &PushPlan,
-    absent: &[StorePathHash],
-) -> Result<Option<u64>, StoreError> {
-    let absent: BTreeSet<_> = absent.iter().collect();
-    let sizes = plan.paths.iter().filter(|path| absent.contains(&path.hash));
-    let sizes: BTreeSet<u64> = sizes.filter_map(|path| path.nar_size).collect();
-    let Some(largest) = sizes.last() else {
+fn room(store: &Store, absent: &[&PlanPath]) -> Result<Option<u64>, StoreError> {
+    let Some(largest) = absent.iter().filter_map(|path| path.nar_size).max() else {
         return Ok(None);
     };
-    let room = services.local.store.room_for(*largest)?;
-    Ok((room < *largest).then_some(room))
+    let room = store.room_for(largest)?;
+    Ok((room < largest).then_some(room))
 }
 
 /// NAR bytes available to the absent paths under the cache's quota, if any, including the bytes of
 /// paths they replace.
-pub(crate) fn quota_left(
-    services: &Services,
-    cache: &Cache,
-    absent: &[StorePathHash],
-) -> Result<Option<u64>, StoreError> {
-    let Some(left) = services.local.publisher.quota_left(cache)? else {
+fn quota_left(local: &Local, cache: &Cache, paths: &Split) -> Result<Option<u64>, StoreError> {
+    let Some(mut left) = local.publisher.quota_left(cache)? else {
         return Ok(None);
     };
-    let replaced = absent
-        .iter()
-        .map(|hash| services.local.store.nar_bytes_of(&cache.name, hash));
-    let replaced = replaced.sum::<Result<u64, StoreError>>()?;
-    Ok(Some(left.saturating_add(replaced)))
+    for path in &paths.absent {
+        left = left.saturating_add(local.store.nar_bytes_of(&cache.name, &path.hash)?);
+    }
+    Ok(Some(left))
 }
 
 /// The session called `opened`, if it is one of this cache and has not ended; a new one otherwise.
-pub(crate) fn grant(
+fn grant(
     services: &Services,
     cache: &Cache,
     caller: &Caller,
     opened: Option<&str>,
 ) -> Result<(Arc<Session>, SessionGrant), Failure> {
-    let now = Instant::now();
-    let found = opened.and_then(|id| Some((id.to_owned(), services.sessions.find(id, now).ok()?)));
-    let found = found.filter(|(_, session)| session.cache == cache.name);
-    let open = || {
-        services.sessions.open(
-            caller,
-            cache.name.clone(),
-            services.local.store.lease(),
-            now,
-        )
+    let (sessions, store, now) = (&services.sessions, &services.local.store, Instant::now());
+    let (id, session) = match opened.map(|id| (id, sessions.find(id, now))) {
+        Some((id, Ok(session))) if session.cache == cache.name => (id.to_owned(), session),
+        _ => sessions.open(caller, cache.name.clone(), store.lease(), now)?,
     };
-    let (id, session) = match found {
-        Some(found) => found,
-        None => open()?,
-    };
-    let challenge = HEXLOWER.encode(&session.challenge);
     let grant = SessionGrant {
         id,
-        challenge,
-        prove_chunks: false,
+        challenge: HEXLOWER.encode(&session.challenge),
+        prove_chunks: must_prove(caller),
     };
     Ok((session, grant))
 }
@@ -225,10 +233,8 @@ impl Batch {
         let header = ChunkHeader::from_bytes(&head);
         let raw_len = header.raw_len as usize;
         if raw_len > CHUNK_LEN_MAX || header.frame_len as usize > frame_len_max(raw_len) {
-            return Err(Failure::bad_request(format!(
-                "record of chunk {} is too long",
-                header.id
-            )));
+            let message = format!("record of chunk {} is too long", header.id);
+            return Err(Failure::bad_request(message));
         }
         let start = self.bytes.len();
         self.bytes.resize(start + header.frame_len as usize, 0);
@@ -254,12 +260,8 @@ impl Batch {
             }
             stored => stored?,
         }
-        services
-            .local
-            .metrics
-            .push
-            .received_bytes
-            .inc_by(self.bytes.len() as u64);
+        let metrics = &services.local.metrics.push;
+        metrics.received_bytes.inc_by(self.bytes.len() as u64);
         for header in &self.headers {
             session.uploaded(&header.id, header.frame_len)?;
         }

@@ -20,8 +20,6 @@ use crate::cluster::query::{PushedBy, Query, Reply};
 use crate::cluster::{Mesh, log_failure};
 use crate::service::Services;
 use crate::service::caches::shared_to_write;
-use crate::service::errors::try_blocking;
-use crate::sys::task::blocking;
 
 impl Services {
     /// Records the caller as pusher of the new or changed paths, before publishing. The admin is
@@ -35,21 +33,14 @@ impl Services {
         let Caller::Holder(token) = caller else {
             return Ok(());
         };
-        let shared = cache.settings.shared_as.zip(self.mesh.get());
         let store_dir = &cache.settings.store_dir;
         let mut new = Vec::new();
         for info in infos {
             let hash = info.path.hash();
-            let here = self
-                .local
-                .store
-                .path(&cache.name, hash)?
-                .map(|row| row.info);
-            let known = here.or_else(|| {
-                let (id, mesh) = shared.as_ref()?;
-                let known = mesh.view.path(*id, hash).map(|record| record.info);
+            let known = self.info(cache, hash)?.or_else(|| {
                 // A path a peer reported may not have reached the directory yet.
-                known.or_else(|| Some(mesh.finder.found_by_query(*id, hash)?.info.clone()))
+                let (id, mesh) = self.shared(cache)?;
+                Some(mesh.finder.found_by_query(id, hash)?.info.clone())
             });
             // Compare fingerprints, since the references may be the bad part.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
@@ -66,8 +57,6 @@ impl Services {
     }
 
     /// The paths a subject pushed to a cache on this node.
-    ///
-    /// **Errors**: the list cannot be read.
     pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> Result<Pushed, StoreError> {
         let pushed = self.pushers.pushed_by(by, cache);
         pushed.map_err(|source| StoreError::Io {
@@ -80,19 +69,23 @@ impl Services {
 
 /// The paths that the subject pushed to any member.
 pub(crate) async fn find(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     cache: Arc<Cache>,
     subject: String,
 ) -> Result<PushedByReply, Failure> {
-    let shared = shared_to_write(&services, &cache)?;
-    let (asked, by) = (Arc::clone(&services), subject.clone());
-    let here = try_blocking(move || Ok(asked.pushed_by(&by, &cache.name)?)).await?;
-    let mut told = vec![(services.local.identity().node_id(), Some(here))];
+    let shared = shared_to_write(services, &cache)?;
+    let by = subject.clone();
+    let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
+    let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
     if let Some((id, mesh)) = shared {
-        told.extend(ask_members(&mesh, id, &subject).await);
+        let mut readers = Vec::from_iter(mesh.view.members().iter().map(|member| member.node));
+        readers.retain(|node| *node != mesh.me && mesh.view.may_read(*node, id));
+        let asked = readers.iter().map(|it| pushed_to(&mesh, *it, id, &subject));
+        let pushed = join_all(asked).await;
+        replies.extend(readers.into_iter().zip(pushed));
     }
     let (mut paths, mut reply) = (BTreeSet::new(), PushedByReply::default());
-    for (node, pushed) in told {
+    for (node, pushed) in replies {
         match pushed {
             Some(pushed) => {
                 paths.extend(pushed.paths);
@@ -103,24 +96,6 @@ pub(crate) async fn find(
     }
     reply.paths = paths.into_iter().collect();
     Ok(reply)
-}
-
-/// Queries every other member that may read the cache. A member that fails to reply gets
-/// `None`.
-pub(crate) async fn ask_members(
-    mesh: &Mesh,
-    cache: CacheId,
-    subject: &str,
-) -> Vec<(NodeId, Option<Pushed>)> {
-    let members = mesh.view.members().into_iter().map(|member| member.node);
-    let readers: Vec<NodeId> = members
-        .filter(|node| *node != mesh.me && mesh.view.may_read(*node, cache))
-        .collect();
-    let asked = readers.into_iter().map(|node| async move {
-        let told = pushed_to(mesh, node, cache, subject).await;
-        (node, told)
-    });
-    join_all(asked).await
 }
 
 /// Fetches all pages from one node. `None` on failure.
@@ -161,27 +136,18 @@ pub(crate) async fn answer_pushed_by(
     from: NodeId,
     question: PushedBy,
 ) -> Option<Reply> {
-    let PushedBy {
-        cache,
-        subject,
-        after,
-    } = question;
+    let (cache, subject, after) = (question.cache, question.subject, question.after);
     // A member that may remove paths may also see who pushed them.
     let may = mesh.view.may_write(from, cache);
     let cache = services.local.caches.find_shared(&cache).filter(|_| may)?;
     // The requester stops waiting after this deadline.
     let turn = timeout(REQUEST_DEADLINE, services.pushers.told.lock());
-    let mut told = turn.await.ok()?;
-    let last = told.take().filter(|(by, of, _)| {
-        let is_same = *by == subject && *of == cache.name;
-        is_same && after.is_some()
-    });
-    let pushed = match last {
-        Some((_, _, pushed)) => pushed,
-        None => {
-            let (services, by, name) = (Arc::clone(services), subject.clone(), cache.name.clone());
-            let read = blocking(move || services.pushed_by(&by, &name));
-            log_failure(read.await)?
+    let mut last = turn.await.ok()?;
+    let pushed = match last.take() {
+        Some((by, of, pushed)) if by == subject && of == cache.name && after.is_some() => pushed,
+        _ => {
+            let (by, name) = (subject.clone(), cache.name.clone());
+            log_failure(services.blocking(move |it| it.pushed_by(&by, &name)).await)?
         }
     };
     let later = (after.map_or(Unbounded, Excluded), Unbounded);
@@ -189,7 +155,7 @@ pub(crate) async fn answer_pushed_by(
     let page: Vec<StorePathHash> = page.collect();
     let (is_last, is_cut) = (page.is_empty(), pushed.is_cut);
     if !is_last {
-        *told = Some((subject, cache.name.clone(), pushed));
+        *last = Some((subject, cache.name.clone(), pushed));
     }
     Some(match is_cut {
         true => Reply::PushedRecently(page),

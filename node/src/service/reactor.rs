@@ -43,7 +43,11 @@ pub(super) async fn react(
             News::Asked { from, query, reply } => {
                 let (services, mesh) = (Arc::clone(&services), Arc::clone(&mesh));
                 // Bounded by the limit on peers' requests in flight.
-                tokio::spawn(async move { answer(&services, &mesh, from, query, reply).await });
+                tokio::spawn(async move {
+                    let answer = answer(&services, mesh, from, query).await?;
+                    // The requester may be gone.
+                    reply.send(answer.encode()).ok()
+                });
             }
             News::Bulk(stream) => {
                 if let Some(offer) = &*mesh.offer.lock().await {

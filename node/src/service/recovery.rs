@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::{ClusterId, Dot};
-use attic_p2p::journal::{JOURNALS, Restore, Restored, read_entry_key};
+use attic_p2p::journal::{JOURNALS, Restore, read_entry_key};
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::signed::Signer;
 use attic_store::bucket::Bucket;
@@ -11,7 +11,7 @@ use attic_store::bucket::Bucket;
 use crate::api::cluster::{RebuildReply, RebuildRequest, RebuiltCache};
 use crate::api::failure::{Failure, Kind};
 use crate::bucket::prefixed::Prefixed;
-use crate::bucket::{SharedBucket, keys, read_entry};
+use crate::bucket::{keys, read_entry};
 use crate::cluster::Mesh;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::journal::{GENESES, genesis_key};
@@ -21,72 +21,55 @@ use crate::keeper::bucket_run::{no_bucket, unanswered};
 use crate::service::Services;
 use crate::service::errors::try_blocking;
 use crate::service::joining::{local_caches, settle};
-use crate::service::membership::start;
+use crate::service::membership::{check_alone, start};
 use crate::service::progress::Step;
-use crate::sys::task::blocking;
 use crate::transfer::flight::Wanted;
 
 /// Makes this node the first member of the cluster that the bucket's journals describe.
 pub(crate) async fn rebuild(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     request: RebuildRequest,
 ) -> Result<RebuildReply, Failure> {
-    let RebuildRequest {
-        cluster_key,
-        cluster,
-    } = request;
-    let key: ClusterKey = cluster_key
-        .trim()
-        .parse()
-        .map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
+    let key = request.cluster_key.trim().parse::<ClusterKey>();
+    let key = key.map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
     let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
     let _membership = services.membership.lock().await;
-    if services.mesh.get().is_some() {
-        let message = "this node is in a cluster already";
-        return Err(Failure::new(Kind::InCluster, message));
-    }
-    let genesis = find_genesis(&*remote, &name, &key, cluster.as_deref()).await?;
-    let id = genesis.cluster_id();
+    check_alone(services)?;
+    let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
+    let (id, progress) = (genesis.cluster_id(), &services.progress);
     let part = Prefixed::new(remote, format!("{id}/"));
-    let (restore, written, damaged) =
-        read_journals(&part, id, services.progress.begin("Reading the journals")).await?;
-    let _step = services
-        .progress
-        .begin("Restoring the logs and indexing the packs");
+    let step = progress.begin("Reading the journals");
+    let (restore, written, damaged) = read_journals(&part, id, step).await?;
+    let _step = progress.begin("Restoring the logs and indexing the packs");
     let files = ClusterFiles::new(&services.local.data);
     let identity = services.local.identity();
     let charter = founder(&identity, genesis, key.clone());
-    let restored = {
-        let (files, charter, me) = (files.clone(), charter.clone(), identity.node_id());
-        // The certificate comes last: until then the node is in no cluster, and this can be run again.
-        let written = blocking(move || -> Result<Restored, Failure> {
-            files.forget_logs().map_err(Failure::internal)?;
-            let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
-            let escrowed = restore.escrowed(&key);
-            let restored = restore.write(&mut log).map_err(Failure::internal)?;
-            drop(log);
-            files.take_over(&escrowed).map_err(Failure::internal)?;
-            files.found(&charter).map_err(Failure::internal)?;
-            files
-                .take_back_owned(charter.genesis.cluster_id())
-                .map_err(Failure::internal)?;
-            Ok(restored)
-        });
-        written.await?
-    };
-    let before = local_caches(&services);
-    let mesh = start(&services, &identity, files, charter, Some(Vec::new())).await?;
+    // The certificate comes last: until then the node is in no cluster, and this can be run again.
+    let restored = try_blocking(move || {
+        files.forget_logs()?;
+        let (me, escrowed) = (identity.node_id(), restore.escrowed(&key));
+        let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
+        let restored = restore.write(&mut log).map_err(Failure::internal)?;
+        drop(log);
+        files.take_over(&escrowed)?;
+        files.found(&charter)?;
+        files.take_back_owned(id)?;
+        Ok((restored, charter))
+    });
+    let (restored, charter) = restored.await?;
+    let before = local_caches(services);
+    let mesh = start(services, charter, Some(Vec::new())).await?;
     // Local caches yield their names, as on joining. The logs are already complete.
-    let (renamed, dropped) = settle(&services, &mesh, &before).await?;
+    let (renamed, dropped) = settle(services, &mesh, before).await?;
     if let Some(shared) = &mesh.bucket {
-        shared
-            .index_all()
-            .await
-            .map_err(|error| unanswered(&error))?;
+        shared.index_all().await.map_err(|it| unanswered(&it))?;
     }
     let looking = Arc::clone(&mesh);
-    blocking(move || trust_written(&looking, &written)).await;
-    let caches = rebuilt_caches(&services, &mesh).await?;
+    let caches = services.blocking(move |services| {
+        trust_written(&looking, &written);
+        rebuilt_caches(services, &looking)
+    });
+    let caches = caches.await;
     Ok(RebuildReply {
         cluster: id,
         name: mesh.name.clone(),
@@ -120,23 +103,13 @@ async fn find_genesis(
         };
         found.extend(genesis.filter(fits));
     }
-    match found.len() {
-        1 => Ok(found.remove(0)),
-        0 => Err(Failure::new(
-            Kind::NotFound,
-            format!("{name} has no cluster that this key founded"),
-        )),
-        _ => {
-            let ids: Vec<String> = found
-                .iter()
-                .map(|one| one.cluster_id().to_string())
-                .collect();
-            Err(Failure::bad_request(format!(
-                "this key founded several clusters in {name}: choose one of {}",
-                ids.join(", ")
-            )))
-        }
+    if found.len() > 1 {
+        let ids = Vec::from_iter(found.iter().map(|one| one.cluster_id().to_string())).join(", ");
+        let message = format!("this key founded several clusters in {name}: choose one of {ids}");
+        return Err(Failure::bad_request(message));
     }
+    let none = format!("{name} has no cluster that this key founded");
+    found.pop().ok_or(Failure::new(Kind::NotFound, none))
 }
 
 /// All segments that keepers' journals carry, the records of paths that keepers wrote to the bucket, and how
@@ -185,41 +158,26 @@ fn trust_written(mesh: &Mesh, written: &[Dot]) {
     }
 }
 
-async fn rebuilt_caches(
-    services: &Arc<Services>,
-    mesh: &Arc<Mesh>,
-) -> Result<Vec<RebuiltCache>, Failure> {
-    let address = services
-        .addresses
-        .get()
-        .and_then(|addresses| addresses.first());
-    let address = address.map_or("127.0.0.1:7745", String::as_str).to_owned();
-    let (services, mesh) = (Arc::clone(services), Arc::clone(mesh));
-    try_blocking(move || {
-        let mut rebuilt = Vec::new();
-        for cache in services.local.caches.snapshot().values() {
-            let Some(id) = cache.settings.shared_as else {
-                continue;
-            };
-            let (mut paths, mut lost) = (0, 0);
-            mesh.view.each_path(id, |record| {
-                let has = |shared: &Arc<SharedBucket>| shared.has(&record.manifest);
-                match mesh.bucket.as_ref().is_some_and(has) {
-                    true => paths += 1,
-                    false => lost += 1,
-                }
-            });
-            rebuilt.push(RebuiltCache {
-                name: cache.name.clone(),
-                public_key: cache.view().public_key,
-                substituter: format!("http://{address}/{}", cache.name),
-                paths,
-                lost,
-            });
-        }
-        Ok(rebuilt)
-    })
-    .await
+fn rebuilt_caches(services: &Services, mesh: &Mesh) -> Vec<RebuiltCache> {
+    let mut rebuilt = Vec::new();
+    for cache in services.local.caches.snapshot().values() {
+        let Some(id) = cache.settings.shared_as else {
+            continue;
+        };
+        let (mut paths, mut lost) = (0, 0);
+        mesh.view.each_path(id, |record| match &mesh.bucket {
+            Some(bucket) if bucket.has(&record.manifest) => paths += 1,
+            _ => lost += 1,
+        });
+        rebuilt.push(RebuiltCache {
+            name: cache.name.clone(),
+            public_key: cache.view().public_key,
+            substituter: format!("http://{}/{}", services.address(), cache.name),
+            paths,
+            lost,
+        });
+    }
+    rebuilt
 }
 
 /// A genesis is a few hundred bytes.

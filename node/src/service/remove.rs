@@ -17,10 +17,9 @@ pub(crate) fn remove_paths(
     cache: &Cache,
     request: &RemoveRequest,
 ) -> Result<RemoveReply, StoreError> {
-    let pinned = if request.force {
-        BTreeMap::new()
-    } else {
-        pinned_paths(services, cache)?
+    let pinned = match request.force {
+        true => BTreeMap::new(),
+        false => pinned_paths(services, cache)?,
     };
     let mut reply = RemoveReply::default();
     let mut doomed = Vec::new();
@@ -31,18 +30,14 @@ pub(crate) fn remove_paths(
     for hash in &asked {
         let row = services.local.store.listed_path(&cache.name, hash)?;
         let path = row.map(|row| row.info.path);
-        match path.or_else(|| elsewhere(services, cache, hash)) {
-            None => reply.absent.push(*hash),
-            Some(path) => match pinned.get(hash) {
-                Some(pin) => {
-                    let pin = pin.clone();
-                    reply.pinned.push(PinnedPath { path, pin });
-                }
-                None => {
-                    reply.removed.push(path);
-                    doomed.push(*hash);
-                }
-            },
+        let path = path.or_else(|| elsewhere(services, cache, hash));
+        match (path, pinned.get(hash).cloned()) {
+            (None, _) => reply.absent.push(*hash),
+            (Some(path), Some(pin)) => reply.pinned.push(PinnedPath { path, pin }),
+            (Some(path), None) => {
+                reply.removed.push(path);
+                doomed.push(*hash);
+            }
         }
     }
     if !request.dry_run {
@@ -50,7 +45,7 @@ pub(crate) fn remove_paths(
         doomed
             .iter()
             .for_each(|hash| services.local.narinfos.forget(&(cache.id, *hash)));
-        if let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) {
+        if let Some((id, mesh)) = services.shared(cache) {
             mesh.finder.hide(id, &doomed);
             let reason = match request.quarantine {
                 true => DelReason::Quarantine,
@@ -65,7 +60,7 @@ pub(crate) fn remove_paths(
 /// A cache's reference graph, across all nodes if it is shared.
 fn references(services: &Services, cache: &Cache) -> Result<References, StoreError> {
     let mut references = References::default();
-    if let Some((id, mesh)) = cache.settings.shared_as.zip(services.mesh.get()) {
+    if let Some((id, mesh)) = services.shared(cache) {
         mesh.view
             .each_path(id, |record| references.insert(&record.info));
     }
@@ -82,7 +77,7 @@ pub(super) fn elsewhere(
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Option<StorePath> {
-    let (id, mesh) = cache.settings.shared_as.zip(services.mesh.get())?;
+    let (id, mesh) = services.shared(cache)?;
     let started = Instant::now();
     loop {
         if let Some(record) = mesh.view.path(id, hash) {
@@ -103,7 +98,6 @@ fn pinned_paths(
     services: &Services,
     cache: &Cache,
 ) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
-    let shared = cache.settings.shared_as.zip(services.mesh.get());
     let mut pinned = BTreeMap::new();
     for pin in services.local.store.pins(&cache.name)? {
         let mut todo = vec![*pin.path.hash()];
@@ -113,10 +107,8 @@ fn pinned_paths(
             }
             pinned.insert(hash, pin.name.clone());
             let row = services.local.store.listed_path(&cache.name, &hash)?;
-            let info = row.map(|row| row.info).or_else(|| {
-                let (id, mesh) = shared.as_ref()?;
-                mesh.view.path(*id, &hash).map(|record| record.info)
-            });
+            let info = row.map(|row| row.info);
+            let info = info.or_else(|| services.announced(cache, &hash));
             let references = info.iter().flat_map(|info| &info.references);
             todo.extend(references.map(|path| *path.hash()));
         }

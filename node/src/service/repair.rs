@@ -31,7 +31,9 @@ pub(crate) struct Mender {
 impl Mender {
     /// The next block with `left` bytes to go; the old reader and its error, if no peer helps.
     pub(crate) async fn read_on(self, left: u64, reader: BlockReader, error: StoreError) -> Block {
-        let Some(nar) = self.fetch().await else {
+        let nar = fetch(&self.services, self.cache, self.nar_hash, Priority::Client).await;
+        // A NAR that is framed differently cannot continue the response.
+        let Some(nar) = nar.filter(|nar| nar.row().file_hash == self.file_hash) else {
             return (reader, Err(error));
         };
         tracing::info!(nar = %self.nar_hash, "repaired damaged NAR");
@@ -43,39 +45,24 @@ impl Mender {
         });
         read.await
     }
-
-    /// The repaired NAR; `None` if it is unavailable or framed differently.
-    async fn fetch(&self) -> Option<NarReader> {
-        let nar = fetch(&self.services, self.cache, self.nar_hash, Priority::Client).await?;
-        (nar.row().file_hash == self.file_hash).then_some(nar)
-    }
 }
 
 /// Refetches the damaged chunks of `nars`. Returns the number of NARs repaired.
 pub(crate) async fn fetch_all(services: &Arc<Services>, nars: Vec<NarHash>) -> u64 {
     let caches = services.local.caches.snapshot();
     let shared = caches.values().filter_map(|cache| cache.settings.shared_as);
-    let shared: Vec<CacheId> = shared.collect();
-    let fetched = stream::iter(nars).map(|nar| {
-        let shared = &shared;
-        async move {
-            for cache in shared {
-                if fetch(services, *cache, nar, Priority::Background)
-                    .await
-                    .is_some()
-                {
-                    return true;
-                }
+    let shared = &Vec::from_iter(shared);
+    let repairs = stream::iter(nars).map(|nar| async move {
+        for cache in shared {
+            let repaired = fetch(services, *cache, nar, Priority::Background).await;
+            if repaired.is_some() {
+                return 1;
             }
-            false
         }
+        0
     });
-    let mut fetched = fetched.buffer_unordered(FETCHED_AT_ONCE);
-    let mut count = 0;
-    while let Some(came) = fetched.next().await {
-        count += u64::from(came);
-    }
-    count
+    let repaired: Vec<u64> = repairs.buffer_unordered(FETCHED_AT_ONCE).collect().await;
+    repaired.iter().sum()
 }
 
 /// Fetches a NAR from peers or the bucket; `None` if unavailable.
@@ -83,7 +70,7 @@ async fn fetch(
     services: &Arc<Services>,
     cache: CacheId,
     nar_hash: NarHash,
-    who: Priority,
+    priority: Priority,
 ) -> Option<NarReader> {
     let mesh = services.mesh.started().await?;
     let record = mesh.finder.nar(cache, nar_hash).await?;
@@ -92,17 +79,13 @@ async fn fetch(
     if mesh.finder.sources(&nar_hash).is_empty() && !is_in_bucket() {
         return None;
     }
-    let fetched = match mesh.fetch(record, who) {
-        Ok(flight) => flight.landed().await,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = fetched {
+    let fetched = async { mesh.fetch(record, priority)?.landed().await };
+    if let Err(error) = fetched.await {
         tracing::warn!(nar = %nar_hash, cause = chain(&error), "damaged NAR not repaired");
         return None;
     }
     let store = services.local.store.clone();
-    let opened = blocking(move || store.open_nar(&nar_hash)).await;
-    opened.ok().flatten()
+    blocking(move || store.open_nar(&nar_hash)).await.ok()?
 }
 
 /// How the bytes of a NAR are sent.

@@ -9,34 +9,20 @@ use crate::service::Services;
 use crate::sys::worker::Worker;
 use crate::transfer::offer::is_near_cap;
 
-/// Ends idle push sessions.
-pub(crate) struct SessionReaper {
-    services: Arc<Services>,
-}
-
-impl SessionReaper {
-    pub(crate) fn new(services: Arc<Services>) -> SessionReaper {
-        SessionReaper { services }
-    }
-}
+pub(crate) struct SessionReaper(pub(crate) Arc<Services>);
 
 impl Worker for SessionReaper {
     const NAME: &'static str = "session reaper";
     type Error = Infallible;
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let (now, sessions) = (Instant::now(), &self.services.sessions);
-        let expired = match is_near_cap(&self.services.local.store) {
-            true => sessions.expire_abandoned(now),
-            false => sessions.expire(now),
+        let (local, sessions) = (&self.0.local, &self.0.sessions);
+        let expired = match is_near_cap(&local.store) {
+            true => sessions.expire_abandoned(Instant::now()),
+            false => sessions.expire(Instant::now()),
         };
-        self.services
-            .local
-            .metrics
-            .push
-            .sessions_expired
-            .inc_by(expired as u64);
-        let often = self.services.local.config.push.session_idle / 4;
+        local.metrics.push.sessions_expired.inc_by(expired as u64);
+        let often = local.config.push.session_idle / 4;
         Ok(often.clamp(Duration::from_millis(10), LOOK_INTERVAL))
     }
 }

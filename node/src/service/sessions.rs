@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::{CacheName, ChunkId, Lease, StorePathHash};
 use data_encoding::HEXLOWER;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use crate::api::LISTED_MAX;
@@ -37,7 +37,7 @@ pub(crate) struct Sessions {
 
 #[derive(Default)]
 struct Open {
-    sessions: BTreeMap<Box<str>, Arc<Session>>,
+    sessions: BTreeMap<String, Arc<Session>>,
     /// Per-client usage, alive while the client has a session open or in use.
     shares: BTreeMap<Client, Weak<Share>>,
 }
@@ -98,8 +98,6 @@ impl Sessions {
     }
 
     /// Opens a session with a random, unguessable id.
-    ///
-    /// **Errors**: [`SessionError::Busy`].
     pub(crate) fn open(
         &self,
         caller: &Caller,
@@ -107,7 +105,7 @@ impl Sessions {
         lease: Lease,
         now: Instant,
     ) -> Result<(String, Arc<Session>), SessionError> {
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         let share = open.share_of(caller, &self.ids);
         let has_room = |open: &Open| {
             // One reference is local; each session holds another.
@@ -132,14 +130,13 @@ impl Sessions {
             used_at: Mutex::new(now),
             starved: AtomicBool::new(false),
         });
-        open.sessions
-            .insert(id.as_str().into(), Arc::clone(&session));
+        open.sessions.insert(id.clone(), Arc::clone(&session));
         Ok((id, session))
     }
 
     /// The session called `id`, which counts as used now.
     pub(crate) fn find(&self, id: &str, now: Instant) -> Result<Arc<Session>, SessionError> {
-        let open = self.lock();
+        let open = self.open.lock();
         let session = open.sessions.get(id).ok_or(SessionError::Unknown)?;
         session.used(now);
         Ok(Arc::clone(session))
@@ -147,25 +144,22 @@ impl Sessions {
 
     /// Ends a session. Requests that use it now keep it alive until they are done.
     pub(crate) fn close(&self, id: &str) -> Result<(), SessionError> {
-        self.lock()
-            .sessions
-            .remove(id)
-            .map(drop)
-            .ok_or(SessionError::Unknown)
+        let closed = self.open.lock().sessions.remove(id);
+        closed.map(drop).ok_or(SessionError::Unknown)
     }
 
     /// Ends idle sessions, sooner under memory pressure. Returns how many.
     pub(crate) fn expire(&self, now: Instant) -> usize {
         match self.ids.load(Ordering::Relaxed) > IDS_MAX / 4 {
             true => self.expire_abandoned(now),
-            false => self.lock().end_idle(|_| self.idle, now),
+            false => self.open.lock().end_idle(|_| self.idle, now),
         }
     }
 
     /// Ends sessions whose clients seem gone, because space is short; returns how many.
     pub(crate) fn expire_abandoned(&self, now: Instant) -> usize {
         let patience = self.idle.min(ABANDONED_AFTER);
-        self.lock().end_idle(|_| patience, now)
+        self.open.lock().end_idle(|_| patience, now)
     }
 
     /// Ends abandoned and starved sessions to free space for another push. Returns how many.
@@ -174,15 +168,11 @@ impl Sessions {
             true => Duration::ZERO,
             false => self.idle.min(ABANDONED_AFTER),
         };
-        self.lock().end_idle(patience, now)
+        self.open.lock().end_idle(patience, now)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().sessions.len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Open> {
-        self.open.lock()
+        self.open.lock().sessions.len()
     }
 }
 
@@ -211,16 +201,14 @@ impl Open {
         // A session in use by a request has a second owner.
         self.sessions.retain(|_, session| {
             Arc::strong_count(session) > 1
-                || now.saturating_duration_since(session.used_at()) < patience(session)
+                || now.saturating_duration_since(*session.used_at.lock()) < patience(session)
         });
         before - self.sessions.len()
     }
 }
 
 impl Share {
-    /// Reserves `count` chunk ids.
-    ///
-    /// **Errors**: [`SessionError::Crowded`]; nothing is reserved then.
+    /// Reserves `count` chunk ids, all or none.
     fn take(&self, count: usize) -> Result<(), SessionError> {
         let own = self.ids.fetch_add(count, Ordering::Relaxed) + count;
         let all = self.all.fetch_add(count, Ordering::Relaxed) + count;
@@ -231,7 +219,6 @@ impl Share {
         Ok(())
     }
 
-    /// Releases `count` chunk ids.
     fn give_back(&self, count: usize) {
         self.ids.fetch_sub(count, Ordering::Relaxed);
         self.all.fetch_sub(count, Ordering::Relaxed);
@@ -240,10 +227,8 @@ impl Share {
 
 impl Session {
     /// Notes that the client sent a chunk in full.
-    ///
-    /// **Errors**: [`SessionError::Full`] beyond [`UPLOADS_MAX`] chunks, and [`SessionError::Crowded`].
     pub(crate) fn uploaded(&self, id: &ChunkId, frame_len: u32) -> Result<(), SessionError> {
-        let mut uploads = self.uploads();
+        let mut uploads = self.uploads.lock();
         if uploads.frames.len() >= UPLOADS_MAX {
             return Err(SessionError::Full);
         }
@@ -256,13 +241,13 @@ impl Session {
 
     /// The length of the frame the client sent for a chunk; `None` if it sent none.
     pub(crate) fn upload_of(&self, id: &ChunkId) -> Option<u32> {
-        self.uploads().frames.get(&half(id)).copied()
+        self.uploads.lock().frames.get(&half(id)).copied()
     }
 
     /// Records a proof of possession. `false` if there is no room; the client must then send the
     /// chunk.
     pub(crate) fn proven(&self, id: &ChunkId) -> bool {
-        let mut uploads = self.uploads();
+        let mut uploads = self.uploads.lock();
         if uploads.proven.contains(&half(id)) {
             return true;
         }
@@ -275,22 +260,19 @@ impl Session {
 
     /// Whether the client has sent a chunk or proven possession.
     pub(crate) fn has_shown(&self, id: &ChunkId) -> bool {
-        let uploads = self.uploads();
+        let uploads = self.uploads.lock();
         uploads.frames.contains_key(&half(id)) || uploads.proven.contains(&half(id))
     }
 
     /// Replaces a path's chunk list from index `from`, so retries are harmless. Empty `ids` change
-    /// nothing.
-    ///
-    /// **Errors**: [`SessionError::Gap`], [`SessionError::FullOfIds`] beyond [`LISTED_MAX`], and
-    /// [`SessionError::Crowded`]; nothing is changed then.
+    /// nothing, and neither does an error.
     pub(crate) fn list(
         &self,
         path: StorePathHash,
         from: usize,
         ids: &[ChunkId],
     ) -> Result<(), SessionError> {
-        let mut lists = self.lists();
+        let mut lists = self.lists.lock();
         let Lists { of, len } = &mut *lists;
         let known = of.get(&path).map_or(0, Vec::len);
         let replaced = known.checked_sub(from).ok_or(SessionError::Gap(known))?;
@@ -315,11 +297,12 @@ impl Session {
 
     /// The first `len` chunks listed for a path; `None` if fewer are.
     pub(crate) fn listed(&self, path: &StorePathHash, len: usize) -> Option<Vec<ChunkId>> {
-        self.lists().of.get(path)?.get(..len).map(<[_]>::to_vec)
+        let lists = self.lists.lock();
+        lists.of.get(path)?.get(..len).map(<[_]>::to_vec)
     }
 
     fn unlist(&self, path: &StorePathHash) {
-        let mut lists = self.lists();
+        let mut lists = self.lists.lock();
         if let Some(list) = lists.of.remove(path) {
             lists.len -= list.len();
             self.share.give_back(list.len());
@@ -334,26 +317,13 @@ impl Session {
         self.commits.note(path, committed, has_room);
     }
 
-    fn lists(&self) -> MutexGuard<'_, Lists> {
-        self.lists.lock()
-    }
-
     /// Marks the session as having run out of space.
     pub(crate) fn starve(&self) {
         self.starved.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that the session is in use.
     pub(crate) fn used(&self, now: Instant) {
         *self.used_at.lock() = now;
-    }
-
-    fn used_at(&self) -> Instant {
-        *self.used_at.lock()
-    }
-
-    fn uploads(&self) -> MutexGuard<'_, Uploads> {
-        self.uploads.lock()
     }
 }
 

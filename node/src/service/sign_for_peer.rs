@@ -1,5 +1,6 @@
 //! Signs a path that was pushed to a member without the cache's key.
 
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -8,7 +9,6 @@ use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::Record;
 use attic_store::{ImportError, Lease, PathInfo};
-use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -57,32 +57,27 @@ fn signing_job(
     if jobs.keys().filter(|(node, _)| *node == from).count() >= JOBS_MAX {
         return None;
     }
-    let (tell, job) = watch::channel(SignReply::Working);
+    let (done, job) = watch::channel(SignReply::Working);
     jobs.insert(key, job.clone());
     drop(jobs);
     let (services, running) = (Arc::clone(services), Arc::clone(mesh));
     mesh.spawn(async move {
         let working = Arc::clone(&running);
-        let work = move || {
-            let signed = sign(&working, &services, from, &request);
-            signed.map_or_else(|reply| reply, SignReply::Signed)
-        };
-        running.signings.run(key, tell, work).await;
+        let work = move || sign(&working, &services, from, &request).unwrap_or_else(|reply| reply);
+        running.signings.run(key, done, work).await;
     });
     Some(job)
 }
 
-/// Blocks until the path is published, and returns its encoded record.
-///
-/// **Errors**: the reply to send instead.
+/// Blocks until the path is published. An error is a reply too.
 fn sign(
     mesh: &Arc<Mesh>,
     services: &Services,
     from: NodeId,
     request: &SignRequest,
-) -> Result<Bytes, SignReply> {
-    let id = request.cache;
-    let cache = services.local.caches.find_shared(&id);
+) -> Result<SignReply, SignReply> {
+    let (id, local) = (request.cache, &services.local);
+    let cache = local.caches.find_shared(&id);
     let cache = cache.filter(|cache| cache.secret.is_some() && mesh.view.may_read(from, id));
     let cache = cache.ok_or(SignReply::NotHere)?;
     let caller = services.doorkeeper.know(request.token.as_bytes());
@@ -100,61 +95,43 @@ fn sign(
     };
     let hash = *info.path.hash();
     let store_dir = &cache.settings.store_dir;
-    let known = services
-        .local
-        .store
-        .path(&cache.name, &hash)
-        .map_err(refused_by)?;
+    let known = local.store.path(&cache.name, &hash)?;
     let fingerprint = info.fingerprint(store_dir);
     if known.is_some_and(|row| row.info.fingerprint(store_dir) == fingerprint) {
-        let said = services.local.publisher.reannounce(&cache, &[hash]);
-        said.map_err(refused_by)?;
+        local.publisher.reannounce(&cache, &[hash])?;
     } else {
-        let quota = services
-            .local
-            .publisher
-            .check_quota(&cache, std::slice::from_ref(&info));
-        quota.map_err(refused_by)?;
-        let lease = services.local.store.lease();
-        take_nar(mesh, services, &lease, from, (id, &info))?;
+        local.publisher.check_quota(&cache, from_ref(&info))?;
+        let lease = local.store.lease();
+        take_nar(mesh, &lease, from, (id, &info))?;
         let arrival = match request.replaces {
             true => Arrival::Pushed,
             false => Arrival::Put,
         };
-        let infos = vec![info];
-        services
-            .note_pusher(&caller, &cache, &infos)
-            .map_err(refused_by)?;
-        let published = services.local.publisher.publish(&cache, infos, arrival);
-        let published: Result<(), _> = published.into_iter().collect();
-        published.map_err(refused_by)?;
+        services.note_pusher(&caller, &cache, from_ref(&info))?;
+        let published = local.publisher.publish(&cache, vec![info], arrival);
+        published.into_iter().collect::<Result<(), _>>()?;
     }
-    let record = mesh.announcer.path_record(&cache, id, &hash);
-    let record = record.map_err(refused_by)?;
+    let record = mesh.announcer.path_record(&cache, id, &hash)?;
     let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
     let record = Record::Path(record.ok_or_else(removed)?).encode();
     // The signature may push the record over the length limit.
-    record.map(Bytes::from).map_err(|_| refused(TOO_LONG))
+    let record = record.map_err(|_| refused(TOO_LONG))?;
+    Ok(SignReply::Signed(record.into()))
 }
 
 /// Reads a path's NAR from the requester and verifies its hash and size.
 fn take_nar(
     mesh: &Arc<Mesh>,
-    services: &Services,
     lease: &Lease,
     from: NodeId,
     (cache, info): (CacheId, &PathInfo),
 ) -> Result<(), SignReply> {
-    if info.nar_size > services.local.config.store.nar_size_max {
-        return Err(refused(
-            "its NAR is larger than the node with the key takes",
-        ));
+    let local = &mesh.local;
+    if info.nar_size > local.config.store.nar_size_max {
+        let why = "its NAR is larger than the node with the key takes";
+        return Err(refused(why));
     }
-    services
-        .local
-        .store
-        .check_fits(info.nar_size)
-        .map_err(refused_by)?;
+    local.store.check_fits(info.nar_size)?;
     let (pieces, body) = BodyReader::channel();
     let pull = Pull {
         cache,
@@ -163,7 +140,7 @@ fn take_nar(
         from: 0,
     };
     let (mesh, nar_size) = (Arc::clone(mesh), info.nar_size);
-    let transfer = async move {
+    tokio::spawn(async move {
         let transfer = Transfer {
             node: from,
             pull,
@@ -175,16 +152,14 @@ fn take_nar(
         if let Err(why) = mesh.transfer(transfer).await {
             tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
         }
-    };
-    tokio::spawn(transfer);
-    let plain = Decoder::new(Encoding::Zstd, body);
-    let plain = plain.map_err(|error| refused_by(Failure::internal(error)))?;
+    });
+    let plain = Decoder::new(Encoding::Zstd, body).map_err(Failure::internal)?;
     // One extra byte is enough for the length check below.
     let mut plain = std::io::Read::take(plain, nar_size.saturating_add(1));
-    let imported = services.local.store.import(lease, &mut plain);
+    let imported = local.store.import(lease, &mut plain);
     let imported = imported.map_err(|error| match error {
         ImportError::Source(_) => SignReply::Failed("its NAR transfer was incomplete".to_owned()),
-        error => refused_by(error),
+        error => error.into(),
     })?;
     match (imported.nar_hash, imported.nar_size) == (info.nar_hash, nar_size) {
         true => Ok(()),
@@ -197,17 +172,14 @@ fn refused(why: &str) -> SignReply {
 }
 
 /// Converts an error to a reply with the detail a client would get. Local faults become `Failed`.
-fn refused_by(error: impl Into<Failure>) -> SignReply {
-    let failure = error.into();
-    // An exceeded quota is permanent, unlike a full disk.
-    let is_own = matches!(
-        failure.kind(),
-        Kind::DiskFull | Kind::CapReached | Kind::Internal
-    );
-    let why = failure.into_message();
-    match is_own {
-        true => SignReply::Failed(why),
-        false => SignReply::Refused(why),
+impl<E: Into<Failure>> From<E> for SignReply {
+    fn from(error: E) -> SignReply {
+        let failure: Failure = error.into();
+        // An exceeded quota is permanent, unlike a full disk.
+        match (failure.kind(), failure.into_message()) {
+            (Kind::DiskFull | Kind::CapReached | Kind::Internal, why) => SignReply::Failed(why),
+            (_, why) => SignReply::Refused(why),
+        }
     }
 }
 

@@ -78,24 +78,19 @@ impl Services {
         let noted = self.local.publisher.check_quota(cache, &infos);
         let noted = noted.and_then(|()| self.note_pusher(caller, cache, &infos));
         if let Err(error) = noted {
-            return Publication::Over(infos.iter().map(|_| Err(error.clone())).collect());
+            return Publication::Over(vec![Err(error); infos.len()]);
         }
         for info in &infos {
             self.recent_pushes.note(cache, *info.path.hash());
         }
-        let shared = cache.settings.shared_as.zip(self.mesh.get());
-        match (caller, shared) {
+        match (caller, self.shared(cache)) {
             (Caller::Holder(token), Some((id, mesh))) if cache.secret.is_none() => {
-                let lease = self.local.store.lease();
-                self.local
-                    .store
-                    .hold(&lease, infos.iter().map(|info| info.nar_hash));
+                let (store, lease) = (&self.local.store, self.local.store.lease());
+                store.hold(&lease, infos.iter().map(|info| info.nar_hash));
                 // Use the stored sizes, not the claimed ones.
-                let stored =
-                    |info: &PathInfo| Some(self.local.store.nar(&info.nar_hash).ok()??.nar_size);
+                let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
                 let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
                 let asking = Asking {
-                    services: Arc::clone(self),
                     mesh,
                     cache: Arc::clone(cache),
                     id,
@@ -113,7 +108,6 @@ impl Services {
 
 /// One caller's request for remote signing.
 pub(crate) struct Asking {
-    services: Arc<Services>,
     mesh: Arc<Mesh>,
     cache: Arc<Cache>,
     id: CacheId,
@@ -136,29 +130,23 @@ impl Asking {
         let Ok(permit) = Arc::clone(&mesh.signings.requests).try_acquire_owned() else {
             return not_now("too many pushes wait for nodes with the key of their cache");
         };
-        let (tell, told) = oneshot::channel();
-        mesh.spawn(async move {
-            let _permit = permit;
-            // The client may be gone.
-            let _ = tell.send(self.all(infos).await);
-        });
-        told.await
-            .unwrap_or_else(|_| not_now("the node stopped asking for signatures"))
-    }
-
-    /// Has the paths signed, references first, and stores them. Results are in the order of
-    /// `infos`.
-    async fn all(&self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
         let name = &self.cache.name;
         let late = format!("no node with the key of cache {name} signed it in time");
-        let late: Result<(), PublishError> = Err(PublishError::NotNow(late));
-        let mut results = vec![late; infos.len()];
-        // Unfinished paths keep the timeout error.
-        let _ = timeout(self.time_max, self.in_turn(infos, &mut results)).await;
-        results
+        let mut results = not_now(&late);
+        let (done, outcome) = oneshot::channel();
+        mesh.spawn(async move {
+            let _permit = permit;
+            // Unfinished paths keep the timeout error.
+            let _ = timeout(self.time_max, self.in_turn(infos, &mut results)).await;
+            // The client may be gone.
+            let _ = done.send(results);
+        });
+        let stopped = |_| not_now("the node stopped asking for signatures");
+        outcome.await.unwrap_or_else(stopped)
     }
 
-    /// Stops at the first temporary failure. The remaining paths get the same error.
+    /// Has the paths signed, references first, and stores them. Stops at the first temporary
+    /// failure; the remaining paths get the same error.
     async fn in_turn(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
         let mut left: Vec<Placed> = infos.into_iter().enumerate().collect();
         let mut refused: BTreeSet<StorePath> = BTreeSet::new();
@@ -166,18 +154,12 @@ impl Asking {
             let (mut now, later) = part(left);
             left = later;
             while !now.is_empty() {
-                let rest = now.split_off(now.len().min(AT_ONCE));
-                let group = std::mem::replace(&mut now, rest);
-                let before = &refused;
-                let asked = group.into_iter().map(|(place, info)| async move {
-                    let path = info.path.clone();
-                    (place, path, self.one(info, before).await)
-                });
-                let signed = join_all(asked).await;
+                let group = Vec::from_iter(now.drain(..now.len().min(AT_ONCE)));
+                let signed = join_all(group.iter().map(|(_, info)| self.one(info, &refused))).await;
                 let mut outage = None;
-                for (place, path, result) in signed {
+                for ((place, info), result) in group.into_iter().zip(signed) {
                     if let Err(error) = &result {
-                        refused.insert(path);
+                        refused.insert(info.path);
                         outage = outage.or(error.is_passing().then(|| error.clone()));
                     }
                     results[place] = result;
@@ -193,13 +175,12 @@ impl Asking {
     }
 
     /// Tries each signer in turn until one signs the path.
-    async fn one(&self, info: PathInfo, refused: &BTreeSet<StorePath>) -> Result<(), PublishError> {
-        let mut references = info.references.iter();
-        if let Some(path) = references.find(|path| refused.contains(*path)) {
+    async fn one(&self, info: &PathInfo, failed: &BTreeSet<StorePath>) -> Result<(), PublishError> {
+        if let Some(path) = info.references.intersection(failed).next() {
             let why = format!("it refers to {path}, which was not taken");
             return Err(PublishError::NotSigned(why));
         }
-        let question = self.question(&info).await?;
+        let question = self.question(info).await?;
         let (signers, is_one_away) = self.signers().await?;
         let (mut outage, mut refusal) = (None, None);
         for signer in signers {
@@ -208,31 +189,26 @@ impl Asking {
                 self.ask(signer, &question).await
             };
             match answer {
-                Some(SignReply::Signed(record)) => {
-                    if let Some(signed) = signed(&self.cache, &info, &record) {
-                        return self.keep(signed).await;
-                    }
-                    outage = outage.or(Some(self.unanswered()));
-                }
+                Some(SignReply::Signed(record)) => match signed(&self.cache, info, &record) {
+                    Some(signed) => return self.store(signed).await,
+                    None => outage = outage.or(Some(self.unanswered())),
+                },
                 // A refusal by the token's issuer is final.
                 Some(SignReply::Refused(why)) if self.token.issuer == Issuer::Node(signer) => {
                     return Err(PublishError::NotSigned(why));
                 }
-                Some(SignReply::Refused(why)) => {
-                    refusal = refusal.or(Some(PublishError::NotSigned(why)));
-                }
+                Some(SignReply::Refused(why)) => refusal = refusal.or(Some(why)),
                 Some(SignReply::Failed(why)) => {
                     let why = format!("the signing node failed: {why}");
                     outage = Some(PublishError::NotNow(why));
                 }
                 Some(SignReply::NotHere) => {}
-                Some(SignReply::Working) | None => {
-                    outage = outage.or(Some(self.unanswered()));
-                }
+                Some(SignReply::Working) | None => outage = outage.or(Some(self.unanswered())),
             }
         }
         // An unreachable signer might accept a path that another refused.
-        Err(outage.or(refusal).unwrap_or_else(|| match is_one_away {
+        let error = outage.or(refusal.map(PublishError::NotSigned));
+        Err(error.unwrap_or_else(|| match is_one_away {
             true => self.unanswered(),
             false => self.no_key(),
         }))
@@ -240,7 +216,7 @@ impl Asking {
 
     /// Encodes the signing request for a path.
     async fn question(&self, info: &PathInfo) -> Result<Bytes, PublishError> {
-        let (store, id, wanted) = (self.services.local.store.clone(), self.id, info.clone());
+        let (store, id, wanted) = (self.mesh.local.store.clone(), self.id, info.clone());
         let record = blocking(move || record_of(&store, id, wanted)).await?;
         let too_long = || PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Record::Path(record).encode().map_err(|_| too_long())?;
@@ -300,14 +276,14 @@ impl Asking {
     }
 
     /// Stores a path that another node signed and published.
-    async fn keep(&self, info: PathInfo) -> Result<(), PublishError> {
-        let (services, mesh) = (Arc::clone(&self.services), Arc::clone(&self.mesh));
+    async fn store(&self, info: PathInfo) -> Result<(), PublishError> {
+        let mesh = Arc::clone(&self.mesh);
         let (cache, id, lease) = (Arc::clone(&self.cache), self.id, self.lease.clone());
         let keep = move || -> Result<(), PublishError> {
             // Keep the lease even if the caller is cancelled.
             let _lease = lease;
             let nar = info.nar_hash;
-            if services.local.publisher.keep(&cache, info)? {
+            if mesh.local.publisher.keep(&cache, info)? {
                 mesh.announcer.hold(&cache, id, &nar);
             }
             Ok(())

@@ -19,19 +19,18 @@ use crate::cluster::Mesh;
 use crate::cluster::addresses::Reach;
 use crate::cluster::members::now;
 use crate::service::Services;
-use crate::service::errors::try_blocking;
-use crate::service::membership::{found, issue_failure};
+use crate::service::membership::found;
+use crate::sys::task::blocking;
 
 /// Makes a ticket. A node that is in no cluster founds one first.
 pub(crate) async fn invite(
-    services: Arc<Services>,
+    services: &Arc<Services>,
     request: InviteRequest,
 ) -> Result<InviteReply, Failure> {
     let scopes = scopes(&request)?;
     if request.expires_seconds == 0 {
-        return Err(Failure::bad_request(
-            "a ticket must be valid for at least 1 second",
-        ));
+        let message = "a ticket must be valid for at least 1 second";
+        return Err(Failure::bad_request(message));
     }
     let mesh = match services.mesh.get() {
         Some(mesh) => mesh,
@@ -39,7 +38,7 @@ pub(crate) async fn invite(
             let _membership = services.membership.lock().await;
             match services.mesh.get() {
                 Some(mesh) => mesh,
-                None => found(&services, None).await?,
+                None => found(services, None).await?,
             }
         }
     };
@@ -49,9 +48,7 @@ pub(crate) async fn invite(
             Role::Keeper => MemberRole::Keeper,
         },
         scopes,
-        not_after: now().plus(Duration::from_secs(
-            request.expires_seconds.min(TICKET_AGE_MAX),
-        )),
+        not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
     wait_for_addresses(&mesh, services.local.config.mesh.listen).await;
     let own = mesh.addresses(&services.local.config.mesh).into_iter();
@@ -62,7 +59,7 @@ pub(crate) async fn invite(
             mesh.addresses_of_all(&services.local.config.mesh)
         }
     };
-    if let Some(named) = public_address(&services, &mesh) {
+    if let Some(named) = public_address(services, &mesh) {
         // Not first: the name may belong to a proxy on another machine.
         addresses.insert(addresses.len().min(1), (mesh.me, named));
     }
@@ -70,11 +67,7 @@ pub(crate) async fn invite(
         .iter()
         .filter_map(|(node, address)| Address::new(&address.to_string(), *node).ok())
         .collect();
-    let ticket = try_blocking(move || {
-        mesh.members
-            .invite(terms, request.uses, addresses)
-            .map_err(issue_failure)
-    });
+    let ticket = blocking(move || mesh.members.invite(terms, request.uses, addresses));
     let ticket = ticket.await?.to_text();
     Ok(InviteReply { ticket })
 }
@@ -98,10 +91,10 @@ async fn wait_for_addresses(mesh: &Mesh, listen: Option<SocketAddr>) {
 
 /// Newly connected peers report their listen addresses after a delay.
 async fn wait_for_introductions(mesh: &Mesh) {
-    let told =
+    let is_introduced =
         |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;
     for _ in 0..ADDRESS_TRIES {
-        if mesh.network.peers().iter().all(told) {
+        if mesh.network.peers().iter().all(is_introduced) {
             return;
         }
         sleep(ADDRESS_PAUSE).await;
@@ -116,27 +109,21 @@ fn public_address(services: &Services, mesh: &Mesh) -> Option<Multiaddr> {
         Host::Ipv6(ip) => format!("/ip6/{ip}"),
     };
     let listening = mesh.network.listen_addresses();
-    let port = listening
-        .iter()
-        .filter_map(|address| address.iter().last())
-        .find(|part| part.tag() == "tcp")?;
+    let mut last_parts = listening.iter().filter_map(|address| address.iter().last());
+    let port = last_parts.find(|part| part.tag() == "tcp")?;
     format!("{host}{port}").parse().ok()
 }
 
 fn scopes(request: &InviteRequest) -> Result<Scopes, Failure> {
-    let parse = |texts: &[String]| -> Result<Vec<Pattern>, Failure> {
-        texts
-            .iter()
-            .map(|text| {
-                text.parse()
-                    .map_err(|error| Failure::bad_request(format!("pattern {text}: {error}")))
-            })
-            .collect()
+    let pattern = |text: &String| {
+        let pattern = text.parse::<Pattern>();
+        pattern.map_err(|error| Failure::bad_request(format!("pattern {text}: {error}")))
     };
+    let parse = |texts: &[String]| texts.iter().map(pattern).collect::<Result<Vec<_>, _>>();
     Scopes::new(parse(&request.read)?, parse(&request.write)?).map_err(Failure::bad_request)
 }
 
 /// Ten years: a longer lifetime is a mistake.
-const TICKET_AGE_MAX: u64 = 10 * 365 * 24 * 3600;
+const TICKET_AGE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const ADDRESS_TRIES: u32 = 50;
 const ADDRESS_PAUSE: Duration = Duration::from_millis(20);

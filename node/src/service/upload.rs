@@ -1,49 +1,26 @@
 //! Stores the NARs and narinfos that `nix copy` uploads.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, Read};
-use std::sync::Arc;
+use std::io::Read;
 use std::time::Instant;
 
 use attic_store::record::UploadName;
-use attic_store::{FileHash, ImportError, NarHash, NarInfo, StorePathHash};
+use attic_store::{FileHash, ImportError, StorePathHash};
 use sha2::{Digest, Sha256};
 
 use crate::api::failure::{Failure, Kind};
-use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::caches::local::Local;
 use crate::caches::nar_file::{NarFile, NarSuffix};
-use crate::caches::publish::{Arrival, Publisher};
 use crate::caches::publish_error::PublishError;
 use crate::service::Services;
-use crate::service::signing::Publication;
 use crate::sys::decode::{Decoder, Encoding, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;
-
-/// Returns the NAR size, the path's references, and the publication.
-pub(crate) fn publish_narinfo(
-    services: &Arc<Services>,
-    (caller, cache): (&Caller, &Arc<Cache>),
-    narinfo: NarInfo,
-    brought: Option<NarHash>,
-) -> Result<(u64, Vec<StorePathHash>, Publication), PublishError> {
-    services
-        .local
-        .publisher
-        .check_upload(cache, &narinfo, brought)?;
-    let nar_size = narinfo.info.nar_size;
-    let references = narinfo.info.references.iter();
-    let references = references.map(|path| *path.hash()).collect();
-    let publication = services.publish(caller, cache, vec![narinfo.info], Arrival::Put);
-    Ok((nar_size, references, publication))
-}
 
 impl Services {
     /// Re-announces the closure of a newly uploaded path. Nix does not push paths it finds here,
     /// and a peer unaware of the new path may have removed its references. Skips recently announced
     /// or uploaded paths. Blocks on the disk.
-    ///
-    /// **Errors**: store errors, or the announcement could not be recorded.
     pub(crate) fn reannounce_references(
         &self,
         cache: &Cache,
@@ -54,23 +31,23 @@ impl Services {
             return Ok(());
         }
         let now = Instant::now();
-        let told = || self.recently_announced.lock();
+        let recent = || self.recently_announced.lock();
         let mut seen = BTreeSet::from([path]);
-        let (mut left, mut untold) = (references, Vec::new());
+        let (mut left, mut due) = (references, Vec::new());
         while let Some(hash) = left.pop() {
-            if !seen.insert(hash) || told().find(&(cache.id, hash), now).is_some() {
+            if !seen.insert(hash) || recent().find(&(cache.id, hash), now).is_some() {
                 continue;
             }
             if let Some(row) = self.local.store.path(&cache.name, &hash)? {
                 left.extend(row.info.references.iter().map(|path| *path.hash()));
-                untold.push(hash);
+                due.push(hash);
             }
         }
-        if !untold.is_empty() {
-            self.local.publisher.reannounce(cache, &untold)?;
+        if !due.is_empty() {
+            self.local.publisher.reannounce(cache, &due)?;
         }
-        for hash in untold.into_iter().chain([path]) {
-            told().keep((cache.id, hash), (), 1, now);
+        for hash in due.into_iter().chain([path]) {
+            recent().keep((cache.id, hash), (), 1, now);
         }
         Ok(())
     }
@@ -80,31 +57,27 @@ impl Services {
     }
 }
 
-pub(crate) struct Stored {
-    pub(crate) received: u64,
-    pub(crate) new_bytes: u64,
-}
-
 /// Imports an uploaded NAR, and records its file name once the full body hashes to that name.
 /// Refuses a NAR over the remaining quota: it could never be published, yet would evict other
 /// paths.
 pub(crate) fn store_nar(
-    publisher: &Publisher,
+    local: &Local,
     cache: &Cache,
     file: &NarFile,
     body: &mut BodyReader,
-) -> Result<Stored, Failure> {
+) -> Result<(), Failure> {
     let mut body = Hashing {
         inner: body,
         hasher: Sha256::new(),
         len: 0,
     };
-    let mut start = [0; MAGIC_LEN];
-    let start = read_up_to(&mut body, &mut start)?;
-    let encoding = recognise(start, file.suffix)?;
-    let store = &publisher.store;
+    let mut start = Vec::new();
+    let read = body.by_ref().take(MAGIC_LEN as u64).read_to_end(&mut start);
+    read.map_err(ImportError::Source)?;
+    let encoding = recognise(&start, file.suffix)?;
+    let store = &local.store;
     let lease = store.lease();
-    let left = publisher.quota_left(cache)?.unwrap_or(u64::MAX);
+    let left = local.publisher.quota_left(cache)?.unwrap_or(u64::MAX);
     let imported = {
         let whole = std::io::BufReader::with_capacity(READ_LEN, start.chain(&mut body));
         let plain = Decoder::new(encoding, whole).map_err(Failure::internal)?;
@@ -119,9 +92,8 @@ pub(crate) fn store_nar(
     std::io::copy(&mut body, &mut std::io::sink()).map_err(ImportError::Source)?;
     let body_hash = FileHash::from_bytes(body.hasher.finalize().into());
     if *body_hash.as_bytes() != file.hash {
-        return Err(Failure::bad_request(
-            "the file's hash is not that of its name",
-        ));
+        let message = "the file's hash is not that of its name";
+        return Err(Failure::bad_request(message));
     }
     store.set_upload_name(UploadName {
         cache: cache.name.clone(),
@@ -130,10 +102,9 @@ pub(crate) fn store_nar(
         body_hash,
         body_len: body.len,
     })?;
-    Ok(Stored {
-        received: body.len,
-        new_bytes: imported.new_bytes,
-    })
+    local.metrics.push.received_bytes.inc_by(body.len);
+    local.metrics.push.new_bytes.inc_by(imported.new_bytes);
+    Ok(())
 }
 
 /// How a body is compressed: by its first bytes, since Nix names gzip files like plain ones.
@@ -151,23 +122,9 @@ fn recognise(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
         NarSuffix::Br => Ok(Encoding::Br),
         NarSuffix::Plain => Ok(Encoding::Identity),
         NarSuffix::Zstd | NarSuffix::Xz | NarSuffix::Bzip2 => Err(Failure::bad_request(
-            "the file is not compressed as its name says",
+            "the file's compression does not match its name",
         )),
     }
-}
-
-fn read_up_to<'a>(input: &mut impl Read, buffer: &'a mut [u8]) -> Result<&'a [u8], Failure> {
-    let mut len = 0;
-    while len < buffer.len() {
-        match input
-            .read(&mut buffer[len..])
-            .map_err(ImportError::Source)?
-        {
-            0 => break,
-            read => len += read,
-        }
-    }
-    Ok(&buffer[..len])
 }
 
 /// A reader that hashes and counts its bytes.
@@ -179,12 +136,9 @@ struct Hashing<'a> {
 
 impl Read for Hashing<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let available = self.inner.fill_buf()?;
-        let len = available.len().min(buffer.len());
-        buffer[..len].copy_from_slice(&available[..len]);
+        let len = self.inner.read(buffer)?;
         self.hasher.update(&buffer[..len]);
         self.len += len as u64;
-        self.inner.consume(len);
         Ok(len)
     }
 }

@@ -6,11 +6,10 @@ use std::ops::Range;
 use attic_store::Store;
 use attic_store::frame::FrameDecoder;
 use bytes::Bytes;
-use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::sys::task::joined;
-use crate::upstream::flight::{Follower, Landed, PullError, Stage};
+use crate::upstream::flight::{Follower, Landed, PullError};
 
 /// A range of a NAR in flight.
 ///
@@ -20,7 +19,6 @@ use crate::upstream::flight::{Follower, Landed, PullError, Stage};
 pub(crate) struct PullReader {
     follower: Follower,
     store: Store,
-    stages: watch::Receiver<Stage>,
     /// The bytes not yet yielded.
     range: Range<u64>,
     /// Offset of the next block; earlier bytes are read or being read.
@@ -38,7 +36,6 @@ impl PullReader {
         let size = follower.flight.size;
         let range = range.start.min(size)..range.end.min(size);
         PullReader {
-            stages: follower.flight.stages(),
             follower,
             store,
             next: range.start,
@@ -49,18 +46,15 @@ impl PullReader {
     }
 
     /// The next bytes; `None` at the end of the range. Waits for them as long as the flight goes on.
-    ///
-    /// **Cancellation**: may be dropped and called again.
-    ///
-    /// **Errors**: why the flight ended; [`PullError::Lost`] if a chunk cannot be read back.
+    /// May be dropped and called again.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
         while self.ready.is_empty() {
             if self.range.is_empty() {
                 return Ok(None);
             }
             if self.ahead.is_none() {
-                let chunks = self.landed().await?;
-                self.read(chunks);
+                self.follower.readable(self.next).await?;
+                self.read_ahead()?;
             }
             if let Some(ahead) = &mut self.ahead {
                 let block = joined(ahead.await);
@@ -68,43 +62,24 @@ impl PullReader {
                 self.take(block?);
             }
             // The next block is read while this one is sent.
-            let chunks = self.here()?;
-            if !chunks.is_empty() {
-                self.read(chunks);
-            }
+            self.read_ahead()?;
         }
         Ok(self.ready.pop_front())
     }
 
-    /// Waits for the next readable chunks.
-    async fn landed(&mut self) -> Result<Vec<Landed>, PullError> {
-        loop {
-            self.stages.mark_unchanged();
-            let chunks = self.here()?;
-            if !chunks.is_empty() {
-                return Ok(chunks);
-            }
-            let changed = self.stages.changed().await;
-            changed.map_err(|_| PullError::Ended)?;
+    /// Begins to read the next block, if any of its chunks are readable.
+    fn read_ahead(&mut self) -> Result<(), PullError> {
+        let len = self.range.end.saturating_sub(self.next).min(BLOCK_LEN);
+        if len == 0 {
+            return Ok(());
         }
-    }
-
-    /// The chunks of the next block that may be read now.
-    fn here(&self) -> Result<Vec<Landed>, PullError> {
-        match self.range.end.saturating_sub(self.next) {
-            0 => Ok(Vec::new()),
-            left => self
-                .follower
-                .flight
-                .readable(self.next, left.min(BLOCK_LEN)),
+        let chunks = self.follower.flight.readable(self.next, len)?;
+        if let Some(last) = chunks.last() {
+            self.next = last.end;
+            let store = self.store.clone();
+            self.ahead = Some(spawn_blocking(move || read_all(&store, &chunks)));
         }
-    }
-
-    /// Begins to read chunks.
-    fn read(&mut self, chunks: Vec<Landed>) {
-        self.next = chunks.last().map_or(self.next, |last| last.end);
-        let store = self.store.clone();
-        self.ahead = Some(spawn_blocking(move || read_all(&store, &chunks)));
+        Ok(())
     }
 
     /// Takes a block, cut to the range.

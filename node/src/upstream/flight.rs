@@ -11,11 +11,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use attic_store::{ChunkId, ImportError, Lease, NarHash, PathInfo, StoreError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -27,9 +27,8 @@ use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
-use crate::upstream::peer::Delegates;
-use crate::upstream::source::{NarSource, SourceParts};
-use crate::upstream::{Found, Inner};
+use crate::upstream::source::{NarSource, Progress};
+use crate::upstream::{Found, Inner, Upstreams};
 
 /// Most concurrent flights, including queued ones. Further requests are refused.
 const FLIGHTS_MAX: usize = 256;
@@ -63,12 +62,9 @@ pub(super) struct Shared {
     /// Protects the stored chunks while the flight is referenced.
     lease: Lease,
     landed: Mutex<Vec<Landed>>,
-    /// Whether any data came from a peer. If so, reads wait until the NAR is verified.
-    guarded: Arc<AtomicBool>,
+    progress: Arc<Progress>,
     /// Marked as changed whenever a chunk has landed.
     stage: watch::Sender<Stage>,
-    /// Bytes received so far, as transferred.
-    received: Arc<AtomicU64>,
     followers: watch::Sender<usize>,
     /// Followers that are clients of this node.
     clients: AtomicUsize,
@@ -96,28 +92,19 @@ pub(super) enum Stage {
 /// Why a NAR could not be fetched.
 #[derive(Clone, Debug, Error)]
 pub(crate) enum PullError {
-    /// No upstream delivered the NAR.
     #[error("no upstream delivered the NAR: {0}")]
     Unavailable(Box<str>),
-    /// The data does not match the narinfo.
     #[error("the download is not the NAR that was announced")]
     WrongNar,
     /// No data arrived in time; the flight continues.
     #[error("the NAR did not arrive in time")]
     Late,
-    /// [`FLIGHTS_MAX`].
-    #[error("too many downloads")]
-    TooMany,
     /// The node is stopping, or all followers left.
     #[error("the download was ended")]
     Ended,
-    /// The offset is not a chunk boundary.
-    #[error("no chunk begins at {0}")]
-    Misplaced(u64),
     /// A chunk was lost after it was stored.
     #[error("chunk {0} is lost")]
     Lost(ChunkId),
-    /// The store failed.
     #[error("store")]
     Store(#[source] Arc<ImportError>),
 }
@@ -128,35 +115,29 @@ impl From<StoreError> for PullError {
     }
 }
 
-impl Flights {
-    /// Joins the flight of a NAR, or begins it. The caller has looked for the NAR in the store.
-    ///
-    /// **Errors**: [`PullError::TooMany`], [`PullError::Ended`] after the stop.
-    pub(super) fn follow(
-        &self,
-        inner: &Arc<Inner>,
-        cache: &Arc<Cache>,
-        found: Arc<Found>,
-    ) -> Result<Follower, PullError> {
-        let mut table = self.table.lock();
+impl Upstreams {
+    /// Starts or joins the fetch of a NAR that is not stored. The path is published on completion.
+    /// `None` while the node stops, or beyond [`FLIGHTS_MAX`].
+    pub(crate) fn fetch(&self, cache: &Arc<Cache>, found: Arc<Found>) -> Option<Follower> {
+        let inner = &self.inner;
+        let mut table = inner.flights.table.lock();
         if table.closed {
-            return Err(PullError::Ended);
+            return None;
         }
         if let Some(flight) = table.flights.get(&found.info.nar_hash) {
             flight.wish(cache, &found.info);
-            return Ok(Follower::new(Arc::clone(flight)));
+            return Some(Follower::new(Arc::clone(flight)));
         }
         if table.flights.len() >= FLIGHTS_MAX {
-            return Err(PullError::TooMany);
+            return None;
         }
         let flight = Arc::new(Shared {
             nar: found.info.nar_hash,
             size: found.info.nar_size,
             lease: inner.publisher.store.lease(),
             landed: Mutex::default(),
-            guarded: Arc::default(),
+            progress: Arc::default(),
             stage: watch::Sender::new(Stage::Flying),
-            received: Arc::default(),
             followers: watch::Sender::new(0),
             clients: AtomicUsize::new(0),
             wishes: Mutex::default(),
@@ -167,15 +148,17 @@ impl Flights {
         while table.tasks.try_join_next().is_some() {}
         let wanted = (Arc::clone(cache), found);
         table.tasks.spawn(run(Arc::clone(inner), flight, wanted));
-        Ok(follower)
+        Some(follower)
     }
 
     /// Joins the flight of a NAR, if there is one.
-    pub(super) fn join(&self, nar: &NarHash) -> Option<Follower> {
-        let table = self.table.lock();
+    pub(crate) fn join(&self, nar: &NarHash) -> Option<Follower> {
+        let table = self.inner.flights.table.lock();
         table.flights.get(nar).cloned().map(Follower::new)
     }
+}
 
+impl Flights {
     /// Total size of the NARs in flight; `None` if `nar` is one of them.
     pub(super) fn others_len(&self, nar: &NarHash) -> Option<u64> {
         let table = self.table.lock();
@@ -226,25 +209,27 @@ impl Flights {
 
 /// Runs a flight to completion.
 async fn run(inner: Arc<Inner>, flight: Arc<Shared>, wanted: (Arc<Cache>, Arc<Found>)) {
-    let (end, ended) = watch::channel(false);
-    let mut stop = inner.stop.subscribe();
-    let mut work = Box::pin(work(&inner, &flight, wanted, ended));
+    // Pumps of abandoned downloads end with the flight.
+    let _cancel = flight.progress.stop.clone().drop_guard();
+    let mut work = Box::pin(work(&inner, &flight, wanted));
     let unwanted = async {
         tokio::select! {
             () = flight.abandoned(&inner.flights) => {}
-            () = stalled(&inner, &flight.received) => {}
-            _ = stop.wait_for(|stop| *stop) => {}
+            () = stalled(&inner, &flight.progress.received) => {}
+            () = inner.stop.cancelled() => {}
         }
     };
     let outcome = tokio::select! {
         outcome = &mut work => {
             if let Err(PullError::WrongNar | PullError::Unavailable(_)) = &outcome {
-                flight.forget(&inner);
+                for (cache, info) in &*flight.wishes.lock() {
+                    inner.forget(cache, info);
+                }
             }
             outcome
         }
         () = unwanted => {
-            end.send_replace(true);
+            flight.progress.stop.cancel();
             // The thread that imports must not be left behind: it holds the store.
             work.await.map_err(|_| PullError::Ended)
         }
@@ -253,17 +238,13 @@ async fn run(inner: Arc<Inner>, flight: Arc<Shared>, wanted: (Arc<Cache>, Arc<Fo
     if let Err(error) = &outcome {
         tracing::info!(nar = %flight.nar, cause = chain(error), "NAR unavailable from upstreams");
     }
-    flight.stage.send_replace(match outcome {
-        Ok(()) => Stage::Landed,
-        Err(error) => Stage::Failed(error),
-    });
+    let stage = outcome.map_or_else(Stage::Failed, |()| Stage::Landed);
+    flight.stage.send_replace(stage);
 }
 
 /// Waits until the node stops and then nothing is received for [`STALLED_MAX`], or up to twice that.
 async fn stalled(inner: &Inner, received: &AtomicU64) {
-    let mut closing = inner.closing.subscribe();
-    // The sender lives as long as `inner`.
-    let _ = closing.wait_for(|closing| *closing).await;
+    inner.closing.cancelled().await;
     loop {
         let before = received.load(Ordering::Relaxed);
         sleep(STALLED_MAX).await;
@@ -278,35 +259,20 @@ async fn work(
     inner: &Arc<Inner>,
     flight: &Arc<Shared>,
     (cache, found): (Arc<Cache>, Arc<Found>),
-    mut ended: watch::Receiver<bool>,
 ) -> Result<(), PullError> {
     let (looking, wanted) = (Arc::clone(inner), Arc::clone(&found));
-    let find = move || Delegates::find(&looking, &cache, &wanted);
-    let delegates = blocking(find).await;
-    let is_first_here = delegates.as_ref().is_none_or(Delegates::is_empty);
+    let delegates = blocking(move || looking.delegates(&cache, &wanted)).await;
+    let is_first_here = delegates.is_empty();
     let turns = match is_first_here {
         true => &inner.downloads,
         false => &inner.shares,
     };
-    let turn = tokio::select! {
-        turn = Arc::clone(turns).acquire_owned() => turn.map_err(|_| PullError::Ended)?,
-        _ = ended.wait_for(|ended| *ended) => return Err(PullError::Ended),
-    };
+    let turn = flight.progress.turn(turns).await.ok_or(PullError::Ended)?;
     let (turn, share) = match is_first_here {
         true => (Some(turn), None),
         false => (None, Some(turn)),
     };
-    let source = NarSource::new(
-        SourceParts {
-            inner: Arc::clone(inner),
-            first: found,
-            stop: ended.clone(),
-            received: Arc::clone(&flight.received),
-            guarded: Arc::clone(&flight.guarded),
-        },
-        delegates,
-        turn,
-    );
+    let source = NarSource::new(inner, found, &flight.progress, delegates, turn);
     let (inner, flight) = (Arc::clone(inner), Arc::clone(flight));
     let imported = blocking(move || flight.import(&inner, source)).await;
     drop(share);
@@ -320,14 +286,14 @@ impl Shared {
             match self.try_to_import(inner, &mut source) {
                 Err(PullError::WrongNar | PullError::Unavailable(_)) if source.begin_again() => {
                     // No follower has read these chunks.
-                    self.landed().clear();
-                    self.guarded.store(false, Ordering::Release);
+                    self.landed.lock().clear();
+                    self.progress.guarded.store(false, Ordering::Release);
                 }
                 outcome => break outcome?,
             }
         }
         source.check_file();
-        if let Some(fault) = source.fault() {
+        if let Some(fault) = source.fault.as_deref() {
             tracing::info!(nar = %self.nar, fault, "NAR taken from elsewhere");
         }
         let is_shared = source.came_from_peer();
@@ -345,31 +311,20 @@ impl Shared {
         let mut landed = |entry: &attic_store::manifest::ManifestEntry| {
             let end = begin + u64::from(entry.raw_len);
             let chunk = entry.id;
-            self.land(Landed { chunk, begin, end });
+            self.landed.lock().push(Landed { chunk, begin, end });
+            self.stage.send_modify(|_| {});
             begin = end;
         };
-        let imported = match store.import_watched(&self.lease, &mut *source, &mut landed) {
-            Ok(imported) => imported,
-            Err(ImportError::Source(error)) => {
-                return Err(PullError::Unavailable(error.to_string().into()));
-            }
-            Err(error @ ImportError::Store(_)) => return Err(PullError::Store(Arc::new(error))),
-            // It is not a NAR at all.
-            Err(_) => {
+        match store.import_watched(&self.lease, &mut *source, &mut landed) {
+            Ok(nar) if (nar.nar_hash, nar.nar_size) == (self.nar, self.size) => Ok(()),
+            Err(ImportError::Source(why)) => Err(PullError::Unavailable(why.to_string().into())),
+            Err(ImportError::Store(error)) => Err(error.into()),
+            // Another NAR, or no NAR at all.
+            Ok(_) | Err(_) => {
                 source.disown();
-                return Err(PullError::WrongNar);
+                Err(PullError::WrongNar)
             }
-        };
-        if (imported.nar_hash, imported.nar_size) != (self.nar, self.size) {
-            source.disown();
-            return Err(PullError::WrongNar);
         }
-        Ok(())
-    }
-
-    fn land(&self, landed: Landed) {
-        self.landed().push(landed);
-        self.stage.send_modify(|_| {});
     }
 
     /// The readable chunks starting at the one containing `position`: up to `len` bytes, but at
@@ -382,8 +337,8 @@ impl Shared {
             Stage::Landed => true,
             Stage::Failed(error) => return Err(error.clone()),
         };
-        let landed = self.landed();
-        if !is_whole && self.guarded.load(Ordering::Acquire) {
+        let landed = self.landed.lock();
+        if !is_whole && self.progress.guarded.load(Ordering::Acquire) {
             return Ok(Vec::new());
         }
         let first = landed.partition_point(|landed| landed.end <= position);
@@ -396,25 +351,14 @@ impl Shared {
         Ok(readable.copied().collect())
     }
 
-    pub(super) fn stages(&self) -> watch::Receiver<Stage> {
-        self.stage.subscribe()
-    }
-
     /// Registers a path to publish when the NAR has landed.
     fn wish(&self, cache: &Arc<Cache>, info: &PathInfo) {
         let mut wishes = self.wishes.lock();
-        let is_there = |(there, said): &(Arc<Cache>, PathInfo)| {
-            there.id == cache.id && said.path.hash() == info.path.hash()
+        let is_there = |(there, known): &(Arc<Cache>, PathInfo)| {
+            there.id == cache.id && known.path.hash() == info.path.hash()
         };
         if wishes.len() < WISHES_MAX && !wishes.iter().any(is_there) {
             wishes.push((Arc::clone(cache), info.clone()));
-        }
-    }
-
-    /// Drops the cached lookups that led to this NAR.
-    fn forget(&self, inner: &Inner) {
-        for (cache, info) in &*self.wishes.lock() {
-            inner.forget(cache, info);
         }
     }
 
@@ -431,10 +375,6 @@ impl Shared {
                 _ = followers.wait_for(|followers| *followers > 0) => {}
             }
         }
-    }
-
-    fn landed(&self) -> MutexGuard<'_, Vec<Landed>> {
-        self.landed.lock()
     }
 }
 
@@ -459,15 +399,14 @@ pub(super) fn publish(inner: &Inner, cache: &Cache, info: PathInfo) {
 /// Stores a path from a peer as a replica of the cluster's record, so not every node announces it.
 /// Returns whether that worked. The NAR's lease must live until this returns. Blocks.
 fn keep_announced(inner: &Inner, cache: &Cache, info: &PathInfo) -> bool {
-    let publisher = &inner.publisher;
     let Some((id, mesh)) = cache.settings.shared_as.zip(inner.mesh.get()) else {
         return false;
     };
-    let said = Handle::current().block_on(mesh.finder.path(id, *info.path.hash()));
-    let Some(said) = said.filter(|said| said.info.nar_hash == info.nar_hash) else {
+    let known = Handle::current().block_on(mesh.finder.path(id, *info.path.hash()));
+    let Some(known) = known.filter(|known| known.info.nar_hash == info.nar_hash) else {
         return false;
     };
-    match publisher.keep(cache, said.info.clone()) {
+    match inner.publisher.keep(cache, known.info.clone()) {
         Ok(true) => mesh.announcer.hold(cache, id, &info.nar_hash),
         Ok(false) => {}
         Err(error) => {
@@ -509,7 +448,7 @@ impl Follower {
 
     /// Bytes received so far, as transferred.
     pub(crate) fn received(&self) -> u64 {
-        self.flight.received.load(Ordering::Relaxed)
+        self.flight.progress.received.load(Ordering::Relaxed)
     }
 
     /// Waits until the byte at `position` may be read. May be dropped and called again.
@@ -517,49 +456,34 @@ impl Follower {
     /// **Errors**: the flight's failure, or [`PullError::Late`] at `deadline`, which leaves the
     /// flight running.
     pub(crate) async fn ready(&self, position: u64, deadline: Instant) -> Result<(), PullError> {
-        let mut stages = self.flight.stages();
+        let waited = timeout_at(deadline, self.readable(position)).await;
+        waited.map_err(|_| PullError::Late)?
+    }
+
+    /// Like `ready`, without a deadline. A position past the end waits for the whole NAR.
+    pub(super) async fn readable(&self, position: u64) -> Result<(), PullError> {
+        let mut stages = self.flight.stage.subscribe();
         loop {
-            stages.mark_unchanged();
-            if !self.flight.readable(position, 1)?.is_empty() {
+            let has_landed = matches!(*stages.borrow_and_update(), Stage::Landed);
+            if has_landed || !self.flight.readable(position, 1)?.is_empty() {
                 return Ok(());
             }
-            if position >= self.flight.size {
-                return self.landed(deadline).await;
-            }
-            // The sender lives as long as `self`.
-            let changed = timeout_at(deadline, stages.changed()).await;
-            changed
-                .map_err(|_| PullError::Late)?
-                .map_err(|_| PullError::Ended)?;
+            stages.changed().await.map_err(|_| PullError::Ended)?;
         }
     }
 
-    /// The readable chunks starting at offset `from`, with their lengths.
-    ///
-    /// **Errors**: as [`Follower::ready`], or `from` is not a chunk boundary.
-    pub(crate) fn landed_from(&self, from: u64) -> Result<Vec<(ChunkId, u32)>, PullError> {
-        let landed = self.flight.readable(from, LANDED_LEN)?;
-        if landed.first().is_some_and(|first| first.begin != from) {
-            return Err(PullError::Misplaced(from));
-        }
+    /// The readable chunks starting at offset `from`, with their lengths. `None` if the flight
+    /// failed, or `from` is not a chunk boundary.
+    pub(crate) fn landed_from(&self, from: u64) -> Option<Vec<(ChunkId, u32)>> {
+        let landed = self.flight.readable(from, LANDED_LEN).ok()?;
+        let is_boundary = landed.first().is_none_or(|first| first.begin == from);
         let len = |landed: &Landed| (landed.end - landed.begin) as u32;
-        Ok(landed.iter().map(|at| (at.chunk, len(at))).collect())
+        is_boundary.then(|| landed.iter().map(|at| (at.chunk, len(at))).collect())
     }
 
-    /// Waits until the NAR is in the store. May be dropped and called again.
-    ///
-    /// **Errors**: as [`Follower::ready`].
+    /// Like `ready`, until the NAR is in the store.
     pub(crate) async fn landed(&self, deadline: Instant) -> Result<(), PullError> {
-        let mut stages = self.flight.stages();
-        let over = stages.wait_for(|stage| !matches!(stage, Stage::Flying));
-        let stage = timeout_at(deadline, over).await;
-        let stage = stage
-            .map_err(|_| PullError::Late)?
-            .map_err(|_| PullError::Ended)?;
-        match &*stage {
-            Stage::Failed(error) => Err(error.clone()),
-            Stage::Landed | Stage::Flying => Ok(()),
-        }
+        self.ready(self.flight.size, deadline).await
     }
 }
 
@@ -568,8 +492,6 @@ impl Drop for Follower {
         if self.is_client {
             self.flight.clients.fetch_sub(1, Ordering::Relaxed);
         }
-        self.flight
-            .followers
-            .send_modify(|followers| *followers -= 1);
+        self.flight.followers.send_modify(|count| *count -= 1);
     }
 }

@@ -15,7 +15,7 @@ use crate::sys::http_client::Trouble;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
     /// Exponentially weighted mean of how long answers to narinfo requests took.
-    latency: Option<Duration>,
+    pub(super) latency: Option<Duration>,
     /// Consecutive failures.
     failures: u32,
     /// Requests are blocked until this time, when one probe is allowed.
@@ -24,8 +24,10 @@ pub(crate) struct Health {
     slow: bool,
     /// Whether the last response did not look like a binary cache's.
     strange: bool,
-    failing_since: Option<Instant>,
-    last_error: Option<String>,
+    /// When the failures in a row began; `None` if the last request did not fail.
+    pub(super) failing_since: Option<Instant>,
+    /// Stays after recovery.
+    pub(super) last_error: Option<String>,
 }
 
 impl Health {
@@ -47,7 +49,6 @@ impl Health {
         self.open_until.is_some()
     }
 
-    /// Whether the upstream appears healthy.
     pub(crate) fn is_well(&self) -> bool {
         !self.is_open() && !self.strange
     }
@@ -59,10 +60,7 @@ impl Health {
 
     /// Records a response, hit or miss. One slower than `patience` does not close the breaker.
     pub(crate) fn answered(&mut self, took: Duration, patience: Duration) {
-        self.latency = Some(match self.latency {
-            Some(mean) => (mean * 7 + took) / 8,
-            None => took,
-        });
+        self.latency = Some(self.latency.map_or(took, |mean| (mean * 7 + took) / 8));
         match took <= patience {
             true => self.recovered(),
             false => self.slow = true,
@@ -86,7 +84,6 @@ impl Health {
         self.last_error = Some(error);
     }
 
-    /// Notes a failure.
     pub(crate) fn failed(&mut self, now: Instant, trouble: Trouble, error: String) {
         self.failures = self.failures.saturating_add(1);
         self.slow = false;
@@ -101,20 +98,6 @@ impl Health {
             }
         };
         self.open_until = self.open_until.max(Some(now + pause));
-    }
-
-    pub(crate) fn latency(&self) -> Option<Duration> {
-        self.latency
-    }
-
-    /// When the failures in a row began; `None` if the last request did not fail.
-    pub(crate) fn failing_since(&self) -> Option<Instant> {
-        self.failing_since
-    }
-
-    /// The most recent error, even after recovery.
-    pub(crate) fn last_error(&self) -> Option<&str> {
-        self.last_error.as_deref()
     }
 }
 
@@ -169,13 +152,13 @@ mod tests {
         fails(&mut health, start, Trouble::Silent);
         health.answered(PATIENCE + SECOND, PATIENCE);
         assert!(health.is_open() && !health.admits(start + SECOND));
-        assert!(!health.is_dead() && health.failing_since().is_some());
+        assert!(!health.is_dead() && health.failing_since.is_some());
         fails(&mut health, start, Trouble::Broken);
         assert!(health.is_dead(), "it was slow, and failed then");
         health.answered(SECOND, PATIENCE);
         assert!(!health.is_open() && health.admits(start + SECOND));
-        assert_eq!(health.failing_since(), None);
-        assert_eq!(health.last_error(), Some("x"), "still told");
+        assert_eq!(health.failing_since, None);
+        assert_eq!(health.last_error.as_deref(), Some("x"), "still reported");
     }
 
     #[test]
@@ -204,21 +187,21 @@ mod tests {
             health.answered_strangely(start, "a web page".to_owned());
         }
         assert!(health.admits(start) && !health.is_well());
-        assert_eq!(health.failing_since(), Some(start));
+        assert_eq!(health.failing_since, Some(start));
         health.answered(SECOND, PATIENCE);
-        assert!(health.is_well() && health.failing_since().is_none());
+        assert!(health.is_well() && health.failing_since.is_none());
     }
 
     #[test]
     fn latency_is_a_moving_average() {
         let mut health = Health::default();
-        assert_eq!(health.latency(), None);
+        assert_eq!(health.latency, None);
         health.answered(Duration::from_millis(800), PATIENCE);
-        assert_eq!(health.latency(), Some(Duration::from_millis(800)));
+        assert_eq!(health.latency, Some(Duration::from_millis(800)));
         health.answered(Duration::ZERO, PATIENCE);
-        assert_eq!(health.latency(), Some(Duration::from_millis(700)));
+        assert_eq!(health.latency, Some(Duration::from_millis(700)));
         (0..100).for_each(|_| health.answered(Duration::from_millis(40), PATIENCE));
-        let latency = health.latency().unwrap();
+        let latency = health.latency.unwrap();
         assert!((40..42).contains(&latency.as_millis()), "{latency:?}");
     }
 }

@@ -2,94 +2,68 @@
 //!
 //! The NAR is read from its start for any range. Its end is withheld until its hash is verified.
 
+use std::collections::VecDeque;
 use std::io::Read;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_util::sync::DropGuard;
 
 use crate::sys::task::blocking;
-use crate::upstream::source::{NarSource, SourceParts};
+use crate::upstream::source::{NarSource, Progress};
 use crate::upstream::{Found, PullError, Upstreams};
 
 /// A range of a plain NAR being relayed.
 pub(crate) struct Passing {
     pieces: mpsc::Receiver<Result<Bytes, PullError>>,
-    /// The next piece, if it is here.
-    ready: Option<Result<Bytes, PullError>>,
-    /// Set on drop to cancel the download.
-    end: watch::Sender<bool>,
+    first: Option<Bytes>,
+    _cancel: DropGuard,
 }
 
 impl Upstreams {
-    /// Starts relaying a range of a path's NAR, after waiting for a download permit.
-    ///
-    /// **Errors**: [`PullError::Ended`] while the node stops.
+    /// Starts relaying a range of a path's NAR, after waiting for a download permit. `None` if the
+    /// node stops, or no bytes arrive within `patience`.
     pub(crate) async fn pass(
         &self,
         found: Arc<Found>,
         range: Range<u64>,
-    ) -> Result<Passing, PullError> {
-        let turn = Arc::clone(&self.inner.downloads).acquire_owned().await;
-        let turn = turn.map_err(|_| PullError::Ended)?;
-        let (end, stop) = watch::channel(false);
-        let (send, pieces) = mpsc::channel(PIECES_MAX);
-        let parts = SourceParts {
-            inner: Arc::clone(&self.inner),
-            first: Arc::clone(&found),
-            stop,
-            received: Arc::default(),
-            guarded: Arc::default(),
-        };
-        let source = NarSource::new(parts, None, Some(turn));
+        patience: Duration,
+    ) -> Option<Passing> {
+        let (inner, progress) = (&self.inner, Arc::<Progress>::default());
+        let turn = progress.turn(&inner.downloads).await;
+        let (send, mut pieces) = mpsc::channel(PIECES_MAX);
+        let source = NarSource::new(inner, Arc::clone(&found), &progress, VecDeque::new(), turn);
         let pass = move || {
             if let Err(error) = read(source, &found, range, &send) {
                 // Fails when the client has gone.
                 let _ = send.blocking_send(Err(error));
             }
         };
-        let is_begun = self.inner.flights.spawn(async { blocking(pass).await });
-        let passing = Passing {
+        if !inner.flights.spawn(async { blocking(pass).await }) {
+            return None;
+        }
+        let _cancel = progress.stop.clone().drop_guard();
+        let first = timeout(patience, pieces.recv()).await.ok()?;
+        Some(Passing {
             pieces,
-            ready: None,
-            end,
-        };
-        is_begun.then_some(passing).ok_or(PullError::Ended)
+            first: first.transpose().ok()?,
+            _cancel,
+        })
     }
 }
 
 impl Passing {
-    /// Waits until the first bytes are here. May be dropped and called again.
-    ///
-    /// **Errors**: [`PullError::Late`] when `deadline` passes, or the download's failure.
-    pub(crate) async fn begun(&mut self, deadline: Instant) -> Result<(), PullError> {
-        if self.ready.is_none() {
-            let piece = timeout_at(deadline, self.pieces.recv()).await;
-            self.ready = piece.map_err(|_| PullError::Late)?;
-        }
-        match &self.ready {
-            Some(Err(error)) => Err(error.clone()),
-            Some(Ok(_)) | None => Ok(()),
-        }
-    }
-
     /// The next bytes; `None` at the end of the range. May be dropped and called again.
-    ///
-    /// **Errors**: the download's failure.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
-        match self.ready.take() {
-            Some(piece) => piece.map(Some),
+        match self.first.take() {
+            Some(piece) => Ok(Some(piece)),
             None => self.pieces.recv().await.transpose(),
         }
-    }
-}
-
-impl Drop for Passing {
-    fn drop(&mut self) {
-        self.end.send_replace(true);
     }
 }
 

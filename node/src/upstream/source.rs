@@ -6,33 +6,36 @@
 //! from another upstream, skipping the bytes already read. The reader sees one stream, or an error
 //! when no source is left, and must verify the NAR's hash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, BufRead, Read};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::{FileHash, PathInfo};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use crate::sys::decode::{Decoder, Encoding};
 use crate::sys::http_client::{FetchError, Resume};
 use crate::sys::log::chain;
 use crate::sys::pipe::{BodyReader, Piece};
-use crate::upstream::peer::{Delegates, PeerPump};
+use crate::upstream::health::Health;
+use crate::upstream::peer::Delegate;
 use crate::upstream::{Found, Inner};
 
 /// Reads a NAR, each byte once. Must be used on a blocking thread.
 pub(super) struct NarSource {
-    parts: SourceParts,
-    /// Other nodes to ask.
-    delegates: Option<Delegates>,
+    inner: Arc<Inner>,
+    /// The first upstream to try.
+    first: Arc<Found>,
+    progress: Arc<Progress>,
+    delegates: VecDeque<Delegate>,
     /// Upstreams that were tried.
     tried: BTreeSet<usize>,
     current: Option<Download>,
@@ -44,29 +47,34 @@ pub(super) struct NarSource {
     /// clients.
     spoilt: bool,
     /// Why the last download failed.
-    fault: Option<String>,
+    pub(super) fault: Option<String>,
     /// Permit to download from upstreams.
     turn: Option<OwnedSemaphorePermit>,
 }
 
-/// Shared state for reading a NAR.
-pub(super) struct SourceParts {
-    pub(super) inner: Arc<Inner>,
-    /// The first upstream to try.
-    pub(super) first: Arc<Found>,
-    /// Turns true on cancellation.
-    pub(super) stop: watch::Receiver<bool>,
-    /// Bytes received from all sources.
-    pub(super) received: Arc<AtomicU64>,
-    /// Set before any byte from a peer is returned.
-    pub(super) guarded: Arc<AtomicBool>,
+/// The state that a source shares with its pumps and its owner.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) stop: CancellationToken,
+    /// Bytes received from all sources, as transferred.
+    pub(super) received: AtomicU64,
+    /// Set before any byte from a peer is returned. Reads then wait until the NAR is verified.
+    pub(super) guarded: AtomicBool,
+}
+
+impl Progress {
+    /// Waits for a permit; `None` if cancelled.
+    pub(super) async fn turn(&self, permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+        let turn = Arc::clone(permits).acquire_owned();
+        self.stop.run_until_cancelled(turn).await?.ok()
+    }
 }
 
 /// The source of a download.
 #[derive(Clone)]
 enum Origin {
     Upstream(Arc<Found>),
-    Peer(NodeId, CacheId),
+    Peer(Delegate),
 }
 
 /// A download in flight and its decoder.
@@ -74,28 +82,32 @@ struct Download {
     origin: Origin,
     /// NAR bytes supplied by earlier sources.
     begun_at: u64,
-    decoder: Decoder<Hashed<BodyReader>>,
-    broken: Broken,
+    decoder: Decoder<Hashed>,
+    /// Set before the pump's channel closes, which is when the reader checks.
+    broken: Arc<OnceLock<Broken>>,
     hash: Arc<Mutex<Sha256>>,
 }
 
-/// Why a download broke off, if it did.
-#[derive(Clone)]
+/// Why a download broke off.
 enum Broken {
-    Upstream(Arc<Mutex<Option<FetchError>>>),
-    Peer(Arc<Mutex<Option<String>>>),
+    Upstream(FetchError),
+    Peer(&'static str),
 }
 
 impl NarSource {
     /// A source that tries `delegates` first. Without a `turn`, it acquires a download permit when
     /// needed.
     pub(super) fn new(
-        parts: SourceParts,
-        delegates: Option<Delegates>,
+        inner: &Arc<Inner>,
+        first: Arc<Found>,
+        progress: &Arc<Progress>,
+        delegates: VecDeque<Delegate>,
         turn: Option<OwnedSemaphorePermit>,
     ) -> NarSource {
         NarSource {
-            parts,
+            inner: Arc::clone(inner),
+            first,
+            progress: Arc::clone(progress),
             delegates,
             tried: BTreeSet::new(),
             current: None,
@@ -110,19 +122,13 @@ impl NarSource {
     /// If any data came from a peer, restarts without the peers already tried. Returns whether it
     /// restarted.
     pub(super) fn begin_again(&mut self) -> bool {
-        let parts = &self.parts;
-        if !parts.guarded.load(Ordering::Relaxed) || *parts.stop.borrow() {
+        if !self.progress.guarded.load(Ordering::Relaxed) || self.progress.stop.is_cancelled() {
             return false;
         }
         (self.current, self.read, self.spoilt) = (None, 0, false);
         self.tried.clear();
         self.earlier.clear();
         true
-    }
-
-    /// Why the last download failed, if one did.
-    pub(super) fn fault(&self) -> Option<&str> {
-        self.fault.as_deref()
     }
 
     /// Whether the whole NAR came from a peer.
@@ -141,36 +147,34 @@ impl NarSource {
             true => last.into_iter().collect(),
             false => std::mem::take(&mut self.earlier),
         };
-        let fault = "the NAR has another hash than its narinfo says";
-        for origin in guilty {
-            match origin {
-                Origin::Upstream(found) => self.parts.inner.spoilt(&found, fault),
-                // The peer may have combined two upstreams, one of them faulty.
-                Origin::Peer(node, cache) => self.parts.inner.avoid(node, cache),
-            }
-        }
+        let fault = "the NAR's hash does not match its narinfo";
+        guilty.iter().for_each(|origin| self.blame(origin, fault));
         self.fault = Some(fault.to_owned());
+    }
+
+    fn blame(&self, origin: &Origin, fault: &str) {
+        match origin {
+            Origin::Upstream(found) => self.inner.spoilt(found, fault),
+            // The peer may have combined two upstreams, one of them faulty.
+            Origin::Peer(peer) => self.inner.avoid(*peer),
+        }
     }
 
     /// Checks the file hash after the NAR is verified. A mismatch is harmless, but indicates a
     /// problem at the upstream.
     pub(super) fn check_file(&self) {
-        let Some(download) = &self.current else {
-            return;
-        };
-        let Origin::Upstream(found) = &download.origin else {
-            return;
-        };
-        let hash = download.hash.lock();
-        let hash = FileHash::from_bytes(hash.clone().finalize().into());
-        if found.file_hash.is_some_and(|said| said != hash) {
-            let fault = "a file has another hash than its narinfo says, and the right NAR";
-            self.parts.inner.upstreams[found.upstream].odd(fault);
+        if let Some(download) = &self.current
+            && let Origin::Upstream(found) = &download.origin
+            && let Some(expected) = found.file_hash
+            && expected != FileHash::from_bytes(download.hash.lock().clone().finalize().into())
+        {
+            let fault = "a file's hash does not match its narinfo, but its NAR is right";
+            self.inner.upstreams[found.upstream].odd(fault);
         }
     }
 
     /// Abandons the current download, if any, after a read error.
-    fn give_up(&mut self, error: &io::Error) {
+    fn abandon(&mut self, error: &io::Error) {
         let Some(download) = self.current.take() else {
             return;
         };
@@ -178,151 +182,83 @@ impl NarSource {
             self.spoilt |= matches!(download.origin, Origin::Peer(..));
             self.earlier.push(download.origin.clone());
         }
-        let why = match &download.broken {
-            Broken::Peer(broken) => broken.lock().take(),
-            Broken::Upstream(broken) => {
-                let broken = broken.lock();
-                broken.as_ref().map(|broken| {
-                    if let Origin::Upstream(found) = &download.origin
-                        && broken.is_absence()
-                    {
-                        self.parts.inner.disbelieve(found);
-                    }
-                    chain(broken)
-                })
+        self.fault = Some(match download.broken.get() {
+            Some(Broken::Peer(why)) => (*why).to_owned(),
+            Some(Broken::Upstream(error)) => {
+                if let (Origin::Upstream(found), true) = (&download.origin, error.is_absence()) {
+                    self.inner.skip_nar(found);
+                }
+                chain(error)
             }
-        };
-        self.fault = Some(match why {
-            Some(why) => why,
-            None if *self.parts.stop.borrow() => "not wanted any more".to_owned(),
+            None if self.progress.stop.is_cancelled() => "not wanted any more".to_owned(),
             None => {
                 let fault = format!("a NAR cannot be decompressed: {error}");
-                match &download.origin {
-                    Origin::Upstream(found) => self.parts.inner.spoilt(found, &fault),
-                    Origin::Peer(node, cache) => self.parts.inner.avoid(*node, *cache),
-                }
+                self.blame(&download.origin, &fault);
                 fault
             }
         });
     }
 
-    /// Switches to the next peer or upstream.
-    ///
-    /// **Errors**: no source is left.
+    /// Switches to the next peer or upstream. Fails when no source is left.
     fn go_on(&mut self) -> io::Result<()> {
-        loop {
-            if self.spoilt {
-                let fault = self.fault.clone().unwrap_or_default();
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, fault));
-            }
-            let handle = Handle::current();
-            let origin = match self.next_peer() {
-                Some(peer) => peer,
-                None => {
-                    let Some(found) = handle.block_on(self.next_found()) else {
-                        let fault = self.fault.clone().unwrap_or_default();
-                        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, fault));
-                    };
-                    self.tried.insert(found.upstream);
-                    if self.turn.is_none() {
-                        self.turn = handle.block_on(self.take_turn());
-                    }
-                    Origin::Upstream(found)
-                }
-            };
+        while let Some(origin) = Handle::current().block_on(self.next_origin()) {
             let mut download = self.begin(origin)?;
-            let skipped = io::copy(
-                &mut (&mut download.decoder).take(self.read),
-                &mut io::sink(),
-            );
+            let mut known = download.decoder.by_ref().take(self.read);
+            let skipped = io::copy(&mut known, &mut io::sink());
             self.current = Some(download);
             match skipped {
                 Ok(skipped) if skipped == self.read => return Ok(()),
-                Ok(_) => self.give_up(&io::ErrorKind::UnexpectedEof.into()),
-                Err(error) => self.give_up(&error),
+                Ok(_) => self.abandon(&io::ErrorKind::UnexpectedEof.into()),
+                Err(error) => self.abandon(&error),
             }
         }
+        let fault = self.fault.clone().unwrap_or_default();
+        Err(io::Error::new(io::ErrorKind::UnexpectedEof, fault))
     }
 
-    /// Waits for a download permit; `None` if cancelled.
-    async fn take_turn(&self) -> Option<OwnedSemaphorePermit> {
-        let mut stop = self.parts.stop.clone();
-        let downloads = Arc::clone(&self.parts.inner.downloads);
-        tokio::select! {
-            turn = downloads.acquire_owned() => turn.ok(),
-            _ = stop.wait_for(|stop| *stop) => None,
-        }
-    }
-
-    /// The next peer to try. `None` once any bytes were read, because peers send NARs from the
-    /// start.
-    fn next_peer(&mut self) -> Option<Origin> {
-        if self.read > 0 || *self.parts.stop.borrow() {
+    async fn next_origin(&mut self) -> Option<Origin> {
+        let (inner, first, progress) = (&self.inner, &self.first, &self.progress);
+        if self.spoilt || progress.stop.is_cancelled() {
             return None;
         }
-        let delegates = self.delegates.as_mut()?;
-        let node = delegates.next()?;
-        Some(Origin::Peer(node, delegates.cache()))
-    }
-
-    /// The next upstream to try, if any.
-    async fn next_found(&mut self) -> Option<Arc<Found>> {
-        if *self.parts.stop.borrow() {
-            return None;
+        // Peers send NARs from the start only.
+        if self.read == 0 && !self.delegates.is_empty() {
+            return self.delegates.pop_front().map(Origin::Peer);
         }
-        if self.tried.is_empty() {
-            let is_sound = self.parts.inner.is_sound(&self.parts.first, Instant::now());
-            if is_sound && self.parts.inner.upstreams[self.parts.first.upstream].admits_download() {
-                return Some(Arc::clone(&self.parts.first));
-            }
-            self.tried.insert(self.parts.first.upstream);
+        let is_untried = self.tried.insert(first.upstream);
+        let upstream = &inner.upstreams[first.upstream];
+        let found = if is_untried && inner.is_sound(first) && upstream.admits_download() {
+            Arc::clone(first)
+        } else {
+            let wanted = (first.info.nar_hash, first.info.nar_size);
+            let is_it = |info: &PathInfo| (info.nar_hash, info.nar_size) == wanted;
+            let another = inner.another(first, &self.tried, is_it);
+            progress.stop.run_until_cancelled(another).await??
+        };
+        self.tried.insert(found.upstream);
+        if self.turn.is_none() {
+            self.turn = progress.turn(&inner.downloads).await;
         }
-        let mut stop = self.parts.stop.clone();
-        let wanted = (
-            self.parts.first.info.nar_hash,
-            self.parts.first.info.nar_size,
-        );
-        let is_it = |info: &PathInfo| (info.nar_hash, info.nar_size) == wanted;
-        tokio::select! {
-            found = self.parts.inner.another(&self.parts.first, &self.tried, is_it) => found,
-            _ = stop.wait_for(|stop| *stop) => None,
-        }
+        Some(Origin::Upstream(found))
     }
 
     fn begin(&self, origin: Origin) -> io::Result<Download> {
         let (pieces, body) = BodyReader::channel();
-        let hash = Arc::new(Mutex::new(Sha256::new()));
-        let inner = Arc::clone(&self.parts.inner);
-        let (stop, received) = (self.parts.stop.clone(), Arc::clone(&self.parts.received));
-        let (broken, encoding) = match &origin {
-            Origin::Upstream(found) => {
-                let broken = Arc::default();
-                let pump = Pump {
-                    inner,
-                    found: Arc::clone(found),
-                    pieces,
-                    stop,
-                    received,
-                    broken: Arc::clone(&broken),
-                };
-                tokio::spawn(pump.run());
-                (Broken::Upstream(broken), found.compression.into())
-            }
-            Origin::Peer(node, cache) => {
-                let broken = Arc::default();
-                let pump = PeerPump {
-                    inner,
-                    node: *node,
-                    cache: *cache,
-                    found: Arc::clone(&self.parts.first),
-                    pieces,
-                    stop,
-                    received,
-                    broken: Arc::clone(&broken),
-                };
-                tokio::spawn(pump.run());
-                (Broken::Peer(broken), Encoding::Zstd)
-            }
+        let (hash, broken) = (Arc::default(), Arc::default());
+        let (found, encoding) = match &origin {
+            Origin::Upstream(found) => (found, found.compression.into()),
+            Origin::Peer(_) => (&self.first, Encoding::Zstd),
+        };
+        let pump = Pump {
+            inner: Arc::clone(&self.inner),
+            found: Arc::clone(found),
+            progress: Arc::clone(&self.progress),
+            pieces,
+            broken: Arc::clone(&broken),
+        };
+        match origin {
+            Origin::Upstream(_) => tokio::spawn(pump.read_upstream()),
+            Origin::Peer(peer) => tokio::spawn(pump.read_peer(peer)),
         };
         let file = Hashed {
             input: body,
@@ -347,57 +283,60 @@ impl Read for NarSource {
                 continue;
             };
             match download.decoder.read(buffer) {
-                Ok(0) if self.read < self.parts.first.info.nar_size => {
+                Ok(0) if self.read < self.first.info.nar_size => {
                     let short = io::Error::new(io::ErrorKind::UnexpectedEof, "it is too short");
-                    self.give_up(&short);
+                    self.abandon(&short);
                 }
                 Ok(len) => {
                     if matches!(download.origin, Origin::Peer(..)) {
-                        self.parts.guarded.store(true, Ordering::Release);
+                        self.progress.guarded.store(true, Ordering::Release);
                     }
                     self.read += len as u64;
-                    return match self.read <= self.parts.first.info.nar_size {
-                        true => Ok(len),
-                        false => {
-                            let long = io::Error::new(io::ErrorKind::InvalidData, "it is too long");
-                            self.give_up(&long);
-                            Err(long)
-                        }
-                    };
+                    if self.read <= self.first.info.nar_size {
+                        return Ok(len);
+                    }
+                    let long = io::Error::new(io::ErrorKind::InvalidData, "it is too long");
+                    self.abandon(&long);
+                    return Err(long);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => self.give_up(&error),
+                Err(error) => self.abandon(&error),
             }
         }
     }
 }
 
-/// Streams a file from an upstream to the reader.
+/// Streams a file to the reader, until it is complete, the reader is dropped, or it is cancelled.
 struct Pump {
     inner: Arc<Inner>,
     found: Arc<Found>,
     pieces: Sender<Piece>,
-    stop: watch::Receiver<bool>,
-    received: Arc<AtomicU64>,
-    broken: Arc<Mutex<Option<FetchError>>>,
+    progress: Arc<Progress>,
+    broken: Arc<OnceLock<Broken>>,
 }
 
 impl Pump {
-    /// Runs until the file is complete, the reader is dropped, or the download is cancelled.
-    async fn run(mut self) {
-        let mut stop = self.stop.clone();
-        let outcome = tokio::select! {
-            outcome = self.all() => outcome,
-            _ = stop.wait_for(|stop| *stop) => return,
-        };
+    async fn read_peer(self, peer: Delegate) {
+        let (info, received) = (&self.found.info, &self.progress.received);
+        let pull = self.inner.pull(peer, info, &self.pieces, received);
+        let outcome = self.progress.stop.run_until_cancelled(pull).await;
+        // The cancellation may be due to this peer stalling.
+        if let Err(why) = outcome.unwrap_or(Err("it was not quick enough")) {
+            self.inner.avoid(peer);
+            tracing::debug!(peer = %peer.0, nar = %info.nar_hash, why, "fetch upstream NAR from a peer");
+            self.broken.get_or_init(|| Broken::Peer(why));
+        }
+    }
+
+    async fn read_upstream(self) {
         let upstream = &self.inner.upstreams[self.found.upstream];
-        match outcome {
-            Ok(()) => upstream.recovered(),
-            Err(error) => {
+        match self.progress.stop.run_until_cancelled(self.all()).await {
+            Some(Ok(())) => upstream.answered(Health::recovered),
+            Some(Err(error)) => {
                 upstream.failed(&error);
-                // Set before the channel closes, which is when the reader checks.
-                *self.broken.lock() = Some(error);
+                self.broken.get_or_init(|| Broken::Upstream(error));
             }
+            None => {}
         }
     }
 
@@ -405,13 +344,12 @@ impl Pump {
     ///
     /// An upstream that sent no bytes is not retried: a client is waiting, and others may have the
     /// file.
-    async fn all(&mut self) -> Result<(), FetchError> {
+    async fn all(&self) -> Result<(), FetchError> {
         let (mut resume, mut failures) = (Resume::default(), 0);
         loop {
             let before = resume.at;
-            let error = match self.rest(&mut resume).await {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
+            let Err(error) = self.rest(&mut resume).await else {
+                return Ok(());
             };
             if resume.at - before >= PROGRESS_MIN {
                 failures = 0;
@@ -437,9 +375,9 @@ impl Pump {
         let len_max = self.found.info.nar_size.saturating_mul(2) + LEN_SLACK;
         let mut body = opened.body;
         while let Some(mut piece) = client.next_piece(&mut body).await? {
-            self.received
-                .fetch_add(piece.len() as u64, Ordering::Relaxed);
-            let skipped = skip.min(piece.len() as u64);
+            let len = piece.len() as u64;
+            self.progress.received.fetch_add(len, Ordering::Relaxed);
+            let skipped = skip.min(len);
             skip -= skipped;
             let piece = piece.split_off(skipped as usize);
             upstream.metrics.bytes.inc_by(piece.len() as u64);
@@ -457,30 +395,27 @@ impl Pump {
 }
 
 /// A reader that hashes what is read through it.
-struct Hashed<R> {
-    input: R,
+struct Hashed {
+    input: BodyReader,
     hash: Arc<Mutex<Sha256>>,
 }
 
-impl<R: BufRead> BufRead for Hashed<R> {
+impl BufRead for Hashed {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         self.input.fill_buf()
     }
 
     fn consume(&mut self, amount: usize) {
         if let Ok(buffer) = self.input.fill_buf() {
-            let taken = &buffer[..amount];
-            let mut hash = self.hash.lock();
-            hash.update(taken);
+            self.hash.lock().update(&buffer[..amount]);
         }
         self.input.consume(amount);
     }
 }
 
-impl<R: BufRead> Read for Hashed<R> {
+impl Read for Hashed {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut available = self.fill_buf()?;
-        let len = available.read(buffer)?;
+        let len = self.fill_buf()?.read(buffer)?;
         self.consume(len);
         Ok(len)
     }

@@ -63,7 +63,6 @@ impl Commits {
         }
     }
 
-    /// Number of recorded paths.
     pub(super) fn len(&self) -> usize {
         self.done.lock().len()
     }

@@ -1,31 +1,40 @@
+use attic_store::{Options, Store};
+
 use super::*;
 use crate::api::rights::CacheRights;
 use crate::api::token::TokenId;
 use crate::auth::token::Token;
 
+/// Sessions that end after a minute, with a store for their leases.
 struct Fixture {
-    _tmp: tempfile::TempDir,
-    store: attic_store::Store,
+    sessions: Sessions,
+    store: Store,
     start: Instant,
+    _tmp: tempfile::TempDir,
 }
 
 impl Fixture {
-    fn new() -> Fixture {
+    fn new(max: usize) -> Fixture {
         let tmp = tempfile::tempdir().unwrap();
-        let options = attic_store::Options::default();
-        let store = attic_store::Store::open(tmp.path(), options).unwrap();
         Fixture {
-            _tmp: tmp,
-            store,
+            sessions: Sessions::new(max, Duration::from_secs(60)),
+            store: Store::open(tmp.path(), Options::default()).unwrap(),
             start: Instant::now(),
+            _tmp: tmp,
         }
     }
 
-    fn open(&self, sessions: &Sessions, seconds: u64) -> String {
-        let cache = "main".parse().unwrap();
-        let lease = self.store.lease();
-        let opened = sessions.open(&Caller::Admin, cache, lease, self.at(seconds));
-        opened.expect("there is room").0
+    fn open_as(&self, by: &Caller, seconds: u64) -> Result<(String, Arc<Session>), SessionError> {
+        let (cache, lease) = ("main".parse().unwrap(), self.store.lease());
+        self.sessions.open(by, cache, lease, self.at(seconds))
+    }
+
+    fn open(&self, seconds: u64) -> String {
+        self.open_as(&Caller::Admin, seconds).unwrap().0
+    }
+
+    fn find(&self, id: &str, seconds: u64) -> Result<Arc<Session>, SessionError> {
+        self.sessions.find(id, self.at(seconds))
     }
 
     fn at(&self, seconds: u64) -> Instant {
@@ -35,16 +44,12 @@ impl Fixture {
 
 #[test]
 fn sessions_end_when_unused_and_not_while_in_use() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(10, Duration::from_secs(60));
-    let (first, second) = (fixture.open(&sessions, 0), fixture.open(&sessions, 0));
-    let held = sessions.find(&second, fixture.at(1)).unwrap();
+    let fixture @ Fixture { sessions, .. } = &Fixture::new(10);
+    let (first, second) = (fixture.open(0), fixture.open(0));
+    let held = fixture.find(&second, 1).unwrap();
     assert_eq!(sessions.expire(fixture.at(59)), 0);
     assert_eq!(sessions.expire(fixture.at(500)), 1);
-    assert_eq!(
-        sessions.find(&first, fixture.at(500)).err(),
-        Some(SessionError::Unknown)
-    );
+    assert_eq!(fixture.find(&first, 500).err(), Some(SessionError::Unknown));
     drop(held);
     assert_eq!(sessions.expire(fixture.at(500)), 1);
     assert_eq!(sessions.len(), 0);
@@ -52,20 +57,14 @@ fn sessions_end_when_unused_and_not_while_in_use() {
 
 #[test]
 fn at_the_limit_an_idle_session_ends() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(2, Duration::from_secs(60));
-    let (first, second) = (fixture.open(&sessions, 0), fixture.open(&sessions, 1));
-    sessions.find(&first, fixture.at(2)).unwrap();
-    let (cache, lease) = ("main".parse().unwrap(), fixture.store.lease());
-    let third = sessions.open(&Caller::Admin, cache, lease, fixture.at(3));
-    let busy = Some(SessionError::Busy(2));
-    assert_eq!(third.err(), busy, "both are in use");
-    let third = fixture.open(&sessions, 61);
+    let fixture @ Fixture { sessions, .. } = &Fixture::new(2);
+    let (first, second) = (fixture.open(0), fixture.open(1));
+    fixture.find(&first, 2).unwrap();
+    let third = fixture.open_as(&Caller::Admin, 3);
+    assert_eq!(third.err(), Some(SessionError::Busy(2)), "both are in use");
+    let third = fixture.open(61);
     assert_eq!(sessions.len(), 2);
-    assert_eq!(
-        sessions.find(&second, fixture.at(61)).err(),
-        Some(SessionError::Unknown)
-    );
+    assert_eq!(fixture.find(&second, 61).err(), Some(SessionError::Unknown));
     sessions.close(&first).unwrap();
     sessions.close(&third).unwrap();
     assert_eq!(sessions.close(&third), Err(SessionError::Unknown));
@@ -73,25 +72,22 @@ fn at_the_limit_an_idle_session_ends() {
 
 #[test]
 fn a_starved_session_yields_when_idle() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(2, Duration::from_secs(60));
-    let (starved, fed) = (fixture.open(&sessions, 0), fixture.open(&sessions, 0));
-    let held = sessions.find(&starved, fixture.at(1)).unwrap();
+    let fixture @ Fixture { sessions, .. } = &Fixture::new(2);
+    let (starved, fed) = (fixture.open(0), fixture.open(0));
+    let held = fixture.find(&starved, 1).unwrap();
     held.starve();
     assert_eq!(sessions.make_way(fixture.at(1)), 0, "it may be committing");
     drop(held);
     assert_eq!(sessions.expire(fixture.at(1)), 0, "nobody needs its space");
     assert_eq!(sessions.make_way(fixture.at(1)), 1);
-    assert!(sessions.find(&starved, fixture.at(1)).is_err());
-    assert!(sessions.find(&fed, fixture.at(1)).is_ok());
+    assert!(fixture.find(&starved, 1).is_err());
+    assert!(fixture.find(&fed, 1).is_ok());
 }
 
 #[test]
 fn uploads_are_remembered_with_their_length() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(2, Duration::from_secs(60));
-    let id = fixture.open(&sessions, 0);
-    let session = sessions.find(&id, fixture.at(0)).unwrap();
+    let fixture = Fixture::new(2);
+    let (_, session) = fixture.open_as(&Caller::Admin, 0).unwrap();
     let chunk = ChunkId::of(b"x");
     assert_eq!(session.upload_of(&chunk), None);
     session.uploaded(&chunk, 7).unwrap();
@@ -100,10 +96,8 @@ fn uploads_are_remembered_with_their_length() {
 
 #[test]
 fn sent_and_proven_chunks_count_as_shown() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(2, Duration::from_secs(60));
-    let id = fixture.open(&sessions, 0);
-    let session = sessions.find(&id, fixture.at(0)).unwrap();
+    let fixture = Fixture::new(2);
+    let (_, session) = fixture.open_as(&Caller::Admin, 0).unwrap();
     let [sent, proven, neither] = [b"a", b"b", b"c"].map(|plain| ChunkId::of(plain));
     session.uploaded(&sent, 7).unwrap();
     assert!(session.proven(&proven));
@@ -114,10 +108,8 @@ fn sent_and_proven_chunks_count_as_shown() {
 
 #[test]
 fn lists_grow_in_parts_and_are_bounded() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(2, Duration::from_secs(60));
-    let id = fixture.open(&sessions, 0);
-    let session = sessions.find(&id, fixture.at(0)).unwrap();
+    let fixture = Fixture::new(2);
+    let (_, session) = fixture.open_as(&Caller::Admin, 0).unwrap();
     let path = StorePathHash::from_bytes([1; 20]);
     let ids: Vec<_> = (0..10u8).map(|n| ChunkId::of(&[n])).collect();
     assert_eq!(session.listed(&path, 1), None);
@@ -152,12 +144,8 @@ fn holder(subject: &str) -> Caller {
 /// One token must not be able to take all sessions.
 #[test]
 fn g13_there_are_sessions_left_for_others() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(100, Duration::from_secs(60));
-    let open = |caller: &Caller| {
-        let (cache, lease) = ("main".parse().unwrap(), fixture.store.lease());
-        sessions.open(caller, cache, lease, fixture.at(0)).is_ok()
-    };
+    let fixture = Fixture::new(100);
+    let open = |caller: &Caller| fixture.open_as(caller, 0).is_ok();
     let take = |subject: &str| (0..100).filter(|_| open(&holder(subject))).count();
     assert_eq!(take("one"), 51);
     assert_eq!(take("two"), 25);
@@ -168,13 +156,8 @@ fn g13_there_are_sessions_left_for_others() {
 /// One token must not be able to fill memory with lists of nonexistent chunks.
 #[test]
 fn g10_sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
-    let fixture = Fixture::new();
-    let sessions = Sessions::new(100, Duration::from_secs(3600));
-    let open = |subject: &str| {
-        let (cache, lease) = ("main".parse().unwrap(), fixture.store.lease());
-        let opened = sessions.open(&holder(subject), cache, lease, fixture.at(0));
-        opened.expect("there is room")
-    };
+    let fixture @ Fixture { sessions, .. } = &Fixture::new(100);
+    let open = |subject| fixture.open_as(&holder(subject), 0).unwrap();
     let (path, ids) = (StorePathHash::from_bytes([1; 20]), [ChunkId::of(b"x"); 10]);
     let ((id, first), (_, second), (_, other)) = (open("one"), open("one"), open("two"));
     first.share.take(IDS_MAX / 2 - 20).unwrap();

@@ -62,9 +62,9 @@ fn a_nar_is_lent_to_one_node_for_as_long_as_any_path_needs_it() {
 async fn work_that_panics_has_failed_and_can_be_asked_for_again() {
     let signings = Signings::default();
     let key = (node(1), [2; 32]);
-    let (tell, job) = watch::channel(SignReply::Working);
+    let (done, job) = watch::channel(SignReply::Working);
     signings.jobs().insert(key, job.clone());
-    signings.run(key, tell, || panic!("as it is to")).await;
+    signings.run(key, done, || panic!("on purpose")).await;
     assert!(matches!(*job.borrow(), SignReply::Failed(_)));
     assert!(signings.jobs().is_empty());
 }
