@@ -1,28 +1,16 @@
 //! Access control, and that denials leak nothing.
 
-use attic_node_core::api::{CacheView, RemoveReply};
+use attic_node_core::api::CacheView;
 use hyper::Method;
 
-use crate::harness::{Reply, Sample, TestNode, store_path};
+use crate::harness::{Sample, TestNode, store_path};
 
 /// A node with a private cache that holds a path.
 async fn node_with_private(sample: &Sample) -> TestNode {
     let node = TestNode::start().await;
-    let create = serde_json::json!({ "name": "private", "settings": { "public": false } });
-    let _: CacheView = node.api(Method::POST, "caches").json(&create).ok().await;
+    node.create_cache("private", false).await;
     node.publish("private", sample).await;
     node
-}
-
-/// A response without its `Date` header.
-fn visible(reply: &Reply) -> (u16, Vec<(String, String)>, String) {
-    let headers = reply
-        .headers
-        .iter()
-        .filter(|(name, _)| name.as_str() != "date");
-    let headers =
-        headers.map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()));
-    (reply.status.as_u16(), headers.collect(), reply.text())
 }
 
 /// P12: a private cache looks like one that does not exist, whatever is asked of it.
@@ -44,19 +32,11 @@ async fn p12_denials_are_identical() {
     for method in [Method::GET, Method::HEAD] {
         for object in &objects {
             let ask = |cache: &str| node.request(method.clone(), &format!("/{cache}/{object}"));
-            let wanted = visible(&ask("absent").send().await);
-            assert_eq!(wanted.0, 404);
-            assert_eq!(visible(&ask("private").send().await), wanted, "{object}");
-            let stranger = ask("private")
-                .header("authorization", "Bearer wrong")
-                .send()
-                .await;
-            assert_eq!(visible(&stranger), wanted, "{object}");
-            let elsewhere = ask("absent")
-                .header("authorization", "Bearer wrong")
-                .send()
-                .await;
-            assert_eq!(visible(&elsewhere), wanted, "{object}");
+            let wanted = ask("absent").send().await.expect(404).undated();
+            let stranger = |cache| ask(cache).token("wrong");
+            for call in [ask("private"), stranger("private"), stranger("absent")] {
+                assert_eq!(call.send().await.undated(), wanted, "{object}");
+            }
         }
     }
     let narinfo = format!("/private/{}", sample.narinfo_name());
@@ -65,13 +45,13 @@ async fn p12_denials_are_identical() {
         let reply = node.request(Method::GET, &narinfo).admin().send().await;
         assert_eq!(reply.status, 200);
         assert_eq!(reply.header("cache-control"), "private, no-cache");
-        assert_eq!(node.get(&narinfo).await.status, 404);
+        node.get(&narinfo).await.expect(404);
     }
 }
 
 /// P1: responses from a public cache carry attic's visibility header.
 #[tokio::test]
-async fn p1_answers_say_that_a_cache_is_public() {
+async fn p1_responses_show_that_a_cache_is_public() {
     let sample = Sample::file("sample", b"contents");
     let node = node_with_private(&sample).await;
     node.publish("main", &sample).await;
@@ -80,15 +60,11 @@ async fn p1_answers_say_that_a_cache_is_public() {
     // The second narinfo response is cached.
     for object in ["nix-cache-info", &narinfo, &narinfo, &nar] {
         let ask = |cache: &str| node.request(Method::GET, &format!("/{cache}/{object}"));
-        let replies = [
-            ask("main").send().await,
-            ask("private").admin().send().await,
-        ];
-        let told = replies.each_ref().map(|reply| {
-            let visibility = reply.header("x-attic-cache-visibility");
-            (reply.status.as_u16(), visibility)
-        });
-        assert_eq!(told, [(200, "public"), (200, "")], "{object}");
+        for (call, visibility) in [(ask("main"), "public"), (ask("private").admin(), "")] {
+            let reply = call.send().await.expect(200);
+            let shown = reply.header("x-attic-cache-visibility");
+            assert_eq!(shown, visibility, "{object}");
+        }
     }
 }
 
@@ -101,31 +77,15 @@ async fn p12_a_hash_is_no_key_to_another_caches_nar() {
     node.publish("private", &shared).await;
     node.publish("main", &shared).await;
     for suffix in [".zst", ""] {
-        let nar = |sample: &Sample| format!("nar/{}.nar{suffix}", sample.nar_hash().nix32());
-        for method in [Method::GET, Method::HEAD] {
-            let through_main = format!("/main/{}", nar(&secret));
-            assert_eq!(
-                node.request(method.clone(), &through_main)
-                    .send()
-                    .await
-                    .status,
-                404
-            );
-            let shared = format!("/main/{}", nar(&shared));
-            assert_eq!(node.request(method, &shared).send().await.status, 200);
+        for (sample, status) in [(&secret, 404), (&shared, 200)] {
+            node.get(&sample.nar_target(suffix)).await.expect(status);
+            node.head(&sample.nar_target(suffix)).await.expect(status);
         }
-        let own = node
-            .request(Method::GET, &format!("/private/{}", nar(&secret)))
-            .admin()
-            .send();
-        assert_eq!(own.await.status, 200);
+        let own = secret.nar_target(suffix).replace("/main/", "/private/");
+        let own = node.request(Method::GET, &own).admin();
+        own.send().await.expect(200);
     }
-    let put = node
-        .put(
-            &format!("/main/{}", secret.narinfo_name()),
-            secret.narinfo(),
-        )
-        .await;
+    let put = node.put_narinfo(&secret).await;
     assert_eq!(put.status, 400, "nor does it put it into one");
 }
 
@@ -137,25 +97,11 @@ async fn p12_a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
     let mut node = node_with_private(&secret).await;
     let gone = Sample::noise("gone", 300_000);
     node.publish("main", &gone).await;
-    let twin = Sample {
-        path: store_path("twin"),
-        ..gone.clone()
-    };
+    let twin = gone.twin();
     node.publish("main", &twin).await;
-    let remove = |sample: &Sample| serde_json::json!({ "paths": [sample.hash()] });
-    let removal = remove(&gone);
-    let _: RemoveReply = node
-        .api(Method::POST, "caches/main/remove")
-        .json(&removal)
-        .ok()
-        .await;
+    node.remove(&gone).await;
     assert_eq!(statuses(&node, &gone).await, [200; 5], "its twin has it");
-    let removal = remove(&twin);
-    let _: RemoveReply = node
-        .api(Method::POST, "caches/main/remove")
-        .json(&removal)
-        .ok()
-        .await;
+    node.remove(&twin).await;
     // From here on all caches are public, which changes nothing.
     let _: CacheView = node.api(Method::DELETE, "caches/private").ok().await;
     for _ in 0..2 {
@@ -170,45 +116,33 @@ async fn p12_a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
 
 /// The statuses for each URL of a NAR in `main`.
 async fn statuses(node: &TestNode, sample: &Sample) -> [u16; 5] {
-    let digits = sample.nar_hash().nix32();
-    let zstd = format!("/main/nar/{digits}.nar.zst");
-    let plain = format!("/main/nar/{digits}.nar");
-    [
-        node.get(&zstd).await.status.as_u16(),
-        node.head(&zstd).await.status.as_u16(),
-        node.get(&plain).await.status.as_u16(),
-        node.head(&plain).await.status.as_u16(),
-        node.get(&format!("/main/{}", sample.url()))
-            .await
-            .status
-            .as_u16(),
-    ]
+    let (zstd, plain) = (sample.nar_target(".zst"), sample.nar_target(""));
+    let replies = [
+        node.get(&zstd).await,
+        node.head(&zstd).await,
+        node.get(&plain).await,
+        node.head(&plain).await,
+        node.get(&format!("/main/{}", sample.url())).await,
+    ];
+    replies.map(|reply| reply.status.as_u16())
 }
 
 /// S1: a wrong, stale or malformed token reads a public cache like an anonymous client.
 #[tokio::test]
 async fn s1_a_bad_token_does_not_spoil_reading_a_public_cache() {
     let sample = Sample::file("sample", b"contents");
-    let node = TestNode::start().await;
-    node.publish("main", &sample).await;
+    let node = TestNode::holding(&sample).await;
     let absent = format!("/main/{}.narinfo", store_path("absent").hash());
     let rows = [
         ("/main/nix-cache-info".to_owned(), 200),
-        (format!("/main/{}", sample.narinfo_name()), 200),
+        (sample.narinfo_target(), 200),
         (format!("/main/{}.ls", sample.hash()), 200),
-        (
-            format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32()),
-            200,
-        ),
+        (sample.nar_target(".zst"), 200),
         (absent, 404),
     ];
     for (target, status) in rows {
         for token in ["Bearer wrong", "Basic ###", "Basic Og==", "Negotiate x", ""] {
-            let reply = node
-                .request(Method::GET, &target)
-                .header("authorization", token)
-                .send()
-                .await;
+            let reply = node.get_with(&target, "authorization", token).await;
             assert_eq!(reply.status, status, "{target} with {token:?}");
         }
     }
@@ -221,31 +155,21 @@ async fn p12_writes_are_refused_alike_for_present_and_absent() {
     let node = node_with_private(&sample).await;
     let targets = [
         format!("/private/{}", sample.narinfo_name()),
-        format!("/main/{}", sample.narinfo_name()),
+        sample.narinfo_target(),
         format!("/absent/{}", sample.url()),
         "/main/nix-cache-info".to_owned(),
         "/nonsense".to_owned(),
     ];
     let put = |target: &str| node.request(Method::PUT, target).body("x");
-    let anonymous = visible(&put("/x/y").send().await);
-    let stranger = visible(
-        &put("/x/y")
-            .header("authorization", "Bearer wrong")
-            .send()
-            .await,
-    );
-    assert_eq!((anonymous.0, stranger.0), (401, 403));
-    assert!(anonymous.1.contains(&(
-        "www-authenticate".to_owned(),
-        "Basic realm=\"attic-node\"".to_owned()
-    )));
+    let anonymous = put("/x/y").send().await.expect(401).undated();
+    let stranger = put("/x/y").token("wrong").send().await;
+    let stranger = stranger.expect(403).undated();
+    let challenge = anonymous.header("www-authenticate");
+    assert_eq!(challenge, "Basic realm=\"attic-node\"");
     for target in targets {
-        assert_eq!(visible(&put(&target).send().await), anonymous, "{target}");
-        let reply = put(&target)
-            .header("authorization", "Bearer wrong")
-            .send()
-            .await;
-        assert_eq!(visible(&reply), stranger, "{target}");
+        assert_eq!(put(&target).send().await.undated(), anonymous, "{target}");
+        let reply = put(&target).token("wrong").send().await;
+        assert_eq!(reply.undated(), stranger, "{target}");
     }
 }
 
@@ -263,25 +187,19 @@ async fn the_admin_api_is_closed_to_strangers() {
     ] {
         let target = format!("/_node/v1/{route}");
         assert_eq!(node.get(&target).await.status, 401, "{route}");
-        let wrong = node
-            .request(Method::GET, &target)
-            .header("authorization", "Bearer wrong");
+        let wrong = node.request(Method::GET, &target).token("wrong");
         assert_eq!(wrong.send().await.status, 403, "{route}");
     }
     let basic = data_encoding::BASE64.encode(format!("any:{}", &node.bearer()[7..]).as_bytes());
-    let status = node.request(Method::GET, "/_node/v1/status");
-    let status = status
-        .header("authorization", &format!("Basic {basic}"))
-        .send()
-        .await;
-    assert_eq!(status.status, 200);
+    let basic = format!("Basic {basic}");
+    let status = node.get_with("/_node/v1/status", "authorization", &basic);
+    status.await.expect(200);
 }
 
 #[tokio::test]
 async fn the_root_page_describes_the_node_and_names_no_cache() {
     let node = node_with_private(&Sample::file("sample", b"contents")).await;
-    let reply = node.get("/").await;
-    assert_eq!(reply.status, 200);
+    let reply = node.get("/").await.expect(200);
     assert_eq!(reply.header("content-type"), "text/plain; charset=utf-8");
     let text = reply.text();
     assert!(text.contains("attic-node use CACHE"), "{text}");
@@ -291,7 +209,7 @@ async fn the_root_page_describes_the_node_and_names_no_cache() {
     );
     let head = node.head("/").await;
     assert_eq!((head.status.as_u16(), head.body.len()), (200, 0));
-    assert_eq!(node.request(Method::PUT, "/").send().await.status, 405);
+    node.request(Method::PUT, "/").send().await.expect(405);
 }
 
 #[tokio::test]
@@ -299,7 +217,7 @@ async fn foreign_hosts_are_refused() {
     let node = TestNode::with(&[("http.allowed-hosts", "cache.lan")]).await;
     let sample = Sample::file("sample", b"contents");
     node.publish("main", &sample).await;
-    let narinfo = format!("/main/{}", sample.narinfo_name());
+    let narinfo = sample.narinfo_target();
     node.get(&narinfo).await;
     for target in [
         "/main/nix-cache-info",
@@ -325,45 +243,29 @@ async fn foreign_hosts_are_refused() {
         "cache.lan",
         "10.0.0.1",
     ] {
-        assert_eq!(
-            node.request(Method::GET, &narinfo)
-                .host(host)
-                .send()
-                .await
-                .status,
-            200,
-            "{host}"
-        );
+        let reply = node.request(Method::GET, &narinfo).host(host).send().await;
+        assert_eq!(reply.status, 200, "{host}");
     }
     let absolute =
         "GET http://evil.example/main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    assert!(
-        node.raw(absolute.as_bytes())
-            .await
-            .starts_with("HTTP/1.1 421 ")
-    );
+    assert!(node.raw(absolute).await.starts_with("HTTP/1.1 421 "));
     let absolute = "GET http://localhost/main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\n\
                     Connection: close\r\n\r\n";
-    assert!(
-        node.raw(absolute.as_bytes())
-            .await
-            .starts_with("HTTP/1.1 200 ")
-    );
+    assert!(node.raw(absolute).await.starts_with("HTTP/1.1 200 "));
 }
 
 #[tokio::test]
 async fn other_methods_are_refused_and_change_nothing() {
-    let node = TestNode::start().await;
     let sample = Sample::file("sample", b"contents");
-    node.publish("main", &sample).await;
-    let target = format!("/main/{}", sample.narinfo_name());
+    let node = TestNode::holding(&sample).await;
+    let target = sample.narinfo_target();
     for method in ["POST", "DELETE", "PATCH", "OPTIONS", "TRACE", "PROPFIND"] {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let reply = node.request(method.clone(), &target).admin().send().await;
         assert_eq!(reply.status, 405, "{method}");
         assert_eq!(reply.header("allow"), "GET, HEAD, PUT");
     }
-    assert_eq!(node.get(&target).await.status, 200);
+    node.get(&target).await.expect(200);
 }
 
 /// Nothing of a target reaches the disk.
@@ -398,7 +300,7 @@ async fn traversal_is_answered_404() {
     ];
     for target in targets {
         let raw = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        let answer = node.raw(raw.as_bytes()).await;
+        let answer = node.raw(&raw).await;
         let status = answer.split(' ').nth(1).unwrap_or_default();
         assert!(matches!(status, "404" | "400"), "{target}: {answer}");
         assert!(!answer.contains("passwd"), "{target} is reflected");

@@ -1,24 +1,18 @@
 //! Responses to attic's client and other clients that finish sending before they read.
 
-use attic_node_core::api::CacheView;
+use futures::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
-use crate::harness::{Sample, TestNode, all, store_path};
+use crate::harness::{Sample, TestNode, store_path};
 
 /// More than the buffers between a node and its client hold.
 const BODY_LEN: usize = 24 << 20;
 
 /// Sends a whole request before it reads the answer.
 async fn send_first(node: &TestNode, head: &str) -> String {
-    let head = format!(
-        "{head}\r\nHost: localhost\r\nAuthorization: {}\r\nContent-Length: {BODY_LEN}\r\n\r\n",
-        node.bearer()
-    );
-    let mut stream = TcpStream::connect(node.address()).await.unwrap();
-    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut stream = node.begin(head, BODY_LEN).await;
     let piece = vec![0; 1 << 20];
     for _ in 0..BODY_LEN / piece.len() {
         stream.write_all(&piece).await.expect("the node reads on");
@@ -38,25 +32,14 @@ async fn a_refusal_reaches_a_client_that_is_still_sending() {
         "nar_hash": format!("sha256:{}", "0".repeat(64)),
     });
     let nar = Sample::file("x", b"x").url();
+    let attic = format!("PUT /_api/v1/upload-path HTTP/1.1\r\nx-attic-nar-info: {info}");
     let rows = [
-        (
-            format!("PUT /_api/v1/upload-path HTTP/1.1\r\nx-attic-nar-info: {info}"),
-            "413",
-            "TooLarge",
-        ),
-        (format!("PUT /main/{nar} HTTP/1.1"), "413", "longer than"),
-        (
-            format!("PUT /absent/{nar} HTTP/1.1"),
-            "404",
-            "no such cache",
-        ),
-        (
-            "POST /_node/v1/caches HTTP/1.1".to_owned(),
-            "413",
-            "longer than",
-        ),
+        (attic, 413, "TooLarge"),
+        (format!("PUT /main/{nar} HTTP/1.1"), 413, "longer than"),
+        (format!("PUT /absent/{nar} HTTP/1.1"), 404, "no such cache"),
+        ("POST /_node/v1/caches HTTP/1.1".into(), 413, "longer than"),
     ];
-    let answers = all(rows.iter().map(|(head, _, _)| send_first(&node, head))).await;
+    let answers = join_all(rows.iter().map(|(head, _, _)| send_first(&node, head))).await;
     for ((head, status, reason), answer) in rows.iter().zip(answers) {
         let wanted = format!("HTTP/1.1 {status} ");
         assert!(answer.starts_with(&wanted), "{head}: {answer}");
@@ -68,15 +51,11 @@ async fn a_refusal_reaches_a_client_that_is_still_sending() {
 async fn a_long_retention_fits_into_the_32_bits_that_the_client_reads() {
     let node = TestNode::start().await;
     let period = |seconds: u64| json!({"retention_period": {"Period": seconds}});
-    for (set, read) in [
-        (7_890_048, 7_890_048),
-        (6_311_520_000_u64, 4_294_967_295_u64),
-    ] {
-        let call = node.api(Method::PATCH, "caches/main").json(&period(set));
-        let view: CacheView = call.ok().await;
+    for (set, read) in [(7_890_048, 7_890_048), (6_311_520_000, u32::MAX)] {
+        let view = node.configure(&period(set)).await;
         assert_eq!(json!(view.retention_period), json!({"Period": set}));
         let reply = node.get("/_api/v1/cache-config/main").await;
-        let config: Value = serde_json::from_str(&reply.text()).unwrap();
+        let config: Value = reply.json();
         assert_eq!(config["retention_period"], json!({"Period": read}));
     }
 }
@@ -90,7 +69,7 @@ async fn missing_cache_and_missing_permission_differ() {
         let target = format!("/_api/v1/cache-config/{cache}");
         let call = node.request(method, &target);
         let reply = call.header("authorization", &bearer).send().await;
-        let body: Value = serde_json::from_str(&reply.text()).unwrap();
+        let body: Value = reply.json();
         body["error"].as_str().unwrap().to_owned()
     };
     for method in [Method::PATCH, Method::DELETE] {
@@ -102,7 +81,7 @@ async fn missing_cache_and_missing_permission_differ() {
         let asked = json!({"cache": cache, "store_path_hashes": []});
         let call = node.request(Method::POST, "/_api/v1/get-missing-paths");
         let call = call.header("authorization", &bearer).json(&asked);
-        let body: Value = serde_json::from_str(&call.send().await.text()).unwrap();
+        let body: Value = call.send().await.json();
         assert_eq!(body["error"], error);
     }
 }

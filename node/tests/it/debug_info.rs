@@ -1,6 +1,5 @@
 //! The debug info index, as read by dwarffs and nixseparatedebuginfod.
 
-use attic_store::StoreDir;
 use attic_store::narinfo::Compression;
 use serde_json::{Value, json};
 
@@ -17,18 +16,15 @@ async fn the_nar_with_debug_information_is_offered_plain() {
         let own = format!("nar/{}.nar.zst", sample.nar_hash().nix32());
         // As `nix copy` names the NAR, and as this program's own `push` does.
         for url in [upload_url(&file, ending), own] {
-            let said = json!({"archive": format!("../{url}"), "member": "lib/debug/x"});
+            let sent = json!({"archive": format!("../{url}"), "member": "lib/debug/x"});
             let target = format!("/main/debuginfo/{id}.debug");
-            let put = node.put(&target, said.to_string()).await;
-            assert_eq!(put.status, 201, "{}", put.text());
+            node.put(&target, sent.to_string()).await.expect(201);
             let uploaded = format!("/main/{}", upload_url(&file, ending));
-            assert_eq!(node.put(&uploaded, file.clone()).await.status, 201);
+            node.put(&uploaded, file.clone()).await.expect(201);
             let narinfo = sample.narinfo_for(&file, ending, compression);
-            let narinfo = narinfo.print(&StoreDir::default());
-            let published = format!("/main/{}", sample.narinfo_name());
-            assert_eq!(node.put(&published, narinfo).await.status, 201);
+            node.put_printed(&narinfo).await.expect(201);
 
-            let found: Value = serde_json::from_slice(&node.get(&target).await.body).unwrap();
+            let found: Value = node.get(&target).await.json();
             assert_eq!(found["member"], "lib/debug/x");
             let archive = found["archive"].as_str().unwrap();
             assert!(archive.ends_with(".nar"), "{archive}");

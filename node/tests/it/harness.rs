@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
+use attic_node_core::api::{CacheView, RemoveReply};
 use attic_node_core::config::{Config, Sources};
 use attic_node_core::node::Node;
 use attic_store::nar::NarWriter;
 use attic_store::narinfo::{Compression, PathInfo};
-use attic_store::{FileHash, NarHash, NarInfo, StoreDir, StorePath, StorePathHash};
+use attic_store::{FileHash, NarHash, NarInfo, SecretKey, StoreDir, StorePath, StorePathHash};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap};
@@ -16,9 +18,11 @@ use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
 
 /// A running node with its directory.
 pub(crate) struct TestNode {
@@ -35,6 +39,13 @@ impl TestNode {
         TestNode::with(&[]).await
     }
 
+    /// A fresh node with one path in `main`.
+    pub(crate) async fn holding(sample: &Sample) -> TestNode {
+        let node = Self::start().await;
+        node.publish("main", sample).await;
+        node
+    }
+
     /// A fresh node with some settings.
     pub(crate) async fn with(flags: &[(&'static str, &str)]) -> TestNode {
         TestNode::with_file("", flags).await
@@ -44,10 +55,7 @@ impl TestNode {
     pub(crate) async fn with_file(file: &str, flags: &[(&'static str, &str)]) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("config.toml"), file).unwrap();
-        let mut all: Vec<_> = flags
-            .iter()
-            .map(|(key, value)| (*key, (*value).to_owned()))
-            .collect();
+        let mut all = Vec::from_iter(flags.iter().map(|&(key, value)| (key, value.to_owned())));
         all.push(("http.listen", "127.0.0.1:0".to_owned()));
         all.push(("data-dir", dir.path().join("data").display().to_string()));
         let mut test = TestNode {
@@ -102,19 +110,21 @@ impl TestNode {
 
     /// A request without a token.
     pub(crate) fn request(&self, method: Method, target: &str) -> Call<'_> {
-        let head = Request::builder()
-            .method(method)
-            .uri(target)
-            .header(HOST, "localhost");
+        let head = Request::builder().method(method).uri(target);
         Call {
             node: self,
-            head,
-            body: None,
+            head: head.header(HOST, "localhost"),
+            body: Bytes::new(),
         }
     }
 
     pub(crate) async fn get(&self, target: &str) -> Reply {
         self.request(Method::GET, target).send().await
+    }
+
+    pub(crate) async fn get_with(&self, target: &str, header: &str, value: &str) -> Reply {
+        let call = self.request(Method::GET, target);
+        call.header(header, value).send().await
     }
 
     pub(crate) async fn head(&self, target: &str) -> Reply {
@@ -123,11 +133,8 @@ impl TestNode {
 
     /// A `PUT` with the token.
     pub(crate) async fn put(&self, target: &str, body: impl Into<Bytes>) -> Reply {
-        self.request(Method::PUT, target)
-            .admin()
-            .body(body)
-            .send()
-            .await
+        let call = self.request(Method::PUT, target).admin();
+        call.body(body).send().await
     }
 
     /// A request of the admin API.
@@ -135,49 +142,169 @@ impl TestNode {
         self.request(method, &format!("/_node/v1/{route}")).admin()
     }
 
+    /// Sends JSON to the admin API.
+    pub(crate) async fn call(&self, method: Method, route: &str, body: &impl Serialize) -> Reply {
+        self.api(method, route).json(body).send().await
+    }
+
+    /// Posts to the admin API, and expects success.
+    pub(crate) async fn post<T: DeserializeOwned>(&self, route: &str, body: &impl Serialize) -> T {
+        self.api(Method::POST, route).json(body).ok().await
+    }
+
+    /// Changes the settings of `main`.
+    pub(crate) async fn configure(&self, patch: &Value) -> CacheView {
+        let call = self.api(Method::PATCH, "caches/main");
+        call.json(patch).ok().await
+    }
+
+    pub(crate) async fn create_cache(&self, name: &str, public: bool) -> CacheView {
+        let create = json!({ "name": name, "settings": { "public": public } });
+        self.post("caches", &create).await
+    }
+
+    pub(crate) async fn remove(&self, sample: &Sample) -> RemoveReply {
+        let removal = json!({ "paths": [sample.hash()] });
+        self.post("caches/main/remove", &removal).await
+    }
+
     /// Uploads a NAR as it is and its narinfo; the path is visible afterwards.
     pub(crate) async fn publish(&self, cache: &str, sample: &Sample) {
-        let put = self
-            .put(&format!("/{cache}/{}", sample.url()), sample.nar.clone())
-            .await;
-        assert_eq!(put.status, 201, "{}", put.text());
-        let put = self
-            .put(
-                &format!("/{cache}/{}", sample.narinfo_name()),
-                sample.narinfo(),
-            )
-            .await;
-        assert_eq!(put.status, 201, "{}", put.text());
+        let target = format!("/{cache}/{}", sample.url());
+        self.put(&target, sample.nar.clone()).await.expect(201);
+        let target = format!("/{cache}/{}", sample.narinfo_name());
+        self.put(&target, sample.narinfo()).await.expect(201);
+    }
+
+    pub(crate) async fn put_nar(&self, sample: &Sample) -> Reply {
+        self.put(&sample.nar_target(""), sample.nar.clone()).await
+    }
+
+    pub(crate) async fn put_narinfo(&self, sample: &Sample) -> Reply {
+        self.put(&sample.narinfo_target(), sample.narinfo()).await
+    }
+
+    /// Uploads the narinfo of any file to `main`.
+    pub(crate) async fn put_printed(&self, narinfo: &NarInfo) -> Reply {
+        let target = format!("/main/{}.narinfo", narinfo.info.path.hash());
+        self.put(&target, narinfo.print(&StoreDir::default())).await
     }
 
     /// The parsed narinfo of a path that must be there.
     pub(crate) async fn narinfo(&self, cache: &str, sample: &Sample) -> NarInfo {
-        let reply = self
-            .get(&format!("/{cache}/{}", sample.narinfo_name()))
-            .await;
-        assert_eq!(reply.status, 200);
+        let target = format!("/{cache}/{}", sample.narinfo_name());
+        let reply = self.get(&target).await.expect(200);
         NarInfo::parse(&reply.body, &StoreDir::default()).unwrap()
     }
 
-    /// Sends bytes as they are and reads until the node closes.
-    pub(crate) async fn raw(&self, bytes: &[u8]) -> String {
-        let mut stream = TcpStream::connect(self.address).await.unwrap();
-        // The node may answer and close before it has read everything.
-        let _ = stream.write_all(bytes).await;
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        String::from_utf8_lossy(&answer).into_owned()
+    /// Whether `main` serves the narinfo. Any status but 200 and 404 fails the test.
+    pub(crate) async fn has(&self, sample: &Sample) -> bool {
+        let status = self.get(&sample.narinfo_target()).await.status;
+        assert!(status == 200 || status == 404, "{status}");
+        status == 200
     }
 
-    /// Value of a series of `/metrics`.
+    /// Downloads a path of `main` as Nix does.
+    pub(crate) async fn download(&self, sample: &Sample) -> Bytes {
+        let url = self.narinfo("main", sample).await.url;
+        self.get(&format!("/main/{url}")).await.expect(200).body
+    }
+
+    /// Downloads a stored path, checks its NAR, and returns the compressed file.
+    pub(crate) async fn assert_serves(&self, sample: &Sample) -> Bytes {
+        let file = self.download(sample).await;
+        let nar = zstd::decode_all(&file[..]).unwrap();
+        assert!(nar == sample.nar, "wrong NAR for {}", sample.path);
+        file
+    }
+
+    /// Opens a connection and sends `text` as it is.
+    pub(crate) async fn connect(&self, text: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(self.address).await.unwrap();
+        stream.write_all(text.as_bytes()).await.unwrap();
+        stream
+    }
+
+    /// Sends a `GET`, and reads only the first `len` bytes of the response.
+    pub(crate) async fn begin_get(&self, target: &str, len: usize) -> TcpStream {
+        let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        let mut stream = self.connect(&request).await;
+        if len > 0 {
+            let mut start = vec![0; len];
+            stream.read_exact(&mut start).await.unwrap();
+            assert!(start.starts_with(b"HTTP/1.1 200"), "{target}");
+        }
+        stream
+    }
+
+    /// Sends a request's `head` with the admin token, announcing a body of `len` bytes.
+    pub(crate) async fn begin(&self, head: &str, len: usize) -> TcpStream {
+        let common = format!("Host: localhost\r\nAuthorization: {}", self.bearer());
+        let head = format!("{head}\r\n{common}\r\nContent-Length: {len}\r\n\r\n");
+        self.connect(&head).await
+    }
+
+    /// Uploads only the first `len` bytes of a NAR.
+    pub(crate) async fn begin_upload(&self, sample: &Sample, len: usize) -> TcpStream {
+        let head = format!("PUT {} HTTP/1.1", sample.nar_target(""));
+        let mut stream = self.begin(&head, sample.nar.len()).await;
+        stream.write_all(&sample.nar[..len]).await.unwrap();
+        stream
+    }
+
+    /// Flips a bit in the middle of the only large pack, between a stop and a start.
+    pub(crate) async fn damage_pack(&mut self) {
+        self.stop().await;
+        let packs = self.packs_over(300_000);
+        assert_eq!(packs.len(), 1);
+        let mut bytes = std::fs::read(&packs[0]).unwrap();
+        bytes[300_000] ^= 1;
+        std::fs::write(&packs[0], bytes).unwrap();
+        self.boot().await;
+    }
+
+    pub(crate) fn packs_over(&self, len: u64) -> Vec<PathBuf> {
+        let mut packs = files_below(self.data_dir().join("store/packs"));
+        packs.retain(|pack| pack.metadata().unwrap().len() > len);
+        packs.sort();
+        packs
+    }
+
+    /// Sends text as it is and reads until the node closes.
+    pub(crate) async fn raw(&self, text: &str) -> String {
+        let mut stream = self.connect("").await;
+        // The node may answer and close before it has read everything.
+        let _ = stream.write_all(text.as_bytes()).await;
+        closed(&mut stream).await
+    }
+
+    /// Value of a series of `/metrics`, named without `attic_node_`.
     pub(crate) async fn metric(&self, series: &str) -> f64 {
         let text = self.get("/metrics").await.text();
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("no {series} in\n{text}"))
-            .parse()
-            .unwrap()
+        let start = format!("attic_node_{series} ");
+        let value = text.lines().find_map(|line| line.strip_prefix(&start));
+        let value = value.unwrap_or_else(|| panic!("no {series} in\n{text}"));
+        value.parse().unwrap()
+    }
+}
+
+/// Reads until the node closes the connection; panics when it does not.
+pub(crate) async fn closed(stream: &mut TcpStream) -> String {
+    let mut answer = Vec::new();
+    let read = timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+    // A reset is as good as an end.
+    let _ = read.expect("the node closes the connection");
+    String::from_utf8_lossy(&answer).into_owned()
+}
+
+/// Shorter than the node's body idle timeout, so a node that waits for a body fails the test.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+pub(crate) async fn until(event: &str, has_happened: impl AsyncFn() -> bool) {
+    let begun = Instant::now();
+    while !has_happened().await {
+        assert!(begun.elapsed() < 3 * PATIENCE, "timed out before {event}");
+        sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -185,13 +312,17 @@ impl TestNode {
 pub(crate) struct Call<'a> {
     node: &'a TestNode,
     head: hyper::http::request::Builder,
-    body: Option<Bytes>,
+    body: Bytes,
 }
 
 impl Call<'_> {
     pub(crate) fn admin(self) -> Self {
-        let bearer = self.node.bearer();
-        self.header(AUTHORIZATION.as_str(), &bearer)
+        let node = self.node;
+        self.token(&node.token)
+    }
+
+    pub(crate) fn token(self, token: &str) -> Self {
+        self.header(AUTHORIZATION.as_str(), &format!("Bearer {token}"))
     }
 
     pub(crate) fn header(mut self, name: &str, value: &str) -> Self {
@@ -201,20 +332,15 @@ impl Call<'_> {
 
     /// Replaces the `Host` header.
     pub(crate) fn host(mut self, host: &str) -> Self {
-        self.head
-            .headers_mut()
-            .unwrap()
-            .insert(HOST, host.parse().unwrap());
+        let headers = self.head.headers_mut().unwrap();
+        headers.insert(HOST, host.parse().unwrap());
         self
     }
 
     pub(crate) fn body(self, body: impl Into<Bytes>) -> Self {
         let body = body.into();
         let call = self.header("content-length", &body.len().to_string());
-        Call {
-            body: Some(body),
-            ..call
-        }
+        Call { body, ..call }
     }
 
     pub(crate) fn json(self, body: &impl Serialize) -> Self {
@@ -222,26 +348,15 @@ impl Call<'_> {
     }
 
     pub(crate) async fn send(self) -> Reply {
-        let stream = TcpStream::connect(self.node.address).await.unwrap();
-        send_over(
-            stream,
-            self.head
-                .body(Full::new(self.body.unwrap_or_default()))
-                .unwrap(),
-        )
-        .await
+        let request = self.head.body(Full::new(self.body)).unwrap();
+        send_over(self.node.connect("").await, request).await
     }
 
     /// Sends, expects success, and reads the JSON.
     pub(crate) async fn ok<T: DeserializeOwned>(self) -> T {
         let reply = self.send().await;
-        assert!(
-            reply.status.is_success(),
-            "{} {}",
-            reply.status,
-            reply.text()
-        );
-        serde_json::from_slice(&reply.body).unwrap()
+        assert!(reply.status.is_success(), "{reply:?}");
+        reply.json()
     }
 }
 
@@ -250,23 +365,21 @@ pub(crate) async fn send_over<S>(stream: S, request: Request<Full<Bytes>>) -> Re
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .unwrap();
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.unwrap();
     let driver = tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await.unwrap().into_parts();
     let body = body.collect().await.map(|body| body.to_bytes());
     driver.abort();
-    let complete = body.is_ok();
     Reply {
         status: head.status,
         headers: head.headers,
+        complete: body.is_ok(),
         body: body.unwrap_or_default(),
-        complete,
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Reply {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -276,10 +389,31 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    #[track_caller]
+    pub(crate) fn expect(self, status: u16) -> Reply {
+        assert_eq!(self.status, status, "{}", self.text());
+        self
+    }
+
+    #[track_caller]
+    pub(crate) fn expect_text(self, status: u16, part: &str) {
+        let text = self.expect(status).text();
+        assert!(text.contains(part), "{text}");
+    }
+
+    /// For comparing responses.
+    pub(crate) fn undated(mut self) -> Reply {
+        self.headers.remove("date");
+        self
+    }
+
+    pub(crate) fn json<T: DeserializeOwned>(&self) -> T {
+        serde_json::from_slice(&self.body).unwrap()
+    }
+
     pub(crate) fn header(&self, name: &str) -> &str {
-        self.headers
-            .get(name)
-            .map_or("", |value| value.to_str().unwrap())
+        let value = self.headers.get(name);
+        value.map_or("", |value| value.to_str().unwrap())
     }
 
     pub(crate) fn text(&self) -> String {
@@ -330,6 +464,21 @@ impl Sample {
         format!("{}.narinfo", self.hash())
     }
 
+    pub(crate) fn narinfo_target(&self) -> String {
+        format!("/main/{}", self.narinfo_name())
+    }
+
+    pub(crate) fn nar_target(&self, suffix: &str) -> String {
+        format!("/main/nar/{}.nar{suffix}", self.nar_hash().nix32())
+    }
+
+    /// Another path with the same NAR.
+    pub(crate) fn twin(&self) -> Sample {
+        let mut twin = self.clone();
+        twin.path = store_path("twin");
+        twin
+    }
+
     pub(crate) fn info(&self) -> PathInfo {
         PathInfo {
             path: self.path.clone(),
@@ -371,6 +520,12 @@ impl Sample {
     }
 }
 
+pub(crate) fn signed(mut narinfo: NarInfo, key: &SecretKey) -> NarInfo {
+    let fingerprint = narinfo.info.fingerprint(&StoreDir::default());
+    narinfo.info.add_signature(key.sign(fingerprint.as_ref()));
+    narinfo
+}
+
 /// Nix's upload URL for a file.
 pub(crate) fn upload_url(file: &[u8], suffix: &str) -> String {
     format!("nar/{}.nar{suffix}", FileHash::of(file).nix32())
@@ -403,42 +558,10 @@ pub(crate) fn noise(seed: &str, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// All files below a directory.
-pub(crate) fn files_below(dir: &Path) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    let mut todo = vec![dir.to_owned()];
-    while let Some(dir) = todo.pop() {
-        for entry in std::fs::read_dir(dir).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                todo.push(path)
-            } else {
-                files.push(path)
-            }
-        }
+fn files_below(path: PathBuf) -> Vec<PathBuf> {
+    if !path.is_dir() {
+        return vec![path];
     }
-    files.sort();
-    files
-}
-
-/// Polls all at once, in one task.
-pub(crate) async fn all<F: Future>(calls: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let mut calls: Vec<_> = calls.map(Box::pin).collect();
-    let mut done: Vec<_> = calls.iter().map(|_| None).collect();
-    std::future::poll_fn(|cx| {
-        for (call, done) in calls.iter_mut().zip(&mut done) {
-            if done.is_none()
-                && let std::task::Poll::Ready(output) = call.as_mut().poll(cx)
-            {
-                *done = Some(output);
-            }
-        }
-        if done.iter().all(Option::is_some) {
-            std::task::Poll::Ready(())
-        } else {
-            std::task::Poll::Pending
-        }
-    })
-    .await;
-    done.into_iter().flatten().collect()
+    let entries = path.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(files_below).collect()
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
 
 use attic_node_core::node::{Node, StartError};
 use attic_node_core::offline::Offline;
@@ -12,8 +11,9 @@ use http_body_util::Full;
 use hyper::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
 
-use crate::harness::{Sample, TestNode, send_over};
+use crate::harness::{PATIENCE, Sample, TestNode, closed, send_over};
 
 /// P13: a first start makes everything a user needs.
 #[tokio::test]
@@ -21,11 +21,7 @@ async fn p13_a_first_start_makes_everything_once() {
     let mut node = TestNode::start().await;
     let first = node.node.as_ref().unwrap().first_start().cloned().unwrap();
     assert_eq!(first.cache.as_str(), "main");
-    assert!(
-        first.public_key.starts_with("main-"),
-        "{}",
-        first.public_key
-    );
+    assert!(first.public_key.starts_with("main-"), "{first:?}");
     let data = node.data_dir();
     for (file, mode) in [
         ("", 0o700),
@@ -38,16 +34,13 @@ async fn p13_a_first_start_makes_everything_once() {
     }
     let address = fs::read_to_string(data.join("address")).unwrap();
     assert_eq!(address, format!("{}\n", node.address()));
-    let (token, identity) = (
-        fs::read(data.join("admin-token")).unwrap(),
-        fs::read(data.join("identity.key")).unwrap(),
-    );
+    let secrets = || ["admin-token", "identity.key"].map(|file| fs::read(data.join(file)).unwrap());
+    let before = secrets();
     node.stop().await;
     assert!(!data.join("address").exists() && !data.join("node.sock").exists());
     node.boot().await;
     assert!(node.node.as_ref().unwrap().first_start().is_none());
-    assert_eq!(fs::read(data.join("admin-token")).unwrap(), token);
-    assert_eq!(fs::read(data.join("identity.key")).unwrap(), identity);
+    assert_eq!(secrets(), before);
 }
 
 #[tokio::test]
@@ -65,7 +58,7 @@ async fn a_second_node_in_the_same_directory_is_refused() {
         Offline::open(&node.config()),
         Err(StartError::File(FileError::Locked(_)))
     ));
-    assert_eq!(node.get("/healthz").await.status, 200);
+    node.get("/healthz").await.expect(200);
 }
 
 #[tokio::test]
@@ -94,8 +87,8 @@ async fn p13_a_start_that_never_served_is_not_the_first() {
     drop(taken);
     for is_first in [true, false] {
         let node = Node::start(config.clone()).await.unwrap();
-        let told = node.first_start().map(|first| first.cache.as_str());
-        assert_eq!(told, is_first.then_some("main"));
+        let shown = node.first_start().map(|first| first.cache.as_str());
+        assert_eq!(shown, is_first.then_some("main"));
         node.shutdown().await.unwrap();
     }
 }
@@ -103,21 +96,10 @@ async fn p13_a_start_that_never_served_is_not_the_first() {
 /// Nothing that was accepted is cut off by a stop.
 #[tokio::test]
 async fn a_shutdown_finishes_downloads_and_closes_idle_connections() {
-    let mut node = TestNode::start().await;
     let sample = Sample::noise("sample", 30_000_000);
-    node.publish("main", &sample).await;
-    let target = format!("/main/nar/{}.nar", sample.nar_hash().nix32());
-    let mut idle = TcpStream::connect(node.address()).await.unwrap();
-    idle.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        .await
-        .unwrap();
-    idle.read_exact(&mut [0; 12]).await.unwrap();
-    let mut download = TcpStream::connect(node.address()).await.unwrap();
-    let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    download.write_all(request.as_bytes()).await.unwrap();
-    let mut start = [0; 12];
-    download.read_exact(&mut start).await.unwrap();
-    assert_eq!(&start, b"HTTP/1.1 200");
+    let mut node = TestNode::holding(&sample).await;
+    let mut idle = node.begin_get("/healthz", 12).await;
+    let mut download = node.begin_get(&sample.nar_target(""), 12).await;
     let address = node.address();
     let stopping = tokio::spawn(async move { node.stop().await });
     let mut rest = Vec::new();
@@ -136,21 +118,11 @@ async fn a_shutdown_finishes_downloads_and_closes_idle_connections() {
 async fn a_shutdown_finishes_an_upload() {
     let mut node = TestNode::start().await;
     let sample = Sample::noise("sample", 3_000_000);
-    let target = format!("/main/{}", sample.url());
-    let mut upload = half_sent(&node, "PUT", &target, &sample.nar).await;
-    let stopping = stopping(node).await;
-    upload
-        .write_all(&sample.nar[sample.nar.len() / 2..])
-        .await
-        .unwrap();
-    let mut answer = String::new();
-    upload.read_to_string(&mut answer).await.unwrap();
+    let target = sample.nar_target("");
+    let answer = across_a_shutdown(&mut node, &format!("PUT {target}"), &sample.nar).await;
     assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
-    node = stopping.await.unwrap();
-    node.boot().await;
-    assert_eq!(node.head(&target).await.status, 200);
-    let narinfo = format!("/main/{}", sample.narinfo_name());
-    assert_eq!(node.put(&narinfo, sample.narinfo()).await.status, 201);
+    node.head(&target).await.expect(200);
+    node.put_narinfo(&sample).await.expect(201);
 }
 
 /// The chunks are uploaded beforehand. Only the commit is in flight.
@@ -159,49 +131,32 @@ async fn a_shutdown_finishes_a_commit() {
     let mut node = TestNode::start().await;
     let sample = Sample::noise("sample", 3_000_000);
     let (target, body) = crate::push::ready_to_commit(&node, &sample).await;
-    let mut commit = half_sent(&node, "POST", &target, &body).await;
-    let stopping = stopping(node).await;
-    commit.write_all(&body[body.len() / 2..]).await.unwrap();
-    let mut answer = String::new();
-    commit.read_to_string(&mut answer).await.unwrap();
+    let answer = across_a_shutdown(&mut node, &format!("POST {target}"), &body).await;
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
     assert!(answer.contains("\"status\":\"ok\""), "{answer}");
-    node = stopping.await.unwrap();
-    node.boot().await;
-    let url = node.narinfo("main", &sample).await.url;
-    let nar = node.get(&format!("/main/{url}")).await;
-    assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), sample.nar);
+    node.assert_serves(&sample).await;
 }
 
-/// A request whose body has been sent to its half, and which the node has begun to read.
-async fn half_sent(node: &TestNode, method: &str, target: &str, body: &[u8]) -> TcpStream {
-    let mut stream = TcpStream::connect(node.address()).await.unwrap();
-    let head = format!(
-        "{method} {target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\n\
-         Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
-        node.bearer(),
-        body.len()
-    );
-    stream.write_all(head.as_bytes()).await.unwrap();
+/// Sends half of a body before a shutdown and the rest during it, then starts the node again.
+async fn across_a_shutdown(node: &mut TestNode, request: &str, body: &[u8]) -> String {
+    let head = format!("{request} HTTP/1.1\r\nExpect: 100-continue");
+    let mut stream = node.begin(&head, body.len()).await;
     // Sent when the body is first asked for.
     let mut interim = [0; 25];
     stream.read_exact(&mut interim).await.unwrap();
     assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(&body[..body.len() / 2]).await.unwrap();
-    stream
-}
-
-/// Starts a shutdown and returns once the node refuses connections.
-async fn stopping(mut node: TestNode) -> tokio::task::JoinHandle<TestNode> {
     let address = node.address();
-    let stopping = tokio::spawn(async move {
-        node.stop().await;
-        node
-    });
-    while TcpStream::connect(address).await.is_ok() {
-        tokio::task::yield_now().await;
-    }
-    stopping
+    let finish = async move {
+        while TcpStream::connect(address).await.is_ok() {
+            tokio::task::yield_now().await;
+        }
+        stream.write_all(&body[body.len() / 2..]).await.unwrap();
+        closed(&mut stream).await
+    };
+    let ((), answer) = tokio::join!(node.stop(), finish);
+    node.boot().await;
+    answer
 }
 
 /// A client that never finishes cannot keep the node from stopping.
@@ -210,26 +165,18 @@ async fn a_shutdown_is_bounded() {
     let mut node = TestNode::with(&[("http.shutdown-timeout", "200ms")]).await;
     let sample = Sample::noise("sample", 30_000_000);
     node.publish("main", &sample).await;
-    let target = format!("/main/nar/{}.nar", sample.nar_hash().nix32());
-    let mut stalled = TcpStream::connect(node.address()).await.unwrap();
-    let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    stalled.write_all(request.as_bytes()).await.unwrap();
-    stalled.read_exact(&mut [0; 12]).await.unwrap();
-    tokio::time::timeout(Duration::from_secs(20), node.stop())
-        .await
-        .unwrap();
+    let _stalled = node.begin_get(&sample.nar_target(""), 12).await;
+    timeout(PATIENCE, node.stop()).await.unwrap();
 }
 
 #[tokio::test]
 async fn the_unix_socket_serves_without_a_host() {
-    let node = TestNode::start().await;
     let sample = Sample::file("sample", b"contents");
-    node.publish("main", &sample).await;
+    let node = TestNode::holding(&sample).await;
     let stream = UnixStream::connect(node.data_dir().join("node.sock"))
         .await
         .unwrap();
-    let request =
-        Request::get(format!("/main/{}", sample.narinfo_name())).header("host", "anything");
+    let request = Request::get(sample.narinfo_target()).header("host", "anything");
     let reply = send_over(stream, request.body(Full::<Bytes>::default()).unwrap()).await;
     assert_eq!(reply.status, 200);
 }
@@ -248,9 +195,8 @@ async fn a_stale_socket_is_replaced() {
 
 #[tokio::test]
 async fn the_store_can_be_worked_on_while_no_node_runs() {
-    let mut node = TestNode::start().await;
     let sample = Sample::noise("sample", 300_000);
-    node.publish("main", &sample).await;
+    let mut node = TestNode::holding(&sample).await;
     node.stop().await;
     let config = node.config();
     let report = tokio::task::spawn_blocking(move || {

@@ -2,21 +2,13 @@
 
 use std::time::Duration;
 
+use futures::future::select_all;
 use hyper::Method;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::harness::{Sample, TestNode, store_path};
-
-/// Completes when the node closes the connection; panics when it does not.
-async fn closed(stream: &mut TcpStream) -> String {
-    let mut answer = Vec::new();
-    let read = timeout(Duration::from_secs(20), stream.read_to_end(&mut answer)).await;
-    // A reset is as good as an end.
-    let _ = read.expect("the node closes the connection");
-    String::from_utf8_lossy(&answer).into_owned()
-}
+use crate::harness::{PATIENCE, Sample, TestNode, closed, store_path, until};
 
 #[tokio::test]
 async fn a_slow_head_is_cut_off_however_it_drips() {
@@ -24,21 +16,17 @@ async fn a_slow_head_is_cut_off_however_it_drips() {
     let mut silent = TcpStream::connect(node.address()).await.unwrap();
     let mut dripping = TcpStream::connect(node.address()).await.unwrap();
     let drip = async {
-        for byte in b"GET /main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\nX: "
-            .iter()
-            .cycle()
-        {
+        let head = b"GET /main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\nX: ";
+        for byte in head.iter().cycle() {
             if dripping.write_all(&[*byte]).await.is_err() {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(Duration::from_secs(20), drip)
-        .await
-        .expect("the node closes the connection");
+    timeout(PATIENCE, drip).await.expect("the node closes");
     assert_eq!(closed(&mut silent).await, "");
-    assert_eq!(node.get("/main/nix-cache-info").await.status, 200);
+    node.get("/main/nix-cache-info").await.expect(200);
 }
 
 #[tokio::test]
@@ -60,20 +48,9 @@ async fn an_idle_connection_is_closed_and_a_kept_one_is_not() {
 async fn a_stalled_body_is_answered_408() {
     let node = TestNode::with(&[("http.body-idle-timeout", "200ms")]).await;
     let sample = Sample::noise("sample", 1_000_000);
-    let head = format!(
-        "PUT /main/{} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\nContent-Length: {}\r\n\r\n",
-        sample.url(),
-        node.bearer(),
-        sample.nar.len()
-    );
-    let mut stream = TcpStream::connect(node.address()).await.unwrap();
-    stream.write_all(head.as_bytes()).await.unwrap();
-    stream.write_all(&sample.nar[..1000]).await.unwrap();
+    let mut stream = node.begin_upload(&sample, 1000).await;
     assert!(closed(&mut stream).await.starts_with("HTTP/1.1 408 "));
-    assert_eq!(
-        node.head(&format!("/main/{}", sample.url())).await.status,
-        404
-    );
+    node.head(&sample.nar_target("")).await.expect(404);
 }
 
 /// A client that stops reading is dropped and its response is released.
@@ -82,21 +59,11 @@ async fn a_client_that_takes_no_bytes_is_dropped() {
     let node = TestNode::with(&[("http.send-idle-timeout", "300ms")]).await;
     let sample = Sample::noise("sample", 40_000_000);
     node.publish("main", &sample).await;
-    let target = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
-    let mut stream = TcpStream::connect(node.address()).await.unwrap();
-    let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    stream.peek(&mut [0]).await.unwrap();
-    let dropped = async {
-        // The metrics request itself uses one connection.
-        while node.metric("attic_node_connections").await > 1.0 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(Duration::from_secs(20), dropped)
-        .await
-        .expect("the node drops the client");
-    let rest = timeout(Duration::from_secs(20), stream.read_to_end(&mut Vec::new())).await;
+    let mut stream = node.begin_get(&sample.nar_target(".zst"), 12).await;
+    // The metrics request itself uses one connection.
+    let is_dropped = async || node.metric("connections").await <= 1.0;
+    until("the node drops the client", is_dropped).await;
+    let rest = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await;
     let received = rest.expect("the node closes the connection");
     assert!(received.is_err() || received.unwrap() < 40_000_000);
 }
@@ -104,45 +71,23 @@ async fn a_client_that_takes_no_bytes_is_dropped() {
 #[tokio::test]
 async fn at_the_limit_the_longest_idle_connection_makes_way() {
     let node = TestNode::with(&[("http.connections-max", "4")]).await;
-    let park = async || {
-        let mut stream = TcpStream::connect(node.address()).await.unwrap();
-        let request = b"GET /main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\n\r\n";
-        stream.write_all(request).await.unwrap();
-        stream.read_exact(&mut [0; 12]).await.unwrap();
-        stream
-    };
+    let park = || node.begin_get("/main/nix-cache-info", 12);
     let mut parked = [park().await, park().await, park().await, park().await];
     for _ in 0..8 {
-        assert_eq!(node.get("/main/nix-cache-info").await.status, 200);
+        node.get("/main/nix-cache-info").await.expect(200);
     }
-    assert_eq!(
-        node.metric("attic_node_connections_refused_total").await,
-        0.0
-    );
-    let [first, second, third, fourth] = &mut parked;
-    tokio::select! {
-        _ = closed(first) => {}
-        _ = closed(second) => {}
-        _ = closed(third) => {}
-        _ = closed(fourth) => {}
-    }
+    assert_eq!(node.metric("connections_refused_total").await, 0.0);
+    select_all(parked.iter_mut().map(|stream| Box::pin(closed(stream)))).await;
 }
 
 #[tokio::test]
 async fn a_thousand_open_connections_do_no_harm() {
     let node = TestNode::start().await;
     let mut open = Vec::new();
-    for index in 0..1000 {
-        let mut stream = TcpStream::connect(node.address()).await.unwrap();
-        if index % 2 == 0 {
-            stream
-                .write_all(b"GET /main/nix-cache-info HTTP/1.1\r\nHo")
-                .await
-                .unwrap();
-        }
-        open.push(stream);
+    for sent in ["GET /main/nix-cache-info HTTP/1.1\r\nHo", ""].repeat(500) {
+        open.push(node.connect(sent).await);
     }
-    assert_eq!(node.get("/main/nix-cache-info").await.status, 200);
+    node.get("/main/nix-cache-info").await.expect(200);
     drop(open);
 }
 
@@ -154,31 +99,20 @@ async fn heads_and_paths_are_bounded() {
             "GET /main/{} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n",
             "a".repeat(len)
         );
-        let answer = node.raw(request.as_bytes()).await;
+        let answer = node.raw(&request).await;
         let status = answer.split(' ').nth(1).unwrap_or("closed");
         assert!(
             matches!(status, "404" | "414" | "431" | "closed"),
             "{len}: {status}"
         );
     }
-    let header = format!(
-        "GET / HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n",
-        "a".repeat(1 << 20)
-    );
-    let answer = node.raw(header.as_bytes()).await;
-    assert!(
-        answer.is_empty() || answer.starts_with("HTTP/1.1 431"),
-        "{answer}"
-    );
-    let many = format!(
-        "GET / HTTP/1.1\r\nHost: localhost\r\n{}\r\n",
-        "X: y\r\n".repeat(1000)
-    );
-    let answer = node.raw(many.as_bytes()).await;
-    assert!(
-        answer.is_empty() || answer.starts_with("HTTP/1.1 431"),
-        "{answer}"
-    );
+    let long = format!("X: {}\r\n", "a".repeat(1 << 20));
+    for headers in [long, "X: y\r\n".repeat(1000)] {
+        let request = format!("GET / HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
+        let answer = node.raw(&request).await;
+        let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 431");
+        assert!(is_refused, "{answer}");
+    }
 }
 
 #[tokio::test]
@@ -195,8 +129,7 @@ async fn ambiguous_requests_are_refused() {
         "\u{16}\u{3}\u{1}\u{2}\u{0}",
     ];
     for request in rows {
-        let mut stream = TcpStream::connect(node.address()).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut stream = node.connect(request).await;
         stream.shutdown().await.unwrap();
         let answer = closed(&mut stream).await;
         let first = answer.lines().next().unwrap_or("closed");
@@ -216,7 +149,7 @@ async fn a_smuggled_request_is_not_answered() {
          Transfer-Encoding: chunked\r\n\r\n0\r\n\r\nGET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n",
         node.bearer()
     );
-    let answers = node.raw(request.as_bytes()).await;
+    let answers = node.raw(&request).await;
     // The close may overtake the only response.
     assert!(answers.matches("HTTP/1.1").count() <= 1, "{answers}");
     assert!(
@@ -228,7 +161,7 @@ async fn a_smuggled_request_is_not_answered() {
 #[tokio::test]
 async fn old_and_pipelining_clients_are_served() {
     let node = TestNode::start().await;
-    let old = node.raw(b"GET /main/nix-cache-info HTTP/1.0\r\n\r\n").await;
+    let old = node.raw("GET /main/nix-cache-info HTTP/1.0\r\n\r\n").await;
     assert!(
         old.starts_with("HTTP/1.0 200 ") && old.contains("Priority: 30"),
         "{old}"
@@ -241,33 +174,16 @@ async fn old_and_pipelining_clients_are_served() {
         + &one("HEAD", &absent, "")
         + &one("GET", &absent, "")
         + &one("GET", "/main/nix-cache-info", "Connection: close\r\n");
-    let answers = node.raw(batch.as_bytes()).await;
-    let statuses: Vec<_> = answers
-        .split("HTTP/1.1 ")
-        .skip(1)
-        .map(|answer| &answer[..3])
-        .collect();
+    let answers = node.raw(&batch).await;
+    let statuses = Vec::from_iter(answers.split("HTTP/1.1 ").skip(1).map(|it| &it[..3]));
     assert_eq!(statuses, ["200", "404", "404", "200"], "{answers}");
 }
 
 #[tokio::test]
 async fn admin_bodies_are_bounded() {
     let node = TestNode::start().await;
-    let reply = node
-        .api(Method::POST, "caches")
-        .body(vec![b' '; 2 << 20])
-        .send()
-        .await;
-    assert_eq!(reply.status, 413);
-    let reply = node
-        .api(Method::POST, "caches")
-        .body("{\"name\":\"x\",\"colour\":1}")
-        .send()
-        .await;
-    assert_eq!(reply.status, 400);
-    assert!(
-        reply.text().contains("unknown field `colour`"),
-        "{}",
-        reply.text()
-    );
+    let create = || node.api(Method::POST, "caches");
+    create().body(vec![b' '; 2 << 20]).send().await.expect(413);
+    let reply = create().body("{\"name\":\"x\",\"colour\":1}").send().await;
+    reply.expect_text(400, "unknown field `colour`");
 }

@@ -43,8 +43,7 @@ async fn an_upstream_serving_html_is_unhealthy() {
         status.upstreams.into_iter().next().unwrap()
     };
     assert!(seen().await.healthy);
-    let reply = node.get(&format!("/main/{}", sample.narinfo_name())).await;
-    assert_eq!(reply.status, 404);
+    node.get(&sample.narinfo_target()).await.expect(404);
     let status = seen().await;
     assert!(!status.healthy && status.failing_since.is_some());
     assert!(status.last_error.unwrap().contains("is not a narinfo"));

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use attic_node_core::api::token::{TokenCreated, TokenView};
 use hyper::{Method, StatusCode};
@@ -12,9 +11,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::harness::{Reply, TestNode};
+use crate::harness::{Reply, TestNode, until};
 
 /// An identity provider in this process.
 struct Issuer {
@@ -92,11 +91,8 @@ async fn answer(mut client: TcpStream, url: &str, keys: &Mutex<Vec<Jwk>>) {
     let (reader, mut writer) = client.split();
     let mut lines = BufReader::new(reader.take(8192)).lines();
     let target = lines.next_line().await.unwrap().unwrap_or_default();
-    while lines
-        .next_line()
-        .await
-        .unwrap()
-        .is_some_and(|line| !line.is_empty())
+    while let Some(line) = lines.next_line().await.unwrap()
+        && !line.is_empty()
     {}
     let body = match target.contains("/.well-known/openid-configuration") {
         true => json!({"issuer": url, "jwks_uri": format!("{url}/keys")}).to_string(),
@@ -128,7 +124,7 @@ async fn p10_oidc_claims_are_exchanged_for_rights() {
     let node = TestNode::with_file(&file, &[]).await;
     let good = exchange(&node, &issuer.token(1, json!({}))).await;
     assert_eq!(good.status, 200, "{}", good.text());
-    let created: TokenCreated = serde_json::from_str(&good.text()).unwrap();
+    let created: TokenCreated = good.json();
     assert_eq!(created.view.subject, "repo:acme/app");
     assert!(created.view.expires_at <= get_current_timestamp() + 3600);
     let rights = created.view.caches.of(&"main".parse().unwrap());
@@ -146,11 +142,7 @@ async fn p10_oidc_claims_are_exchanged_for_rights() {
         let reply = exchange(&node, &issuer.token(1, change.clone())).await;
         assert_eq!(reply.status, StatusCode::UNAUTHORIZED, "{change}");
         // The specific cause is only logged.
-        assert!(
-            reply.text().contains("good for nothing here"),
-            "{}",
-            reply.text()
-        );
+        assert!(reply.text().contains("good for nothing here"), "{reply:?}");
     }
     let forged = issuer.token(2, json!({}));
     assert_eq!(exchange(&node, &forged).await.status, 401, "an unknown key");
@@ -167,26 +159,18 @@ async fn p10_keys_of_a_provider_may_change() {
     );
     let node = TestNode::with_file(&file, &[]).await;
     for seed in [2, 3] {
-        assert_eq!(
-            exchange(&node, &issuer.token(seed, json!({}))).await.status,
-            200
-        );
+        let reply = exchange(&node, &issuer.token(seed, json!({}))).await;
+        assert_eq!(reply.status, 200);
     }
     issuer.publish(&[3, 4]);
     let next = issuer.token(4, json!({}));
-    let (begun, mut exchanges) = (Instant::now(), 0);
-    while exchange(&node, &next).await.status != 200 {
-        assert!(
-            begun.elapsed() < Duration::from_secs(60),
-            "the new key is never seen"
-        );
-        exchanges += 1;
-        sleep(Duration::from_millis(100)).await;
-    }
+    let begun = Instant::now();
+    let is_accepted = async || exchange(&node, &next).await.status == 200;
+    until("the new key is fetched", is_accepted).await;
     // Key refreshes are rate-limited. Each takes two requests.
     let times = 2 + begun.elapsed().as_secs() / 10;
     let asked = issuer.asked.load(Ordering::Relaxed);
-    assert!(asked <= 2 * times, "{asked} for {exchanges} exchanges");
+    assert!(asked <= 2 * times, "{asked} requests");
 }
 
 /// Regression: repeated exchanges filled the token list and left no room for the admin's tokens.
@@ -197,7 +181,7 @@ async fn p10_exchanged_tokens_are_not_stored() {
     let node = TestNode::with_file(&push_to_main(&issuer), &[]).await;
     let vouched = issuer.token(1, json!({}));
     for _ in 0..3 {
-        assert_eq!(exchange(&node, &vouched).await.status, 200);
+        exchange(&node, &vouched).await.expect(200);
     }
     let tokens: Vec<TokenView> = node.api(Method::GET, "tokens").ok().await;
     assert!(tokens.is_empty(), "{tokens:?}");
@@ -215,16 +199,13 @@ async fn c12_a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     let terms = json!({
         "role": "member", "read": ["*"], "write": [], "expires_seconds": 600, "uses": 1,
     });
-    let invite = owner.api(Method::POST, "cluster/invites").json(&terms);
-    let ticket: Value = invite.ok().await;
-    let join = reader.api(Method::POST, "cluster/join").json(&ticket);
-    let _: Value = join.ok().await;
+    let ticket: Value = owner.post("cluster/invites", &terms).await;
+    let _: Value = reader.post("cluster/join", &ticket).await;
 
     let vouched = issuer.token(1, json!({}));
     let exchanged = async || {
-        let reply = exchange(&owner, &vouched).await;
-        assert_eq!(reply.status, 200, "{}", reply.text());
-        let created: TokenCreated = serde_json::from_str(&reply.text()).unwrap();
+        let reply = exchange(&owner, &vouched).await.expect(200);
+        let created: TokenCreated = reply.json();
         created.token
     };
     let subject = json!({"subject": "repo:acme/app"});
@@ -236,8 +217,7 @@ async fn c12_a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     let create = json!({
         "subject": "repo:acme/app", "validity_seconds": 600, "caches": {"main": {"r": 1}},
     });
-    let create = reader.api(Method::POST, "tokens").json(&create);
-    let of_reader: TokenCreated = create.ok().await;
+    let of_reader: TokenCreated = reader.post("tokens", &create).await;
     until_answered(&owner, &of_reader.token, 403).await;
     revoke(&reader).await;
     until_answered(&owner, &of_reader.token, 401).await;
@@ -262,16 +242,11 @@ fn push_to_main(issuer: &Issuer) -> String {
 /// other rights.
 async fn ask_missing(node: &TestNode, token: &str) -> u16 {
     let call = node.request(Method::POST, "/_api/v1/get-missing-paths");
-    let call = call.header("authorization", &format!("Bearer {token}"));
     let asked = json!({"cache": "main", "store_path_hashes": []});
-    call.json(&asked).send().await.status.as_u16()
+    call.token(token).json(&asked).send().await.status.as_u16()
 }
 
 async fn until_answered(node: &TestNode, token: &str, status: u16) {
-    let begun = Instant::now();
-    while ask_missing(node, token).await != status {
-        let waited = begun.elapsed();
-        assert!(waited < Duration::from_secs(60), "never answered {status}");
-        sleep(Duration::from_millis(50)).await;
-    }
+    let is_answered = async || ask_missing(node, token).await == status;
+    until(&format!("the status is {status}"), is_answered).await;
 }

@@ -17,17 +17,15 @@ async fn served(node: &TestNode, sample: &Sample) -> Vec<String> {
 
 #[tokio::test]
 async fn uploaded_unknown_lines_survive_a_restart() {
-    let mut node = TestNode::start().await;
     let sample = Sample::file("sample", b"x");
-    node.publish("main", &sample).await;
+    let mut node = TestNode::holding(&sample).await;
     // Clients that trust the cache key would treat another signature type under its name as
     // corrupt.
     let signatures = node.narinfo("main", &sample).await.info.signatures;
     let known = format!("Sig: {}:AAAA", signatures[0].key_name());
     let narinfo = format!("{}{PROVENANCE}\n{ECDSA}\n{known}\n", sample.narinfo());
-    let target = format!("/main/{}", sample.narinfo_name());
-    let put = node.put(&target, narinfo).await;
-    assert_eq!(put.status, 201, "{}", put.text());
+    let target = sample.narinfo_target();
+    node.put(&target, narinfo).await.expect(201);
     assert_eq!(served(&node, &sample).await, [PROVENANCE, ECDSA]);
     node.restart().await;
     assert_eq!(served(&node, &sample).await, [PROVENANCE, ECDSA]);

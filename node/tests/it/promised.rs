@@ -31,10 +31,7 @@ async fn a_nar_stays_readable_at_its_upload_url() {
         let narinfo = sample.narinfo_for(&file, suffix(*compression), *compression);
         let target = format!("/main/{}", narinfo.url);
         assert_eq!(node.put(&target, file).await.status, 201, "{compression}");
-        let text = narinfo.print(&StoreDir::default());
-        let published = format!("/main/{}", sample.narinfo_name());
-        let put = node.put(&published, text).await;
-        assert_eq!(put.status, 201, "{compression}");
+        node.put_printed(&narinfo).await.expect(201);
         targets.push(target);
     }
     node.restart().await;
@@ -63,7 +60,7 @@ async fn a_nar_of_attic_is_read_as_attic_compressed_it() {
     nars.compressions
         .insert(Sample::file("absent", b"").hash(), Compression::Xz);
     let noted = node.api(Method::POST, "caches/main/attic-nars").json(&nars);
-    assert_eq!(noted.send().await.status, 204);
+    noted.send().await.expect(204);
     for (compression, sample) in &samples {
         let target = format!("/main/nar/{}.nar", sample.hash());
         let reply = node.get(&target).await;
@@ -75,10 +72,9 @@ async fn a_nar_of_attic_is_read_as_attic_compressed_it() {
 /// Nix 2.3 stops at a compression that it does not know.
 #[tokio::test]
 async fn a_client_that_reads_no_zstd_is_offered_the_plain_nar() {
-    let node = TestNode::start().await;
     let sample = Sample::noise("sample", 700_000);
-    node.publish("main", &sample).await;
-    let target = format!("/main/{}", sample.narinfo_name());
+    let node = TestNode::holding(&sample).await;
+    let target = sample.narinfo_target();
     for (agent, compression) in [
         ("curl/7.71.1 Nix/2.3.16", Compression::None),
         ("curl/7.88.1 Nix/2.8.0", Compression::Zstd),

@@ -2,17 +2,20 @@
 
 use attic_node_core::api::wire::{ChunkHeader, Possession, commit_body, ids_body, parse_bitmap};
 use attic_node_core::api::{
-    CacheView, ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest, GcReply,
-    PLAN_PATHS_MAX, PlanPath, PushPlan, PushSession, SessionGrant,
+    ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest, GcReply, PLAN_PATHS_MAX,
+    PlanPath, PushPlan, PushSession, SessionGrant,
 };
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
 use attic_store::{ChunkId, FileHash, NarHash, StorePathHash};
+use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use futures::future::join_all;
 use hyper::Method;
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Reply, Sample, TestNode, all, files_below};
+use crate::harness::{Reply, Sample, TestNode, until};
 
 /// The chunks of a NAR, in order.
 fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
@@ -21,6 +24,10 @@ fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
     chunker.push(nar, &mut |chunk: &[u8]| chunks.push(chunk.to_vec()));
     chunker.finish(&mut |chunk: &[u8]| chunks.push(chunk.to_vec()));
     chunks
+}
+
+fn ids(chunks: &[Vec<u8>]) -> Vec<ChunkId> {
+    chunks.iter().map(|chunk| ChunkId::of(chunk)).collect()
 }
 
 fn records(chunks: &[Vec<u8>]) -> Vec<u8> {
@@ -58,101 +65,86 @@ struct Push<'a> {
 
 impl<'a> Push<'a> {
     async fn begin(node: &'a TestNode, samples: &[&Sample]) -> Push<'a> {
-        let session = plan(node, "main", samples).await;
-        Push {
-            node,
-            grant: session.session.unwrap(),
-        }
+        Push::of(node, plan(node, "main", samples).await)
     }
 
-    fn call(&self, method: Method, what: &str) -> crate::harness::Call<'a> {
-        self.node
-            .api(method, &format!("push/{}{what}", self.grant.id))
+    fn of(node: &'a TestNode, planned: PushSession) -> Push<'a> {
+        let grant = planned.session.unwrap();
+        Push { node, grant }
+    }
+
+    async fn call(&self, method: Method, route: &str, body: impl Into<Bytes>) -> Reply {
+        let route = format!("push/{}{route}", self.grant.id);
+        self.node.api(method, &route).body(body).send().await
     }
 
     async fn missing(&self, chunks: &[Vec<u8>]) -> Vec<bool> {
-        let ids: Vec<_> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
-        let reply = self
-            .call(Method::POST, "/missing")
-            .body(ids_body(&ids))
-            .send()
-            .await;
-        assert_eq!(reply.status, 200, "{}", reply.text());
-        parse_bitmap(&reply.body, ids.len()).unwrap()
+        let reply = self.call(Method::POST, "/missing", ids_body(&ids(chunks)));
+        parse_bitmap(&reply.await.expect(200).body, chunks.len()).unwrap()
     }
 
     async fn send(&self, chunks: &[Vec<u8>]) -> Reply {
-        self.call(Method::PUT, "/chunks")
-            .body(records(chunks))
-            .send()
-            .await
+        self.call(Method::PUT, "/chunks", records(chunks)).await
+    }
+
+    /// Sends all chunks of a path, and returns them.
+    async fn send_all(&self, sample: &Sample) -> Vec<Vec<u8>> {
+        let cut = chunks(&sample.nar);
+        self.send(&cut).await.expect(200);
+        cut
     }
 
     async fn commit(&self, paths: &[Committed<'_>]) -> Vec<CommitOutcome> {
-        let reply = self.commit_raw(paths).await;
-        assert_eq!(reply.status, 200, "{}", reply.text());
-        let reply: CommitReply = serde_json::from_slice(&reply.body).unwrap();
-        reply
-            .results
-            .into_iter()
-            .map(|result| result.outcome)
-            .collect()
+        self.commit_raw(body_of(paths, 0)).await
     }
 
     async fn list(&self, sample: &Sample, from: usize, ids: &[ChunkId]) {
         let part = format!("/list/{}?from={from}", sample.hash());
-        let call = self.call(Method::PUT, &part).body(ids_body(ids));
-        let reply = call.send().await;
-        assert_eq!(reply.status, 204, "{}", reply.text());
+        let reply = self.call(Method::PUT, &part, ids_body(ids));
+        reply.await.expect(204);
     }
 
     /// Commits a path all of whose chunks were listed and sent.
     async fn commit_listed(&self, sample: &Sample, listed: usize) -> CommitOutcome {
-        let path = CommitPath {
-            info: sample.info(),
-            listed: listed as u32,
-            chunks: 0,
-            proof: None,
-        };
-        let body = commit_body(&CommitRequest { paths: vec![path] }, []).unwrap();
-        let reply: CommitReply = self.call(Method::POST, "/commit").body(body).ok().await;
-        reply.results.into_iter().next().unwrap().outcome
+        let body = body_of(&[(sample, &[], None)], listed);
+        self.commit_raw(body).await.remove(0)
     }
 
-    async fn commit_raw(&self, paths: &[Committed<'_>]) -> Reply {
-        let request = CommitRequest {
-            paths: paths
-                .iter()
-                .map(|(sample, chunks, proof)| CommitPath {
-                    listed: 0,
-                    info: sample.info(),
-                    chunks: chunks.len() as u32,
-                    proof: proof.clone(),
-                })
-                .collect(),
-        };
-        let ids: Vec<_> = paths
-            .iter()
-            .flat_map(|(_, chunks, _)| chunks.iter().map(|chunk| ChunkId::of(chunk)))
-            .collect();
-        let body = commit_body(&request, &ids).unwrap();
-        self.call(Method::POST, "/commit").body(body).send().await
+    async fn commit_raw(&self, body: Vec<u8>) -> Vec<CommitOutcome> {
+        let reply = self.call(Method::POST, "/commit", body).await.expect(200);
+        let results = reply.json::<CommitReply>().results;
+        results.into_iter().map(|result| result.outcome).collect()
     }
+}
+
+fn body_of(paths: &[Committed], listed: usize) -> Vec<u8> {
+    let ids = Vec::from_iter(paths.iter().flat_map(|(_, chunks, _)| ids(chunks)));
+    let path = |(sample, chunks, proof): &Committed| CommitPath {
+        listed: listed as u32,
+        info: sample.info(),
+        chunks: chunks.len() as u32,
+        proof: proof.clone(),
+    };
+    let paths = paths.iter().map(path).collect();
+    commit_body(&CommitRequest { paths }, &ids).unwrap()
+}
+
+pub(crate) fn plan_of(cache: &str, samples: &[&Sample]) -> PushPlan {
+    let paths = samples.iter().map(|sample| PlanPath {
+        hash: sample.hash(),
+        nar_hash: sample.nar_hash(),
+        nar_size: None,
+    });
+    PushPlan::new(cache.parse().unwrap(), paths.collect())
 }
 
 async fn plan(node: &TestNode, cache: &str, samples: &[&Sample]) -> PushSession {
-    let paths = samples.iter().map(|s| PlanPath {
-        hash: s.hash(),
-        nar_hash: s.nar_hash(),
-        nar_size: None,
-    });
-    let plan = PushPlan::new(cache.parse().unwrap(), paths.collect());
-    node.api(Method::POST, "push").json(&plan).ok().await
+    node.post("push", &plan_of(cache, samples)).await
 }
 
-async fn visible(node: &TestNode, sample: &Sample) -> bool {
-    let reply = node.get(&format!("/main/{}", sample.narinfo_name())).await;
-    reply.status == 200
+#[track_caller]
+fn assert_ok(result: &CommitOutcome) {
+    assert!(matches!(*result, CommitOutcome::Ok { .. }), "{result:?}");
 }
 
 fn is_rejected(outcome: &CommitOutcome, because: &str) -> bool {
@@ -168,24 +160,16 @@ async fn p2_only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
     let cut = chunks(&first.nar);
     let push = Push::begin(&node, &[&first]).await;
     assert!(push.missing(&cut).await.iter().all(|missing| *missing));
-    assert_eq!(push.send(&cut).await.status, 200);
-    assert!(!visible(&node, &first).await, "not before the commit");
+    push.send(&cut).await.expect(200);
+    assert!(!node.has(&first).await, "not before the commit");
     let outcome = &push.commit(&[(&first, &cut, None)]).await[0];
-    let CommitOutcome::Ok {
+    let file_size = node.assert_serves(&first).await.len() as u64;
+    let wanted = CommitOutcome::Ok {
         file_size,
-        new_bytes,
+        new_bytes: file_size,
         untold: false,
-    } = outcome
-    else {
-        panic!("{outcome:?}")
     };
-    assert_eq!(file_size, new_bytes);
-    assert!(visible(&node, &first).await);
-    let nar = node
-        .get(&format!("/main/{}", node.narinfo("main", &first).await.url))
-        .await;
-    assert_eq!(nar.body.len() as u64, *file_size);
-    assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), first.nar);
+    assert_eq!(*outcome, wanted);
 
     let again = plan(&node, "main", &[&first]).await;
     assert!(again.session.is_none() && again.missing.is_empty());
@@ -195,43 +179,24 @@ async fn p2_only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
     let changed = Sample::file("changed", &contents);
     let cut = chunks(&changed.nar);
     let push = Push::begin(&node, &[&changed]).await;
-    let missing = push.missing(&cut).await;
-    let (new, old): (Vec<_>, Vec<_>) = cut.iter().cloned().zip(&missing).partition(|(_, m)| **m);
-    assert!(
-        new.len() <= 2 && !old.is_empty(),
-        "{} of {} chunks are new",
-        new.len(),
-        cut.len()
-    );
-    let (new, old): (Vec<_>, Vec<_>) = (
-        new.into_iter().map(|(c, _)| c).collect(),
-        old.into_iter().map(|(c, _)| c).collect(),
-    );
-    assert_eq!(push.send(&new).await.status, 200);
+    let mut missing = push.missing(&cut).await.into_iter();
+    let (new, old): (Vec<_>, Vec<_>) = cut.iter().cloned().partition(|_| missing.next().unwrap());
+    assert!(new.len() <= 2 && !old.is_empty(), "{} are new", new.len());
+    push.send(&new).await.expect(200);
     let proof = proof(&push.grant, &old);
     assert!(matches!(
         push.commit(&[(&changed, &cut, Some(proof))]).await[0],
         CommitOutcome::Ok { .. }
     ));
-    let nar = node
-        .get(&format!(
-            "/main/{}",
-            node.narinfo("main", &changed).await.url
-        ))
-        .await;
-    assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), changed.nar);
+    node.assert_serves(&changed).await;
 }
 
 /// P12: chunk ids and a NAR hash do not prove possession.
 #[tokio::test]
 async fn p12_chunks_that_were_not_sent_need_a_proof() {
-    let node = TestNode::start().await;
     let sample = Sample::noise("secret", 1_000_000);
-    node.publish("main", &sample).await;
-    let twin = Sample {
-        path: crate::harness::store_path("twin"),
-        ..sample.clone()
-    };
+    let node = TestNode::holding(&sample).await;
+    let twin = sample.twin();
     let cut = chunks(&sample.nar);
     let push = Push::begin(&node, &[&twin]).await;
     assert!(push.missing(&cut).await.iter().all(|missing| !missing));
@@ -246,14 +211,14 @@ async fn p12_chunks_that_were_not_sent_need_a_proof() {
     for wrong in rows {
         let outcome = &push.commit(&[(&twin, &cut, wrong.clone())]).await[0];
         assert!(is_rejected(outcome, "possession"), "{wrong:?}: {outcome:?}");
-        assert!(!visible(&node, &twin).await);
+        assert!(!node.has(&twin).await);
     }
     let right = proof(&push.grant, &cut);
     assert!(matches!(
         push.commit(&[(&twin, &cut, Some(right))]).await[0],
         CommitOutcome::Ok { new_bytes: 0, .. }
     ));
-    assert!(visible(&node, &twin).await);
+    assert!(node.has(&twin).await);
 }
 
 /// P3: a new session reuses uploaded chunks, and requests are idempotent.
@@ -265,30 +230,23 @@ async fn p3_an_interrupted_push_resumes() {
     let first = Push::begin(&node, &[&sample]).await;
     let half = cut.len() / 2;
     for _ in 0..2 {
-        let reply: ChunksReply =
-            serde_json::from_slice(&first.send(&cut[..half]).await.body).unwrap();
+        let reply: ChunksReply = first.send(&cut[..half]).await.json();
         assert_eq!(reply.chunks as usize, half);
     }
     let second = Push::begin(&node, &[&sample]).await;
     let missing = second.missing(&cut).await;
-    assert_eq!(
-        missing,
-        (0..cut.len())
-            .map(|index| index >= half)
-            .collect::<Vec<_>>()
-    );
+    assert_eq!(missing, Vec::from_iter((0..cut.len()).map(|at| at >= half)));
     let outcome = &second.commit(&[(&sample, &cut, None)]).await[0];
     let wanted: Vec<u32> = (half as u32..cut.len() as u32).collect();
     assert_eq!(outcome, &CommitOutcome::MissingChunks { missing: wanted });
-    assert_eq!(second.send(&cut[half..]).await.status, 200);
+    second.send(&cut[half..]).await.expect(200);
     for _ in 0..2 {
         let proof = proof(&second.grant, &cut[..half]);
-        let outcome = &second.commit(&[(&sample, &cut, Some(proof))]).await[0];
-        assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
+        assert_ok(&second.commit(&[(&sample, &cut, Some(proof))]).await[0]);
     }
-    assert_eq!(second.call(Method::DELETE, "").send().await.status, 204);
-    assert_eq!(second.call(Method::DELETE, "").send().await.status, 404);
-    assert_eq!(second.send(&cut).await.status, 404);
+    second.call(Method::DELETE, "", "").await.expect(204);
+    second.call(Method::DELETE, "", "").await.expect(404);
+    second.send(&cut).await.expect(404);
 }
 
 /// P3: a proxy loses the answer to a commit whose chunks were listed ahead, and the client asks again.
@@ -299,16 +257,16 @@ async fn p3_a_commit_can_be_repeated() {
     let cut = chunks(&sample.nar);
     let ids: Vec<_> = cut.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let push = Push::begin(&node, &[&sample]).await;
-    assert_eq!(push.send(&cut).await.status, 200);
+    push.send(&cut).await.expect(200);
     push.list(&sample, 0, &ids).await;
-    let commits = all((0..2).map(|_| push.commit_listed(&sample, ids.len()))).await;
+    let commits = join_all((0..2).map(|_| push.commit_listed(&sample, ids.len()))).await;
     assert!(matches!(
         commits[0],
         CommitOutcome::Ok { new_bytes: 1.., .. }
     ));
     assert_eq!(commits[0], commits[1]);
     assert_eq!(push.commit_listed(&sample, ids.len()).await, commits[0]);
-    assert!(visible(&node, &sample).await);
+    assert!(node.has(&sample).await);
 }
 
 /// P3: no body beyond the limit is taken.
@@ -318,20 +276,11 @@ async fn p3_bodies_are_bounded() {
     let sample = Sample::noise("sample", 2_000_000);
     let session = plan(&node, "main", &[&sample]).await;
     assert_eq!(session.body_max, 1 << 20);
-    let push = Push {
-        node: &node,
-        grant: session.session.unwrap(),
-    };
-    assert_eq!(push.send(&chunks(&sample.nar)).await.status, 413);
+    let push = Push::of(&node, session);
+    push.send(&chunks(&sample.nar)).await.expect(413);
     let too_many = vec![0; 32 * 4097];
-    assert_eq!(
-        push.call(Method::POST, "/missing")
-            .body(too_many)
-            .send()
-            .await
-            .status,
-        413
-    );
+    let reply = push.call(Method::POST, "/missing", too_many).await;
+    assert_eq!(reply.status, 413);
 }
 
 /// P3, G10: the limit of a body limits neither the closure nor the NAR that is pushed.
@@ -351,22 +300,20 @@ async fn p3_large_closures_and_chunk_lists_travel_in_parts() {
     for part in paths.chunks(PLAN_PATHS_MAX) {
         let mut plan = PushPlan::new("main".parse().unwrap(), part.to_vec());
         plan.session = opened.as_ref().map(|grant| grant.id.clone());
-        let reply: PushSession = node.api(Method::POST, "push").json(&plan).ok().await;
+        let reply: PushSession = node.post("push", &plan).await;
         assert_eq!(reply.missing.len(), part.len());
         let grant = reply.session.unwrap();
         assert!(opened.is_none_or(|opened| opened == grant));
         opened = Some(grant);
     }
-    assert_eq!(node.metric("attic_node_push_sessions").await, 1.0);
+    assert_eq!(node.metric("push_sessions").await, 1.0);
     let push = Push {
         node: &node,
         grant: opened.unwrap(),
     };
 
     // More chunks than fit into a body, none of which the node has.
-    let ids: Vec<_> = (0..40_000u32)
-        .map(|n| ChunkId::of(&n.to_le_bytes()))
-        .collect();
+    let ids = Vec::from_iter((0..40_000u32).map(|n| ChunkId::of(&n.to_le_bytes())));
     for _ in 0..2 {
         push.list(&sample, 0, &ids[..30_000]).await;
         push.list(&sample, 30_000, &ids[30_000..]).await;
@@ -375,57 +322,35 @@ async fn p3_large_closures_and_chunk_lists_travel_in_parts() {
     let all: Vec<u32> = (0..40_000).collect();
     assert_eq!(outcome, CommitOutcome::MissingChunks { missing: all });
 
-    let cut = chunks(&sample.nar);
-    assert_eq!(push.send(&cut).await.status, 200);
+    let cut = push.send_all(&sample).await;
     let ids: Vec<_> = cut.iter().map(|chunk| ChunkId::of(chunk)).collect();
     push.list(&sample, 0, &ids).await;
     let short = push.commit_listed(&sample, ids.len() + 1).await;
     assert!(is_rejected(&short, "listed"), "{short:?}");
     let outcome = push.commit_listed(&sample, ids.len()).await;
-    assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
-    assert!(visible(&node, &sample).await);
+    assert_ok(&outcome);
+    assert!(node.has(&sample).await);
     let again = push.commit_listed(&sample, ids.len()).await;
     assert_eq!(again, outcome, "its answer may have been lost");
-    let gap = push
-        .call(Method::PUT, &format!("/list/{}?from=1", sample.hash()))
-        .body(ids_body(&ids));
-    assert_eq!(gap.send().await.status, 409);
+    let gap = format!("/list/{}?from=1", sample.hash());
+    let reply = push.call(Method::PUT, &gap, ids_body(&ids)).await;
+    reply.expect(409);
 }
 
 /// G8: a push with `recheck` detects and repairs silent corruption.
 #[tokio::test]
 async fn g8_recheck_repairs_undetected_corruption() {
     let sample = Sample::noise("sample", 600_000);
-    let mut node = TestNode::start().await;
-    node.publish("main", &sample).await;
-    node.stop().await;
-    for file in files_below(&node.data_dir().join("store/packs")) {
-        let mut bytes = std::fs::read(&file).unwrap();
-        if bytes.len() > 300_000 {
-            bytes[300_000] ^= 1;
-            std::fs::write(&file, bytes).unwrap();
-        }
-    }
-    node.boot().await;
-    let believed = plan(&node, "main", &[&sample]).await;
-    assert!(
-        believed.missing.is_empty(),
-        "nothing is read for this answer"
-    );
-    let paths = vec![PlanPath {
-        hash: sample.hash(),
-        nar_hash: sample.nar_hash(),
-        nar_size: None,
-    }];
-    let mut plan = PushPlan::new("main".parse().unwrap(), paths);
+    let mut node = TestNode::holding(&sample).await;
+    node.damage_pack().await;
+    let unchecked = plan(&node, "main", &[&sample]).await;
+    assert!(unchecked.missing.is_empty(), "no chunk is read for this");
+    let mut plan = plan_of("main", &[&sample]);
     plan.recheck = true;
-    let session: PushSession = node.api(Method::POST, "push").json(&plan).ok().await;
+    let session: PushSession = node.post("push", &plan).await;
     assert_eq!(session.missing, [sample.hash()]);
-    assert!(!visible(&node, &sample).await);
-    let push = Push {
-        node: &node,
-        grant: session.session.unwrap(),
-    };
+    assert!(!node.has(&sample).await);
+    let push = Push::of(&node, session);
     let cut = chunks(&sample.nar);
     let proof = proof(&push.grant, &cut);
     let outcome = push.commit(&[(&sample, &cut, Some(proof))]).await.remove(0);
@@ -435,30 +360,18 @@ async fn g8_recheck_repairs_undetected_corruption() {
     let (sent, kept): (Vec<_>, Vec<_>) = (0..cut.len() as u32).partition(|at| missing.contains(at));
     let pick =
         |at: &Vec<u32>| -> Vec<Vec<u8>> { at.iter().map(|at| cut[*at as usize].clone()).collect() };
-    assert_eq!(push.send(&pick(&sent)).await.status, 200);
+    push.send(&pick(&sent)).await.expect(200);
     let proof = crate::push::proof(&push.grant, &pick(&kept));
-    let outcome = push.commit(&[(&sample, &cut, Some(proof))]).await.remove(0);
-    assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
-    let url = node.narinfo("main", &sample).await.url;
-    let nar = node.get(&format!("/main/{url}")).await;
-    assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), sample.nar);
-    let session: PushSession = node.api(Method::POST, "push").json(&plan).ok().await;
+    assert_ok(&push.commit(&[(&sample, &cut, Some(proof))]).await[0]);
+    node.assert_serves(&sample).await;
+    let session: PushSession = node.post("push", &plan).await;
     assert!(session.missing.is_empty());
 }
 
 /// Uploads every chunk of a path. Returns the target and body of the pending commit.
 pub(crate) async fn ready_to_commit(node: &TestNode, sample: &Sample) -> (String, Vec<u8>) {
-    let cut = chunks(&sample.nar);
     let push = Push::begin(node, &[sample]).await;
-    assert_eq!(push.send(&cut).await.status, 200);
-    let path = CommitPath {
-        info: sample.info(),
-        listed: 0,
-        chunks: cut.len() as u32,
-        proof: None,
-    };
-    let ids: Vec<_> = cut.iter().map(|chunk| ChunkId::of(chunk)).collect();
-    let body = commit_body(&CommitRequest { paths: vec![path] }, &ids).unwrap();
+    let body = body_of(&[(sample, &push.send_all(sample).await, None)], 0);
     (format!("/_node/v1/push/{}/commit", push.grant.id), body)
 }
 
@@ -466,29 +379,21 @@ pub(crate) async fn ready_to_commit(node: &TestNode, sample: &Sample) -> (String
 #[tokio::test]
 async fn g9_five_hundred_concurrent_pushes() {
     let node = TestNode::start().await;
-    let samples: Vec<_> = (0..500)
-        .map(|index| Sample::noise(&format!("sample-{index}"), 2000))
-        .collect();
-    let pushes = all(samples.iter().map(|sample| begin_one(&node, sample)));
-    let pushes = pushes.await;
-    let cut: Vec<_> = samples.iter().map(|sample| chunks(&sample.nar)).collect();
-    let sent = all(pushes.iter().zip(&cut).map(|(push, cut)| push.send(cut))).await;
-    assert!(sent.iter().all(|reply| reply.status == 200));
-    let commit = async |push: &Push<'_>, sample: &Sample, cut: &[Vec<u8>]| {
-        push.commit(&[(sample, cut, None)]).await.remove(0)
-    };
-    let commits = pushes.iter().zip(&samples).zip(&cut);
-    let commits = commits.map(|((push, sample), cut)| commit(push, sample, cut));
-    for outcome in all(commits).await {
-        assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
-    }
+    let samples = Vec::from_iter((0..500).map(|n| Sample::noise(&format!("sample-{n}"), 2000)));
+    let begin = async |sample| (Push::begin(&node, &[sample]).await, sample);
+    let pushes = join_all(samples.iter().map(begin)).await;
+    let cuts = join_all(pushes.iter().map(|(push, sample)| push.send_all(sample))).await;
+    let commits = pushes
+        .iter()
+        .zip(&cuts)
+        .map(|((push, sample), cut)| push.commit_raw(body_of(&[(sample, cut, None)], 0)));
+    join_all(commits)
+        .await
+        .iter()
+        .for_each(|it| assert_ok(&it[0]));
     for sample in &samples {
-        assert!(visible(&node, sample).await);
+        assert!(node.has(sample).await);
     }
-}
-
-async fn begin_one<'a>(node: &'a TestNode, sample: &Sample) -> Push<'a> {
-    Push::begin(node, &[sample]).await
 }
 
 /// Active sessions are never evicted. New clients must retry later.
@@ -498,22 +403,14 @@ async fn the_session_limit_returns_503_with_retry_after() {
     let samples = [1, 2, 3].map(|n| Sample::noise(&format!("s{n}"), 100_000));
     let first = Push::begin(&node, &[&samples[0]]).await;
     let second = Push::begin(&node, &[&samples[1]]).await;
-    let path = PlanPath {
-        hash: samples[2].hash(),
-        nar_hash: samples[2].nar_hash(),
-        nar_size: None,
-    };
-    let third = PushPlan::new("main".parse().unwrap(), vec![path]);
-    let reply = node.api(Method::POST, "push").json(&third).send().await;
-    assert_eq!(reply.status, 503);
+    let third = plan_of("main", &[&samples[2]]);
+    let reply = node.call(Method::POST, "push", &third).await.expect(503);
     assert_ne!(reply.header("retry-after"), "");
     for (push, sample) in [(&first, &samples[0]), (&second, &samples[1])] {
-        let cut = chunks(&sample.nar);
-        assert_eq!(push.send(&cut).await.status, 200);
-        let outcome = push.commit(&[(sample, &cut, None)]).await.remove(0);
-        assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
+        let cut = push.send_all(sample).await;
+        assert_ok(&push.commit(&[(sample, &cut, None)]).await[0]);
     }
-    assert_eq!(first.call(Method::DELETE, "").send().await.status, 204);
+    first.call(Method::DELETE, "", "").await.expect(204);
     Push::begin(&node, &[&samples[2]]).await;
 }
 
@@ -529,57 +426,38 @@ async fn nothing_leaks_after_the_lease() {
     // Never committed.
     let abandoned = Sample::noise("abandoned", 2_000_000);
     let push = Push::begin(&node, &[&abandoned]).await;
-    assert_eq!(push.send(&chunks(&abandoned.nar)).await.status, 200);
+    push.send(&chunks(&abandoned.nar)).await.expect(200);
     // Committed, and refused.
     let lying = Sample::noise("lying", 2_000_000);
     let other = chunks(&Sample::noise("x", 2_000_000).nar);
     let push = Push::begin(&node, &[&lying]).await;
-    assert_eq!(push.send(&other).await.status, 200);
+    push.send(&other).await.expect(200);
     let outcome = push.commit(&[(&lying, &other, None)]).await.remove(0);
     assert!(is_rejected(&outcome, "NarHash"), "{outcome:?}");
     // A NAR whose narinfo never comes.
     let orphan = Sample::noise("orphan", 2_000_000);
-    let target = format!("/main/{}", orphan.url());
-    let put = node.put(&target, orphan.nar.clone());
-    assert_eq!(put.await.status, 201);
+    node.put_nar(&orphan).await.expect(201);
     // An upload whose client goes away.
     let cut = Sample::noise("cut", 2_000_000);
-    let head = format!(
-        "PUT /main/{} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\nContent-Length: {}\r\n\r\n",
-        cut.url(),
-        node.bearer(),
-        cut.nar.len()
-    );
-    let mut bytes = head.into_bytes();
-    bytes.extend_from_slice(&cut.nar[..1_500_000]);
-    let mut stream = tokio::net::TcpStream::connect(node.address())
-        .await
-        .unwrap();
-    stream.write_all(&bytes).await.unwrap();
+    let mut stream = node.begin_upload(&cut, 1_500_000).await;
     stream.shutdown().await.unwrap();
     let _ = stream.read_to_end(&mut Vec::new()).await;
 
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    while node.metric("attic_node_push_sessions").await > 0.0 {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "the sessions never end"
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    let have_ended = async || node.metric("push_sessions").await == 0.0;
+    until("the sessions end", have_ended).await;
     let after = collected_bytes(&node).await;
     assert!(after < before + (64 << 10), "{before} bytes, then {after}");
-    assert!(visible(&node, &kept).await);
+    assert!(node.has(&kept).await);
 }
 
 /// Bytes of packs after a full collection.
 async fn collected_bytes(node: &TestNode) -> u64 {
-    let full = serde_json::json!({ "full": true });
-    let gc: GcReply = node.api(Method::POST, "gc").json(&full).ok().await;
+    let full = json!({ "full": true });
+    let gc: GcReply = node.post("gc", &full).await;
     gc.bytes_after
 }
 
-/// No body beyond its limit is taken, on any route, and its answer says why.
+/// No body beyond its limit is taken, on any route, and the response names the cause.
 #[tokio::test]
 async fn oversized_bodies_are_refused() {
     let node = TestNode::with(&[("push.body-max", "1 MiB"), ("store.nar-size-max", "1 MiB")]).await;
@@ -587,43 +465,35 @@ async fn oversized_bodies_are_refused() {
     let push = Push::begin(&node, &[&sample]).await;
     let large = Sample::noise("large", 3_000_000);
     let absent = crate::harness::store_path("a.drv");
-    let mib2 = vec![b' '; 2 << 20];
+    let (mib2, over_64_mib) = (2 << 20, (64 << 20) + 1);
+    node.put_nar(&large).await.expect(413);
+    node.get(&large.nar_target("")).await.expect(404);
     let puts = [
-        (format!("/main/{}", large.url()), large.nar.clone()),
-        (format!("/main/log/{absent}"), vec![b'x'; (64 << 20) + 1]),
-        (
-            format!("/main/{}.ls", sample.hash()),
-            vec![b' '; (64 << 20) + 1],
-        ),
-        (format!("/main/debuginfo/{}", "0f".repeat(20)), mib2.clone()),
-        (
-            format!("/main/build-trace-v2/{absent}/out.doi"),
-            mib2.clone(),
-        ),
-        (format!("/main/{}", sample.narinfo_name()), mib2.clone()),
+        (format!("/main/log/{absent}"), over_64_mib),
+        (format!("/main/{}.ls", sample.hash()), over_64_mib),
+        (format!("/main/debuginfo/{}", "0f".repeat(20)), mib2),
+        (format!("/main/build-trace-v2/{absent}/out.doi"), mib2),
+        (sample.narinfo_target(), mib2),
     ];
-    for (target, body) in puts {
-        let reply = node.put(&target, body).await;
+    for (target, len) in puts {
+        let reply = node.put(&target, vec![b' '; len]).await;
         assert_eq!(reply.status, 413, "{target}: {}", reply.text());
         assert_eq!(node.get(&target).await.status, 404, "{target}");
     }
-    for call in [
-        node.api(Method::POST, "push"),
-        push.call(Method::POST, "/commit"),
-        push.call(Method::PUT, &format!("/list/{}?from=0", sample.hash())),
-        push.call(Method::PUT, "/chunks"),
-        push.call(Method::POST, "/missing"),
-        node.api(Method::POST, "gc"),
+    let (session, hash) = (format!("push/{}", push.grant.id), sample.hash());
+    for (method, route) in [
+        (Method::POST, "push".to_owned()),
+        (Method::POST, format!("{session}/commit")),
+        (Method::PUT, format!("{session}/list/{hash}?from=0")),
+        (Method::PUT, format!("{session}/chunks")),
+        (Method::POST, format!("{session}/missing")),
+        (Method::POST, "gc".to_owned()),
     ] {
-        let reply = call.body(mib2.clone()).send().await;
-        assert!(
-            matches!(reply.status.as_u16(), 400 | 413),
-            "{}",
-            reply.status
-        );
+        let reply = node.api(method, &route).body(vec![b' '; mib2]).send().await;
+        assert!(matches!(reply.status.as_u16(), 400 | 413), "{reply:?}");
         assert!(reply.text().contains("error"), "{}", reply.text());
     }
-    assert_eq!(node.get("/healthz").await.status, 200);
+    node.get("/healthz").await.expect(200);
 }
 
 /// P5: each path has its own outcome.
@@ -633,10 +503,9 @@ async fn p5_one_bad_path_does_not_spoil_the_others() {
     let good = Sample::noise("good", 300_000);
     let lying = Sample::noise("lying", 300_000);
     let absent = Sample::noise("absent", 300_000);
-    let (good_cut, other_cut) = (chunks(&good.nar), chunks(&Sample::noise("x", 300_000).nar));
     let push = Push::begin(&node, &[&good, &lying, &absent]).await;
-    push.send(&good_cut).await;
-    push.send(&other_cut).await;
+    let good_cut = push.send_all(&good).await;
+    let other_cut = push.send_all(&Sample::noise("x", 300_000)).await;
     let absent_cut = chunks(&absent.nar);
     let outcomes = push
         .commit(&[
@@ -649,10 +518,7 @@ async fn p5_one_bad_path_does_not_spoil_the_others() {
         ])
         .await;
     assert!(is_rejected(&outcomes[0], "NarHash"), "{outcomes:?}");
-    assert!(
-        matches!(outcomes[1], CommitOutcome::Ok { .. }),
-        "{outcomes:?}"
-    );
+    assert_ok(&outcomes[1]);
     assert!(
         matches!(outcomes[2], CommitOutcome::MissingChunks { .. }),
         "{outcomes:?}"
@@ -660,8 +526,8 @@ async fn p5_one_bad_path_does_not_spoil_the_others() {
     assert!(is_rejected(&outcomes[3], "twice"), "{outcomes:?}");
     assert!(is_rejected(&outcomes[4], "NAR"), "{outcomes:?}");
     assert!(is_rejected(&outcomes[5], "NAR"), "{outcomes:?}");
-    assert!(visible(&node, &good).await);
-    assert!(!visible(&node, &lying).await && !visible(&node, &absent).await);
+    assert!(node.has(&good).await);
+    assert!(!node.has(&lying).await && !node.has(&absent).await);
 }
 
 /// P5: no path becomes visible whose reference the same commit refuses.
@@ -678,22 +544,17 @@ async fn p5_referrers_of_a_refused_path_are_refused() {
     cuts[0] = chunks(&Sample::noise("x", 300_000).nar);
     let mut paths = Vec::new();
     for (sample, cut) in samples.into_iter().zip(&cuts) {
-        assert_eq!(push.send(cut).await.status, 200);
+        push.send(cut).await.expect(200);
         paths.push((sample, cut.as_slice(), None));
     }
     let outcomes = push.commit(&paths).await;
     assert!(is_rejected(&outcomes[0], "NarHash"), "{outcomes:?}");
-    let refers_to = |sample: &Sample| format!("refers to {}, which", sample.path);
-    assert!(
-        is_rejected(&outcomes[1], &refers_to(&lying)),
-        "{outcomes:?}"
-    );
-    assert!(
-        is_rejected(&outcomes[2], &refers_to(&referrer)),
-        "{outcomes:?}"
-    );
+    for (outcome, reference) in outcomes[1..3].iter().zip([&lying, &referrer]) {
+        let cause = format!("refers to {}, which", reference.path);
+        assert!(is_rejected(outcome, &cause), "{outcomes:?}");
+    }
     for (sample, is_visible) in samples.into_iter().zip([false, false, false, true]) {
-        assert_eq!(visible(&node, sample).await, is_visible, "{}", sample.path);
+        assert_eq!(node.has(sample).await, is_visible, "{}", sample.path);
     }
 }
 
@@ -705,27 +566,19 @@ async fn g7_a_push_beyond_the_quota_is_foreseen_and_refused() {
     let old = Sample::noise("sample", 300_000);
     let more = Sample::noise("more", 100_000);
     let size = old.nar.len() as u64;
-    let patch = serde_json::json!({ "quota": size + 50_000 });
-    let call = node.api(Method::PATCH, "caches/main").json(&patch);
-    let _: CacheView = call.ok().await;
+    node.configure(&json!({ "quota": size + 50_000 })).await;
     assert_eq!(
         plan(&node, "main", &[&old]).await.quota_left,
         Some(size + 50_000)
     );
     node.publish("main", &old).await;
 
-    let new = Sample {
-        nar: Sample::noise("other", 300_000).nar,
-        ..old.clone()
-    };
+    let new = Sample::file("sample", &crate::harness::noise("other", 300_000));
     assert_eq!(plan(&node, "main", &[&more]).await.quota_left, Some(50_000));
     let planned = plan(&node, "main", &[&new, &more]).await;
     assert_eq!(planned.quota_left, Some(size + 50_000));
     let push = Push::begin(&node, &[&new, &more]).await;
-    let cuts = [&new, &more].map(|sample| chunks(&sample.nar));
-    for cut in &cuts {
-        assert_eq!(push.send(cut).await.status, 200);
-    }
+    let cuts = [push.send_all(&new).await, push.send_all(&more).await];
     // Together they exceed the quota, so both are rejected.
     let both = push
         .commit(&[(&new, &cuts[0], None), (&more, &cuts[1], None)])
@@ -733,12 +586,9 @@ async fn g7_a_push_beyond_the_quota_is_foreseen_and_refused() {
     for outcome in &both {
         assert!(is_rejected(outcome, "below the quota"), "{outcome:?}");
     }
-    assert_eq!(
-        node.narinfo("main", &old).await.info.nar_hash,
-        old.nar_hash()
-    );
-    let outcome = &push.commit(&[(&new, &cuts[0], None)]).await[0];
-    assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
+    let served = node.narinfo("main", &old).await;
+    assert_eq!(served.info.nar_hash, old.nar_hash());
+    assert_ok(&push.commit(&[(&new, &cuts[0], None)]).await[0]);
 }
 
 /// P5: chunks sent before the size cap was reached can still be committed.
@@ -748,8 +598,7 @@ async fn p5_a_session_without_space_commits_what_it_has() {
     let small = Sample::noise("small", 300_000);
     let large = Sample::noise("large", 30_000_000);
     let push = Push::begin(&node, &[&small, &large]).await;
-    let small_cut = chunks(&small.nar);
-    assert_eq!(push.send(&small_cut).await.status, 200);
+    let small_cut = push.send_all(&small).await;
     let mut refusal = None;
     for part in chunks(&large.nar).chunks(8) {
         let reply = push.send(part).await;
@@ -759,12 +608,10 @@ async fn p5_a_session_without_space_commits_what_it_has() {
         }
     }
     let refusal = refusal.expect("30 MB do not fit");
-    assert_eq!(refusal.status, 507);
-    assert!(refusal.text().contains("CapReached"), "{}", refusal.text());
-    let outcome = &push.commit(&[(&small, &small_cut, None)]).await[0];
-    assert!(matches!(outcome, CommitOutcome::Ok { .. }), "{outcome:?}");
-    assert!(visible(&node, &small).await);
-    assert_eq!(push.call(Method::DELETE, "").send().await.status, 204);
+    refusal.expect_text(507, "CapReached");
+    assert_ok(&push.commit(&[(&small, &small_cut, None)]).await[0]);
+    assert!(node.has(&small).await);
+    push.call(Method::DELETE, "", "").await.expect(204);
 }
 
 #[tokio::test]
@@ -788,7 +635,7 @@ async fn lying_records_are_refused() {
         ("half a header", good[..20].to_vec()),
     ];
     for (what, body) in rows {
-        let reply = push.call(Method::PUT, "/chunks").body(body).send().await;
+        let reply = push.call(Method::PUT, "/chunks", body).await;
         assert_eq!(reply.status, 400, "{what}: {}", reply.text());
     }
     assert!(push.missing(&cut[..1]).await[0]);
@@ -797,11 +644,7 @@ async fn lying_records_are_refused() {
         ("commit", &[255; 8]),
         ("commit", b""),
     ] {
-        let reply = push
-            .call(Method::POST, &format!("/{what}"))
-            .body(body)
-            .send()
-            .await;
+        let reply = push.call(Method::POST, &format!("/{what}"), body).await;
         assert_eq!(reply.status, 400, "{what}");
     }
 }
@@ -811,28 +654,18 @@ async fn sessions_end_by_themselves() {
     let node = TestNode::with(&[("push.session-idle", "200ms")]).await;
     let sample = Sample::noise("sample", 300_000);
     let push = Push::begin(&node, &[&sample]).await;
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    while node.metric("attic_node_push_sessions_expired_total").await < 1.0 {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "the session never ends"
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-    assert_eq!(push.send(&chunks(&sample.nar)).await.status, 404);
+    let has_ended = async || node.metric("push_sessions_expired_total").await >= 1.0;
+    until("the session ends", has_ended).await;
+    push.send(&chunks(&sample.nar)).await.expect(404);
 }
 
 /// Pushing different contents replaces the path.
 #[tokio::test]
 async fn s5_a_push_of_other_contents_leaves_the_old_url_honest() {
-    let node = TestNode::start().await;
     let old = Sample::noise("sample", 300_000);
-    node.publish("main", &old).await;
+    let node = TestNode::holding(&old).await;
     let old_url = node.narinfo("main", &old).await.url;
-    let new = Sample {
-        nar: Sample::noise("other", 300_000).nar,
-        ..old.clone()
-    };
+    let new = Sample::file("sample", &crate::harness::noise("other", 300_000));
     let cut = chunks(&new.nar);
     let push = Push::begin(&node, &[&new]).await;
     push.send(&cut).await;
@@ -840,16 +673,11 @@ async fn s5_a_push_of_other_contents_leaves_the_old_url_honest() {
         push.commit(&[(&new, &cut, None)]).await[0],
         CommitOutcome::Ok { .. }
     ));
-    assert_eq!(
-        node.narinfo("main", &new).await.info.nar_hash,
-        new.nar_hash()
-    );
+    let served = node.narinfo("main", &new).await;
+    assert_eq!(served.info.nar_hash, new.nar_hash());
     let reply = node.get(&format!("/main/{old_url}")).await;
     if reply.status == 200 {
-        assert_eq!(
-            NarHash::of(&zstd::decode_all(&reply.body[..]).unwrap()),
-            old.nar_hash()
-        );
+        assert_eq!(zstd::decode_all(&reply.body[..]).unwrap(), old.nar);
     } else {
         assert_eq!(reply.status, 404);
     }
@@ -863,21 +691,10 @@ async fn p7_the_plan_carries_the_policy() {
     let session = plan(&node, "main", &[&sample]).await;
     assert!(session.skip_signed_by[0].starts_with("cache.nixos.org-1:"));
     assert!(!session.cache_everything);
-    let patch = serde_json::json!({ "cache_everything": true, "skip_signed_by": [] });
-    let _: CacheView = node
-        .api(Method::PATCH, "caches/main")
-        .json(&patch)
-        .ok()
-        .await;
+    let patch = json!({ "cache_everything": true, "skip_signed_by": [] });
+    node.configure(&patch).await;
     let session = plan(&node, "main", &[&sample]).await;
     assert!(session.cache_everything && session.skip_signed_by.is_empty());
     let unknown = PushPlan::new("absent".parse().unwrap(), Vec::new());
-    assert_eq!(
-        node.api(Method::POST, "push")
-            .json(&unknown)
-            .send()
-            .await
-            .status,
-        404
-    );
+    node.call(Method::POST, "push", &unknown).await.expect(404);
 }

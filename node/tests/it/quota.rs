@@ -1,6 +1,6 @@
 //! Row G7: cache quotas are enforced, and a refused upload evicts nothing.
 
-use attic_node_core::api::{CacheView, RemoveReply, UsageReply};
+use attic_node_core::api::{CacheView, UsageReply};
 use attic_store::narinfo::Compression;
 use hyper::Method;
 use serde_json::json;
@@ -8,19 +8,7 @@ use serde_json::json;
 use crate::harness::{Reply, Sample, TestNode, upload_url};
 
 async fn set_quota(node: &TestNode, bytes: usize) -> Option<u64> {
-    let call = node.api(Method::PATCH, "caches/main");
-    let view: CacheView = call.json(&json!({ "quota": bytes })).ok().await;
-    view.quota
-}
-
-async fn put_nar(node: &TestNode, sample: &Sample) -> Reply {
-    let target = format!("/main/{}", sample.url());
-    node.put(&target, sample.nar.clone()).await
-}
-
-async fn put_narinfo(node: &TestNode, sample: &Sample) -> Reply {
-    let target = format!("/main/{}", sample.narinfo_name());
-    node.put(&target, sample.narinfo()).await
+    node.configure(&json!({ "quota": bytes })).await.quota
 }
 
 /// Uploads as `nix copy` makes them.
@@ -41,37 +29,32 @@ async fn g7_uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
     };
     // The quota applies to the uncompressed size.
     let large = Sample::noise("large", 60_000);
-    refused(put_nar(&node, &large).await);
+    refused(node.put_nar(&large).await);
     let zeros = Sample::file("zeros", &vec![0; 60_000]);
     let body = zstd::encode_all(&zeros.nar[..], 3).unwrap();
     let target = format!("/main/{}", upload_url(&body, ".zst"));
     refused(node.put(&target, body.clone()).await);
-    assert_eq!(node.head(&target).await.status, 404);
+    node.head(&target).await.expect(404);
     for sample in [&first, &second] {
-        assert_eq!(put_nar(&node, sample).await.status, 201);
+        node.put_nar(sample).await.expect(201);
     }
-    assert_eq!(put_narinfo(&node, &first).await.status, 201);
-    refused(put_narinfo(&node, &second).await);
+    node.put_narinfo(&first).await.expect(201);
+    refused(node.put_narinfo(&second).await);
     node.restart().await;
-    refused(put_narinfo(&node, &second).await);
+    refused(node.put_narinfo(&second).await);
     // Nothing was evicted.
     let usage: UsageReply = node.api(Method::GET, "usage").ok().await;
     let main = &usage.caches[0];
     assert_eq!((main.paths, main.quota), (2, Some(quota as u64)));
 
-    let removal = json!({ "paths": [held.hash()] });
-    let call = node.api(Method::POST, "caches/main/remove").json(&removal);
-    let removed: RemoveReply = call.ok().await;
-    assert_eq!(removed.removed, [held.path]);
-    assert_eq!(put_narinfo(&node, &second).await.status, 201);
+    assert_eq!(node.remove(&held).await.removed, [held.path]);
+    node.put_narinfo(&second).await.expect(201);
 
     assert_eq!(set_quota(&node, 0).await, None);
     node.publish("main", &large).await;
     let narinfo = zeros.narinfo_for(&body, ".zst", Compression::Zstd);
-    assert_eq!(node.put(&target, body).await.status, 201);
-    let text = narinfo.print(&attic_store::StoreDir::default());
-    let target = format!("/main/{}", zeros.narinfo_name());
-    assert_eq!(node.put(&target, text).await.status, 201);
+    node.put(&target, body).await.expect(201);
+    node.put_printed(&narinfo).await.expect(201);
 }
 
 /// Other caches are neither limited by the quota nor counted against it.
@@ -79,7 +62,7 @@ async fn g7_uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
 async fn g7_a_quota_bounds_one_cache() {
     let node = TestNode::start().await;
     let create = json!({ "name": "other" });
-    let other: CacheView = node.api(Method::POST, "caches").json(&create).ok().await;
+    let other: CacheView = node.post("caches", &create).await;
     assert_eq!(other.quota, None);
     let samples = ["one", "two"].map(|name| Sample::noise(name, 30_000));
     set_quota(&node, samples[0].nar.len()).await;
@@ -87,5 +70,5 @@ async fn g7_a_quota_bounds_one_cache() {
         node.publish("other", sample).await;
     }
     node.publish("main", &samples[0]).await;
-    assert_eq!(put_nar(&node, &samples[1]).await.status, 507);
+    node.put_nar(&samples[1]).await.expect(507);
 }

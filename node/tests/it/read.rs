@@ -2,21 +2,16 @@
 
 use std::fs;
 
+use attic_node_core::api::CacheView;
+use futures::future::join_all;
 use hyper::Method;
 
-use crate::harness::{Sample, TestNode, all, files_below, store_path};
-
-async fn node_with(sample: &Sample) -> TestNode {
-    let node = TestNode::start().await;
-    node.publish("main", sample).await;
-    node
-}
+use crate::harness::{Sample, TestNode, store_path};
 
 #[tokio::test]
 async fn cache_info_has_the_required_fields() {
     let node = TestNode::start().await;
-    let reply = node.get("/main/nix-cache-info").await;
-    assert_eq!(reply.status, 200);
+    let reply = node.get("/main/nix-cache-info").await.expect(200);
     assert_eq!(
         reply.text(),
         "StoreDir: /nix/store\nWantMassQuery: 1\nPriority: 30\n"
@@ -24,7 +19,7 @@ async fn cache_info_has_the_required_fields() {
     assert_eq!(reply.header("content-type"), "text/x-nix-cache-info");
     let head = node.head("/main/nix-cache-info").await;
     assert_eq!(head.header("content-length"), reply.body.len().to_string());
-    assert_eq!(node.get("/main/nix-cache-info?x=1").await.status, 200);
+    node.get("/main/nix-cache-info?x=1").await.expect(200);
 }
 
 /// S6: a narinfo has everything, and a signature of the cache.
@@ -32,7 +27,7 @@ async fn cache_info_has_the_required_fields() {
 async fn s6_narinfo_is_complete_and_signed() {
     let other = Sample::file("other", b"x");
     let sample = Sample::file("sample", b"contents").referring_to(&[&other]);
-    let node = node_with(&sample).await;
+    let node = TestNode::holding(&sample).await;
     let narinfo = node.narinfo("main", &sample).await;
     assert_eq!(narinfo.info.path, sample.path);
     assert_eq!(narinfo.info.nar_hash, sample.nar_hash());
@@ -40,18 +35,11 @@ async fn s6_narinfo_is_complete_and_signed() {
     assert_eq!(narinfo.info.references, sample.references);
     assert_eq!(narinfo.compression.as_str(), "zstd");
     assert_eq!(narinfo.info.signatures.len(), 1);
-    let nar = node.get(&format!("/main/{}", narinfo.url)).await;
-    assert_eq!(Some(nar.body.len() as u64), narinfo.file_size);
-    assert_eq!(
-        Some(attic_store::FileHash::of(&nar.body)),
-        narinfo.file_hash
-    );
-    assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), sample.nar);
-    let view = &node
-        .api(Method::GET, "caches")
-        .ok::<Vec<attic_node_core::api::CacheView>>()
-        .await[0];
-    let key: attic_store::PublicKey = view.public_key.parse().unwrap();
+    let file = node.assert_serves(&sample).await;
+    assert_eq!(Some(file.len() as u64), narinfo.file_size);
+    assert_eq!(Some(attic_store::FileHash::of(&file)), narinfo.file_hash);
+    let caches: Vec<CacheView> = node.api(Method::GET, "caches").ok().await;
+    let key: attic_store::PublicKey = caches[0].public_key.parse().unwrap();
     let fingerprint = narinfo.info.fingerprint(&attic_store::StoreDir::default());
     assert!(key.verify(fingerprint.as_ref(), &narinfo.info.signatures[0]));
 }
@@ -63,33 +51,16 @@ async fn s6_every_field_comes_back_as_it_was_pushed() {
     let mut sample = Sample::file("sample", b"contents").referring_to(&[&other, &third]);
     sample.references.insert(sample.path.clone());
     sample.deriver = Some(store_path("sample.drv"));
-    let node = node_with(&sample).await;
+    let node = TestNode::holding(&sample).await;
     let narinfo = node.narinfo("main", &sample).await;
     let mut info = narinfo.info.clone();
     info.signatures.clear();
     assert_eq!(info, sample.info());
-    let text = node
-        .get(&format!("/main/{}", sample.narinfo_name()))
-        .await
-        .text();
-    let lines: Vec<(&str, &str)> = text
-        .lines()
-        .map(|line| line.split_once(": ").unwrap())
-        .collect();
+    let text = node.get(&sample.narinfo_target()).await.text();
+    let lines = Vec::from_iter(text.lines().map(|line| line.split_once(": ").unwrap()));
     let keys: Vec<&str> = lines.iter().map(|(key, _)| *key).collect();
-    let wanted = [
-        "StorePath",
-        "URL",
-        "Compression",
-        "FileHash",
-        "FileSize",
-        "NarHash",
-        "NarSize",
-        "References",
-        "Deriver",
-        "Sig",
-    ];
-    assert_eq!(keys, wanted, "each once, none empty");
+    let all = "StorePath URL Compression FileHash FileSize NarHash NarSize References Deriver Sig";
+    assert_eq!(keys.join(" "), all, "each once, none empty");
     let value = |key| lines.iter().find(|(name, _)| *name == key).unwrap().1;
     for key in ["FileHash", "NarHash"] {
         let digits = value(key).strip_prefix("sha256:").unwrap();
@@ -108,11 +79,8 @@ async fn s6_every_field_comes_back_as_it_was_pushed() {
 #[tokio::test]
 async fn s5_nar_url_is_keyed_by_content() {
     let sample = Sample::file("sample", b"contents");
-    let twin = Sample {
-        path: store_path("twin"),
-        ..sample.clone()
-    };
-    let node = node_with(&sample).await;
+    let twin = sample.twin();
+    let node = TestNode::holding(&sample).await;
     node.publish("main", &twin).await;
     let url = format!("nar/{}.nar.zst", sample.nar_hash().nix32());
     assert_eq!(node.narinfo("main", &sample).await.url, url);
@@ -122,19 +90,15 @@ async fn s5_nar_url_is_keyed_by_content() {
 #[tokio::test]
 async fn the_plain_nar_is_offered_too() {
     let sample = Sample::noise("sample", 3_000_000);
-    let node = node_with(&sample).await;
-    let target = format!("/main/nar/{}.nar", sample.nar_hash().nix32());
+    let node = TestNode::holding(&sample).await;
+    let target = sample.nar_target("");
     let reply = node.get(&target).await;
     assert_eq!(reply.body, sample.nar);
     assert_eq!(
         node.head(&target).await.header("content-length"),
         sample.nar.len().to_string()
     );
-    let part = node
-        .request(Method::GET, &target)
-        .header("range", "bytes=100-2999999")
-        .send()
-        .await;
+    let part = node.get_with(&target, "range", "bytes=100-2999999").await;
     assert_eq!(part.status, 206);
     assert_eq!(part.body, sample.nar[100..3_000_000]);
 }
@@ -143,8 +107,8 @@ async fn the_plain_nar_is_offered_too() {
 #[tokio::test]
 async fn s4_ranges_have_exact_bodies_and_headers() {
     let sample = Sample::noise("sample", 5_000_000);
-    let node = node_with(&sample).await;
-    let target = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
+    let node = TestNode::holding(&sample).await;
+    let target = sample.nar_target(".zst");
     let whole = node.get(&target).await;
     let size = whole.body.len();
     assert_eq!(whole.header("content-length"), size.to_string());
@@ -181,8 +145,8 @@ async fn s4_ranges_have_exact_bodies_and_headers() {
 #[tokio::test]
 async fn s4_odd_ranges_are_harmless() {
     let sample = Sample::noise("sample", 10_000);
-    let node = node_with(&sample).await;
-    let target = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
+    let node = TestNode::holding(&sample).await;
+    let target = sample.nar_target(".zst");
     let size = node.get(&target).await.body.len();
     let thousand = format!("bytes={}", vec!["0-9999"; 1000].join(","));
     for header in [
@@ -192,31 +156,17 @@ async fn s4_odd_ranges_are_harmless() {
         "bytes=0-1,3-4",
         thousand.as_str(),
     ] {
-        let reply = node
-            .request(Method::GET, &target)
-            .header("range", header)
-            .send()
-            .await;
-        assert_eq!(
-            (reply.status.as_u16(), reply.body.len()),
-            (200, size),
-            "{header}"
-        );
+        let reply = node.get_with(&target, "range", header).await;
+        assert_eq!(reply.status, 200, "{header}");
+        assert_eq!(reply.body.len(), size, "{header}");
     }
-    let stale = node
-        .request(Method::GET, &target)
-        .header("range", "bytes=5-");
-    assert_eq!(
-        stale.header("if-range", "\"other\"").send().await.status,
-        200
-    );
+    let stale = node.request(Method::GET, &target);
+    let stale = stale
+        .header("range", "bytes=5-")
+        .header("if-range", "\"other\"");
+    stale.send().await.expect(200);
     let header = format!("bytes={size}-");
-    let beyond = node
-        .request(Method::GET, &target)
-        .header("range", &header)
-        .send()
-        .await;
-    assert_eq!(beyond.status, 416);
+    let beyond = node.get_with(&target, "range", &header).await.expect(416);
     assert_eq!(beyond.header("content-range"), format!("bytes */{size}"));
     assert_eq!(beyond.header("accept-ranges"), "bytes");
 }
@@ -225,15 +175,11 @@ async fn s4_odd_ranges_are_harmless() {
 #[tokio::test]
 async fn s4_bytes_and_tag_survive_a_restart() {
     let sample = Sample::noise("sample", 3_000_000);
-    let mut node = node_with(&sample).await;
-    let target = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
+    let mut node = TestNode::holding(&sample).await;
+    let target = sample.nar_target(".zst");
     let before = node.get(&target).await;
     node.restart().await;
-    let after = node
-        .request(Method::GET, &target)
-        .header("range", "bytes=1000000-")
-        .send()
-        .await;
+    let after = node.get_with(&target, "range", "bytes=1000000-").await;
     assert_eq!(after.body, before.body[1_000_000..]);
     assert_eq!(after.header("etag"), before.header("etag"));
 }
@@ -242,9 +188,9 @@ async fn s4_bytes_and_tag_survive_a_restart() {
 #[tokio::test]
 async fn s14_cache_headers_and_revalidation() {
     let sample = Sample::file("sample", b"contents");
-    let node = node_with(&sample).await;
-    let narinfo = format!("/main/{}", sample.narinfo_name());
-    let nar = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
+    let node = TestNode::holding(&sample).await;
+    let narinfo = sample.narinfo_target();
+    let nar = sample.nar_target(".zst");
     let rows = [
         (narinfo, "public, no-cache"),
         (nar, "public, max-age=31536000, immutable"),
@@ -257,21 +203,12 @@ async fn s14_cache_headers_and_revalidation() {
             let reply = node.get(&target).await;
             assert_eq!(reply.header("cache-control"), freshness, "{target}");
             let etag = reply.header("etag").to_owned();
-            let known = node
-                .request(Method::GET, &target)
-                .header("if-none-match", &etag)
-                .send()
-                .await;
-            assert_eq!(
-                (known.status.as_u16(), known.body.len()),
-                (304, 0),
-                "{target}"
-            );
+            let known = node.get_with(&target, "if-none-match", &etag).await;
+            assert_eq!(known.status, 304, "{target}");
+            assert_eq!(known.body.len(), 0, "{target}");
             assert_eq!(known.header("etag"), etag);
-            let other = node
-                .request(Method::GET, &target)
-                .header("if-none-match", "\"x\"");
-            assert_eq!(other.send().await.status, 200, "{target}");
+            let other = node.get_with(&target, "if-none-match", "\"x\"").await;
+            assert_eq!(other.status, 200, "{target}");
             assert_eq!(known.header("cache-control"), freshness, "{target}");
         }
     }
@@ -290,14 +227,14 @@ async fn s14_cache_headers_and_revalidation() {
 #[tokio::test]
 async fn head_is_get_without_the_body() {
     let sample = Sample::noise("sample", 2_000_000);
-    let node = node_with(&sample).await;
+    let node = TestNode::holding(&sample).await;
     let hash = sample.hash();
     for target in [
         "/main/nix-cache-info".to_owned(),
         format!("/main/{hash}.narinfo"),
         format!("/main/{hash}.ls"),
-        format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32()),
-        format!("/main/nar/{}.nar", sample.nar_hash().nix32()),
+        sample.nar_target(".zst"),
+        sample.nar_target(""),
         format!("/main/{}.narinfo", store_path("absent").hash()),
         "/absent/nix-cache-info".to_owned(),
     ] {
@@ -318,10 +255,10 @@ async fn head_is_get_without_the_body() {
 #[tokio::test]
 async fn s12_listings_are_derived_from_the_nar() {
     let sample = Sample::file("sample", b"0123456789");
-    let node = node_with(&sample).await;
+    let node = TestNode::holding(&sample).await;
     let reply = node.get(&format!("/main/{}.ls", sample.hash())).await;
     assert_eq!(reply.header("content-type"), "application/json");
-    let listing: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
+    let listing: serde_json::Value = reply.json();
     let offset = listing["root"]["narOffset"].as_u64().unwrap() as usize;
     assert_eq!(&sample.nar[offset..offset + 10], b"0123456789");
 }
@@ -340,27 +277,14 @@ async fn s12_small_objects_round_trip() {
         "{{\"archive\":\"../nar/{}.nar.xz\",\"member\":\"lib/debug/x\"}}",
         "1".repeat(52)
     );
+    let (text, json) = ("text/plain; charset=utf-8", "application/json");
+    let trace_name = format!("build-trace-v2/{}/out.doi", store_path("a.drv"));
+    let realisation_name = format!("realisations/{realised}.doi");
     let rows = [
-        (
-            format!("log/{drv}"),
-            "text/plain; charset=utf-8",
-            b"line\nline \xff\n".as_slice(),
-        ),
-        (
-            format!("build-trace-v2/{}/out.doi", store_path("a.drv")),
-            "application/json",
-            trace.as_bytes(),
-        ),
-        (
-            format!("realisations/{realised}.doi"),
-            "application/json",
-            realisation.as_bytes(),
-        ),
-        (
-            format!("debuginfo/{id}"),
-            "application/json",
-            debug_info.as_bytes(),
-        ),
+        (format!("log/{drv}"), text, b"line\nline \xff\n".as_slice()),
+        (trace_name, json, trace.as_bytes()),
+        (realisation_name, json, realisation.as_bytes()),
+        (format!("debuginfo/{id}"), json, debug_info.as_bytes()),
     ];
     for (name, content_type, bytes) in rows {
         let target = format!("/main/{name}");
@@ -373,54 +297,29 @@ async fn s12_small_objects_round_trip() {
         let reply = node.put(&target, bytes.to_vec()).await;
         assert_eq!(reply.status, 201, "{target}: {}", reply.text());
         let reply = node.get(&target).await;
-        assert_eq!(
-            (&reply.body[..], reply.header("content-type")),
-            (bytes, content_type)
-        );
+        assert_eq!(&reply.body[..], bytes);
+        assert_eq!(reply.header("content-type"), content_type);
     }
-    assert_eq!(
-        node.get(&format!("/main/debuginfo/{id}.debug"))
-            .await
-            .status,
-        200
-    );
+    let reply = node.get(&format!("/main/debuginfo/{id}.debug")).await;
+    assert_eq!(reply.status, 200);
     let escaped = format!("/main/log/{}", drv.replace('?', "%3F"));
-    assert_eq!(node.get(&escaped).await.status, 200);
+    node.get(&escaped).await.expect(200);
 }
 
 /// S1: damage is answered 404, before the first byte, and a new upload heals it.
 #[tokio::test]
 async fn s1_damaged_bytes_are_never_served_and_a_new_push_heals() {
     let sample = Sample::noise("sample", 600_000);
-    let mut node = node_with(&sample).await;
-    node.stop().await;
-    let mut flipped = 0;
-    for file in files_below(&node.data_dir().join("store/packs")) {
-        let mut bytes = fs::read(&file).unwrap();
-        // In the middle of the noise, which takes almost all of the pack.
-        if bytes.len() > 300_000 {
-            bytes[300_000] ^= 1;
-            fs::write(&file, bytes).unwrap();
-            flipped += 1;
-        }
-    }
-    assert_eq!(flipped, 1);
-    node.boot().await;
+    let mut node = TestNode::holding(&sample).await;
+    node.damage_pack().await;
     for suffix in [".zst", ""] {
         let nar = format!("/main/nar/{}.nar{suffix}", sample.nar_hash().nix32());
-        assert_eq!(node.get(&nar).await.status, 404);
+        node.get(&nar).await.expect(404);
     }
-    assert_eq!(
-        node.get(&format!("/main/{}", sample.narinfo_name()))
-            .await
-            .status,
-        404
-    );
-    assert!(node.metric("attic_node_store_read_errors_total").await > 0.0);
+    assert!(!node.has(&sample).await);
+    assert!(node.metric("store_read_errors_total").await > 0.0);
     node.publish("main", &sample).await;
-    let narinfo = node.narinfo("main", &sample).await;
-    let nar = node.get(&format!("/main/{}", narinfo.url)).await;
-    assert_eq!(zstd::decode_all(&nar.body[..]).unwrap(), sample.nar);
+    node.assert_serves(&sample).await;
 }
 
 /// S3: any pack deleted or truncated at runtime is detected before the status line, and a new
@@ -431,13 +330,9 @@ async fn s3_a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
     let node = TestNode::with(&[("store.pack-size", "1 MiB")]).await;
     for step in 0..6 {
         node.publish("main", &sample).await;
-        let url = node.narinfo("main", &sample).await.url;
-        let whole = node.get(&format!("/main/{url}")).await;
-        assert_eq!(zstd::decode_all(&whole.body[..]).unwrap(), sample.nar);
-        let packs = files_below(&node.data_dir().join("store/packs"));
-        let large = |pack: &&std::path::PathBuf| fs::metadata(pack).unwrap().len() > 500_000;
-        let large: Vec<_> = packs.iter().filter(large).collect();
-        let pack = large[step % large.len()];
+        node.assert_serves(&sample).await;
+        let large = node.packs_over(500_000);
+        let pack = &large[step % large.len()];
         match step % 2 {
             0 => fs::remove_file(pack).unwrap(),
             _ => {
@@ -445,15 +340,13 @@ async fn s3_a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
                 file.set_len(200_000).unwrap();
             }
         }
-        let nar = format!("/main/nar/{}.nar", sample.nar_hash().nix32());
-        for target in [format!("/main/{url}"), nar] {
+        for target in [sample.nar_target(".zst"), sample.nar_target("")] {
             for method in [Method::GET, Method::HEAD] {
                 let reply = node.request(method, &target).send().await;
                 assert_eq!(reply.status, 404, "step {step}: {target}");
             }
         }
-        let narinfo = format!("/main/{}", sample.narinfo_name());
-        assert_eq!(node.get(&narinfo).await.status, 404, "step {step}");
+        assert!(!node.has(&sample).await, "step {step}");
     }
 }
 
@@ -475,33 +368,24 @@ async fn s1_misses_are_404() {
         "//".to_owned(),
     ] {
         let reply = node.get(&target).await;
-        assert_eq!(
-            (reply.status.as_u16(), reply.text().as_str()),
-            (404, "not found\n"),
-            "{target}"
-        );
+        assert_eq!(reply.status, 404, "{target}");
+        assert_eq!(reply.text().as_str(), "not found\n", "{target}");
     }
-    assert!(node.metric("attic_node_narinfo_misses_total").await >= 1.0);
+    assert!(node.metric("narinfo_misses_total").await >= 1.0);
 }
 
 /// S9: concurrent clients get the same bytes, even if some disconnect.
 #[tokio::test]
 async fn s9_many_clients_at_once() {
     let sample = Sample::noise("sample", 4_000_000);
-    let node = node_with(&sample).await;
-    let target = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
+    let node = TestNode::holding(&sample).await;
+    let target = sample.nar_target(".zst");
     let whole = node.get(&target).await.body;
-    let head = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     for _ in 0..8 {
-        let mut leaver = tokio::net::TcpStream::connect(node.address())
-            .await
-            .unwrap();
-        tokio::io::AsyncWriteExt::write_all(&mut leaver, head.as_bytes())
-            .await
-            .unwrap();
+        drop(node.begin_get(&target, 0).await);
     }
     let calls = (0..16).map(|_| node.get(&target));
-    for reply in all(calls).await {
+    for reply in join_all(calls).await {
         assert!(reply.complete);
         assert_eq!(reply.body, whole);
     }

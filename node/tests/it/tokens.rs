@@ -1,48 +1,34 @@
 //! Scoped tokens (row G13), and unauthorized requests to attic's API.
 
-use std::time::Duration;
-
+use attic_node_core::api::PushSession;
 use attic_node_core::api::token::{TokenCreated, TokenView};
 use attic_node_core::api::wire::{ChunkProof, parse_bitmap, proofs_body};
-use attic_node_core::api::{CacheView, PlanPath, PushPlan, PushSession};
 use attic_store::ChunkId;
 use data_encoding::HEXLOWER;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
-use crate::harness::{Reply, Sample, TestNode, nar, store_path};
+use crate::harness::{PATIENCE, Reply, Sample, TestNode, nar, store_path};
+use crate::push::plan_of;
 
 impl TestNode {
     pub(crate) async fn issue(&self, caches: Value) -> TokenCreated {
         let create = json!({"subject": "ci", "validity_seconds": 600, "caches": caches});
-        self.api(Method::POST, "tokens").json(&create).ok().await
+        self.post("tokens", &create).await
     }
 
     async fn with_token(&self, method: Method, target: &str, token: &str) -> Reply {
-        let bearer = format!("Bearer {token}");
-        let call = self.request(method, target);
-        call.header("authorization", &bearer).send().await
+        self.request(method, target).token(token).send().await
     }
 
     /// Sends a push plan for one path.
     async fn plan(&self, bearer: &str, cache: &str, sample: &Sample) -> Reply {
-        let path = PlanPath {
-            hash: sample.hash(),
-            nar_hash: sample.nar_hash(),
-            nar_size: None,
-        };
-        let plan = PushPlan::new(cache.parse().unwrap(), vec![path]);
+        let plan = plan_of(cache, &[sample]);
         let call = self.request(Method::POST, "/_node/v1/push");
         let call = call.header("authorization", bearer).json(&plan);
         call.send().await
-    }
-
-    async fn private_cache(&self, name: &str) {
-        let create = json!({ "name": name, "settings": { "public": false } });
-        let _: CacheView = self.api(Method::POST, "caches").json(&create).ok().await;
     }
 }
 
@@ -51,7 +37,7 @@ async fn g13_a_token_opens_what_it_names_until_it_is_revoked() {
     let sample = Sample::file("sample", b"contents");
     let mut node = TestNode::start().await;
     for cache in ["one", "two"] {
-        node.private_cache(cache).await;
+        node.create_cache(cache, false).await;
         node.publish(cache, &sample).await;
     }
     let created = node.issue(json!({"one": {"r": 1}, "w*": {"w": 1}})).await;
@@ -87,12 +73,12 @@ async fn g13_a_token_opens_what_it_names_until_it_is_revoked() {
 #[tokio::test]
 async fn g13_a_token_lets_push_to_its_cache_alone() {
     let node = TestNode::start().await;
-    node.private_cache("one").await;
+    node.create_cache("one", false).await;
     let created = node.issue(json!({"one": {"w": 1}})).await;
     let bearer = format!("Bearer {}", created.token);
     let sample = Sample::file("sample", b"contents");
     let planned = node.plan(&bearer, "one", &sample).await;
-    let session: PushSession = serde_json::from_slice(&planned.body).unwrap();
+    let session: PushSession = planned.json();
     for cache in ["main", "absent"] {
         let refused = node.plan(&bearer, cache, &sample).await;
         assert_eq!(refused.status, StatusCode::FORBIDDEN);
@@ -129,17 +115,13 @@ async fn g13_a_token_holder_cannot_take_all_push_sessions() {
 /// revealed whether a chunk existed.
 #[tokio::test]
 async fn p12_a_request_checks_each_chunk_once() {
-    let node = TestNode::start().await;
     let sample = Sample::file("sample", b"contents");
-    node.publish("main", &sample).await;
+    let node = TestNode::holding(&sample).await;
     let created = node.issue(json!({"main": {"w": 1}})).await;
     let bearer = format!("Bearer {}", created.token);
-    let twin = Sample {
-        path: store_path("twin"),
-        ..sample.clone()
-    };
+    let twin = sample.twin();
     let planned = node.plan(&bearer, "main", &twin).await;
-    let session: PushSession = serde_json::from_slice(&planned.body).unwrap();
+    let session: PushSession = planned.json();
     let grant = session.session.unwrap();
     let challenge = HEXLOWER.decode(grant.challenge.as_bytes()).unwrap();
     let challenge: [u8; 32] = challenge.try_into().unwrap();
@@ -187,23 +169,20 @@ async fn p1_a_path_is_uploaded_as_attic_does() {
     };
     assert_eq!(missing().await, json!({"missing_paths": [path.hash()]}));
 
-    let other = crate::harness::nar(b"not what it says");
+    let other = crate::harness::nar(b"other contents");
     let zeros = info(&format!("sha256:{}", "0".repeat(64)));
     let wrong = upload(&zeros, &other).send().await;
     assert_eq!(wrong.status, StatusCode::BAD_REQUEST, "{}", wrong.text());
     let narinfo = format!("/main/{}.narinfo", path.hash());
-    assert_eq!(
-        node.get(&narinfo).await.status,
-        404,
-        "nothing of it is visible"
-    );
+    let reply = node.get(&narinfo).await;
+    assert_eq!(reply.status, 404, "nothing of it is visible");
 
     let hash = attic_store::NarHash::of(&nar);
     let good = info(&format!("sha256:{}", hash.hex()));
     let reply: Value = upload(&good, &nar).ok().await;
     assert_eq!(reply["kind"], "Uploaded");
     assert_eq!(missing().await, json!({"missing_paths": []}));
-    assert_eq!(node.get(&narinfo).await.status, 200);
+    node.get(&narinfo).await.expect(200);
 
     // Metadata too long for a header is sent as a body preamble.
     let call = node.request(Method::PUT, "/_api/v1/upload-path");
@@ -229,8 +208,7 @@ async fn g13_tokens_from_non_members_are_refused() {
              Authorization: Bearer {token}\r\nContent-Length: 1000\r\n\
              x-attic-nar-info-preamble-size: 500\r\n\r\n"
         );
-        let answer = timeout(PATIENCE, node.raw(head.as_bytes())).await;
-        let answer = answer.unwrap_or_else(|_| panic!("{request}: the body is waited for"));
+        let answer = node.raw(&head).await;
         let wanted = format!("HTTP/1.1 {status} ");
         assert!(answer.starts_with(&wanted), "{request}: {answer}");
     }
@@ -246,8 +224,7 @@ async fn p1_a_slow_preamble_does_not_block_other_uploads() {
          Authorization: Bearer {token}\r\nContent-Length: 1000\r\n\
          x-attic-nar-info-preamble-size: 500\r\n\r\n"
     );
-    let mut slow = TcpStream::connect(node.address()).await.unwrap();
-    slow.write_all(head.as_bytes()).await.unwrap();
+    let mut slow = node.connect(&head).await;
     let mut answer = [0; 12];
     slow.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 100", "its body is being read");
@@ -260,14 +237,8 @@ async fn p1_a_slow_preamble_does_not_block_other_uploads() {
 #[tokio::test]
 async fn p12_attics_api_hides_private_caches() {
     let node = TestNode::start().await;
-    node.private_cache("private").await;
+    node.create_cache("private", false).await;
     let created = node.issue(json!({"other": {"r": 1}})).await;
-    let visible = |reply: Reply| {
-        let text = reply.text();
-        let mut headers = reply.headers;
-        headers.remove("date");
-        (reply.status, headers, text)
-    };
     for method in [Method::GET, Method::POST, Method::PATCH, Method::DELETE] {
         for token in ["", "wrong", &created.token] {
             let ask = async |cache: &str| {
@@ -276,15 +247,14 @@ async fn p12_attics_api_hides_private_caches() {
                     "" => node.request(method.clone(), &target).send().await,
                     token => node.with_token(method.clone(), &target, token).await,
                 };
-                visible(reply)
+                reply.undated()
             };
-            let wanted = ask("absent").await;
-            assert_eq!(wanted.0, StatusCode::UNAUTHORIZED);
+            let wanted = ask("absent").await.expect(401);
             assert_eq!(ask("private").await, wanted);
         }
     }
     let open = node.get("/_api/v1/cache-config/main").await;
-    let config: Value = serde_json::from_str(&open.text()).unwrap();
+    let config: Value = open.json();
     assert_eq!(config["is_public"], true);
     assert_eq!(
         config["upstream_cache_key_names"],
@@ -292,8 +262,5 @@ async fn p12_attics_api_hides_private_caches() {
     );
     let alias = node.get("/main/attic-cache-info").await;
     assert_eq!(alias.text(), open.text());
-    assert_eq!(node.get("/private/attic-cache-info").await.status, 401);
+    node.get("/private/attic-cache-info").await.expect(401);
 }
-
-/// Shorter than the node's body idle timeout.
-const PATIENCE: Duration = Duration::from_secs(20);

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::harness::Sample;
+use crate::harness::{Sample, signed};
 
 /// How the server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,11 +114,7 @@ impl Server {
     ) -> NarInfo {
         let mut narinfo = sample.narinfo_for(file, "", compression);
         narinfo.url = format!("nar/{}.file", sample.hash());
-        let fingerprint = narinfo.info.fingerprint(&StoreDir::default());
-        narinfo
-            .info
-            .add_signature(self.key.sign(fingerprint.as_ref()));
-        narinfo
+        signed(narinfo, &self.key)
     }
 
     pub(crate) fn put(&self, name: &str, contents: Vec<u8>) {
@@ -189,27 +185,21 @@ async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
         (_, None) => (404, Vec::new()),
     };
     let etag = format!("\"{}\"", blake3::hash(&whole).to_hex());
-    let begin = range
+    let begin: Option<usize> = range
         .filter(|_| conduct != Conduct::IgnoreRange)
         .filter(|_| header("if-range").is_none_or(|tag| tag == etag))
         .map(|range| range["bytes=".len()..range.len() - 1].parse().unwrap());
-    let (status, extra) = match begin {
+    let (status, mut extra) = match begin {
         Some(begin) => {
-            let (last, len): (usize, usize) = (whole.len() - 1, whole.len());
-            let begin: usize = begin;
-            (
-                206,
-                format!("Content-Range: bytes {begin}-{last}/{len}\r\n"),
-            )
+            let range = format!("{begin}-{}/{}", whole.len() - 1, whole.len());
+            (206, format!("Content-Range: bytes {range}\r\n"))
         }
         None if conduct == Conduct::Redirect => (status, format!("Location: {target}?moved\r\n")),
         None => (status, String::new()),
     };
-    let coding = shared.codings.lock().unwrap().get(name).cloned();
-    let extra = match coding {
-        Some(coding) => format!("{extra}Content-Encoding: {coding}\r\n"),
-        None => extra,
-    };
+    if let Some(coding) = shared.codings.lock().unwrap().get(name) {
+        extra += &format!("Content-Encoding: {coding}\r\n");
+    }
     let body = &whole[begin.unwrap_or(0)..];
     let len = body.len();
     let head = format!(
@@ -248,38 +238,24 @@ async fn drip(
 impl Shared {
     fn next_conduct(&self, target: &str) -> Conduct {
         let mut all = self.conduct.lock().unwrap();
-        let found = all.iter_mut().find(|(text, _)| target.contains(**text));
-        let Some((_, left)) = found else {
-            return Conduct::Serve;
-        };
-        match left.len() {
-            0 | 1 => left.last().copied().unwrap_or(Conduct::Serve),
-            _ => left.pop().unwrap(),
+        match all.iter_mut().find(|(text, _)| target.contains(**text)) {
+            Some((_, left)) if left.len() > 1 => left.pop().unwrap(),
+            Some((_, left)) => left[0],
+            None => Conduct::Serve,
         }
     }
 }
 
 pub(crate) fn compress(plain: &[u8], compression: Compression) -> Vec<u8> {
+    let mut encoder: Box<dyn Read> = match compression {
+        Compression::None => return plain.to_vec(),
+        Compression::Zstd => return zstd::encode_all(plain, 3).unwrap(),
+        Compression::Xz => Box::new(liblzma::read::XzEncoder::new(plain, 6)),
+        Compression::Bzip2 => Box::new(bzip2::read::BzEncoder::new(plain, Default::default())),
+        Compression::Gzip => Box::new(flate2::read::GzEncoder::new(plain, Default::default())),
+        Compression::Br => Box::new(brotli::CompressorReader::new(plain, 4096, 5, 22)),
+    };
     let mut out = Vec::new();
-    match compression {
-        Compression::None => out.extend_from_slice(plain),
-        Compression::Zstd => out = zstd::encode_all(plain, 1).unwrap(),
-        Compression::Xz => {
-            let mut encoder = liblzma::read::XzEncoder::new(plain, 1);
-            encoder.read_to_end(&mut out).unwrap();
-        }
-        Compression::Bzip2 => {
-            let mut encoder = bzip2::read::BzEncoder::new(plain, bzip2::Compression::fast());
-            encoder.read_to_end(&mut out).unwrap();
-        }
-        Compression::Gzip => {
-            let mut encoder = flate2::read::GzEncoder::new(plain, flate2::Compression::fast());
-            encoder.read_to_end(&mut out).unwrap();
-        }
-        Compression::Br => {
-            let mut encoder = brotli::CompressorReader::new(plain, 4096, 1, 20);
-            encoder.read_to_end(&mut out).unwrap();
-        }
-    }
+    encoder.read_to_end(&mut out).unwrap();
     out
 }
