@@ -5,6 +5,7 @@
 //! durability announcements. The index may be stale: data may be gone, and is verified before use.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::Hash;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,26 +15,27 @@ use attic_p2p::journal::{ENTRY_LEN_MAX, Entry};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::pack::{PackContents, Place, is_manifest};
 use attic_store::bucket::{Bucket, BucketError, BucketIndex, each_object};
-use attic_store::manifest::Manifest;
 use attic_store::{ChunkId, LocatorError, PackId};
 use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::damage::Damage;
 use crate::bucket::outage::Outage;
 use crate::sys::log::chain;
 use crate::sys::recent::{Bounds, Recent};
-use crate::sys::task::blocking;
+use crate::sys::task::{blocking, joined};
 
 pub(crate) mod backlog;
 pub(crate) mod clock;
 pub(crate) mod damage;
-pub(crate) mod learn;
 pub mod objects;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
+mod refresh;
 pub(crate) mod s3;
 pub(crate) mod survey;
 
@@ -74,8 +76,6 @@ pub(crate) enum ReadError {
 
 impl SharedBucket {
     /// Opens a cluster's bucket with its index in `dir`. Blocks on the disk.
-    ///
-    /// **Errors**: `dir` cannot be used.
     pub(crate) fn open(
         remote: Arc<dyn Bucket>,
         name: String,
@@ -100,18 +100,19 @@ impl SharedBucket {
             lens: Mutex::default(),
             news: Notify::new(),
             missed: Notify::new(),
-            sought: Mutex::new(Recent::new(Bounds {
-                ttl: SOUGHT_FOR,
-                len_max: SOUGHT_MAX,
-                weight_max: SOUGHT_MAX,
-            })),
-            incomplete: Mutex::new(Recent::new(Bounds {
-                ttl: INCOMPLETE_FOR,
-                len_max: SOUGHT_MAX,
-                weight_max: SOUGHT_MAX,
-            })),
+            sought: Mutex::new(recent(SOUGHT_FOR, SOUGHT_MAX)),
+            incomplete: Mutex::new(recent(INCOMPLETE_FOR, SOUGHT_MAX)),
             looked: watch::Sender::new(None),
         })
+    }
+
+    /// Runs `work` on the blocking pool.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&SharedBucket) -> T + Send + 'static,
+    ) -> T {
+        let shared = Arc::clone(self);
+        blocking(move || work(&shared)).await
     }
 
     /// The local index. Its methods block on the disk.
@@ -120,8 +121,6 @@ impl SharedBucket {
     }
 
     /// Probes the bucket with a cheap request.
-    ///
-    /// **Errors**: the bucket is unreachable or refuses the request.
     pub(crate) async fn ask(&self) -> Result<(), BucketError> {
         self.remote.head(NO_OBJECT).await.map(drop)
     }
@@ -141,16 +140,15 @@ impl SharedBucket {
     /// Whether the bucket has the manifest's NAR, according to the index. Blocks on the disk.
     pub(crate) fn has(&self, manifest: &ManifestId) -> bool {
         let is_known = |key: &[u8; 32]| matches!(self.find(key), Ok(Some(_)));
-        let missing = { self.incomplete() }
-            .find(manifest, Instant::now())
-            .copied();
+        let now = Instant::now();
+        let missing = self.incomplete.lock().find(manifest, now).copied();
         is_known(manifest.as_bytes()) && missing.is_none_or(|chunk| is_known(chunk.as_bytes()))
     }
 
     /// Records that a chunk of this NAR cannot be read from the bucket.
     pub(crate) fn note_incomplete(&self, manifest: ManifestId, missing: ChunkId) {
         let now = Instant::now();
-        self.incomplete().keep(manifest, missing, 1, now);
+        self.incomplete.lock().keep(manifest, missing, 1, now);
     }
 
     /// Like `has`, but refreshes the index on a miss.
@@ -162,8 +160,7 @@ impl SharedBucket {
         let mut looked = self.looked.subscribe();
         loop {
             let is_over = looked.borrow_and_update().is_some_and(|at| at >= since);
-            let looking = Arc::clone(self);
-            if blocking(move || looking.has(&manifest)).await {
+            if self.blocking(move |shared| shared.has(&manifest)).await {
                 return true;
             }
             if is_over {
@@ -187,33 +184,21 @@ impl SharedBucket {
         now
     }
 
-    /// Locates all chunks of a manifest, listing chunks last. Blocks on the disk.
-    pub(crate) fn places(&self, manifest: &Manifest) -> Result<Vec<Option<Place>>, LocatorError> {
-        let find = |id: &ChunkId| self.find(id.as_bytes());
-        manifest.all_chunks().map(|entry| find(&entry.id)).collect()
-    }
-
     /// Reads and verifies an encoded manifest. `None` if the bucket no longer has it.
     pub(crate) async fn manifest(
         self: &Arc<Self>,
         id: ManifestId,
     ) -> Result<Option<Bytes>, ReadError> {
-        let looking = Arc::clone(self);
-        let found = blocking(move || looking.find(id.as_bytes())).await?;
-        let Some(place) = found else {
+        let found = self.blocking(move |shared| shared.find(id.as_bytes()));
+        let Some(place) = found.await? else {
             return Ok(None);
         };
-        let Some(bytes) = self.read(&place.pack, place.range()).await? else {
+        let bytes = self.read(&place.pack, place.range()).await?;
+        let bytes = bytes.filter(|bytes| is_manifest(id.as_bytes(), bytes));
+        if bytes.is_none() {
             self.doubt(id.as_bytes(), &place);
-            return Ok(None);
-        };
-        match is_manifest(id.as_bytes(), &bytes) {
-            true => Ok(Some(bytes)),
-            false => {
-                self.doubt(id.as_bytes(), &place);
-                Ok(None)
-            }
         }
+        Ok(bytes)
     }
 
     /// Reads a range of a pack. `None` if the pack is too short, in cold storage, or gone (it is
@@ -223,12 +208,10 @@ impl SharedBucket {
         pack: &PackId,
         range: std::ops::Range<u64>,
     ) -> Result<Option<Bytes>, BucketError> {
-        let key = pack.object_key();
-        match self.remote.get_range(&key, range).await {
+        match self.remote.get_range(&pack.object_key(), range).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(BucketError::NotFound { .. }) => {
-                // A keeper may have collected the pack. If it was lost, the next collection reports
-                // it.
+                // A keeper may have collected it. If it was lost, the next collection reports that.
                 tracing::debug!(%pack, "a pack is not in the bucket any more");
                 self.index.forget(*pack);
                 Ok(None)
@@ -254,10 +237,7 @@ impl SharedBucket {
 
     /// Records a pack's length. Packs are immutable, so a changed length means damage.
     pub(crate) fn note_len(&self, pack: PackId, len: u64) {
-        let mut lens = self.lens.lock();
-        let before = *lens.entry(pack).or_insert(len);
-        drop(lens);
-        if before != len {
+        if *self.lens.lock().entry(pack).or_insert(len) != len {
             self.note_damaged(pack);
         }
     }
@@ -272,55 +252,50 @@ impl SharedBucket {
 
     /// Waits for the first listing since startup, so that existing data is not uploaded again.
     pub(crate) async fn known(&self) {
-        let mut looked = self.looked.subscribe();
         // The sender lives as long as `self`.
-        let _ = looked.wait_for(Option::is_some).await;
+        let _ = self.looked.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Indexes a pack that is in the bucket.
     pub(crate) async fn add(self: &Arc<Self>, pack: PackId, contents: PackContents) {
-        let shared = Arc::clone(self);
-        let added = blocking(move || {
+        let add = move |shared: &SharedBucket| {
             shared.index.add(pack, &contents);
-            shared.upkeep();
-        });
-        added.await;
-    }
-
-    async fn flush(self: &Arc<Self>) {
-        let shared = Arc::clone(self);
-        let flushed = blocking(move || {
-            if let Err(error) = shared.index.flush() {
-                tracing::warn!(cause = chain(&error), "cannot write the bucket index");
-            }
-        });
-        flushed.await;
-    }
-
-    fn upkeep(&self) {
-        loop {
-            match self.index.maintain() {
-                Ok(true) => {}
-                Ok(false) => return,
-                Err(error) => {
-                    tracing::warn!(cause = chain(&error), "cannot write the bucket index");
-                    return;
-                }
-            }
-        }
-    }
-
-    fn read_up_to(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.read.lock()
+            while shared.index.maintain()? {}
+            Ok(())
+        };
+        self.blocking(add).await.unwrap_or_else(warn_unwritten);
     }
 
     pub(crate) fn damage(&self) -> MutexGuard<'_, Damage> {
         self.damage.lock()
     }
+}
 
-    fn incomplete(&self) -> MutexGuard<'_, Recent<ManifestId, ChunkId>> {
-        self.incomplete.lock()
-    }
+fn warn_unwritten(error: LocatorError) {
+    tracing::warn!(cause = chain(&error), "cannot write the bucket index");
+}
+
+/// An expiring map whose entries all weigh 1.
+pub(crate) fn recent<K: Clone + Eq + Hash, V>(ttl: Duration, len_max: usize) -> Recent<K, V> {
+    Recent::new(Bounds {
+        ttl,
+        len_max,
+        weight_max: len_max,
+    })
+}
+
+/// Runs a task for each item, [`REQUESTS_MAX`] at a time, and yields the results as they come.
+/// Dropping the stream cancels the tasks.
+pub(crate) fn at_once<T: Clone + Send + 'static, F: Future<Output: Send> + Send + 'static>(
+    shared: &Arc<SharedBucket>,
+    items: impl IntoIterator<Item = T>,
+    request: fn(Arc<SharedBucket>, T) -> F,
+) -> BoxStream<'_, (T, F::Output)> {
+    let tasks = stream::iter(Vec::from_iter(items)).map(move |item| {
+        let request = request(Arc::clone(shared), item.clone());
+        AbortOnDropHandle::new(tokio::spawn(async { (item, request.await) }))
+    });
+    tasks.buffer_unordered(REQUESTS_MAX).map(joined).boxed()
 }
 
 /// The keys of all objects that begin with `prefix`, in order.
@@ -348,6 +323,7 @@ pub(crate) async fn read_entry(
     Ok(entry)
 }
 
+const REQUESTS_MAX: usize = 16;
 /// A key that is never written.
 const NO_OBJECT: &str = "check/none";
 /// An entry with its signature.

@@ -16,8 +16,6 @@ use attic_p2p::Multiaddr;
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::{Network, StartError};
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, OnceCell, RwLock, Semaphore, mpsc, oneshot, watch};
@@ -25,18 +23,16 @@ use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::backlog::Backlog;
-use crate::bucket::survey::Collection;
+use crate::bucket::survey::Known;
 use crate::caches::local::Local;
 use crate::cluster::announce::{Announcer, ShareError};
 use crate::cluster::downloads::Landing;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::journal::Journal;
 use crate::cluster::last_copies::LastCopies;
-use crate::cluster::meeting::Meeting;
 use crate::cluster::members::Members;
 use crate::cluster::names::Names;
 use crate::cluster::provenance::Provenance;
-use crate::cluster::query::{Query, Reply};
 use crate::cluster::replicas::Replicas;
 use crate::cluster::runtime::{Counters, Found};
 use crate::cluster::signings::Signings;
@@ -90,7 +86,6 @@ pub(crate) struct Mesh {
     pub(crate) members: Arc<Members>,
     pub(crate) names: Names,
     pub(crate) network: Network,
-    meeting: Meeting,
     pub(crate) view: DirectoryView,
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) finder: Arc<Finder>,
@@ -104,17 +99,15 @@ pub(crate) struct Mesh {
     pub(crate) pace: Arc<Pace>,
     /// Per-peer limit on concurrent requests for upstream paths.
     pulls: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
-    /// Paths that nodes sign for each other.
     pub(crate) signings: Signings,
     pub(crate) counters: watch::Receiver<Counters>,
-    /// The cluster's bucket, if configured.
     pub(crate) bucket: Option<Arc<SharedBucket>>,
     /// On a keeper, the paths waiting to be made durable.
     pub(crate) backlog: Backlog,
     /// This keeper's journal, once its end has been found.
     pub(crate) journal: OnceCell<tokio::sync::Mutex<Journal>>,
     /// On a keeper, the state of bucket garbage collection.
-    pub(crate) collection: Collection,
+    pub(crate) collection: tokio::sync::Mutex<Known>,
     /// Passes log segments found in the bucket to the runtime.
     found: mpsc::Sender<Found>,
     /// Notified when a keeper announces records as durable.
@@ -123,7 +116,6 @@ pub(crate) struct Mesh {
     pub(crate) sources_changed: watch::Sender<()>,
     /// Paths to publish locally once their NAR is fetched.
     landing: Mutex<Landing>,
-    /// Notified when caches appear or change.
     pub(crate) caches_changed: Notify,
     /// Notified when a peer connects.
     pub(crate) peer_came: Notify,
@@ -157,10 +149,7 @@ impl Mesh {
         }
         self.exchange.shutdown().await;
         self.network.shutdown().await;
-        let mut tasks = {
-            let mut tasks = self.tasks.lock();
-            std::mem::take(&mut *tasks)
-        };
+        let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
     }
 
@@ -179,28 +168,22 @@ impl Mesh {
 
     /// Aborts all tasks without waiting.
     pub(crate) fn abort(&self) {
-        let mut tasks = self.tasks.lock();
-        tasks.abort_all();
+        self.tasks.lock().abort_all();
     }
 
-    /// Asks all `nodes` at once, and returns the first reply that `accept` takes.
-    async fn first_answer<T>(
-        &self,
-        nodes: Vec<NodeId>,
-        query: Query,
-        accept: impl Fn(Reply) -> Option<T>,
-    ) -> Option<T> {
-        let query = query.encode();
-        let mut answers: FuturesUnordered<_> = nodes
-            .into_iter()
-            .map(|node| self.network.request(node, query.clone()))
-            .collect();
-        while let Some(answer) = answers.next().await {
-            if let Some(accepted) = answer.ok().and_then(|bytes| accept(Reply::decode(&bytes)?)) {
-                return Some(accepted);
-            }
-        }
-        None
+    /// Runs `work` on the blocking pool.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Mesh) -> T + Send + 'static,
+    ) -> T {
+        let mesh = Arc::clone(self);
+        blocking(move || work(&mesh)).await
+    }
+
+    pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {
+        let mut keepers = self.view.keepers();
+        keepers.retain(|node| self.finder.is_connected(node));
+        keepers
     }
 
     pub(crate) fn certificate_expires(&self) -> u64 {
@@ -218,18 +201,13 @@ impl Mesh {
         for peer in self.network.peers() {
             if self.view.is_revoked(peer.node) {
                 let network = self.network.clone();
-                let node = peer.node;
-                tokio::spawn(async move {
-                    network.ban(node, REVOKED_BAN, "revoked").await;
-                });
+                tokio::spawn(async move { network.ban(peer.node, REVOKED_BAN, "revoked").await });
             }
         }
         for (member, _) in self.view.members_left() {
-            let mut addresses = self.addresses.lock();
-            addresses.remove(&member.node);
+            self.addresses.lock().remove(&member.node);
         }
-        self.view
-            .with_directory(|directory| self.members.take_revocations(directory));
+        self.members.take_revocations(&self.view.directory());
     }
 }
 
@@ -238,24 +216,20 @@ pub(crate) async fn apply<F>(mesh: &Arc<Mesh>, work: F)
 where
     F: FnOnce(&Mesh) -> Result<(), ShareError> + Send + 'static,
 {
-    let mesh = Arc::clone(mesh);
-    let runtime = tokio::runtime::Handle::current();
     let applying = Arc::clone(&mesh.applying).read_owned().await;
-    let done = blocking(move || {
+    let done = mesh.blocking(move |mesh| {
         let _applying = applying;
-        let _entered = runtime.enter();
-        work(&mesh)
+        work(mesh)
     });
     log_failure(done.await);
 }
 
 pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {
-    outcome
-        .inspect_err(|error| {
-            let cause = chain(error);
-            tracing::error!(cause, "cannot apply a change from the cluster");
-        })
-        .ok()
+    if let Err(error) = &outcome {
+        let cause = chain(error);
+        tracing::error!(cause, "cannot apply a change from the cluster");
+    }
+    outcome.ok()
 }
 
 /// An error starting the mesh.
@@ -270,9 +244,6 @@ pub enum MeshError {
     /// The network does not start.
     #[error(transparent)]
     Network(#[from] StartError),
-    /// An address is invalid.
-    #[error("{0} is not an address")]
-    Address(String),
     /// The local index of the cluster's bucket cannot be opened.
     #[error("open the bucket index")]
     Bucket(#[from] attic_store::LocatorError),

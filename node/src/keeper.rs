@@ -44,7 +44,6 @@ pub(crate) struct Upkeep {
     pub(crate) local: Arc<Local>,
     /// The cluster, while this node is in one.
     pub(crate) mesh: Arc<MeshSlot>,
-    /// Results of the last collections.
     pub(crate) collections: Collections,
     /// When the bucket last passed the check that precedes a collection.
     pub(crate) bucket_checked_at: Mutex<Option<Instant>>,
@@ -54,11 +53,17 @@ impl Upkeep {
     /// Starts the jobs that every node runs.
     pub(crate) fn start_jobs(self: &Arc<Self>, workers: &mut Workers) {
         workers.spawn(Collector::new(Arc::clone(self)));
-        workers.spawn(Toucher::new(Arc::clone(self)));
+        workers.spawn(Toucher {
+            upkeep: Arc::clone(self),
+            schedule: Arc::default(),
+        });
         workers.spawn(BucketCollector::new(Arc::clone(self)));
-        workers.spawn(Maintainer::new(Arc::clone(self)));
-        workers.spawn(KeyRetirer::new(Arc::clone(self)));
-        workers.spawn(Resigner::new(Arc::clone(self)));
+        workers.spawn(Maintainer(self.local.store.clone()));
+        workers.spawn(KeyRetirer(Arc::clone(self)));
+        workers.spawn(Resigner {
+            mesh: Arc::clone(&self.mesh),
+            walks: Default::default(),
+        });
     }
 
     /// Starts the jobs of a member. They end with the mesh.
@@ -69,16 +74,9 @@ impl Upkeep {
         mesh.spawn(replicate::replicate(Arc::clone(mesh)));
         mesh.spawn(find_keepers(Arc::clone(mesh)));
         if let Some(bucket) = &mesh.bucket {
-            mesh.spawn(tend(Arc::clone(mesh), Arc::clone(bucket)));
-            mesh.spawn(write_behind::write_behind(
-                Arc::clone(mesh),
-                Arc::clone(bucket),
-            ));
-            mesh.spawn(scrub::scrub(
-                Arc::clone(self),
-                Arc::clone(mesh),
-                Arc::clone(bucket),
-            ));
+            mesh.spawn(tend(mesh.clone(), bucket.clone()));
+            mesh.spawn(write_behind::write_behind(mesh.clone(), bucket.clone()));
+            mesh.spawn(scrub::scrub(self.clone(), mesh.clone(), bucket.clone()));
         }
     }
 

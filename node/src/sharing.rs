@@ -78,12 +78,10 @@ impl Sharing {
             announcements.send(&mesh).await;
             self.peers.lock().retain(|_, peer| !peer.is_forgettable());
             // The answer shows that a sleeping member is back.
-            for peer in self
-                .connected(&mesh)
-                .into_iter()
-                .filter(|peer| peer.offers() && peer.link.is_silent())
-            {
-                mesh.spawn(peer.refresh());
+            for peer in self.connected(&mesh) {
+                if peer.offers() && peer.link.is_silent() {
+                    mesh.spawn(peer.refresh());
+                }
             }
             let _ = timeout(TICK, self.changed.notified()).await;
         }
@@ -110,24 +108,17 @@ impl Sharing {
         nar: Option<NarHash>,
         ask: Ask,
     ) -> Option<Found> {
-        let id = cache
-            .settings
-            .shared_as
-            .filter(|_| mesh.local.config.nix_store.take)?;
+        let takes = mesh.local.config.nix_store.take;
+        let id = cache.settings.shared_as.filter(|_| takes)?;
         let peers = self.candidates(mesh, id, hash, ask).await;
         let is_good =
             |info: &PathInfo| *info.path.hash() == hash && mesh.local.nix_store.trusts(cache, info);
-        let mut answers: FuturesUnordered<_> = peers
-            .iter()
-            .map(|peer| peer.path(id, hash, &is_good))
-            .collect();
+        let asked = peers.iter().map(|peer| peer.path(id, hash, &is_good));
+        let mut answers: FuturesUnordered<_> = asked.collect();
         while let Some(answer) = answers.next().await {
             if let Some(info) = answer.filter(|info| nar.is_none_or(|nar| nar == info.nar_hash)) {
-                return Some(Found {
-                    info,
-                    cache: id,
-                    peers: peers.clone(),
-                });
+                let (cache, peers) = (id, peers.clone());
+                return Some(Found { info, cache, peers });
             }
         }
         None
@@ -141,15 +132,13 @@ impl Sharing {
         hash: StorePathHash,
         ask: Ask,
     ) -> Vec<Arc<Peer>> {
-        let nodes: Vec<NodeId> = match ask {
-            Ask::Everyone => direct_peers(mesh),
-            Ask::ByFilter => self
-                .connected(mesh)
-                .iter()
-                .filter(|peer| peer.may_have(cache, &hash))
-                .map(|peer| peer.link.node)
-                .collect(),
-        };
+        let (mut nodes, mut most) = (mesh.direct_peers(), usize::MAX);
+        if ask == Ask::ByFilter {
+            let peers = self.peers.lock();
+            let may_have = |peer: &Arc<Peer>| peer.may_have(cache, &hash);
+            nodes.retain(|node| peers.get(node).is_some_and(may_have));
+            most = SOURCES_MAX;
+        }
         if nodes.is_empty() {
             return Vec::new();
         }
@@ -162,13 +151,7 @@ impl Sharing {
         });
         let peers = allowed.await.into_iter().map(|node| self.peer(mesh, node));
         let usable = peers.filter(|peer| peer.is_trusted() && !peer.link.is_silent());
-        usable
-            .take(if ask == Ask::ByFilter {
-                SOURCES_MAX
-            } else {
-                usize::MAX
-            })
-            .collect()
+        usable.take(most).collect()
     }
 
     pub(crate) fn status(&self, local: &Local, mesh: Option<&Mesh>) -> SharingStatus {
@@ -184,32 +167,14 @@ impl Sharing {
     }
 
     fn peer(&self, mesh: &Mesh, node: NodeId) -> Arc<Peer> {
-        Arc::clone(
-            self.peers
-                .lock()
-                .entry(node)
-                .or_insert_with(|| Arc::new(Peer::new(mesh, node))),
-        )
+        let new = || Arc::new(Peer::new(mesh, node));
+        Arc::clone(self.peers.lock().entry(node).or_insert_with(new))
     }
 
     fn connected(&self, mesh: &Mesh) -> Vec<Arc<Peer>> {
-        let peers = self.peers.lock();
-        direct_peers(mesh)
-            .iter()
-            .filter_map(|node| peers.get(node).cloned())
-            .collect()
+        let known = |node| self.peers.lock().get(&node).cloned();
+        mesh.direct_peers().into_iter().filter_map(known).collect()
     }
-}
-
-/// A relay carries no NARs.
-fn direct_peers(mesh: &Mesh) -> Vec<NodeId> {
-    mesh.network
-        .status()
-        .peers
-        .iter()
-        .filter(|peer| !peer.relayed)
-        .map(|peer| peer.node)
-        .collect()
 }
 
 const TICK: Duration = Duration::from_secs(1);

@@ -13,8 +13,8 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::bucket::SharedBucket;
 use crate::bucket::outage::Asked;
-use crate::bucket::{ReadError, SharedBucket};
 use crate::sys::log::chain;
 
 /// A path of a cache of the cluster.
@@ -40,19 +40,17 @@ impl Backlog {
     /// Queues a path as due now.
     pub(crate) fn add(&self, key: Key) {
         self.add_at(key, Instant::now());
-        self.news.notify_one();
     }
 
     pub(crate) fn add_at(&self, key: Key, due: Instant) {
         let mut state = self.state.lock();
+        self.news.notify_one();
         if state.waiting.len() >= WAITING_MAX && !state.waiting.contains_key(&key) {
             state.overflowed = true;
             return;
         }
-        let waiting = state
-            .waiting
-            .entry(key)
-            .or_insert(Waiting { due, failures: 0 });
+        let new = Waiting { due, failures: 0 };
+        let waiting = state.waiting.entry(key).or_insert(new);
         waiting.due = waiting.due.min(due);
     }
 
@@ -72,41 +70,37 @@ impl Backlog {
     }
 
     pub(crate) fn packed_one(&self) {
-        self.state.lock().packed += 1;
+        self.state.lock().progress.packed += 1;
     }
 
     pub(crate) fn progress(&self) -> Progress {
         let state = self.state.lock();
-        Progress {
-            written: state.written,
-            packed: state.packed,
-            written_per_hour: state.written_per_hour(),
-            trouble: state.trouble.clone(),
+        let mut progress = state.progress.clone();
+        let mut batches = state.batches.iter();
+        if let Some((since, before)) = batches.rfind(|(at, _)| at.elapsed() < RATE_SPAN) {
+            let done = progress.written + progress.packed - before;
+            let rate = done * 3600 / since.elapsed().as_secs().max(1);
+            progress.written_per_hour = (rate > 0 && progress.trouble.is_none()).then_some(rate);
         }
+        progress
     }
 
-    /// Takes paths that are due.
-    pub(crate) fn take_due(&self, most: usize) -> Vec<(Key, u32)> {
+    /// Takes paths that are due, each with the number of its failed attempts.
+    pub(crate) fn take_due(&self, most: usize) -> BTreeMap<Key, u32> {
         let now = Instant::now();
         let mut state = self.state.lock();
-        let due = state
-            .waiting
-            .iter()
-            .filter(|(_, waiting)| waiting.due <= now);
-        let due: Vec<_> = due
-            .map(|(key, waiting)| (*key, waiting.failures))
-            .take(most)
-            .collect();
-        state.packed = 0;
+        let due = state.waiting.iter().filter(|(_, path)| path.due <= now);
+        let due = BTreeMap::from_iter(due.map(|(key, path)| (*key, path.failures)).take(most));
+        state.progress.packed = 0;
         // An idle time is no part of the rate.
         if due.is_empty() {
             state.batches.clear();
         } else {
-            let written = state.written;
+            let written = state.progress.written;
             state.batches.truncate(BATCHES_MAX - 1);
             state.batches.push_front((now, written));
         }
-        for (key, _) in &due {
+        for key in due.keys() {
             state.waiting.remove(key);
         }
         due
@@ -115,40 +109,30 @@ impl Backlog {
     /// Puts a path back whose attempt failed.
     pub(crate) fn put_back(&self, key: Key, failures: u32) {
         let pause = (RETRY_MIN * (1 << failures.min(8))).min(RETRY_MAX);
-        let mut state = self.state.lock();
         let (due, failures) = (Instant::now() + pause, failures.saturating_add(1));
-        state
-            .waiting
-            .entry(key)
-            .or_insert(Waiting { due, failures });
+        let waiting = &mut self.state.lock().waiting;
+        waiting.entry(key).or_insert(Waiting { due, failures });
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.state
-            .lock()
-            .waiting
-            .values()
-            .map(|waiting| waiting.due)
-            .min()
+        let waiting = &self.state.lock().waiting;
+        waiting.values().map(|path| path.due).min()
     }
 
     /// Makes all failed paths due now, so that they are retried together in few requests.
     pub(crate) fn retry(&self) {
         let now = Instant::now();
-        let mut state = self.state.lock();
-        let failed = state.waiting.values_mut();
-        failed
-            .filter(|waiting| waiting.failures > 0)
-            .for_each(|waiting| waiting.due = now);
+        let waiting = &mut self.state.lock().waiting;
+        let failed = waiting.values_mut().filter(|path| path.failures > 0);
+        failed.for_each(|path| path.due = now);
         self.news.notify_one();
     }
 
     /// Records a successful write.
     pub(crate) fn went_well(&self, shared: &SharedBucket, written: usize) {
-        self.state.lock().written += written as u64;
-        self.state.lock().packed = 0;
-        let was_in_trouble = self.state.lock().trouble.take().is_some();
-        if was_in_trouble {
+        self.state.lock().progress.written += written as u64;
+        self.state.lock().progress.packed = 0;
+        if self.state.lock().progress.trouble.take().is_some() {
             shared.outage.is_over(&shared.name, Asked::ToWrite);
             self.retry();
         }
@@ -156,52 +140,30 @@ impl Backlog {
 
     /// Records a write failure and logs it once.
     pub(crate) fn went_wrong(&self, shared: &SharedBucket, error: &WriteError) {
-        let why = chain(error).to_string();
-        let before = self.state.lock().trouble.replace(why.clone());
+        let cause = chain(error);
+        let before = self.state.lock().progress.trouble.replace(cause.clone());
         match error {
             WriteError::Bucket(error) if error.is_passing() => {
                 shared.outage.goes_on(&shared.name, Asked::ToWrite, error);
                 // The index task polls the bucket until it recovers.
                 shared.news.notify_one();
             }
-            _ if before.as_ref() == Some(&why) => {}
-            _ => tracing::warn!(
-                bucket = shared.name,
-                cause = why,
-                "paths are not durable yet"
-            ),
+            _ if before.as_ref() == Some(&cause) => {}
+            _ => tracing::warn!(bucket = shared.name, cause, "paths are not durable yet"),
         }
     }
 }
 
 #[derive(Default)]
 struct State {
-    /// Queued paths and when each is due.
     waiting: BTreeMap<Key, Waiting>,
     /// Whether paths may be missing from `waiting`.
     overflowed: bool,
     /// The times of the last batches, each with `written` before it.
     batches: VecDeque<(Instant, u64)>,
-    /// Paths of the present batch that are uploaded, or about to be.
-    packed: u64,
-    /// Records made durable since startup.
-    written: u64,
-    /// Why the last attempt failed.
-    trouble: Option<String>,
+    progress: Progress,
 }
 
-impl State {
-    fn written_per_hour(&self) -> Option<u64> {
-        let (since, before) = self
-            .batches
-            .iter()
-            .rfind(|(at, _)| at.elapsed() < RATE_SPAN)?;
-        let rate = (self.written + self.packed - before) * 3600 / since.elapsed().as_secs().max(1);
-        (rate > 0 && self.trouble.is_none()).then_some(rate)
-    }
-}
-
-#[derive(Clone, Copy)]
 struct Waiting {
     due: Instant,
     failures: u32,
@@ -211,6 +173,7 @@ struct Waiting {
 pub(crate) struct Progress {
     /// Records made durable since startup.
     pub(crate) written: u64,
+    /// Paths of the present batch that are uploaded, or about to be.
     pub(crate) packed: u64,
     pub(crate) written_per_hour: Option<u64>,
     /// Why the last attempt failed.
@@ -230,15 +193,6 @@ pub(crate) enum WriteError {
     Condemnations(String),
     #[error(transparent)]
     Unreadable(#[from] Unreadable),
-}
-
-impl From<ReadError> for WriteError {
-    fn from(error: ReadError) -> WriteError {
-        match error {
-            ReadError::Bucket(error) => error.into(),
-            ReadError::Index(error) => error.into(),
-        }
-    }
 }
 
 pub(crate) const RETRY_MIN: Duration = Duration::from_secs(1);

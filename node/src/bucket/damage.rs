@@ -10,10 +10,10 @@ use attic_store::bucket::pack::{Place, damaged_copies};
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use crate::bucket::{SharedBucket, keys};
+use crate::bucket::{SharedBucket, keys, recent};
 use crate::sys::log::chain;
 use crate::sys::random::random;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::recent::Recent;
 use crate::sys::task::blocking;
 
 /// Known and suspected damage in a bucket.
@@ -21,7 +21,7 @@ pub(crate) struct Damage {
     /// Damaged packs, found locally or marked by a keeper.
     pub(crate) packs: BTreeSet<PackId>,
     /// Damaged packs not yet reported to a keeper.
-    pub(crate) untold: BTreeSet<PackId>,
+    pub(crate) unreported: BTreeSet<PackId>,
     /// Damaged packs that are marked in the bucket.
     marked: BTreeSet<PackId>,
     /// Packs awaiting verification by a keeper, with their failure counts.
@@ -36,43 +36,33 @@ impl Damage {
     pub(crate) fn new() -> Damage {
         Damage {
             packs: BTreeSet::new(),
-            untold: BTreeSet::new(),
+            unreported: BTreeSet::new(),
             marked: BTreeSet::new(),
             suspects: BTreeMap::new(),
             doubted: BTreeMap::new(),
-            examined: Recent::new(Bounds {
-                ttl: EXAMINED_FOR,
-                len_max: EXAMINED_MAX,
-                weight_max: EXAMINED_MAX,
-            }),
+            examined: recent(EXAMINED_FOR, EXAMINED_MAX),
         }
     }
 
     /// Records locally found damage. Returns whether it is new.
     pub(crate) fn note(&mut self, pack: PackId) -> bool {
         self.suspects.remove(&pack);
-        let is_news = self.packs.insert(pack);
-        if is_news {
-            self.untold.insert(pack);
-        }
-        is_news
+        self.packs.insert(pack) && self.unreported.insert(pack)
     }
 
     /// Queues a pack for verification. Returns whether the suspicion is new.
     fn suspect(&mut self, pack: PackId) -> bool {
-        let is_news = !self.packs.contains(&pack) && !self.suspects.contains_key(&pack);
-        if is_news && self.suspects.len() < SUSPECTS_MAX {
+        let is_new = !self.packs.contains(&pack) && !self.suspects.contains_key(&pack);
+        if is_new && self.suspects.len() < SUSPECTS_MAX {
             self.suspects.insert(pack, 0);
         }
-        is_news
+        is_new
     }
 
     /// Queues packs for their scheduled scrub, ignoring the queue limit.
     pub(crate) fn have_turns(&mut self, packs: Vec<PackId>) {
-        for pack in packs {
-            if !self.packs.contains(&pack) {
-                self.suspects.entry(pack).or_default();
-            }
+        for pack in packs.into_iter().filter(|pack| !self.packs.contains(pack)) {
+            self.suspects.entry(pack).or_default();
         }
     }
 
@@ -92,18 +82,14 @@ impl Damage {
     /// Drops a pack that is deleted or proved intact.
     pub(crate) fn forget(&mut self, pack: &PackId) {
         self.packs.remove(pack);
-        self.untold.remove(pack);
+        self.unreported.remove(pack);
         self.marked.remove(pack);
         self.suspects.remove(pack);
     }
 
     /// Applies all keepers' marks. A mark that disappeared was withdrawn.
     fn take_marks(&mut self, marked: BTreeSet<PackId>) {
-        let gone = self.marked.difference(&marked);
-        let gone: Vec<PackId> = gone
-            .filter(|pack| !self.untold.contains(pack))
-            .copied()
-            .collect();
+        let gone = &(&self.marked - &marked) - &self.unreported;
         gone.iter().for_each(|pack| self.forget(pack));
         self.packs.extend(&marked);
         self.marked = marked;
@@ -132,14 +118,6 @@ pub(crate) enum Examined {
     Unanswered,
 }
 
-/// The result of verifying a pack.
-enum Finding {
-    /// Intact or deleted.
-    Whole,
-    /// The damaged copies. Empty if the whole pack is damaged.
-    Damaged(Vec<([u8; 32], Place)>),
-}
-
 impl SharedBucket {
     /// Stops using a bad copy and queues its pack for verification by a keeper.
     pub(crate) fn doubt(&self, key: &[u8; 32], at: &Place) {
@@ -156,11 +134,11 @@ impl SharedBucket {
 
     /// Queues a pack for verification by a keeper. Returns whether the suspicion is new.
     pub(crate) fn suspect(&self, pack: PackId) -> bool {
-        let is_news = self.damage().suspect(pack);
-        if is_news {
+        let is_new = self.damage().suspect(pack);
+        if is_new {
             self.damage_news.notify_one();
         }
-        is_news
+        is_new
     }
 
     /// Queues packs reported by a member, except recently verified or unindexed ones. Returns
@@ -170,14 +148,11 @@ impl SharedBucket {
         let now = Instant::now();
         let mut damage = self.damage();
         packs.retain(|pack| known.contains(pack) && damage.examined.find(pack, now).is_none());
-        let is_news = packs.iter().filter(|pack| damage.suspect(**pack)).count() > 0;
-        let is_known =
-            |pack: &PackId| damage.packs.contains(pack) || damage.suspects.contains_key(pack);
-        let all = packs.iter().all(is_known);
-        if is_news {
+        if packs.iter().filter(|pack| damage.suspect(**pack)).count() > 0 {
             self.damage_news.notify_one();
         }
-        all
+        let is_known = |pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack);
+        packs.iter().all(is_known)
     }
 
     /// Verifies each suspect once. Ends a long round early so that confirmed damage gets repaired.
@@ -190,8 +165,7 @@ impl SharedBucket {
         for pack in round {
             let began = Instant::now();
             let found = match self.examine(pack).await {
-                Ok(Finding::Whole) => None,
-                Ok(Finding::Damaged(copies)) => Some(copies),
+                Ok(found) => found,
                 // A server that cannot read its own disk aborts the response or returns an
                 // arbitrary error.
                 Err(error)
@@ -217,7 +191,7 @@ impl SharedBucket {
                 }
                 Some(_) => examined = Examined::Again,
             }
-            if Instant::now() > until && !self.untold().is_empty() {
+            if Instant::now() > until && !self.unreported().is_empty() {
                 break;
             }
             sleep(began.elapsed() * 9).await;
@@ -229,7 +203,7 @@ impl SharedBucket {
     pub(crate) async fn acquit(self: &Arc<Self>) -> Result<usize, BucketError> {
         let mut acquitted = 0;
         for pack in self.damaged_packs().into_iter().take(ACQUITTED_MAX) {
-            if let Ok(Finding::Whole) = self.examine(pack).await {
+            if let Ok(None) = self.examine(pack).await {
                 self.remote.delete(&mark_key(&pack)).await?;
                 self.damage().forget(&pack);
                 self.index.trust(pack);
@@ -256,20 +230,19 @@ impl SharedBucket {
         back.is_ok_and(|back| back == given)
     }
 
-    /// Reads and verifies a whole pack.
-    async fn examine(self: &Arc<Self>, pack: PackId) -> Result<Finding, BucketError> {
+    /// Reads a whole pack and returns its damaged copies; an empty list if it is damaged as a whole.
+    /// `None` if it is intact or deleted.
+    async fn examine(&self, pack: PackId) -> Result<Option<Vec<([u8; 32], Place)>>, BucketError> {
         let bytes = match self.remote.get(&pack.object_key(), EXAMINED_LEN_MAX).await {
             // Missing packs are detected by listing.
-            Err(BucketError::NotFound { .. }) => return Ok(Finding::Whole),
+            Err(BucketError::NotFound { .. }) => return Ok(None),
             // Includes a pack in cold storage: paths that rely on it cannot be restored.
-            Err(error) if error.is_of_object() => return Ok(Finding::Damaged(Vec::new())),
+            Err(error) if error.is_of_object() => return Ok(Some(Vec::new())),
             read => read?,
         };
-        let damaged = blocking(move || damaged_copies(pack, &bytes)).await;
-        Ok(match damaged {
-            Some(copies) if copies.is_empty() => Finding::Whole,
-            Some(copies) => Finding::Damaged(copies),
-            None => Finding::Damaged(Vec::new()),
+        Ok(match blocking(move || damaged_copies(pack, &bytes)).await {
+            Some(copies) if copies.is_empty() => None,
+            copies => Some(copies.unwrap_or_default()),
         })
     }
 
@@ -286,8 +259,8 @@ impl SharedBucket {
     /// Reads all keepers' damage marks.
     pub(crate) async fn read_marks(&self) -> Result<BTreeSet<PackId>, BucketError> {
         let marks = keys(&*self.remote, DAMAGED).await?;
-        let marks = marks.iter().filter_map(|key| marked_pack(key));
-        let marked: BTreeSet<PackId> = marks.collect();
+        let pack = |key: &String| key.strip_prefix(DAMAGED)?.parse().ok();
+        let marked: BTreeSet<PackId> = marks.iter().filter_map(pack).collect();
         self.damage().take_marks(marked.clone());
         Ok(marked)
     }
@@ -308,23 +281,14 @@ impl SharedBucket {
     }
 
     /// The next batch of unreported damaged packs.
-    pub(crate) fn untold(&self) -> Vec<PackId> {
+    pub(crate) fn unreported(&self) -> Vec<PackId> {
         let damage = self.damage();
-        damage.untold.iter().copied().take(PACKS_MAX).collect()
-    }
-
-    pub(crate) fn forget_untold(&self, told: &[PackId]) {
-        let mut damage = self.damage();
-        damage.untold.retain(|pack| !told.contains(pack));
+        damage.unreported.iter().copied().take(PACKS_MAX).collect()
     }
 }
 
 fn mark_key(pack: &PackId) -> String {
     format!("{DAMAGED}{pack}")
-}
-
-fn marked_pack(key: &str) -> Option<PackId> {
-    key.strip_prefix(DAMAGED)?.parse().ok()
 }
 
 /// Key prefix of damage marks: one empty object per pack.
@@ -359,7 +323,8 @@ mod tests {
     use super::*;
 
     /// A bucket with two healthy packs that are suspected.
-    async fn suspicious(dir: &TempDir) -> (Arc<MemoryBucket>, Arc<SharedBucket>, [PackId; 2]) {
+    async fn suspicious() -> (TempDir, Arc<MemoryBucket>, Arc<SharedBucket>, [PackId; 2]) {
+        let dir = TempDir::new().unwrap();
         let remote = Arc::new(MemoryBucket::new());
         let cluster = ClusterId::from_bytes([1; 16]);
         let shared = SharedBucket::open(remote.clone(), "memory".to_owned(), cluster, dir.path());
@@ -373,14 +338,13 @@ mod tests {
             shared.suspect(built.id);
             built.id
         });
-        (remote, shared, packs)
+        (dir, remote, shared, packs)
     }
 
     /// A server that cannot read an object any more answers with an error, each time.
     #[tokio::test]
     async fn a_repeatedly_unreadable_pack_counts_as_damaged() {
-        let dir = TempDir::new().unwrap();
-        let (remote, shared, [first, _]) = suspicious(&dir).await;
+        let (_dir, remote, shared, [first, _]) = suspicious().await;
         for round in 1..=FAILURES_MAX {
             assert_eq!(shared.damaged_count(), 0);
             remote.script_next(Operation::Get, Fault::AnswerLost);
@@ -389,19 +353,14 @@ mod tests {
             assert_eq!(shared.examine_suspects().await, wanted, "{round}");
         }
         assert_eq!(shared.damaged_packs(), BTreeSet::from([first]));
-        assert_eq!(
-            shared.acquit().await.unwrap(),
-            1,
-            "it can be read after all"
-        );
+        assert_eq!(shared.acquit().await.unwrap(), 1, "it is readable again");
         assert_eq!(shared.damaged_count(), 0);
     }
 
     /// Regression: an archived pack blocked verification of all later packs.
     #[tokio::test]
     async fn an_archived_pack_counts_as_damaged_and_does_not_block_others() {
-        let dir = TempDir::new().unwrap();
-        let (remote, shared, [first, second]) = suspicious(&dir).await;
+        let (_dir, remote, shared, [first, second]) = suspicious().await;
         remote.archive(&first.object_key());
         for _ in 0..FAILURES_MAX {
             assert_eq!(shared.damaged_count(), 0);
@@ -413,8 +372,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_outage_damages_nothing() {
-        let dir = TempDir::new().unwrap();
-        let (remote, shared, _) = suspicious(&dir).await;
+        let (_dir, remote, shared, _) = suspicious().await;
         remote.down(true);
         for _ in 0..=FAILURES_MAX {
             assert_eq!(shared.examine_suspects().await, Examined::Unanswered);
@@ -427,14 +385,13 @@ mod tests {
     /// Reports cause at most one read per day of a healthy pack, and no read of an unknown one.
     #[tokio::test]
     async fn members_cannot_have_packs_read_again_and_again() {
-        let dir = TempDir::new().unwrap();
-        let (_remote, shared, packs) = suspicious(&dir).await;
+        let (_dir, _, shared, packs) = suspicious().await;
         assert_eq!(shared.examine_suspects().await, Examined::All);
         let invented = PackId::from_bytes([9; 16]);
         let count = || shared.damage().suspects.len();
         assert!(shared.receive_suspects(vec![packs[0], invented]));
         assert_eq!(count(), 0);
         shared.suspect(packs[0]);
-        assert_eq!(count(), 1, "what was read here counts");
+        assert_eq!(count(), 1, "a local read counts");
     }
 }

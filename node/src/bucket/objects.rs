@@ -24,16 +24,14 @@ use attic_store::bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use thiserror::Error;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
 use crate::bucket::s3::S3Error;
 
 /// A bucket that is only read. Cheap to clone.
 #[derive(Clone)]
-pub struct Objects {
-    bucket: Arc<S3Bucket>,
-}
+pub struct Objects(Arc<S3Bucket>);
 
 /// Why a bucket URL cannot be used.
 #[derive(Debug, Error)]
@@ -49,8 +47,6 @@ pub enum ObjectsError {
 impl Objects {
     /// Opens `s3://BUCKET/PREFIX?endpoint=URL&region=REGION`; only the bucket is required. Finds
     /// credentials as AWS's tools do. Sends no request, but blocks on the disk.
-    ///
-    /// **Errors**: any [`ObjectsError`].
     pub fn open(text: &str) -> Result<Objects, ObjectsError> {
         let malformed = || ObjectsError::Url(text.to_owned());
         let url = Url::parse(text).map_err(|_| malformed())?;
@@ -79,8 +75,7 @@ impl Objects {
             }
         }
         let bucket = S3Bucket::new(options).map_err(S3Error::Options)?;
-        let bucket = Arc::new(bucket);
-        Ok(Objects { bucket })
+        Ok(Objects(Arc::new(bucket)))
     }
 
     /// Opens an object of any length. Its first part is requested at once, so several objects load
@@ -88,18 +83,12 @@ impl Objects {
     ///
     /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn read(&self, key: &str) -> ObjectReader {
-        let runtime = Handle::current();
-        let (bucket, key) = (Arc::clone(&self.bucket), key.to_owned());
-        let begun = runtime.spawn({
-            let key = key.clone();
-            let bucket = Arc::clone(&bucket);
-            async move { begin(&bucket, &key).await }
-        });
+        let begun = tokio::spawn(begin(Arc::clone(&self.0), key.to_owned()));
         ObjectReader {
-            bucket,
-            key,
-            runtime,
-            begun: Some(begun),
+            bucket: Arc::clone(&self.0),
+            key: key.to_owned(),
+            runtime: Handle::current(),
+            begun: Some(AbortOnDropHandle::new(begun)),
             left: 0..0,
             piece: Bytes::new(),
         }
@@ -117,7 +106,7 @@ pub struct ObjectReader {
     bucket: Arc<S3Bucket>,
     key: String,
     runtime: Handle,
-    begun: Option<JoinHandle<Result<(Bytes, u64), BucketError>>>,
+    begun: Option<AbortOnDropHandle<Result<(u64, Bytes), BucketError>>>,
     /// The range not yet requested.
     left: Range<u64>,
     /// Bytes received but not yet read.
@@ -129,12 +118,9 @@ impl Read for ObjectReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() {
             let runtime = self.runtime.clone();
-            self.piece = runtime.block_on(self.next()).map_err(|error| {
-                let kind = match &error {
-                    BucketError::NotFound { .. } => io::ErrorKind::NotFound,
-                    _ => io::ErrorKind::Other,
-                };
-                io::Error::new(kind, error)
+            self.piece = runtime.block_on(self.next()).map_err(|error| match error {
+                BucketError::NotFound { .. } => io::Error::new(io::ErrorKind::NotFound, error),
+                _ => io::Error::other(error),
             })?;
         }
         let len = self.piece.len().min(buffer.len());
@@ -147,13 +133,10 @@ impl ObjectReader {
     /// The next bytes; empty at the end of the object.
     async fn next(&mut self) -> Result<Bytes, BucketError> {
         if let Some(begun) = self.begun.take() {
-            let begun = begun.await.unwrap_or_else(|_| {
-                Err(BucketError::Unreachable {
-                    bucket: self.key.clone(),
-                    reason: "the program is stopping".to_owned(),
-                })
-            });
-            let (piece, len) = begun?;
+            let (len, piece) = begun.await.map_err(|_| BucketError::Unreachable {
+                bucket: self.key.clone(),
+                reason: "the program is stopping".to_owned(),
+            })??;
             self.left = piece.len() as u64..len;
             return Ok(piece);
         }
@@ -165,25 +148,13 @@ impl ObjectReader {
     }
 }
 
-impl Drop for ObjectReader {
-    fn drop(&mut self) {
-        if let Some(begun) = &self.begun {
-            begun.abort();
-        }
-    }
-}
-
-/// An object's first part, usually all of it, and its total length.
-async fn begin(bucket: &S3Bucket, key: &str) -> Result<(Bytes, u64), BucketError> {
-    match bucket.get(key, PART_LEN).await {
+/// An object's length and its first part, usually all of it.
+async fn begin(bucket: Arc<S3Bucket>, key: String) -> Result<(u64, Bytes), BucketError> {
+    match bucket.get(&key, PART_LEN).await {
         Err(BucketError::TooLong { len, .. }) => {
-            let piece = bucket.get_range(key, 0..PART_LEN).await?;
-            Ok((piece, len))
+            Ok((len, bucket.get_range(&key, 0..PART_LEN).await?))
         }
-        whole => whole.map(|whole| {
-            let len = whole.len() as u64;
-            (whole, len)
-        }),
+        whole => whole.map(|whole| (whole.len() as u64, whole)),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::sys::log::chain;
 
@@ -18,7 +18,6 @@ pub(crate) enum Asked {
     ToWrite,
 }
 
-#[derive(Debug)]
 struct Began {
     at: Instant,
     /// When the last line was logged.
@@ -32,7 +31,7 @@ impl Outage {
     /// Records a failed request.
     pub(crate) fn goes_on(&self, bucket: &str, asked: Asked, cause: &(dyn Error + 'static)) {
         let cause = chain(cause);
-        match note(&mut self.state(), asked, Instant::now()) {
+        match note(&mut self.0.lock(), asked, Instant::now()) {
             Some(1) => tracing::warn!(bucket, cause, "the bucket does not answer"),
             Some(failures) => {
                 tracing::warn!(bucket, failures, cause, "the bucket still does not answer");
@@ -44,15 +43,10 @@ impl Outage {
     /// Records a successful request.
     pub(crate) fn is_over(&self, bucket: &str, asked: Asked) {
         let ends = |began: &mut Began| asked == Asked::ToWrite || !began.writes_fail;
-        let Some(began) = self.state().take_if(ends) else {
-            return;
-        };
-        let (seconds, failures) = (began.at.elapsed().as_secs(), began.failures);
-        tracing::warn!(bucket, seconds, failures, "the bucket answers again");
-    }
-
-    fn state(&self) -> MutexGuard<'_, Option<Began>> {
-        self.0.lock()
+        if let Some(Began { at, failures, .. }) = self.0.lock().take_if(ends) {
+            let seconds = at.elapsed().as_secs();
+            tracing::warn!(bucket, seconds, failures, "the bucket answers again");
+        }
     }
 }
 
@@ -84,12 +78,8 @@ mod tests {
     fn an_outage_is_logged_at_its_start_and_then_periodically() {
         let (mut state, start) = (None, Instant::now());
         let logged = (0..1500).filter_map(|second| {
-            let failures = note(
-                &mut state,
-                Asked::ToWrite,
-                start + Duration::from_secs(second),
-            );
-            Some((second, failures?))
+            let now = start + Duration::from_secs(second);
+            Some((second, note(&mut state, Asked::ToWrite, now)?))
         });
         let logged: Vec<(u64, u64)> = logged.collect();
         assert_eq!(logged, [(0, 1), (600, 601), (1200, 1201)]);
@@ -103,9 +93,9 @@ mod tests {
             (Asked::ToRead, Asked::ToWrite, true),
             (Asked::ToRead, Asked::ToRead, true),
         ] {
-            note(&mut outage.state(), asked, Instant::now());
+            note(&mut outage.0.lock(), asked, Instant::now());
             outage.is_over("memory", answered);
-            assert_eq!(outage.state().is_none(), is_over, "{asked:?} {answered:?}");
+            assert_eq!(outage.0.lock().is_none(), is_over, "{asked:?} {answered:?}");
         }
     }
 }

@@ -23,23 +23,19 @@ impl Prefixed {
 
 impl Bucket for Prefixed {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
-        let key = self.key(key);
-        Box::pin(async move { self.whole.put(&key, body).await })
+        Box::pin(async move { self.whole.put(&self.key(key), body).await })
     }
 
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes> {
-        let key = self.key(key);
-        Box::pin(async move { self.whole.get_range(&key, range).await })
+        Box::pin(async move { self.whole.get_range(&self.key(key), range).await })
     }
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
-        let key = self.key(key);
-        Box::pin(async move { self.whole.get(&key, len_max).await })
+        Box::pin(async move { self.whole.get(&self.key(key), len_max).await })
     }
 
     fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
-        let key = self.key(key);
-        Box::pin(async move { self.whole.head(&key).await })
+        Box::pin(async move { self.whole.head(&self.key(key)).await })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
@@ -56,8 +52,7 @@ impl Bucket for Prefixed {
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
-        let key = self.key(key);
-        Box::pin(async move { self.whole.delete(&key).await })
+        Box::pin(async move { self.whole.delete(&self.key(key)).await })
     }
 
     fn counters(&self) -> Counters {

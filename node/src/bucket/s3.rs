@@ -25,8 +25,6 @@ pub enum S3Error {
 }
 
 /// Opens the bucket without sending a request. Blocks on the disk.
-///
-/// **Errors**: any [`S3Error`].
 pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Error> {
     let credentials = credentials(config)?;
     credentials.check().await?;
@@ -36,8 +34,6 @@ pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String),
 }
 
 /// Opens the bucket with short listing pages, for the check.
-///
-/// **Errors**: any [`S3Error`].
 pub(crate) fn open_for_check(config: &S3Config) -> Result<Arc<dyn Bucket>, S3Error> {
     let bucket = S3Bucket::new(S3Options {
         page_len: Some(CHECK_PAGE_LEN),

@@ -5,12 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use attic_p2p::collector::References;
 use attic_p2p::ids::NodeId;
 use bytes::Bytes;
-use tokio::sync::Mutex;
 
 /// Journal state cached between runs. Locked for the duration of a run.
-#[derive(Default)]
-pub(crate) struct Collection(pub(crate) Mutex<Known>);
-
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) references: References,
@@ -24,5 +20,5 @@ pub(crate) struct Known {
     /// author is offline or gone, the bucket may be their only source.
     ///
     /// **Memory**: as much as these segments will take on disk.
-    pub(crate) unheard: BTreeMap<(NodeId, u64), Bytes>,
+    pub(crate) missing: BTreeMap<(NodeId, u64), Bytes>,
 }

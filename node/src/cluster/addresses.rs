@@ -5,13 +5,13 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::network::{Direction, PeerInfo};
 
 use crate::cluster::Mesh;
+use crate::cluster::query::with_peer_id;
 use crate::config::MeshConfig;
 
 impl Mesh {
     /// This node's addresses, best first: configured, listening, then relayed.
     pub(crate) fn addresses(&self, config: &MeshConfig) -> Vec<Multiaddr> {
-        let announced = config.announce.iter().filter_map(|text| text.parse().ok());
-        let announced: Vec<Multiaddr> = announced.collect();
+        let announced = parse_all(&config.announce);
         // The network's list includes the announced addresses.
         let mut others = self.network.listen_addresses();
         others.retain(|address| !announced.contains(address));
@@ -22,17 +22,14 @@ impl Mesh {
     /// nodes can admit the holder of an open ticket.
     pub(crate) fn addresses_of_all(&self, config: &MeshConfig) -> Vec<(NodeId, Multiaddr)> {
         let own = self.addresses(config).into_iter().take(1);
-        let own = own.map(|address| (self.me, address));
-        let peers = self.network.peers();
-        let others = peers.iter().flat_map(|peer| {
-            let addresses = addresses_of(peer);
-            let direct = addresses.iter().find(|address| !is_circuit(address));
-            let circuit = addresses.iter().find(|address| is_circuit(address));
-            let both = [direct, circuit].into_iter().flatten();
-            both.map(|address| (peer.node, address.clone()))
-                .collect::<Vec<_>>()
-        });
-        own.chain(others).collect()
+        let mut all: Vec<_> = own.map(|address| (self.me, address)).collect();
+        for peer in self.network.peers() {
+            let (circuits, direct): (Vec<_>, _) =
+                addresses_of(&peer).into_iter().partition(is_circuit);
+            let both = direct.first().into_iter().chain(circuits.first());
+            all.extend(both.map(|address| (peer.node, address.clone())));
+        }
+        all
     }
 
     pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
@@ -45,18 +42,19 @@ impl Mesh {
 
     /// The address at which `node` was last reached since startup.
     pub(crate) fn address_of(&self, node: &NodeId) -> Option<String> {
-        let addresses = self.addresses.lock();
-        addresses.get(node).map(ToString::to_string)
+        self.addresses.lock().get(node).map(ToString::to_string)
     }
 
     pub(crate) fn remembered(&self) -> Vec<Multiaddr> {
         let addresses = self.addresses.lock();
-        let named = addresses.iter().filter_map(|(node, address)| {
-            let peer = node.peer_id()?;
-            format!("{address}/p2p/{peer}").parse().ok()
-        });
-        named.collect()
+        let named = |(node, address)| with_peer_id(address, node);
+        addresses.iter().filter_map(named).collect()
     }
+}
+
+/// Skips invalid addresses.
+pub(super) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
 /// Addresses at which others can reach a peer, the best first.
@@ -87,15 +85,14 @@ pub(crate) enum Reach {
 impl Reach {
     pub(crate) fn of(address: &Multiaddr) -> Reach {
         let text = address.to_string();
-        match text.as_str() {
-            local if local.starts_with("/ip4/127.") || local.starts_with("/ip6/::1/") => {
-                Reach::Host
-            }
-            link if link.starts_with("/ip6/fe80:") || link.starts_with("/ip4/169.254.") => {
-                Reach::Link
-            }
-            _ => Reach::Routed,
-        }
+        let scopes = [
+            ("/ip4/127.", Reach::Host),
+            ("/ip6/::1/", Reach::Host),
+            ("/ip4/169.254.", Reach::Link),
+            ("/ip6/fe80:", Reach::Link),
+        ];
+        let scope = scopes.iter().find(|(prefix, _)| text.starts_with(prefix));
+        scope.map_or(Reach::Routed, |(_, reach)| *reach)
     }
 }
 

@@ -20,12 +20,12 @@
 //! its logs must not treat its paths as removed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, Dot, ManifestId, NodeId};
-use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
     Del, DelReason, Left, NarTag, PathRecord, RECORD_LEN_MAX, Record, RevokedToken,
@@ -37,11 +37,12 @@ use tokio::sync::mpsc;
 
 use crate::api::token::TokenId;
 use crate::auth::book::TokenBook;
+use crate::bucket::backlog::Key;
 use crate::caches::announce::GROUP;
 use crate::caches::local::Local;
 use crate::caches::rows::{PAGE, each_page, each_row};
 use crate::caches::{Cache, CacheError};
-use crate::cluster::announce::uses::{Needed, Unused};
+use crate::cluster::announce::uses::{Needed, Snapshot};
 use crate::cluster::files::{ClusterFileError, ClusterFiles};
 use crate::cluster::last_copies::LastCopies;
 use crate::cluster::members::{Members, now};
@@ -63,19 +64,18 @@ pub(crate) struct Announcer {
     pub(crate) local: Arc<Local>,
     pub(crate) me: NodeId,
     pub(crate) files: ClusterFiles,
-    pub(crate) opening_key: OpeningKey,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
     pub(crate) keys: PrivateKeys,
-    replicas: Arc<Replicas>,
-    last_copies: Arc<LastCopies>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) last_copies: Arc<LastCopies>,
     records: mpsc::Sender<Vec<Record>>,
     outbox: Mutex<Outbox>,
     /// Paths whose records were found too long to announce since startup. They stay in the outbox
     /// so that they are not treated as removed.
-    untold: Mutex<BTreeSet<(CacheId, StorePathHash)>>,
+    oversized: Mutex<BTreeSet<Key>>,
     /// Paths that are in the outbox for a signature change rather than a push.
-    renewing: Mutex<BTreeSet<(CacheId, StorePathHash)>>,
+    renewing: Mutex<BTreeSet<Key>>,
     /// Caches in which a path changed before the log had their configuration. This happens to a
     /// node's own caches after a crash.
     unpruned: Mutex<BTreeSet<CacheId>>,
@@ -94,67 +94,58 @@ pub(crate) struct Announcer {
     versions: Mutex<BTreeMap<CacheId, u64>>,
     /// Notified when the directory has a new version of a cache.
     version_shown: Condvar,
-    /// Retention of unused paths in caches that set no period.
-    default_retention: Duration,
     /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     lifetimes: Mutex<()>,
-    pub(crate) unused: Mutex<BTreeMap<(CacheId, Needed), Unused>>,
+    unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
     /// Access times of paths that were evicted before the access was announced.
-    pub(crate) evicted: Mutex<BTreeMap<(CacheId, StorePathHash), u64>>,
-}
-
-/// Inputs for an [`Announcer`].
-pub(crate) struct Parts {
-    pub(crate) local: Arc<Local>,
-    pub(crate) me: NodeId,
-    pub(crate) files: ClusterFiles,
-    pub(crate) opening_key: OpeningKey,
-    pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<Members>,
-    pub(crate) keys: PrivateKeys,
-    pub(crate) replicas: Arc<Replicas>,
-    pub(crate) last_copies: Arc<LastCopies>,
-    /// Channel to the replica.
-    pub(crate) records: mpsc::Sender<Vec<Record>>,
-    pub(crate) outbox: Outbox,
-    /// Whether this node was a member before: see [`Announcer::settle`].
-    pub(crate) is_settled: bool,
-    /// `gc.default-retention-period`
-    pub(crate) default_retention: Duration,
+    pub(crate) evicted: Mutex<BTreeMap<Key, u64>>,
 }
 
 impl Announcer {
-    pub(crate) fn new(parts: Parts) -> Announcer {
-        Announcer {
-            local: parts.local,
-            me: parts.me,
-            files: parts.files,
-            opening_key: parts.opening_key,
-            view: parts.view,
-            members: parts.members,
-            keys: parts.keys,
-            replicas: parts.replicas,
-            last_copies: parts.last_copies,
-            records: parts.records,
-            outbox: Mutex::new(parts.outbox),
-            untold: Mutex::default(),
+    /// Loads the outbox and the promises. `records` leads to the replica.
+    pub(super) fn open(
+        local: Arc<Local>,
+        view: DirectoryView,
+        members: Arc<Members>,
+        keys: PrivateKeys,
+        records: mpsc::Sender<Vec<Record>>,
+    ) -> io::Result<Announcer> {
+        let files = members.files.clone();
+        Ok(Announcer {
+            me: view.me,
+            outbox: Mutex::new(Outbox::open(&files.path("outbox"), view.log_end())?),
+            last_copies: Arc::new(LastCopies::open(&files.path("promised"))?),
+            local,
+            files,
+            view,
+            members,
+            keys,
+            records,
+            replicas: Arc::default(),
+            oversized: Mutex::default(),
             renewing: Mutex::default(),
             unpruned: Mutex::default(),
             is_leaving: AtomicBool::new(false),
-            is_settled: AtomicBool::new(parts.is_settled),
+            is_settled: AtomicBool::new(false),
             crossed_out: Condvar::new(),
             adopting: Mutex::new(()),
             versions: Mutex::default(),
             version_shown: Condvar::new(),
-            default_retention: parts.default_retention,
             lifetimes: Mutex::new(()),
             unused: Mutex::default(),
             evicted: Mutex::default(),
-        }
+        })
     }
 
     pub(crate) fn lifetimes(&self) -> MutexGuard<'_, ()> {
         self.lifetimes.lock()
+    }
+
+    /// The local caches that belong to the cluster.
+    pub(crate) fn shared(&self) -> Vec<(CacheId, Arc<Cache>)> {
+        let with_id = |cache: &Arc<Cache>| Some((cache.settings.shared_as?, Arc::clone(cache)));
+        let snapshot = self.local.caches.snapshot();
+        snapshot.values().filter_map(with_id).collect()
     }
 
     /// Adds paths to the outbox. Call this before committing them or looking them up. Returns the
@@ -165,7 +156,7 @@ impl Announcer {
         &self,
         cache: CacheId,
         hashes: &[StorePathHash],
-    ) -> std::io::Result<Vec<StorePathHash>> {
+    ) -> io::Result<Vec<StorePathHash>> {
         let end = self.view.log_end();
         self.last_copies.stay(cache, hashes);
         self.outbox.lock().note(cache, hashes, end)
@@ -181,17 +172,17 @@ impl Announcer {
     /// Number of paths waiting to be announced.
     pub(crate) fn noted(&self) -> usize {
         let noted = self.outbox.lock().len();
-        noted.saturating_sub(self.untold.lock().len())
+        noted.saturating_sub(self.oversized.lock().len())
     }
 
     /// Number of paths found too long to announce so far.
     pub(crate) fn untold_paths(&self) -> u64 {
-        self.untold.lock().len() as u64
+        self.oversized.lock().len() as u64
     }
 
     /// Whether the path's record is too long to announce.
     pub(crate) fn is_unannounceable(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.untold.lock().contains(&(cache, *hash))
+        self.oversized.lock().contains(&(cache, *hash))
     }
 
     /// Whether the path is in the outbox, and so possibly unannounced.
@@ -206,13 +197,7 @@ impl Announcer {
 
     /// Queues and announces paths whose signatures changed. A path with an unannounced push is
     /// announced as a push.
-    ///
-    /// **Errors**: the outbox cannot be written.
-    fn renew(
-        &self,
-        (cache, id): (&Cache, CacheId),
-        hashes: &[StorePathHash],
-    ) -> Result<(), ShareError> {
+    fn renew(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
         let (pushed, renewed): (Vec<_>, Vec<_>) = {
             let (outbox, renewing) = (self.outbox.lock(), self.renewing.lock());
             let is_pushed = |hash: &StorePathHash| {
@@ -220,58 +205,44 @@ impl Announcer {
             };
             hashes.iter().copied().partition(is_pushed)
         };
-        self.note(id, hashes).map_err(ShareError::Outbox)?;
-        self.announce_as((cache, id), &pushed, RecordCause::Pushed);
-        self.renewing
-            .lock()
-            .extend(renewed.iter().map(|hash| (id, *hash)));
-        self.announce_as((cache, id), &renewed, RecordCause::Renewed);
+        self.note(id, hashes)?;
+        self.announce_as(cache, id, &pushed, Cause::Pushed);
+        let keys = renewed.iter().map(|hash| (id, *hash));
+        self.renewing.lock().extend(keys);
+        self.announce_as(cache, id, &renewed, Cause::Renewed);
         Ok(())
-    }
-
-    /// Clears the renewal mark of paths that have been announced or pushed.
-    fn forget_renewing(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let mut renewing = self.renewing.lock();
-        for hash in hashes {
-            renewing.remove(&(cache, *hash));
-        }
     }
 
     /// Announces outbox paths after their commit.
     pub(crate) fn announce(&self, local: &Cache, cache: CacheId, hashes: &[StorePathHash]) {
-        self.forget_renewing(cache, hashes);
-        self.announce_as((local, cache), hashes, RecordCause::Pushed);
+        unmark(&self.renewing, cache, hashes);
+        self.announce_as(local, cache, hashes, Cause::Pushed);
     }
 
-    fn announce_as(
-        &self,
-        (local, cache): (&Cache, CacheId),
-        hashes: &[StorePathHash],
-        word: RecordCause,
-    ) {
+    fn announce_as(&self, local: &Cache, cache: CacheId, hashes: &[StorePathHash], cause: Cause) {
         if !local.settings.public && !self.keys.has(cache) {
             tracing::debug!(cache = %local.name, "paths wait for the key of their cache");
             return;
         }
         for group in hashes.chunks(GROUP) {
-            let (mut records, mut told) = (Vec::new(), Vec::new());
+            let (mut records, mut announced) = (Vec::new(), Vec::new());
             for hash in group {
                 match self.path_record(local, cache, hash) {
                     Ok(Some(mut record)) => {
-                        if word == RecordCause::Renewed {
+                        if cause == Cause::Renewed {
                             record.renews = self.view.renewed(cache, hash);
                         }
                         let tag = NarTag::of(&record.info.nar_hash);
                         let path = Record::Path(record);
                         if !self.fits_in_a_record(local, cache, &path) {
-                            if self.untold.lock().insert((cache, *hash)) {
+                            if self.oversized.lock().insert((cache, *hash)) {
                                 let cache = &local.name;
                                 tracing::warn!(%hash, %cache, "a path has too many references to be announced");
                             }
                             continue;
                         }
-                        self.untold.lock().remove(&(cache, *hash));
-                        told.push(*hash);
+                        self.oversized.lock().remove(&(cache, *hash));
+                        announced.push(*hash);
                         records.extend([Record::Hold(vec![tag]), path]);
                     }
                     // Already deleted: nothing to announce.
@@ -282,7 +253,7 @@ impl Announcer {
                 }
             }
             self.append_for(local, cache, records);
-            self.replicas.add(cache, &told);
+            self.replicas.add(cache, &announced);
         }
     }
 
@@ -330,23 +301,25 @@ impl Announcer {
     /// otherwise survive the removal.
     pub(crate) fn removed(&self, cache: CacheId, hashes: &[StorePathHash], reason: DelReason) {
         let is_noted = |outbox: &mut Outbox| {
-            let mut told = hashes
-                .iter()
-                .filter(|hash| !self.is_unannounceable(cache, hash));
-            told.any(|hash| outbox.noted_at(cache, hash).is_some())
+            let is_noted = |hash: &&StorePathHash| outbox.noted_at(cache, hash).is_some();
+            let mut noted = hashes.iter().filter(is_noted);
+            noted.any(|hash| !self.is_unannounceable(cache, hash))
         };
         self.crossed_out
             .wait_while_for(&mut self.outbox.lock(), is_noted, WRITE_PATIENCE);
         // Announcements that are still pending must not be sent later.
         self.cross_out(cache, hashes);
-        let dots: Vec<_> = hashes
-            .iter()
-            .flat_map(|hash| self.view.to_remove(cache, hash))
-            .collect();
-        self.announce_removal(&dots, reason);
+        let dots = |hash| self.view.to_remove(cache, hash);
+        self.announce_removal(&Vec::from_iter(hashes.iter().flat_map(dots)), reason);
     }
 
-    /// Announces the removal of these path records.
+    /// Announces that the bucket has these records.
+    pub(crate) fn announce_durable(&self, dots: &[Dot]) {
+        for dots in dots.chunks(DURABLE_MAX) {
+            self.append(vec![Record::Durable(dots.to_vec())]);
+        }
+    }
+
     pub(crate) fn announce_removal(&self, dots: &[Dot], reason: DelReason) {
         for dots in dots.chunks(DOTS_MAX) {
             let dots = dots.to_vec();
@@ -357,17 +330,16 @@ impl Announcer {
     /// Announces local token revocations that this node has not announced yet.
     pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenBook) {
         let is_announced = |mark: &TokenId, at: u64| {
-            let revokers = self.view.token_revokers(mark);
-            let mut revokers = revokers.into_iter();
+            let mut revokers = self.view.token_revokers(mark).into_iter();
             revokers.any(|(node, since)| node == self.me && since.0 >= at)
         };
-        let unsaid = tokens.revoked().into_iter();
-        let unsaid = unsaid.filter(|(mark, at)| !is_announced(mark, *at));
-        let unsaid = unsaid.map(|(mark, at)| RevokedToken {
+        let unannounced = tokens.revoked().into_iter();
+        let unannounced = unannounced.filter(|(mark, at)| !is_announced(mark, *at));
+        let unannounced = unannounced.map(|(mark, at)| RevokedToken {
             mark: *mark.as_bytes(),
             at: UnixTime(at),
         });
-        for tokens in unsaid.collect::<Vec<_>>().chunks(TAGS_MAX) {
+        for tokens in unannounced.collect::<Vec<_>>().chunks(TAGS_MAX) {
             self.append(vec![Record::RevokedTokens(tokens.to_vec())]);
         }
     }
@@ -379,12 +351,10 @@ impl Announcer {
         }
         match self.keys.seal(cache, &records) {
             Ok(sealed) => self.append(sealed),
-            Err(error) => {
-                tracing::error!(
-                    cause = chain(&error),
-                    "cannot seal records of a private cache"
-                );
-            }
+            Err(error) => tracing::error!(
+                cause = chain(&error),
+                "cannot seal records of a private cache"
+            ),
         }
     }
 
@@ -404,13 +374,10 @@ impl Announcer {
     fn announce_all(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
         each_page(&self.local, cache, |page| {
             let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
-            self.renew((cache, id), &hashes)
+            self.renew(cache, id, &hashes).map_err(ShareError::Outbox)
         })?;
         self.announce_pins(id, cache)?;
-        self.outbox
-            .lock()
-            .cross_out_all(id)
-            .map_err(ShareError::Outbox)
+        Ok(self.outbox.lock().cross_out_all(id)?)
     }
 
     /// Announces pending outbox entries. Runs at startup and periodically, because the log is not
@@ -427,28 +394,15 @@ impl Announcer {
         }
         let noted = self.outbox.lock().paths();
         for (id, hash) in noted {
-            if self.is_unannounceable(id, &hash) {
-                self.forget_untold(id, &hash)?;
-                continue;
-            }
             match self.local.caches.find_shared(&id) {
-                Some(cache) if self.is_unannounced(id, &hash) => {
-                    self.announce(&cache, id, &[hash]);
+                Some(cache) if self.is_unannounceable(id, &hash) => {
+                    if self.local.store.path(&cache.name, &hash)?.is_none() {
+                        self.cross_out(id, &[hash]);
+                    }
                 }
+                Some(cache) if self.is_unannounced(id, &hash) => self.announce(&cache, id, &[hash]),
                 Some(_) | None => self.cross_out(id, &[hash]),
             }
-        }
-        Ok(())
-    }
-
-    /// Clears an unannounceable path from the outbox if it is no longer stored.
-    fn forget_untold(&self, id: CacheId, hash: &StorePathHash) -> Result<(), StoreError> {
-        let is_here = match self.local.caches.find_shared(&id) {
-            Some(cache) => self.local.store.path(&cache.name, hash)?.is_some(),
-            None => false,
-        };
-        if !is_here {
-            self.cross_out(id, &[*hash]);
         }
         Ok(())
     }
@@ -471,29 +425,20 @@ impl Announcer {
     }
 
     fn cross_out(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let mut untold = self.untold.lock();
-        for hash in hashes {
-            untold.remove(&(cache, *hash));
-        }
-        drop(untold);
-        self.forget_renewing(cache, hashes);
+        unmark(&self.oversized, cache, hashes);
+        unmark(&self.renewing, cache, hashes);
         if let Err(error) = self.outbox.lock().cross_out(cache, hashes) {
             tracing::error!(%error, "the outbox cannot be written");
         }
         self.crossed_out.notify_all();
     }
 
-    /// Announces all paths of a cache once more, because their signatures changed.
-    ///
-    /// **Errors**: [`ShareError`]; a restart resumes the work.
+    /// Announces all paths of a cache with their new signatures. A restart resumes the work.
     pub(crate) fn announce_again(&self, cache: &Cache) -> Result<(), ShareError> {
         let Some(id) = cache.settings.shared_as else {
             return Ok(());
         };
-        self.outbox
-            .lock()
-            .note_all(id)
-            .map_err(ShareError::Outbox)?;
+        self.outbox.lock().note_all(id)?;
         self.announce_all(id, cache)
     }
 
@@ -507,39 +452,39 @@ impl Announcer {
             Ok(())
         })?;
         for page in own.chunks(PAGE) {
-            self.renew((cache, id), page)?;
+            self.renew(cache, id, page)?;
         }
-        self.outbox
-            .lock()
-            .cross_out_all(id)
-            .map_err(ShareError::Outbox)
+        Ok(self.outbox.lock().cross_out_all(id)?)
     }
 
     /// Publishes this node's certificate if its log lacks it. Peers then count the node as a
     /// member, even if it had left.
     pub(crate) fn introduce(&self) {
-        let Some(certificate) = self.members.certificate() else {
-            return;
-        };
-        if self.is_leaving.load(Ordering::Relaxed) {
-            return;
-        }
-        let is_shown = self.view.member(self.me).as_ref() == Some(certificate.value());
-        if !is_shown || self.view.left_at(self.me).is_some() {
+        if let Some(certificate) = self.members.certificate()
+            && !self.is_leaving.load(Ordering::Relaxed)
+            && (self.view.member(self.me).as_ref() != Some(certificate.value())
+                || self.view.left_at(self.me).is_some())
+        {
             self.append(vec![Record::Member(certificate)]);
         }
     }
 
-    /// Announces that this node is leaving the cluster.
     pub(crate) fn announce_departure(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
         self.append(vec![Record::Left(Left { at: now() })]);
     }
 }
 
+fn unmark(marked: &Mutex<BTreeSet<Key>>, cache: CacheId, hashes: &[StorePathHash]) {
+    let mut marked = marked.lock();
+    for hash in hashes {
+        marked.remove(&(cache, *hash));
+    }
+}
+
 /// The reason for announcing a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RecordCause {
+enum Cause {
     Pushed,
     /// The path's signatures changed.
     Renewed,
@@ -555,14 +500,12 @@ pub(crate) enum ShareError {
          on the node that holds the cluster's key, and create another"
     )]
     Orphaned,
-    /// The cache was made just now, and the log does not have it yet.
     #[error("this cache is not in the log yet")]
     Unshown,
-    /// Pins that were set before are not in the log yet.
     #[error("earlier pins are not in the log yet")]
     Pins,
     #[error("write the outbox")]
-    Outbox(#[source] std::io::Error),
+    Outbox(#[from] io::Error),
     #[error(transparent)]
     File(#[from] ClusterFileError),
     #[error(transparent)]
@@ -575,7 +518,8 @@ pub(crate) enum ShareError {
 
 /// How long a removal waits for earlier pushes to reach the log.
 const WRITE_PATIENCE: Duration = Duration::from_secs(2);
-/// Removed records named in one record.
+/// Dots in one record of removals, and in one of durable records.
 const DOTS_MAX: usize = 64;
+const DURABLE_MAX: usize = 256;
 /// NARs, or tokens, named in one record.
 const TAGS_MAX: usize = 512;

@@ -11,41 +11,31 @@
 
 use std::sync::Arc;
 
-use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::ids::NodeId;
 use attic_store::StorePathHash;
 
+use crate::bucket::backlog::Key;
 use crate::caches::Cache;
 use crate::caches::local::Local;
 use crate::cluster::view::DirectoryView;
 
 #[derive(Clone)]
 pub(crate) struct Audience {
-    local: Arc<Local>,
-    view: DirectoryView,
+    pub(super) local: Arc<Local>,
+    pub(super) view: DirectoryView,
 }
 
 impl Audience {
-    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> Audience {
-        Audience { local, view }
-    }
-
     /// Filters `peers` to the nodes that may be queried for the path, preserving order. Blocks.
-    pub(crate) fn of(
-        &self,
-        (cache, hash): (CacheId, StorePathHash),
-        peers: Vec<NodeId>,
-    ) -> Vec<NodeId> {
+    pub(crate) fn of(&self, (cache, hash): Key, mut peers: Vec<NodeId>) -> Vec<NodeId> {
         let snapshot = self.local.caches.snapshot();
         let private = snapshot.values().filter(|local| !local.settings.public);
         let secret = private.filter(|local| self.has(local, &hash));
-        let mut circles: Vec<Option<CacheId>> =
-            secret.map(|local| local.settings.shared_as).collect();
-        circles.push(Some(cache));
-        let is_in = |node: NodeId| {
-            let mut circles = circles.iter();
-            circles.all(|circle| circle.is_some_and(|cache| self.view.may_read(node, cache)))
-        };
-        peers.into_iter().filter(|node| is_in(*node)).collect()
+        let shared_as = secret.map(|local| local.settings.shared_as);
+        for cache in shared_as.chain([Some(cache)]) {
+            peers.retain(|node| cache.is_some_and(|cache| self.view.may_read(*node, cache)));
+        }
+        peers
     }
 
     /// Whether the cache has the path on any node. True on error.

@@ -24,7 +24,7 @@ impl Mesh {
             Reply::Blob(blob) => blob,
             _ => None,
         };
-        let first = self.first_answer(writers.await, Query::Blob { cache, key }, accept);
+        let first = Query::Blob { cache, key }.race(&self.network, writers.await, accept);
         timeout(self.local.config.mesh.deadline, first).await.ok()?
     }
 

@@ -12,14 +12,12 @@ use attic_store::{ChunkId, Lease, NarHash, PathInfo};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
-use crate::bucket::SharedBucket;
 use crate::caches::Cache;
 use crate::caches::local::Local;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::Mesh;
 use crate::cluster::provenance::Provenance;
 use crate::cluster::substitute::Finder;
-use crate::cluster::view::DirectoryView;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::transfer::bucket_source::BUCKET;
@@ -42,8 +40,6 @@ impl Mesh {
 
     /// Starts fetching a path's NAR for a client. If there is no room, the NAR is streamed to the
     /// client without being stored.
-    ///
-    /// **Errors**: the flight cannot start; nothing is fetched.
     pub(crate) async fn fetch_for_client(
         &self,
         record: Arc<PathRecord>,
@@ -55,8 +51,6 @@ impl Mesh {
     }
 
     /// Starts or joins the fetch of a path's NAR. The path is published locally on completion.
-    ///
-    /// **Errors**: the flight cannot start; nothing is fetched.
     pub(crate) fn fetch(
         &self,
         record: Arc<PathRecord>,
@@ -84,8 +78,7 @@ impl Mesh {
         if !has_come || !matches!(self.local.store.nar(&object.nar), Ok(Some(_))) {
             return Vec::new();
         }
-        let mut landing = self.landing.lock();
-        landing.remove(object).unwrap_or_default()
+        self.landing.lock().remove(object).unwrap_or_default()
     }
 
     /// Publishes a fetched path locally, unless it was removed meanwhile. Blocks on the disk.
@@ -95,18 +88,16 @@ impl Mesh {
         record: &PathRecord,
         info: PathInfo,
     ) -> Result<(), PublishError> {
-        let hash = record.info.path.hash();
+        let (hash, nar) = (record.info.path.hash(), &record.info.nar_hash);
         if !self.view.is_announced(record.cache, hash) && !self.finder.was_found_by_query(record) {
             return Ok(());
         }
         if self.local.publisher.keep(cache, info)? {
-            self.announcer
-                .hold(cache, record.cache, &record.info.nar_hash);
+            self.announcer.hold(cache, record.cache, nar);
         }
         // New signatures that arrived during the download found no row to update.
-        let newest = self.view.path(record.cache, hash);
-        if let Some(newest) =
-            newest.filter(|newest| newest.info.signatures != record.info.signatures)
+        if let Some(newest) = self.view.path(record.cache, hash)
+            && newest.info.signatures != record.info.signatures
         {
             self.local.publisher.follow(cache, &newest.info)?;
         }
@@ -124,22 +115,17 @@ pub(super) async fn land(mesh: Arc<Mesh>) {
         let objects = match landings.recv().await {
             Ok(object) => vec![object],
             // Events were missed, so check every pending NAR.
-            Err(RecvError::Lagged(_)) => {
-                let landing = mesh.landing.lock();
-                landing.keys().copied().collect()
-            }
+            Err(RecvError::Lagged(_)) => mesh.landing.lock().keys().copied().collect(),
             Err(RecvError::Closed) => return,
         };
         for object in objects {
-            let taking = Arc::clone(&mesh);
-            for record in blocking(move || taking.take_landed(&object)).await {
+            for record in mesh.blocking(move |mesh| mesh.take_landed(&object)).await {
                 let Some(cache) = mesh.local.caches.find_shared(&record.cache) else {
                     continue;
                 };
                 // After a key change, the stored path must not lose the signature it was served with.
                 let info = mesh.vouched(&cache, &record).await;
-                let mesh = Arc::clone(&mesh);
-                let kept = blocking(move || mesh.keep_landed(&cache, &record, info));
+                let kept = mesh.blocking(move |mesh| mesh.keep_landed(&cache, &record, info));
                 if let Err(error) = kept.await {
                     tracing::warn!(cause = chain(&error), "cannot store a fetched path");
                 }
@@ -152,37 +138,35 @@ pub(super) async fn land(mesh: Arc<Mesh>) {
 pub(super) struct ClusterSources {
     pub(super) local: Arc<Local>,
     pub(super) finder: Arc<Finder>,
-    pub(super) view: DirectoryView,
     pub(super) provenance: Arc<Provenance>,
-    pub(super) bucket: Option<Arc<SharedBucket>>,
     pub(super) changes: watch::Receiver<()>,
 }
 
 impl Sources for ClusterSources {
     fn of(&self, nar: &NarHash) -> Vec<(NodeId, Tier)> {
-        let sources = self.finder.sources(nar).into_iter();
-        let origin = self.bucket.as_ref().filter(|bucket| bucket.is_reachable());
-        sources
-            .map(|node| (node, Tier::Lan))
-            .chain(origin.map(|_| (BUCKET, Tier::Origin)))
-            .collect()
+        let peers = self.finder.sources(nar).into_iter();
+        let origin = self
+            .finder
+            .reachable_bucket()
+            .map(|_| (BUCKET, Tier::Origin));
+        peers.map(|node| (node, Tier::Lan)).chain(origin).collect()
     }
 
     fn tier(&self, node: &NodeId) -> Option<Tier> {
         if *node == BUCKET {
-            return self.bucket.as_ref().map(|_| Tier::Origin);
+            return self.finder.bucket.as_ref().map(|_| Tier::Origin);
         }
         self.finder.is_connected(node).then_some(Tier::Lan)
     }
 
     fn fellows(&self, wanted: &Wanted) -> Vec<(NodeId, Tier)> {
-        if self.bucket.is_none() {
+        if self.finder.bucket.is_none() {
             return Vec::new();
         }
         // All nodes use the same ranking. Peers without read access are not asked.
         let fellows = rank(wanted.nar.as_bytes(), self.finder.connected()).into_iter();
         fellows
-            .filter(|node| self.view.may_read(*node, wanted.cache))
+            .filter(|node| self.finder.view.may_read(*node, wanted.cache))
             .take(FELLOWS_MAX)
             .map(|node| (node, Tier::Lan))
             .collect()
@@ -197,12 +181,11 @@ impl Sources for ClusterSources {
     }
 
     fn seed(&self, wanted: &Wanted, lease: &Lease, chunks: &[ChunkId]) {
+        let announced = || self.finder.view.nar(wanted.cache, &wanted.nar);
         if self.local.nix_store.is_on()
             && let Some(cache) = self.local.caches.find_shared(&wanted.cache)
-            && let Some(record) = self
-                .finder
-                .nar_found_by_query(wanted.cache, wanted.nar)
-                .or_else(|| self.view.nar(wanted.cache, &wanted.nar).map(Arc::new))
+            && let replied = self.finder.nar_found_by_query(wanted.cache, wanted.nar)
+            && let Some(record) = replied.or_else(|| announced().map(Arc::new))
         {
             self.local.seed(&cache, &record.info.path, lease, chunks);
         }

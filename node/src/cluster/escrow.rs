@@ -15,7 +15,6 @@ use attic_p2p::private::put_into_escrow;
 use attic_p2p::record::{CacheGenesis, Record, Right};
 
 use crate::cluster::announce::Announcer;
-use crate::cluster::view::DirectoryView;
 use crate::sys::random::random;
 
 impl Announcer {
@@ -42,23 +41,19 @@ impl Announcer {
     /// Whether the bucket has the cache's current escrow record.
     pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
         let epoch = self.keys.epoch(cache);
-        self.view.with_directory(|directory| {
-            let escrows = directory.escrows(cache).into_iter();
-            let mut fitting = escrows.filter(|(_, up_to)| *up_to >= epoch);
-            fitting.any(|(dot, _)| directory.is_durable(dot))
-        })
+        let directory = self.view.directory();
+        let mut escrows = directory.escrows(cache).into_iter();
+        escrows.any(|(dot, up_to)| up_to >= epoch && directory.is_durable(dot))
     }
-}
 
-impl DirectoryView {
-    /// Escrow records that are journaled but not yet announced as durable.
-    pub(crate) fn escrows_carried(&self, carried: &BTreeMap<NodeId, u64>) -> Vec<Dot> {
-        self.with_directory(|directory| {
+    /// Announces the escrow records within the journaled log positions as durable.
+    pub(super) fn announce_escrows(&self, carried: &BTreeMap<NodeId, u64>) {
+        let dots: Vec<Dot> = self.view.with_directory(|directory| {
             let caches = directory.caches().into_iter();
-            let newest = caches.filter_map(|cache| directory.escrows(cache.id).into_iter().next());
-            let carried = newest.filter(|(dot, _)| carried.get(&dot.node) >= Some(&dot.seq));
-            let dots = carried.map(|(dot, _)| dot);
-            dots.filter(|dot| !directory.is_durable(*dot)).collect()
-        })
+            let newest = caches.filter_map(|cache| Some(directory.escrows(cache.id).first()?.0));
+            let carried = newest.filter(|dot| carried.get(&dot.node) >= Some(&dot.seq));
+            carried.filter(|dot| !directory.is_durable(*dot)).collect()
+        });
+        self.announce_durable(&dots);
     }
 }

@@ -21,10 +21,8 @@ impl Mesh {
     pub(crate) async fn depart(&self) {
         let announcer = Arc::clone(&self.announcer);
         blocking(move || announcer.announce_departure()).await;
-        if timeout(FAREWELL_MAX, self.departure_confirmed())
-            .await
-            .is_err()
-        {
+        let confirmed = timeout(FAREWELL_MAX, self.departure_confirmed());
+        if confirmed.await.is_err() {
             tracing::warn!("some peers did not confirm this node's departure");
         }
     }
@@ -33,23 +31,18 @@ impl Mesh {
         while self.view.left_at(self.me).is_none() {
             sleep(PAUSE).await;
         }
-        let seq = self.view.with_directory(|directory| directory.seq(self.me));
-        let peers = self.network.peers().into_iter().take(HEARERS_MAX);
+        let seq = self.view.log_end();
+        let peers = self.network.peers().into_iter().take(WITNESSES_MAX);
         join_all(peers.map(|peer| self.log_reaches(peer.node, seq))).await;
     }
 
     /// Waits until a peer has this node's log up to `seq`; false if it cannot be asked.
     pub(super) async fn log_reaches(&self, peer: NodeId, seq: u64) -> bool {
         let buckets = bucket_of(&self.me);
-        let question = Query::Sync(Ask::Tips { buckets }.encode()).encode();
-        while let Ok(answer) = self.network.request(peer, question.clone()).await {
-            let tips = match Reply::decode(&answer) {
-                Some(Reply::Sync(bytes)) => Answer::decode(&bytes),
-                _ => return false,
-            };
-            let Ok(Answer::Tips { tips, .. }) = tips else {
-                return false;
-            };
+        let query = Query::Sync(Ask::Tips { buckets }.encode());
+        while let Some(Reply::Sync(bytes)) = query.send(&self.network, peer).await
+            && let Ok(Answer::Tips { tips, .. }) = Answer::decode(&bytes)
+        {
             if tips.iter().any(|tip| tip.node == self.me && tip.seq >= seq) {
                 return true;
             }
@@ -60,6 +53,6 @@ impl Mesh {
 }
 
 /// Maximum peers polled for the record. Each forwards it to the rest.
-const HEARERS_MAX: usize = 8;
+const WITNESSES_MAX: usize = 8;
 const FAREWELL_MAX: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);

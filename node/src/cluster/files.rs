@@ -7,11 +7,11 @@
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
 //! cluster/peers          addresses under which others were reached
-//! cluster/names          what others call themselves
+//! cluster/names          the names of other nodes
 //! cluster/outbox         paths that are not announced yet
 //! cluster/promised       paths that this node promised to keep, in the form of the outbox
-//! cluster/log/           what the nodes of the cluster said
-//! cluster/bucket/        what is known of the cluster's bucket; learnt again when it is lost
+//! cluster/log/           the logs of all nodes
+//! cluster/bucket/        the index of the cluster's bucket; rebuilt when it is lost
 //! cluster/certificate    this node's certificate; the node is in a cluster when it is there
 //! ```
 //!
@@ -22,7 +22,7 @@
 //! Small files hold one line of base64 each. The certificate is written last and removed first: a
 //! crash in between leaves a node that is in no cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -41,6 +41,8 @@ use crate::sys::data_dir::{
     DataDir, FileError, Secrecy, make_dir, read_file, read_list, read_secret, remove_file,
     replace_file,
 };
+
+type Result<T, E = ClusterFileError> = std::result::Result<T, E>;
 
 /// The cluster's directory.
 #[derive(Clone, Debug)]
@@ -78,275 +80,175 @@ impl ClusterFiles {
     ///
     /// **Errors**: a file is missing or damaged. The node must not start, as it would be mistaken
     /// for a different node.
-    pub(crate) fn load(&self) -> Result<Option<Charter>, ClusterFileError> {
-        let Some(certificate) = absent_is_none(read_file(&self.certificate()))? else {
+    pub(crate) fn load(&self) -> Result<Option<Charter>> {
+        let certificate = |text: &str| Signed::decode(&decode(text)?).ok();
+        let Some(certificate) = self.read(CERTIFICATE, read_file, certificate)? else {
             return Ok(None);
         };
-        let certificate = decode(&certificate)
-            .and_then(|bytes| Signed::decode(&bytes).ok())
-            .ok_or_else(|| ClusterFileError::Damaged(self.certificate()))?;
-        let genesis = absent_is_none(read_file(&self.genesis()))?.unwrap_or_default();
-        let genesis = decode(&genesis)
-            .and_then(|bytes| Genesis::decode(&bytes).ok())
-            .ok_or_else(|| ClusterFileError::Damaged(self.genesis()))?;
-        let cluster_key = absent_is_none(read_secret(&self.cluster_key()))?
-            .map(|text| text.trim().parse())
-            .transpose()
-            .map_err(|_| ClusterFileError::Damaged(self.cluster_key()))?;
+        let genesis = |text: &str| Genesis::decode(&decode(text)?).ok();
+        let genesis = self.read(GENESIS, read_file, genesis)?;
         Ok(Some(Charter {
-            genesis,
+            genesis: genesis.ok_or_else(|| ClusterFileError::Damaged(self.path(GENESIS)))?,
             certificate,
-            cluster_key,
+            cluster_key: self.read(CLUSTER_KEY, read_secret, |text| text.trim().parse().ok())?,
         }))
     }
 
-    /// Makes this node a member, durably.
-    pub(crate) fn found(&self, charter: &Charter) -> Result<(), ClusterFileError> {
-        for dir in [&self.dir, &self.owners(), &self.readers(), &self.log()] {
-            make_dir(dir)?;
+    /// Makes this node a member.
+    pub(crate) fn found(&self, charter: &Charter) -> Result<()> {
+        make_dir(&self.dir)?;
+        for dir in [self.path(OWNERS), self.path(READERS), self.log()] {
+            make_dir(&dir)?;
         }
-        replace_file(
-            &self.genesis(),
-            &line(&charter.genesis.encode()),
-            Secrecy::Public,
-        )?;
+        self.write(GENESIS, &charter.genesis.encode(), Secrecy::Public)?;
         if let Some(key) = &charter.cluster_key {
             let text = key.to_text() + "\n";
-            replace_file(&self.cluster_key(), &text, Secrecy::Secret)?;
+            replace_file(&self.path(CLUSTER_KEY), &text, Secrecy::Secret)?;
         }
         self.write_certificate(&charter.certificate)
     }
 
-    /// Replaces this node's certificate, durably.
-    pub(crate) fn write_certificate(
-        &self,
-        certificate: &Signed<Certificate>,
-    ) -> Result<(), ClusterFileError> {
-        let text = line(&certificate.encode());
-        Ok(replace_file(&self.certificate(), &text, Secrecy::Public)?)
+    pub(crate) fn write_certificate(&self, certificate: &Signed<Certificate>) -> Result<()> {
+        self.write(CERTIFICATE, &certificate.encode(), Secrecy::Public)
     }
 
     /// Saves the keys of owned caches before this node leaves the cluster.
-    ///
-    /// **Errors**: a file cannot be read or written; nothing is removed then.
-    pub(crate) fn keep_owned(&self, cluster: ClusterId) -> Result<(), ClusterFileError> {
+    pub(crate) fn keep_owned(&self, cluster: ClusterId) -> Result<()> {
         self.copy_owned(&self.left(cluster))
     }
 
-    /// Restores the keys saved by [`ClusterFiles::keep_owned`] after rejoining.
-    ///
-    /// **Errors**: a file cannot be read or written; the saved keys remain.
-    pub(crate) fn take_back_owned(&self, cluster: ClusterId) -> Result<(), ClusterFileError> {
+    /// Restores the saved keys after rejoining. They remain saved after an error.
+    pub(crate) fn take_back_owned(&self, cluster: ClusterId) -> Result<()> {
         let left = self.left(cluster);
         left.copy_owned(self)?;
         remove_dir(&left.dir)
     }
 
-    fn copy_owned(&self, to: &ClusterFiles) -> Result<(), ClusterFileError> {
-        let owned = self.owned()?;
-        if owned.is_empty() {
-            return Ok(());
-        }
-        for (cache, seed) in &owned {
-            to.write_owner_seed(cache, seed)?;
-        }
-        let mut keys = self.epoch_keys()?.into_iter();
-        keys.try_for_each(|(cache, key)| match owned.contains_key(&cache) {
-            true => to.write_epoch_key(&cache, &key),
-            false => Ok(()),
-        })
-    }
-
-    /// The seeds of all owner keys. Ignores files not named after a cache.
-    fn owned(&self) -> Result<BTreeMap<CacheId, Zeroizing<[u8; 32]>>, ClusterFileError> {
-        let mut owned = BTreeMap::new();
-        for cache in caches_in(&self.owners())? {
-            if let Some(seed) = self.owner_seed(&cache)? {
-                owned.insert(cache, Zeroizing::new(seed));
+    fn copy_owned(&self, to: &ClusterFiles) -> Result<()> {
+        for cache in caches_in(&self.path(OWNERS))? {
+            if let Some(seed) = self.owner_seed(&cache)?.map(Zeroizing::new) {
+                to.write_owned(&cache, &seed, self.epoch_key(&cache)?)?;
             }
         }
-        Ok(owned)
+        Ok(())
+    }
+
+    /// Takes over caches that were in escrow. After an error a second attempt finishes the work.
+    pub(crate) fn take_over(&self, caches: &[Escrowed]) -> Result<()> {
+        let write = |of: &Escrowed| self.write_owned(&of.cache, &of.owner_seed, of.epoch_key());
+        caches.iter().try_for_each(write)
+    }
+
+    fn write_owned(&self, cache: &CacheId, seed: &[u8; 32], key: Option<EpochKey>) -> Result<()> {
+        self.write_owner_seed(cache, seed)?;
+        key.map_or(Ok(()), |key| self.write_epoch_key(cache, &key))
     }
 
     /// Ends the membership and removes all cluster state.
-    pub(crate) fn leave(&self) -> Result<(), ClusterFileError> {
-        remove_file(&self.certificate())?;
+    pub(crate) fn leave(&self) -> Result<()> {
+        remove_file(&self.path(CERTIFICATE))?;
         remove_dir(&self.dir)
     }
 
     /// The open invitations; none if they are damaged, as new ones are easily made.
-    pub(crate) fn invites(&self) -> Result<Invites, ClusterFileError> {
-        let file = self.invites_file();
-        let text = match read_secret(&file) {
-            Err(error) if error.is_not_found() => return Ok(Invites::default()),
-            Err(error) if error.is_damage() => String::new(),
-            text => text?,
-        };
-        let invites = decode(&text).and_then(|bytes| postcard::from_bytes(&bytes).ok());
-        Ok(invites.unwrap_or_else(|| {
-            tracing::warn!(file = %file.display(), "damaged: tickets issued by this node are no longer valid");
-            Invites::default()
-        }))
+    pub(crate) fn invites(&self) -> Result<Invites> {
+        let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
+        let invites = self.read(INVITES, read_secret, parse);
+        let warning = "damaged: tickets issued by this node are no longer valid";
+        Ok(unless_damaged(invites, warning)?.unwrap_or_default())
     }
 
-    /// Replaces the open invitations, durably.
-    pub(crate) fn write_invites(&self, invites: &Invites) -> Result<(), ClusterFileError> {
+    pub(crate) fn write_invites(&self, invites: &Invites) -> Result<()> {
         let bytes = postcard::to_stdvec(invites).expect("plain data");
-        let text = line(&bytes);
-        Ok(replace_file(&self.invites_file(), &text, Secrecy::Secret)?)
+        self.write(INVITES, &bytes, Secrecy::Secret)
     }
 
     /// The seed of the key that owns a cache; `None` if another node owns it.
-    pub(crate) fn owner_seed(&self, cache: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
-        let path = self.owners().join(cache.to_string());
-        let Some(text) = absent_is_none(read_secret(&path))? else {
-            return Ok(None);
-        };
-        let seed = decode(&text).and_then(|bytes| bytes.try_into().ok());
-        seed.map(Some).ok_or(ClusterFileError::Damaged(path))
+    pub(crate) fn owner_seed(&self, cache: &CacheId) -> Result<Option<[u8; 32]>> {
+        let parse = |text: &str| decode(text)?.as_slice().try_into().ok();
+        self.read(&format!("{OWNERS}/{cache}"), read_secret, parse)
     }
 
-    /// Durably stores the seed of a cache's owner key.
-    pub(crate) fn write_owner_seed(
-        &self,
-        cache: &CacheId,
-        seed: &[u8; 32],
-    ) -> Result<(), ClusterFileError> {
-        make_dir(&self.owners())?;
-        let path = self.owners().join(cache.to_string());
-        Ok(replace_file(&path, &line(seed), Secrecy::Secret)?)
+    pub(crate) fn write_owner_seed(&self, cache: &CacheId, seed: &[u8; 32]) -> Result<()> {
+        self.write_key(OWNERS, cache, seed)
     }
 
-    /// Takes over caches that were in escrow, durably.
-    ///
-    /// **Errors**: a file cannot be written; a second attempt finishes the work.
-    pub(crate) fn take_over(&self, caches: &[Escrowed]) -> Result<(), ClusterFileError> {
-        caches.iter().try_for_each(|escrowed| {
-            let cache = &escrowed.cache;
-            self.write_owner_seed(cache, &escrowed.owner_seed)?;
-            match escrowed.epoch_key() {
-                Some(key) => self.write_epoch_key(cache, &key),
-                None => Ok(()),
-            }
-        })
-    }
-
-    /// The newest reader key of each private cache. Skips files not named after a cache, and
-    /// damaged keys, which can be recovered from the logs or the owner key.
-    ///
-    /// **Errors**: a file cannot be read.
-    pub(crate) fn epoch_keys(&self) -> Result<Vec<(CacheId, EpochKey)>, ClusterFileError> {
-        let dir = self.readers();
+    /// The newest reader key of each private cache.
+    pub(crate) fn epoch_keys(&self) -> Result<Vec<(CacheId, EpochKey)>> {
         let mut keys = Vec::new();
-        for cache in caches_in(&dir)? {
-            let path = dir.join(cache.to_string());
-            let text = match read_secret(&path) {
-                Err(error) if error.is_damage() => String::new(),
-                text => text?,
-            };
-            let bytes = decode(&Zeroizing::new(text)).map(Zeroizing::new);
-            match bytes.and_then(|bytes| EpochKey::from_bytes(&bytes)) {
-                Some(key) => keys.push((cache, key)),
-                None => tracing::warn!(file = %path.display(), "a damaged key is left out"),
-            }
+        for cache in caches_in(&self.path(READERS))? {
+            keys.extend(self.epoch_key(&cache)?.map(|key| (cache, key)));
         }
         Ok(keys)
     }
 
-    /// Durably stores the newest reader key of a private cache.
-    pub(crate) fn write_epoch_key(
-        &self,
-        cache: &CacheId,
-        key: &EpochKey,
-    ) -> Result<(), ClusterFileError> {
-        // A cluster that was joined by an older version has no such directory.
-        make_dir(&self.readers())?;
-        let path = self.readers().join(cache.to_string());
-        let text = Zeroizing::new(line(&key.to_bytes()));
-        Ok(replace_file(&path, &text, Secrecy::Secret)?)
+    /// Skips a damaged key, which can be recovered from the logs or the owner key.
+    fn epoch_key(&self, cache: &CacheId) -> Result<Option<EpochKey>> {
+        let parse = |text: &str| EpochKey::from_bytes(&decode(text)?);
+        let key = self.read(&format!("{READERS}/{cache}"), read_secret, parse);
+        unless_damaged(key, "a damaged key is left out")
+    }
+
+    pub(crate) fn write_epoch_key(&self, cache: &CacheId, key: &EpochKey) -> Result<()> {
+        self.write_key(READERS, cache, &key.to_bytes())
     }
 
     /// Saved peer addresses. They are only hints, so invalid lines are skipped.
     pub(crate) fn peers(&self) -> Vec<Multiaddr> {
-        let text = read_list(&self.peers_file()).unwrap_or_default();
+        let text = self.list(PEERS);
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
-    /// Replaces the remembered addresses.
-    pub(crate) fn write_peers(&self, peers: &[Multiaddr]) -> Result<(), ClusterFileError> {
-        let text: String = peers.iter().map(|peer| format!("{peer}\n")).collect();
-        Ok(replace_file(&self.peers_file(), &text, Secrecy::Public)?)
-    }
-
-    /// The saved peer names, unparsed. Empty if unreadable.
-    pub(crate) fn names(&self) -> String {
-        read_list(&self.names_file()).unwrap_or_default()
-    }
-
-    /// Replaces the saved peer names.
-    pub(crate) fn write_names(&self, text: &str) -> Result<(), ClusterFileError> {
-        Ok(replace_file(&self.names_file(), text, Secrecy::Public)?)
-    }
-
     /// Removes all logs of a cluster that this node is not in.
-    pub(crate) fn forget_logs(&self) -> Result<(), ClusterFileError> {
-        match fs::remove_dir_all(self.log()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(FileError::new("remove", &self.log(), error).into())
-            }
-            _ => Ok(()),
-        }
+    pub(crate) fn forget_logs(&self) -> Result<()> {
+        remove_dir(&self.log())
     }
 
-    /// Directory of the logs.
     pub(crate) fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.path("log")
     }
 
-    /// Directory of the bucket index.
     pub(crate) fn bucket(&self) -> PathBuf {
-        self.dir.join("bucket")
+        self.path("bucket")
     }
 
-    /// File of the paths that this node promised to keep.
-    pub(crate) fn promised(&self) -> PathBuf {
-        self.dir.join("promised")
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
     }
 
-    pub(crate) fn outbox(&self) -> PathBuf {
-        self.dir.join("outbox")
+    /// Reads a text file that the node can do without. Empty if it is unreadable.
+    pub(crate) fn list(&self, name: &str) -> String {
+        read_list(&self.path(name)).unwrap_or_default()
     }
 
-    fn certificate(&self) -> PathBuf {
-        self.dir.join("certificate")
+    pub(crate) fn write_list(&self, name: &str, text: &str) -> Result<(), FileError> {
+        replace_file(&self.path(name), text, Secrecy::Public)
     }
 
-    fn genesis(&self) -> PathBuf {
-        self.dir.join("genesis")
+    /// Reads a small file, if it exists. A text that `parse` refuses is damage.
+    fn read<T>(
+        &self,
+        name: &str,
+        read: fn(&Path) -> Result<String, FileError>,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Option<T>> {
+        let path = self.path(name);
+        let value = match read(&path) {
+            Err(error) if error.is_not_found() => return Ok(None),
+            text => parse(&Zeroizing::new(text?)),
+        };
+        value.map(Some).ok_or(ClusterFileError::Damaged(path))
     }
 
-    fn cluster_key(&self) -> PathBuf {
-        self.dir.join("cluster.key")
+    /// Replaces a small file, durably.
+    fn write(&self, name: &str, bytes: &[u8], secrecy: Secrecy) -> Result<()> {
+        let line = Zeroizing::new(BASE64.encode(bytes) + "\n");
+        Ok(replace_file(&self.path(name), &line, secrecy)?)
     }
 
-    fn invites_file(&self) -> PathBuf {
-        self.dir.join("invites")
-    }
-
-    fn owners(&self) -> PathBuf {
-        self.dir.join("owners")
-    }
-
-    fn names_file(&self) -> PathBuf {
-        self.dir.join("names")
-    }
-
-    fn readers(&self) -> PathBuf {
-        self.dir.join("readers")
-    }
-
-    fn peers_file(&self) -> PathBuf {
-        self.dir.join("peers")
+    fn write_key(&self, dir: &str, cache: &CacheId, key: &[u8]) -> Result<()> {
+        make_dir(&self.path(dir))?;
+        self.write(&format!("{dir}/{cache}"), key, Secrecy::Secret)
     }
 }
 
@@ -366,7 +268,7 @@ fn caches_in(dir: &Path) -> Result<BTreeSet<CacheId>, FileError> {
 }
 
 /// Removes a directory recursively, if it exists.
-fn remove_dir(dir: &Path) -> Result<(), ClusterFileError> {
+fn remove_dir(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::new("remove", dir, error).into())
@@ -375,19 +277,16 @@ fn remove_dir(dir: &Path) -> Result<(), ClusterFileError> {
     }
 }
 
-fn line(bytes: &[u8]) -> String {
-    BASE64.encode(bytes) + "\n"
+fn decode(text: &str) -> Option<Zeroizing<Vec<u8>>> {
+    Some(BASE64.decode(text.trim().as_bytes()).ok()?.into())
 }
 
-fn decode(text: &str) -> Option<Vec<u8>> {
-    BASE64.decode(text.trim().as_bytes()).ok()
-}
-
-fn absent_is_none(read: Result<String, FileError>) -> Result<Option<String>, FileError> {
-    match read {
-        Err(error) if error.is_not_found() => Ok(None),
-        read => read.map(Some),
+fn unless_damaged<T>(read: Result<Option<T>>, warning: &str) -> Result<Option<T>> {
+    if let Err(ClusterFileError::Damaged(file)) = &read {
+        tracing::warn!(file = %file.display(), "{warning}");
+        return Ok(None);
     }
+    read
 }
 
 /// A file of the cluster cannot be used.
@@ -417,6 +316,15 @@ impl From<FileError> for ClusterFileError {
     }
 }
 
+const CERTIFICATE: &str = "certificate";
+const GENESIS: &str = "genesis";
+const CLUSTER_KEY: &str = "cluster.key";
+const INVITES: &str = "invites";
+const OWNERS: &str = "owners";
+const READERS: &str = "readers";
+pub(crate) const PEERS: &str = "peers";
+pub(crate) const NAMES: &str = "names";
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -428,15 +336,22 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn membership_survives_a_restart_and_ends_on_leaving() {
+    fn empty() -> (tempfile::TempDir, ClusterFiles) {
         let tmp = tempfile::tempdir().unwrap();
-        let data = DataDir::new(tmp.path());
-        let files = ClusterFiles::new(&data);
-        assert!(files.load().unwrap().is_none());
+        let files = ClusterFiles::new(&DataDir::new(tmp.path()));
+        (tmp, files)
+    }
+
+    fn charter() -> Charter {
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.found("office".parse().unwrap(), [2; 16]);
-        let charter = crate::cluster::members::founder(&Identity::from_seed([3; 32]), genesis, key);
+        crate::cluster::members::founder(&Identity::from_seed([3; 32]), genesis, key)
+    }
+
+    #[test]
+    fn membership_survives_a_restart_and_ends_on_leaving() {
+        let ((_tmp, files), charter) = (empty(), charter());
+        assert!(files.load().unwrap().is_none());
         files.found(&charter).unwrap();
         let read = files.load().unwrap().unwrap();
         assert_eq!(read.genesis, charter.genesis);
@@ -453,11 +368,9 @@ mod tests {
     /// A departing node keeps its owner keys, which no other node has.
     #[test]
     fn rejoining_restores_only_keys_of_owned_caches() {
-        let tmp = tempfile::tempdir().unwrap();
-        let files = ClusterFiles::new(&DataDir::new(tmp.path()));
+        let (_tmp, files) = empty();
         let [one, other] = [1, 2].map(|n| ClusterId::from_bytes([n; 16]));
         let [own, foreign] = [7, 8].map(|n| CacheId::from_bytes([n; 16]));
-        make_dir(&files.owners()).unwrap();
         files.write_owner_seed(&own, &[5; 32]).unwrap();
         for (cache, epoch) in [(own, 3), (foreign, 1)] {
             let key = EpochKey::derive(&[5; 32], epoch).unwrap();
@@ -481,10 +394,8 @@ mod tests {
 
     #[test]
     fn private_cache_keys_are_stored_with_mode_0600() {
-        let tmp = tempfile::tempdir().unwrap();
-        let files = ClusterFiles::new(&DataDir::new(tmp.path()));
+        let (_tmp, files) = empty();
         assert!(files.epoch_keys().unwrap().is_empty());
-        make_dir(&files.dir).unwrap();
         let cache = CacheId::from_bytes([7; 16]);
         for epoch in [1, 2] {
             let key = EpochKey::derive(&[1; 32], epoch).unwrap();
@@ -494,7 +405,7 @@ mod tests {
             };
             assert_eq!((*of, read.to_bytes()), (cache, key.to_bytes()));
         }
-        let file = files.readers().join(cache.to_string());
+        let file = files.path(READERS).join(cache.to_string());
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         fs::write(&file, "x").unwrap();
@@ -503,28 +414,21 @@ mod tests {
 
     #[test]
     fn damaged_invitations_read_as_empty() {
-        let tmp = tempfile::tempdir().unwrap();
-        let files = ClusterFiles::new(&DataDir::new(tmp.path()));
+        let (_tmp, files) = empty();
         make_dir(&files.dir).unwrap();
         for damaged in [&b"x"[..], b"", b"AAAA\n", b"\xff"] {
-            fs::write(files.invites_file(), damaged).unwrap();
-            let owner_alone = fs::Permissions::from_mode(0o600);
-            fs::set_permissions(files.invites_file(), owner_alone).unwrap();
+            fs::write(files.path(INVITES), damaged).unwrap();
+            fs::set_permissions(files.path(INVITES), fs::Permissions::from_mode(0o600)).unwrap();
             assert_eq!(files.invites().unwrap().list().count(), 0);
         }
     }
 
     #[test]
     fn damage_is_an_error_and_not_a_lone_node() {
-        let tmp = tempfile::tempdir().unwrap();
-        let data = DataDir::new(tmp.path());
-        let files = ClusterFiles::new(&data);
-        let key = ClusterKey::from_seed([1; 32]);
-        let genesis = key.found("office".parse().unwrap(), [2; 16]);
-        let charter = crate::cluster::members::founder(&Identity::from_seed([3; 32]), genesis, key);
+        let (_tmp, files) = empty();
         for file in ["certificate", "genesis", "cluster.key"] {
             for damaged in [&b"x"[..], b"\xff"] {
-                files.found(&charter).unwrap();
+                files.found(&charter()).unwrap();
                 fs::write(files.dir.join(file), damaged).unwrap();
                 assert!(
                     matches!(files.load(), Err(ClusterFileError::Damaged(path)) if path.ends_with(file))

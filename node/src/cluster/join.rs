@@ -20,9 +20,9 @@ use tokio::time::timeout;
 
 use crate::cluster::files::{Charter, ClusterFiles};
 use crate::cluster::members::{Door, JOIN_PATIENCE, Members, now};
+use crate::cluster::query::with_peer_id;
 use crate::sys::random::random;
 
-/// A successful admission.
 pub(crate) struct Admitted {
     pub(crate) charter: Charter,
     /// The admitting member.
@@ -35,8 +35,6 @@ pub(crate) struct Admitted {
 ///
 /// Dropping the future leaves nothing behind but, maybe, a counted use of the ticket, which a
 /// second attempt does not count again.
-///
-/// **Errors**: [`JoinError`]; the node is in no cluster then.
 pub(crate) async fn ask_in(
     identity: &Identity,
     files: &ClusterFiles,
@@ -45,42 +43,32 @@ pub(crate) async fn ask_in(
     ticket.check(now())?;
     let sealing_key = OpeningKey::of(identity).sealing_key();
     let own = ticket.certify(identity.node_id(), sealing_key, now(), random());
-    let standing = match own {
-        Some(certificate) => Standing::Member(certificate),
-        None => Standing::Joining(ticket.key().clone()),
-    };
-    let genesis = ticket.genesis().clone();
-    let members = Members::of_joiner(identity, files.clone(), genesis, standing);
+    let standing = own.map_or_else(|| Standing::Joining(ticket.key().clone()), Standing::Member);
+    let (genesis, addresses) = (ticket.genesis().clone(), ticket.addresses());
+    let members = Members::new(identity, files.clone(), genesis.clone(), standing, None);
     let members = Arc::new(members);
     let gate = MemberGate::new(Door(Arc::clone(&members)));
     let through_relays = |address: &Address| address.multiaddr().contains("/p2p-circuit");
     let options = NetworkOptions {
         // A relay address in the ticket implies that the relay is needed.
-        relay_client: ticket.addresses().iter().any(through_relays),
+        relay_client: addresses.iter().any(through_relays),
         seed: u64::from_le_bytes(random()),
         ..NetworkOptions::default()
     };
     // Events stay queued: this network serves no requests.
     let (network, _events) = Network::start(options, Arc::new(gate), identity.clone())?;
-    let asked = timeout(
-        JOIN_PATIENCE,
-        ask_all(&network, &members, ticket.addresses()),
-    )
-    .await;
+    let asked = timeout(JOIN_PATIENCE, ask_all(&network, &members, addresses)).await;
     network.shutdown().await;
-    let by = asked.unwrap_or_else(|_| Err(JoinError::Nobody(texts(ticket.addresses()))))?;
-    let certificate = members
-        .certificate()
-        .ok_or(JoinError::Refused(Refusal::Malformed))?;
-    let dialable = ticket.addresses().iter().filter_map(dialable);
+    let by = asked.map_err(|_| nobody_at(addresses))??;
+    let malformed = JoinError::Refused(Refusal::Malformed);
     Ok(Admitted {
         charter: Charter {
-            genesis: ticket.genesis().clone(),
-            certificate,
+            genesis,
+            certificate: members.certificate().ok_or(malformed)?,
             cluster_key: None,
         },
         by,
-        addresses: dialable.collect(),
+        addresses: addresses.iter().filter_map(dialable).collect(),
     })
 }
 
@@ -104,7 +92,8 @@ async fn ask_all(
         match dialed.unwrap_or(Err(DialError::Unavailable)) {
             Ok(node) => return Ok(node),
             Err(DialError::Refused(reason)) => {
-                let why = reason_of(members, address.node());
+                let mut refusals = members.refusals().into_iter();
+                let why = refusals.find_map(|(node, why)| (node == address.node()).then_some(why));
                 if let Some(Refusal::NotAnIssuer { issuers }) = &why {
                     queue.extend(issuers.iter().cloned());
                 }
@@ -114,26 +103,16 @@ async fn ask_all(
             Err(error) => tracing::debug!(%error, address = %address, "not reached"),
         }
     }
-    Err(refusal.unwrap_or_else(|| JoinError::Nobody(texts(&queue))))
+    Err(refusal.unwrap_or_else(|| nobody_at(&queue)))
 }
 
-fn reason_of(members: &Members, node: NodeId) -> Option<Refusal> {
-    let refusals = members.refusals();
-    let of_node = refusals.into_iter().find(|(who, _)| *who == node);
-    of_node.map(|(_, refusal)| refusal)
-}
-
-/// The address with the expected peer id appended.
 fn dialable(address: &Address) -> Option<Multiaddr> {
-    let peer = address.node().peer_id()?;
-    format!("{}/p2p/{peer}", address.multiaddr()).parse().ok()
+    with_peer_id(address.multiaddr(), &address.node())
 }
 
-fn texts(addresses: &[Address]) -> Vec<String> {
-    addresses
-        .iter()
-        .map(|address| address.multiaddr().to_owned())
-        .collect()
+fn nobody_at(addresses: &[Address]) -> JoinError {
+    let text = |address: &Address| address.multiaddr().to_owned();
+    JoinError::Nobody(addresses.iter().map(text).collect())
 }
 
 /// Timeout per address. [`JOIN_PATIENCE`] bounds the total.
@@ -145,7 +124,6 @@ const ADDRESSES_MAX: usize = 12;
 /// Why a node was not let in.
 #[derive(Debug, Error)]
 pub(crate) enum JoinError {
-    /// The ticket is no longer valid.
     #[error(transparent)]
     Ticket(#[from] TicketError),
     #[error("refused: {0}")]
@@ -153,10 +131,8 @@ pub(crate) enum JoinError {
     /// A node refused with an unrecognized reason.
     #[error("refused: {0}")]
     Unclear(String),
-    /// No member is reachable.
     #[error("no member of the cluster answers at {}", .0.join(", "))]
     Nobody(Vec<String>),
-    /// The network cannot be used.
     #[error(transparent)]
     Network(#[from] StartError),
 }

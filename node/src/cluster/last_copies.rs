@@ -24,13 +24,11 @@ use attic_p2p::promise::Bond;
 use attic_store::{NarHash, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
+use crate::bucket::backlog::Key;
 use crate::caches::local::Local;
 use crate::cluster::Mesh;
 use crate::cluster::outbox::Outbox;
 use crate::sys::log::chain;
-
-/// A path of a cache.
-pub(crate) type Key = (CacheId, StorePathHash);
 
 /// This node's promises and the paths it is handing over.
 pub(crate) struct LastCopies {
@@ -52,18 +50,9 @@ impl State {
         let leaving = self.leaving.get(key).copied();
         leaving.unwrap_or_else(|| Bond::restored(self.promised.contains(key.0, &key.1)))
     }
-
-    /// Stores a bond's handover state. `promised` is not updated.
-    fn set(&mut self, key: Key, bond: Bond) {
-        match bond.is_leaving() {
-            true => drop(self.leaving.insert(key, bond)),
-            false => drop(self.leaving.remove(&key)),
-        }
-    }
 }
 
 impl LastCopies {
-    /// Loads the saved promises.
     pub(crate) fn open(path: &Path) -> io::Result<LastCopies> {
         let state = State {
             promised: Outbox::open(path, 0)?,
@@ -120,7 +109,10 @@ impl LastCopies {
         for key in keys {
             let mut bond = state.bond(&key);
             change(&mut bond);
-            state.set(key, bond);
+            match bond.is_leaving() {
+                true => state.leaving.insert(key, bond),
+                false => state.leaving.remove(&key),
+            };
         }
     }
 
@@ -136,11 +128,10 @@ impl LastCopies {
         let gone: Vec<Key> = leaving.into_iter().filter(|key| is_gone(key)).collect();
         let mut state = self.state.lock();
         for key in over {
-            if state.renewed.contains(&key) {
-                continue;
-            }
             // On failure the promise only binds longer than needed.
-            if let Err(error) = state.promised.cross_out(key.0, &[key.1]) {
+            if !state.renewed.contains(&key)
+                && let Err(error) = state.promised.cross_out(key.0, &[key.1])
+            {
                 tracing::warn!(%error, "promises cannot be written");
             }
         }
@@ -154,8 +145,7 @@ impl LastCopies {
 }
 
 impl Mesh {
-    pub(crate) fn must_keep(&self, key: Key) -> bool {
-        let (cache, hash) = key;
+    pub(crate) fn must_keep(&self, key @ (cache, hash): Key) -> bool {
         if self.is_alone() {
             return false;
         }
@@ -168,9 +158,9 @@ impl Mesh {
 
     /// Whether the promise of a node to keep a path still counts.
     fn does_keep(&self, keeper: NodeId, (cache, hash): Key) -> bool {
-        let said = self.view.path(cache, &hash);
+        let record = self.view.path(cache, &hash);
         let holds = |nar: &NarHash| self.view.holders(nar).contains(&keeper);
-        said.is_some_and(|record| holds(&record.info.nar_hash)) && self.may_keep(keeper, cache)
+        record.is_some_and(|record| holds(&record.info.nar_hash)) && self.may_keep(keeper, cache)
     }
 
     /// Whether the promise of a node to keep paths of a cache would count.
@@ -181,56 +171,37 @@ impl Mesh {
 
     /// With no bucket and no other member, the node evicts like a standalone one.
     pub(crate) fn is_alone(&self) -> bool {
-        self.bucket.is_none() && self.view.is_only_member(self.me)
+        self.bucket.is_none() && self.view.is_only_member()
     }
 
     /// Promises to keep paths for a peer. Returns one result per hash.
-    pub(crate) fn promise(
-        &self,
-        from: NodeId,
-        cache: CacheId,
-        hashes: &[StorePathHash],
-    ) -> Vec<bool> {
-        let promised = self.try_to_promise(from, cache, hashes);
-        let promised = promised.unwrap_or_else(|error| {
-            tracing::error!(cause = chain(&error), "paths cannot be promised");
-            Vec::new()
-        });
-        hashes.iter().map(|hash| promised.contains(hash)).collect()
-    }
-
-    fn try_to_promise(
-        &self,
-        from: NodeId,
-        cache: CacheId,
-        hashes: &[StorePathHash],
-    ) -> Result<Vec<StorePathHash>, StoreError> {
-        let local = self.local.caches.find_shared(&cache);
-        let may = self.view.may_write(from, cache) && self.may_keep(self.me, cache);
-        let Some(local) = local.filter(|_| may && fill_percent(&self.local) < PROMISE_PERCENT)
-        else {
-            return Ok(Vec::new());
+    pub(crate) fn promise(&self, from: NodeId, id: CacheId, hashes: &[StorePathHash]) -> Vec<bool> {
+        let may = self.view.may_write(from, id)
+            && self.may_keep(self.me, id)
+            && fill_percent(&self.local) < PROMISE_PERCENT;
+        let Some(cache) = self.local.caches.find_shared(&id).filter(|_| may) else {
+            return vec![false; hashes.len()];
         };
         // No path may be evicted between the check and the promise.
-        self.local.store.while_nothing_is_evicted(|| {
+        let promised = self.local.store.while_nothing_is_evicted(|| {
             let mut whole = Vec::new();
             for hash in hashes {
-                let Some(row) = self.local.store.path(&local.name, hash)? else {
-                    continue;
-                };
-                let nar = row.info.nar_hash;
-                let said = self.view.path(cache, hash);
-                let is_same = said.is_some_and(|record| record.info.nar_hash == nar);
-                if is_same && self.local.store.nar(&nar)?.is_some() {
+                if let Some(row) = self.local.store.path(&cache.name, hash)?
+                    && let Some(record) = self.view.path(id, hash)
+                    && record.info.nar_hash == row.info.nar_hash
+                    && self.local.store.nar(&row.info.nar_hash)?.is_some()
+                {
                     whole.push(*hash);
                 }
             }
-            let promised = self.last_copies.promise(cache, &whole);
-            Ok(promised.unwrap_or_else(|error| {
-                tracing::warn!(%error, "promises cannot be written");
-                Vec::new()
-            }))
-        })
+            Ok::<_, StoreError>(self.last_copies.promise(id, &whole))
+        });
+        match promised {
+            Ok(Ok(promised)) => return hashes.iter().map(|hash| promised.contains(hash)).collect(),
+            Ok(Err(error)) => tracing::warn!(%error, "promises cannot be written"),
+            Err(error) => tracing::error!(cause = chain(&error), "paths cannot be promised"),
+        }
+        vec![false; hashes.len()]
     }
 }
 

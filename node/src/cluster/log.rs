@@ -43,14 +43,10 @@ impl LogFiles {
                 logs.insert(node, LogFile::open(&path, node)?);
             }
         }
-        Ok(LogFiles {
-            dir: dir.to_owned(),
-            own,
-            logs,
-        })
+        let dir = dir.to_owned();
+        Ok(LogFiles { dir, own, logs })
     }
 
-    /// Bytes of all logs.
     pub(crate) fn total_len_bytes(&self) -> u64 {
         self.logs.values().map(|log| log.len).sum()
     }
@@ -72,21 +68,9 @@ impl LogFiles {
         Ok(self.logs.get_mut(&node).expect("it was just put there"))
     }
 
-    /// Rewrites the log of `node` with the segments from `first` on.
-    fn keep_from(&mut self, node: NodeId, first: u64) -> io::Result<()> {
-        let path = self.path(&node);
-        let Some(log) = self.logs.get(&node) else {
-            return Ok(());
-        };
-        if log.entries.range(..first).next().is_none() {
-            return Ok(());
-        }
-        let kept = log.rewritten(first, None)?;
-        self.replace(node, path, kept)
-    }
-
     /// Atomically replaces a log with its rewritten version.
-    fn replace(&mut self, node: NodeId, path: PathBuf, mut log: LogFile) -> io::Result<()> {
+    fn replace(&mut self, node: NodeId, mut log: LogFile) -> io::Result<()> {
+        let path = self.path(&node);
         log.file.sync_all()?;
         fs::rename(&log.path, &path)?;
         File::open(&self.dir)?.sync_all()?;
@@ -97,20 +81,20 @@ impl LogFiles {
 
     /// Restores a corrupt or lost segment.
     fn mend_in(&mut self, node: NodeId, seq: u64, segment: &[u8]) -> io::Result<()> {
-        let path = self.path(&node);
-        let Some(log) = self.logs.get(&node) else {
-            return Err(io::ErrorKind::NotFound.into());
-        };
+        let log = self.logs.get(&node).ok_or(io::ErrorKind::NotFound)?;
         if log.overwrite(seq, segment)? {
             return Ok(());
         }
-        let mended = log.rewritten(0, Some((seq, segment)))?;
-        self.replace(node, path, mended)
+        self.replace(node, log.rewritten(0, Some((seq, segment)))?)
     }
 
     fn path(&self, node: &NodeId) -> PathBuf {
         self.dir.join(format!("{node}.log"))
     }
+}
+
+fn at(node: NodeId, seq: u64) -> impl Fn(io::Error) -> LogError {
+    move |source| LogError { node, seq, source }
 }
 
 impl Log for LogFiles {
@@ -120,23 +104,17 @@ impl Log for LogFiles {
             log.append(seq, &bytes)?;
             if is_own { log.sync_last() } else { Ok(()) }
         };
-        self.of(node)
-            .and_then(append)
-            .map_err(|source| LogError { node, seq, source })
+        self.of(node).and_then(append).map_err(at(node, seq))
     }
 
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {
-        let Some(log) = self.logs.get(&node) else {
-            return Ok(None);
-        };
-        log.read(seq)
-            .map_err(|source| LogError { node, seq, source })
+        let read = self.logs.get(&node).map_or(Ok(None), |log| log.read(seq));
+        read.map_err(at(node, seq))
     }
 
     /// Overwrites in place if the length matches, otherwise rewrites the file. Durable.
     fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        self.mend_in(node, seq, &bytes)
-            .map_err(|source| LogError { node, seq, source })
+        self.mend_in(node, seq, &bytes).map_err(at(node, seq))
     }
 
     /// Rewrites the file only if at least half of it is dropped.
@@ -145,20 +123,16 @@ impl Log for LogFiles {
             return Ok(());
         };
         let kept: u64 = log.entries.range(seq..).map(|(_, e)| e.whole_len()).sum();
-        if kept > log.len / 2 {
+        if kept > log.len / 2 || log.entries.range(..seq).next().is_none() {
             return Ok(());
         }
-        self.keep_from(node, seq)
-            .map_err(|source| LogError { node, seq, source })
+        let kept = log.rewritten(seq, None).map_err(at(node, seq))?;
+        self.replace(node, kept).map_err(at(node, seq))
     }
 
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
-        match self.logs.get_mut(&node) {
-            Some(log) => log
-                .cut_after(seq)
-                .map_err(|source| LogError { node, seq, source }),
-            None => Ok(()),
-        }
+        let cut = self.logs.get_mut(&node).map(|log| log.cut_after(seq));
+        cut.unwrap_or(Ok(())).map_err(at(node, seq))
     }
 
     fn nodes(&self) -> Vec<NodeId> {
@@ -168,9 +142,7 @@ impl Log for LogFiles {
 
     fn range(&self, node: NodeId) -> Option<(u64, u64)> {
         let entries = &self.logs.get(&node)?.entries;
-        let first = *entries.first_key_value()?.0;
-        let last = *entries.last_key_value()?.0;
-        Some((first, last))
+        Some((*entries.first_key_value()?.0, *entries.last_key_value()?.0))
     }
 
     fn len_bytes(&self, node: NodeId) -> u64 {

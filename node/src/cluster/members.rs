@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::directory::Directory;
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::NodeId;
+use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
@@ -34,30 +34,20 @@ use crate::sys::random::random;
 
 /// This node's view of the membership, and its authority to change it.
 pub(crate) struct Members {
-    files: ClusterFiles,
+    pub(super) files: ClusterFiles,
     cluster_key: Option<ClusterKey>,
     view: RwLock<Arc<GateView>>,
     invites: Mutex<Invites>,
     /// Revocations received in handshakes and not yet logged.
-    learnt: Mutex<Vec<Signed<Revocation>>>,
-    /// Refusals of outgoing dials, newest last.
-    refusals: Mutex<VecDeque<Refused>>,
+    received: Mutex<Vec<Signed<Revocation>>>,
+    /// Refusals of outgoing dials and the side that refused, newest last.
+    refusals: Mutex<VecDeque<(NodeId, Refusal, RefusedBy)>>,
     /// Certificate details of the peers seen.
     met: Mutex<BTreeMap<NodeId, Met>>,
-    /// Notified on a revocation, a new certificate or a refusal.
-    pub(crate) news: Notify,
     /// Notified when this member's certificate is replaced.
     pub(crate) renewed: Notify,
     /// Notified when [`Members::take_new_revocations`] has revocations to return.
-    pub(crate) learnt_news: Notify,
-}
-
-/// Why a node that was dialled did not become a peer.
-struct Refused {
-    node: NodeId,
-    refusal: Refusal,
-    /// The side that refused.
-    by: RefusedBy,
+    pub(crate) revocation_received: Notify,
 }
 
 /// Details of the certificate that a peer presented.
@@ -68,18 +58,44 @@ pub(crate) struct Met {
 }
 
 impl Members {
-    /// Creates the state for a member.
-    ///
-    /// **Errors**: the file of open invitations cannot be read.
     pub(crate) fn of_member(
         identity: &Identity,
         files: ClusterFiles,
         charter: Charter,
     ) -> Result<Members, ClusterFileError> {
-        let invites = files.invites()?;
-        let standing = Standing::Member(charter.certificate);
-        let view = view(identity, charter.genesis, standing, &charter.cluster_key);
-        Ok(Members::new(files, charter.cluster_key, view, invites))
+        let invites = Mutex::new(files.invites()?);
+        let (standing, key) = (Standing::Member(charter.certificate), charter.cluster_key);
+        let members = Members::new(identity, files, charter.genesis, standing, key);
+        Ok(Members { invites, ..members })
+    }
+
+    /// Writes nothing until the node is a member.
+    pub(super) fn new(
+        identity: &Identity,
+        files: ClusterFiles,
+        genesis: Genesis,
+        standing: Standing,
+        cluster_key: Option<ClusterKey>,
+    ) -> Members {
+        Members {
+            view: RwLock::new(Arc::new(GateView {
+                node: identity.node_id(),
+                sealing_key: OpeningKey::of(identity).sealing_key(),
+                genesis,
+                standing,
+                revocations: Revocations::default(),
+                issues: cluster_key.is_some(),
+                issuers: Vec::new(),
+            })),
+            files,
+            cluster_key,
+            invites: Mutex::default(),
+            received: Mutex::default(),
+            refusals: Mutex::default(),
+            met: Mutex::default(),
+            renewed: Notify::new(),
+            revocation_received: Notify::new(),
+        }
     }
 
     /// The record that founded the cluster.
@@ -87,38 +103,10 @@ impl Members {
         self.view().genesis.clone()
     }
 
-    /// Creates the state for a joining node. Writes nothing until the node is a member.
-    pub(crate) fn of_joiner(
-        identity: &Identity,
-        files: ClusterFiles,
-        genesis: Genesis,
-        standing: Standing,
-    ) -> Members {
-        let view = view(identity, genesis, standing, &None);
-        Members::new(files, None, view, Invites::default())
+    pub(super) fn cluster(&self) -> ClusterId {
+        self.view().genesis.cluster_id()
     }
 
-    fn new(
-        files: ClusterFiles,
-        cluster_key: Option<ClusterKey>,
-        view: GateView,
-        invites: Invites,
-    ) -> Members {
-        Members {
-            files,
-            cluster_key,
-            view: RwLock::new(Arc::new(view)),
-            invites: Mutex::new(invites),
-            learnt: Mutex::default(),
-            refusals: Mutex::default(),
-            met: Mutex::default(),
-            news: Notify::new(),
-            renewed: Notify::new(),
-            learnt_news: Notify::new(),
-        }
-    }
-
-    /// The current snapshot.
     pub(crate) fn view(&self) -> Arc<GateView> {
         Arc::clone(&self.view.read())
     }
@@ -144,41 +132,34 @@ impl Members {
 
     /// Drains the revocations received in handshakes.
     pub(crate) fn take_new_revocations(&self) -> Vec<Signed<Revocation>> {
-        std::mem::take(&mut self.learnt.lock())
+        std::mem::take(&mut self.received.lock())
     }
 
     /// Refusals of outgoing dials, newest last.
     pub(crate) fn refusals(&self) -> Vec<(NodeId, Refusal)> {
-        let refusals = self.refusals.lock();
-        let why = |refused: &Refused| (refused.node, refused.refusal.clone());
-        refusals.iter().map(why).collect()
+        let refusals = self.refusals.lock().clone().into_iter();
+        refusals.map(|(node, why, _)| (node, why)).collect()
     }
 
     /// Nodes whose latest refusal claimed that this node is revoked. Their membership is not
     /// checked.
     pub(crate) fn shut_out_by(&self) -> Vec<NodeId> {
-        let refusals = self.refusals.lock();
-        let says_so = |refused: &&Refused| {
-            refused.by == RefusedBy::Listener && refused.refusal == Refusal::Revoked
-        };
-        let nodes = refusals.iter().filter(says_so).map(|refused| refused.node);
+        let mut refusals = self.refusals.lock().clone();
+        refusals.retain(|(_, why, by)| *by == RefusedBy::Listener && *why == Refusal::Revoked);
+        let nodes = refusals.into_iter().map(|(node, ..)| node);
         nodes.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// The revocation that this node's certificate falls under.
     pub(crate) fn own_revocation(&self) -> Option<Revocation> {
-        let view = self.view();
-        let Standing::Member(certificate) = &view.standing else {
-            return None;
-        };
+        let (view, certificate) = (self.view(), self.certificate()?);
         let found = view.revocations.concerning(certificate.value());
         found.map(|revocation| revocation.value().clone())
     }
 
     /// Details of the last certificate that `node` presented since startup.
     pub(crate) fn met(&self, node: &NodeId) -> Option<Met> {
-        let met = self.met.lock();
-        met.get(node).copied()
+        self.met.lock().get(node).copied()
     }
 
     /// This node's certificate, if it is due for renewal by another node.
@@ -199,79 +180,69 @@ impl Members {
         self.certify(holder.ok().flatten()?)
     }
 
-    /// Installs a requested renewal and tries to persist it.
-    ///
-    /// **Errors**: the certificate is not valid for this node; nothing changes.
+    /// Installs a requested renewal, if it is valid for this node, and tries to persist it.
     pub(crate) fn take_renewed(&self, renewed: Signed<Certificate>) -> Result<(), Refusal> {
         judge_renewed(&self.view(), now(), &renewed)?;
-        if let Err(error) = self.files.write_certificate(&renewed) {
-            tracing::warn!(cause = chain(&error), "cannot save the new certificate");
-        }
+        self.save_certificate(&renewed);
         self.set_certificate(renewed);
         Ok(())
+    }
+
+    fn save_certificate(&self, certificate: &Signed<Certificate>) {
+        if let Err(error) = self.files.write_certificate(certificate) {
+            tracing::warn!(cause = chain(&error), "cannot save the new certificate");
+        }
     }
 
     /// Adds a revocation from the directory. Returns whether it is new.
     pub(crate) fn revoke_known(&self, revocation: &Signed<Revocation>) -> bool {
         let mut view = self.view.write();
-        let mut revocations = view.revocations.clone();
-        let genesis = view.genesis.clone();
-        match revocations.insert(revocation.clone(), &genesis) {
-            Ok(true) => {
-                *view = Arc::new(GateView {
-                    revocations,
-                    ..GateView::clone(&view)
-                });
-                true
-            }
-            Ok(false) | Err(_) => false,
-        }
+        let view = Arc::make_mut(&mut view);
+        let is_new = view.revocations.insert(revocation.clone(), &view.genesis);
+        is_new.unwrap_or(false)
     }
 
-    /// Adds all revocations in the directory.
     pub(crate) fn take_revocations(&self, directory: &Directory) {
         for revocation in directory.revocations() {
             self.revoke_known(revocation);
         }
     }
 
-    /// A revocation of `subject`, signed.
-    ///
-    /// **Errors**: [`IssueError::NotAnIssuer`].
-    pub(crate) fn sign_revocation(
-        &self,
-        subject: Subject,
-    ) -> Result<Signed<Revocation>, IssueError> {
+    pub(crate) fn sign_revocation(&self, of: Subject) -> Result<Signed<Revocation>, IssueError> {
         let key = self.cluster_key.as_ref().ok_or(IssueError::NotAnIssuer)?;
-        let cluster = self.view().genesis.cluster_id();
-        Ok(Signed::new(Revocation::new(cluster, subject, now()), key))
+        Ok(Signed::new(Revocation::new(self.cluster(), of, now()), key))
+    }
+
+    /// Changes the invitations on disk and in memory, or not at all if `change` or the disk fails.
+    fn change_invites<T, E>(
+        &self,
+        change: impl FnOnce(&mut Invites) -> Result<T, E>,
+    ) -> Result<Result<T, E>, ClusterFileError> {
+        let mut invites = self.invites.lock();
+        let mut next = invites.clone();
+        let outcome = change(&mut next);
+        if outcome.is_ok() && next != *invites {
+            self.files.write_invites(&next)?;
+            *invites = next;
+        }
+        Ok(outcome)
     }
 
     /// Withdraws the counted tickets that `node` redeemed and that have uses left, so that it
     /// cannot rejoin under another key. Returns their number. Blocks on the disk.
-    ///
-    /// **Errors**: the file cannot be written; nothing changes.
     pub(crate) fn withdraw_tickets_of(&self, node: NodeId) -> Result<u64, ClusterFileError> {
-        let mut invites = self.invites.lock();
-        let of_node = invites.list().filter(|invite| {
-            let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
-            is_open && invite.redeemed().contains(&node)
-        });
-        let keys: Vec<NodeId> = of_node.map(Invite::key).collect();
-        if keys.is_empty() {
-            return Ok(0);
-        }
-        let mut next = invites.clone();
-        let withdrawn = keys.into_iter().filter(|key| next.revoke(*key)).count();
-        self.files.write_invites(&next)?;
-        *invites = next;
-        Ok(withdrawn as u64)
+        self.change_invites(|invites| {
+            let of_node = invites.list().filter(|invite| {
+                let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
+                is_open && invite.redeemed().contains(&node)
+            });
+            let keys: Vec<NodeId> = of_node.map(Invite::key).collect();
+            Ok(keys.into_iter().filter(|key| invites.revoke(*key)).count() as u64)
+        })?
     }
 
     /// Issues a ticket for `uses` nodes, redeemable at this node. Without `uses`, any holder can
     /// redeem it at any member. Blocks on the disk.
-    ///
-    /// **Errors**: [`IssueError`]; no ticket exists then.
     pub(crate) fn invite(
         &self,
         terms: Terms,
@@ -279,13 +250,12 @@ impl Members {
         addresses: Vec<Address>,
     ) -> Result<Ticket, IssueError> {
         let cluster_key = self.cluster_key.as_ref().ok_or(IssueError::NotAnIssuer)?;
-        let genesis = self.view().genesis.clone();
         let key = InviteKey::from_seed(random());
         let kind = match uses {
             None => {
                 let delegation = Delegation {
                     version: attic_p2p::membership::VERSION,
-                    cluster: genesis.cluster_id(),
+                    cluster: self.cluster(),
                     key: key.id(),
                     usage: DelegationUse::Invite,
                     role: terms.role,
@@ -296,15 +266,12 @@ impl Members {
                 TicketKind::Open(Box::new(Signed::new(delegation, cluster_key)))
             }
             Some(uses) => {
-                let mut invites = self.invites.lock();
-                let mut next = invites.clone();
-                next.add(Invite::new(key.id(), terms.clone(), uses)?, now())?;
-                self.files.write_invites(&next)?;
-                *invites = next;
+                let invite = Invite::new(key.id(), terms.clone(), uses)?;
+                self.change_invites(|invites| invites.add(invite, now()))??;
                 TicketKind::Counted(terms)
             }
         };
-        Ok(Ticket::new(genesis, addresses, key, kind)?)
+        Ok(Ticket::new(self.genesis(), addresses, key, kind)?)
     }
 
     fn redeem_now(
@@ -313,19 +280,11 @@ impl Members {
         joiner: NodeId,
         sealing_key: SealingKey,
     ) -> Result<Signed<Certificate>, Refusal> {
-        let terms = {
-            let mut invites = self.invites.lock();
-            let mut next = invites.clone();
-            let terms = next.redeem(invite, joiner, now())?.clone();
-            if next != *invites {
-                self.files.write_invites(&next).map_err(|error| {
-                    tracing::error!(cause = chain(&error), "an invitation cannot be redeemed");
-                    Refusal::Unavailable
-                })?;
-                *invites = next;
-            }
-            terms
-        };
+        let terms = self.change_invites(|invites| invites.redeem(invite, joiner, now()).cloned());
+        let terms = terms.map_err(|error| {
+            tracing::error!(cause = chain(&error), "an invitation cannot be redeemed");
+            Refusal::Unavailable
+        })??;
         let holder = Holder {
             node: joiner,
             sealing_key,
@@ -336,38 +295,25 @@ impl Members {
     }
 
     fn certify(&self, holder: Holder) -> Option<Signed<Certificate>> {
-        let key = self.cluster_key.as_ref()?;
-        let cluster = self.view().genesis.cluster_id();
-        let certificate = Certificate::new(cluster, holder, Issuer::Cluster, now(), random());
-        Some(Signed::new(certificate, key))
+        Some(certify(holder, self.cluster(), self.cluster_key.as_ref()?))
     }
 
     /// Renews this node's own certificate when it is due and the cluster's key is here.
-    pub(crate) fn renew_own(&self) -> Result<bool, ClusterFileError> {
-        let Some(certificate) = self.certificate() else {
-            return Ok(false);
-        };
-        let due = now() >= certificate.value().renew_after();
-        let Some(next) = due
-            .then(|| self.certify(certificate.value().holder()))
-            .flatten()
-        else {
-            return Ok(false);
-        };
-        self.files.write_certificate(&next)?;
-        self.set_certificate(next);
-        Ok(true)
+    pub(crate) fn renew_own(&self) -> Result<(), ClusterFileError> {
+        if let Some(certificate) = self.certificate()
+            && now() >= certificate.value().renew_after()
+            && let Some(next) = self.certify(certificate.value().holder())
+        {
+            self.files.write_certificate(&next)?;
+            self.set_certificate(next);
+        }
+        Ok(())
     }
 
     fn set_certificate(&self, certificate: Signed<Certificate>) {
         let mut view = self.view.write();
         let was_member = matches!(view.standing, Standing::Member(_));
-        *view = Arc::new(GateView {
-            standing: Standing::Member(certificate),
-            ..GateView::clone(&view)
-        });
-        drop(view);
-        self.news.notify_waiters();
+        Arc::make_mut(&mut view).standing = Standing::Member(certificate);
         if was_member {
             self.renewed.notify_one();
         }
@@ -398,33 +344,27 @@ impl GateState for Door {
     }
 
     fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
-        let renewed = self.0.certify(holder);
-        Box::pin(std::future::ready(renewed))
+        Box::pin(std::future::ready(self.0.certify(holder)))
     }
 
     fn learn(&self, revocations: Vec<Signed<Revocation>>) {
         for revocation in revocations {
             if self.0.revoke_known(&revocation) {
-                let mut learnt = self.0.learnt.lock();
-                if learnt.len() < LEARNT_MAX {
-                    learnt.push(revocation);
+                let mut received = self.0.received.lock();
+                if received.len() < RECEIVED_MAX {
+                    received.push(revocation);
                 }
-                self.0.learnt_news.notify_one();
+                self.0.revocation_received.notify_one();
             }
         }
-        self.0.news.notify_waiters();
     }
 
     fn adopt(&self, certificate: Signed<Certificate>) {
         let is_member = self.0.certificate().is_some();
         self.0.set_certificate(certificate.clone());
         if is_member {
-            let files = self.0.files.clone();
-            spawn_blocking(move || {
-                if let Err(error) = files.write_certificate(&certificate) {
-                    tracing::warn!(cause = chain(&error), "cannot save the new certificate");
-                }
-            });
+            let members = Arc::clone(&self.0);
+            spawn_blocking(move || members.save_certificate(&certificate));
         }
     }
 
@@ -433,47 +373,26 @@ impl GateState for Door {
         if met.len() >= MET_MAX && !met.contains_key(&certificate.node) {
             met.pop_first();
         }
-        let latest = Met {
-            role: certificate.role,
-            not_after: certificate.not_after,
-        };
-        met.insert(certificate.node, latest);
+        let (role, not_after) = (certificate.role, certificate.not_after);
+        met.insert(certificate.node, Met { role, not_after });
         drop(met);
         let mut refusals = self.0.refusals.lock();
-        refusals.retain(|refused| refused.node != certificate.node);
+        refusals.retain(|(node, ..)| *node != certificate.node);
     }
 
     fn refused(&self, remote: NodeId, refusal: &Refusal, by: RefusedBy) {
         let mut refusals = self.0.refusals.lock();
-        refusals.retain(|refused| refused.node != remote);
+        refusals.retain(|(node, ..)| *node != remote);
         if refusals.len() == REFUSALS_MAX {
             refusals.pop_front();
         }
-        refusals.push_back(Refused {
-            node: remote,
-            refusal: refusal.clone(),
-            by,
-        });
-        drop(refusals);
-        self.0.news.notify_waiters();
+        refusals.push_back((remote, refusal.clone(), by));
     }
 }
 
-fn view(
-    identity: &Identity,
-    genesis: Genesis,
-    standing: Standing,
-    cluster_key: &Option<ClusterKey>,
-) -> GateView {
-    GateView {
-        node: identity.node_id(),
-        sealing_key: OpeningKey::of(identity).sealing_key(),
-        genesis,
-        standing,
-        revocations: Revocations::default(),
-        issues: cluster_key.is_some(),
-        issuers: Vec::new(),
-    }
+fn certify(holder: Holder, cluster: ClusterId, key: &ClusterKey) -> Signed<Certificate> {
+    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, now(), random());
+    Signed::new(certificate, key)
 }
 
 /// The charter of a cluster's founder: a keeper with all scopes.
@@ -484,10 +403,8 @@ pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) ->
         role: Role::Keeper,
         scopes: attic_p2p::membership::scopes::Scopes::all(),
     };
-    let cluster = genesis.cluster_id();
-    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, now(), random());
     Charter {
-        certificate: Signed::new(certificate, &key),
+        certificate: certify(holder, genesis.cluster_id(), &key),
         genesis,
         cluster_key: Some(key),
     }
@@ -500,13 +417,10 @@ pub(crate) fn now() -> UnixTime {
 /// Why no ticket or revocation was made.
 #[derive(Debug, Error)]
 pub(crate) enum IssueError {
-    /// The cluster's key is on another node.
     #[error("this node does not hold the cluster's key: ask the node that founded the cluster")]
     NotAnIssuer,
-    /// The invitation is out of bounds.
     #[error(transparent)]
     Invite(#[from] InviteError),
-    /// The ticket contradicts itself.
     #[error(transparent)]
     Ticket(#[from] TicketError),
     #[error(transparent)]
@@ -514,7 +428,7 @@ pub(crate) enum IssueError {
 }
 
 /// Maximum revocations waiting for the log. Gossip delivers the rest.
-const LEARNT_MAX: usize = 256;
+const RECEIVED_MAX: usize = 256;
 /// Most nodes whose certificate is remembered.
 const MET_MAX: usize = 1024;
 /// Most nodes whose refusal is remembered.
@@ -532,54 +446,45 @@ mod tests {
     }
 
     /// The gate state of a member that holds the cluster key.
-    fn founded(dir: &std::path::Path) -> (Door, ClusterKey) {
+    fn founded() -> (tempfile::TempDir, Door, ClusterKey) {
+        let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.found("office".parse().unwrap(), [2; 16]);
         let identity = Identity::from_seed([3; 32]);
         let charter = founder(&identity, genesis, key.clone());
-        let files = ClusterFiles::new(&DataDir::new(dir));
+        let files = ClusterFiles::new(&DataDir::new(dir.path()));
         files.found(&charter).unwrap();
         let members = Members::of_member(&identity, files, charter).unwrap();
-        (Door(Arc::new(members)), key)
+        (dir, Door(Arc::new(members)), key)
     }
 
     #[test]
     fn a_refusal_does_not_prove_revocation_and_clears_on_admission() {
-        let dir = tempfile::tempdir().unwrap();
-        let (door, key) = founded(dir.path());
+        let (_dir, door, key) = founded();
         let members = &door.0;
         door.refused(node(7), &Refusal::Revoked, RefusedBy::Listener);
         door.refused(node(8), &Refusal::Revoked, RefusedBy::Listener);
         // Here the remote node is the revoked one.
         door.refused(node(9), &Refusal::Revoked, RefusedBy::Us);
-        let mut said = members.shut_out_by();
-        said.sort();
-        let mut wanted = vec![node(7), node(8)];
+        let mut wanted = [node(7), node(8)];
         wanted.sort();
-        assert_eq!(said, wanted);
+        assert_eq!(members.shut_out_by(), wanted);
         assert_eq!(members.own_revocation(), None);
 
         door.refused(node(7), &Refusal::NotJoined, RefusedBy::Listener);
-        let holder = Holder {
-            node: node(8),
-            sealing_key: OpeningKey::of(&Identity::from_seed([8; 32])).sealing_key(),
-            role: Role::Member,
-            scopes: attic_p2p::membership::scopes::Scopes::read_all(),
-        };
-        let certificate = members.certify(holder).unwrap();
-        door.met(certificate.value());
+        let identity = Identity::from_seed([8; 32]);
+        let other = founder(&identity, members.genesis(), key.clone());
+        door.met(other.certificate.value());
         assert_eq!(members.shut_out_by(), []);
 
-        let cluster = members.view().genesis.cluster_id();
-        let own = Revocation::new(cluster, Subject::Node(node(3)), UnixTime(5));
+        let own = Revocation::new(members.cluster(), Subject::Node(node(3)), UnixTime(5));
         door.learn(vec![Signed::new(own.clone(), &key)]);
         assert_eq!(members.own_revocation(), Some(own));
     }
 
     #[test]
     fn stored_refusals_are_bounded() {
-        let dir = tempfile::tempdir().unwrap();
-        let (door, _) = founded(dir.path());
+        let (_dir, door, _) = founded();
         for seed in 10..200 {
             door.refused(node(seed), &Refusal::Revoked, RefusedBy::Listener);
         }
@@ -588,8 +493,7 @@ mod tests {
 
     #[test]
     fn tickets_redeemed_by_a_revoked_node_are_withdrawn() {
-        let dir = tempfile::tempdir().unwrap();
-        let (door, _) = founded(dir.path());
+        let (_dir, door, _) = founded();
         let members = &door.0;
         let ticket = |uses| {
             let terms = Terms {
@@ -610,7 +514,6 @@ mod tests {
         let refused = members.redeem_now(shared, node(9), key);
         assert_eq!(refused.unwrap_err(), Refusal::TicketUnknown);
         members.redeem_now(other, node(9), key).unwrap();
-        let kept = ClusterFiles::new(&DataDir::new(dir.path())).invites();
-        assert_eq!(kept.unwrap().list().count(), 2);
+        assert_eq!(members.files.invites().unwrap().list().count(), 2);
     }
 }

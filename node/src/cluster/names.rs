@@ -33,8 +33,7 @@ impl Names {
     pub(crate) fn read(text: &str) -> Names {
         let cards = text.lines().filter_map(|line| {
             let (node, name) = line.split_once(' ')?;
-            let name = name_of(name);
-            let version = None;
+            let (name, version) = (name_of(name), None);
             Some((node.parse().ok()?, Card { name, version }))
         });
         Names {
@@ -45,21 +44,10 @@ impl Names {
 
     /// Returns the new file contents if they changed, and marks them as written.
     pub(crate) fn take_unwritten(&self) -> Option<String> {
-        let text = self.text();
-        let mut written = self.written.lock();
-        let is_news = *written != text;
-        written.clone_from(&text);
-        is_news.then_some(text)
-    }
-
-    /// For [`Names::read`]: a line for each name.
-    fn text(&self) -> String {
-        let cards = self.cards.lock();
-        let lines = cards.iter().filter_map(|(node, card)| {
-            let name = card.name.as_ref()?;
-            Some(format!("{node} {name}\n"))
-        });
-        lines.collect()
+        let line = |(node, card): (_, &Card)| Some(format!("{node} {}\n", card.name.as_ref()?));
+        let text: String = self.cards.lock().iter().filter_map(line).collect();
+        let written = std::mem::replace(&mut *self.written.lock(), text.clone());
+        (written != text).then_some(text)
     }
 
     /// Records the names of connected peers.
@@ -76,10 +64,7 @@ impl Names {
     pub(crate) fn of(&self, node: &NodeId, peer: Option<&PeerInfo>) -> Card {
         match peer.filter(|peer| !peer.agent.is_empty()) {
             Some(peer) => Card::of(&peer.agent),
-            None => {
-                let cards = self.cards.lock();
-                cards.get(node).cloned().unwrap_or_default()
-            }
+            None => self.cards.lock().get(node).cloned().unwrap_or_default(),
         }
     }
 }

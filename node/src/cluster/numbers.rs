@@ -17,23 +17,21 @@ impl Mesh {
         let offer = self.offer.try_lock().ok();
         let offer = offer.and_then(|offer| offer.as_ref().map(Offer::stats));
         let offer = offer.unwrap_or_default();
-        let lags = status
-            .peers
-            .iter()
-            .filter_map(|peer| self.view.lag(peer.node));
-        let lag = lags.map(|lag| lag.behind).max().unwrap_or(0);
-        let repairs = self.view.repairs();
+        let peers = status.peers.iter();
+        let lags = peers.filter_map(|peer| Some(self.view.lag(peer.node)?.behind));
+        let repairs = self.view.replica().repairs();
+        let too_long = self.view.replica().too_long();
         [
             status.peers.len() as u64,
             stats.logs as u64,
             stats.paths as u64,
             segments,
             bytes,
-            self.view.too_long(),
+            too_long as u64,
             counters.gossip_sent,
             counters.gossip_received,
             counters.gossip_rejected,
-            lag,
+            lags.max().unwrap_or(0),
             self.announcer.noted() as u64,
             self.replicas.waiting() as u64,
             counters.sync_sent_bytes,

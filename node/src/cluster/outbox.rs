@@ -19,12 +19,14 @@ use std::path::{Path, PathBuf};
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
+use crate::bucket::backlog::Key;
+
 /// Pending announcements. Every call blocks on the disk.
 pub(crate) struct Outbox {
     path: PathBuf,
     file: File,
     /// Each path with the end of the log when it was added.
-    paths: BTreeMap<(CacheId, StorePathHash), u64>,
+    paths: BTreeMap<Key, u64>,
     caches: BTreeSet<CacheId>,
     /// Lines in the file.
     lines: usize,
@@ -33,12 +35,7 @@ pub(crate) struct Outbox {
 impl Outbox {
     /// Loads the outbox. Entries from older versions have no log position and get `end`.
     pub(crate) fn open(path: &Path, end: u64) -> io::Result<Outbox> {
-        let mut file = OpenOptions::new()
-            .read(true)
-            .append(true)
-            .create(true)
-            .mode(0o600)
-            .open(path)?;
+        let mut file = open_to_append(path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         // Corrupt lines are ignored.
@@ -74,11 +71,8 @@ impl Outbox {
         if new.is_empty() {
             return Ok(new);
         }
-        let mut text = String::new();
-        for hash in &new {
-            let _ = writeln!(text, "+{cache} {hash} {end}");
-        }
-        self.write(&text, new.len())?;
+        let line = |hash| format!("+{cache} {hash} {end}\n");
+        self.write(&String::from_iter(new.iter().map(line)), new.len())?;
         self.file.sync_data()?;
         let noted = new.iter().map(|hash| ((cache, *hash), end));
         self.paths.extend(noted);
@@ -103,12 +97,12 @@ impl Outbox {
             self.lines = 0;
             return Ok(());
         }
-        let mut text = String::new();
-        for hash in hashes {
-            let _ = writeln!(text, "-{cache} {hash}");
+        let line = |hash| format!("-{cache} {hash}\n");
+        self.write(&String::from_iter(hashes.iter().map(line)), hashes.len())?;
+        if self.lines > LINES_MIN + 4 * self.paths.len() {
+            self.rewrite()?;
         }
-        self.write(&text, hashes.len())?;
-        self.shrink()
+        Ok(())
     }
 
     /// Clears the whole-cache entry.
@@ -132,7 +126,7 @@ impl Outbox {
         self.paths.len()
     }
 
-    pub(crate) fn paths(&self) -> Vec<(CacheId, StorePathHash)> {
+    pub(crate) fn paths(&self) -> Vec<Key> {
         self.paths.keys().copied().collect()
     }
 
@@ -141,27 +135,21 @@ impl Outbox {
         self.caches.iter().copied().collect()
     }
 
-    fn apply(&mut self, line: &str, end_now: u64) {
-        let (sign, rest) = match line.split_at_checked(1) {
-            Some(parts) => parts,
-            None => return,
-        };
+    /// `None` for a corrupt line.
+    fn apply(&mut self, line: &str, end_now: u64) -> Option<()> {
+        let (sign, rest) = line.split_at_checked(1)?;
         if sign == "*" {
-            self.caches.extend(rest.parse::<CacheId>());
-            return;
+            self.caches.insert(rest.parse().ok()?);
+            return Some(());
         }
         let mut words = rest.split(' ');
-        let (Some(cache), Some(hash)) = (words.next(), words.next()) else {
-            return;
-        };
-        let (Ok(cache), Ok(hash)) = (cache.parse(), hash.parse()) else {
-            return;
-        };
+        let key = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
         let end = words.next().and_then(|end| end.parse().ok());
         match sign {
-            "+" => drop(self.paths.insert((cache, hash), end.unwrap_or(end_now))),
-            _ => drop(self.paths.remove(&(cache, hash))),
-        }
+            "+" => self.paths.insert(key, end.unwrap_or(end_now)),
+            _ => self.paths.remove(&key),
+        };
+        Some(())
     }
 
     /// Appends lines. Rolls back a partial write, as on a full disk, so that later lines stay
@@ -176,28 +164,13 @@ impl Outbox {
         Ok(())
     }
 
-    fn shrink(&mut self) -> io::Result<()> {
-        if self.lines > LINES_MIN + 4 * self.paths.len() {
-            return self.rewrite();
-        }
-        Ok(())
-    }
-
     fn rewrite(&mut self) -> io::Result<()> {
         let draft = self.path.with_extension("tmp");
-        let mut text = String::new();
-        for cache in &self.caches {
-            let _ = writeln!(text, "*{cache}");
-        }
+        let mut text = String::from_iter(self.caches.iter().map(|cache| format!("*{cache}\n")));
         for ((cache, hash), end) in &self.paths {
             let _ = writeln!(text, "+{cache} {hash} {end}");
         }
-        let mut file = OpenOptions::new()
-            .append(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(&draft)?;
+        let mut file = open_to_append(&draft)?;
         file.set_len(0)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
@@ -207,6 +180,12 @@ impl Outbox {
         self.lines = self.paths.len() + self.caches.len();
         Ok(())
     }
+}
+
+fn open_to_append(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).append(true).create(true).mode(0o600);
+    options.open(path)
 }
 
 /// Line count below which the file is not worth rewriting.
@@ -225,15 +204,18 @@ mod tests {
         StorePathHash::from_bytes([n; 20])
     }
 
-    #[test]
-    fn pending_paths_survive_a_crash() {
+    fn empty() -> (tempfile::TempDir, PathBuf, Outbox) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("outbox");
-        let mut outbox = Outbox::open(&path, END).unwrap();
+        (dir, path.clone(), Outbox::open(&path, END).unwrap())
+    }
+
+    #[test]
+    fn pending_paths_survive_a_crash() {
+        let (_dir, path, mut outbox) = empty();
         outbox.note(CACHE, &[hash(1), hash(2), hash(3)], 3).unwrap();
         outbox.cross_out(CACHE, &[hash(2)]).unwrap();
-        let mut torn = OpenOptions::new().append(true).open(&path).unwrap();
-        torn.write_all(b"-0707").unwrap();
+        outbox.file.write_all(b"-0707").unwrap();
         for _ in 0..2 {
             let outbox = Outbox::open(&path, END).unwrap();
             assert_eq!(outbox.paths(), [(CACHE, hash(1)), (CACHE, hash(3))]);
@@ -243,9 +225,7 @@ mod tests {
 
     #[test]
     fn a_path_added_again_is_new_once_the_log_has_advanced() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("outbox");
-        let mut outbox = Outbox::open(&path, END).unwrap();
+        let (_dir, path, mut outbox) = empty();
         let mut note = |hashes: &[StorePathHash], end| outbox.note(CACHE, hashes, end).unwrap();
         assert_eq!(note(&[hash(1), hash(2)], 3), [hash(1), hash(2)]);
         assert_eq!(note(&[hash(1), hash(3)], 3), [hash(3)]);
@@ -259,8 +239,7 @@ mod tests {
 
     #[test]
     fn an_old_format_entry_gets_the_current_log_position() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("outbox");
+        let (_dir, path, _) = empty();
         let (one, two) = (hash(1), hash(2));
         std::fs::write(&path, format!("+{CACHE} {one}\n+{CACHE} {two} 4\n")).unwrap();
         let outbox = Outbox::open(&path, END).unwrap();
@@ -270,9 +249,7 @@ mod tests {
 
     #[test]
     fn a_whole_cache_is_noted_until_it_is_crossed_out() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("outbox");
-        let mut outbox = Outbox::open(&path, END).unwrap();
+        let (_dir, path, mut outbox) = empty();
         outbox.note_all(CACHE).unwrap();
         outbox.note(CACHE, &[hash(1)], 3).unwrap();
         outbox.cross_out(CACHE, &[hash(1)]).unwrap();
@@ -285,9 +262,7 @@ mod tests {
 
     #[test]
     fn the_file_stays_small() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("outbox");
-        let mut outbox = Outbox::open(&path, END).unwrap();
+        let (_dir, path, mut outbox) = empty();
         outbox.note(CACHE, &[hash(0)], 3).unwrap();
         for round in 0..3000u32 {
             let mut bytes = [1; 20];
@@ -297,10 +272,8 @@ mod tests {
             outbox.cross_out(CACHE, &[other]).unwrap();
         }
         assert!(std::fs::metadata(&path).unwrap().len() < 128 << 10);
-        assert_eq!(
-            Outbox::open(&path, END).unwrap().paths(),
-            [(CACHE, hash(0))]
-        );
+        let reopened = Outbox::open(&path, END).unwrap();
+        assert_eq!(reopened.paths(), [(CACHE, hash(0))]);
         outbox.cross_out(CACHE, &[hash(0)]).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 0);
     }

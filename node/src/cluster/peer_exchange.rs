@@ -22,74 +22,51 @@ use crate::cluster::Mesh;
 use crate::cluster::addresses::{Reach, addresses_of, is_circuit};
 use crate::cluster::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
 use crate::sys::random::random;
-use crate::sys::task::blocking;
 
 /// Requests addresses from peers until the mesh stops.
 pub(crate) async fn exchange_peers(mesh: Arc<Mesh>) {
-    let mut asked = BTreeMap::new();
-    let mut told = Told::default();
+    let (mut asked, mut received) = (BTreeMap::new(), Received::default());
     loop {
         let changed = timeout(ASK_EVERY, mesh.peers_changed.notified()).await;
         if changed.is_ok() {
             sleep(SETTLE).await;
         }
-        ask(&mesh, &mut asked, &mut told).await;
-    }
-}
-
-async fn ask(mesh: &Arc<Mesh>, asked: &mut BTreeMap<NodeId, Instant>, told: &mut Told) {
-    let tellers = tellers(asked, &mesh.network.peers(), lot());
-    for teller in tellers {
-        let here = Arc::clone(mesh);
-        let missing = blocking(move || here.missing()).await;
-        if missing.is_empty() {
-            return;
-        }
-        let answer = mesh.network.request(teller.node, Query::Peers.encode());
-        // A node of an earlier version does not answer.
-        let answer = answer.await.ok().and_then(|bytes| Reply::decode(&bytes));
-        let Some(Reply::Peers(peers)) = answer else {
-            continue;
-        };
-        let addresses = told.take(&teller, &peers, &missing);
-        if !addresses.is_empty() {
-            mesh.network.suggest(addresses).await;
+        for peer in to_ask(&mut asked, &mesh.network.peers(), lot()) {
+            let missing = mesh.blocking(missing).await;
+            if missing.is_empty() {
+                break;
+            }
+            // A node of an earlier version does not answer.
+            if let Some(Reply::Peers(peers)) = Query::Peers.send(&mesh.network, peer.node).await {
+                let addresses = received.take(&peer, &peers, &missing);
+                if !addresses.is_empty() {
+                    mesh.network.suggest(addresses).await;
+                }
+            }
         }
     }
 }
 
-impl Mesh {
-    /// The members that this node is not connected to and should be.
-    fn missing(&self) -> BTreeSet<NodeId> {
-        let mut missing: BTreeSet<NodeId> = self.view.with_directory(|directory| {
-            let members = directory.members().map(|member| member.node);
-            let is_out = |node| {
-                let is_barred = directory.is_revoked(node) || directory.is_quarantined(node);
-                is_barred || directory.left_at(node).is_some()
-            };
-            members.filter(|node| !is_out(*node)).collect()
-        });
-        missing.remove(&self.me);
-        let status = self.network.status();
-        for peer in &status.peers {
-            missing.remove(&peer.node);
-        }
-        for ban in &status.bans {
-            missing.remove(&ban.node);
-        }
-        missing
-    }
+/// The members that this node is not connected to and should be.
+fn missing(mesh: &Mesh) -> BTreeSet<NodeId> {
+    let status = mesh.network.status();
+    let members = mesh.view.members().into_iter().map(|member| member.node);
+    members
+        .filter(|node| *node != mesh.me && !mesh.view.is_quarantined(*node))
+        .filter(|node| status.peers.iter().all(|peer| peer.node != *node))
+        .filter(|node| status.bans.iter().all(|ban| ban.node != *node))
+        .collect()
 }
 
 /// The peers to ask: all that connected since the last call, or else one chosen by `lot`.
-fn tellers(asked: &mut BTreeMap<NodeId, Instant>, peers: &[PeerInfo], lot: usize) -> Vec<PeerInfo> {
+fn to_ask(asked: &mut BTreeMap<NodeId, Instant>, peers: &[PeerInfo], lot: usize) -> Vec<PeerInfo> {
     let is_new = |peer: &&PeerInfo| asked.get(&peer.node) != Some(&peer.since);
-    let mut tellers: Vec<_> = peers.iter().filter(is_new).cloned().collect();
-    if tellers.is_empty() && !peers.is_empty() {
-        tellers.push(peers[lot % peers.len()].clone());
+    let mut to_ask: Vec<_> = peers.iter().filter(is_new).cloned().collect();
+    if to_ask.is_empty() && !peers.is_empty() {
+        to_ask.push(peers[lot % peers.len()].clone());
     }
     *asked = peers.iter().map(|peer| (peer.node, peer.since)).collect();
-    tellers
+    to_ask
 }
 
 /// The reply for `asker`: other peers and their known listen addresses. If there are more than
@@ -120,36 +97,36 @@ pub(crate) fn lot() -> usize {
 
 /// Addresses received since startup, each with its first sender.
 #[derive(Default)]
-struct Told(BTreeMap<Multiaddr, NodeId>);
+struct Received(BTreeMap<Multiaddr, NodeId>);
 
-impl Told {
-    /// Returns a reply's addresses of `missing` members. Accepts at most [`TOLD_MAX`] in total and
-    /// [`TOLD_BY_ONE_MAX`] per peer until a restart.
+impl Received {
+    /// Returns a reply's addresses of `missing` members. Accepts at most [`RECEIVED_MAX`] in total and
+    /// [`FROM_ONE_MAX`] per peer until a restart.
     fn take(
         &mut self,
-        teller: &PeerInfo,
+        sender: &PeerInfo,
         peers: &[PeerAddresses],
         missing: &BTreeSet<NodeId>,
     ) -> Vec<Multiaddr> {
-        let place = teller.addresses.first().filter(|_| !teller.relayed);
+        let place = sender.addresses.first().filter(|_| !sender.relayed);
         let is_on_this_host = place.is_some_and(|place| Reach::of(place) == Reach::Host);
         let peers = peers.iter().filter(|peer| missing.contains(&peer.node));
         { peers.flat_map(PeerAddresses::multiaddrs) }
             .filter(|address| is_on_this_host || Reach::of(address) == Reach::Routed)
-            .filter(|address| self.note(address, teller.node))
+            .filter(|address| self.note(address, sender.node))
             .collect()
     }
 
     /// Whether an address may be tried.
-    fn note(&mut self, address: &Multiaddr, teller: NodeId) -> bool {
+    fn note(&mut self, address: &Multiaddr, sender: NodeId) -> bool {
         if self.0.contains_key(address) {
             return true;
         }
-        let by_teller = self.0.values().filter(|other| **other == teller).count();
-        if self.0.len() >= TOLD_MAX || by_teller >= TOLD_BY_ONE_MAX {
+        let by_sender = self.0.values().filter(|other| **other == sender).count();
+        if self.0.len() >= RECEIVED_MAX || by_sender >= FROM_ONE_MAX {
             return false;
         }
-        self.0.insert(address.clone(), teller);
+        self.0.insert(address.clone(), sender);
         true
     }
 }
@@ -161,9 +138,9 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// Maximum relayed addresses sent per node.
 const CIRCUITS_MAX: usize = 2;
 /// Addresses taken from all peers since the start.
-const TOLD_MAX: usize = 4 * TOLD_BY_ONE_MAX;
+const RECEIVED_MAX: usize = 4 * FROM_ONE_MAX;
 /// Addresses taken from one peer: as many as are in one answer.
-const TOLD_BY_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
+const FROM_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
 
 #[cfg(test)]
 mod tests {
@@ -207,24 +184,23 @@ mod tests {
             peer(3, Direction::Outbound, &["/ip4/10.0.0.3/tcp/7746"]),
             peer(4, Direction::Inbound, &["/ip4/10.0.0.4/tcp/40000"]),
         ];
-        let told = peers_for(node(1), &peers, 0);
+        let received = peers_for(node(1), &peers, 0);
         let wanted = [named(2, listens), named(3, "/ip4/10.0.0.3/tcp/7746")];
-        assert_eq!(addresses(&told), wanted);
+        assert_eq!(addresses(&received), wanted);
         assert_eq!(peers_for(node(1), &[], 7), []);
     }
 
     #[test]
     fn replies_rotate_through_all_peers() {
-        let peers: Vec<_> = (0..200)
-            .map(|seed| peer(seed, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]))
-            .collect();
-        let mut told = BTreeSet::new();
+        let dialed = |seed| peer(seed, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]);
+        let peers: Vec<_> = (0..200).map(dialed).collect();
+        let mut received = BTreeSet::new();
         for lot in [0, 50, 100, 150] {
             let some = peers_for(node(250), &peers, lot);
             assert_eq!(some.len(), PEERS_MAX);
-            told.extend(some.into_iter().map(|peer| peer.node));
+            received.extend(some.into_iter().map(|peer| peer.node));
         }
-        assert_eq!(told.len(), peers.len());
+        assert_eq!(received.len(), peers.len());
     }
 
     #[test]
@@ -234,10 +210,10 @@ mod tests {
         let direct = (1..20).map(|port| format!("/ip4/10.0.0.1/tcp/{port}"));
         let all: Vec<String> = direct.chain([circuit.clone()]).collect();
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
-        let told = peers_for(node(2), &[peer(1, Direction::Outbound, &all)], 0);
-        let told = addresses(&told);
-        assert_eq!(told.len(), PEER_ADDRESSES_MAX);
-        assert_eq!(told.last(), Some(&named(1, &circuit)));
+        let received = peers_for(node(2), &[peer(1, Direction::Outbound, &all)], 0);
+        let received = addresses(&received);
+        assert_eq!(received.len(), PEER_ADDRESSES_MAX);
+        assert_eq!(received.last(), Some(&named(1, &circuit)));
     }
 
     #[test]
@@ -246,8 +222,8 @@ mod tests {
         let two = peer(2, Direction::Inbound, &[]);
         let mut asked = BTreeMap::new();
         let mut ask = |peers: &[PeerInfo], lot| -> Vec<NodeId> {
-            let tellers = tellers(&mut asked, peers, lot);
-            tellers.into_iter().map(|peer| peer.node).collect()
+            let to_ask = to_ask(&mut asked, peers, lot);
+            to_ask.into_iter().map(|peer| peer.node).collect()
         };
         let both = [one.clone(), two.clone()];
         assert_eq!(ask(&[], 7), []);
@@ -277,9 +253,9 @@ mod tests {
             ("/ip4/127.0.0.2/tcp/1", false, texts.len()),
             ("/ip4/127.0.0.2/tcp/1", true, 1),
         ] {
-            let mut teller = peer(9, Direction::Inbound, &[place]);
-            teller.relayed = relayed;
-            let tried = Told::default().take(&teller, &peers, &missing);
+            let mut sender = peer(9, Direction::Inbound, &[place]);
+            sender.relayed = relayed;
+            let tried = Received::default().take(&sender, &peers, &missing);
             let tried: Vec<_> = tried.iter().map(ToString::to_string).collect();
             let wanted: Vec<_> = texts[..wanted].iter().map(|text| named(1, text)).collect();
             assert_eq!(tried, wanted, "{place}");
@@ -288,21 +264,19 @@ mod tests {
 
     #[test]
     fn a_liar_uses_up_its_own_share_and_no_more() {
-        let mut told = Told::default();
+        let mut received = Received::default();
         let missing = BTreeSet::from([node(1)]);
-        let mut tell = |teller: u8, port: usize| {
-            let address = format!("/ip4/10.0.0.{teller}/tcp/{port}").parse().unwrap();
+        let mut receive = |sender: u8, port: usize| {
+            let address = format!("/ip4/10.0.0.{sender}/tcp/{port}").parse().unwrap();
             let peers = [PeerAddresses::new(node(1), &[address])];
-            let teller = peer(teller, Direction::Inbound, &[]);
-            told.take(&teller, &peers, &missing).len()
+            let sender = peer(sender, Direction::Inbound, &[]);
+            received.take(&sender, &peers, &missing).len()
         };
-        for teller in 2..=5 {
-            let taken: usize = (1..=TOLD_BY_ONE_MAX + 1)
-                .map(|port| tell(teller, port))
-                .sum();
-            assert_eq!(taken, TOLD_BY_ONE_MAX);
-            assert_eq!(tell(teller, 1), 1, "known already");
+        for sender in 2..=5 {
+            let taken = (1..=FROM_ONE_MAX + 1).map(|port| receive(sender, port));
+            assert_eq!(taken.sum::<usize>(), FROM_ONE_MAX);
+            assert_eq!(receive(sender, 1), 1, "known already");
         }
-        assert_eq!(tell(6, 1), 0, "enough of all");
+        assert_eq!(receive(6, 1), 0, "enough of all");
     }
 }

@@ -27,9 +27,7 @@ use crate::cluster::announce::{Announcer, ShareError};
 
 impl Announcer {
     /// Sets a pin cluster-wide and withdraws its surplus generations. Returns false if the pin is
-    /// not logged in time.
-    ///
-    /// **Errors**: store errors; the pin is still set.
+    /// not logged in time. After an error of the store the pin is still set.
     pub(crate) fn pin(
         &self,
         (id, local): (CacheId, &Cache),
@@ -38,26 +36,18 @@ impl Announcer {
         let _alone = self.lifetimes();
         let mut older = self.view.pins(id);
         older.retain(|(_, other)| other.name == pin.name);
-        // Make this the newest generation regardless of other nodes' clocks.
-        let newest = older
-            .iter()
-            .map(|(_, other)| other.created_at.0.saturating_add(1))
-            .max();
-        let mut pin = pin.clone();
-        pin.created_at = newest.map_or(pin.created_at, |newest| newest.max(pin.created_at));
-        let is_same = |other: &Pin| other.path == pin.path;
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
-        let surplus = { older.iter() }
-            .filter(|(_, other)| !is_same(other))
-            .skip(pin.keep.max(1) as usize - 1);
-        let same = older.iter().filter(|(_, other)| is_same(other));
+        let mut pin = to_log(id, pin);
+        // Make this the newest generation regardless of other nodes' clocks.
+        if let Some((_, newest)) = older.first() {
+            pin.created_at.0 = pin.created_at.0.max(newest.created_at.0.saturating_add(1));
+        }
+        let (same, others): (Vec<_>, _) = older.iter().partition(|(_, old)| old.path == pin.path);
+        let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
         let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
-        self.append_for(local, id, vec![Record::Pin(said(id, &pin))]);
-        let is_shown = || {
-            let mut pins = self.view.pins(id).into_iter();
-            pins.any(|(dot, other)| dot.node == self.me && other == said(id, &pin))
-        };
-        if !soon(is_shown) {
+        self.append_for(local, id, vec![Record::Pin(pin.clone())]);
+        let is_it = |(dot, other): &(Dot, Pin)| dot.node == self.me && *other == pin;
+        if !soon(|| self.view.pins(id).iter().any(is_it)) {
             return Ok(false);
         }
         self.withdraw(&gone);
@@ -66,20 +56,14 @@ impl Announcer {
     }
 
     /// Withdraws all generations of a pin cluster-wide and returns their number. `None` if the
-    /// withdrawal is not logged in time.
-    ///
-    /// **Errors**: store errors; the pin is still withdrawn.
+    /// withdrawal is not logged in time. After an error of the store the pin is still withdrawn.
     pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<Option<usize>, StoreError> {
         let _alone = self.lifetimes();
         let mut pins = self.view.pins(id);
         pins.retain(|(_, pin)| pin.name == name);
         let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
         self.withdraw(&dots);
-        let is_gone = || {
-            let mut left = self.view.pins(id).into_iter();
-            !left.any(|(dot, _)| dots.contains(&dot))
-        };
-        if !soon(is_gone) {
+        if !soon(|| !self.view.pins(id).iter().any(|(dot, _)| dots.contains(dot))) {
             return Ok(None);
         }
         self.follow_pins(id)?;
@@ -103,7 +87,7 @@ impl Announcer {
         }
         let mut pins = BTreeMap::new();
         for (_, pin) in self.view.pins(id) {
-            let pin = kept(&local.name, pin);
+            let pin = to_store(&local.name, pin);
             // Keep the newer of two concurrent pins.
             let newest = pins.entry((pin.name.clone(), pin.path.clone()));
             let newest: &mut record::Pin = newest.or_insert_with(|| pin.clone());
@@ -117,14 +101,9 @@ impl Announcer {
         Ok(())
     }
 
-    /// Runs `follow_pins` for all shared caches.
-    ///
-    /// **Errors**: store errors; the remaining caches are skipped.
     pub(crate) fn follow_all_pins(&self) -> Result<(), StoreError> {
-        let snapshot = self.local.caches.snapshot();
-        let caches = snapshot.values();
-        let mut shared = caches.filter_map(|cache| cache.settings.shared_as);
-        shared.try_for_each(|id| self.follow_pins(id))
+        let mut shared = self.shared().into_iter();
+        shared.try_for_each(|(id, _)| self.follow_pins(id))
     }
 
     /// Announces local pins that never appeared in a log, because the cache was not shared when
@@ -133,47 +112,41 @@ impl Announcer {
     /// **Errors**: [`ShareError::Pins`] if they are not logged in time.
     pub(crate) fn announce_pins(&self, id: CacheId, local: &Cache) -> Result<(), ShareError> {
         let known = self.view.pins(id);
-        let mut unsaid = self.local.store.pins(&local.name)?;
-        unsaid.retain(|pin| {
+        let mut unannounced = self.local.store.pins(&local.name)?;
+        unannounced.retain(|pin| {
             let is_same = |other: &Pin| (&other.name, &other.path) == (&pin.name, &pin.path);
             !known.iter().any(|(_, other)| is_same(other))
-                && !self.view.was_unpinned(id, &pin.name, pin.path.hash())
+                && !self
+                    .view
+                    .directory()
+                    .was_unpinned(id, &pin.name, pin.path.hash())
         });
-        if unsaid.is_empty() || !self.is_accepted(id) {
+        if unannounced.is_empty() || !self.is_accepted(id) {
             return Ok(());
         }
-        for pin in &unsaid {
-            self.append_for(local, id, vec![Record::Pin(said(id, pin))]);
+        for pin in &unannounced {
+            self.append_for(local, id, vec![Record::Pin(to_log(id, pin))]);
         }
         let is_shown = || {
             let shown = self.view.pins(id);
-            let is_shown = |pin| shown.iter().any(|(_, other)| *other == said(id, pin));
-            unsaid.iter().all(is_shown)
+            let is_shown = |pin| shown.iter().any(|(_, other)| *other == to_log(id, pin));
+            unannounced.iter().all(is_shown)
         };
-        match soon(is_shown) {
-            true => Ok(()),
-            false => Err(ShareError::Pins),
-        }
+        soon(is_shown).then_some(()).ok_or(ShareError::Pins)
     }
 }
 
 impl Mesh {
     /// The peers that must receive a pin of `root` before it is effective: holders of the closure's
     /// non-local paths, and keepers for paths that only the bucket has.
-    ///
-    /// **Errors**: [`Unkept::OutOfReach`] if neither a peer nor the bucket has some path;
-    /// [`Unkept::NoKeeper`] if only the bucket has it and no keeper is connected; store errors.
     pub(crate) fn members_needing_pin(
         &self,
         (id, local): (CacheId, &Cache),
         root: &StorePathHash,
     ) -> Result<BTreeSet<NodeId>, Unkept> {
-        let peers = self.network.peers().into_iter().map(|peer| peer.node);
-        let connected: BTreeSet<NodeId> = peers.collect();
-        let mut keepers = self.view.keepers();
-        keepers.retain(|node| connected.contains(node));
+        let (connected, keepers) = (self.finder.connected(), self.connected_keepers());
         let (mut todo, mut seen) = (vec![*root], BTreeSet::from([*root]));
-        let mut hearers = BTreeSet::new();
+        let mut recipients = BTreeSet::new();
         while let Some(hash) = todo.pop() {
             let info = match self.local.store.path(&local.name, &hash)? {
                 Some(row) => row.info,
@@ -191,24 +164,23 @@ impl Mesh {
                         if keepers.is_empty() && !self.is_writing_behind() {
                             return Err(Unkept::NoKeeper(record.info.path));
                         }
-                        hearers.extend(&keepers);
+                        recipients.extend(&keepers);
                     }
-                    hearers.extend(holders);
+                    recipients.extend(holders);
                     record.info
                 }
             };
             let references = info.references.iter().map(|path| *path.hash());
             todo.extend(references.filter(|hash| seen.insert(*hash)));
         }
-        Ok(hearers)
+        Ok(recipients)
     }
 
     /// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
     pub(crate) async fn log_reaches_all(&self, nodes: BTreeSet<NodeId>) -> bool {
         let seq = self.view.log_end();
-        let heard = join_all(nodes.into_iter().map(|node| self.log_reaches(node, seq)));
-        let heard = timeout(PATIENCE, heard).await;
-        heard.is_ok_and(|heard| heard.into_iter().all(|heard| heard))
+        let all = join_all(nodes.into_iter().map(|node| self.log_reaches(node, seq)));
+        matches!(timeout(PATIENCE, all).await, Ok(reached) if !reached.contains(&false))
     }
 }
 
@@ -219,13 +191,13 @@ pub(crate) enum Unkept {
     #[error("{0} is not here, and no node is connected that has it")]
     OutOfReach(StorePath),
     /// The keepers could delete the path without seeing the pin.
-    #[error("only the bucket has {0}, and no keeper is connected that could be told to keep it")]
+    #[error("only the bucket has {0}, and no keeper is connected that could receive the pin")]
     NoKeeper(StorePath),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-fn said(cache: CacheId, pin: &record::Pin) -> Pin {
+fn to_log(cache: CacheId, pin: &record::Pin) -> Pin {
     Pin {
         cache,
         name: pin.name.clone(),
@@ -235,7 +207,7 @@ fn said(cache: CacheId, pin: &record::Pin) -> Pin {
     }
 }
 
-fn kept(cache: &CacheName, pin: Pin) -> record::Pin {
+fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
     record::Pin {
         cache: cache.clone(),
         name: pin.name,
@@ -248,15 +220,13 @@ fn kept(cache: &CacheName, pin: Pin) -> record::Pin {
 /// Polls a condition on the log. Returns false on timeout.
 fn soon(is_so: impl Fn() -> bool) -> bool {
     let started = Instant::now();
-    loop {
-        if is_so() {
-            return true;
-        }
+    while !is_so() {
         if started.elapsed() > PATIENCE {
             return false;
         }
         sleep(PAUSE);
     }
+    true
 }
 
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -6,14 +6,12 @@
 //!
 //! Each key is written to disk before use, so that records can be unsealed after a restart.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::directory::Change;
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{CacheId, ClusterId, NodeId};
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::log::LogError;
-use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::revocation::Subject;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::private::{EpochKey, Keyring, SealRecordError, grant_read, open_read_grant};
@@ -22,61 +20,23 @@ use attic_store::CacheName;
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::cluster::files::{ClusterFileError, ClusterFiles};
+use crate::cluster::files::ClusterFileError;
 use crate::cluster::members::Members;
 use crate::cluster::view::{DirectoryView, may_know};
 use crate::sys::random::random;
 
 /// The keys of the private caches that this node may read. All methods block.
 pub(crate) struct PrivateKeys {
-    me: NodeId,
-    cluster: ClusterId,
-    opening_key: OpeningKey,
-    files: ClusterFiles,
-    view: DirectoryView,
-    members: Arc<Members>,
+    pub(super) opening_key: OpeningKey,
+    pub(super) view: DirectoryView,
+    pub(super) members: Arc<Members>,
     /// Locked while keys change. The directory has the same keyring or is about to.
-    keyring: Mutex<Arc<Keyring>>,
-    /// Grants issued since startup, which may not be in the log yet.
-    given: Mutex<BTreeSet<(CacheId, NodeId, u32)>>,
-}
-
-/// Inputs for [`PrivateKeys`].
-pub(crate) struct Parts {
-    pub(crate) me: NodeId,
-    pub(crate) opening_key: OpeningKey,
-    pub(crate) files: ClusterFiles,
-    pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<Members>,
-    /// The keyring that the directory uses.
-    pub(crate) keyring: Arc<Keyring>,
-}
-
-/// The keys that are on disk.
-///
-/// **Errors**: a file cannot be read or is damaged.
-pub(crate) fn load(files: &ClusterFiles, cluster: ClusterId) -> Result<Keyring, ClusterFileError> {
-    let mut keyring = Keyring::new(cluster);
-    for (cache, key) in files.epoch_keys()? {
-        keyring.insert(cache, key);
-    }
-    Ok(keyring)
+    pub(super) keyring: Mutex<Arc<Keyring>>,
+    /// Recipients of grants since startup, by cache and epoch. The log may not have them yet.
+    pub(super) given: Mutex<BTreeMap<(CacheId, u32), BTreeSet<NodeId>>>,
 }
 
 impl PrivateKeys {
-    pub(crate) fn new(parts: Parts) -> PrivateKeys {
-        PrivateKeys {
-            me: parts.me,
-            cluster: parts.members.view().genesis.cluster_id(),
-            opening_key: parts.opening_key,
-            files: parts.files,
-            view: parts.view,
-            members: parts.members,
-            keyring: Mutex::new(parts.keyring),
-            given: Mutex::default(),
-        }
-    }
-
     /// Whether this node has a key for the private cache.
     pub(crate) fn has(&self, cache: CacheId) -> bool {
         self.keyring.lock().newest(cache).is_some()
@@ -96,43 +56,31 @@ impl PrivateKeys {
         records: &[Record],
     ) -> Result<Vec<Record>, SealRecordError> {
         let keyring = Arc::clone(&self.keyring.lock());
-        let seal = |record| keyring.seal(self.me, cache, record, random());
+        let seal = |record| keyring.seal(self.view.me, cache, record, random());
         records.iter().map(seal).collect()
     }
 
     /// Makes the first key of a cache that this node founds.
-    ///
-    /// **Errors**: [`PrivateKeyError`]; there is no key then.
-    pub(crate) fn found(
-        &self,
-        cache: CacheId,
-        owner_seed: &[u8; 32],
-    ) -> Result<(), PrivateKeyError> {
-        let first = EpochKey::derive(owner_seed, 1).ok_or(PrivateKeyError::UsedUp(cache))?;
+    pub(crate) fn found(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), PrivateKeyError> {
+        let first = EpochKey::derive(seed, 1).ok_or(PrivateKeyError::UsedUp(cache))?;
         self.take(cache, first).map(drop)
     }
 
-    /// Installs the keys granted to this node. Returns the changes from newly unsealed records.
-    pub(crate) fn take_granted(&self) -> Result<Vec<Change>, PrivateKeyError> {
-        let keyring = Arc::clone(&self.keyring.lock());
-        let grants = self.view.read_grants(self.me);
-        let news = grants.iter().filter(|grant| {
-            let known = keyring.newest(grant.value().cache).map(EpochKey::epoch);
-            known < Some(grant.value().epoch)
-        });
-        let mut changes = Vec::new();
-        for grant in news {
-            let opened = open_read_grant(grant, &self.opening_key, self.cluster);
-            let Some((genesis, key)) = opened else {
-                continue;
-            };
-            let own = self.members.certificate();
-            if own.is_some_and(|own| may_know(&own.value().scopes, &genesis.name)) {
+    /// Installs the keys granted to this node. Returns whether they unsealed any records.
+    pub(crate) fn take_granted(&self) -> Result<bool, PrivateKeyError> {
+        let mut grants = Vec::from_iter(self.view.directory().read_grants(self.view.me).cloned());
+        grants.retain(|grant| self.epoch(grant.value().cache) < grant.value().epoch);
+        let (cluster, mut has_unsealed) = (self.members.cluster(), false);
+        for grant in &grants {
+            if let Some((genesis, key)) = open_read_grant(grant, &self.opening_key, cluster)
+                && let Some(own) = self.members.certificate()
+                && may_know(&own.value().scopes, &genesis.name)
+            {
                 tracing::debug!(cache = %genesis.name, "received the key to read a private cache");
-                changes.extend(self.take(genesis.cache_id(), key)?);
+                has_unsealed |= self.take(genesis.cache_id(), key)?;
             }
         }
-        Ok(changes)
+        Ok(has_unsealed)
     }
 
     /// Creates the missing read grants of an owned cache. Rotates the key first if a holder of the
@@ -144,25 +92,24 @@ impl PrivateKeys {
     ) -> Result<Vec<Record>, PrivateKeyError> {
         let (cache, owner) = (genesis.cache_id(), Identity::from_seed(*owner_seed));
         let key = self.current_key(genesis, owner_seed)?;
-        let readers = self
-            .view
-            .members()
-            .into_iter()
-            .filter(|member| member.node != self.me && self.is_reader(member, &genesis.name));
+        let given = self.given(cache, key.epoch());
         let mut records = Vec::new();
-        for reader in readers {
-            if self.was_given(cache, reader.node, key.epoch()) {
+        for reader in self.view.members() {
+            let (node, name) = (reader.node, &genesis.name);
+            let has_key = node == self.view.me
+                || given.contains(&node)
+                || self.view.has_grant(cache, node, Right::Read, key.epoch());
+            if has_key || !may_know(&reader.scopes, name) || self.is_shut_out(node, name) {
                 continue;
             }
             match grant_read(&owner, genesis, &key, &reader, random()) {
                 Ok(grant) => {
-                    tracing::info!(node = %reader.node, cache = %genesis.name, "made a node a reader");
-                    self.given.lock().insert((cache, reader.node, key.epoch()));
+                    tracing::info!(%node, cache = %name, "made a node a reader");
+                    let mut given = self.given.lock();
+                    given.entry((cache, key.epoch())).or_default().insert(node);
                     records.push(Record::Grant(grant));
                 }
-                Err(error) => {
-                    tracing::warn!(node = %reader.node, %error, "a member cannot be given a key");
-                }
+                Err(error) => tracing::warn!(%node, %error, "a member cannot be given a key"),
             }
         }
         Ok(records)
@@ -176,22 +123,13 @@ impl PrivateKeys {
     ) -> Result<EpochKey, PrivateKeyError> {
         let cache = genesis.cache_id();
         let granted = self.view.granted(cache, Right::Read);
-        let said = granted.iter().map(|grant| grant.value().epoch);
+        let logged = granted.iter().map(|grant| grant.value().epoch);
         let on_disk = self.keyring.lock().newest(cache).map(EpochKey::epoch);
-        let epoch = said.chain(on_disk).max().unwrap_or(1);
+        let epoch = logged.chain(on_disk).max().unwrap_or(1);
         let in_log = granted.iter().filter(|grant| grant.value().epoch == epoch);
-        let mut given: BTreeSet<NodeId> = in_log.map(|grant| grant.value().node).collect();
-        let newest = |(of, _, at): &&(CacheId, NodeId, u32)| (*of, *at) == (cache, epoch);
-        given.extend(
-            self.given
-                .lock()
-                .iter()
-                .filter(newest)
-                .map(|(_, node, _)| *node),
-        );
-        let lost = given
-            .iter()
-            .any(|node| self.is_shut_out(*node, &genesis.name));
+        let in_log = in_log.map(|grant| grant.value().node);
+        let mut holders = in_log.chain(self.given(cache, epoch));
+        let lost = holders.any(|node| self.is_shut_out(node, &genesis.name));
         let next = EpochKey::derive(owner_seed, epoch + u32::from(lost));
         let key = next.ok_or(PrivateKeyError::UsedUp(cache))?;
         if lost {
@@ -201,26 +139,20 @@ impl PrivateKeys {
         Ok(key)
     }
 
-    /// Stores a key if it is new, and unseals records with it.
-    fn take(&self, cache: CacheId, key: EpochKey) -> Result<Vec<Change>, PrivateKeyError> {
+    /// Stores a key if it is new. Returns whether it unsealed any records.
+    fn take(&self, cache: CacheId, key: EpochKey) -> Result<bool, PrivateKeyError> {
         let mut current = self.keyring.lock();
         let mut next = Keyring::clone(&current);
         if !next.insert(cache, key.clone()) {
-            return Ok(Vec::new());
+            return Ok(false);
         }
-        self.files.write_epoch_key(&cache, &key)?;
-        let next = Arc::new(next);
-        *current = Arc::clone(&next);
-        Ok(self.view.set_keys(next)?)
+        self.members.files.write_epoch_key(&cache, &key)?;
+        *current = Arc::new(next);
+        Ok(!self.view.replica().set_keys(current.clone())?.is_empty())
     }
 
-    fn was_given(&self, cache: CacheId, node: NodeId, epoch: u32) -> bool {
-        self.given.lock().contains(&(cache, node, epoch))
-            || self.view.has_grant(cache, node, Right::Read, epoch)
-    }
-
-    fn is_reader(&self, member: &Certificate, name: &CacheName) -> bool {
-        may_know(&member.scopes, name) && !self.is_shut_out(member.node, name)
+    fn given(&self, cache: CacheId, epoch: u32) -> BTreeSet<NodeId> {
+        self.given.lock().entry((cache, epoch)).or_default().clone()
     }
 
     /// Whether a node definitely may not read a cache. A missing certificate is not enough, since
@@ -229,14 +161,10 @@ impl PrivateKeys {
         let revocations = &self.members.view().revocations;
         revocations.of(Subject::Node(node)).is_some()
             || self.view.is_out(node)
-            || self
-                .view
-                .member(node)
-                .is_some_and(|member| !may_know(&member.scopes, name))
+            || matches!(self.view.member(node), Some(member) if !may_know(&member.scopes, name))
     }
 }
 
-/// An error installing or deriving keys.
 #[derive(Debug, Error)]
 pub(crate) enum PrivateKeyError {
     /// The cache's readers changed too often.
@@ -244,7 +172,7 @@ pub(crate) enum PrivateKeyError {
     UsedUp(CacheId),
     #[error(transparent)]
     File(#[from] ClusterFileError),
-    /// The logs cannot be read again.
+    /// The mesh must be restarted.
     #[error("open sealed records")]
     Log(#[from] LogError),
 }

@@ -26,16 +26,16 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::wire::Object;
 use parking_lot::Mutex;
 
+use crate::bucket::recent;
 use crate::caches::Cache;
 use crate::caches::local::Local;
 use crate::cluster::view::DirectoryView;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::recent::Recent;
 use crate::transfer::flight::Wanted;
 use crate::transfer::offer::{Access, Permission};
 
 /// Decides which NARs may be read through which cache.
 pub(crate) struct Provenance {
-    me: NodeId,
     local: Arc<Local>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
@@ -43,18 +43,9 @@ pub(crate) struct Provenance {
 }
 
 impl Provenance {
-    pub(crate) fn new(me: NodeId, local: Arc<Local>, view: DirectoryView) -> Provenance {
-        let bounds = Bounds {
-            ttl: CAME_FOR,
-            len_max: CAME_MAX,
-            weight_max: CAME_MAX,
-        };
-        Provenance {
-            me,
-            local,
-            view,
-            came: Mutex::new(Recent::new(bounds)),
-        }
+    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> Provenance {
+        let came = Mutex::new(recent(CAME_FOR, CAME_MAX));
+        Provenance { local, view, came }
     }
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
@@ -64,8 +55,7 @@ impl Provenance {
 
     /// Whether `note` was recently called for the object.
     pub(crate) fn has_come(&self, object: &Object) -> bool {
-        let now = Instant::now();
-        self.came.lock().find(object, now).is_some()
+        self.came.lock().find(object, Instant::now()).is_some()
     }
 
     /// Whether local and bucket chunks may be used to assemble the wanted NAR. Blocks.
@@ -96,13 +86,11 @@ impl Provenance {
             return true;
         }
         let can_read_all = |node: NodeId| {
-            let mut private = private.iter();
-            let can_read_known = private.all(|local| self.can_read(node, local));
-            node == self.me || can_read_known && (knows_all || self.view.may_read_any(node))
+            let can_read_known = private.iter().all(|local| self.can_read(node, local));
+            node == self.view.me || can_read_known && (knows_all || self.view.may_read_any(node))
         };
-        let is_durable = |dot| self.view.with_directory(|known| known.is_durable(dot));
-        let mut said = self.view.dots_of(cache, object).into_iter();
-        said.any(|dot| can_read_all(dot.node) || is_durable(dot))
+        let mut dots = self.view.dots_of(cache, object).into_iter();
+        dots.any(|dot| can_read_all(dot.node) || self.view.directory().is_durable(dot))
     }
 
     /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
@@ -125,8 +113,8 @@ impl Provenance {
         if others.is_empty() {
             return false;
         }
-        let mut said = self.view.dots_of(cache, object).into_iter();
-        said.any(|dot| others.iter().any(|local| self.can_read(dot.node, local)))
+        let mut dots = self.view.dots_of(cache, object).into_iter();
+        dots.any(|dot| others.iter().any(|local| self.can_read(dot.node, local)))
     }
 
     fn can_read(&self, node: NodeId, local: &Cache) -> bool {
@@ -143,8 +131,7 @@ impl Permission for Provenance {
         // Older versions name no cache in their requests.
         let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
         let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
-        let mut of = readable.iter();
-        match of.any(|id| self.is_of(*id, object)) {
+        match readable.iter().any(|id| self.is_of(*id, object)) {
             true => Access::Everything,
             false if readable.is_empty() => Access::Nothing,
             false => Access::Coming,

@@ -41,7 +41,6 @@ pub(crate) struct Transfer<'a> {
     pub(crate) node: NodeId,
     /// The first request.
     pub(crate) pull: Pull,
-    /// Bytes of the NAR.
     pub(crate) nar_size: u64,
     /// Receives the frames.
     pub(crate) pieces: &'a Sender<Piece>,
@@ -52,17 +51,16 @@ pub(crate) struct Transfer<'a> {
 }
 
 impl Mesh {
+    /// The peers that are connected without a relay, which carries no NARs.
+    pub(crate) fn direct_peers(&self) -> Vec<NodeId> {
+        let status = self.network.status();
+        let direct = status.peers.iter().filter(|peer| !peer.relayed);
+        direct.map(|peer| peer.node).collect()
+    }
+
     /// The peers to ask for an upstream NAR before the upstream itself, best first. Blocks.
-    pub(crate) fn delegates(
-        &self,
-        cache: CacheId,
-        hash: StorePathHash,
-        nar: &NarHash,
-    ) -> Vec<NodeId> {
-        let peers = self.network.peers();
-        let direct = peers.into_iter().filter(|peer| !peer.relayed);
-        let direct = direct.map(|peer| peer.node).collect();
-        let mut nodes = self.finder.audience().of((cache, hash), direct);
+    pub(crate) fn delegates(&self, id: CacheId, hash: StorePathHash, nar: &NarHash) -> Vec<NodeId> {
+        let mut nodes = self.finder.audience().of((id, hash), self.direct_peers());
         nodes.push(self.me);
         let ranked = rank(nar.as_bytes(), nodes).into_iter();
         let before = ranked.take_while(|node| *node != self.me);
@@ -77,23 +75,19 @@ impl Mesh {
         let turns = self.pull_turns(node);
         let _turn = turns.acquire().await;
         let answer = self.network.request(node, Query::Pull(pull).encode()).await;
-        let answer = match answer {
+        let reply = match answer {
             // Other requests use all of the peer's slots.
             Err(RequestError::TooMany) => return Some(Pulled::Chunks(Vec::new())),
-            answer => answer.ok()?,
+            answer => Reply::decode(&answer.ok()?)?,
         };
-        match Reply::decode(&answer)? {
-            Reply::Pull(pulled) => {
-                self.exchange.traffic().received(node, pulled.bytes());
-                Some(pulled)
-            }
-            _ => None,
-        }
+        let Reply::Pull(pulled) = reply else {
+            return None;
+        };
+        self.exchange.traffic().received(node, pulled.bytes());
+        Some(pulled)
     }
 
     /// Streams a NAR from a peer until it is complete or the reader is gone.
-    ///
-    /// **Errors**: the reason the transfer was aborted.
     pub(crate) async fn transfer(&self, transfer: Transfer<'_>) -> Result<(), &'static str> {
         let (mut pull, nar_size) = (transfer.pull, transfer.nar_size);
         let mut course = Course::new(Instant::now(), pull.from, nar_size);
@@ -152,7 +146,6 @@ impl Mesh {
 
 /// The progress of a transfer. Pure: time is an argument.
 struct Course {
-    /// Bytes of the NAR.
     size: u64,
     /// Current offset in the NAR.
     at: u64,
@@ -184,7 +177,6 @@ impl Course {
         self.at = at;
     }
 
-    /// Whether there has been no progress for too long.
     fn is_stalled(&self, now: Instant) -> bool {
         now - self.moved > STALLED_MAX
     }

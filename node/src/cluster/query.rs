@@ -2,12 +2,17 @@
 //!
 //! **Shape**: postcard. An unknown request gets no reply, which the sender treats as a failure.
 
+use std::fmt::Display;
+
 use attic_p2p::Multiaddr;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::network::is_node_address;
+use attic_p2p::network::{Network, is_node_address};
+use attic_p2p::record::{PathRecord, Record};
 use attic_store::{NarHash, PackId, StorePathHash};
 use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::token::TokenText;
@@ -117,11 +122,14 @@ impl PeerAddresses {
     pub(crate) fn multiaddrs(&self) -> impl Iterator<Item = Multiaddr> {
         self.addresses.iter().filter_map(|bytes| {
             let address = Multiaddr::try_from(bytes.to_vec()).ok()?;
-            let peer = self.node.peer_id()?;
-            let named = format!("{address}/p2p/{peer}").parse().ok()?;
-            is_node_address(&named).then_some(named)
+            with_peer_id(address, &self.node).filter(is_node_address)
         })
     }
+}
+
+/// Appends the peer id that a dial expects.
+pub(super) fn with_peer_id(address: impl Display, node: &NodeId) -> Option<Multiaddr> {
+    format!("{address}/p2p/{}", node.peer_id()?).parse().ok()
 }
 
 impl Query {
@@ -135,30 +143,35 @@ impl Query {
             return None;
         }
         let query = postcard::from_bytes(bytes).ok()?;
-        match &query {
+        let fits = match &query {
             Query::Paths { hashes, .. }
             | Query::Hold { hashes, .. }
             | Query::Promise { hashes, .. }
-            | Query::Vouch { hashes, .. }
-                if hashes.len() > HASHES_MAX =>
-            {
-                None
+            | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
+            Query::Damaged(packs) => packs.len() <= PACKS_MAX,
+            _ => true,
+        };
+        fits.then_some(query)
+    }
+
+    /// `None` if the request fails or the reply is malformed.
+    pub(crate) async fn send(&self, network: &Network, to: NodeId) -> Option<Reply> {
+        Reply::decode(&network.request(to, self.encode()).await.ok()?)
+    }
+
+    /// Asks all `nodes` at once, and returns the first reply that `accept` takes.
+    pub(super) async fn race<T>(
+        self,
+        network: &Network,
+        nodes: Vec<NodeId>,
+        accept: impl Fn(Reply) -> Option<T>,
+    ) -> Option<T> {
+        let ask = |node| self.send(network, node);
+        let mut replies: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
+        loop {
+            if let Some(accepted) = replies.next().await?.and_then(&accept) {
+                return Some(accepted);
             }
-            Query::Damaged(packs) if packs.len() > PACKS_MAX => None,
-            Query::Sync(_)
-            | Query::Paths { .. }
-            | Query::Hold { .. }
-            | Query::Renew { .. }
-            | Query::Peers
-            | Query::Pull(_)
-            | Query::Clock
-            | Query::Promise { .. }
-            | Query::Sign(_)
-            | Query::PushedBy(_)
-            | Query::Damaged(_)
-            | Query::Blob { .. }
-            | Query::Store(_)
-            | Query::Vouch { .. } => Some(query),
         }
     }
 }
@@ -168,32 +181,26 @@ impl Reply {
         postcard::to_stdvec(self).expect("plain data").into()
     }
 
+    /// The record for the first path of a `Paths` reply.
+    pub(super) fn first_path(self) -> Option<PathRecord> {
+        if let Reply::Paths(paths) = self
+            && let Ok(Record::Path(record)) = Record::decode(paths.first()?.as_ref()?)
+        {
+            return Some(record);
+        }
+        None
+    }
+
     /// Returns `None` for malformed input or an overlong list.
     pub(crate) fn decode(bytes: &Bytes) -> Option<Reply> {
         if bytes.len() > RESPONSE_LEN_MAX {
             return None;
         }
-        let reply = postcard::from_bytes(bytes).ok()?;
-        let is_long = match &reply {
-            Reply::Peers(peers) => {
-                let mut lens = peers.iter().map(|peer| peer.addresses.len());
-                peers.len() > PEERS_MAX || lens.any(|len| len > PEER_ADDRESSES_MAX)
-            }
-            Reply::Sync(_)
-            | Reply::Paths(_)
-            | Reply::Hold { .. }
-            | Reply::Renew(_)
-            | Reply::Pull(_)
-            | Reply::Clock(_)
-            | Reply::Promise(_)
-            | Reply::Sign(_)
-            | Reply::PushedBy(_)
-            | Reply::PushedRecently(_)
-            | Reply::Blob(_)
-            | Reply::Store(_)
-            | Reply::Damaged => false,
-        };
-        (!is_long).then_some(reply)
+        let is_long = |peer: &PeerAddresses| peer.addresses.len() > PEER_ADDRESSES_MAX;
+        match postcard::from_bytes(bytes).ok()? {
+            Reply::Peers(peers) if peers.len() > PEERS_MAX || peers.iter().any(is_long) => None,
+            reply => Some(reply),
+        }
     }
 }
 
@@ -208,7 +215,6 @@ pub(crate) struct Pull {
     pub(crate) from: u64,
 }
 
-/// The reply to a pull.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Pulled {
     /// The peer cannot supply the NAR.
@@ -286,21 +292,17 @@ pub(crate) const PEER_ADDRESSES_MAX: usize = 8;
 mod tests {
     use attic_p2p::dialer::ADDRESS_LEN_MAX;
     use attic_p2p::identity::Identity;
-    use attic_store::NarHash;
     use data_encoding::HEXLOWER;
 
     use super::*;
-    use crate::cluster::query::PulledChunk;
 
     #[test]
     fn questions_survive_the_wire_and_long_lists_do_not() {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         for (count, is_read) in [(0, true), (HASHES_MAX, true), (HASHES_MAX + 1, false)] {
-            let query = Query::Paths {
-                cache,
-                hashes: vec![hash; count],
-            };
+            let hashes = vec![hash; count];
+            let query = Query::Paths { cache, hashes };
             assert_eq!(Query::decode(&query.encode()), is_read.then_some(query));
         }
         let query = Query::Sync(Bytes::from_static(b"x"));
@@ -311,167 +313,99 @@ mod tests {
     #[test]
     fn golden_questions_and_answers() {
         let cache = CacheId::from_bytes([1; 16]);
-        let hashes = vec![StorePathHash::from_bytes([2; 20])];
-        let certificate = Bytes::from_static(b"ab");
+        let hash = StorePathHash::from_bytes([2; 20]);
+        let ab = || Bytes::from_static(b"ab");
         let (one, two, three) = ("01".repeat(16), "02".repeat(20), "03".repeat(32));
-        let questions = [
-            (Query::Sync(certificate.clone()), "00026162".to_owned()),
-            (
-                Query::Paths {
-                    cache,
-                    hashes: hashes.clone(),
-                },
-                format!("01{one}01{two}"),
-            ),
-            (
-                Query::Hold {
-                    cache,
-                    hashes: hashes.clone(),
-                },
-                format!("02{one}01{two}"),
-            ),
-            (
-                Query::Renew {
-                    certificate: certificate.clone(),
-                },
-                "03026162".to_owned(),
-            ),
-            (Query::Peers, "04".to_owned()),
-            (
-                Query::Pull(Pull {
-                    cache,
-                    hash: StorePathHash::from_bytes([2; 20]),
-                    nar: NarHash::from_bytes([3; 32]),
-                    from: 300,
-                }),
-                format!("05{one}{two}{three}ac02"),
-            ),
-            (Query::Clock, "06".to_owned()),
-            (
-                Query::Vouch {
-                    cache,
-                    hashes: hashes.clone(),
-                },
-                format!("0b{one}01{two}"),
-            ),
-            (Query::Promise { cache, hashes }, format!("07{one}01{two}")),
-            (
-                Query::Sign(SignRequest {
-                    cache,
-                    token: "t".into(),
-                    path: certificate.clone(),
-                    replaces: true,
-                }),
-                format!("08{one}017402616201"),
-            ),
-            (
-                Query::PushedBy(PushedBy {
-                    cache,
-                    subject: "ci".to_owned(),
-                    after: Some(StorePathHash::from_bytes([2; 20])),
-                }),
-                format!("09{one}02636901{two}"),
-            ),
-            (
-                Query::Damaged(vec![PackId::from_bytes([1; 16])]),
-                format!("0a01{one}"),
-            ),
-        ];
-        for (query, golden) in questions {
-            let golden = HEXLOWER.decode(golden.as_bytes()).unwrap();
-            assert_eq!(query.encode(), golden, "{query:?}");
-            assert_eq!(Query::decode(&golden.into()), Some(query));
-        }
-        let answers = [
-            (Reply::Sync(certificate.clone()), "00026162".to_owned()),
-            (
-                Reply::Paths(vec![None, Some(certificate.clone())]),
-                "01020001026162".to_owned(),
-            ),
-            (Reply::Hold { accepted: 300 }, "02ac02".to_owned()),
-            (Reply::Renew(None), "0300".to_owned()),
-            (
-                Reply::Renew(Some(certificate.clone())),
-                "0301026162".to_owned(),
-            ),
-            (
-                Reply::Peers(vec![peer(&["/ip4/10.0.0.1/tcp/7746"])]),
-                format!("0401{three}0108040a000001061e42"),
-            ),
-            (Reply::Pull(Pulled::Nothing), "0500".to_owned()),
-            (
-                Reply::Pull(Pulled::Chunks(vec![PulledChunk {
-                    raw_len: 300,
-                    frame: Bytes::from_static(b"ab"),
-                }])),
-                "050101ac02026162".to_owned(),
-            ),
-            (
-                Reply::Pull(Pulled::AllSoFar(Vec::new())),
-                "050200".to_owned(),
-            ),
-            (Reply::Clock(300), "06ac02".to_owned()),
-            (Reply::Promise(vec![true, false]), "07020100".to_owned()),
-            (Reply::Sign(SignReply::Working), "0800".to_owned()),
-            (
-                Reply::Sign(SignReply::Signed(certificate)),
-                "0801026162".to_owned(),
-            ),
-            (
-                Reply::Sign(SignReply::Refused("no".to_owned())),
-                "0802026e6f".to_owned(),
-            ),
-            (Reply::Sign(SignReply::NotHere), "0803".to_owned()),
-            (
-                Reply::Sign(SignReply::Failed("no".to_owned())),
-                "0804026e6f".to_owned(),
-            ),
-            (
-                Reply::PushedBy(vec![StorePathHash::from_bytes([2; 20])]),
-                format!("0901{two}"),
-            ),
-            (
-                Reply::PushedRecently(vec![StorePathHash::from_bytes([2; 20])]),
-                format!("0a01{two}"),
-            ),
-            (Reply::Damaged, "0b".to_owned()),
-        ];
-        for (reply, golden) in answers {
-            let golden = HEXLOWER.decode(golden.as_bytes()).unwrap();
-            assert_eq!(reply.encode(), golden, "{reply:?}");
-            assert_eq!(Reply::decode(&golden.into()), Some(reply));
-        }
+        let query = |query: Query, golden: &str| {
+            assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
+            assert_eq!(Query::decode(&query.encode()), Some(query));
+        };
+        let of_paths = |tag: &str, make: &dyn Fn(Vec<StorePathHash>) -> Query| {
+            query(make(vec![hash]), &format!("{tag}{one}01{two}"));
+        };
+        of_paths("01", &|hashes| Query::Paths { cache, hashes });
+        of_paths("02", &|hashes| Query::Hold { cache, hashes });
+        of_paths("07", &|hashes| Query::Promise { cache, hashes });
+        of_paths("0b", &|hashes| Query::Vouch { cache, hashes });
+        query(Query::Sync(ab()), "00026162");
+        query(Query::Renew { certificate: ab() }, "03026162");
+        query(Query::Peers, "04");
+        let pull = Pull {
+            cache,
+            hash,
+            nar: NarHash::from_bytes([3; 32]),
+            from: 300,
+        };
+        query(Query::Pull(pull), &format!("05{one}{two}{three}ac02"));
+        query(Query::Clock, "06");
+        let sign = SignRequest {
+            cache,
+            token: "t".into(),
+            path: ab(),
+            replaces: true,
+        };
+        query(Query::Sign(sign), &format!("08{one}017402616201"));
+        let pushed_by = PushedBy {
+            cache,
+            subject: "ci".to_owned(),
+            after: Some(hash),
+        };
+        query(Query::PushedBy(pushed_by), &format!("09{one}02636901{two}"));
+        let pack = PackId::from_bytes([1; 16]);
+        query(Query::Damaged(vec![pack]), &format!("0a01{one}"));
+
+        let reply = |reply: Reply, golden: &str| {
+            assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");
+            assert_eq!(Reply::decode(&reply.encode()), Some(reply));
+        };
+        reply(Reply::Sync(ab()), "00026162");
+        reply(Reply::Paths(vec![None, Some(ab())]), "01020001026162");
+        reply(Reply::Hold { accepted: 300 }, "02ac02");
+        reply(Reply::Renew(None), "0300");
+        reply(Reply::Renew(Some(ab())), "0301026162");
+        let peers = Reply::Peers(vec![peer()]);
+        reply(peers, &format!("0401{three}0108040a000001061e42"));
+        reply(Reply::Pull(Pulled::Nothing), "0500");
+        let (raw_len, frame) = (300, ab());
+        let chunks = vec![PulledChunk { raw_len, frame }];
+        reply(Reply::Pull(Pulled::Chunks(chunks)), "050101ac02026162");
+        reply(Reply::Pull(Pulled::AllSoFar(Vec::new())), "050200");
+        reply(Reply::Clock(300), "06ac02");
+        reply(Reply::Promise(vec![true, false]), "07020100");
+        reply(Reply::Sign(SignReply::Working), "0800");
+        reply(Reply::Sign(SignReply::Signed(ab())), "0801026162");
+        reply(Reply::Sign(SignReply::Refused("no".into())), "0802026e6f");
+        reply(Reply::Sign(SignReply::NotHere), "0803");
+        reply(Reply::Sign(SignReply::Failed("no".into())), "0804026e6f");
+        reply(Reply::PushedBy(vec![hash]), &format!("0901{two}"));
+        reply(Reply::PushedRecently(vec![hash]), &format!("0a01{two}"));
+        reply(Reply::Damaged, "0b");
     }
 
-    fn peer(addresses: &[&str]) -> PeerAddresses {
-        let addresses = addresses.iter().map(|text| text.parse().unwrap());
-        let addresses: Vec<Multiaddr> = addresses.collect();
-        PeerAddresses::new(NodeId::from_bytes([3; 32]), &addresses)
+    fn peer() -> PeerAddresses {
+        let address = "/ip4/10.0.0.1/tcp/7746".parse().unwrap();
+        PeerAddresses::new(NodeId::from_bytes([3; 32]), &[address])
     }
 
     #[test]
     fn long_lists_of_peers_and_of_addresses_are_refused() {
-        let address = peer(&["/ip4/10.0.0.1/tcp/7746"]).addresses.remove(0);
         for (peers, addresses, is_read) in [
             (0, 0, true),
             (PEERS_MAX, PEER_ADDRESSES_MAX, true),
             (PEERS_MAX + 1, 1, false),
             (1, PEER_ADDRESSES_MAX + 1, false),
         ] {
-            let addresses = vec![address.clone(); addresses];
-            let node = NodeId::from_bytes([3; 32]);
-            let reply = Reply::Peers(vec![PeerAddresses { node, addresses }; peers]);
+            let mut peer = peer();
+            peer.addresses.resize(addresses, peer.addresses[0].clone());
+            let reply = Reply::Peers(vec![peer; peers]);
             assert_eq!(Reply::decode(&reply.encode()), is_read.then_some(reply));
         }
     }
 
     #[test]
     fn the_longest_list_of_peers_fits_into_an_answer() {
-        let address = Bytes::from(vec![0; ADDRESS_LEN_MAX]);
-        let peer = PeerAddresses {
-            node: NodeId::from_bytes([3; 32]),
-            addresses: vec![address; PEER_ADDRESSES_MAX],
-        };
+        let mut peer = peer();
+        peer.addresses = vec![vec![0; ADDRESS_LEN_MAX].into(); PEER_ADDRESSES_MAX];
         let reply = Reply::Peers(vec![peer; PEERS_MAX]);
         assert!(reply.encode().len() <= RESPONSE_LEN_MAX);
     }
@@ -505,11 +439,9 @@ mod tests {
 
     #[test]
     fn any_bytes_are_read_or_refused() {
-        let bytes = Query::Hold {
-            cache: CacheId::from_bytes([1; 16]),
-            hashes: vec![StorePathHash::from_bytes([2; 20]); 3],
-        }
-        .encode();
+        let cache = CacheId::from_bytes([1; 16]);
+        let hashes = vec![StorePathHash::from_bytes([2; 20]); 3];
+        let bytes = Query::Hold { cache, hashes }.encode();
         for len in 0..bytes.len() {
             assert_eq!(Query::decode(&bytes.slice(..len)), None, "{len}");
         }

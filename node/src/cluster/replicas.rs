@@ -8,15 +8,13 @@ use attic_store::StorePathHash;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::bucket::backlog::Key;
 use crate::cluster::query::HASHES_MAX;
 
-/// A path that may need copies.
-pub(crate) type Key = (CacheId, StorePathHash);
-
-/// Paths that wait for their copies.
 #[derive(Default)]
 pub(crate) struct Replicas {
-    queue: Mutex<VecDeque<Waiting>>,
+    /// Each path with the earliest time of its next check.
+    queue: Mutex<VecDeque<(Key, Instant)>>,
     pub(crate) news: Notify,
 }
 
@@ -25,56 +23,34 @@ impl Replicas {
     pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash]) {
         let mut queue = self.queue.lock();
         let due = Instant::now() + SETTLE;
-        for hash in hashes {
-            if queue.len() >= QUEUE_MAX {
-                queue.pop_front();
-            }
-            let key = (cache, *hash);
-            queue.push_back(Waiting { key, due });
-        }
-        drop(queue);
+        queue.extend(hashes.iter().map(|hash| ((cache, *hash), due)));
+        let surplus = queue.len().saturating_sub(QUEUE_MAX);
+        queue.drain(..surplus);
         self.news.notify_one();
     }
 
-    /// How many paths are in the queue.
     pub(crate) fn waiting(&self) -> usize {
         self.queue.lock().len()
     }
 
     /// Takes a batch of due paths.
     pub(crate) fn take_due(&self) -> Vec<Key> {
-        let now = Instant::now();
-        let mut queue = self.queue.lock();
-        let mut due = Vec::new();
-        for _ in 0..queue.len() {
-            let Some(waiting) = queue.pop_front() else {
-                break;
-            };
-            if waiting.due <= now && due.len() < HASHES_MAX {
-                due.push(waiting.key);
-            } else {
-                queue.push_back(waiting);
-            }
-        }
-        due
+        let (now, mut batch) = (Instant::now(), Vec::new());
+        self.queue.lock().retain(|(key, due)| {
+            let is_taken = *due <= now && batch.len() < HASHES_MAX;
+            batch.extend(is_taken.then_some(*key));
+            !is_taken
+        });
+        batch
     }
 
     /// Puts paths back that still lack copies.
     pub(crate) fn put_back(&self, keys: Vec<Key>) {
         let due = Instant::now() + RETRY;
         let mut queue = self.queue.lock();
-        for key in keys {
-            if queue.len() < QUEUE_MAX {
-                queue.push_back(Waiting { key, due });
-            }
-        }
+        queue.extend(keys.into_iter().map(|key| (key, due)));
+        queue.truncate(QUEUE_MAX);
     }
-}
-
-struct Waiting {
-    key: Key,
-    /// Earliest time of the next check.
-    due: Instant,
 }
 
 /// Maximum queued paths.

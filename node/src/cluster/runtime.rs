@@ -4,7 +4,6 @@
 //! the disk, so it runs on a blocking thread; one event at a time, in the order they came.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::directory::Change;
@@ -13,26 +12,20 @@ use attic_p2p::network::{
     GossipToken, Network, NetworkEvent, PublishError, Topic, Verdict as GossipVerdict,
 };
 use attic_p2p::record::Record;
-use attic_p2p::replica::{Action, Event, Repairs, Replica, Verdict};
+use attic_p2p::replica::{Action, Event, Repairs, Verdict};
 use attic_p2p::time::Millis;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use crate::cluster::log::LogFiles;
+use crate::cluster::Mesh;
 use crate::cluster::query::{Query, Reply};
+use crate::cluster::view::DirectoryView;
 use crate::sys::clock::unix_now_millis;
-use crate::sys::task::blocking;
+use crate::sys::log::chain;
+use crate::sys::task::{blocking, joined};
 use crate::transfer::exchange::{BanCause, Exchange};
-
-/// The replica, shared with directory readers.
-pub(crate) type SharedReplica = Arc<Mutex<Replica<LogFiles>>>;
-
-pub(crate) fn lock(replica: &SharedReplica) -> MutexGuard<'_, Replica<LogFiles>> {
-    replica.lock()
-}
 
 /// An event for the reactor.
 #[derive(Debug)]
@@ -65,20 +58,16 @@ pub(crate) struct Found {
 
 /// Drives a replica until it is dropped.
 pub(crate) struct Runtime {
-    replica: SharedReplica,
+    view: DirectoryView,
     network: Network,
     exchange: Exchange,
     topic: Topic,
-    events: mpsc::Receiver<NetworkEvent>,
-    records: mpsc::Receiver<Vec<Record>>,
-    found: mpsc::Receiver<Found>,
-    news: mpsc::Sender<News>,
     pending: Pending,
-    answers: (mpsc::Sender<Answer>, mpsc::Receiver<Answer>),
     /// Reply channels of requests that the replica has not answered yet.
     asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
     next_id: u64,
-    asking: JoinSet<()>,
+    /// The replica's requests. Each ends with its response.
+    asking: JoinSet<Event>,
     wake: Option<Instant>,
     was_starting: bool,
     repairs: Repairs,
@@ -90,14 +79,12 @@ pub(crate) struct Runtime {
 ///
 /// The runtime never waits for the reactor, which may itself be waiting to submit records.
 #[derive(Default)]
-struct Pending {
-    queue: VecDeque<News>,
-}
+struct Pending(VecDeque<News>);
 
 impl Pending {
     fn push(&mut self, news: News) {
-        let is_full = self.queue.len() >= PENDING_MAX;
-        match (self.queue.back_mut(), news) {
+        let is_full = self.0.len() >= PENDING_MAX;
+        match (self.0.back_mut(), news) {
             (Some(News::Changed(last)), News::Changed(next)) => {
                 if last.len() + next.len() > CHANGES_MAX {
                     *last = vec![Change::Everything];
@@ -109,24 +96,9 @@ impl Pending {
             (_, News::Asked { .. } | News::Bulk(_)) if is_full => {
                 tracing::debug!("dropped a request or stream: the queue is full");
             }
-            (_, news) => self.queue.push_back(news),
+            (_, news) => self.0.push_back(news),
         }
     }
-
-    fn pop(&mut self) -> Option<News> {
-        self.queue.pop_front()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.queue.is_empty()
-    }
-}
-
-/// A peer's response to a request from the replica.
-struct Answer {
-    from: NodeId,
-    id: u64,
-    bytes: Option<Bytes>,
 }
 
 /// For metrics.
@@ -141,33 +113,14 @@ pub(crate) struct Counters {
     pub(crate) rejected_records: u64,
 }
 
-/// Inputs for a runtime.
-pub(crate) struct Setup {
-    pub(crate) replica: SharedReplica,
-    pub(crate) network: Network,
-    /// Used to ban misbehaving peers.
-    pub(crate) exchange: Exchange,
-    pub(crate) topic: Topic,
-    pub(crate) events: mpsc::Receiver<NetworkEvent>,
-    pub(crate) records: mpsc::Receiver<Vec<Record>>,
-    pub(crate) found: mpsc::Receiver<Found>,
-    pub(crate) news: mpsc::Sender<News>,
-    pub(crate) counters: watch::Sender<Counters>,
-}
-
 impl Runtime {
-    pub(crate) fn new(setup: Setup) -> Runtime {
+    pub(super) fn new(mesh: &Mesh, topic: Topic, counters: watch::Sender<Counters>) -> Runtime {
         Runtime {
-            replica: setup.replica,
-            network: setup.network,
-            exchange: setup.exchange,
-            topic: setup.topic,
-            events: setup.events,
-            records: setup.records,
-            found: setup.found,
-            news: setup.news,
+            view: mesh.view.clone(),
+            network: mesh.network.clone(),
+            exchange: mesh.exchange.clone(),
+            topic,
             pending: Pending::default(),
-            answers: mpsc::channel(ANSWERS_MAX),
             asked: BTreeMap::new(),
             next_id: 0,
             asking: JoinSet::new(),
@@ -175,42 +128,38 @@ impl Runtime {
             was_starting: true,
             repairs: Repairs::default(),
             clock: Clock::new(),
-            counters: setup.counters,
+            counters,
         }
     }
 
     /// Runs until the network stops or all record senders are dropped.
-    pub(crate) async fn run(mut self) {
+    pub(super) async fn run(
+        mut self,
+        mut events: mpsc::Receiver<NetworkEvent>,
+        mut records: mpsc::Receiver<Vec<Record>>,
+        mut found: mpsc::Receiver<Found>,
+        news: mpsc::Sender<News>,
+    ) {
         self.handle(Event::Tick, None).await;
         loop {
             let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE);
             tokio::select! {
-                event = self.events.recv() => match event {
+                event = events.recv() => match event {
                     Some(event) => self.network_event(event).await,
                     None => return,
                 },
-                records = self.records.recv() => match records {
+                records = records.recv() => match records {
                     Some(records) => self.handle(Event::Local(records), None).await,
                     None => return,
                 },
-                Some(Found { segments, folded }) = self.found.recv() => {
+                Some(Found { segments, folded }) = found.recv() => {
                     self.handle(Event::Found(segments), None).await;
                     // The caller may be gone.
                     let _ = folded.send(());
                 }
-                Some(answer) = self.answers.1.recv() => {
-                    let len = answer.bytes.as_ref().map_or(0, Bytes::len) as u64;
-                    self.count(|counters| counters.sync_received_bytes += len);
-                    let Answer { from, id, bytes } = answer;
-                    self.handle(Event::Response { from, id, bytes }, None).await;
-                }
-                Some(_) = self.asking.join_next() => {}
-                room = self.news.clone().reserve_owned(), if !self.pending.is_empty() => match room {
-                    Ok(room) => {
-                        if let Some(news) = self.pending.pop() {
-                            room.send(news);
-                        }
-                    }
+                Some(response) = self.asking.join_next() => self.handle(joined(response), None).await,
+                room = news.reserve(), if !self.pending.0.is_empty() => match room {
+                    Ok(room) => room.send(self.pending.0.pop_front().expect("it is not empty")),
                     // The reactor is gone, so the mesh is stopping.
                     Err(_) => return,
                 },
@@ -226,14 +175,14 @@ impl Runtime {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
                 self.handle(Event::PeerUp(node), None).await;
-                self.queue(News::PeerUp(node));
+                self.pending.push(News::PeerUp(node));
             }
             NetworkEvent::PeerDown { node } => {
                 self.handle(Event::PeerDown(node), None).await;
-                self.queue(News::PeerDown(node));
+                self.pending.push(News::PeerDown(node));
             }
             NetworkEvent::Reached { node, address } => {
-                self.queue(News::Reached(node, address));
+                self.pending.push(News::Reached(node, address))
             }
             NetworkEvent::Gossip {
                 from, bytes, token, ..
@@ -244,7 +193,7 @@ impl Runtime {
             }
             NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node), None).await,
             NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
-            NetworkEvent::Bulk { stream, .. } => self.queue(News::Bulk(stream)),
+            NetworkEvent::Bulk { stream, .. } => self.pending.push(News::Bulk(stream)),
             NetworkEvent::Misbehaved { node, what } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Flood, &what.to_string());
@@ -257,28 +206,27 @@ impl Runtime {
         match Query::decode(&bytes) {
             Some(Query::Sync(bytes)) => {
                 self.asked.retain(|_, waiting| !waiting.is_closed());
-                let id = self.new_id();
+                self.next_id += 1;
+                let id = self.next_id;
                 self.asked.insert(id, reply);
                 self.handle(Event::Request { from, id, bytes }, None).await;
             }
-            Some(query) => self.queue(News::Asked { from, query, reply }),
+            Some(query) => self.pending.push(News::Asked { from, query, reply }),
             // Dropping `reply` fails the request.
             None => tracing::debug!(%from, "unknown request"),
         }
     }
 
     /// Passes an event to the replica and performs the resulting actions.
-    async fn handle(&mut self, event: Event, token: Option<GossipToken>) {
-        let now = self.clock.now();
-        let replica = Arc::clone(&self.replica);
+    async fn handle(&mut self, event: Event, mut token: Option<GossipToken>) {
+        let (now, view) = (self.clock.now(), self.view.clone());
         let handled = blocking(move || {
-            let mut replica = lock(&replica);
+            let mut replica = view.replica();
             let actions = replica.handle(now, event);
             (actions, replica.is_starting(), replica.repairs())
         });
         let (actions, is_starting, repairs) = handled.await;
         self.log_repairs(repairs);
-        let mut token = token;
         for action in actions {
             self.act(action, &mut token).await;
         }
@@ -287,18 +235,15 @@ impl Runtime {
         }
         if self.was_starting && !is_starting {
             self.was_starting = false;
-            self.queue(News::Writable);
+            self.pending.push(News::Writable);
         }
     }
 
-    /// Logs new damage and repairs.
     fn log_repairs(&mut self, repairs: Repairs) {
         let before = std::mem::replace(&mut self.repairs, repairs);
         if repairs.damaged > before.damaged {
-            tracing::warn!(
-                segments = repairs.damaged,
-                "parts of the cluster's logs are corrupt"
-            );
+            let segments = repairs.damaged;
+            tracing::warn!(segments, "parts of the cluster's logs are corrupt");
         }
         if repairs.mended > before.mended {
             tracing::warn!(left = repairs.damaged, "restored a corrupt segment");
@@ -313,18 +258,29 @@ impl Runtime {
 
     async fn act(&mut self, action: Action, token: &mut Option<GossipToken>) {
         match action {
-            Action::Publish(bytes) => self.publish(bytes).await,
-            Action::Judge(verdict) => self.report_verdict(verdict, token.take()).await,
+            Action::Publish(bytes) => match self.network.publish(&self.topic, bytes).await {
+                Ok(()) => self.count(|counters| counters.gossip_sent += 1),
+                // Anti-entropy delivers it to peers that connect later.
+                Err(PublishError::NoPeers | PublishError::Duplicate) => {}
+                Err(error) => tracing::debug!(%error, "gossip not sent"),
+            },
+            Action::Judge(verdict) => {
+                if verdict == Verdict::Reject {
+                    self.count(|counters| counters.gossip_rejected += 1);
+                }
+                if let Some(token) = token.take() {
+                    self.network.report(token, verdict.into()).await;
+                }
+            }
             Action::Request { to, id, bytes } => self.ask(to, id, bytes),
             Action::Respond { id, bytes } => {
                 if let Some(reply) = self.asked.remove(&id) {
-                    let len = bytes.len() as u64;
-                    self.count(|counters| counters.sync_sent_bytes += len);
+                    self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
                     // The requester may be gone.
                     let _ = reply.send(Reply::Sync(bytes).encode());
                 }
             }
-            Action::Changed(changes) => self.queue(News::Changed(changes)),
+            Action::Changed(changes) => self.pending.push(News::Changed(changes)),
             Action::Misbehaved { node, why } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Records, &why);
@@ -339,60 +295,25 @@ impl Runtime {
                 );
             }
             Action::LogFailed(error) => {
-                tracing::error!(
-                    cause = crate::sys::log::chain(&error),
-                    "the log cannot be used"
-                );
+                tracing::error!(cause = chain(&error), "the log cannot be used");
             }
             Action::Wake(at) => self.wake = Some(self.clock.instant(at)),
         }
     }
 
-    async fn publish(&mut self, bytes: Bytes) {
-        match self.network.publish(&self.topic, bytes).await {
-            Ok(()) => self.count(|counters| counters.gossip_sent += 1),
-            // Anti-entropy delivers it to peers that connect later.
-            Err(PublishError::NoPeers | PublishError::Duplicate) => {}
-            Err(error) => tracing::debug!(%error, "gossip not sent"),
-        }
-    }
-
-    async fn report_verdict(&mut self, verdict: Verdict, token: Option<GossipToken>) {
-        if verdict == Verdict::Reject {
-            self.count(|counters| counters.gossip_rejected += 1);
-        }
-        if let Some(token) = token {
-            self.network.report(token, verdict.into()).await;
-        }
-    }
-
     /// Sends a request of the replica; the answer comes back as an event.
     fn ask(&mut self, to: NodeId, id: u64, bytes: Bytes) {
-        let len = bytes.len() as u64;
-        self.count(|counters| counters.sync_sent_bytes += len);
-        let (network, answers) = (self.network.clone(), self.answers.0.clone());
+        self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
+        let (network, counters) = (self.network.clone(), self.counters.clone());
         self.asking.spawn(async move {
-            let response = network.request(to, Query::Sync(bytes).encode()).await;
-            let bytes = match response.ok().and_then(|bytes| Reply::decode(&bytes)) {
+            let bytes = match Query::Sync(bytes).send(&network, to).await {
                 Some(Reply::Sync(bytes)) => Some(bytes),
                 _ => None,
             };
-            let answer = Answer {
-                from: to,
-                id,
-                bytes,
-            };
-            let _ = answers.send(answer).await;
+            let (from, len) = (to, bytes.as_ref().map_or(0, Bytes::len));
+            counters.send_modify(|counters| counters.sync_received_bytes += len as u64);
+            Event::Response { from, id, bytes }
         });
-    }
-
-    fn queue(&mut self, news: News) {
-        self.pending.push(news);
-    }
-
-    fn new_id(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id
     }
 
     fn count(&self, change: impl FnOnce(&mut Counters)) {
@@ -430,8 +351,6 @@ impl Clock {
 const CHANGES_MAX: usize = 4096;
 /// Queue length at which new requests and streams are dropped.
 const PENDING_MAX: usize = 1024;
-/// Well above the number of replica requests in flight.
-const ANSWERS_MAX: usize = 64;
 /// Tick interval when the replica has requested no wake-up.
 const IDLE: Duration = Duration::from_secs(60);
 /// Wake-up times are capped at one year from now, in milliseconds.
@@ -458,9 +377,9 @@ mod tests {
         for _ in 0..2 * CHANGES_MAX {
             pending.push(News::Changed(vec![change(3)]));
         }
-        let told: Vec<News> = std::iter::from_fn(|| pending.pop()).collect();
-        let [News::Changed(first), News::PeerUp(_), News::Changed(last)] = &told[..] else {
-            panic!("{told:?}");
+        let queued = Vec::from(pending.0);
+        let [News::Changed(first), News::PeerUp(_), News::Changed(last)] = &queued[..] else {
+            panic!("{queued:?}");
         };
         assert_eq!(first[..], [change(1), change(2)]);
         assert_eq!(last[..], [Change::Everything]);

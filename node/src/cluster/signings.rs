@@ -35,10 +35,7 @@ impl Signings {
     /// Lets a node read a NAR for as long as the loan lives.
     pub(crate) fn lend(&self, node: NodeId, nar: NarHash) -> Loan<'_> {
         *self.lent().entry((node, nar)).or_default() += 1;
-        Loan {
-            signings: self,
-            key: (node, nar),
-        }
+        Loan(self, (node, nar))
     }
 
     /// Whether `node` may read the NAR in order to sign it.
@@ -51,13 +48,13 @@ impl Signings {
     pub(crate) async fn run(
         &self,
         key: JobKey,
-        tell: watch::Sender<SignReply>,
+        status: watch::Sender<SignReply>,
         work: impl FnOnce() -> SignReply + Send + 'static,
     ) {
         let reply = spawn_blocking(work).await;
         // A panic is already logged.
         let failed = |_| SignReply::Failed("the node failed; its log says why".to_owned());
-        tell.send_replace(reply.unwrap_or_else(failed));
+        status.send_replace(reply.unwrap_or_else(failed));
         self.jobs().remove(&key);
     }
 
@@ -74,19 +71,14 @@ impl Signings {
 type JobKey = (NodeId, [u8; 32]);
 
 /// A NAR that one node may read.
-pub(crate) struct Loan<'a> {
-    signings: &'a Signings,
-    key: (NodeId, NarHash),
-}
+pub(crate) struct Loan<'a>(&'a Signings, (NodeId, NarHash));
 
 impl Drop for Loan<'_> {
     fn drop(&mut self) {
-        let mut lent = self.signings.lent();
-        if let Some(count) = lent.get_mut(&self.key) {
-            *count -= 1;
-            if *count == 0 {
-                lent.remove(&self.key);
-            }
+        let Loan(signings, key) = *self;
+        let mut lent = signings.lent();
+        if let Some(count @ 2..) = lent.remove(&key) {
+            lent.insert(key, count - 1);
         }
     }
 }

@@ -52,7 +52,7 @@ impl MeshSlot {
 
     /// Whether the node is in no cluster, or has met its other members.
     pub(crate) fn is_ready(&self) -> bool {
-        let has_met = |mesh: Arc<Mesh>| mesh.meeting.is_over();
+        let has_met = |mesh: Arc<Mesh>| mesh.finder.meeting.is_over();
         !*self.is_awaited.borrow() && self.get().is_none_or(has_met)
     }
 
@@ -74,11 +74,8 @@ impl Announce for Mesh {
     }
 
     fn why_out(&self) -> Option<&'static str> {
-        match () {
-            () if self.view.is_quarantined(self.me) => Some(FORKED),
-            () if self.members.own_revocation().is_some() => Some(REVOKED),
-            () => None,
-        }
+        let forked = self.view.is_quarantined(self.me).then_some(FORKED);
+        forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
     }
 
     fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool {

@@ -1,45 +1,41 @@
 //! Builds a mesh from the files of a member.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::directory::Unseal;
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::ClusterId;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::network::{Network, NetworkOptions, Topic};
-use attic_p2p::replica::{Replica, Setup as ReplicaSetup};
-use attic_store::LocatorError;
+use attic_p2p::private::Keyring;
+use attic_p2p::record::Record;
+use attic_p2p::replica::{Replica, Setup};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, mpsc, watch};
 
 use crate::bucket::SharedBucket;
 use crate::bucket::backlog::Backlog;
-use crate::bucket::survey::Collection;
 use crate::caches::local::Local;
-use crate::cluster::announce::{Announcer, Parts as AnnouncerParts};
+use crate::cluster::addresses::parse_all;
+use crate::cluster::announce::Announcer;
 use crate::cluster::audience::Audience;
 use crate::cluster::downloads::{ClusterSources, land};
-use crate::cluster::files::{Charter, ClusterFiles};
-use crate::cluster::last_copies::LastCopies;
+use crate::cluster::files::{Charter, ClusterFiles, NAMES};
 use crate::cluster::log::LogFiles;
 use crate::cluster::meeting::{Meeting, meet};
 use crate::cluster::members::{Door, Members};
 use crate::cluster::names::{Names, agent};
-use crate::cluster::outbox::Outbox;
 use crate::cluster::peer_exchange::exchange_peers;
-use crate::cluster::private::{self, Parts as PrivateParts, PrivateKeys};
+use crate::cluster::private::PrivateKeys;
 use crate::cluster::provenance::Provenance;
-use crate::cluster::replicas::Replicas;
-use crate::cluster::runtime::{Counters, News, Runtime, Setup};
+use crate::cluster::runtime::{Counters, News, Runtime};
 use crate::cluster::signings::Signings;
-use crate::cluster::substitute::{Finder, Parts as FinderParts};
+use crate::cluster::substitute::Finder;
 use crate::cluster::view::DirectoryView;
 use crate::cluster::{Mesh, MeshError};
-use crate::config::MeshConfig;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 use crate::transfer::exchange::Exchange;
@@ -58,240 +54,181 @@ impl Mesh {
         charter: Charter,
         newcomer: Option<Vec<Multiaddr>>,
     ) -> Result<(Arc<Mesh>, mpsc::Receiver<News>), MeshError> {
-        let is_settled = newcomer.is_none();
-        let known = newcomer.unwrap_or_default();
-        let (genesis, certificate) = (charter.genesis.clone(), charter.certificate.clone());
-        let cluster = genesis.cluster_id();
-        let name = genesis.name.to_string();
-        let me = identity.node_id();
-        let setup = {
-            let (identity, files, local) = (identity.clone(), files.clone(), Arc::clone(local));
-            let log_len_max = local.config.mesh.log_max;
-            move || -> Result<_, MeshError> {
-                let log = LogFiles::open(&files.log(), me).map_err(MeshError::Log)?;
-                let keyring = Arc::new(private::load(&files, cluster)?);
-                let replica = Replica::new(ReplicaSetup {
-                    identity,
-                    genesis,
-                    certificate,
-                    unseal: Arc::clone(&keyring) as Arc<dyn Unseal>,
-                    log,
-                    log_len_max,
-                    seed: u64::from_le_bytes(random()),
-                });
-                let replica = replica.map_err(|error| MeshError::Log(error.source))?;
-                let end = replica.directory().seq(me);
-                let outbox = Outbox::open(&files.outbox(), end).map_err(MeshError::Log)?;
-                let last_copies = LastCopies::open(&files.promised()).map_err(MeshError::Log)?;
-                let remembered = files.peers();
-                let names = Names::read(&files.names());
-                let bucket = open_bucket(&local, cluster, &files.bucket())?;
-                let kept = (outbox, last_copies, remembered, names);
-                Ok((replica, keyring, kept, bucket))
-            }
+        let (me, cluster) = (identity.node_id(), charter.genesis.cluster_id());
+        let name = charter.genesis.name.to_string();
+        let (records, to_append) = mpsc::channel(RECORDS_MAX);
+        let loading = {
+            let (local, identity) = (Arc::clone(local), identity.clone());
+            blocking(move || -> Result<_, MeshError> {
+                let announcer = load(Arc::clone(&local), &identity, &files, charter, records)?;
+                let open =
+                    |(remote, name)| SharedBucket::open(remote, name, cluster, &files.bucket());
+                let bucket = local.open_bucket(&format!("{cluster}/")).map(open);
+                let bucket = bucket.transpose()?.map(Arc::new);
+                Ok((announcer, bucket, files.peers(), files.list(NAMES)))
+            })
         };
-        let (replica, keyring, kept, bucket) = blocking(setup).await?;
-        let (outbox, last_copies, remembered, names) = kept;
-        let members = Arc::new(Members::of_member(identity, files.clone(), charter)?);
-        members.take_revocations(replica.directory());
-        // Peers would refuse an issuer whose certificate expired while it was offline.
-        let renewing = Arc::clone(&members);
-        blocking(move || renewing.renew_own()).await?;
+        let (announcer, bucket, remembered, names) = loading.await?;
+        if newcomer.is_none() {
+            announcer.settle();
+        }
+        let (config, view) = (&local.config.mesh, announcer.view.clone());
+
         let topic = Topic::new(format!("attic-node/{cluster}/log"));
-        let options = network_options(&local.config.mesh, &topic, known, remembered)?;
-        let gate = Arc::new(MemberGate::new(Door(Arc::clone(&members))));
+        let options = NetworkOptions {
+            listen: config.listen.map(listen_addresses).unwrap_or_default(),
+            peers: [parse_all(&config.bootstrap), newcomer.unwrap_or_default()].concat(),
+            remembered,
+            mdns: config.mdns,
+            external: parse_all(&config.announce),
+            relay_server: config.relay_server,
+            relay_client: config.relay_client,
+            relays: parse_all(&config.relays),
+            hole_punching: config.hole_punching,
+            autonat: config.autonat,
+            topics: vec![topic.clone()],
+            agent: agent(config.name.as_deref()),
+            seed: u64::from_le_bytes(random()),
+        };
+        let gate = Arc::new(MemberGate::new(Door(Arc::clone(&announcer.members))));
         let (network, events) = Network::start(options, gate, identity.clone())?;
-        let replica = Arc::new(Mutex::new(replica));
-        let view = DirectoryView::new(Arc::clone(&replica), me);
-        let (records, said) = mpsc::channel(RECORDS_MAX);
-        let (found, finds) = mpsc::channel(1);
-        let (news, told) = mpsc::channel(NEWS_MAX);
-        let (counted, counters) = watch::channel(Counters::default());
-        let replicas = Arc::new(Replicas::default());
-        let last_copies = Arc::new(last_copies);
-        let keys = PrivateKeys::new(PrivateParts {
-            me,
-            opening_key: OpeningKey::of(identity),
-            files: files.clone(),
-            view: view.clone(),
-            members: Arc::clone(&members),
-            keyring,
-        });
-        let announcer = Announcer::new(AnnouncerParts {
-            local: Arc::clone(local),
-            me,
-            files,
-            opening_key: OpeningKey::of(identity),
-            view: view.clone(),
-            members: Arc::clone(&members),
-            keys,
-            replicas: Arc::clone(&replicas),
-            last_copies: Arc::clone(&last_copies),
-            records,
-            outbox,
-            is_settled,
-            default_retention: local.config.gc.default_retention_period,
-        });
-        let (met, meeting) = Meeting::new();
-        let finder = Arc::new(Finder::new(FinderParts {
+        let (met, has_met) = watch::channel(false);
+        let finder = Arc::new(Finder {
             view: view.clone(),
             network: network.clone(),
-            meeting: meeting.clone(),
-            audience: Audience::new(Arc::clone(local), view.clone()),
-            deadline: local.config.mesh.deadline,
+            meeting: Meeting(has_met),
+            audience: Audience {
+                local: Arc::clone(local),
+                view: view.clone(),
+            },
+            deadline: config.deadline,
             bucket: bucket.clone(),
-        }));
-        let (sources_changed, changes) = watch::channel(());
+            state: Arc::default(),
+        });
+
         let exchange = Exchange::new(network.clone(), me, cluster);
         if let Some(bucket) = &bucket {
             exchange.add_bucket(Arc::clone(bucket));
         }
-        let upload_rate_max = local.config.mesh.upload_rate_max;
-        let pace = Arc::new(Pace::new(upload_rate_max.and_then(NonZeroU64::new)));
-        let (gains, gained) = flight::gains();
-        let provenance = Provenance::new(me, Arc::clone(local), view.clone());
-        let provenance = Arc::new(provenance);
+        let pace = Arc::new(Pace::new(config.upload_rate_max.and_then(NonZeroU64::new)));
+        let provenance = Arc::new(Provenance::new(Arc::clone(local), view.clone()));
+        let (sources_changed, changes) = watch::channel(());
         let sources = Arc::new(ClusterSources {
             local: Arc::clone(local),
             finder: Arc::clone(&finder),
-            view: view.clone(),
             provenance: Arc::clone(&provenance),
-            bucket: bucket.clone(),
             changes,
         });
+        let (gains, gained) = flight::gains();
         let flights = Flights::new(local.store.clone(), exchange.clone(), sources, gains);
+        let offer = Offer::start(OfferParts {
+            cluster,
+            store: local.store.clone(),
+            flights: flights.clone(),
+            exchange: exchange.clone(),
+            permission: provenance.clone(),
+            pace: Arc::clone(&pace),
+            gained,
+        });
+
+        let (found, to_fold) = mpsc::channel(1);
+        let (news, for_reactor) = mpsc::channel(NEWS_MAX);
+        let (counted, counters) = watch::channel(Counters::default());
         let mesh = Arc::new(Mesh {
             local: Arc::clone(local),
             me,
             cluster,
             name,
-            members,
-            names,
+            members: Arc::clone(&announcer.members),
+            replicas: Arc::clone(&announcer.replicas),
+            last_copies: Arc::clone(&announcer.last_copies),
+            announcer: Arc::new(announcer),
+            names: Names::read(&names),
+            offer: Some(offer).into(),
+            network,
+            view,
             finder,
-            flights: flights.clone(),
-            provenance: Arc::clone(&provenance),
-            exchange: exchange.clone(),
-            offer: tokio::sync::Mutex::new(None),
-            pace: Arc::clone(&pace),
+            flights,
+            provenance,
+            exchange,
+            pace,
+            bucket,
+            found,
+            counters,
+            sources_changed,
             pulls: Mutex::default(),
             signings: Signings::default(),
-            bucket: bucket.clone(),
             backlog: Backlog::default(),
             journal: OnceCell::new(),
-            collection: Collection::default(),
-            found,
-            durable_changed: Notify::new(),
-            sources_changed,
+            collection: Default::default(),
             landing: Mutex::default(),
-            network: network.clone(),
-            meeting,
-            view,
-            announcer: Arc::new(announcer),
-            replicas,
-            last_copies,
-            counters,
+            addresses: Mutex::default(),
+            tasks: Mutex::default(),
+            applying: Arc::default(),
+            durable_changed: Notify::new(),
             caches_changed: Notify::new(),
             peer_came: Notify::new(),
             name_due: Notify::new(),
             peers_changed: Notify::new(),
-            addresses: Mutex::default(),
             address_added: Notify::new(),
-            tasks: Mutex::default(),
-            applying: Arc::default(),
         });
-        *mesh.offer.lock().await = Some(Offer::start(OfferParts {
-            cluster,
-            store: local.store.clone(),
-            flights,
-            exchange: exchange.clone(),
-            permission: provenance,
-            pace,
-            gained,
-        }));
-        let runtime = Runtime::new(Setup {
-            replica,
-            network,
-            exchange,
-            topic,
-            events,
-            records: said,
-            found: finds,
-            news,
-            counters: counted,
-        });
-        mesh.spawn(runtime.run());
-        mesh.spawn(meet(Arc::clone(&mesh), met));
+        mesh.spawn(Runtime::new(&mesh, topic, counted).run(events, to_append, to_fold, news));
+        mesh.spawn(meet(mesh.network.clone(), mesh.view.clone(), met));
         mesh.spawn(land(Arc::clone(&mesh)));
         mesh.spawn(exchange_peers(Arc::clone(&mesh)));
-        Ok((mesh, told))
+        Ok((mesh, for_reactor))
     }
 }
 
-fn network_options(
-    config: &MeshConfig,
-    topic: &Topic,
-    known: Vec<Multiaddr>,
-    remembered: Vec<Multiaddr>,
-) -> Result<NetworkOptions, MeshError> {
-    let configured = config.bootstrap.iter();
-    let configured = configured.filter_map(|text| text.parse::<Multiaddr>().ok());
-    let mut listen = Vec::new();
-    if let Some(address) = config.listen {
-        // One socket per family: dual-stack behaviour differs between systems.
-        if address.ip().is_unspecified() {
-            listen.push(multiaddr(&format!("/ip4/0.0.0.0/tcp/{}", address.port()))?);
-        }
-        if address.is_ipv6() && address.ip().is_unspecified() {
-            if cfg!(target_os = "macos") || Path::new("/proc/net/if_inet6").exists() {
-                listen.push(multiaddr(&format!("/ip6/::/tcp/{}", address.port()))?);
-            }
-        } else if !address.ip().is_unspecified() {
-            let family = if address.is_ipv6() { "ip6" } else { "ip4" };
-            let text = format!("/{family}/{}/tcp/{}", address.ip(), address.port());
-            listen.push(multiaddr(&text)?);
-        }
+/// Loads the logs, the keys and the membership. Blocks on the disk.
+fn load(
+    local: Arc<Local>,
+    identity: &Identity,
+    files: &ClusterFiles,
+    charter: Charter,
+    records: mpsc::Sender<Vec<Record>>,
+) -> Result<Announcer, MeshError> {
+    let log = LogFiles::open(&files.log(), identity.node_id()).map_err(MeshError::Log)?;
+    let mut keyring = Keyring::new(charter.genesis.cluster_id());
+    for (cache, key) in files.epoch_keys()? {
+        keyring.insert(cache, key);
     }
-    Ok(NetworkOptions {
-        listen,
-        peers: configured.chain(known).collect(),
-        remembered,
-        mdns: config.mdns,
-        external: (config.announce.iter())
-            .filter_map(|text| text.parse().ok())
-            .collect(),
-        relay_server: config.relay_server,
-        relay_client: config.relay_client,
-        relays: (config.relays.iter())
-            .filter_map(|text| text.parse().ok())
-            .collect(),
-        hole_punching: config.hole_punching,
-        autonat: config.autonat,
-        topics: vec![topic.clone()],
-        agent: agent(config.name.as_deref()),
+    let keyring = Arc::new(keyring);
+    let replica = Replica::new(Setup {
+        identity: identity.clone(),
+        genesis: charter.genesis.clone(),
+        certificate: charter.certificate.clone(),
+        unseal: keyring.clone(),
+        log,
+        log_len_max: local.config.mesh.log_max,
         seed: u64::from_le_bytes(random()),
-        ..NetworkOptions::default()
-    })
-}
-
-fn multiaddr(text: &str) -> Result<Multiaddr, MeshError> {
-    text.parse()
-        .map_err(|_| MeshError::Address(text.to_owned()))
-}
-
-/// Opens the cluster's bucket, if one is configured.
-///
-/// **Errors**: the index cannot be opened.
-pub(crate) fn open_bucket(
-    local: &Local,
-    cluster: ClusterId,
-    dir: &Path,
-) -> Result<Option<Arc<SharedBucket>>, LocatorError> {
-    let Some((remote, name)) = local.open_bucket(&format!("{cluster}/")) else {
-        return Ok(None);
+    });
+    let replica = replica.map_err(|error| MeshError::Log(error.source))?;
+    let members = Arc::new(Members::of_member(identity, files.clone(), charter)?);
+    members.take_revocations(replica.directory());
+    // Peers would refuse an issuer whose certificate expired while it was offline.
+    members.renew_own()?;
+    let view = DirectoryView::new(replica, identity.node_id());
+    let keys = PrivateKeys {
+        opening_key: OpeningKey::of(identity),
+        view: view.clone(),
+        members: Arc::clone(&members),
+        keyring: Mutex::new(keyring),
+        given: Mutex::default(),
     };
-    Ok(Some(Arc::new(SharedBucket::open(
-        remote, name, cluster, dir,
-    )?)))
+    Announcer::open(local, view, members, keys, records).map_err(MeshError::Log)
+}
+
+/// One socket per family: dual-stack behaviour differs between systems.
+fn listen_addresses(address: SocketAddr) -> Vec<Multiaddr> {
+    let has_ipv6 = cfg!(target_os = "macos") || Path::new("/proc/net/if_inet6").exists();
+    let at = |ip: IpAddr| format!("{}/tcp/{}", Multiaddr::from(ip), address.port());
+    let any_ipv4 = at(Ipv4Addr::UNSPECIFIED.into());
+    match address.ip() {
+        ip if !ip.is_unspecified() => parse_all(&[at(ip)]),
+        ip if ip.is_ipv6() && has_ipv6 => parse_all(&[any_ipv4, at(ip)]),
+        _ => parse_all(&[any_ipv4]),
+    }
 }
 
 /// Maximum record batches queued for the replica.

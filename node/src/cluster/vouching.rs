@@ -4,14 +4,13 @@
 //! A node with the key signs the paths it serves. A read-only node asks a node with the key. Only
 //! paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
 
-use std::collections::BTreeSet;
 use std::slice;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_p2p::record::{PathRecord, Record};
-use attic_store::{PathInfo, Signature, StorePathHash, TrustedKeys};
+use attic_store::{PathInfo, StorePathHash, TrustedKeys};
 use bytes::Bytes;
 use tokio::time::timeout;
 
@@ -31,37 +30,19 @@ impl Mesh {
         if is_current(&info) {
             return info;
         }
-        let is_good = |signature: &Signature| {
-            cache
-                .own_keys
-                .verify(&fingerprint, slice::from_ref(signature))
-                .is_some()
-        };
-        let accept = |reply| {
-            let Reply::Paths(paths) = reply else {
-                return None;
-            };
-            let Record::Path(theirs) = Record::decode(paths.first()?.as_ref()?).ok()? else {
-                return None;
-            };
+        let accept = |reply: Reply| {
             let mut signed = info.clone();
-            theirs
-                .info
-                .signatures
-                .into_iter()
-                .filter(is_good)
-                .for_each(|signature| signed.add_signature(signature));
+            for signature in reply.first_path()?.info.signatures {
+                let alone = slice::from_ref(&signature);
+                if cache.own_keys.verify(&fingerprint, alone).is_some() {
+                    signed.add_signature(signature);
+                }
+            }
             Some(signed).filter(is_current)
         };
-        let (cache, hash) = (record.cache, *info.path.hash());
-        let asked = self.first_answer(
-            self.signers(cache, hash).await,
-            Query::Vouch {
-                cache,
-                hashes: vec![hash],
-            },
-            accept,
-        );
+        let (cache, hashes) = (record.cache, vec![*info.path.hash()]);
+        let signers = self.signers(cache, hashes[0]).await;
+        let asked = Query::Vouch { cache, hashes }.race(&self.network, signers, accept);
         let answer = timeout(PATIENCE, asked).await.ok().flatten();
         answer.unwrap_or(info)
     }
@@ -69,11 +50,9 @@ impl Mesh {
     /// Connected members that may have the key of a cache and may be asked for a path of it.
     async fn signers(&self, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
         let (view, audience) = (self.view.clone(), self.finder.audience().clone());
-        let connected: BTreeSet<NodeId> = self.finder.connected().into_iter().collect();
+        let mut writers = self.finder.connected();
         let find = move || {
-            let writers = connected
-                .into_iter()
-                .filter(|node| view.may_write(*node, id));
+            writers.retain(|node| view.may_write(*node, id));
             let mut signers = audience.of((id, hash), rank(id.as_bytes(), writers));
             signers.truncate(SIGNERS_MAX);
             signers

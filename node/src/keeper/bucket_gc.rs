@@ -9,13 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use attic_p2p::collector::{
-    Blocked, Clocks, Collector, Fate, Life, Limits, Listed, Plan, PlanInput, ReferencesFull,
-    Repack, Stop, outdated,
+    Blocked, Clocks, Collector, Fate, Life, Limits, Plan, PlanInput, ReferencesFull, Repack, Stop,
+    outdated,
 };
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::journal::{
@@ -23,60 +22,27 @@ use attic_p2p::journal::{
 };
 use attic_p2p::segment::Segment;
 use attic_p2p::signed::Signed;
-use attic_store::bucket::pack::PACKS;
-use attic_store::bucket::{BucketError, Object, each_object};
+use attic_store::bucket::BucketError;
 use attic_store::{PackId, StorePath};
 use bytes::Bytes;
+use futures::StreamExt;
 use thiserror::Error;
-use tokio::task::JoinSet;
+use tokio::task::block_in_place;
 use tokio::time::sleep;
 
+use crate::api::bucket::{CollectReply, CollectRequest, Packs};
 use crate::bucket::backlog::{Key, WriteError};
-use crate::bucket::clock::{server_time, unix_time};
+use crate::bucket::clock::server_time;
 use crate::bucket::survey::Known;
-use crate::bucket::{SharedBucket, keys, read_entry};
+use crate::bucket::{SharedBucket, at_once, keys};
 use crate::cluster::Mesh;
+use crate::cluster::members::now;
+use crate::cluster::view::key_of;
 use crate::keeper::dead_packs::{Dead, note_dead, read_dead};
 use crate::keeper::write_behind::{condemnations, rewrite};
 use crate::sys::clock::unix_now;
+use crate::sys::data_dir::FileError;
 use crate::sys::random::random;
-use crate::sys::task::{blocking, joined};
-
-/// Options for a run.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Order {
-    /// Report without changing anything.
-    pub(crate) dry_run: bool,
-    /// Lift the safety limit on the share of the bucket that is deleted.
-    pub(crate) force: bool,
-}
-
-/// The result of a run.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Collected {
-    /// All packs, as count and bytes.
-    pub(crate) packs: (u64, u64),
-    /// Packs eligible for deletion.
-    pub(crate) going: (u64, u64),
-    /// Eligible packs still in their grace period.
-    pub(crate) in_grace: (u64, u64),
-    pub(crate) deleted: (u64, u64),
-    /// Condemned packs that are needed again.
-    pub(crate) saved: u64,
-    /// Packs kept because their use is unknown, or because they are unreferenced but young.
-    pub(crate) unknown: u64,
-    pub(crate) young: u64,
-    /// Packs worth repacking.
-    pub(crate) sparse: u64,
-    /// Paths moved out of sparse packs, which a later run deletes.
-    pub(crate) rewritten: u64,
-    /// Paths that lost data and were uploaded again.
-    pub(crate) healed: u64,
-    /// Paths that lost data and have no copy on a reachable node.
-    pub(crate) lost: Vec<StorePath>,
-    /// Reasons why nothing was deleted.
-    pub(crate) stops: Vec<Stop>,
-}
 
 /// An error that ended a run. The next run resumes the work.
 #[derive(Debug, Error)]
@@ -94,7 +60,7 @@ pub(crate) enum CollectError {
     #[error(transparent)]
     Full(#[from] ReferencesFull),
     #[error("write the list of dead packs")]
-    Noted(#[source] crate::sys::data_dir::FileError),
+    Noted(#[from] FileError),
     #[error("{0} packs are still there after they were deleted")]
     Left(usize),
 }
@@ -103,10 +69,10 @@ pub(crate) enum CollectError {
 pub(crate) async fn collect(
     mesh: &Arc<Mesh>,
     shared: &Arc<SharedBucket>,
-    order: Order,
+    order: CollectRequest,
     gone: HashSet<Dot>,
-) -> Result<Collected, CollectError> {
-    let mut known = mesh.collection.0.lock().await;
+) -> Result<CollectReply, CollectError> {
+    let mut known = mesh.collection.lock().await;
     let is_ready = mesh.is_writing_behind() && (order.dry_run || mesh.carry(shared).await?);
     if !is_ready {
         return Err(CollectError::NotReady);
@@ -114,50 +80,57 @@ pub(crate) async fn collect(
     let run = Run {
         mesh,
         shared,
-        grace: mesh
-            .local
-            .config
-            .s3
-            .as_ref()
-            .map_or(Duration::ZERO, |s3| s3.grace),
-        dead_file: mesh.announcer.files.bucket().join("dead"),
+        order,
         gone,
     };
     let (others, own) = run.all_condemnations().await?;
     run.read_journals(&mut known).await?;
-    let noted = read_dead(&run.dead_file);
-    let mut plan = run.plan(&known, &others, &noted, order).await?;
+    let mut plan = run.plan(&known, &others).await?;
     if !order.dry_run && is_lost(&plan) && shared.acquit().await? > 0 {
-        plan = run.plan(&known, &others, &noted, order).await?;
+        plan = run.plan(&known, &others).await?;
     }
     if !order.dry_run {
         // The removals that the plan relies on must survive the loss of this node.
         mesh.carry(shared).await?;
     }
-    let mut collected = summary(&plan);
-    let ripe = run.ripe(&plan, &noted, order, &mut collected)?;
-    if order.dry_run {
-        return Ok(collected);
+    let (mut reply, mut lost) = (summary(&plan), Vec::new());
+    let mut going = run.ripe(&plan, &mut reply)?;
+    if !order.dry_run {
+        if plan.going().is_err() {
+            // Condemn nothing new, but finish earlier deletions: they were safe to start.
+            going.clear();
+        }
+        run.drive(own, going, &plan, &mut known, &mut reply).await?;
+        if plan.stops.is_empty() {
+            reply.rewritten = run.rewrite_sparse(&plan, &known).await?;
+        } else if is_lost(&plan) {
+            (reply.healed, lost) = run.heal(&plan).await?;
+        }
+        run.clear_away().await?;
     }
-    let going = match plan.going() {
-        Ok(_) => ripe,
-        // Condemn nothing new, but finish earlier deletions: they were safe to start.
-        Err(_) => BTreeSet::new(),
-    };
-    let lens: HashMap<PackId, u64> = plan
-        .packs
-        .iter()
-        .map(|(listed, _)| (listed.pack, listed.len))
-        .collect();
-    run.drive(own, going, &lens, &mut known, &mut collected)
-        .await?;
-    match plan.stops.as_slice() {
-        [] => collected.rewritten = run.rewrite_sparse(&plan, &known).await?,
-        _ if is_lost(&plan) => (collected.healed, collected.lost) = run.heal(&plan).await?,
-        _ => {}
+    reply.dry_run = order.dry_run;
+    reply.stops = Vec::from_iter(plan.stops.iter().map(|stop| explained(stop, &lost)));
+    reply.keeps_versions = shared.remote.health().keeps_versions;
+    Ok(reply)
+}
+
+/// Why nothing was condemned, with a remedy if the user has one.
+fn explained(stop: &Stop, lost: &[StorePath]) -> String {
+    match stop {
+        Stop::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
+        Stop::Lost { .. } if !lost.is_empty() => {
+            let named = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
+            let named = named.collect::<Vec<_>>().join(", ");
+            let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            format!(
+                "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
+            )
+        }
+        Stop::Damaged { .. } | Stop::Clocks { .. } | Stop::Lost { .. } => stop.to_string(),
     }
-    run.clear_away().await?;
-    Ok(collected)
 }
 
 /// Whether a durable record has lost packs.
@@ -169,9 +142,7 @@ fn is_lost(plan: &Plan) -> bool {
 struct Run<'a> {
     mesh: &'a Arc<Mesh>,
     shared: &'a Arc<SharedBucket>,
-    grace: Duration,
-    /// Records when each pack was first seen dead.
-    dead_file: PathBuf,
+    order: CollectRequest,
     /// Records that count as dead.
     gone: HashSet<Dot>,
 }
@@ -197,52 +168,30 @@ impl Run<'_> {
 
     /// Lists the journals, reads new entries and folds their log segments.
     async fn read_journals(&self, known: &mut Known) -> Result<(), CollectError> {
-        let keys = keys(&*self.shared.remote, JOURNALS).await?;
+        let mut keys = keys(&*self.shared.remote, JOURNALS).await?;
         // Damaged entries may have been repaired.
         known.damaged.clear();
         // Some tools create placeholder objects for directories.
-        let is_new = |key: &String| !known.read.contains(key) && !key.ends_with('/');
-        let mut keys = { keys.into_iter() }
-            .filter(is_new)
-            .collect::<Vec<_>>()
-            .into_iter();
-        let mut reading = JoinSet::new();
-        loop {
-            while reading.len() < READS_MAX
-                && let Some(key) = keys.next()
-            {
-                let shared = Arc::clone(self.shared);
-                reading.spawn(async move {
-                    let entry = match read_entry_key(&key) {
-                        Some((keeper, _)) => {
-                            let cluster = &shared.cluster;
-                            read_entry(&*shared.remote, cluster, &keeper, &key).await
-                        }
-                        None => Ok(None),
-                    };
-                    (key, entry)
-                });
+        keys.retain(|key| !known.read.contains(key) && !key.ends_with('/'));
+        let mut entries = at_once(self.shared, keys, |shared, key| async move {
+            match read_entry_key(&key) {
+                Some((keeper, _)) => shared.entry(&keeper, &key).await,
+                None => Ok(None),
             }
-            let Some(read) = reading.join_next().await else {
-                self.hear(known).await;
-                return Ok(());
+        });
+        while let Some((key, entry)) = entries.next().await {
+            let Some(entry) = entry? else {
+                known.damaged.insert(key);
+                continue;
             };
-            let (key, entry) = joined(read);
-            let entry = match entry {
-                Err(error) if error.is_of_object() => None,
-                entry => entry?,
-            };
-            match entry {
-                Some(entry) => {
-                    for reference in &entry.references {
-                        known.references.add(reference)?;
-                    }
-                    self.note_logs(known, entry);
-                    known.read.insert(key);
-                }
-                None => drop(known.damaged.insert(key)),
+            for reference in &entry.references {
+                known.references.add(reference)?;
             }
+            self.note_logs(known, entry);
+            known.read.insert(key);
         }
+        self.fold_missing(&mut known.missing).await;
+        Ok(())
     }
 
     /// Records an entry's log positions and keeps the segments missing locally.
@@ -257,61 +206,42 @@ impl Run<'_> {
                 *carried = seq.max(*carried);
             }
             if self.mesh.view.lacks(node, seq) {
-                known.unheard.insert((node, seq), segment.bytes().clone());
+                known.missing.insert((node, seq), segment.bytes().clone());
             }
         }
     }
 
     /// Folds journal segments that peers have not delivered. Keeps any that do not fit yet.
-    async fn hear(&self, known: &mut Known) {
+    async fn fold_missing(&self, missing: &mut BTreeMap<(NodeId, u64), Bytes>) {
         let mut before = usize::MAX;
         loop {
-            known
-                .unheard
-                .retain(|(node, seq), _| self.mesh.view.lacks(*node, *seq));
+            missing.retain(|(node, seq), _| self.mesh.view.lacks(*node, *seq));
             // One log may have to wait for another.
-            if known.unheard.is_empty() || known.unheard.len() == before {
+            if missing.is_empty() || missing.len() == before {
                 return;
             }
-            before = known.unheard.len();
-            let segments: Vec<Bytes> = known.unheard.values().cloned().collect();
-            for some in segments.chunks(HEARD_AT_ONCE) {
+            before = missing.len();
+            let segments: Vec<Bytes> = missing.values().cloned().collect();
+            for some in segments.chunks(FOLDED_AT_ONCE) {
                 self.mesh.take_found(some.to_vec()).await;
             }
         }
     }
 
-    async fn plan(
-        &self,
-        known: &Known,
-        condemned: &[PackId],
-        noted: &BTreeMap<PackId, Dead>,
-        order: Order,
-    ) -> Result<Plan, CollectError> {
-        let mut listed = Vec::new();
-        let look = |object: Object| {
-            if let Some(pack) = PackId::of_object_key(&object.key) {
-                self.shared.note_len(pack, object.len);
-                listed.push(Listed {
-                    pack,
-                    len: object.len,
-                    modified: unix_time(object.modified),
-                });
-            }
-        };
-        each_object(&*self.shared.remote, PACKS, None, look).await?;
+    async fn plan(&self, known: &Known, condemned: &[PackId]) -> Result<Plan, CollectError> {
+        let listed = self.shared.list_packs().await?;
         // Read after listing: damage is marked before its replacement pack is written.
         self.shared.read_marks().await?;
         let server = server_time(self.shared).await?;
         let mut limits = Limits::default();
-        if order.force {
+        if self.order.force {
             limits.share_max_percent = 100;
         }
         let lives = self.lives(known).await?;
         let spoilt: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = known.damaged.iter().cloned().collect();
-        let allowed = noted.iter().filter(|(_, dead)| dead.is_allowed);
-        let allowed: Vec<PackId> = allowed.map(|(pack, _)| *pack).collect();
+        let noted = read_dead(&self.mesh.announcer.files).into_iter();
+        let allowed = Vec::from_iter(noted.filter_map(|(pack, of)| of.is_allowed.then_some(pack)));
         let input = PlanInput {
             listed: &listed,
             references: &known.references,
@@ -319,66 +249,57 @@ impl Run<'_> {
             spoilt: &spoilt,
             condemned,
             allowed: &allowed,
-            now: Clocks {
-                server,
-                own: unix_time(SystemTime::now()),
-            },
+            now: Clocks { server, own: now() },
             limits,
         };
-        Ok(tokio::task::block_in_place(|| {
-            Plan::new(input, |dot| lives.of(dot))
-        }))
+        Ok(block_in_place(|| Plan::new(input, lives)))
     }
 
-    /// Determines the live records from a replica at least as current as the journals.
-    ///
-    /// **Errors**: [`CollectError::Behind`].
-    async fn lives(&self, known: &Known) -> Result<Lives<'_>, CollectError> {
-        let view = self.mesh.view.clone();
-        if let Some(node) = view.behind(&known.carried) {
-            return Err(CollectError::Behind(node));
+    /// A snapshot of the life of each record, from a replica at least as current as the journals.
+    async fn lives(&self, known: &Known) -> Result<impl Fn(&Dot) -> Life, CollectError> {
+        let (view, mut carried) = (&self.mesh.view, known.carried.iter());
+        if let Some((node, _)) = carried.find(|(node, seq)| view.lacks(**node, **seq)) {
+            return Err(CollectError::Behind(*node));
         }
-        let looking = view.clone();
-        let living = blocking(move || looking.living()).await;
-        let gone = &self.gone;
+        let living = self.mesh.blocking(|mesh| mesh.view.living()).await;
         let are_durable = living.values().all(|is_durable| *is_durable);
-        Ok(Lives {
-            view,
-            living,
-            are_durable,
-            gone,
+        Ok(move |dot: &Dot| match living.get(dot) {
+            _ if self.gone.contains(dot) => Life::Dead,
+            Some(true) => Life::Durable,
+            Some(false) => Life::Live,
+            None => match view.life(*dot) {
+                // The superseding record is about to reference the same packs.
+                Life::Dead if !are_durable && view.is_reannounced(*dot) => Life::Lingering,
+                life => life,
+            },
         })
     }
 
     /// Returns the deletable packs whose grace period is over. Except in a dry run, persists when
     /// each pack died and whether it is exempt from the safety limit.
-    fn ripe(
-        &self,
-        plan: &Plan,
-        before: &BTreeMap<PackId, Dead>,
-        order: Order,
-        collected: &mut Collected,
-    ) -> Result<BTreeSet<PackId>, CollectError> {
-        let now = unix_now();
+    fn ripe(&self, plan: &Plan, reply: &mut CollectReply) -> Result<BTreeSet<PackId>, FileError> {
+        let (files, s3) = (&self.mesh.announcer.files, &self.mesh.local.config.s3);
+        let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
+        let (before, now) = (read_dead(files), unix_now());
         let (mut all, mut ripe) = (BTreeMap::new(), BTreeSet::new());
         let going = plan.packs.iter().filter(|(_, fate)| fate.goes());
         for (listed, fate) in going {
             let known = before.get(&listed.pack);
             // Deleting a replaced pack loses nothing, even after the records naming both copies are
             // gone.
-            let is_allowed = order.force || *fate == Fate::Replaced;
+            let is_allowed = self.order.force || *fate == Fate::Replaced;
             let dead = Dead {
                 since: known.map_or(now, |dead| now.min(dead.since)),
                 is_allowed: is_allowed || known.is_some_and(|dead| dead.is_allowed),
             };
             all.insert(listed.pack, dead);
-            match now - dead.since >= self.grace.as_secs() {
+            match now - dead.since >= grace {
                 true => drop(ripe.insert(listed.pack)),
-                false => add(&mut collected.in_grace, listed.len),
+                false => add(&mut reply.in_grace, listed.len),
             }
         }
-        if !order.dry_run && all != *before {
-            note_dead(&self.dead_file, &all).map_err(CollectError::Noted)?;
+        if !self.order.dry_run && all != before {
+            note_dead(files, &all)?;
         }
         Ok(ripe)
     }
@@ -388,30 +309,26 @@ impl Run<'_> {
         &self,
         mut collector: Collector,
         going: BTreeSet<PackId>,
-        lens: &HashMap<PackId, u64>,
+        plan: &Plan,
         known: &mut Known,
-        collected: &mut Collected,
+        reply: &mut CollectReply,
     ) -> Result<(), CollectError> {
+        let lens: HashMap<_, _> = plan.packs.iter().map(|(of, _)| (of.pack, of.len)).collect();
         let mut going = going.into_iter().peekable();
         let mut looks = 0;
         // The packs under review, until the outcome is written.
         let mut asked = BTreeSet::new();
         loop {
             collector = match collector {
-                Collector::Idle(idle) => {
-                    if going.peek().is_none() {
-                        return Ok(());
-                    }
-                    idle.condemn(&mut going)
-                }
+                Collector::Idle(_) if going.peek().is_none() => return Ok(()),
+                Collector::Idle(idle) => idle.condemn(&mut going),
                 Collector::Write(write) => {
                     if !self.mesh.is_writing_behind() {
                         return Err(CollectError::NotReady);
                     }
                     let key = write.key(&self.mesh.me, u32::from_le_bytes(random()));
                     let sets = write.condemnations().clone();
-                    let saved = take(&mut asked).difference(&sets.doomed).count();
-                    collected.saved += saved as u64;
+                    reply.saved += take(&mut asked).difference(&sets.doomed).count() as u64;
                     let bytes = Signed::new(sets, &self.mesh.local.identity()).encode();
                     self.shared.remote.put(&key, bytes.into()).await?;
                     write.written()
@@ -423,9 +340,7 @@ impl Run<'_> {
                     // Dead records must also be dead to a node that has only the bucket.
                     self.mesh.carry(self.shared).await?;
                     match known.damaged.is_empty() {
-                        true => tokio::task::block_in_place(|| {
-                            look.looked(&known.references, |dot| lives.of(dot))
-                        }),
+                        true => block_in_place(|| look.looked(&known.references, lives)),
                         false => look.unreadable(),
                     }
                 }
@@ -459,10 +374,7 @@ impl Run<'_> {
                     if there.is_empty() {
                         looks = 0;
                         for pack in delete.doomed() {
-                            add(
-                                &mut collected.deleted,
-                                lens.get(pack).copied().unwrap_or_default(),
-                            );
+                            add(&mut reply.deleted, lens.get(pack).copied().unwrap_or(0));
                             self.shared.index().forget(*pack);
                         }
                     }
@@ -484,37 +396,27 @@ impl Run<'_> {
         if without.is_empty() {
             return Ok(0);
         }
-        let dots = known.references.records_of(&without);
-        let keys = self.living_paths(dots).await;
+        let dots = Vec::from_iter(known.references.records_of(&without));
+        let paths = self.paths(dots, &[Life::Live, Life::Durable], usize::MAX);
+        let keys = paths.await.into_keys().collect();
         let written = rewrite(self.mesh, self.shared, &keys, &without).await?;
         if written == keys {
-            self.note_replaced(&without)?;
+            // The next plan may not see that the packs are replaced, because re-signing a path
+            // kills the records that named them.
+            let mut noted = read_dead(&self.mesh.announcer.files);
+            let (since, is_allowed) = (unix_now(), true);
+            let dead = Dead { since, is_allowed };
+            noted.extend(without.iter().map(|pack| (*pack, dead)));
+            note_dead(&self.mesh.announcer.files, &noted)?;
         }
         Ok(written.len() as u64)
-    }
-
-    /// Records packs as fully replaced. The next plan may not detect this, because re-signing a
-    /// path kills the records that named them.
-    fn note_replaced(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
-        let mut noted = read_dead(&self.dead_file);
-        let (since, is_allowed) = (unix_now(), true);
-        noted.extend(packs.iter().map(|pack| (*pack, Dead { since, is_allowed })));
-        note_dead(&self.dead_file, &noted).map_err(CollectError::Noted)
     }
 
     /// Uploads durable paths that lost data again, if any node has them. Returns the number written
     /// and the paths still lost.
     async fn heal(&self, plan: &Plan) -> Result<(u64, Vec<StorePath>), CollectError> {
-        let (view, broken) = (self.mesh.view.clone(), plan.broken.clone());
-        let found = blocking(move || {
-            let durable = { broken.into_iter() }.filter(|dot| view.life(*dot) == Life::Durable);
-            let paths = durable.filter_map(|dot| {
-                let path = view.path_of(dot)?;
-                Some(((path.cache, *path.info.path.hash()), path.info.path))
-            });
-            paths.take(HEALED_MAX).collect()
-        });
-        let mut left: BTreeMap<Key, StorePath> = found.await;
+        let broken = Vec::from_iter(plan.broken.clone());
+        let mut left = self.paths(broken, &[Life::Durable], HEALED_MAX).await;
         let mut written = 0;
         // Each round avoids the packs found missing in the previous one.
         for _ in 0..HEAL_ROUNDS {
@@ -534,52 +436,35 @@ impl Run<'_> {
         Ok((written, left.into_values().collect()))
     }
 
-    /// The paths of the live records among `dots`.
-    async fn living_paths(&self, dots: impl IntoIterator<Item = Dot>) -> BTreeSet<Key> {
-        let view = self.mesh.view.clone();
-        let dots: Vec<Dot> = dots.into_iter().collect();
-        let keys = blocking(move || {
-            let paths = dots.into_iter().filter_map(|dot| match view.life(dot) {
-                Life::Live | Life::Durable => {
-                    let path = view.path_of(dot)?;
-                    Some((path.cache, *path.info.path.hash()))
-                }
-                Life::Lingering | Life::Unknown | Life::Dead => None,
-            });
-            paths.collect()
-        });
-        keys.await
+    /// The paths of the first `most` records that have one of these `lives`.
+    async fn paths(
+        &self,
+        dots: Vec<Dot>,
+        lives: &'static [Life],
+        most: usize,
+    ) -> BTreeMap<Key, StorePath> {
+        let find = move |Mesh { view, .. }: &Mesh| {
+            let dots = dots.iter().filter(|dot| lives.contains(&view.life(**dot)));
+            let paths = dots.filter_map(|dot| view.path_of(*dot)).take(most);
+            paths.map(|path| (key_of(&path), path.info.path)).collect()
+        };
+        self.mesh.blocking(find).await
     }
 
     async fn delete(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
-        let mut packs = packs.iter().copied();
-        let mut deleting = JoinSet::new();
-        loop {
-            while deleting.len() < DELETES_MAX
-                && let Some(pack) = packs.next()
-            {
-                let remote = Arc::clone(&self.shared.remote);
-                deleting.spawn(async move { remote.delete(&pack.object_key()).await });
-            }
-            let Some(deleted) = deleting.join_next().await else {
-                return Ok(());
-            };
-            joined(deleted)?;
+        let mut deleting = at_once(self.shared, packs.clone(), |shared, pack| async move {
+            shared.remote.delete(&pack.object_key()).await
+        });
+        while let Some((_, deleted)) = deleting.next().await {
+            deleted?;
         }
+        Ok(())
     }
 
     /// The subset of `packs` that appears in a listing.
     async fn listed(&self, packs: &BTreeSet<PackId>) -> Result<BTreeSet<PackId>, CollectError> {
-        let mut there = BTreeSet::new();
-        let look = |object: Object| {
-            let pack = PackId::of_object_key(&object.key);
-            if let Some(pack) = pack.filter(|pack| packs.contains(pack)) {
-                self.shared.note_len(pack, object.len);
-                there.insert(pack);
-            }
-        };
-        each_object(&*self.shared.remote, PACKS, None, look).await?;
-        Ok(there)
+        let all = self.shared.list_packs().await?;
+        Ok(packs & &all.iter().map(|listed| listed.pack).collect())
     }
 
     /// Deletes outdated condemnations and damage marks.
@@ -589,71 +474,32 @@ impl Run<'_> {
         for key in outdated(&self.mesh.me, &keys) {
             self.shared.remote.delete(key).await?;
         }
-        self.shared.clear_marks().await?;
-        Ok(())
+        Ok(self.shared.clear_marks().await?)
     }
 }
 
-/// A snapshot of record liveness.
-struct Lives<'a> {
-    view: crate::cluster::view::DirectoryView,
-    /// Each live record and whether it is durable.
-    living: HashMap<Dot, bool>,
-    /// Whether all live records are durable.
-    are_durable: bool,
-    /// Records treated as dead.
-    gone: &'a HashSet<Dot>,
-}
-
-impl Lives<'_> {
-    fn of(&self, dot: &Dot) -> Life {
-        if self.gone.contains(dot) {
-            return Life::Dead;
-        }
-        match self.living.get(dot) {
-            Some(true) => Life::Durable,
-            Some(false) => Life::Live,
-            None => match self.view.life(*dot) {
-                // The superseding record is about to reference the same packs.
-                Life::Dead if !self.are_durable && self.view.is_reannounced(*dot) => {
-                    Life::Lingering
-                }
-                life => life,
-            },
-        }
-    }
-}
-
-fn summary(plan: &Plan) -> Collected {
-    let totals = plan.totals;
-    let mut collected = Collected {
-        packs: (totals.packs as u64, totals.bytes),
-        going: (totals.going as u64, totals.freed),
+fn summary(plan: &Plan) -> CollectReply {
+    let packs = |count, bytes| Packs { count, bytes };
+    let count = |wanted| plan.packs.iter().filter(|(_, of)| *of == wanted).count() as u64;
+    CollectReply {
+        packs: packs(plan.totals.packs as u64, plan.totals.bytes),
+        going: packs(plan.totals.going as u64, plan.totals.freed),
         sparse: plan.repack().count() as u64,
-        stops: plan.stops.clone(),
-        ..Collected::default()
-    };
-    for (_, fate) in &plan.packs {
-        match fate {
-            Fate::Stays(Blocked::Unknown) => collected.unknown += 1,
-            Fate::Stays(Blocked::Young) => collected.young += 1,
-            Fate::Stays(Blocked::Live { .. } | Blocked::Lingering)
-            | Fate::Dead
-            | Fate::Replaced
-            | Fate::Unnamed => {}
-        }
+        unknown: count(Fate::Stays(Blocked::Unknown)),
+        young: count(Fate::Stays(Blocked::Young)),
+        ..CollectReply::default()
     }
-    collected
 }
 
-fn add(sum: &mut (u64, u64), len: u64) {
-    *sum = (sum.0 + 1, sum.1 + len);
+fn add(packs: &mut Packs, len: u64) {
+    packs.count += 1;
+    packs.bytes += len;
 }
 
 /// Segments folded per acquisition of the directory lock.
-const HEARD_AT_ONCE: usize = 256;
-/// Entries of journals that are read at once.
-const READS_MAX: usize = 16;
+const FOLDED_AT_ONCE: usize = 256;
+/// Most lost paths listed in a message.
+const LOST_NAMED_MAX: usize = 8;
 /// Minimum number of small packs worth merging.
 const SMALL_MIN: usize = 8;
 /// Maximum packs repacked per run.
@@ -661,8 +507,6 @@ const REPACKED_MAX: usize = 64;
 /// Maximum paths repaired per run.
 const HEALED_MAX: usize = 1024;
 const HEAL_ROUNDS: usize = 3;
-/// Packs that are deleted at once.
-const DELETES_MAX: usize = 16;
 /// Maximum checks that doomed packs are gone.
 const LOOKS_MAX: u32 = 10;
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

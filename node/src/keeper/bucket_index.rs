@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::ids::NodeId;
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::SharedBucket;
@@ -13,40 +12,28 @@ use crate::cluster::Mesh;
 /// Keeps the bucket index up to date until the mesh stops.
 pub(crate) async fn tend(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     let mut pause = PAUSE_MIN;
-    loop {
-        match shared.index_all().await {
-            Ok(()) => break,
-            Err(error) => {
-                shared.outage.goes_on(&shared.name, Asked::ToRead, &error);
-                sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
-            }
-        }
+    while let Err(error) = shared.index_all().await {
+        shared.outage.goes_on(&shared.name, Asked::ToRead, &error);
+        sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
     }
     shared.outage.is_over(&shared.name, Asked::ToRead);
-    tracing::debug!(
-        bucket = shared.name,
-        objects = shared.index.len(),
-        "indexed the bucket"
-    );
+    let objects = shared.index.len();
+    tracing::debug!(bucket = shared.name, objects, "indexed the bucket");
     mesh.sources_changed.send_replace(());
     let mut listed = Instant::now();
     let mut is_down = false;
     loop {
         // Fetches skip an unreachable bucket, so this task has to detect its recovery.
         let every = match is_down {
-            false => LEARN_EVERY,
+            false => REFRESH_EVERY,
             true => LOOK_AFTER_FAILURE,
         };
         let _ = timeout(every, shared.news.notified()).await;
         // Announcements come in bursts, so wait for more. An index miss ends the wait.
-        let _ = timeout(LEARN_PAUSE, shared.missed.notified()).await;
-        let keepers = mesh
-            .view
-            .keepers()
-            .into_iter()
-            .filter(|node| *node != mesh.me);
-        let keepers: Vec<NodeId> = keepers.collect();
+        let _ = timeout(REFRESH_PAUSE, shared.missed.notified()).await;
+        let mut keepers = mesh.view.keepers();
+        keepers.retain(|node| *node != mesh.me);
         let was_down = is_down;
         let outcome = match listed.elapsed() < LIST_EVERY {
             true => shared.index_new(keepers).await,
@@ -75,7 +62,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Poll interval during an outage.
 const LOOK_AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// Poll interval for journals when no announcement arrives.
-const LEARN_EVERY: Duration = Duration::from_secs(5 * 60);
-const LEARN_PAUSE: Duration = Duration::from_millis(300);
+const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
+const REFRESH_PAUSE: Duration = Duration::from_millis(300);
 /// How often all packs are listed.
 const LIST_EVERY: Duration = Duration::from_secs(60 * 60);

@@ -4,27 +4,23 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::collector::Stop;
 use attic_p2p::ids::Dot;
-use attic_store::StorePath;
 use attic_store::bucket::BucketError;
 use attic_store::bucket::check::{Verdict, check};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::api::bucket::{BucketCheck, BucketCheckStep, CollectReply, CollectRequest, Packs};
+use crate::api::bucket::{BucketCheck, BucketCheckStep, CollectReply, CollectRequest};
 use crate::api::failure::{Failure, Kind};
 use crate::bucket::s3;
 use crate::cluster::slot::mesh_of;
 use crate::keeper::Upkeep;
-use crate::keeper::bucket_gc::{CollectError, Order, collect};
+use crate::keeper::bucket_gc::{CollectError, collect};
 use crate::keeper::retention::Paths;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
 /// Deletes unreferenced data from the bucket and records the result.
-///
-/// **Errors**: 409 if collection cannot run now; server errors.
 pub(crate) async fn collect_bucket(
     upkeep: &Arc<Upkeep>,
     request: CollectRequest,
@@ -36,40 +32,26 @@ pub(crate) async fn collect_bucket(
     upkeep.collections.note_bucket(outcome.as_ref());
     let gc = &upkeep.local.metrics.gc;
     match &outcome {
-        Ok(reply) => {
-            let went_through = reply.stops.is_empty();
-            let counter = if went_through {
-                &gc.bucket_runs
-            } else {
-                &gc.bucket_failures
-            };
-            counter.inc();
-            gc.bucket_deleted_packs.inc_by(reply.deleted.count);
-            gc.bucket_freed_bytes.inc_by(reply.deleted.bytes);
-        }
-        Err(_) => drop(gc.bucket_failures.inc()),
+        Ok(reply) if reply.stops.is_empty() => gc.bucket_runs.inc(),
+        _ => gc.bucket_failures.inc(),
+    };
+    if let Ok(reply) = &outcome {
+        gc.bucket_deleted_packs.inc_by(reply.deleted.count);
+        gc.bucket_freed_bytes.inc_by(reply.deleted.bytes);
     }
     outcome
 }
 
 /// A dry run of bucket collection, assuming the paths in `without` are gone.
-///
-/// **Errors**: as [`collect_bucket`].
 pub(crate) async fn foresee_bucket(
     upkeep: &Arc<Upkeep>,
     force: bool,
     without: Paths,
 ) -> Result<CollectReply, Failure> {
     let mesh = mesh_of(&upkeep.mesh)?;
-    let looking = Arc::clone(upkeep);
     let gone = blocking(move || {
         let dots = without.iter().filter_map(|(cache, path)| {
-            let id = looking
-                .local
-                .caches
-                .find(cache.as_str())?
-                .settings
-                .shared_as?;
+            let id = mesh.local.caches.find(cache.as_str())?.settings.shared_as?;
             Some(mesh.view.dots(id, path))
         });
         dots.flatten().collect()
@@ -87,7 +69,7 @@ pub(crate) fn does_collect_bucket(upkeep: &Upkeep) -> bool {
 
 async fn collect_once(
     upkeep: &Arc<Upkeep>,
-    CollectRequest { dry_run, force }: CollectRequest,
+    request: CollectRequest,
     gone: HashSet<Dot>,
 ) -> Result<CollectReply, Failure> {
     let started = Instant::now();
@@ -100,11 +82,8 @@ async fn collect_once(
         return Err(Failure::new(Kind::NobodyReached, message));
     }
     // Without the server's guarantees, collection could delete live data.
-    let is_checked = upkeep
-        .bucket_checked_at
-        .lock()
-        .is_some_and(|at| at.elapsed() < CHECK_HOLDS_FOR);
-    if !dry_run && !is_checked {
+    let checked_at = *upkeep.bucket_checked_at.lock();
+    if !request.dry_run && checked_at.is_none_or(|at| at.elapsed() >= CHECK_HOLDS_FOR) {
         let check = checked(upkeep).await?;
         if let Some(step) = check.steps.iter().find(|step| !step.holds) {
             if !check.answered {
@@ -119,45 +98,19 @@ async fn collect_once(
             return Err(Failure::new(Kind::Conflict, message));
         }
     }
-    let order = Order { dry_run, force };
-    let remote = Arc::clone(&shared.remote);
-    let (told, collected) = oneshot::channel();
+    let (done, collected) = oneshot::channel();
     let collecting = Arc::clone(&mesh);
     // The task outlives the request and ends with the mesh.
-    mesh.spawn(async move {
-        let _ = told.send(collect(&collecting, &shared, order, gone).await);
-    });
-    let collected = collected.await.map_err(|_| {
-        Failure::new(
-            Kind::Conflict,
-            "the node has left the cluster or is stopping",
-        )
-    })?;
-    let collected = collected.map_err(|error| match &error {
-        CollectError::NotReady | CollectError::Behind(_) => {
-            Failure::new(Kind::Conflict, error.to_string())
-        }
-        error => unanswered(error),
-    })?;
-    let packs = |(count, bytes)| Packs { count, bytes };
-    Ok(CollectReply {
-        dry_run,
-        packs: packs(collected.packs),
-        going: packs(collected.going),
-        in_grace: packs(collected.in_grace),
-        deleted: packs(collected.deleted),
-        saved: collected.saved,
-        unknown: collected.unknown,
-        young: collected.young,
-        sparse: collected.sparse,
-        rewritten: collected.rewritten,
-        healed: collected.healed,
-        stops: { collected.stops.iter() }
-            .map(|stop| explained(stop, &collected.lost))
-            .collect(),
-        keeps_versions: remote.health().keeps_versions,
-        millis: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
-    })
+    mesh.spawn(async move { drop(done.send(collect(&collecting, &shared, request, gone).await)) });
+    let collected = collected.await;
+    let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let conflict = match collected {
+        Ok(Ok(reply)) => return Ok(CollectReply { millis, ..reply }),
+        Ok(Err(error @ (CollectError::NotReady | CollectError::Behind(_)))) => error.to_string(),
+        Ok(Err(error)) => return Err(unanswered(&error)),
+        Err(_) => "the node has left the cluster or is stopping".to_owned(),
+    };
+    Err(Failure::new(Kind::Conflict, conflict))
 }
 
 /// Tests the server for the required guarantees.
@@ -166,10 +119,8 @@ pub(crate) async fn checked(upkeep: &Upkeep) -> Result<BucketCheck, Failure> {
     let mut clients = vec![remote];
     if let Some(s3) = upkeep.local.config.s3.clone() {
         // Separate connections, with pages short enough to exercise pagination.
-        let opened = blocking(move || {
-            let open = |_| s3::open_for_check(&s3);
-            (0..CHECK_CLIENTS).map(open).collect::<Result<Vec<_>, _>>()
-        });
+        let open = move |_| s3::open_for_check(&s3);
+        let opened = blocking(|| (0..CHECK_CLIENTS).map(open).collect::<Result<_, _>>());
         clients = opened.await.map_err(Failure::internal)?;
     }
     let report = check(&clients, CHECK_ROUNDS).await;
@@ -191,30 +142,9 @@ pub(crate) async fn checked(upkeep: &Upkeep) -> Result<BucketCheck, Failure> {
     })
 }
 
-/// Why nothing was condemned, and what to do about it where that is up to the user.
-fn explained(stop: &Stop, lost: &[StorePath]) -> String {
-    match stop {
-        Stop::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
-        Stop::Lost { .. } if !lost.is_empty() => {
-            let named = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
-            let named = named.collect::<Vec<_>>().join(", ");
-            let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
-                0 => String::new(),
-                more => format!(" and {more} more"),
-            };
-            format!(
-                "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
-            )
-        }
-        Stop::Damaged { .. } | Stop::Clocks { .. } | Stop::Lost { .. } => stop.to_string(),
-    }
-}
-
 pub(crate) fn no_bucket() -> Failure {
-    Failure::new(
-        Kind::NoBucket,
-        "this node has no bucket configured: set s3.bucket",
-    )
+    let message = "this node has no bucket configured: set s3.bucket";
+    Failure::new(Kind::NoBucket, message)
 }
 
 pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
@@ -224,8 +154,6 @@ pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
 /// Connections a check uses, if the server keeps them separate.
 const CHECK_CLIENTS: usize = 3;
 const CHECK_ROUNDS: u32 = 5;
-/// Most lost paths listed in a message.
-const LOST_NAMED_MAX: usize = 8;
 /// How long a collection waits for the bucket before it begins.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// A check takes hundreds of requests, so collections that follow each other share one.

@@ -6,35 +6,33 @@ use std::time::Duration;
 use attic_p2p::record::Record;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Mesh, apply};
+use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
+use crate::cluster::{Mesh, apply, log_failure};
 
-/// Runs periodic maintenance.
 pub(super) async fn keep(mesh: Arc<Mesh>) {
     let mut remembered = Vec::new();
     loop {
         // Persist revocations and new addresses immediately. After a restart, a node that was
         // revoked, or killed before it saved its peers' addresses, may have no peers.
-        let news = async {
-            tokio::select! {
-                () = mesh.members.learnt_news.notified() => {}
-                () = mesh.address_added.notified() => {}
-            }
-        };
-        let _ = timeout(KEEP_EVERY, news).await;
+        tokio::select! {
+            () = mesh.members.revocation_received.notified() => {}
+            () = mesh.address_added.notified() => {}
+            () = sleep(KEEP_EVERY) => {}
+        }
         let now = mesh.remembered();
         let changed = now != remembered;
         remembered.clone_from(&now);
         apply(&mesh, move |mesh| {
             if changed {
-                mesh.announcer.files.write_peers(&now)?;
+                let text: String = now.iter().map(|peer| format!("{peer}\n")).collect();
+                let written = mesh.announcer.files.write_list(PEERS, &text);
+                written.map_err(ClusterFileError::from)?;
             }
             mesh.members.renew_own()?;
             mesh.announcer.introduce();
-            let learnt = mesh.members.take_new_revocations();
-            if !learnt.is_empty() {
-                mesh.announcer
-                    .append(learnt.into_iter().map(Record::Revoke).collect());
-            }
+            let received = mesh.members.take_new_revocations().into_iter();
+            mesh.announcer
+                .append(received.map(Record::Revoke).collect());
             mesh.announcer.finish_coming_back()?;
             mesh.announcer.announce_noted()
         })
@@ -51,10 +49,8 @@ pub(super) async fn keep_names(mesh: Arc<Mesh>) {
             sleep(NAME_PAUSE).await;
             mesh.names.note(&mesh.network.peers());
             if let Some(names) = mesh.names.take_unwritten() {
-                apply(&mesh, move |mesh| {
-                    Ok(mesh.announcer.files.write_names(&names)?)
-                })
-                .await;
+                let save = move |mesh: &Mesh| mesh.announcer.files.write_list(NAMES, &names);
+                log_failure(mesh.blocking(save).await);
             }
         }
     }

@@ -5,20 +5,22 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::{CollectOptions, CollectReport, StoreError};
+use attic_store::{CollectOptions, CollectReport, Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
 use crate::api::GcReply;
 use crate::api::bucket::CollectRequest;
 use crate::api::report::gc_reply;
-use crate::cluster::announce::uses::ExpireError;
+use crate::cluster::Mesh;
+use crate::cluster::announce::uses::{ExpireError, HOUR};
 use crate::keeper::Upkeep;
 use crate::keeper::bucket_run::{collect_bucket, does_collect_bucket};
 use crate::keeper::retention::{Expired, Order, Paths, TouchSchedule, expire, needs_witness};
 use crate::keeper::witness::clock_ahead;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
+use crate::transfer::offer::bytes_above;
 
 /// Expires paths, then collects garbage. Also returns the paths that expired, or would.
 ///
@@ -28,12 +30,8 @@ pub(crate) async fn run(
     options: CollectOptions,
     by_turn: bool,
 ) -> Result<(GcReply, Paths), ExpireError> {
-    let started = Instant::now();
-    let order = Order {
-        dry_run: options.dry_run,
-        by_turn,
-    };
-    let outcome = run_steps(upkeep, options, order).await;
+    let (started, dry_run) = (Instant::now(), options.dry_run);
+    let outcome = run_steps(upkeep, options, Order { dry_run, by_turn }).await;
     let gc = &upkeep.local.metrics.gc;
     let outcome = outcome.map(|(expired, report)| {
         if !options.dry_run {
@@ -52,9 +50,8 @@ pub(crate) async fn run(
         gc.failures.inc();
     }
     if !options.dry_run {
-        upkeep
-            .collections
-            .note(outcome.as_ref().map(|(reply, _)| reply));
+        let reply = outcome.as_ref().map(|(reply, _)| reply);
+        upkeep.collections.note(reply);
     }
     outcome
 }
@@ -70,14 +67,15 @@ async fn run_steps(
     };
     let expiring = Arc::clone(upkeep);
     let expired = blocking(move || {
-        if !order.dry_run {
-            announce_uses(&expiring)?;
+        if let Some(mesh) = expiring.mesh.get().filter(|_| !order.dry_run) {
+            mesh.announcer.announce_periods()?;
+            mesh.announcer.announce_touches(|_, _| true)?;
         }
         expire(&expiring, order, witness)
     });
     let expired = expired.await;
-    if let (Ok(expired), false) = (&expired, order.dry_run) {
-        until_gone(upkeep, expired.gone.clone()).await;
+    if let (Ok(expired), Some(mesh), false) = (&expired, upkeep.mesh.get(), order.dry_run) {
+        until_gone(&mesh, expired.gone.clone()).await;
     }
     let upkeep = Arc::clone(upkeep);
     let done = blocking(move || {
@@ -95,16 +93,12 @@ async fn run_steps(
 
 /// Waits until paths announced as expired are removed locally, so this run frees their space. The
 /// wait is short, because a path that turns out to be needed stays.
-async fn until_gone(upkeep: &Arc<Upkeep>, mut paths: Paths) {
-    let Some(mesh) = upkeep.mesh.get() else {
-        return;
-    };
+async fn until_gone(mesh: &Mesh, mut paths: Paths) {
     let deadline = Instant::now() + GONE_WITHIN;
     loop {
         let changed = mesh.caches_changed.notified();
-        let looking = Arc::clone(upkeep);
+        let store = mesh.local.store.clone();
         let looked = blocking(move || {
-            let store = &looking.local.store;
             paths.retain(|(cache, path)| matches!(store.path(cache, path), Ok(Some(_))));
             paths
         });
@@ -116,40 +110,18 @@ async fn until_gone(upkeep: &Arc<Upkeep>, mut paths: Paths) {
     }
 }
 
-/// Publishes retention periods and path accesses to the cluster.
-fn announce_uses(upkeep: &Upkeep) -> Result<(), ExpireError> {
-    let Some(mesh) = upkeep.mesh.get() else {
-        return Ok(());
-    };
-    mesh.announcer.announce_periods()?;
-    mesh.announcer.announce_touches(|_, _| true)
-}
-
 /// Collects every `gc.interval`, and when the store comes near its size cap.
 pub(crate) struct Collector {
     upkeep: Arc<Upkeep>,
     due: Instant,
-    /// Bytes on disk after the last run. Near the cap, another run only helps after growth.
-    bytes_after: u64,
+    /// Bytes above the high-water mark after the last run. Another run only helps after growth.
+    left: u64,
 }
 
 impl Collector {
     pub(crate) fn new(upkeep: Arc<Upkeep>) -> Collector {
-        let due = Instant::now() + upkeep.local.config.gc.interval;
-        Collector {
-            upkeep,
-            due,
-            bytes_after: 0,
-        }
-    }
-
-    fn is_pressed(&self) -> bool {
-        let usage = self.upkeep.local.store.usage();
-        let bytes = usage.pack_bytes + usage.derived_bytes;
-        usage
-            .size_cap
-            .is_some_and(|cap| bytes > cap / 100 * HIGH_WATER_PERCENT)
-            && bytes > self.bytes_after
+        let (due, left) = (Instant::now() + upkeep.local.config.gc.interval, 0);
+        Collector { upkeep, due, left }
     }
 }
 
@@ -158,21 +130,17 @@ impl Worker for Collector {
     type Error = ExpireError;
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
-        if Instant::now() >= self.due || self.is_pressed() {
+        let excess = || bytes_above(&self.upkeep.local.store, HIGH_WATER_PERCENT);
+        if Instant::now() >= self.due || excess() > self.left {
             let (reply, _) = run(&self.upkeep, CollectOptions::default(), true).await?;
             tracing::info!(
-                expired_paths = reply
-                    .expired
-                    .iter()
-                    .map(|expired| expired.paths)
-                    .sum::<u64>(),
+                expired_paths = reply.expired.iter().map(|cache| cache.paths).sum::<u64>(),
                 evicted_paths = reply.evicted_paths,
                 dropped_nars = reply.dropped_nars,
                 freed_bytes = reply.freed_bytes,
                 "collected garbage"
             );
-            let usage = self.upkeep.local.store.usage();
-            self.bytes_after = usage.pack_bytes + usage.derived_bytes;
+            self.left = excess();
             self.due = Instant::now() + self.upkeep.local.config.gc.interval;
         }
         let rest = self.due.saturating_duration_since(Instant::now());
@@ -183,16 +151,9 @@ impl Worker for Collector {
 
 /// Publishes local reads of caches with a retention period: at most hourly, or immediately when the
 /// period is new.
-pub(crate) struct Toucher {
-    upkeep: Arc<Upkeep>,
-    telling: Arc<Mutex<TouchSchedule>>,
-}
-
-impl Toucher {
-    pub(crate) fn new(upkeep: Arc<Upkeep>) -> Toucher {
-        let telling = Arc::new(Mutex::new(TouchSchedule::new()));
-        Toucher { upkeep, telling }
-    }
+pub(super) struct Toucher {
+    pub(super) upkeep: Arc<Upkeep>,
+    pub(super) schedule: Arc<Mutex<TouchSchedule>>,
 }
 
 impl Worker for Toucher {
@@ -200,12 +161,8 @@ impl Worker for Toucher {
     type Error = ExpireError;
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
-        let (upkeep, telling) = (Arc::clone(&self.upkeep), Arc::clone(&self.telling));
-        let told = blocking(move || {
-            let mut telling = telling.lock();
-            telling.announce_uses(&upkeep)
-        });
-        told.await
+        let (mesh, schedule) = (self.upkeep.mesh.get(), Arc::clone(&self.schedule));
+        blocking(move || mesh.map_or(Ok(HOUR), |mesh| schedule.lock().announce_uses(&mesh))).await
     }
 
     async fn woken(&self) {
@@ -258,22 +215,14 @@ impl Worker for BucketCollector {
 }
 
 /// Runs the store's pending merges, flushes and measurements.
-pub(crate) struct Maintainer {
-    upkeep: Arc<Upkeep>,
-}
-
-impl Maintainer {
-    pub(crate) fn new(upkeep: Arc<Upkeep>) -> Maintainer {
-        Maintainer { upkeep }
-    }
-}
+pub(super) struct Maintainer(pub(super) Store);
 
 impl Worker for Maintainer {
     const NAME: &'static str = "maintainer";
     type Error = StoreError;
 
     async fn step(&mut self) -> Result<Duration, StoreError> {
-        let store = self.upkeep.local.store.clone();
+        let store = self.0.clone();
         let more = blocking(move || store.maintain()).await?;
         Ok(if more { Duration::ZERO } else { LOOK_INTERVAL })
     }

@@ -1,11 +1,11 @@
 //! The file that records when each pack in the bucket became garbage.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use attic_store::PackId;
 
-use crate::sys::data_dir::{Secrecy, read_list, replace_file};
+use crate::cluster::files::ClusterFiles;
+use crate::sys::data_dir::FileError;
 
 /// A pack that nothing needs any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,57 +17,48 @@ pub(super) struct Dead {
 }
 
 /// Reads the list of dead packs. If the file is lost, their grace periods restart.
-pub(super) fn read_dead(file: &Path) -> BTreeMap<PackId, Dead> {
-    let text = read_list(file).unwrap_or_default();
+pub(super) fn read_dead(files: &ClusterFiles) -> BTreeMap<PackId, Dead> {
+    let text = files.list(DEAD);
     let lines = text.lines().filter_map(|line| {
         let mut words = line.split(' ');
         let pack = words.next()?.parse().ok()?;
-        let dead = Dead {
-            since: words.next()?.parse().ok()?,
-            is_allowed: words.next() == Some(ALLOWED),
-        };
-        Some((pack, dead))
+        let since = words.next()?.parse().ok()?;
+        let is_allowed = words.next() == Some(ALLOWED);
+        Some((pack, Dead { since, is_allowed }))
     });
     lines.collect()
 }
 
 pub(super) fn note_dead(
-    file: &Path,
+    files: &ClusterFiles,
     dead: &BTreeMap<PackId, Dead>,
-) -> Result<(), crate::sys::data_dir::FileError> {
+) -> Result<(), FileError> {
     let line = |(pack, dead): (&PackId, &Dead)| match dead.is_allowed {
         true => format!("{pack} {} {ALLOWED}\n", dead.since),
         false => format!("{pack} {}\n", dead.since),
     };
-    replace_file(
-        file,
-        &dead.iter().map(line).collect::<String>(),
-        Secrecy::Public,
-    )
+    files.write_list(DEAD, &dead.iter().map(line).collect::<String>())
 }
 
+const DEAD: &str = "bucket/dead";
 /// Marks a dead pack as exempt from the safety limit.
 const ALLOWED: &str = "allowed";
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sys::data_dir::DataDir;
 
     /// A list that cannot be read starts the grace period of every pack again.
     #[test]
     fn a_long_list_of_dead_packs_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("dead");
-        let dead = |number: u128| {
-            (
-                PackId::from_bytes(number.to_be_bytes()),
-                Dead {
-                    since: 1_800_000_000,
-                    is_allowed: false,
-                },
-            )
-        };
-        note_dead(&file, &(0..10_000).map(dead).collect()).unwrap();
-        assert_eq!(read_dead(&file).len(), 10_000);
+        let files = ClusterFiles::new(&DataDir::new(dir.path()));
+        std::fs::create_dir_all(files.bucket()).unwrap();
+        let (since, is_allowed) = (1_800_000_000, false);
+        let packs = (0..10_000_u128).map(|number| PackId::from_bytes(number.to_be_bytes()));
+        let dead = packs.map(|pack| (pack, Dead { since, is_allowed }));
+        note_dead(&files, &dead.collect()).unwrap();
+        assert_eq!(read_dead(&files).len(), 10_000);
     }
 }

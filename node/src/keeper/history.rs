@@ -17,46 +17,25 @@ pub(crate) struct Collections(Mutex<GcStatus>);
 
 impl Collections {
     pub(super) fn note(&self, outcome: Result<&GcReply, &ExpireError>) {
-        let at = unix_now();
-        let mut status = self.0.lock();
-        match outcome {
-            Ok(reply) => {
-                let reply = reply.clone();
-                status.last = Some(GcRun { at, reply });
-                status.failed = None;
-            }
-            Err(error) => status.failed = Some(failure(at, chain(error))),
-        }
+        let GcStatus { last, failed, .. } = &mut *self.0.lock();
+        record(last, failed, outcome.cloned().map_err(|error| chain(error)));
     }
 
-    /// Records the result of a bucket collection.
     pub(crate) fn note_bucket(&self, outcome: Result<&CollectReply, &Failure>) {
-        let at = unix_now();
         let mut status = self.0.lock();
-        let bucket = status.bucket.get_or_insert_default();
-        match outcome {
-            Ok(reply) => {
-                let reply = reply.clone();
-                bucket.last = Some(GcRun { at, reply });
-                bucket.failed = None;
-            }
-            Err(failed) => bucket.failed = Some(failure(at, failed)),
-        }
+        let BucketGcStatus { last, failed, .. } = status.bucket.get_or_insert_default();
+        record(last, failed, outcome.cloned().map_err(Failure::to_string));
     }
 
     pub(super) fn set_next(&self, due: Duration) {
-        let next = unix_now() + due.as_secs();
-        self.0.lock().next_at = next;
+        self.0.lock().next_at = unix_now() + due.as_secs();
     }
 
     pub(super) fn set_next_of_bucket(&self, due: Option<Duration>) {
         let mut status = self.0.lock();
         match due {
-            Some(due) => {
-                let bucket = status.bucket.get_or_insert_default();
-                bucket.next_at = unix_now() + due.as_secs();
-            }
-            None => status.bucket = None::<BucketGcStatus>,
+            Some(due) => status.bucket.get_or_insert_default().next_at = unix_now() + due.as_secs(),
+            None => status.bucket = None,
         }
     }
 
@@ -68,13 +47,15 @@ impl Collections {
         failed.or(stops).filter(|why| !why.is_empty())
     }
 
-    /// The last results and next scheduled runs.
     pub(crate) fn status(&self) -> GcStatus {
         self.0.lock().clone()
     }
 }
 
-fn failure(at: u64, why: impl ToString) -> GcFailure {
-    let why = why.to_string();
-    GcFailure { at, why }
+fn record<T>(last: &mut Option<GcRun<T>>, failed: &mut Option<GcFailure>, run: Result<T, String>) {
+    let at = unix_now();
+    match run {
+        Ok(reply) => (*last, *failed) = (Some(GcRun { at, reply }), None),
+        Err(why) => *failed = Some(GcFailure { at, why }),
+    }
 }

@@ -49,11 +49,8 @@ mod tests {
             (Some(1 << 20), 16 << 20, 3),
             (Some(u64::MAX), 16 << 20, 3),
         ] {
-            let pace = Pace {
-                pack_len,
-                uploads_max,
-            };
-            assert_eq!(Pace::of(speed), pace, "{speed:?}");
+            let pace = Pace::of(speed);
+            assert_eq!((pace.pack_len, pace.uploads_max), (pack_len, uploads_max));
         }
     }
 }

@@ -6,20 +6,19 @@ use std::sync::Arc;
 use attic_p2p::ids::Dot;
 use attic_store::bucket::BucketError;
 use attic_store::bucket::pack::{BuiltPack, PackBuilder, Place, holds_chunk};
-use attic_store::manifest::Manifest;
-use attic_store::{PackId, StoreError};
+use attic_store::manifest::{Manifest, ManifestEntry};
+use attic_store::{PackId, Store, StoreError};
 use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::backlog::{Key, WriteError};
-use crate::caches::local::Local;
 use crate::keeper::pace::Pace;
 use crate::sys::random::random;
 use crate::sys::task::{blocking, joined};
 
 /// The packs of one batch.
 pub(crate) struct Packing {
-    local: Arc<Local>,
+    store: Store,
     shared: Arc<SharedBucket>,
     /// Packs that must not be referenced because they will be deleted.
     without: Arc<BTreeSet<PackId>>,
@@ -33,12 +32,12 @@ pub(crate) struct Packing {
 
 impl Packing {
     pub(crate) fn new(
-        local: Arc<Local>,
+        store: Store,
         shared: Arc<SharedBucket>,
         without: Arc<BTreeSet<PackId>>,
     ) -> Packing {
         Packing {
-            local,
+            store,
             shared,
             without,
             builder: PackBuilder::new(random()),
@@ -57,79 +56,57 @@ impl Packing {
         };
         let entries: Vec<_> = item.manifest.all_chunks().copied().collect();
         for group in entries.chunks(GROUP) {
-            let (local, shared) = (Arc::clone(&self.local), Arc::clone(&self.shared));
-            let without = Arc::clone(&self.without);
-            let placed: Vec<Option<PackId>> = group
-                .iter()
-                .map(|entry| self.placed.get(entry.id.as_bytes()).copied())
-                .collect();
-            let looked: Vec<_> = group.iter().copied().zip(placed).collect();
-            let read = blocking(move || {
-                let read =
-                    |(entry, placed): (attic_store::manifest::ManifestEntry, Option<PackId>)| {
-                        if let Some(pack) = placed {
-                            return Ok((entry, Chunk::In(pack)));
-                        }
-                        match shared.find(entry.id.as_bytes())? {
-                            // Another version may have compressed the chunk differently.
-                            Some(Place { pack, len, .. })
-                                if len == entry.frame_len && !without.contains(&pack) =>
-                            {
-                                return Ok((entry, Chunk::In(pack)));
-                            }
-                            Some(_) | None => {}
-                        }
-                        // A pack that claims a chunk it does not hold would spoil every path that relies on it.
-                        let frame = local.store.frame(&entry.id)?;
-                        let good = frame.filter(|frame| {
-                            frame.len() == entry.frame_len as usize
-                                && holds_chunk(&entry.id, entry.raw_len, frame)
-                        });
-                        Ok((entry, good.map_or(Chunk::Lost, Chunk::New)))
-                    };
-                looked
-                    .into_iter()
-                    .map(read)
-                    .collect::<Result<Vec<_>, WriteError>>()
-            });
-            for (entry, chunk) in read.await? {
-                match chunk {
-                    Chunk::In(pack) => need(pack, entry.frame_len),
-                    Chunk::Lost => {
-                        return Err(StoreError::Chunk(entry.id).into());
-                    }
-                    Chunk::New(frame) => {
-                        let key = *entry.id.as_bytes();
-                        // A chunk may occur twice in a group.
-                        if let Some(pack) = self.placed.get(&key) {
-                            need(*pack, entry.frame_len);
-                            continue;
-                        }
+            for (entry, chunk) in group.iter().zip(self.read(group).await?) {
+                let pack = match (chunk, self.placed.get(entry.id.as_bytes())) {
+                    // A chunk may occur twice in a group.
+                    (Chunk::In(pack), _) | (Chunk::New(_), Some(&pack)) => pack,
+                    (Chunk::New(frame), None) => {
                         self.builder.add_chunk(&entry.id, entry.raw_len, &frame);
-                        self.placed.insert(key, self.builder.id());
-                        need(self.builder.id(), entry.frame_len);
-                        self.write_full().await?;
+                        self.added(*entry.id.as_bytes()).await?
                     }
-                }
+                    (Chunk::Lost, _) => return Err(StoreError::Chunk(entry.id).into()),
+                };
+                need(pack, entry.frame_len);
             }
         }
         let key = *blake3::hash(&item.encoded).as_bytes();
-        let (shared, len) = (Arc::clone(&self.shared), item.encoded.len() as u32);
-        let known = blocking(move || shared.find(&key)).await?;
-        match known
-            .map(|place| place.pack)
-            .filter(|pack| !self.without.contains(pack))
-            .or(self.placed.get(&key).copied())
-        {
-            Some(pack) => need(pack, len),
-            None => {
+        let known = self.shared.blocking(move |shared| shared.find(&key));
+        let pack = match (known.await?, self.placed.get(&key)) {
+            (Some(place), _) if !self.without.contains(&place.pack) => place.pack,
+            (_, Some(pack)) => *pack,
+            (_, None) => {
                 self.builder.add_manifest(&item.encoded);
-                self.placed.insert(key, self.builder.id());
-                need(self.builder.id(), len);
-                self.write_full().await?;
+                self.added(key).await?
             }
-        }
+        };
+        need(pack, item.encoded.len() as u32);
         Ok(needs)
+    }
+
+    /// Looks for each chunk in this batch, then in the bucket, then in the store.
+    async fn read(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
+        let placed =
+            |entry: &ManifestEntry| (*entry, self.placed.get(entry.id.as_bytes()).copied());
+        let group: Vec<_> = group.iter().map(placed).collect();
+        let (store, shared) = (self.store.clone(), Arc::clone(&self.shared));
+        let without = Arc::clone(&self.without);
+        let read = move |(entry, placed): (ManifestEntry, Option<PackId>)| {
+            if let Some(pack) = placed {
+                return Ok(Chunk::In(pack));
+            }
+            // Another version may have compressed the chunk differently.
+            let fits = |at: &Place| at.len == entry.frame_len && !without.contains(&at.pack);
+            if let Some(place) = shared.find(entry.id.as_bytes())?.filter(fits) {
+                return Ok(Chunk::In(place.pack));
+            }
+            // A pack that claims a chunk it does not hold would spoil every path that relies on it.
+            let good = store.frame(&entry.id)?.filter(|frame| {
+                frame.len() == entry.frame_len as usize
+                    && holds_chunk(&entry.id, entry.raw_len, frame)
+            });
+            Ok(good.map_or(Chunk::Lost, Chunk::New))
+        };
+        blocking(move || group.into_iter().map(read).collect()).await
     }
 
     fn pace(&self) -> Pace {
@@ -141,11 +118,14 @@ impl Packing {
         self.written >= self.pace().batch_len()
     }
 
-    async fn write_full(&mut self) -> Result<(), WriteError> {
+    /// Returns the pack to which `key` was just added, and uploads it if it is full.
+    async fn added(&mut self, key: [u8; 32]) -> Result<PackId, WriteError> {
+        let pack = self.builder.id();
+        self.placed.insert(key, pack);
         if self.builder.len() >= self.pace().pack_len {
             self.write_one().await?;
         }
-        Ok(())
+        Ok(pack)
     }
 
     /// Starts uploading the current pack. Waits if too many uploads are in flight.
@@ -156,25 +136,17 @@ impl Packing {
         let builder = std::mem::replace(&mut self.builder, PackBuilder::new(random()));
         let pack = builder.finish();
         self.written += pack.bytes.len();
-        let shared = Arc::clone(&self.shared);
-        self.writing.spawn(async move {
-            let key = pack.id.object_key();
-            shared
-                .remote
-                .put(&key, pack.bytes.clone())
-                .await
-                .map(|()| pack)
-        });
+        let (remote, key) = (Arc::clone(&self.shared.remote), pack.id.object_key());
+        let upload = async move { remote.put(&key, pack.bytes.clone()).await.map(|()| pack) };
+        self.writing.spawn(upload);
         Ok(())
     }
 
     async fn next_written(&mut self) -> Result<(), WriteError> {
-        let Some(written) = self.writing.join_next().await else {
-            return Ok(());
-        };
-        let pack = joined(written)?;
-        self.shared.note_len(pack.id, pack.bytes.len() as u64);
-        self.shared.add(pack.id, pack.contents).await;
+        if let Some(pack) = self.writing.join_next().await.map(joined).transpose()? {
+            self.shared.note_len(pack.id, pack.bytes.len() as u64);
+            self.shared.add(pack.id, pack.contents).await;
+        }
         Ok(())
     }
 
@@ -201,7 +173,7 @@ enum Chunk {
 pub(crate) struct Item {
     pub(super) key: Key,
     pub(super) dots: Vec<Dot>,
-    pub(crate) manifest: Arc<Manifest>,
+    pub(crate) manifest: Manifest,
     pub(crate) encoded: Vec<u8>,
     /// Protects the chunks from local collection.
     pub(super) _lease: attic_store::Lease,

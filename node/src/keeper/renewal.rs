@@ -10,10 +10,11 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::signed::Signed;
+use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Mesh;
-use crate::cluster::members::now;
+use crate::cluster::members::{Members, now};
 use crate::cluster::query::{Query, Reply};
 use crate::sys::task::blocking;
 
@@ -28,43 +29,33 @@ pub(crate) async fn renew(mesh: Arc<Mesh>) {
 }
 
 /// Publishes the new certificate and redials the nodes that refused the old one.
-async fn show(mesh: &Mesh) {
-    let announcer = Arc::clone(&mesh.announcer);
-    blocking(move || announcer.introduce()).await;
+async fn show(mesh: &Arc<Mesh>) {
+    mesh.blocking(|mesh| mesh.announcer.introduce()).await;
     mesh.network.retry().await;
 }
 
 /// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
 async fn ask_when_due(mesh: &Mesh) {
     match mesh.members.wants_renewal() {
-        None => sleep(until_due(mesh)).await,
-        Some(certificate) if ask_all(mesh, &certificate).await => {}
+        None => sleep(until_due(&mesh.members)).await,
+        Some(certificate) if ask_all(mesh, certificate.encode().into()).await => {}
         // Wake early for a new peer, which may be an issuer.
         Some(_) => drop(timeout(ASK_AGAIN_AFTER, mesh.peer_came.notified()).await),
     }
 }
 
 /// Time until the next check. Capped, because the clock may change.
-fn until_due(mesh: &Mesh) -> Duration {
-    let due = mesh
-        .members
-        .certificate()
-        .filter(|_| !mesh.members.issues());
+fn until_due(members: &Members) -> Duration {
+    let due = members.certificate().filter(|_| !members.issues());
     let left = due.map(|certificate| certificate.value().renew_after().since(now()));
     left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
 }
 
 /// Asks each peer in turn for a renewal. Returns whether one succeeded.
-async fn ask_all(mesh: &Mesh, certificate: &Signed<Certificate>) -> bool {
-    let query = Query::Renew {
-        certificate: certificate.encode().into(),
-    };
-    let query = query.encode();
+async fn ask_all(mesh: &Mesh, certificate: Bytes) -> bool {
+    let query = Query::Renew { certificate };
     for peer in mesh.network.peers() {
-        let Ok(answer) = mesh.network.request(peer.node, query.clone()).await else {
-            continue;
-        };
-        if let Some(Reply::Renew(Some(bytes))) = Reply::decode(&answer)
+        if let Some(Reply::Renew(Some(bytes))) = query.send(&mesh.network, peer.node).await
             && let Ok(renewed) = Signed::decode(&bytes)
             && take(mesh, peer.node, renewed).await
         {
@@ -75,21 +66,13 @@ async fn ask_all(mesh: &Mesh, certificate: &Signed<Certificate>) -> bool {
 }
 
 async fn take(mesh: &Mesh, from: NodeId, renewed: Signed<Certificate>) -> bool {
-    let members = Arc::clone(&mesh.members);
-    let taken = blocking(move || {
-        let not_after = renewed.value().not_after;
-        members.take_renewed(renewed).map(|()| not_after)
-    });
-    match taken.await {
-        Ok(not_after) => {
-            tracing::info!(%from, %not_after, "certificate renewed");
-            true
-        }
-        Err(refusal) => {
-            tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
-            false
-        }
+    let (members, not_after) = (Arc::clone(&mesh.members), renewed.value().not_after);
+    if let Err(refusal) = blocking(move || members.take_renewed(renewed)).await {
+        tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
+        return false;
     }
+    tracing::info!(%from, %not_after, "certificate renewed");
+    true
 }
 
 const LOOK_EVERY: Duration = Duration::from_secs(3600);

@@ -4,7 +4,7 @@
 //! members chosen by rendezvous hashing are asked to fetch it. The queue is in memory and is
 //! rebuilt from the announced paths at startup.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use attic_p2p::wire::Priority;
 use attic_store::StorePathHash;
 use tokio::time::{sleep, timeout};
 
+use crate::bucket::backlog::Key;
 use crate::cluster::Mesh;
-use crate::cluster::query::{HASHES_MAX, Query, Reply};
-use crate::cluster::replicas::Key;
-use crate::keeper::hand_on::hand_bonds_over;
+use crate::cluster::query::{HASHES_MAX, Query};
+use crate::keeper::hand_on::{Questions, hand_bonds_over};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -30,29 +30,26 @@ pub(crate) async fn replicate(mesh: Arc<Mesh>) {
             let _ = timeout(LOOK_EVERY, mesh.replicas.news.notified()).await;
             continue;
         }
-        let looking = Arc::clone(&mesh);
-        let plan = blocking(move || lacking(&looking, due, wanted)).await;
-        let mut lacking = Vec::new();
-        for ((node, cache), hashes) in plan {
-            lacking.extend(hashes.iter().map(|hash| (cache, *hash)));
-            if let Some(node) = node {
-                let question = Query::Hold { cache, hashes }.encode();
-                // The directory shows later whether the copy was made.
-                let answer = mesh.network.request(node, question).await;
-                let accepted = answer.ok().and_then(|bytes| Reply::decode(&bytes));
-                tracing::debug!(%node, ?accepted, "asked for copies");
-            }
-        }
-        lacking.sort();
-        lacking.dedup();
+        let lacking = request_copies(&mesh, due, wanted).await;
         mesh.replicas.put_back(lacking);
     }
 }
 
-/// Paths to replicate, by target node and cache. The node is `None` if there is no candidate.
-type Plan = BTreeMap<(Option<NodeId>, CacheId), Vec<StorePathHash>>;
+/// Asks peers to fetch the paths that have fewer than `wanted` holders, and returns those paths.
+/// The directory shows later whether the copies were made.
+async fn request_copies(mesh: &Arc<Mesh>, due: Vec<Key>, wanted: usize) -> Vec<Key> {
+    let (plan, lacking) = mesh.blocking(move |mesh| plan(mesh, due, wanted)).await;
+    for ((node, cache), hashes) in plan {
+        for hashes in hashes.chunks(HASHES_MAX) {
+            let hashes = hashes.to_vec();
+            let query = Query::Hold { cache, hashes };
+            let accepted = query.send(&mesh.network, node).await;
+            tracing::debug!(%node, ?accepted, "asked for copies");
+        }
+    }
+    lacking.into_iter().collect()
+}
 
-/// The result of a handover.
 pub(crate) struct HandOver {
     /// NARs that another member now holds.
     pub(crate) handed_off: u64,
@@ -60,31 +57,9 @@ pub(crate) struct HandOver {
     pub(crate) left: u64,
 }
 
-struct HandOverPlan {
-    lacking: Plan,
-    /// Paths that are not announced.
-    unsaid: Vec<Key>,
-}
-
-impl HandOverPlan {
-    /// The distinct paths that have no other holder yet.
-    fn left(&self) -> Vec<Key> {
-        let lacking = self.lacking.iter();
-        let lacking =
-            lacking.flat_map(|((_, cache), hashes)| hashes.iter().map(|hash| (*cache, *hash)));
-        let left: BTreeSet<Key> = lacking.chain(self.unsaid.iter().copied()).collect();
-        left.into_iter().collect()
-    }
-}
-
-fn lacking(mesh: &Mesh, due: Vec<Key>, wanted: usize) -> Plan {
-    let mut plan = Plan::new();
-    let connected: Vec<NodeId> = mesh
-        .network
-        .peers()
-        .into_iter()
-        .map(|peer| peer.node)
-        .collect();
+fn plan(mesh: &Mesh, due: Vec<Key>, wanted: usize) -> (Questions, BTreeSet<Key>) {
+    let (mut plan, mut lacking) = (Questions::new(), BTreeSet::new());
+    let connected = mesh.finder.connected();
     for (cache, hash) in due {
         let Some(record) = mesh.view.path(cache, &hash) else {
             // Removed or not yet announced. Announcing the path queues it again.
@@ -97,22 +72,17 @@ fn lacking(mesh: &Mesh, due: Vec<Key>, wanted: usize) -> Plan {
         }
         let may = |node: &NodeId| !holders.contains(node) && mesh.view.may_read(*node, cache);
         let candidates = connected.iter().copied().filter(may);
-        let chosen = choose(record.info.nar_hash.as_bytes(), candidates, missing);
-        if chosen.is_empty() {
-            plan.entry((None, cache)).or_default().push(hash);
-        }
-        for node in chosen {
-            plan.entry((Some(node), cache)).or_default().push(hash);
+        lacking.insert((cache, hash));
+        for node in choose(record.info.nar_hash.as_bytes(), candidates, missing) {
+            plan.entry((node, cache)).or_default().push(hash);
         }
     }
-    plan
+    (plan, lacking)
 }
 
-/// Replicates the NARs that only this node holds, within a time limit. Returns how many found
-/// another holder and how many did not.
+/// Replicates the NARs that only this node holds, within a time limit.
 pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
-    let looking = Arc::clone(mesh);
-    let sole = blocking(move || looking.announcer.sole_holdings());
+    let sole = mesh.blocking(|mesh| mesh.announcer.sole_holdings());
     let sole = sole.await.unwrap_or_else(|error| {
         tracing::error!(
             cause = chain(&error),
@@ -123,21 +93,13 @@ pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
     let mut left = sole.clone();
     let started = Instant::now();
     while !left.is_empty() && started.elapsed() < HAND_OVER_MAX {
-        let (looking, due) = (Arc::clone(mesh), left);
-        let plan = blocking(move || plan_hand_over(&looking, due)).await;
-        left = plan.left();
-        for ((node, cache), hashes) in plan.lacking {
-            let Some(node) = node else {
-                continue;
-            };
-            for hashes in hashes.chunks(HASHES_MAX) {
-                let hashes = hashes.to_vec();
-                let question = Query::Hold { cache, hashes }.encode();
-                // The next round checks the outcome.
-                let _ = mesh.network.request(node, question).await;
-            }
-        }
-        let nothing_moves = left.len() == plan.unsaid.len() && mesh.announcer.noted() == 0;
+        let view = mesh.view.clone();
+        let is_announced = move |(cache, hash): &Key| view.path(*cache, hash).is_some();
+        let (announced, unannounced) = blocking(|| left.into_iter().partition(is_announced)).await;
+        // Two holders: this one, which leaves, and another.
+        left = request_copies(mesh, announced, 2).await;
+        let nothing_moves = left.is_empty() && mesh.announcer.noted() == 0;
+        left.extend(unannounced);
         if nothing_moves || mesh.network.peers().is_empty() {
             break;
         }
@@ -156,47 +118,29 @@ pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
     }
 }
 
-/// Assigns the `due` paths to peers. Unannounced paths cannot be assigned.
-fn plan_hand_over(mesh: &Mesh, due: Vec<Key>) -> HandOverPlan {
-    let is_announced = |(cache, hash): &Key| mesh.view.path(*cache, hash).is_some();
-    let (said, unsaid) = due.into_iter().partition(is_announced);
-    // Two holders: this one, which leaves, and another.
-    let lacking = lacking(mesh, said, 2);
-    HandOverPlan { lacking, unsaid }
-}
-
 /// Begins to hold paths that another node pushed; returns how many.
-pub(crate) async fn fetch_copies(
-    mesh: &Arc<Mesh>,
-    cache: CacheId,
-    hashes: &[StorePathHash],
-) -> u32 {
-    let Some(local) = mesh.local.caches.find_shared(&cache) else {
+pub(crate) async fn fetch_copies(mesh: &Arc<Mesh>, id: CacheId, hashes: &[StorePathHash]) -> u32 {
+    let Some(local) = mesh.local.caches.find_shared(&id) else {
         return 0;
     };
     let mut accepted = 0;
     for hash in hashes {
-        let here = mesh.local.store.path(&local.name, hash);
-        if matches!(here, Ok(Some(_))) {
+        if let Ok(Some(_)) = mesh.local.store.path(&local.name, hash) {
             accepted += 1;
-            continue;
+        } else if let Some(record) = mesh.finder.path(id, *hash).await
+            && mesh.has_room_for(&record).await
+        {
+            let Ok(flight) = mesh.fetch(record, Priority::Background) else {
+                break;
+            };
+            accepted += 1;
+            // Ends with the flight. Background flights are bounded.
+            tokio::spawn(async move {
+                if let Err(error) = flight.landed().await {
+                    tracing::debug!(%error, "a copy was not made");
+                }
+            });
         }
-        let Some(record) = mesh.finder.path(cache, *hash).await else {
-            continue;
-        };
-        if !mesh.has_room_for(&record).await {
-            continue;
-        }
-        let Ok(flight) = mesh.fetch(record, Priority::Background) else {
-            break;
-        };
-        accepted += 1;
-        // Ends with the flight. Background flights are bounded.
-        tokio::spawn(async move {
-            if let Err(error) = flight.landed().await {
-                tracing::debug!(%error, "a copy was not made");
-            }
-        });
     }
     accepted
 }

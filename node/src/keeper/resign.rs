@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
 use thiserror::Error;
 
@@ -19,33 +20,23 @@ use crate::caches::publish::SIGN_PAGE;
 use crate::caches::publish_error::PublishError;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::caches::{Cache, CacheError};
-use crate::keeper::Upkeep;
-use crate::sys::task::blocking;
+use crate::cluster::Mesh;
+use crate::cluster::slot::MeshSlot;
 use crate::sys::worker::Worker;
 
-/// The re-signing worker.
-pub(crate) struct Resigner {
-    upkeep: Arc<Upkeep>,
-    walks: BTreeMap<CacheName, Walk>,
+/// The re-signing worker, with its unfinished scans.
+pub(super) struct Resigner {
+    pub(super) mesh: Arc<MeshSlot>,
+    pub(super) walks: BTreeMap<CacheName, Walk>,
 }
 
 /// Progress of a scan over one cache.
-#[derive(Clone)]
-struct Walk {
+pub(super) struct Walk {
     /// The key being applied.
     key: PublicKey,
     after: Option<StorePathHash>,
-    /// Whether another pass is needed.
+    /// Whether another pass is needed: a path may have been pushed here, but is not in the log yet.
     again: bool,
-}
-
-impl Resigner {
-    pub(crate) fn new(upkeep: Arc<Upkeep>) -> Resigner {
-        Resigner {
-            upkeep,
-            walks: BTreeMap::new(),
-        }
-    }
 }
 
 impl Worker for Resigner {
@@ -56,17 +47,25 @@ impl Worker for Resigner {
     async fn step(&mut self) -> Result<Duration, ResignError> {
         let mut walks = std::mem::take(&mut self.walks);
         let mut rest = LOOK_INTERVAL;
-        for (cache, key) in due(&self.upkeep) {
-            let name = cache.name.clone();
+        // This node's log is needed to identify the paths pushed here.
+        let Some(mesh) = self.mesh.get().filter(|mesh| mesh.view.is_writable()) else {
+            return Ok(rest);
+        };
+        for (id, cache) in mesh.announcer.shared() {
+            let Some(key) = due_key(&cache) else { continue };
+            let (name, after, again) = (cache.name.clone(), None, false);
             let known = walks.remove(&name).filter(|walk| walk.key == key);
-            let walk = known.unwrap_or(Walk {
-                key,
-                after: None,
-                again: false,
+            let mut walk = known.unwrap_or(Walk { key, after, again });
+            let next = mesh.blocking(move |mesh| -> Result<_, ResignError> {
+                sign_page(mesh, id, &cache, &mut walk)?;
+                if walk.after.is_none() && !walk.again {
+                    mesh.local.caches.signed_with(&cache.name, &walk.key)?;
+                    let key = walk.key.name();
+                    tracing::info!(cache = %cache.name, key, "finished re-signing paths");
+                }
+                Ok(walk.after.and(Some(walk)))
             });
-            let upkeep = Arc::clone(&self.upkeep);
-            let next = blocking(move || proceed(&upkeep, &cache, walk)).await?;
-            if let Some(walk) = next {
+            if let Some(walk) = next.await? {
                 rest = PAGE_PAUSE;
                 self.walks.insert(name, walk);
             }
@@ -75,90 +74,40 @@ impl Worker for Resigner {
     }
 }
 
-/// The caches that need a scan, with their keys.
-fn due(upkeep: &Upkeep) -> Vec<(Arc<Cache>, PublicKey)> {
-    // This node's log is needed to identify the paths pushed here.
-    if !upkeep
-        .mesh
-        .get()
-        .is_some_and(|mesh| mesh.view.is_writable())
-    {
-        return Vec::new();
-    }
-    let snapshot = upkeep.local.caches.snapshot();
+/// The key to sign with, if the cache needs a scan.
+fn due_key(cache: &Cache) -> Option<PublicKey> {
+    let settings = &cache.settings;
     // A re-shared cache must first drop the paths removed while this node was away.
-    let waiting = snapshot.values().filter(|cache| {
-        let settings = &cache.settings;
-        settings.shared_as.is_some() && settings.left.is_none() && settings.signing.is_some()
-    });
-    let with_key = waiting.filter_map(|cache| {
-        let key = cache.secret.as_ref()?.public();
-        // If the local key is not current, a newer one is in transit.
-        let is_in_force = cache.settings.public_key.as_ref() == Some(&key);
-        is_in_force.then(|| (Arc::clone(cache), key))
-    });
-    with_key.collect()
+    let is_due = settings.left.is_none() && settings.signing.is_some();
+    let key = cache.secret.as_ref().filter(|_| is_due)?.public();
+    // If the local key is not current, a newer one is in transit.
+    (settings.public_key.as_ref() == Some(&key)).then_some(key)
 }
 
-/// Scans the next page and returns the new position; `None` at the end.
-fn proceed(upkeep: &Upkeep, cache: &Cache, walk: Walk) -> Result<Option<Walk>, ResignError> {
-    let signing = cache.settings.signing.as_ref();
-    let held = signing.map_or(&[][..], |signing| &signing.held_keys);
-    let held = TrustedKeys::new(held.iter().cloned());
-    let page = sign_page(upkeep, cache, &held, walk.after)?;
-    let again = walk.again || page.undecided;
-    if page.last.is_some() {
-        return Ok(Some(Walk {
-            after: page.last,
-            again,
-            ..walk
-        }));
-    }
-    if !again {
-        upkeep.local.caches.signed_with(&cache.name, &walk.key)?;
-        tracing::info!(cache = %cache.name, key = walk.key.name(), "finished re-signing paths");
-    }
-    Ok(None)
-}
-
-/// Re-signing failed.
 #[derive(Debug, Error)]
 pub(crate) enum ResignError {
-    /// A path could not be signed.
     #[error(transparent)]
     Publish(#[from] PublishError),
-    /// The progress could not be saved.
     #[error(transparent)]
     Cache(#[from] CacheError),
 }
 
-/// Re-signs the eligible paths among up to 512 after `after`, and re-announces those pushed
-/// here.
+/// Re-signs the eligible paths of the next page, and re-announces those pushed here.
 ///
 /// A path is eligible if another valid key signed it, or if it was pushed here and signed only
 /// with one of the `held` keys. That signature is then dropped, as the cluster no longer trusts
 /// it. Paths that others pushed with a retired key are left alone: they may be why it was
-/// retired.
-///
-/// **Errors**: store or outbox errors; retrying is safe.
-fn sign_page(
-    upkeep: &Upkeep,
-    cache: &Cache,
-    held: &TrustedKeys,
-    after: Option<StorePathHash>,
-) -> Result<SignedPage, PublishError> {
-    let mut signed = SignedPage::default();
-    let mesh = cache.settings.shared_as.zip(upkeep.mesh.get());
-    let (Some((id, mesh)), Some(secret)) = (mesh, &cache.secret) else {
-        return Ok(signed);
-    };
-    let rows = upkeep.local.store.paths(&cache.name, after, SIGN_PAGE)?;
-    signed.last = rows.last().map(|row| *row.info.path.hash());
-    let store_dir = &cache.settings.store_dir;
-    let current = TrustedKeys::new([secret.public()]);
+/// retired. Retrying after an error is safe.
+fn sign_page(mesh: &Mesh, id: CacheId, cache: &Cache, walk: &mut Walk) -> Result<(), PublishError> {
+    let signing = cache.settings.signing.iter();
+    let held = &TrustedKeys::new(signing.flat_map(|signing| signing.held_keys.clone()));
+    let rows = mesh.local.store.paths(&cache.name, walk.after, SIGN_PAGE)?;
+    walk.after = rows.last().map(|row| *row.info.path.hash());
+    let (store_dir, publisher) = (&cache.settings.store_dir, &mesh.local.publisher);
+    let current = TrustedKeys::new([walk.key.clone()]);
     let in_force = cache.own_keys.keys();
-    let given_up = held.keys().iter().filter(|key| !in_force.contains(key));
-    let given_up: Vec<PublicKey> = given_up.cloned().collect();
+    let retired = held.keys().iter().filter(|key| !in_force.contains(key));
+    let retired: Vec<PublicKey> = retired.cloned().collect();
     let is_by = |keys: &TrustedKeys, info: &PathInfo| {
         let fingerprint = info.fingerprint(store_dir);
         keys.verify(&fingerprint, &info.signatures).is_some()
@@ -166,21 +115,21 @@ fn sign_page(
     let (mut others, mut own) = (Vec::new(), BTreeMap::new());
     for row in rows.into_iter().filter(|row| !is_by(&current, &row.info)) {
         let hash = *row.info.path.hash();
-        let is_believed = is_signed(cache, &row.info);
-        if !is_believed && !is_by(held, &row.info) {
+        let is_trusted = is_signed(cache, &row.info);
+        if !is_trusted && !is_by(held, &row.info) {
             continue;
         }
-        let Some(said) = mesh.view.announced_here(id, &hash) else {
-            match is_believed {
+        let Some(announced) = mesh.view.announced_here(id, &hash) else {
+            match is_trusted {
                 true => others.push(hash),
-                false => signed.undecided |= mesh.announcer.is_noted_by_itself(id, &hash),
+                false => walk.again |= mesh.announcer.is_noted_by_itself(id, &hash),
             }
             continue;
         };
         // The row's contents may differ from the version pushed here.
-        let said = said.info.fingerprint(store_dir);
-        if is_believed || row.info.fingerprint(store_dir) == said {
-            own.insert(hash, said);
+        let announced = announced.info.fingerprint(store_dir);
+        if is_trusted || row.info.fingerprint(store_dir) == announced {
+            own.insert(hash, announced);
         }
     }
     let sign_other = |info: &mut PathInfo| {
@@ -192,15 +141,12 @@ fn sign_page(
         let fingerprint = info.fingerprint(store_dir);
         let is_announced = own.get(info.path.hash()) == Some(&fingerprint);
         if is_signed(cache, info) || (is_announced && is_by(held, info)) {
-            *info = without_signatures(cache, info, &given_up);
+            *info = without_signatures(cache, info, &retired);
             sign(cache, info);
         }
     };
     let work = || -> Result<(), PublishError> {
-        upkeep
-            .local
-            .publisher
-            .change_page(cache, &others, sign_other)?;
+        publisher.change_page(cache, &others, sign_other)?;
         let own: Vec<StorePathHash> = own.keys().copied().collect();
         if !mesh.announcer.is_accepted(id) {
             return Ok(());
@@ -208,23 +154,13 @@ fn sign_page(
         let noted = mesh.announcer.note(id, &own);
         noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
         for group in own.chunks(GROUP) {
-            upkeep.local.publisher.change_page(cache, group, sign_own)?;
+            publisher.change_page(cache, group, sign_own)?;
             let _locks = cache.life.paths.lock(group);
             mesh.announcer.announce(cache, id, group);
         }
         Ok(())
     };
-    cache.life.while_alive(work).unwrap_or(Ok(()))?;
-    Ok(signed)
-}
-
-/// The result of [`sign_page`].
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SignedPage {
-    /// The page's last path; `None` if it was empty.
-    pub(crate) last: Option<StorePathHash>,
-    /// Whether a path may have been pushed here, but its record is not in the log yet.
-    pub(crate) undecided: bool,
+    cache.life.while_alive(work).unwrap_or(Ok(()))
 }
 
 /// Poll interval for new keys and undecided paths.

@@ -11,7 +11,7 @@
 //! it (`Announcer::is_needed_here`).
 //!
 //! When a period is set or changed, nodes publish their reads at once. Nothing expires under the
-//! new period until those records have had time to arrive (`untold`).
+//! new period until those records have had time to arrive (`announce_lag`).
 //!
 //! A lone node counts only time that has certainly passed
 //! ([`Store::time_before`](attic_store::Store::time_before)); in a cluster, peers confirm its
@@ -42,7 +42,7 @@ pub(crate) fn expire(
     order: Order,
     witness: Option<Duration>,
 ) -> Result<Expired, ExpireError> {
-    let mut expired = Expired::default();
+    let (store, mut expired) = (&upkeep.local.store, Expired::default());
     for cache in upkeep.local.caches.snapshot().values() {
         let Some(period) = period(&upkeep.local, cache) else {
             continue;
@@ -51,20 +51,14 @@ pub(crate) fn expire(
             (Some(id), Some(mesh)) => expire_shared(&mesh, (id, cache), period, order, witness)?,
             (Some(_), None) => Outcome::HeldBack(NO_CLUSTER),
             (None, _) => {
-                let before = upkeep.local.store.time_before(period);
-                let reach = cache.settings.reach();
-                let paths = match order.dry_run {
-                    true => upkeep
-                        .local
-                        .store
-                        .unused_since(&cache.name, before, reach)?,
-                    false => upkeep.local.store.expire(&cache.name, before, reach)?,
-                };
-                Outcome::Expired(paths)
+                let (before, reach) = (store.time_before(period), cache.settings.reach());
+                Outcome::Expired(match order.dry_run {
+                    true => store.unused_since(&cache.name, before, reach)?,
+                    false => store.expire(&cache.name, before, reach)?,
+                })
             }
         };
         match outcome {
-            Outcome::NotItsTurn => {}
             Outcome::Expired(paths) if paths.is_empty() => {}
             Outcome::Expired(paths) => {
                 let named = match order.dry_run {
@@ -89,7 +83,6 @@ pub(crate) fn expire(
     Ok(expired)
 }
 
-/// Options for an expiry run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Order {
     /// Count, and change nothing.
@@ -104,7 +97,7 @@ pub(crate) struct Expired {
     pub(crate) paths: Vec<ExpiredPaths>,
     pub(crate) held_back: Vec<HeldBack>,
     /// All expired paths.
-    pub(crate) gone: HashSet<(CacheName, StorePathHash)>,
+    pub(crate) gone: Paths,
 }
 
 /// Interval between publishing reads: at most an hour.
@@ -113,13 +106,13 @@ fn announce_every(period: Duration) -> Duration {
 }
 
 /// The longest time a use can go unpublished.
-fn untold(period: Duration) -> Duration {
+fn announce_lag(period: Duration) -> Duration {
     announce_after(period) + announce_every(period)
 }
 
 /// Paths last used before this time have expired, allowing for unpublished uses.
 fn expires_before(now: u64, period: Duration) -> u64 {
-    now.saturating_sub((period + untold(period)).as_secs())
+    now.saturating_sub((period + announce_lag(period)).as_secs())
 }
 
 /// Full names of the first [`EXPIRED_LISTED_MAX`] paths, if known.
@@ -151,82 +144,48 @@ pub(crate) fn needs_witness(upkeep: &Upkeep) -> bool {
 enum Outcome {
     Expired(Vec<StorePathHash>),
     HeldBack(&'static str),
-    NotItsTurn,
 }
 
 /// Records the last local use of a path about to be evicted. Peers would otherwise expire it early.
 pub(crate) fn note_use(upkeep: &Upkeep, cache: &CacheName, hash: &StorePathHash) {
-    let Some((cache, mesh)) = upkeep
-        .local
-        .caches
-        .find(cache.as_str())
-        .zip(upkeep.mesh.get())
-    else {
-        return;
-    };
-    let Some((id, period)) = cache.settings.shared_as.zip(period(&upkeep.local, &cache)) else {
-        return;
-    };
-    let Ok(Some(row)) = upkeep.local.store.path(&cache.name, hash) else {
-        return;
-    };
-    let Ok(used_at) = upkeep.local.store.accessed_at(&row) else {
-        return;
-    };
-    let known = mesh.view.touched_at(id, hash).0;
-    if used_at < known.saturating_add(announce_after(period).as_secs()) {
-        return;
-    }
-    let evicted = &mesh.announcer.evicted;
-    let mut evicted = evicted.lock();
-    if evicted.len() < EVICTED_MAX {
-        evicted.insert((id, *hash), used_at);
+    let local = &upkeep.local;
+    if let Some((cache, mesh)) = local.caches.find(cache.as_str()).zip(upkeep.mesh.get())
+        && let Some((id, period)) = cache.settings.shared_as.zip(period(local, &cache))
+        && let Ok(Some(row)) = local.store.path(&cache.name, hash)
+        && let Ok(used_at) = local.store.accessed_at(&row)
+    {
+        let known = mesh.view.touched_at(id, hash).0;
+        let is_new = used_at >= known.saturating_add(announce_after(period).as_secs());
+        let mut evicted = mesh.announcer.evicted.lock();
+        if is_new && evicted.len() < EVICTED_MAX {
+            evicted.insert((id, *hash), used_at);
+        }
     }
 }
 
-/// Publishes retention periods and path uses to the cluster.
-pub(crate) struct TouchSchedule {
-    /// Each cache's period at the last publication, and its time.
-    told: BTreeMap<CacheName, (Duration, Instant)>,
-}
+/// Each cache's period when its uses were last published, and the time of that.
+#[derive(Default)]
+pub(crate) struct TouchSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 
 impl TouchSchedule {
-    pub(crate) fn new() -> TouchSchedule {
-        let told = BTreeMap::new();
-        TouchSchedule { told }
-    }
-
-    /// Publishes the records that are due, and returns how long to sleep. Blocks.
-    ///
-    /// **Errors**: store or log errors.
-    pub(crate) fn announce_uses(&mut self, upkeep: &Upkeep) -> Result<Duration, ExpireError> {
-        let Some(mesh) = upkeep.mesh.get() else {
-            return Ok(HOUR);
-        };
+    /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
+    pub(crate) fn announce_uses(&mut self, mesh: &Mesh) -> Result<Duration, ExpireError> {
         mesh.announcer.announce_periods()?;
-        let told = &self.told;
-        let is_due = |cache: &Cache, period: Duration| match told.get(&cache.name) {
-            Some((by, at)) => *by != period || at.elapsed() >= announce_every(period),
-            None => true,
+        let recently = |cache: &Cache, period: Duration| {
+            let (by, at) = *self.0.get(&cache.name)?;
+            (by == period && at.elapsed() < announce_every(period)).then_some(at)
         };
-        mesh.announcer.announce_touches(is_due)?;
-        let now = Instant::now();
-        let mut rest = HOUR;
-        let mut next = BTreeMap::new();
-        for cache in upkeep.local.caches.snapshot().values() {
-            let Some(period) =
-                period(&upkeep.local, cache).filter(|_| cache.settings.shared_as.is_some())
-            else {
-                continue;
-            };
-            let at = match told.get(&cache.name) {
-                Some((_, at)) if !is_due(cache, period) => *at,
-                Some(_) | None => now,
-            };
-            rest = rest.min(announce_every(period).saturating_sub(at.elapsed()));
-            next.insert(cache.name.clone(), (period, at));
+        mesh.announcer
+            .announce_touches(|cache, period| recently(cache, period).is_none())?;
+        let (mut rest, mut next) = (HOUR, BTreeMap::new());
+        for (_, cache) in mesh.announcer.shared() {
+            if let Some(period) = period(&mesh.local, &cache) {
+                let at = recently(&cache, period).unwrap_or_else(Instant::now);
+                rest = rest.min(announce_every(period).saturating_sub(at.elapsed()));
+                next.insert(cache.name.clone(), (period, at));
+            }
         }
-        self.told = next;
+        self.0 = next;
         Ok(rest)
     }
 }
@@ -244,44 +203,36 @@ fn expire_shared(
     }
     let now = unix_now();
     if order.by_turn && !is_turn(mesh, id, now) {
-        return Ok(Outcome::NotItsTurn);
+        return Ok(Outcome::Expired(Vec::new()));
     }
     if !mesh.view.may_write(mesh.me, id) {
         return Ok(Outcome::HeldBack(READ_ONLY));
     }
     let mut before = expires_before(now, period);
-    if mesh.view.is_only_member(mesh.me) {
+    if mesh.view.is_only_member() {
         // No peer can confirm this machine's clock.
-        before = before.min(mesh.local.store.time_before(period + untold(period)));
+        before = before.min(mesh.local.store.time_before(period + announce_lag(period)));
     } else {
         let seen = cache.settings.period_seen;
         let seen = seen.filter(|seen| seen.seconds == period.as_secs());
         let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
-        let why = if mesh.network.peers().is_empty() {
-            Some(ALONE)
-        } else if !mesh.view.has_all_of_a_peer() {
-            Some(NOT_COMPARED)
-        } else if known_for < untold(period).as_secs() {
-            Some(NEW_PERIOD)
-        } else {
-            match witness {
-                Some(ahead) if ahead > HOUR => Some(CLOCK),
-                Some(_) => None,
-                None => Some(NO_WITNESS),
-            }
-        };
-        if let Some(why) = why {
+        let obstacles = [
+            (mesh.network.peers().is_empty(), ALONE),
+            (!mesh.view.has_all_of_a_peer(), NOT_COMPARED),
+            (known_for < announce_lag(period).as_secs(), NEW_PERIOD),
+            (witness.is_none(), NO_WITNESS),
+            (witness > Some(HOUR), CLOCK),
+        ];
+        if let Some((_, why)) = obstacles.into_iter().find(|(holds, _)| *holds) {
             return Ok(Outcome::HeldBack(why));
         }
     }
-    let announcer = &mesh.announcer;
-    match announcer.expire((id, cache), before, order.dry_run) {
-        Ok(paths) => Ok(Outcome::Expired(paths)),
+    match mesh.announcer.expire((id, cache), before, order.dry_run) {
         Err(ExpireError::Log(error)) => {
             tracing::warn!(%error, "nothing expires while a log cannot be read");
             Ok(Outcome::HeldBack(LOG))
         }
-        Err(error) => Err(error),
+        paths => paths.map(Outcome::Expired),
     }
 }
 
@@ -290,8 +241,7 @@ fn expire_shared(
 fn is_turn(mesh: &Mesh, id: CacheId, now: u64) -> bool {
     let day = (now / DAY.as_secs()).to_le_bytes();
     let turn = [id.as_bytes().as_slice(), &day].concat();
-    let peers = mesh.network.peers().into_iter().map(|peer| peer.node);
-    let writers = peers.chain([mesh.me]);
+    let writers = mesh.finder.connected().into_iter().chain([mesh.me]);
     let writers = writers.filter(|node| mesh.view.may_write(*node, id));
     rank(&turn, writers).first() == Some(&mesh.me)
 }
@@ -300,15 +250,14 @@ fn is_turn(mesh: &Mesh, id: CacheId, now: u64) -> bool {
 pub(crate) type Paths = HashSet<(CacheName, StorePathHash)>;
 
 const NO_CLUSTER: &str = "it is a cluster's, and this node is not connected to it";
-const NOT_COMPARED: &str = "this node has not compared yet what it knows with another";
+const NOT_COMPARED: &str = "this node has not compared its logs with another node yet";
 const ALONE: &str = "no other node is connected";
 const READ_ONLY: &str = "this node may not write it";
 const NEW_PERIOD: &str =
     "its retention period is new, and other nodes may not have told yet what was read there";
 const CLOCK: &str = "this machine's clock is more than an hour ahead of the others'";
-const NO_WITNESS: &str =
-    "no other node is connected that could say whether this machine's clock is right";
-const LOG: &str = "a log cannot be read, so it is not known what refers to what";
+const NO_WITNESS: &str = "no other node is connected that could confirm this machine's clock";
+const LOG: &str = "a log cannot be read, so the references between paths are unknown";
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

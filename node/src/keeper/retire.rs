@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::PublicKey;
-use thiserror::Error;
 
 use crate::caches::{Cache, CacheError};
 use crate::cluster::announce::ShareError;
@@ -14,39 +13,28 @@ use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// Drops expired cache keys and their signatures.
-pub(crate) struct KeyRetirer {
-    upkeep: Arc<Upkeep>,
-}
-
-impl KeyRetirer {
-    pub(crate) fn new(upkeep: Arc<Upkeep>) -> KeyRetirer {
-        KeyRetirer { upkeep }
-    }
-}
+pub(super) struct KeyRetirer(pub(super) Arc<Upkeep>);
 
 impl Worker for KeyRetirer {
     const NAME: &'static str = "key retirer";
-    type Error = RetireError;
+    type Error = ShareError;
 
-    async fn step(&mut self) -> Result<Duration, RetireError> {
-        let upkeep = Arc::clone(&self.upkeep);
+    async fn step(&mut self) -> Result<Duration, ShareError> {
+        let upkeep = Arc::clone(&self.0);
         blocking(move || retire_due(&upkeep)).await?;
         Ok(LOOK_INTERVAL)
     }
 }
 
-fn retire_due(upkeep: &Upkeep) -> Result<(), RetireError> {
+fn retire_due(upkeep: &Upkeep) -> Result<(), ShareError> {
     // Retiring is irreversible, so do not act on a suspect clock.
     if upkeep.local.store.clock_jumped_within(JUMP_DOUBTED_FOR) {
         return Ok(());
     }
     let now = unix_now();
     for cache in upkeep.local.caches.snapshot().values() {
-        let due = cache
-            .settings
-            .retiring
-            .iter()
-            .filter(|old| old.until <= now);
+        let retiring = cache.settings.retiring.iter();
+        let due = retiring.filter(|old| old.until <= now);
         let due: Vec<PublicKey> = due.map(|old| old.key.clone()).collect();
         if !due.is_empty() {
             retire(upkeep, cache, &due, now)?;
@@ -56,7 +44,7 @@ fn retire_due(upkeep: &Upkeep) -> Result<(), RetireError> {
 }
 
 /// Drops signatures first, so after an interruption the keys are still known and due.
-fn retire(upkeep: &Upkeep, cache: &Cache, due: &[PublicKey], now: u64) -> Result<(), RetireError> {
+fn retire(upkeep: &Upkeep, cache: &Cache, due: &[PublicKey], now: u64) -> Result<(), ShareError> {
     let dropped = upkeep.local.publisher.drop_signatures(cache, due);
     dropped.map_err(CacheError::Store)?;
     let (cache, gone) = upkeep.local.caches.retire_keys(&cache.name, now)?;
@@ -68,17 +56,6 @@ fn retire(upkeep: &Upkeep, cache: &Cache, due: &[PublicKey], now: u64) -> Result
         tracing::info!(cache = %cache.name, key = key.name(), "an old key was retired");
     }
     Ok(())
-}
-
-/// An old key could not be fully retired.
-#[derive(Debug, Error)]
-pub(crate) enum RetireError {
-    /// On this node.
-    #[error(transparent)]
-    Cache(#[from] CacheError),
-    /// In the cluster.
-    #[error(transparent)]
-    Share(#[from] ShareError),
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

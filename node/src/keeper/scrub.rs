@@ -9,11 +9,9 @@
 //! proves intact. No keeper relies on a marked pack or prefers it to a rewritten copy. A collection
 //! then rewrites its live data ([`super::bucket_gc`]).
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::NodeId;
 use attic_p2p::placement::rank;
 use attic_store::PackId;
 use tokio::time::{sleep, timeout};
@@ -22,19 +20,17 @@ use crate::api::bucket::CollectRequest;
 use crate::bucket::SharedBucket;
 use crate::bucket::damage::{Examined, PACKS_MAX};
 use crate::cluster::Mesh;
+use crate::cluster::files::ClusterFiles;
 use crate::cluster::query::{Query, Reply};
 use crate::keeper::Upkeep;
 use crate::keeper::bucket_run::collect_bucket;
-use crate::sys::data_dir::{Secrecy, read_file, replace_file};
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
 
 /// Scrubs the bucket and repairs or reports damage until the mesh stops.
 pub(crate) async fn scrub(upkeep: Arc<Upkeep>, mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     shared.known().await;
     let period = upkeep.local.config.s3.as_ref().map(|s3| s3.scrub_period);
-    let file = mesh.announcer.files.bucket().join("scrubbed");
-    let mut sweep = Sweep::resume(period.unwrap_or_default(), file);
+    let mut sweep = Sweep::resume(period.unwrap_or_default(), &mesh.announcer.files);
     loop {
         let pause = match mesh.is_writing_behind() {
             true => {
@@ -42,7 +38,7 @@ pub(crate) async fn scrub(upkeep: Arc<Upkeep>, mesh: Arc<Mesh>, shared: Arc<Shar
                 shared.damage().have_turns(turns);
                 let examined = shared.examine_suspects().await;
                 if shared.damage().suspects.is_empty() {
-                    sweep.note();
+                    sweep.save(&mesh.announcer.files);
                 }
                 match (heal(&shared, &upkeep).await, examined) {
                     (true, Examined::All) => sweep.pause(),
@@ -54,11 +50,9 @@ pub(crate) async fn scrub(upkeep: Arc<Upkeep>, mesh: Arc<Mesh>, shared: Arc<Shar
                     }
                 }
             }
-            false => match tell(&shared, &mesh).await {
-                true => sweep.pause(),
-                // No keeper is connected, or this node is about to be one.
-                false => TELL_AGAIN_AFTER,
-            },
+            false if report(&shared, &mesh).await => sweep.pause(),
+            // No keeper is connected, or this node is about to be one.
+            false => REPORT_AGAIN_AFTER,
         };
         let _ = timeout(pause, shared.damage_news.notified()).await;
         for pack in shared.damage().doubted_no_more() {
@@ -67,45 +61,26 @@ pub(crate) async fn scrub(upkeep: Arc<Upkeep>, mesh: Arc<Mesh>, shared: Arc<Shar
     }
 }
 
-/// Connected keepers.
-fn keepers(mesh: &Mesh) -> Vec<NodeId> {
-    let peers = mesh.network.peers();
-    let is_connected = |node: &NodeId| peers.iter().any(|peer| peer.node == *node);
-    mesh.view
-        .keepers()
-        .into_iter()
-        .filter(is_connected)
-        .collect()
-}
-
 /// Visits all packs once per period in the order of their random ids. All keepers reach the same id
 /// at the same time.
 struct Sweep {
     period: Duration,
     /// The time up to which packs have been scheduled.
     done: Duration,
-    /// Persists `done` in Unix seconds, so that packs due during downtime are scrubbed later.
-    file: PathBuf,
 }
 
 impl Sweep {
-    fn resume(period: Duration, file: PathBuf) -> Sweep {
-        let noted = read_file(&file).ok();
-        let noted = noted.and_then(|text| Some(Duration::from_secs(text.trim().parse().ok()?)));
-        Sweep {
-            period,
-            done: noted.unwrap_or_else(since_1970),
-            file,
-        }
+    fn resume(period: Duration, files: &ClusterFiles) -> Sweep {
+        let saved = files.list(SCRUBBED).trim().parse().ok();
+        let done = saved.map_or_else(since_1970, Duration::from_secs);
+        Sweep { period, done }
     }
 
     /// Records that all due packs have been verified.
-    fn note(&self) {
-        if self.period.is_zero() {
-            return;
-        }
-        let text = format!("{}\n", self.done.as_secs());
-        if let Err(error) = replace_file(&self.file, &text, Secrecy::Public) {
+    fn save(&self, files: &ClusterFiles) {
+        if !self.period.is_zero()
+            && let Err(error) = files.write_list(SCRUBBED, &format!("{}\n", self.done.as_secs()))
+        {
             tracing::debug!(
                 cause = chain(&error),
                 "cannot save the scrub's read position"
@@ -125,13 +100,10 @@ impl Sweep {
     async fn turns(&mut self, mesh: &Arc<Mesh>, shared: &Arc<SharedBucket>) -> Vec<PackId> {
         let now = since_1970();
         let since = std::mem::replace(&mut self.done, now);
-        let (looking, shared, period) = (Arc::clone(mesh), Arc::clone(shared), self.period);
-        let turns = blocking(move || {
-            let keepers = keepers(&looking);
-            let is_own = |pack: &PackId| {
-                let all = keepers.iter().copied().chain([looking.me]);
-                rank(pack.as_bytes(), all).first() == Some(&looking.me)
-            };
+        let (shared, period) = (Arc::clone(shared), self.period);
+        let turns = mesh.blocking(move |mesh| {
+            let keepers = [mesh.connected_keepers(), vec![mesh.me]].concat();
+            let is_own = |pack: &PackId| rank(pack.as_bytes(), keepers.clone())[0] == mesh.me;
             let packs = shared.index().packs().into_iter();
             let packs = packs.filter(|pack| has_turn(pack, period, since, now));
             packs.filter(is_own).collect()
@@ -151,35 +123,27 @@ fn has_turn(pack: &PackId, period: Duration, since: Duration, now: Duration) -> 
 }
 
 fn since_1970() -> Duration {
-    let now = std::time::SystemTime::now();
-    now.duration_since(std::time::UNIX_EPOCH)
-        .unwrap_or_default()
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 /// Reports damaged and suspect packs to a keeper. Returns `false` if no keeper accepts them.
-async fn tell(shared: &SharedBucket, mesh: &Mesh) -> bool {
-    let untold = {
+async fn report(shared: &SharedBucket, mesh: &Mesh) -> bool {
+    let packs: Vec<PackId> = {
         let damage = shared.damage();
-        let suspects = damage
-            .suspects
-            .keys()
-            .filter(|pack| !damage.untold.contains(pack));
-        let all = damage.untold.iter().chain(suspects);
-        all.copied().take(PACKS_MAX).collect::<Vec<PackId>>()
+        let is_new = |pack: &&PackId| !damage.unreported.contains(pack);
+        let suspects = damage.suspects.keys().filter(is_new);
+        let all = damage.unreported.iter().chain(suspects);
+        all.copied().take(PACKS_MAX).collect()
     };
-    if untold.is_empty() {
+    if packs.is_empty() {
         return true;
     }
-    let question = Query::Damaged(untold.clone()).encode();
-    for keeper in keepers(mesh) {
-        let answer = mesh.network.request(keeper, question.clone()).await;
-        let answer = answer.ok().and_then(|answer| Reply::decode(&answer));
-        if answer == Some(Reply::Damaged) {
-            shared.forget_untold(&untold);
-            shared
-                .damage()
-                .suspects
-                .retain(|pack, _| !untold.contains(pack));
+    let query = Query::Damaged(packs.clone());
+    for keeper in mesh.connected_keepers() {
+        if query.send(&mesh.network, keeper).await == Some(Reply::Damaged) {
+            let mut damage = shared.damage();
+            damage.unreported.retain(|pack| !packs.contains(pack));
+            damage.suspects.retain(|pack, _| !packs.contains(pack));
             return true;
         }
     }
@@ -188,7 +152,7 @@ async fn tell(shared: &SharedBucket, mesh: &Mesh) -> bool {
 
 /// Marks newly damaged packs and rewrites their live data. Returns whether this succeeded.
 async fn heal(shared: &Arc<SharedBucket>, upkeep: &Arc<Upkeep>) -> bool {
-    let found = shared.untold();
+    let found = shared.unreported();
     if found.is_empty() {
         return true;
     }
@@ -202,7 +166,10 @@ async fn heal(shared: &Arc<SharedBucket>, upkeep: &Arc<Upkeep>) -> bool {
     match collect_bucket(upkeep, CollectRequest::default()).await {
         Ok(reply) => {
             tracing::info!(healed = reply.healed, "finished a repair run on the bucket");
-            shared.forget_untold(&found);
+            shared
+                .damage()
+                .unreported
+                .retain(|pack| !found.contains(pack));
             true
         }
         Err(failure) => {
@@ -212,9 +179,11 @@ async fn heal(shared: &Arc<SharedBucket>, upkeep: &Arc<Upkeep>) -> bool {
     }
 }
 
+/// Holds [`Sweep::done`] in Unix seconds, so that packs due during downtime are scrubbed later.
+const SCRUBBED: &str = "bucket/scrubbed";
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
-const TELL_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const LOOK_MIN: Duration = Duration::from_secs(1);
 const LOOK_MAX: Duration = Duration::from_secs(10 * 60);
 

@@ -25,8 +25,7 @@ pub(crate) async fn clock_ahead(mesh: &Mesh) -> Option<Duration> {
 /// Seconds by which this node's clock is ahead of the median of some members; negative if behind.
 pub(crate) async fn ahead_of_members(mesh: &Mesh) -> Option<i64> {
     let ask = |node| async move {
-        let answer = mesh.network.request(node, Query::Clock.encode()).await;
-        match Reply::decode(&answer.ok()?)? {
+        match Query::Clock.send(&mesh.network, node).await? {
             Reply::Clock(theirs) => Some(unix_now().cast_signed().saturating_sub_unsigned(theirs)),
             _ => None,
         }
@@ -37,8 +36,7 @@ pub(crate) async fn ahead_of_members(mesh: &Mesh) -> Option<i64> {
     let mut all: Vec<i64> = answers.filter_map(|answer| answer.ok().flatten()).collect();
     all.sort_unstable();
     // Take the lower median: a peer with a slow clock makes this node look ahead.
-    let middle = all.get(all.len().checked_sub(1)? / 2);
-    middle.copied()
+    Some(all[all.len().checked_sub(1)? / 2])
 }
 
 /// Maximum number of peers asked for the time.

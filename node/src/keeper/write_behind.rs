@@ -28,22 +28,23 @@ use attic_p2p::collector::{Done, Writer};
 use attic_p2p::ids::{Dot, ManifestId, NodeId};
 use attic_p2p::journal::{CONDEMNATIONS, Condemnations, Reference};
 use attic_p2p::placement::rank;
-use attic_p2p::record::{PathRecord, Record};
+use attic_p2p::record::PathRecord;
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::Priority;
 use attic_store::bucket::BucketError;
 use attic_store::{PackId, StoreError};
+use futures::StreamExt;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::backlog::{Key, RETRY_MIN, WriteError};
-use crate::bucket::{SharedBucket, keys};
+use crate::bucket::{SharedBucket, at_once, keys};
 use crate::cluster::Mesh;
-use crate::cluster::journal::{DOTS_MAX, Journal};
+use crate::cluster::journal::Journal;
 use crate::keeper::packing::{Item, Packing};
 use crate::sys::log::chain;
-use crate::sys::task::{blocking, joined};
+use crate::sys::task::blocking;
 use crate::transfer::flight::Wanted;
 
 /// Makes paths durable until the mesh stops.
@@ -51,10 +52,8 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     while !mesh.is_writing_behind() {
         sleep(LOOK_EVERY).await;
     }
-    let journal = mesh
-        .journal
-        .get_or_init(|| async { AsyncMutex::new(Journal::begin(&mesh, &shared).await) });
-    let journal = journal.await;
+    let begin = || async { AsyncMutex::new(Journal::begin(&mesh, &shared).await) };
+    let journal = mesh.journal.get_or_init(begin).await;
     mesh.backlog.went_well(&shared, 0);
     shared.known().await;
     let mut scan_at = Instant::now();
@@ -64,9 +63,8 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
             sleep(LOOK_EVERY).await;
             continue;
         }
-        let missed = mesh.backlog.take_overflow();
-        if missed || scan_at <= Instant::now() {
-            fill(&mesh).await;
+        if mesh.backlog.take_overflow() || scan_at <= Instant::now() {
+            mesh.blocking(fill).await;
             scan_at = Instant::now() + SCAN_EVERY;
         }
         let due = mesh.backlog.take_due(BATCH_PATHS_MAX);
@@ -74,7 +72,7 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
             let is_last = mesh.backlog.ends.load(Ordering::Relaxed);
             if is_last || carry_at <= Instant::now() {
                 carry_at = Instant::now() + CARRY_EVERY;
-                match journal.lock().await.carry(&mesh, &shared).await {
+                match journal.lock().await.write(&mesh, &shared, Vec::new()).await {
                     Ok(true) => mesh.backlog.went_well(&shared, 0),
                     Ok(false) => {}
                     Err(error) => mesh.backlog.went_wrong(&shared, &error),
@@ -85,33 +83,19 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
                 return;
             }
             let next = mesh.backlog.next_due();
-            let next = next.map_or(LOOK_EVERY, |at| {
-                at.saturating_duration_since(Instant::now())
-            });
+            let next = next.map_or(LOOK_EVERY, |at| at.duration_since(Instant::now()));
             let next = next.clamp(Duration::from_millis(10), LOOK_EVERY);
             let _ = timeout(next, mesh.backlog.news.notified()).await;
             continue;
         }
-        let failures: BTreeMap<Key, u32> = due.iter().copied().collect();
-        let keys = due.into_iter().map(|(key, _)| key).collect();
-        let items = gather(&mesh, keys, &failures).await;
-        if items.is_empty() {
-            continue;
-        }
+        let items = gather(&mesh, &due).await;
         let wanted: Vec<Key> = items.iter().map(|item| item.key).collect();
+        let put_back = |key| mesh.backlog.put_back(key, due[&key]);
         match write(&mesh, &shared, journal, items, &BTreeSet::new()).await {
-            Ok(conflicts) => {
-                for key in conflicts {
-                    mesh.backlog
-                        .put_back(key, failures.get(&key).copied().unwrap_or(0));
-                }
-            }
+            Ok(conflicts) => conflicts.into_iter().for_each(put_back),
             Err(error) => {
                 mesh.backlog.went_wrong(&shared, &error);
-                for key in wanted {
-                    mesh.backlog
-                        .put_back(key, failures.get(&key).copied().unwrap_or(0));
-                }
+                wanted.into_iter().for_each(put_back);
                 if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
                     // The upload may have succeeded. If so, indexing it avoids a second one.
                     let _ = shared.index_all().await;
@@ -123,33 +107,26 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
 }
 
 /// Queues all paths in the directory that are not durable.
-async fn fill(mesh: &Arc<Mesh>) {
-    let looking = Arc::clone(mesh);
-    let filled = blocking(move || {
-        for (cache, ..) in looking.view.caches() {
-            let mut after = None;
-            loop {
-                let page = looking.view.not_durable(cache, after, PAGE);
-                let Some((last, _)) = page.last() else {
-                    break;
-                };
-                after = Some(*last);
-                for (hash, dots) in page {
-                    want_durable(&looking, (cache, hash), &dots);
-                }
-            }
-        }
-    });
-    filled.await;
+fn fill(mesh: &Mesh) {
+    mesh.view
+        .each_not_durable(|key, dots| want_durable(mesh, key, dots));
+}
+
+/// Fetches the NAR of a path. Returns whether it arrived.
+async fn fetch(mesh: &Mesh, record: Arc<PathRecord>) -> bool {
+    match mesh.fetch(record, Priority::Background) {
+        Ok(flight) => matches!(timeout(FETCH_MAX, flight.landed()).await, Ok(Ok(_))),
+        Err(_) => false,
+    }
 }
 
 /// Returns the paths that are ready to write, and fetches missing NARs.
-async fn gather(mesh: &Arc<Mesh>, keys: Vec<Key>, failures: &BTreeMap<Key, u32>) -> Vec<Item> {
+async fn gather(mesh: &Arc<Mesh>, due: &BTreeMap<Key, u32>) -> Vec<Item> {
     let mut items = Vec::new();
     let mut fetching = JoinSet::new();
-    for key in keys {
-        let looking = Arc::clone(mesh);
-        match blocking(move || item(&looking, key)).await {
+    for (&key, &failures) in due {
+        let find = move |mesh: &Mesh| item_of(mesh, key, mesh.view.dots_not_durable(key.0, key.1));
+        match mesh.blocking(find).await {
             Ok(Found::Here(item)) => items.push(*item),
             Ok(Found::Nothing) => {}
             Ok(Found::Elsewhere(record)) => {
@@ -157,15 +134,10 @@ async fn gather(mesh: &Arc<Mesh>, keys: Vec<Key>, failures: &BTreeMap<Key, u32>)
                 while fetching.len() >= FETCHES_MAX {
                     let _ = fetching.join_next().await;
                 }
-                let failures = failures.get(&key).copied().unwrap_or(0);
                 fetching.spawn(async move {
-                    let landed = match mesh.fetch(record, Priority::Background) {
-                        Ok(flight) => timeout(FETCH_MAX, flight.landed()).await,
-                        Err(error) => Ok(Err(error)),
-                    };
-                    match landed {
-                        Ok(Ok(_)) => mesh.backlog.add(key),
-                        Ok(Err(_)) | Err(_) => mesh.backlog.put_back(key, failures),
+                    match fetch(&mesh, record).await {
+                        true => mesh.backlog.add(key),
+                        false => mesh.backlog.put_back(key, failures),
                     }
                 });
             }
@@ -174,8 +146,7 @@ async fn gather(mesh: &Arc<Mesh>, keys: Vec<Key>, failures: &BTreeMap<Key, u32>)
                     cause = chain(&error),
                     "a path cannot be read to be made durable"
                 );
-                mesh.backlog
-                    .put_back(key, failures.get(&key).copied().unwrap_or(0));
+                mesh.backlog.put_back(key, failures);
             }
         }
     }
@@ -197,9 +168,7 @@ enum Found {
 }
 
 /// Rewrites durable paths so that the packs in `without` can be deleted. Fetches missing NARs and
-/// skips unavailable ones. Returns the paths written.
-///
-/// **Errors**: any [`WriteError`]; the paths are as durable as before.
+/// skips unavailable ones. Returns the paths written. After an error they are as durable as before.
 pub(crate) async fn rewrite(
     mesh: &Arc<Mesh>,
     shared: &Arc<SharedBucket>,
@@ -210,29 +179,16 @@ pub(crate) async fn rewrite(
         return Ok(BTreeSet::new());
     };
     let mut items = Vec::new();
-    for key in keys {
-        // The second pass follows a fetch.
-        for _ in 0..2 {
-            let (looking, key) = (Arc::clone(mesh), *key);
-            let found = blocking(move || {
-                let dots = looking.view.dots(key.0, &key.1);
-                item_of(&looking, key, dots)
-            });
-            match found.await? {
-                Found::Here(item) => {
-                    items.push(*item);
-                    break;
-                }
-                Found::Nothing => break,
-                Found::Elsewhere(record) => {
-                    let Ok(flight) = mesh.fetch(record, Priority::Background) else {
-                        break;
-                    };
-                    if !matches!(timeout(FETCH_MAX, flight.landed()).await, Ok(Ok(_))) {
-                        break;
-                    }
-                }
-            }
+    for &key in keys {
+        let find = move |mesh: &Mesh| item_of(mesh, key, mesh.view.dots(key.0, &key.1));
+        let mut found = mesh.blocking(find).await?;
+        if let Found::Elsewhere(record) = &found
+            && fetch(mesh, Arc::clone(record)).await
+        {
+            found = mesh.blocking(find).await?;
+        }
+        if let Found::Here(item) = found {
+            items.push(*item);
         }
     }
     let mut written: BTreeSet<Key> = items.iter().map(|item| item.key).collect();
@@ -243,9 +199,7 @@ pub(crate) async fn rewrite(
 }
 
 /// Makes paths durable, avoiding damaged packs and `without`. Returns the paths whose packs were
-/// condemned or missing.
-///
-/// **Errors**: any [`WriteError`]; no path of the failed batch is announced as durable.
+/// condemned or missing. No path of a failed batch is announced as durable.
 async fn write(
     mesh: &Arc<Mesh>,
     shared: &Arc<SharedBucket>,
@@ -257,17 +211,12 @@ async fn write(
     let mut conflicts = Vec::new();
     let without = Arc::new(without | &shared.damaged_packs());
     while items.peek().is_some() {
-        let mut packing = Packing::new(
-            Arc::clone(&mesh.local),
-            Arc::clone(shared),
-            Arc::clone(&without),
-        );
+        let mut packing = Packing::new(mesh.local.store.clone(), shared.clone(), without.clone());
         let mut batch: Vec<(Item, BTreeMap<PackId, u32>)> = Vec::new();
         for item in items.by_ref() {
             match packing.add(&item).await {
                 Ok(needs) => batch.push((item, needs)),
-                // A local chunk is corrupt. The other paths need not wait for it to be fetched
-                // again.
+                // A local chunk is corrupt. The other paths need not wait for its repair.
                 Err(WriteError::Store(StoreError::Chunk(_))) => conflicts.push(item.key),
                 Err(error) => return Err(error),
             }
@@ -277,47 +226,29 @@ async fn write(
             }
         }
         packing.finish().await?;
-        let reference = |(item, needs): &(Item, BTreeMap<PackId, u32>)| {
-            let packs: Vec<_> = needs.iter().map(|(pack, used)| (*pack, *used)).collect();
-            item.dots
-                .iter()
-                .map(move |dot| Reference {
-                    dot: *dot,
-                    packs: packs.clone(),
-                })
-                .collect::<Vec<_>>()
-        };
-        let references = batch.iter().flat_map(reference).collect();
-        let Done {
-            durable,
-            unreliable,
-        } = conclude(mesh, shared, journal, references).await?;
-        for pack in &unreliable {
+        let references = batch.iter().flat_map(|(item, needs)| {
+            item.dots.iter().map(|&dot| {
+                let packs = needs.clone().into_iter().collect();
+                Reference { dot, packs }
+            })
+        });
+        let references = references.collect();
+        let done = conclude(mesh, shared, journal, references).await?;
+        for pack in &done.unreliable {
             // The pack was collected or is about to be.
             tracing::debug!(%pack, "a pack is not relied on; its chunks are written again");
             shared.index().forget(*pack);
         }
-        let conflicting = batch
-            .into_iter()
-            .filter(|(_, needs)| needs.keys().any(|pack| unreliable.contains(pack)));
-        conflicts.extend(conflicting.map(|(item, _)| item.key));
-        let count = durable.len();
-        let announcer = Arc::clone(&mesh.announcer);
-        let said = blocking(move || {
-            let words = durable
-                .chunks(DOTS_MAX)
-                .map(|dots| Record::Durable(dots.to_vec()));
-            words.for_each(|word| announcer.append(vec![word]));
-        });
-        said.await;
+        batch.retain(|(_, needs)| needs.keys().any(|pack| done.unreliable.contains(pack)));
+        conflicts.extend(batch.into_iter().map(|(item, _)| item.key));
+        let (count, announcer) = (done.durable.len(), Arc::clone(&mesh.announcer));
+        blocking(move || announcer.announce_durable(&done.durable)).await;
         mesh.backlog.went_well(shared, count);
     }
     Ok(conflicts)
 }
 
-/// Writes references and checks which are reliable.
-///
-/// **Errors**: any [`WriteError`]; no reference is reliable then.
+/// Writes references and checks which are reliable. After an error none is.
 async fn conclude(
     mesh: &Arc<Mesh>,
     shared: &Arc<SharedBucket>,
@@ -356,15 +287,11 @@ pub(crate) async fn condemnations(
     keeper: &NodeId,
     key: &str,
 ) -> Result<Condemnations, WriteError> {
-    let bytes = match shared.remote.get(key, CONDEMNATIONS_LEN_MAX).await {
-        Ok(bytes) => bytes,
+    let read = match shared.remote.get(key, CONDEMNATIONS_LEN_MAX).await {
         // Superseded and deleted since the listing.
-        Err(BucketError::NotFound { .. }) => {
-            return Err(WriteError::Condemnations(key.to_owned()));
-        }
-        Err(error) => return Err(error.into()),
+        Err(BucketError::NotFound { .. }) => None,
+        bytes => Signed::<Condemnations>::decode(&bytes?).ok(),
     };
-    let read = Signed::<Condemnations>::decode(&bytes).ok();
     let sets = read.and_then(|signed| signed.verify(keeper).cloned().ok());
     sets.ok_or_else(|| WriteError::Condemnations(key.to_owned()))
 }
@@ -374,26 +301,18 @@ async fn present(
     shared: &Arc<SharedBucket>,
     packs: &BTreeSet<PackId>,
 ) -> Result<BTreeSet<PackId>, WriteError> {
-    let mut packs = packs.iter().copied();
-    let mut asking = JoinSet::new();
+    let mut heads = at_once(shared, packs.clone(), |shared, pack| async move {
+        shared.remote.head(&pack.object_key()).await
+    });
     let mut present = BTreeSet::new();
-    loop {
-        while asking.len() < HEADS_MAX
-            && let Some(pack) = packs.next()
-        {
-            let shared = Arc::clone(shared);
-            asking.spawn(async move { (pack, shared.remote.head(&pack.object_key()).await) });
-        }
-        let Some(answered) = asking.join_next().await else {
-            shared.read_marks().await?;
-            return Ok(&present - &shared.damaged_packs());
-        };
-        let (pack, len) = joined(answered);
+    while let Some((pack, len)) = heads.next().await {
         if let Some(len) = len? {
             shared.note_len(pack, len);
             present.insert(pack);
         }
     }
+    shared.read_marks().await?;
+    Ok(&present - &shared.damaged_packs())
 }
 
 /// Queues a path, with a delay if another keeper should go first.
@@ -404,26 +323,17 @@ pub(crate) fn want_durable(mesh: &Mesh, key: Key, dots: &[Dot]) {
         false => Instant::now() + OTHERS_FIRST,
     };
     mesh.backlog.add_at(key, due);
-    mesh.backlog.news.notify_one();
 }
 
 /// Whether this node ranks first among connected keepers for a path announced elsewhere. False
 /// if a connected keeper announced it, since keepers handle their own paths.
 fn is_first_keeper(mesh: &Mesh, key: &Key, dots: &[Dot]) -> bool {
-    let peers = mesh.network.peers();
-    let connected = |node: &NodeId| peers.iter().any(|peer| peer.node == *node);
-    let keepers = mesh.view.keepers().into_iter();
-    let keepers: Vec<NodeId> = keepers.filter(connected).collect();
+    let keepers = mesh.connected_keepers();
     if dots.iter().any(|dot| keepers.contains(&dot.node)) {
         return false;
     }
     let ranked = rank(key.1.as_bytes(), keepers.into_iter().chain([mesh.me]));
     ranked.first() == Some(&mesh.me)
-}
-
-fn item(mesh: &Mesh, key: Key) -> Result<Found, StoreError> {
-    let (cache, hash) = key;
-    item_of(mesh, key, mesh.view.dots_not_durable(cache, hash))
 }
 
 /// Prepares these records of a path for writing.
@@ -462,7 +372,7 @@ fn item_of(mesh: &Mesh, key: Key, mut dots: Vec<Dot>) -> Result<Found, StoreErro
     Ok(Found::Here(Box::new(Item {
         key,
         dots,
-        manifest: Arc::new(manifest),
+        manifest,
         encoded,
         _lease: lease,
     })))
@@ -470,13 +380,9 @@ fn item_of(mesh: &Mesh, key: Key, mut dots: Vec<Dot>) -> Result<Found, StoreErro
 
 /// Paths that are made durable together.
 const BATCH_PATHS_MAX: usize = 1000;
-/// Maximum concurrent HEAD requests.
-const HEADS_MAX: usize = 16;
 /// NARs that are fetched at once, to be made durable.
 const FETCHES_MAX: usize = 8;
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
-/// Hash parts read at a time.
-const PAGE: usize = 1 << 12;
 const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
 /// Delay before taking over another keeper's paths.
 const OTHERS_FIRST: Duration = Duration::from_secs(30);

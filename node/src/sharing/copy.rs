@@ -21,16 +21,8 @@ pub(super) struct KeptCopy {
 }
 
 impl KeptCopy {
-    pub(super) fn begin(
-        local: &Arc<Local>,
-        cache: &Arc<Cache>,
-        info: &PathInfo,
-    ) -> Option<KeptCopy> {
-        let (pieces, nar) = local
-            .config
-            .nix_store
-            .keep_copies
-            .then(BodyReader::channel)?;
+    pub(super) fn begin(local: &Arc<Local>, cache: &Arc<Cache>, info: &PathInfo) -> KeptCopy {
+        let (pieces, nar) = BodyReader::channel();
         let (local, cache, info) = (Arc::clone(local), Arc::clone(cache), info.clone());
         let stored = spawn_blocking(move || {
             if let Err(error) = store(&local, &cache, info, nar) {
@@ -40,7 +32,7 @@ impl KeptCopy {
                 );
             }
         });
-        Some(KeptCopy { pieces, stored })
+        KeptCopy { pieces, stored }
     }
 
     pub(super) async fn append(&self, bytes: Bytes) {
@@ -62,11 +54,8 @@ fn store(
     if local.store.admits(info.nar_size)? {
         let lease = local.store.lease();
         local.store.import(&lease, &mut nar)?;
-        local
-            .publisher
-            .publish(cache, vec![info], Arrival::Pulled)
-            .pop()
-            .transpose()?;
+        let mut published = local.publisher.publish(cache, vec![info], Arrival::Pulled);
+        published.pop().transpose()?;
     }
     Ok(())
 }

@@ -45,15 +45,14 @@ impl Sharing {
         };
         // The first wrong NAR may have several senders; each later one rules a member out.
         for _ in 0..=found.peers.len() {
-            let memory = Arc::clone(&self.memory)
-                .acquire_many_owned(held as u32)
-                .await;
+            let memory = self.memory.clone().acquire_many_owned(held as u32).await;
+            let keeps_copy = local.config.nix_store.keep_copies;
             let mut download = Download {
                 pieces: Pieces::new(found.cache, &found.info, &found.peers),
                 range: range.clone(),
                 fetched: 0,
                 ready: VecDeque::new(),
-                copy: KeptCopy::begin(local, cache, &found.info),
+                copy: keeps_copy.then(|| KeptCopy::begin(local, cache, &found.info)),
                 _memory: memory.expect("the semaphore stays open"),
             };
             match download.fill(first).await {

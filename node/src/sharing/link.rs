@@ -51,10 +51,8 @@ impl Link {
 
     /// Unlike a deadline for each request, this does not mistake a busy member for a sleeping one.
     pub(super) fn is_silent(&self) -> bool {
-        self.state
-            .lock()
-            .owes_since
-            .is_some_and(|since| since.elapsed() >= self.patience)
+        let since = self.state.lock().owes_since;
+        since.is_some_and(|since| since.elapsed() >= self.patience)
     }
 
     pub(super) async fn fallen_silent(&self) {
@@ -64,10 +62,8 @@ impl Link {
     }
 
     pub(super) async fn turn(&self) -> OwnedSemaphorePermit {
-        Arc::clone(&self.turns)
-            .acquire_owned()
-            .await
-            .expect("the semaphore stays open")
+        let turn = Arc::clone(&self.turns).acquire_owned().await;
+        turn.expect("the semaphore stays open")
     }
 
     /// If this is dropped the request goes on, so that a late answer still counts as a sign of life.
@@ -76,9 +72,8 @@ impl Link {
         query: StoreQuery,
         turn: Option<OwnedSemaphorePermit>,
     ) -> Option<StoreReply> {
-        tokio::spawn(Arc::clone(self).exchange(query, turn))
-            .await
-            .ok()?
+        let request = Arc::clone(self).exchange(query, turn);
+        tokio::spawn(request).await.ok()?
     }
 
     async fn exchange(
@@ -109,13 +104,9 @@ impl Link {
             turn.forget();
         }
         if let Some(StoreReply::Bytes(bytes)) = &reply {
-            self.exchange
-                .traffic()
-                .received(self.node, bytes.len() as u64);
-            if started.elapsed() < DELAY_WANTED
-                && bytes.len() >= TELLING_LEN
-                && state.window < WINDOW_MAX
-            {
+            let len = bytes.len();
+            self.exchange.traffic().received(self.node, len as u64);
+            if started.elapsed() < DELAY_WANTED && len >= SAMPLE_LEN && state.window < WINDOW_MAX {
                 state.window += 1;
                 self.turns.add_permits(1);
             }
@@ -132,11 +123,8 @@ pub(super) async fn request(
 ) -> Option<StoreReply> {
     let (query, started, mut failures) = (Query::Store(query).encode(), Instant::now(), 0);
     while started.elapsed() < REQUEST_DEADLINE {
-        match network
-            .request(node, query.clone())
-            .await
-            .map(|bytes| Reply::decode(&bytes))
-        {
+        let answer = network.request(node, query.clone()).await;
+        match answer.map(|bytes| Reply::decode(&bytes)) {
             Ok(Some(Reply::Store(reply))) => return Some(reply),
             Err(RequestError::TooMany) => {}
             Err(RequestError::Failed) if failures < FAILURES_MAX => failures += 1,
@@ -150,7 +138,7 @@ pub(super) async fn request(
 const PATIENCE_MIN: Duration = Duration::from_millis(750);
 const DELAY_WANTED: Duration = Duration::from_millis(100);
 /// A shorter answer shows nothing about the speed of the line.
-const TELLING_LEN: usize = 64 << 10;
+const SAMPLE_LEN: usize = 64 << 10;
 /// Half of the requests that the network allows to one peer.
 const WINDOW_MAX: usize = 8;
 const FAILURES_MAX: u32 = 5;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::bucket::recent;
 use crate::caches::local::Local;
 use crate::cluster::Mesh;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
@@ -19,7 +20,7 @@ use crate::nix_store::checked::Outcome;
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
 use crate::sharing::link::request;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::recent::Recent;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
@@ -47,25 +48,16 @@ impl Announcements {
         if self.0.is_empty() && !mesh.local.nix_store.is_on() {
             return;
         }
-        let owner = Arc::clone(mesh);
-        let offers = blocking(move || {
-            Vec::from_iter(
-                owner
-                    .network
-                    .peers()
-                    .into_iter()
-                    .map(|peer| (summaries(&owner, peer.node), peer)),
-            )
+        let offers = mesh.blocking(|mesh| {
+            let peers = mesh.network.peers().into_iter();
+            Vec::from_iter(peers.map(|peer| (summaries(mesh, peer.node), peer)))
         });
         let mut before = std::mem::take(&mut self.0);
         for (offer, peer) in offers.await {
+            let is_fresh = |at: Instant| at > peer.since && at.elapsed() < REPEAT_AFTER;
             let at = match before.remove(&peer.node) {
                 None if offer.is_empty() => continue,
-                Some((known, at))
-                    if known == offer && at > peer.since && at.elapsed() < REPEAT_AFTER =>
-                {
-                    at
-                }
+                Some((known, at)) if known == offer && is_fresh(at) => at,
                 Some(_) | None => {
                     let network = mesh.network.clone();
                     mesh.spawn(async move {
@@ -87,11 +79,7 @@ type Grant = (NodeId, CacheId, StorePathHash);
 
 impl Grants {
     pub(super) fn new() -> Grants {
-        Grants(Mutex::new(Recent::new(Bounds {
-            ttl: Duration::from_secs(1),
-            len_max: 256,
-            weight_max: 256,
-        })))
+        Grants(Mutex::new(recent(Duration::from_secs(1), 256)))
     }
 
     fn path(&self, mesh: &Mesh, grant @ (member, id, hash): Grant) -> Option<Arc<PathInfo>> {
@@ -125,23 +113,18 @@ pub(super) async fn answer(
         return read.await;
     }
     // A long check goes on in its thread, while the member sees that this node is awake.
-    let reply = timeout(ANSWER_WITHIN, read)
-        .await
-        .unwrap_or(StoreReply::Later);
+    let Ok(reply) = timeout(ANSWER_WITHIN, read).await else {
+        return StoreReply::Later;
+    };
     if let StoreReply::Bytes(frame) = &reply {
         if mesh.pace.backlog() > ANSWER_WITHIN {
             return StoreReply::Later;
         }
         mesh.pace.wait(frame.len() as u64).await;
         mesh.exchange.traffic().sent(from, frame.len() as u64);
-        let plain_len = zstd::zstd_safe::get_frame_content_size(frame)
-            .ok()
-            .flatten();
-        mesh.local
-            .metrics
-            .nix_store
-            .served_bytes
-            .inc_by(plain_len.unwrap_or(0));
+        if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
+            mesh.local.metrics.nix_store.served_bytes.inc_by(plain_len);
+        }
     }
     reply
 }
@@ -151,9 +134,8 @@ fn read(mesh: &Mesh, grants: &Grants, from: NodeId, query: StoreQuery) -> Option
         StoreQuery::Changed => StoreReply::Nothing,
         StoreQuery::Offer => StoreReply::Offer(summaries(mesh, from)),
         StoreQuery::Filter { name, piece } => {
-            let filter = sets_for(mesh, from)
-                .iter()
-                .find_map(|(_, set)| set.filter(&name))?;
+            let sets = sets_for(mesh, from);
+            let filter = sets.iter().find_map(|(_, set)| set.filter(&name))?;
             let range = piece_range(piece, filter.len() as u64);
             StoreReply::Bytes(filter.slice(range.start as usize..range.end as usize))
         }
@@ -185,10 +167,8 @@ fn read_piece(local: &Local, info: &PathInfo, nar: NarHash, piece: u64) -> Optio
 }
 
 fn summaries(mesh: &Mesh, member: NodeId) -> Vec<(Scope, Summary)> {
-    sets_for(mesh, member)
-        .into_iter()
-        .map(|(scope, set)| (scope, set.summary().clone()))
-        .collect()
+    let summary = |(scope, set): (_, PathSet)| (scope, set.summary().clone());
+    sets_for(mesh, member).into_iter().map(summary).collect()
 }
 
 fn sets_for(mesh: &Mesh, member: NodeId) -> Vec<(Scope, PathSet)> {

@@ -1,4 +1,4 @@
-//! One member's Nix store as this node knows it: its filters, and how far it is believed.
+//! One member's Nix store as this node knows it: its filters, and how far it is trusted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -60,12 +60,9 @@ impl Peer {
     }
 
     pub(super) fn may_have(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let mut state = self.state.lock();
-        state.doubt.allows_question()
-            && state
-                .sets
-                .iter()
-                .any(|(scope, set)| scope.covers(Some(cache)) && set.may_contain(key(hash)))
+        let State { doubt, sets, .. } = &mut *self.state.lock();
+        let mut sets = sets.iter().filter(|(scope, _)| scope.covers(Some(cache)));
+        doubt.allows_question() && sets.any(|(_, set)| set.may_contain(key(hash)))
     }
 
     pub(super) async fn path(
@@ -115,28 +112,22 @@ impl Peer {
         let (mut sets, mut room) = (Vec::new(), FILTERS_LEN_MAX);
         for (scope, summary) in offer.into_iter().take(SETS_MAX) {
             room = room.checked_sub(summary.filter_len)?;
-            let known = self
-                .state
-                .lock()
-                .sets
-                .iter()
-                .find_map(|(_, set)| set.filter(&summary.filter));
-            let filter = match known {
-                Some(filter) => filter,
-                None => self.fetch_filter(&summary).await?,
-            };
+            let filter = self.filter(&summary).await?;
             sets.push((scope, PathSet::checked(summary, filter)?));
         }
         Some(sets)
     }
 
-    async fn fetch_filter(&self, summary: &Summary) -> Option<Bytes> {
+    /// A filter that is known already, or else fetched.
+    async fn filter(&self, summary: &Summary) -> Option<Bytes> {
+        let name = summary.filter;
+        let known = |(_, set): &(_, PathSet)| set.filter(&name);
+        if let Some(filter) = self.state.lock().sets.iter().find_map(known) {
+            return Some(filter);
+        }
         let mut filter = Vec::with_capacity(summary.filter_len as usize);
         for piece in 0..u64::from(summary.filter_len).div_ceil(PIECE_LEN) {
-            let query = StoreQuery::Filter {
-                name: summary.filter,
-                piece,
-            };
+            let query = StoreQuery::Filter { name, piece };
             let StoreReply::Bytes(bytes) = self.link.ask(query, None).await? else {
                 return None;
             };
@@ -150,12 +141,8 @@ impl Peer {
     }
 
     pub(super) fn filter_bytes(&self) -> u64 {
-        self.state
-            .lock()
-            .sets
-            .iter()
-            .map(|(_, set)| u64::from(set.summary().filter_len))
-            .sum()
+        let len = |(_, set): &(_, PathSet)| u64::from(set.summary().filter_len);
+        self.state.lock().sets.iter().map(len).sum()
     }
 
     pub(super) fn is_trusted(&self) -> bool {
@@ -177,11 +164,8 @@ impl Peer {
 
     /// A member that offers paths repeats so while it is connected.
     pub(super) fn is_forgettable(self: &Arc<Self>) -> bool {
-        let is_old = self
-            .state
-            .lock()
-            .refreshed_at
-            .is_none_or(|at| at.elapsed() > FORGOTTEN_AFTER);
+        let refreshed_at = self.state.lock().refreshed_at;
+        let is_old = refreshed_at.is_none_or(|at| at.elapsed() > FORGOTTEN_AFTER);
         is_old && self.is_trusted() && Arc::strong_count(self) == 1
     }
 }

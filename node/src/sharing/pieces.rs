@@ -75,11 +75,8 @@ impl Pieces {
     /// `None` after the last piece, which is returned only if the hash of all matches.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, PiecesError> {
         for number in self.unasked.by_ref().take(AHEAD - self.coming.len()) {
-            let job = Arc::clone(&self.job);
-            self.coming
-                .push_back(AbortOnDropHandle::new(tokio::spawn(async move {
-                    job.fetch(number).await
-                })));
+            let task = tokio::spawn(Arc::clone(&self.job).fetch(number));
+            self.coming.push_back(AbortOnDropHandle::new(task));
         }
         let Some(next) = self.coming.pop_front() else {
             return Ok(None);
@@ -112,7 +109,7 @@ impl Pieces {
 
 impl Job {
     /// Asks one more member whenever those that were asked take too long.
-    async fn fetch(&self, number: u64) -> Option<Piece> {
+    async fn fetch(self: Arc<Self>, number: u64) -> Option<Piece> {
         let mut asked: Vec<NodeId> = Vec::new();
         let mut answers = FuturesUnordered::new();
         let mut delay = Duration::ZERO;
@@ -149,20 +146,17 @@ impl Job {
         if !delay.is_zero() {
             sleep(delay).await;
         }
-        let sources = self.sources.lock().clone();
-        let usable = sources
-            .into_iter()
-            .filter(|peer| peer.is_trusted())
-            .take(self.width);
-        let turns = usable
-            .filter(|peer| !asked.contains(&peer.link.node))
-            .map(|peer| async {
-                if peer.link.is_silent() {
-                    sleep(HEDGE_AFTER).await;
-                }
-                let turn = peer.link.turn().await;
-                (peer, turn)
-            });
+        let mut sources = self.sources.lock().clone();
+        sources.retain(|peer| peer.is_trusted());
+        sources.truncate(self.width);
+        sources.retain(|peer| !asked.contains(&peer.link.node));
+        let turns = sources.into_iter().map(|peer| async {
+            if peer.link.is_silent() {
+                sleep(HEDGE_AFTER).await;
+            }
+            let turn = peer.link.turn().await;
+            (peer, turn)
+        });
         turns.collect::<FuturesUnordered<_>>().next().await
     }
 
@@ -173,12 +167,8 @@ impl Job {
         piece: u64,
     ) -> (Arc<Peer>, Option<StoreReply>) {
         // The member may have failed another piece while this one waited for its turn.
-        if !self
-            .sources
-            .lock()
-            .iter()
-            .any(|source| Arc::ptr_eq(source, &peer))
-        {
+        let is_it = |source: &Arc<Peer>| Arc::ptr_eq(source, &peer);
+        if !self.sources.lock().iter().any(is_it) {
             return (peer, None);
         }
         let query = StoreQuery::Nar {
@@ -193,9 +183,8 @@ impl Job {
 
     fn put_last(&self, node: NodeId) {
         if self.width > 1 {
-            self.sources
-                .lock()
-                .sort_by_key(|source| source.link.node == node);
+            let mut sources = self.sources.lock();
+            sources.sort_by_key(|source| source.link.node == node);
         }
     }
 

@@ -3,7 +3,6 @@
 //! Frames are checked against the manifest before they are passed on, so damage causes a read of
 //! another copy rather than a ban. Nearby chunks in a pack are read with one request.
 
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,51 +11,41 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{ChunkRange, Have, Layout, Object, SegmentSet};
 use attic_store::PackId;
 use attic_store::bucket::pack::Place;
-use attic_store::frame::check;
-use attic_store::manifest::Manifest;
+use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::bucket::{ReadError, SharedBucket};
+use crate::bucket::{ReadError, SharedBucket, recent};
 use crate::sys::log::chain;
-use crate::sys::task::{blocking, joined};
+use crate::sys::recent::Recent;
+use crate::sys::task::joined;
 use crate::transfer::link::{
-    Answer, AskId, Asked, Heard, Listener, MEMORY_UNIT, Question, Received,
+    Answer, Asked, Caller, Listener, MEMORY_UNIT, Question, Received, is_pinned,
 };
 
 /// The bucket's pseudo node id. No node has this key.
 pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
 
-/// Answers downloads from a bucket. Cheap to clone.
-#[derive(Clone)]
+/// Answers downloads from a bucket.
 pub(crate) struct BucketSource {
     shared: Arc<SharedBucket>,
     /// Bytes of chunks in memory, shared with the links to peers.
     memory: Arc<Semaphore>,
     /// Limits chunk requests in flight.
-    reads: Arc<Semaphore>,
-    located: Arc<Mutex<Recent>>,
+    reads: Semaphore,
+    located: Mutex<Recent<Object, Arc<Located>>>,
 }
-
-/// Recently requested NARs, newest last.
-type Recent = VecDeque<(Object, Arc<Located>)>;
 
 /// A NAR with the locations of its chunks.
 struct Located {
+    object: Object,
     encoded: Bytes,
     manifest: Manifest,
     have: Have,
     places: Vec<Option<Place>>,
     at: Instant,
-}
-
-impl Located {
-    /// Whether this entry is still valid. Incomplete entries expire, as missing chunks may appear.
-    fn counts(&self) -> bool {
-        self.have == Have::Complete || self.at.elapsed() < INCOMPLETE_FOR
-    }
 }
 
 /// Nearby chunks that are read with one request.
@@ -71,68 +60,51 @@ impl BucketSource {
         BucketSource {
             shared,
             memory,
-            reads: Arc::new(Semaphore::new(READS_MAX)),
-            located: Arc::default(),
+            reads: Semaphore::new(READS_MAX),
+            located: Mutex::new(recent(Duration::MAX, LOCATED_MAX)),
         }
     }
 
     /// Starts a request. Answers go to `listener`.
-    pub(crate) fn ask(&self, question: Question, listener: &Listener) -> Asked {
-        let ask = AskId::next();
-        let reply = Reply {
-            ask,
-            listener: listener.clone(),
-        };
-        let source = self.clone();
+    pub(crate) fn ask(self: &Arc<Self>, question: Question, listener: &Listener) -> Asked {
+        let (source, caller) = (Arc::clone(self), Caller::new(BUCKET, listener));
+        let ask = caller.ask;
         let task = tokio::spawn(async move {
-            let outcome = match question {
-                Question::Have(object) => source.have(object, &reply).await,
-                Question::Manifest(object) => source.manifest(object, &reply).await,
-                Question::Chunks { object, ranges, .. } => {
-                    source.chunks(object, &ranges, &reply).await
-                }
-            };
-            if let Err(error) = outcome {
+            if let Err(error) = source.answer(question, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
                 source.shared.news.notify_one();
-                reply.send(Answer::Busy(RETRY_AFTER)).await;
+                caller.send(Answer::Busy(RETRY_AFTER)).await;
             }
         });
         Asked::of_task(ask, task.abort_handle())
     }
 
-    async fn have(&self, object: Object, reply: &Reply) -> Result<(), ReadError> {
-        let located = self.locate(object).await?;
-        let have = located.map_or(Have::Nothing, |located| located.have.clone());
-        reply.send(Answer::Have(have)).await;
-        Ok(())
-    }
-
-    async fn manifest(&self, object: Object, reply: &Reply) -> Result<(), ReadError> {
-        let Some(located) = self.locate(object).await? else {
-            reply.send(Answer::NotFound(None)).await;
-            return Ok(());
+    async fn answer(self: &Arc<Self>, question: Question, to: &Caller) -> Result<(), ReadError> {
+        let (Question::Have(object) | Question::Manifest(object) | Question::Chunks { object, .. }) =
+            question;
+        let answer = match (question, self.locate(object).await?) {
+            (Question::Have(_), None) => Answer::Have(Have::Nothing),
+            (_, None) => Answer::NotFound(None),
+            (Question::Have(_), Some(located)) => Answer::Have(located.have.clone()),
+            (Question::Manifest(_), Some(located)) => Answer::Manifest {
+                offset: 0,
+                total: located.encoded.len() as u32,
+                bytes: located.encoded.clone(),
+            },
+            (Question::Chunks { ranges, .. }, Some(located)) => {
+                return self.chunks(located, &ranges, to).await;
+            }
         };
-        let bytes = located.encoded.clone();
-        let part = Answer::Manifest {
-            offset: 0,
-            total: bytes.len() as u32,
-            bytes,
-        };
-        reply.send(part).await;
+        to.send(answer).await;
         Ok(())
     }
 
     async fn chunks(
-        &self,
-        object: Object,
+        self: &Arc<Self>,
+        located: Arc<Located>,
         ranges: &[ChunkRange],
-        reply: &Reply,
+        reply: &Caller,
     ) -> Result<(), ReadError> {
-        let Some(located) = self.locate(object).await? else {
-            reply.send(Answer::NotFound(None)).await;
-            return Ok(());
-        };
         let wanted = ranges
             .iter()
             .flat_map(|range| range.first..range.first.saturating_add(range.count));
@@ -146,7 +118,7 @@ impl BucketSource {
         let mut reading = JoinSet::new();
         for run in runs(found) {
             let (source, located, reply) = (self.clone(), Arc::clone(&located), reply.clone());
-            reading.spawn(async move { source.read(object, run, &located, &reply).await });
+            reading.spawn(async move { source.read(run, &located, &reply).await });
         }
         while let Some(read) = reading.join_next().await {
             joined(read)?;
@@ -155,19 +127,12 @@ impl BucketSource {
     }
 
     /// Reads one run and hands on its chunks.
-    async fn read(
-        &self,
-        object: Object,
-        run: Run,
-        located: &Located,
-        reply: &Reply,
-    ) -> Result<(), ReadError> {
+    async fn read(&self, run: Run, located: &Located, reply: &Caller) -> Result<(), ReadError> {
         let Ok(_read) = self.reads.acquire().await else {
             return Ok(());
         };
         let units =
             ((run.range.end - run.range.start) as usize / MEMORY_UNIT + run.chunks.len()) as u32;
-        // Reserve memory for the response.
         let Ok(mut memory) = Arc::clone(&self.memory).acquire_many_owned(units).await else {
             return Ok(());
         };
@@ -175,14 +140,10 @@ impl BucketSource {
         let mut missing = Vec::new();
         for (chunk, place) in run.chunks {
             let entry = &located.manifest.chunks()[chunk as usize];
-            let frame = bytes.as_ref().map(|bytes| {
-                let start = (u64::from(place.offset) - run.range.start) as usize;
-                bytes.slice(start..start + place.len as usize)
-            });
-            let good = frame.filter(|frame| {
-                frame.len() == entry.frame_len as usize && check(frame) == entry.frame_check
-            });
-            let Some(frame) = good else {
+            let start = (u64::from(place.offset) - run.range.start) as usize;
+            let cut = |bytes: &Bytes| bytes.slice(start..start + place.len as usize);
+            let frame = bytes.as_ref().map(cut);
+            let Some(frame) = frame.filter(|frame| is_pinned(frame, entry)) else {
                 self.shared.doubt(entry.id.as_bytes(), &place);
                 missing.push(chunk);
                 continue;
@@ -195,9 +156,9 @@ impl BucketSource {
             reply.send(Answer::Chunk { chunk, bytes }).await;
         }
         if !missing.is_empty() {
-            self.forget(&object);
+            self.located.lock().forget(&located.object);
             // There may be other copies.
-            self.locate(object).await?;
+            self.locate(located.object).await?;
         }
         for chunk in missing {
             reply.send(Answer::NotFound(Some(chunk))).await;
@@ -207,14 +168,11 @@ impl BucketSource {
 
     /// Locates a NAR's chunks. `None` if the bucket lacks its manifest.
     async fn locate(&self, object: Object) -> Result<Option<Arc<Located>>, ReadError> {
-        let known = {
-            let located = self.located.lock();
-            let mut known = located.iter().filter(|(known, _)| *known == object);
-            let known = known.next().filter(|(_, located)| located.counts());
-            known.map(|(_, located)| Arc::clone(located))
-        };
-        if known.is_some() {
-            return Ok(known);
+        // Incomplete entries expire, as missing chunks may appear.
+        if let Some(known) = self.located.lock().find(&object, Instant::now())
+            && (known.have == Have::Complete || known.at.elapsed() < INCOMPLETE_FOR)
+        {
+            return Ok(Some(Arc::clone(known)));
         }
         let Some(encoded) = self.shared.manifest(object.manifest).await? else {
             return Ok(None);
@@ -222,13 +180,12 @@ impl BucketSource {
         let Ok(manifest) = Manifest::decode(&encoded) else {
             return Ok(None);
         };
-        let shared = Arc::clone(&self.shared);
-        let looked = blocking(move || {
-            let places = shared.places(&manifest)?;
-            Ok::<_, ReadError>((manifest, places))
+        let looked = self.shared.blocking(move |shared| {
+            let find = |entry: &ManifestEntry| shared.find(entry.id.as_bytes());
+            let places: Result<Vec<_>, _> = manifest.chunks().iter().map(find).collect();
+            places.map(|places| (manifest, places))
         });
-        let (manifest, mut places) = looked.await?;
-        places.truncate(manifest.chunks().len());
+        let (manifest, places) = looked.await?;
         let Some(have) = have(&manifest, &places) else {
             return Ok(None);
         };
@@ -236,26 +193,17 @@ impl BucketSource {
             let chunk = manifest.chunks()[missing].id;
             self.shared.note_incomplete(object.manifest, chunk);
         }
+        let at = Instant::now();
         let located = Arc::new(Located {
+            object,
             encoded,
             manifest,
             have,
             places,
-            at: Instant::now(),
+            at,
         });
-        let mut kept = self.located.lock();
-        kept.retain(|(known, _)| *known != object);
-        while kept.len() >= LOCATED_MAX {
-            kept.pop_front();
-        }
-        kept.push_back((object, Arc::clone(&located)));
+        self.located.lock().keep(object, located.clone(), 1, at);
         Ok(Some(located))
-    }
-
-    /// Drops a NAR's cached locations.
-    fn forget(&self, object: &Object) {
-        let mut located = self.located.lock();
-        located.retain(|(known, _)| known != object);
     }
 }
 
@@ -302,25 +250,6 @@ fn runs(chunks: Vec<(u32, Place)>) -> Vec<Run> {
         }
     }
     runs
-}
-
-/// The destination of answers.
-#[derive(Clone)]
-struct Reply {
-    ask: AskId,
-    listener: Listener,
-}
-
-impl Reply {
-    async fn send(&self, answer: Answer) {
-        let heard = Heard {
-            node: BUCKET,
-            ask: self.ask,
-            answer,
-        };
-        // The requester may be gone.
-        let _ = self.listener.send(heard).await;
-    }
 }
 
 /// Maximum chunk requests in flight.
@@ -375,14 +304,10 @@ mod tests {
 
     #[test]
     fn no_request_is_longer_than_the_bound() {
-        let chunks = (0..400)
-            .map(|n| (n, place(1, n * 65_600, 65_536)))
-            .collect();
-        let runs = runs(chunks);
-        assert!(
-            runs.iter()
-                .all(|run| run.range.end - run.range.start <= RUN_LEN_MAX)
-        );
+        let chunk = |n| (n, place(1, n * 65_600, 65_536));
+        let runs = runs((0..400).map(chunk).collect());
+        let is_short = |run: &Run| run.range.end - run.range.start <= RUN_LEN_MAX;
+        assert!(runs.iter().all(is_short));
         assert_eq!(runs.iter().map(|run| run.chunks.len()).sum::<usize>(), 400);
         assert!(runs.len() <= 7, "{}", runs.len());
     }

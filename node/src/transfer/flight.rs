@@ -16,11 +16,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use attic_p2p::fetch::{FetchError, FetchStats, Tier};
+use attic_p2p::fetch::{FetchError, Tier};
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_p2p::provider::Event;
 use attic_p2p::record::PathRecord;
 use attic_p2p::wire::{Object, Priority};
 use attic_store::manifest::Manifest;
@@ -95,14 +95,12 @@ pub(crate) struct Wanted {
     pub(crate) cache: CacheId,
     pub(crate) nar: NarHash,
     pub(crate) manifest: ManifestId,
-    /// Bytes of the NAR.
     pub(crate) nar_size: u64,
     /// Hash and bytes of its `.nar.zst`, if they were announced.
     pub(crate) file: Option<(FileHash, u64)>,
 }
 
 impl Wanted {
-    /// The NAR of a path.
     pub(crate) fn of(record: &PathRecord) -> Wanted {
         Wanted {
             cache: record.cache,
@@ -111,11 +109,6 @@ impl Wanted {
             nar_size: record.info.nar_size,
             file: Some((record.file_hash, record.file_size)),
         }
-    }
-
-    /// Compressed size in bytes. If unannounced, the NAR size, which is a rough upper bound.
-    fn file_len(&self) -> u64 {
-        self.file.map_or(self.nar_size, |(_, len)| len)
     }
 
     pub(crate) fn object(&self) -> Object {
@@ -127,42 +120,24 @@ impl Wanted {
     }
 }
 
-/// Progress of a flight, for the side that serves peers.
-#[derive(Debug)]
-pub(crate) enum Gained {
-    /// The layout is known, so [`Flights::view`] is now available.
-    Begun(Object),
-    /// These segments are now available locally.
-    Segments { object: Object, segments: Vec<u32> },
-}
-
-/// The channel from flights to the offer.
-pub(crate) fn gains() -> (mpsc::Sender<Gained>, mpsc::Receiver<Gained>) {
+/// The channel on which flights report their start and their new segments to the offer.
+pub(crate) fn gains() -> (mpsc::Sender<Event>, mpsc::Receiver<Event>) {
     mpsc::channel(GAINS_MAX)
 }
 
 /// All flights of a node. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Flights {
-    inner: Arc<Inner>,
-}
+pub(crate) struct Flights(Arc<Inner>);
 
 struct Inner {
-    parts: Parts,
-    table: Mutex<Table>,
-    counters: Counters,
-    landings: broadcast::Sender<Object>,
-    /// One permit for each NAR that is passed on without being stored.
-    passing: Arc<Semaphore>,
-}
-
-/// The dependencies of a flight.
-#[derive(Clone)]
-struct Parts {
     store: Store,
     exchange: Exchange,
     sources: Arc<dyn Sources>,
-    gains: mpsc::Sender<Gained>,
+    gains: mpsc::Sender<Event>,
+    table: Mutex<Table>,
+    landings: broadcast::Sender<Object>,
+    /// One permit for each NAR that is passed on without being stored.
+    passing: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -170,6 +145,7 @@ struct Table {
     flights: BTreeMap<Object, Arc<Shared>>,
     tasks: JoinSet<()>,
     closed: bool,
+    totals: FlightStats,
 }
 
 impl Table {
@@ -183,16 +159,6 @@ impl Table {
     }
 }
 
-#[derive(Default)]
-struct Counters {
-    started: AtomicU64,
-    landed: AtomicU64,
-    failed: AtomicU64,
-    arrived: AtomicU64,
-    hedged: AtomicU64,
-    wasted: AtomicU64,
-}
-
 /// The number of active flights and totals since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FlightStats {
@@ -204,17 +170,14 @@ pub(crate) struct FlightStats {
     pub(crate) arrived: u64,
     /// Bytes requested from a second peer because the first was late.
     pub(crate) hedged: u64,
-    /// Bytes that arrived twice.
-    pub(crate) wasted: u64,
 }
 
-/// An error fetching a NAR.
 #[derive(Clone, Debug, Error)]
 pub(crate) enum FlightError {
     /// No source has the missing chunks.
     #[error(transparent)]
     Fetch(#[from] FetchError),
-    /// Availability was not confirmed in time. The flight continues.
+    /// The flight continues.
     #[error("availability was not confirmed in time")]
     Late,
     /// The manifest is for another NAR or contradicts the announcement.
@@ -245,34 +208,28 @@ impl Flights {
         store: Store,
         exchange: Exchange,
         sources: Arc<dyn Sources>,
-        gains: mpsc::Sender<Gained>,
+        gains: mpsc::Sender<Event>,
     ) -> Flights {
-        let parts = Parts {
+        Flights(Arc::new(Inner {
             store,
             exchange,
             sources,
             gains,
-        };
-        Flights {
-            inner: Arc::new(Inner {
-                parts,
-                table: Mutex::default(),
-                counters: Counters::default(),
-                landings: broadcast::Sender::new(LANDINGS_MAX),
-                passing: Arc::new(Semaphore::new(PASSING_MAX)),
-            }),
-        }
+            table: Mutex::default(),
+            landings: broadcast::Sender::new(LANDINGS_MAX),
+            passing: Arc::new(Semaphore::new(PASSING_MAX)),
+        }))
+    }
+
+    /// The table, unless the flights are shut down.
+    fn open_table(&self) -> Result<MutexGuard<'_, Table>, FlightError> {
+        let table = self.0.table.lock();
+        (!table.closed).then_some(table).ok_or(FlightError::Ended)
     }
 
     /// Joins the flight of a NAR, or begins it. The caller has looked for the NAR in the store.
-    ///
-    /// **Errors**: [`FlightError::TooMany`], [`FlightError::Conflict`], [`FlightError::Ended`] after
-    /// a shutdown.
     pub(crate) fn follow(&self, wanted: Wanted, who: Priority) -> Result<Follower, FlightError> {
-        let mut table = self.inner.table();
-        if table.closed {
-            return Err(FlightError::Ended);
-        }
+        let mut table = self.open_table()?;
         if let Some(flight) = table.flights.get(&wanted.object()) {
             return match flight.wanted == wanted {
                 true => Ok(Follower::new(Arc::clone(flight), who)),
@@ -294,15 +251,10 @@ impl Flights {
 
     /// Starts streaming a NAR to one client without storing it. Waits for a free slot. Supports at
     /// most one [`FlightReader`](body::FlightReader).
-    ///
-    /// **Errors**: [`FlightError::Ended`] after a shutdown.
     pub(crate) async fn pass(&self, wanted: Wanted) -> Result<Follower, FlightError> {
-        let turn = Arc::clone(&self.inner.passing).acquire_owned().await;
+        let turn = Arc::clone(&self.0.passing).acquire_owned().await;
         let window = Window::new(turn.map_err(|_| FlightError::Ended)?);
-        let mut table = self.inner.table();
-        if table.closed {
-            return Err(FlightError::Ended);
-        }
+        let mut table = self.open_table()?;
         Ok(self.begin(&mut table, wanted, Some(window), Priority::Client))
     }
 
@@ -315,29 +267,24 @@ impl Flights {
         who: Priority,
     ) -> Follower {
         let (met, asking) = mpsc::channel(MET_MAX);
-        let flight = Shared::new(wanted, &self.inner.parts.store, window, met);
-        let flight = Arc::new(flight);
+        let flight = Arc::new(Shared::new(wanted, &self.0.store, window, met));
         let follower = Follower::new(Arc::clone(&flight), who);
         while table.tasks.try_join_next().is_some() {}
-        table
-            .tasks
-            .spawn(run::run(Arc::clone(&self.inner), flight, asking));
-        self.inner.counters.started.fetch_add(1, Ordering::Relaxed);
+        table.tasks.spawn(run::run(self.0.clone(), flight, asking));
+        table.totals.started += 1;
         follower
     }
 
     /// Whether a NAR of `len` bytes is stored, is in flight, or fits along with all NARs in flight.
     /// Blocks on the disk.
     pub(crate) fn has_room_for(&self, nar: &NarHash, len: u64) -> Result<bool, StoreError> {
-        let store = &self.inner.parts.store;
-        let table = self.inner.table();
+        let (store, table) = (&self.0.store, self.0.table.lock());
         if table.flights.keys().any(|object| object.nar == *nar) {
             return Ok(true);
         }
-        let lens = table
-            .flights
-            .values()
-            .map(|flight| flight.wanted.file_len());
+        let wanted = table.flights.values().map(|flight| &flight.wanted);
+        // The size of a NAR is a rough upper bound of its compressed size.
+        let lens = wanted.map(|wanted| wanted.file.map_or(wanted.nar_size, |(_, len)| len));
         let flying = lens.fold(0, u64::saturating_add);
         drop(table);
         Ok(store.nar(nar)?.is_some() || store.admits(flying.saturating_add(len))?)
@@ -345,13 +292,12 @@ impl Flights {
 
     /// The available part of an object in flight.
     pub(crate) fn view(&self, object: &Object) -> Option<FlightView> {
-        let flight = Arc::clone(self.inner.table().flights.get(object)?);
-        FlightView::of(flight)
+        FlightView::of(Arc::clone(self.0.table.lock().flights.get(object)?))
     }
 
     /// Records an authorized peer's query. If the object is in flight, both nodes are fetching it.
     pub(crate) fn met(&self, object: &Object, node: NodeId) {
-        if let Some(flight) = self.inner.table().flights.get(object) {
+        if let Some(flight) = self.0.table.lock().flights.get(object) {
             // If the queue is full, the peer asks again later or asks other nodes.
             let _ = flight.met.try_send(node);
         }
@@ -359,62 +305,20 @@ impl Flights {
 
     /// Subscribes to completed flights. A slow receiver misses some.
     pub(crate) fn landings(&self) -> broadcast::Receiver<Object> {
-        self.inner.landings.subscribe()
+        self.0.landings.subscribe()
     }
 
     pub(crate) fn stats(&self) -> FlightStats {
-        let counters = &self.inner.counters;
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        FlightStats {
-            flying: self.inner.table().flights.len(),
-            started: of(&counters.started),
-            landed: of(&counters.landed),
-            failed: of(&counters.failed),
-            arrived: of(&counters.arrived),
-            hedged: of(&counters.hedged),
-            wasted: of(&counters.wasted),
-        }
+        let mut table = self.0.table.lock();
+        table.totals.flying = table.flights.len();
+        table.totals
     }
 
     /// Ends all flights. Followers get [`FlightError::Ended`].
     pub(crate) async fn shutdown(&self) {
-        let mut tasks = {
-            let mut table = self.inner.table();
-            table.closed = true;
-            std::mem::take(&mut table.tasks)
-        };
+        self.0.table.lock().closed = true;
+        let mut tasks = std::mem::take(&mut self.0.table.lock().tasks);
         tasks.shutdown().await;
-    }
-}
-
-impl Inner {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock()
-    }
-
-    /// Removes a finished flight from the table.
-    fn remove(&self, flight: &Shared) {
-        self.table().remove(flight);
-        if !matches!(flight.stage(), Stage::Landed(_)) {
-            self.counters.failed.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// Removes a flight if it has no followers, and returns whether it did.
-    fn remove_unfollowed(&self, flight: &Shared) -> bool {
-        let mut table = self.table();
-        let unfollowed = flight.followers() == 0;
-        if unfollowed {
-            table.remove(flight);
-        }
-        unfollowed
-    }
-
-    fn count(&self, stats: FetchStats) {
-        let add = |counter: &AtomicU64, bytes| counter.fetch_add(bytes, Ordering::Relaxed);
-        add(&self.counters.arrived, stats.arrived);
-        add(&self.counters.hedged, stats.hedged);
-        add(&self.counters.wasted, stats.wasted);
     }
 }
 
@@ -446,21 +350,15 @@ impl Follower {
     /// **Errors**: [`FlightError::Late`] when `deadline` passes (the flight continues), or the
     /// error that ended the flight.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<&Manifest, FlightError> {
-        let reached = self
-            .flight
-            .reached(|stage| !matches!(stage, Stage::Searching));
-        let reached = tokio::time::timeout_at(deadline, reached);
-        match reached.await.map_err(|_| FlightError::Late)? {
-            Stage::Failed(error) => Err(error),
-            Stage::Searching | Stage::Promised | Stage::Landed(_) => {
-                self.manifest().ok_or(FlightError::Ended)
-            }
+        let is_decided = |stage: &Stage| !matches!(stage, Stage::Searching);
+        match tokio::time::timeout_at(deadline, self.flight.reached(is_decided)).await {
+            Err(_) => Err(FlightError::Late),
+            Ok(Stage::Failed(error)) => Err(error),
+            Ok(_) => self.manifest().ok_or(FlightError::Ended),
         }
     }
 
     /// Waits until the NAR is in the store. Cancel safe.
-    ///
-    /// **Errors**: the error that ended the flight.
     pub(crate) async fn landed(&self) -> Result<Imported, FlightError> {
         let over = |stage: &Stage| matches!(stage, Stage::Landed(_) | Stage::Failed(_));
         match self.flight.reached(over).await {

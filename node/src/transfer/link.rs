@@ -9,7 +9,6 @@
 //! the memory budget shared by all links is exhausted.
 
 use std::collections::BTreeMap;
-use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -21,6 +20,8 @@ use attic_p2p::wire::{
     CREDIT_WINDOW, ChunkRange, CreditMeter, Decoder, Encoded, Frame, Have, Hello, MANIFEST_LEN_MAX,
     Object, PROTOCOL, Priority, RequestNumber, WireError,
 };
+use attic_store::frame::check;
+use attic_store::manifest::ManifestEntry;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -47,22 +48,38 @@ pub(crate) enum Question {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AskId(u64);
 
-impl AskId {
-    pub(crate) fn next() -> AskId {
+/// The destination of the answers to one request.
+#[derive(Clone)]
+pub(super) struct Caller {
+    node: NodeId,
+    pub(super) ask: AskId,
+    listener: Listener,
+}
+
+impl Caller {
+    pub(super) fn new(node: NodeId, listener: &Listener) -> Caller {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        AskId(NEXT.fetch_add(1, Ordering::Relaxed))
+        Caller {
+            node,
+            ask: AskId(NEXT.fetch_add(1, Ordering::Relaxed)),
+            listener: listener.clone(),
+        }
+    }
+
+    pub(super) async fn send(&self, answer: Answer) {
+        let (node, ask) = (self.node, self.ask);
+        // A caller that stopped listening has dropped its `Asked` or is about to.
+        let _ = self.listener.send(Response { node, ask, answer }).await;
     }
 }
 
 /// An answer, or a part of one.
-#[derive(Debug)]
-pub(crate) struct Heard {
+pub(crate) struct Response {
     pub(crate) node: NodeId,
     pub(crate) ask: AskId,
     pub(crate) answer: Answer,
 }
 
-#[derive(Debug)]
 pub(crate) enum Answer {
     Have(Have),
     /// More segments.
@@ -89,32 +106,35 @@ pub(crate) enum Answer {
 }
 
 /// A frame in memory. Dropping it gives the peer credit for the next one.
-#[derive(Debug)]
 pub(crate) struct Received {
-    bytes: Bytes,
+    pub(super) bytes: Bytes,
     consumed: Arc<Consumed>,
-    _memory: OwnedSemaphorePermit,
+    /// Reserved before the frame is passed to its caller.
+    memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Received {
-    pub(crate) fn bytes(&self) -> &Bytes {
-        &self.bytes
-    }
-
     /// A frame read from the bucket, which needs no credit.
     pub(crate) fn of_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> Received {
         Received {
             bytes,
             consumed: Arc::default(),
-            _memory: memory,
+            memory: Some(memory),
         }
     }
 }
 
 impl Drop for Received {
     fn drop(&mut self) {
-        self.consumed.add(self.bytes.len() as u64);
+        let len = self.bytes.len() as u64;
+        self.consumed.bytes.fetch_add(len, Ordering::Relaxed);
+        self.consumed.news.notify_one();
     }
+}
+
+/// Whether a frame matches its manifest entry.
+pub(super) fn is_pinned(frame: &[u8], entry: &ManifestEntry) -> bool {
+    frame.len() == entry.frame_len as usize && check(frame) == entry.frame_check
 }
 
 /// Freed bytes whose credit has not been returned yet.
@@ -124,22 +144,13 @@ struct Consumed {
     news: Notify,
 }
 
-impl Consumed {
-    fn add(&self, bytes: u64) {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.news.notify_one();
-    }
-}
-
 /// A request in flight. Dropping it cancels the request; queued answers remain readable.
-#[derive(Debug)]
 pub(crate) struct Asked {
-    id: AskId,
+    pub(super) id: AskId,
     of: AskedOf,
 }
 
 /// The source of the answers.
-#[derive(Debug)]
 enum AskedOf {
     Link(Arc<Link>, RequestNumber),
     Task(AbortHandle),
@@ -148,14 +159,8 @@ enum AskedOf {
 impl Asked {
     /// A question that a task answers.
     pub(crate) fn of_task(id: AskId, task: AbortHandle) -> Asked {
-        Asked {
-            id,
-            of: AskedOf::Task(task),
-        }
-    }
-
-    pub(crate) fn id(&self) -> AskId {
-        self.id
+        let of = AskedOf::Task(task);
+        Asked { id, of }
     }
 }
 
@@ -169,12 +174,12 @@ impl Drop for Asked {
 }
 
 /// The channel for answers. Its receiver must be drained, or links block.
-pub(crate) type Listener = mpsc::Sender<Heard>;
+pub(crate) type Listener = mpsc::Sender<Response>;
 
 /// A stream to one peer, open or being opened.
-#[derive(Debug)]
 pub(crate) struct Link {
     node: NodeId,
+    parts: Arc<LinkParts>,
     outbox: mpsc::Sender<Encoded>,
     routes: Mutex<Routes>,
     consumed: Arc<Consumed>,
@@ -183,7 +188,6 @@ pub(crate) struct Link {
     closing: Notify,
 }
 
-#[derive(Debug)]
 struct Routes {
     open: BTreeMap<RequestNumber, Route>,
     next: RequestNumber,
@@ -193,38 +197,25 @@ struct Routes {
     used: Instant,
 }
 
-#[derive(Debug)]
 struct Route {
-    listener: Listener,
-    ask: AskId,
-    expects: Expects,
+    caller: Caller,
+    question: Question,
     /// Answers that may still come.
     left: u32,
 }
 
-/// The kind of answer that a request accepts.
-#[derive(Debug)]
-enum Expects {
-    Have,
-    Manifest,
-    Chunks(Vec<ChunkRange>),
-}
-
-/// The dependencies of a link.
+/// The state that all links share.
 pub(crate) struct LinkParts {
     pub(crate) network: Network,
     pub(crate) cluster: ClusterId,
     /// In units of [`MEMORY_UNIT`].
     pub(crate) memory: Arc<Semaphore>,
-    /// Counts bytes of chunks.
-    pub(crate) traffic: Arc<Traffic>,
+    pub(crate) traffic: Traffic,
 }
 
 /// Bytes of chunks, by peer, since the start.
 #[derive(Default)]
-pub(crate) struct Traffic {
-    by_peer: Mutex<BTreeMap<NodeId, Moved>>,
-}
+pub(crate) struct Traffic(Mutex<BTreeMap<NodeId, Moved>>);
 
 /// Bytes of chunks moved to and from a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -243,22 +234,20 @@ impl Traffic {
     }
 
     pub(crate) fn of(&self, node: &NodeId) -> Moved {
-        let by_peer = self.by_peer.lock();
-        by_peer.get(node).copied().unwrap_or_default()
+        self.0.lock().get(node).copied().unwrap_or_default()
     }
 
     /// Totals over all peers.
     pub(crate) fn all(&self) -> Moved {
-        let by_peer = self.by_peer.lock();
         let add = |sum: Moved, moved: &Moved| Moved {
             sent: sum.sent + moved.sent,
             received: sum.received + moved.received,
         };
-        by_peer.values().fold(Moved::default(), add)
+        self.0.lock().values().fold(Moved::default(), add)
     }
 
     fn count(&self, node: NodeId, count: impl FnOnce(&mut Moved)) {
-        let mut by_peer = self.by_peer.lock();
+        let mut by_peer = self.0.lock();
         if by_peer.len() < TRAFFIC_PEERS_MAX || by_peer.contains_key(&node) {
             count(by_peer.entry(node).or_default());
         }
@@ -267,11 +256,6 @@ impl Traffic {
 
 /// Peers whose bytes are counted.
 const TRAFFIC_PEERS_MAX: usize = 4096;
-
-/// The link accepts no more requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the stream has ended")]
-pub(crate) struct Closed;
 
 /// The reason a link ended, other than being idle.
 #[derive(Debug, Error)]
@@ -307,7 +291,7 @@ pub(crate) enum Misdeed {
 
 impl Link {
     /// Creates a link and the queue to pass to [`Link::run`].
-    pub(crate) fn new(node: NodeId) -> (Arc<Link>, mpsc::Receiver<Encoded>) {
+    pub(crate) fn new(node: NodeId, parts: Arc<LinkParts>) -> (Arc<Link>, mpsc::Receiver<Encoded>) {
         let (outbox, queue) = mpsc::channel(OUTBOX_MAX);
         let routes = Routes {
             open: BTreeMap::new(),
@@ -318,6 +302,7 @@ impl Link {
         };
         let link = Link {
             node,
+            parts,
             outbox,
             routes: Mutex::new(routes),
             consumed: Arc::default(),
@@ -327,39 +312,29 @@ impl Link {
         (Arc::new(link), queue)
     }
 
-    /// Sends a request. Answers go to `listener`. Never blocks.
-    ///
-    /// **Errors**: the link is closed, or closes now because its send queue is full.
-    pub(crate) fn ask(
-        self: &Arc<Link>,
-        question: Question,
-        listener: &Listener,
-    ) -> Result<Asked, Closed> {
-        let (expects, left) = expectation(&question);
-        let id = AskId::next();
+    /// Sends a request without blocking. `None` if the link is closed, or closes now because its send
+    /// queue is full.
+    pub(crate) fn ask(self: &Arc<Link>, question: Question, listener: &Listener) -> Option<Asked> {
         let mut routes = self.routes.lock();
         if routes.closed {
-            return Err(Closed);
+            return None;
         }
         let number = routes.free_number();
-        let route = Route {
-            listener: listener.clone(),
-            ask: id,
-            expects,
-            left,
-        };
-        let frame = frame(number, question).encode();
+        let frame = question.clone().into_frame(number).encode();
         if self.outbox.try_send(frame).is_err() {
             routes.closed = true;
-            self.closing.notify_one();
-            return Err(Closed);
+            self.close();
+            return None;
         }
+        let route = Route {
+            caller: Caller::new(self.node, listener),
+            left: question.answers_max(),
+            question,
+        };
+        let (id, of) = (route.caller.ask, AskedOf::Link(Arc::clone(self), number));
         routes.open.insert(number, route);
         routes.used = Instant::now();
-        drop(routes);
-        let link = Arc::clone(self);
-        let of = AskedOf::Link(link, number);
-        Ok(Asked { id, of })
+        Some(Asked { id, of })
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -374,39 +349,27 @@ impl Link {
     /// Opens the stream and serves it until it ends, then notifies all waiting callers.
     ///
     /// **Cancellation**: callers are not notified. Only a shutdown of the exchange cancels this.
-    pub(crate) async fn run(
-        &self,
-        parts: &LinkParts,
-        queue: mpsc::Receiver<Encoded>,
-    ) -> Result<(), LinkError> {
+    pub(crate) async fn run(&self, queue: mpsc::Receiver<Encoded>) -> Result<(), LinkError> {
         let outcome = tokio::select! {
-            outcome = self.converse(parts, queue) => outcome,
+            outcome = self.converse(queue) => outcome,
             () = self.rest() => Ok(()),
             () = self.closing.notified() => Err(LinkError::Stuck),
         };
-        let waiting = {
-            let mut routes = self.routes.lock();
-            routes.closed = true;
-            std::mem::take(&mut routes.open)
-        };
+        self.routes.lock().closed = true;
+        let waiting = std::mem::take(&mut self.routes.lock().open);
         for route in waiting.into_values() {
-            let heard = self.heard(route.ask, Answer::Gone);
-            let _ = route.listener.send(heard).await;
+            route.caller.send(Answer::Gone).await;
         }
         outcome
     }
 
-    async fn converse(
-        &self,
-        parts: &LinkParts,
-        queue: mpsc::Receiver<Encoded>,
-    ) -> Result<(), LinkError> {
-        let opening = timeout(OPEN_DEADLINE, parts.network.open_bulk(self.node));
+    async fn converse(&self, queue: mpsc::Receiver<Encoded>) -> Result<(), LinkError> {
+        let opening = timeout(OPEN_DEADLINE, self.parts.network.open_bulk(self.node));
         let stream = opening.await.map_err(|_| LinkError::OpenDeadline)??;
         let (sender, receiver) = stream.split();
         tokio::select! {
-            outcome = self.write(sender, queue, parts.cluster) => outcome,
-            outcome = self.read(receiver, parts) => outcome,
+            outcome = self.write(sender, queue) => outcome,
+            outcome = self.read(receiver) => outcome,
         }
     }
 
@@ -415,84 +378,51 @@ impl Link {
         &self,
         mut sender: BulkSender,
         mut queue: mpsc::Receiver<Encoded>,
-        cluster: ClusterId,
     ) -> Result<(), LinkError> {
-        send(&mut sender, greeting(cluster).encode()).await?;
+        send(&mut sender, greeting(self.parts.cluster).encode()).await?;
         let mut meter = CreditMeter::default();
         loop {
             let frame = tokio::select! {
-                frame = queue.recv() => match frame {
-                    Some(frame) => frame,
-                    // The link is in use as long as this runs, and holds the other end.
-                    None => return pending().await,
-                },
+                Some(frame) = queue.recv() => frame,
                 () = self.consumed.news.notified() => {
                     let bytes = self.consumed.bytes.swap(0, Ordering::Relaxed);
-                    match meter.consumed(u32::try_from(bytes).unwrap_or(u32::MAX)) {
-                        None => continue,
-                        Some(bytes) => {
-                            // Count the credit before the peer can use it.
-                            self.granted.fetch_add(bytes.into(), Ordering::Relaxed);
-                            Frame::Credit { bytes }.encode()
-                        }
-                    }
+                    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+                    let Some(bytes) = meter.consumed(bytes) else { continue };
+                    // Count the credit before the peer can use it.
+                    self.granted.fetch_add(bytes.into(), Ordering::Relaxed);
+                    Frame::Credit { bytes }.encode()
                 }
             };
             send(&mut sender, frame).await?;
         }
     }
 
-    /// Takes answers until the stream fails.
-    async fn read(&self, receiver: BulkReceiver, parts: &LinkParts) -> Result<(), LinkError> {
+    /// Routes answers to their callers until the stream fails.
+    async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
+        let parts = &self.parts;
         let (mut frames, mut received) = (FrameReader::new(receiver, parts.cluster), 0);
         while let Some(frame) = frames.next().await? {
-            self.take(frame, &mut received, parts).await?;
+            if let Frame::Data { bytes, .. } = &frame {
+                received += bytes.len() as u64;
+                if received > self.granted.load(Ordering::Relaxed) {
+                    return Err(Misdeed::Overrun.into());
+                }
+                parts.traffic.received(self.node, bytes.len() as u64);
+            }
+            let Some((number, mut answer, over)) = split(frame, &self.consumed) else {
+                continue;
+            };
+            let Some(caller) = self.routes.lock().route(number, &answer, over)? else {
+                continue;
+            };
+            if let Answer::Chunk { bytes: frame, .. } = &mut answer {
+                let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;
+                let memory = Arc::clone(&parts.memory).acquire_many_owned(units).await;
+                frame.memory = Some(memory.map_err(|_| LinkError::Ended)?);
+            }
+            caller.send(answer).await;
         }
         Err(LinkError::Ended)
-    }
-
-    /// Routes an answer to its caller.
-    async fn take(
-        &self,
-        frame: Frame,
-        received: &mut u64,
-        parts: &LinkParts,
-    ) -> Result<(), LinkError> {
-        let Some((number, said, over)) = said(frame) else {
-            return Ok(());
-        };
-        if let Said::Chunk { bytes, .. } = &said {
-            *received += bytes.len() as u64;
-            if *received > self.granted.load(Ordering::Relaxed) {
-                return Err(Misdeed::Overrun.into());
-            }
-            parts.traffic.received(self.node, bytes.len() as u64);
-        }
-        let Some((listener, ask)) = self.routes.lock().route(number, &said, over)? else {
-            if let Said::Chunk { bytes, .. } = &said {
-                self.consumed.add(bytes.len() as u64);
-            }
-            return Ok(());
-        };
-        let answer = match said {
-            Said::Other(answer) => answer,
-            Said::Chunk { chunk, bytes } => {
-                let units = (bytes.len() / MEMORY_UNIT + 1) as u32;
-                let memory = Arc::clone(&parts.memory).acquire_many_owned(units).await;
-                let received = Received {
-                    bytes,
-                    consumed: Arc::clone(&self.consumed),
-                    _memory: memory.map_err(|_| LinkError::Ended)?,
-                };
-                Answer::Chunk {
-                    chunk,
-                    bytes: received,
-                }
-            }
-        };
-        // A caller that stopped listening has dropped its `Asked` or is about to.
-        let _ = listener.send(self.heard(ask, answer)).await;
-        Ok(())
     }
 
     /// Waits until the link has been idle for a while, then marks it closed.
@@ -512,9 +442,9 @@ impl Link {
         let Some(route) = routes.open.remove(&number) else {
             return;
         };
-        let late = match route.expects {
-            Expects::Have => DELTAS_LATE_MAX,
-            Expects::Manifest | Expects::Chunks(_) => route.left,
+        let late = match route.question {
+            Question::Have(_) => DELTAS_LATE_MAX,
+            Question::Manifest(_) | Question::Chunks { .. } => route.left,
         };
         routes.late = (routes.late + u64::from(late)).min(LATE_MAX);
         routes.used = Instant::now();
@@ -522,11 +452,6 @@ impl Link {
         if !routes.closed && self.outbox.try_send(cancel).is_err() {
             self.closing.notify_one();
         }
-    }
-
-    fn heard(&self, ask: AskId, answer: Answer) -> Heard {
-        let node = self.node;
-        Heard { node, ask, answer }
     }
 }
 
@@ -544,20 +469,20 @@ impl Routes {
     fn route(
         &mut self,
         number: RequestNumber,
-        said: &Said,
+        answer: &Answer,
         over: bool,
-    ) -> Result<Option<(Listener, AskId)>, Misdeed> {
+    ) -> Result<Option<Caller>, Misdeed> {
         self.used = Instant::now();
         let Some(route) = self.open.get_mut(&number) else {
             self.late = self.late.checked_sub(1).ok_or(Misdeed::Unasked)?;
             return Ok(None);
         };
-        if !route.expects.fits(said) || route.left == 0 {
+        if !route.question.accepts(answer) || route.left == 0 {
             return Err(Misdeed::Unasked);
         }
         route.left -= 1;
-        let to = (route.listener.clone(), route.ask);
-        let all_chunks = matches!(route.expects, Expects::Chunks(_)) && route.left == 0;
+        let to = route.caller.clone();
+        let all_chunks = matches!(route.question, Question::Chunks { .. }) && route.left == 0;
         if over || all_chunks {
             self.open.remove(&number);
         }
@@ -565,30 +490,29 @@ impl Routes {
     }
 }
 
-/// A response frame for which no memory is reserved yet.
-enum Said {
-    Chunk { chunk: u32, bytes: Bytes },
-    Other(Answer),
-}
-
 /// Splits a response into request number, content and whether it is final. `None` for request
 /// frames, which are ignored.
-fn said(frame: Frame) -> Option<(RequestNumber, Said, bool)> {
+fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Answer, bool)> {
     Some(match frame {
-        Frame::Have { req, have } => (req, Said::Other(Answer::Have(have)), false),
-        Frame::HaveDelta { req, segments } => (req, Said::Other(Answer::Gained(segments)), false),
-        Frame::Others { req, nodes } => (req, Said::Other(Answer::Others(nodes)), false),
+        Frame::Have { req, have } => (req, Answer::Have(have), false),
+        Frame::HaveDelta { req, segments } => (req, Answer::Gained(segments), false),
+        Frame::Others { req, nodes } => (req, Answer::Others(nodes), false),
         Frame::Data {
             req,
             chunk,
             last,
             bytes,
-        } => (req, Said::Chunk { chunk, bytes }, last),
-        Frame::Busy { req, retry } => (req, Said::Other(Answer::Busy(retry)), true),
-        Frame::NotFound { req, chunk } => {
-            (req, Said::Other(Answer::NotFound(chunk)), chunk.is_none())
+        } => {
+            let bytes = Received {
+                bytes,
+                consumed: Arc::clone(consumed),
+                memory: None,
+            };
+            (req, Answer::Chunk { chunk, bytes }, last)
         }
-        Frame::Error { req, .. } => (req, Said::Other(Answer::Error), true),
+        Frame::Busy { req, retry } => (req, Answer::Busy(retry), true),
+        Frame::NotFound { req, chunk } => (req, Answer::NotFound(chunk), chunk.is_none()),
+        Frame::Error { req, .. } => (req, Answer::Error, true),
         Frame::Manifest {
             req,
             offset,
@@ -601,74 +525,52 @@ fn said(frame: Frame) -> Option<(RequestNumber, Said, bool)> {
                 total,
                 bytes,
             };
-            (req, Said::Other(part), last)
+            (req, part, last)
         }
-        Frame::Hello(_)
-        | Frame::HaveQuery { .. }
-        | Frame::Get { .. }
-        | Frame::GetMany { .. }
-        | Frame::Cancel { .. }
-        | Frame::Credit { .. }
-        | Frame::ManifestQuery { .. } => return None,
+        _ => return None,
     })
 }
 
-impl Expects {
-    fn fits(&self, said: &Said) -> bool {
-        let asked = |chunk: u32| match self {
-            Expects::Chunks(ranges) => ranges
-                .iter()
-                .any(|range| chunk >= range.first && chunk - range.first < range.count),
-            Expects::Have | Expects::Manifest => false,
-        };
-        match said {
-            Said::Chunk { chunk, .. } => asked(*chunk),
-            Said::Other(Answer::NotFound(Some(chunk))) => asked(*chunk),
-            Said::Other(Answer::Have(_) | Answer::Gained(_) | Answer::Others(_)) => {
-                matches!(self, Expects::Have)
+impl Question {
+    fn accepts(&self, answer: &Answer) -> bool {
+        match *answer {
+            Answer::Chunk { chunk, .. } | Answer::NotFound(Some(chunk)) => {
+                let has = |of: &ChunkRange| chunk >= of.first && chunk - of.first < of.count;
+                matches!(self, Question::Chunks { ranges, .. } if ranges.iter().any(has))
             }
-            Said::Other(Answer::Manifest { .. }) => matches!(self, Expects::Manifest),
-            Said::Other(
-                Answer::Busy(_)
-                | Answer::NotFound(None)
-                | Answer::Error
-                | Answer::Chunk { .. }
-                | Answer::Gone,
-            ) => true,
+            Answer::Have(_) | Answer::Gained(_) | Answer::Others(_) => {
+                matches!(self, Question::Have(_))
+            }
+            Answer::Manifest { .. } => matches!(self, Question::Manifest(_)),
+            Answer::Busy(_) | Answer::NotFound(None) | Answer::Error | Answer::Gone => true,
         }
     }
-}
 
-/// The kind and maximum number of answers to a request.
-fn expectation(question: &Question) -> (Expects, u32) {
-    match question {
-        Question::Have(_) => (Expects::Have, HAVES_MAX),
-        Question::Manifest(_) => (Expects::Manifest, MANIFEST_PARTS_MAX),
-        Question::Chunks { ranges, .. } => {
-            let count = ranges
-                .iter()
-                .fold(0u32, |sum, range| sum.saturating_add(range.count));
-            (Expects::Chunks(ranges.clone()), count)
+    fn answers_max(&self) -> u32 {
+        match self {
+            Question::Have(_) => HAVES_MAX,
+            Question::Manifest(_) => MANIFEST_PARTS_MAX,
+            Question::Chunks { ranges, .. } => ranges.iter().map(|range| range.count).sum(),
         }
     }
-}
 
-fn frame(req: RequestNumber, question: Question) -> Frame {
-    match question {
-        Question::Have(object) => Frame::HaveQuery { req, object },
-        Question::Manifest(object) => Frame::ManifestQuery { req, object },
-        Question::Chunks {
-            object,
-            ranges,
-            priority,
-            deadline,
-        } => Frame::Get {
-            req,
-            object,
-            ranges,
-            priority,
-            deadline,
-        },
+    fn into_frame(self, req: RequestNumber) -> Frame {
+        match self {
+            Question::Have(object) => Frame::HaveQuery { req, object },
+            Question::Manifest(object) => Frame::ManifestQuery { req, object },
+            Question::Chunks {
+                object,
+                ranges,
+                priority,
+                deadline,
+            } => Frame::Get {
+                req,
+                object,
+                ranges,
+                priority,
+                deadline,
+            },
+        }
     }
 }
 
@@ -729,17 +631,15 @@ impl FrameReader {
     }
 }
 
-async fn send(sender: &mut BulkSender, frame: Encoded) -> Result<(), LinkError> {
+pub(super) async fn send(sender: &mut BulkSender, frame: Encoded) -> Result<(), LinkError> {
     let sent = timeout(SEND_DEADLINE, sender.send(&frame.head, &frame.body)).await;
     Ok(sent.map_err(|_| LinkError::Stuck)??)
 }
 
 /// Bytes that one permit of the shared memory stands for.
 pub(crate) const MEMORY_UNIT: usize = 1024;
-/// Timeout for the first frame of a stream.
-pub(crate) const HELLO_DEADLINE: Duration = Duration::from_secs(10);
-/// Timeout for sending a frame.
-pub(crate) const SEND_DEADLINE: Duration = Duration::from_secs(30);
+const HELLO_DEADLINE: Duration = Duration::from_secs(10);
+const SEND_DEADLINE: Duration = Duration::from_secs(30);
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 /// A stream without questions is closed after this long.
 const REST_AFTER: Duration = Duration::from_secs(60);

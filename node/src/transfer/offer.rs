@@ -18,16 +18,15 @@ use attic_p2p::provider::{Action, Event, JobId, Provider, ProviderStats};
 use attic_p2p::wire::{Frame, Object};
 use attic_store::Store;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::sys::task::{blocking, joined};
 use crate::transfer::exchange::Exchange;
-use crate::transfer::flight::{Flights, Gained};
-use crate::transfer::offer::serving::{
-    Ahead, Done, Found, Run, Served, in_flight, look_up, read_run,
-};
-use crate::transfer::offer::stream::{StreamParts, serve_stream};
+use crate::transfer::flight::Flights;
+use crate::transfer::offer::serving::{Ahead, Done, Served, look_up};
+use crate::transfer::offer::stream::StreamParts;
 
 mod serving;
 mod stream;
@@ -61,7 +60,7 @@ pub(crate) struct OfferParts {
     pub(crate) permission: Arc<dyn Permission>,
     pub(crate) pace: Arc<Pace>,
     /// The receiving end of the flights' [`gains`](crate::transfer::flight::gains) channel.
-    pub(crate) gained: mpsc::Receiver<Gained>,
+    pub(crate) gained: mpsc::Receiver<Event>,
 }
 
 /// The running chunk server. Stops when dropped.
@@ -75,8 +74,21 @@ impl Offer {
     /// Starts the server in the current tokio runtime.
     pub(crate) fn start(parts: OfferParts) -> Offer {
         let (inbox, incoming) = mpsc::channel(INBOX_MAX);
-        let (told, stats) = watch::channel(ProviderStats::default());
-        let desk = Desk::new(parts, inbox.downgrade(), told);
+        let (report, stats) = watch::channel(ProviderStats::default());
+        let desk = Desk {
+            parts,
+            inbox: inbox.clone(),
+            report,
+            epoch: Instant::now(),
+            provider: Provider::new(),
+            askers: BTreeMap::new(),
+            next_stream: 0,
+            jobs: JoinSet::new(),
+            threads: Arc::new(Semaphore::new(THREADS)),
+            served: BTreeMap::new(),
+            ready: VecDeque::new(),
+            ahead: Ahead::default(),
+        };
         let mut task = JoinSet::new();
         task.spawn(desk.run(incoming));
         Offer { inbox, stats, task }
@@ -101,9 +113,8 @@ impl Offer {
 /// A message to the server task.
 pub(crate) enum Incoming {
     Stream(BulkStream),
-    Frame(StreamId, Frame),
-    /// Chunk and manifest bytes sent.
-    Sent(StreamId, u64),
+    /// A frame was received or sent.
+    Event(StreamId, Event),
     /// The stream ended.
     Over(StreamId),
 }
@@ -119,124 +130,75 @@ pub(crate) struct StreamId {
 struct Asker {
     id: StreamId,
     queue: mpsc::Sender<Frame>,
-    task: AbortHandle,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// The state of the server task.
 struct Desk {
     parts: OfferParts,
-    inbox: mpsc::WeakSender<Incoming>,
-    told: watch::Sender<ProviderStats>,
+    inbox: mpsc::Sender<Incoming>,
+    report: watch::Sender<ProviderStats>,
     epoch: Instant,
     provider: Provider,
     askers: BTreeMap<NodeId, Asker>,
     next_stream: u64,
-    streams: JoinSet<()>,
     jobs: JoinSet<Done>,
     /// Limits the jobs running on blocking threads.
     threads: Arc<Semaphore>,
     /// Recently opened objects and their last use.
     served: BTreeMap<Object, (Served, Instant)>,
     /// Jobs completed without a thread and not yet reported to the provider.
-    ready: VecDeque<Done>,
+    ready: VecDeque<Event>,
     ahead: Ahead,
 }
 
 impl Desk {
-    fn new(
-        parts: OfferParts,
-        inbox: mpsc::WeakSender<Incoming>,
-        told: watch::Sender<ProviderStats>,
-    ) -> Desk {
-        Desk {
-            parts,
-            inbox,
-            told,
-            epoch: Instant::now(),
-            provider: Provider::new(),
-            askers: BTreeMap::new(),
-            next_stream: 0,
-            streams: JoinSet::new(),
-            jobs: JoinSet::new(),
-            threads: Arc::new(Semaphore::new(THREADS)),
-            served: BTreeMap::new(),
-            ready: VecDeque::new(),
-            ahead: Ahead::default(),
-        }
-    }
-
     async fn run(mut self, mut incoming: mpsc::Receiver<Incoming>) {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                came = incoming.recv(), if self.jobs.len() < JOBS_MAX => match came {
-                    Some(came) => self.take(came),
-                    None => return,
-                },
-                Some(gained) = self.parts.gained.recv() => self.step(match gained {
-                    Gained::Begun(object) => Event::Begun { object },
-                    Gained::Segments { object, segments } => Event::Gained { object, segments },
-                }),
+                Some(came) = incoming.recv(), if self.jobs.len() < JOBS_MAX => self.take(came),
+                Some(gained) = self.parts.gained.recv() => self.step(gained),
                 Some(done) = self.jobs.join_next() => self.done(joined(done)),
-                _ = self.streams.join_next(), if !self.streams.is_empty() => {}
                 _ = tick.tick() => self.tick(),
             }
-            while let Some(done) = self.ready.pop_front() {
-                self.done(done);
+            while let Some(event) = self.ready.pop_front() {
+                self.step(event);
             }
         }
     }
 
     fn take(&mut self, incoming: Incoming) {
+        let is_open = |id: StreamId| self.askers.get(&id.peer).map(|asker| asker.id) == Some(id);
         match incoming {
             Incoming::Stream(stream) => self.open(stream),
-            Incoming::Frame(id, frame) if self.is_open(id) => {
-                let peer = id.peer;
-                self.step(Event::Frame { peer, frame });
-            }
-            Incoming::Sent(id, bytes) if self.is_open(id) => {
-                let peer = id.peer;
-                self.step(Event::Sent { peer, bytes });
-            }
-            Incoming::Over(id) if self.is_open(id) => self.close(id.peer),
-            Incoming::Frame(..) | Incoming::Sent(..) | Incoming::Over(_) => {}
+            Incoming::Event(id, event) if is_open(id) => self.step(event),
+            Incoming::Over(id) if is_open(id) => self.close(id.peer),
+            Incoming::Event(..) | Incoming::Over(_) => {}
         }
     }
 
-    fn is_open(&self, id: StreamId) -> bool {
-        self.askers
-            .get(&id.peer)
-            .is_some_and(|asker| asker.id == id)
-    }
-
     fn open(&mut self, stream: BulkStream) {
-        let Some(inbox) = self.inbox.upgrade() else {
-            return;
-        };
-        let peer = stream.node();
+        let (peer, number) = (stream.node(), self.next_stream);
         self.close(peer);
         self.next_stream += 1;
-        let id = StreamId {
-            peer,
-            number: self.next_stream,
-        };
+        let id = StreamId { peer, number };
         let (queue, frames) = mpsc::channel(QUEUE_MAX);
         let parts = StreamParts {
             id,
             cluster: self.parts.cluster,
             exchange: self.parts.exchange.clone(),
             pace: Arc::clone(&self.parts.pace),
-            inbox,
+            inbox: self.inbox.clone(),
         };
-        let task = self.streams.spawn(serve_stream(stream, frames, parts));
-        self.askers.insert(peer, Asker { id, queue, task });
+        let _task = AbortOnDropHandle::new(tokio::spawn(parts.serve(stream, frames)));
+        self.askers.insert(peer, Asker { id, queue, _task });
     }
 
     /// Ends a peer's stream, if it has one.
     fn close(&mut self, peer: NodeId) {
-        if let Some(asker) = self.askers.remove(&peer) {
-            asker.task.abort();
+        if self.askers.remove(&peer).is_some() {
             self.step(Event::Gone { peer });
         }
     }
@@ -249,13 +211,12 @@ impl Desk {
         };
         self.served.retain(|_, (_, used)| used.elapsed() < kept_for);
         self.ahead.forget_old();
-        self.told.send_replace(self.provider.stats());
+        self.report.send_replace(self.provider.stats());
     }
 
     /// Passes an event to the provider and performs the resulting actions.
     fn step(&mut self, event: Event) {
-        let actions = self.provider.handle(self.epoch.elapsed(), event);
-        for action in actions {
+        for action in self.provider.handle(self.epoch.elapsed(), event) {
             match action {
                 Action::LookUp { job, peer, object } => self.look_up(job, peer, object),
                 Action::Read { job, object, chunk } => self.read(job, object, chunk),
@@ -265,10 +226,8 @@ impl Desk {
     }
 
     fn send(&mut self, peer: NodeId, frame: Frame) {
-        let Some(asker) = self.askers.get(&peer) else {
-            return;
-        };
-        if asker.queue.try_send(frame).is_err() {
+        let asker = self.askers.get(&peer);
+        if asker.is_some_and(|asker| asker.queue.try_send(frame).is_err()) {
             tracing::debug!(%peer, "stream ended: the peer does not read");
             self.close(peer);
         }
@@ -281,34 +240,28 @@ impl Desk {
         let permission = Arc::clone(&self.parts.permission);
         self.work(move || {
             let found = match permission.access(peer, &object) {
-                Access::Nothing => return Done::Refused { job },
-                Access::Coming => in_flight(&flights, &object),
-                Access::Everything => look_up(&store, &flights, &object, known),
+                Access::Nothing => return Done::Refused(job),
+                Access::Coming => None,
+                Access::Everything => look_up(&store, &object, known),
             };
+            let found = found.or_else(|| flights.view(&object).map(Served::in_flight));
             flights.met(&object, peer);
-            Done::LookUp { job, object, found }
+            Done::LookUp(job, object, found)
         });
     }
 
     /// Reads a chunk: it may have been read ahead, or be about to be.
     fn read(&mut self, job: JobId, object: Object, chunk: u32) {
         let Some((served, used)) = self.served.get_mut(&object) else {
-            self.ready.push_back(Done::Chunk { job, bytes: None });
-            return;
+            return self.ready.push_back(Event::Read { job, bytes: None });
         };
         *used = Instant::now();
-        if let Some(bytes) = self.ahead.take(&object, chunk) {
-            let bytes = Some(bytes);
-            self.ready.push_back(Done::Chunk { job, bytes });
-            return;
+        if let bytes @ Some(_) = self.ahead.take(&object, chunk) {
+            self.ready.push_back(Event::Read { job, bytes });
+        } else if let Some(run) = self.ahead.request(job, object, chunk, served) {
+            let served = served.clone();
+            self.work(move || Done::Run(served.read(run)));
         }
-        if self.ahead.wait(&object, chunk, job) {
-            return;
-        }
-        let run = Run::beginning(object, chunk, served);
-        self.ahead.begin(&run, job);
-        let served = served.clone();
-        self.work(move || Done::Run(read_run(&served, run)));
     }
 
     /// Does something on a blocking thread, when one is free.
@@ -324,31 +277,26 @@ impl Desk {
     /// Caches an open object for later reads, evicting the least recently used.
     fn keep(&mut self, object: Object, served: Served) {
         self.served.insert(object, (served, Instant::now()));
-        let len = |served: &BTreeMap<Object, (Served, Instant)>| -> usize {
-            served.values().map(|(served, _)| served.len()).sum()
-        };
+        let len = |(served, _): &(Served, Instant)| served.holding.manifest.len();
         while self.served.len() > SERVED_MAX
-            || self.served.len() > 1 && len(&self.served) > SERVED_LEN_MAX
+            || self.served.len() > 1
+                && self.served.values().map(len).sum::<usize>() > SERVED_LEN_MAX
         {
             let oldest = self.served.iter().min_by_key(|(_, (_, used))| *used);
-            let Some(oldest) = oldest.map(|(object, _)| *object) else {
-                return;
-            };
+            let oldest = *oldest.expect("there are several").0;
             self.served.remove(&oldest);
         }
     }
 
     fn done(&mut self, done: Done) {
         match done {
-            Done::LookUp { job, object, found } => match found {
-                Some(Found { served, holding }) => {
-                    self.keep(object, served);
-                    self.step(Event::Found { job, holding });
-                }
-                None => self.step(Event::Absent { job }),
-            },
-            Done::Refused { job } => self.step(Event::Forbidden { job }),
-            Done::Chunk { job, bytes } => self.step(Event::Read { job, bytes }),
+            Done::LookUp(job, object, Some(served)) => {
+                let holding = served.holding.clone();
+                self.keep(object, served);
+                self.step(Event::Found { job, holding });
+            }
+            Done::LookUp(job, _, None) => self.step(Event::Absent { job }),
+            Done::Refused(job) => self.step(Event::Forbidden { job }),
             Done::Run(run) => {
                 for (job, bytes) in self.ahead.finish(run) {
                     self.step(Event::Read { job, bytes });
@@ -360,11 +308,14 @@ impl Desk {
 
 /// Whether space is short enough to drop idle uploads before evicting paths.
 pub(crate) fn is_near_cap(store: &Store) -> bool {
+    bytes_above(store, SHORT_OF_SPACE_PERCENT) > 0
+}
+
+/// The bytes by which the store exceeds a share of its size cap.
+pub(crate) fn bytes_above(store: &Store, percent: u64) -> u64 {
     let usage = store.usage();
-    let bytes = usage.pack_bytes + usage.derived_bytes;
-    usage
-        .size_cap
-        .is_some_and(|cap| bytes > cap / 100 * SHORT_OF_SPACE_PERCENT)
+    let mark = usage.size_cap.map_or(u64::MAX, |cap| cap / 100 * percent);
+    (usage.pack_bytes + usage.derived_bytes).saturating_sub(mark)
 }
 
 /// Maximum messages queued for the task. Streams wait when the queue is full.

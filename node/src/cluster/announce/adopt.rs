@@ -35,7 +35,7 @@ impl Announcer {
         let adopted = self.adopt_all(&mut changed);
         // Not under the lock: this waits for the log.
         for (id, before, now) in changed {
-            self.give_up_keys(id, &before, &now)?;
+            self.drop_retired_keys(id, &before, &now)?;
         }
         adopted
     }
@@ -43,12 +43,8 @@ impl Announcer {
     /// Destroys the local side of deleted caches, freeing their names.
     fn destroy_gone(&self) -> Result<(), CacheError> {
         let _adopting = self.adopting.lock();
-        for cache in self.local.caches.snapshot().values() {
-            if cache
-                .settings
-                .shared_as
-                .is_some_and(|id| self.view.is_gone(id))
-            {
+        for (id, cache) in self.shared() {
+            if self.view.is_gone(id) {
                 match self.local.caches.destroy(&cache.name, &self.local.store) {
                     // The caller that requested the deletion got there first.
                     Err(CacheError::Absent(_)) => {}
@@ -73,25 +69,23 @@ impl Announcer {
             if is_left_alone {
                 continue;
             }
-            let (before, now) = match (known, self.left_behind(id, &config)?) {
+            match (known, self.left_behind(id, &config)?) {
                 (None, Some(left)) => {
                     let now = self.reattach(&left, &config)?;
-                    (Some(left), Some(now))
+                    changed.push((id, left, now));
                 }
                 (known, _) => {
-                    let now = self.adopt((id, &name), &config)?;
-                    (known, now)
+                    let both = known.zip(self.adopt(id, &name, &config)?);
+                    changed.extend(both.map(|(before, now)| (id, before, now)));
                 }
-            };
-            changed.extend(before.zip(now).map(|(before, now)| (id, before, now)));
+            }
         }
         Ok(())
     }
 
     /// The live caches that this node may read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
-        let me = self.members.certificate();
-        let Some(me) = me else {
+        let Some(me) = self.members.certificate() else {
             return Vec::new();
         };
         let mut caches = self.view.caches();
@@ -113,24 +107,19 @@ impl Announcer {
     /// Returns `None` if every candidate name is taken locally.
     fn adopt(
         &self,
-        (id, name): (CacheId, &CacheName),
+        id: CacheId,
+        name: &CacheName,
         config: &CacheConfig,
     ) -> Result<Option<Arc<Cache>>, ShareError> {
         let is_new = self.local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
-        let others = self.is_settled.load(Ordering::Relaxed);
-        let others = others
-            .then(|| told_apart(founded, id))
-            .into_iter()
-            .flatten();
-        let adopted = self
-            .local
-            .caches
-            .adopt(id, (name, others), |here, settings| {
-                follow_config(settings, config);
-                settings.founded_as = (here != founded).then(|| founded.clone());
-            });
-        match adopted {
+        let is_settled = self.is_settled.load(Ordering::Relaxed);
+        let others = told_apart(founded, id).take_while(|_| is_settled);
+        let follow = |here: &CacheName, settings: &mut Settings| {
+            follow_config(settings, config);
+            settings.founded_as = (here != founded).then(|| founded.clone());
+        };
+        match self.local.caches.adopt(id, (name, others), follow) {
             Ok(cache) => {
                 if let Some(founded) = cache.settings.founded_as.as_ref().filter(|_| is_new) {
                     let here = &cache.name;
@@ -149,15 +138,12 @@ impl Announcer {
     /// Finds the local cache that was detached from `id` when this node left, if it can be
     /// reattached. Visibility, store directory and key must be unchanged, except for a key change
     /// that this node can announce as the owner.
-    ///
-    /// **Errors**: a file is damaged.
     pub(crate) fn left_behind(
         &self,
         id: CacheId,
         config: &CacheConfig,
     ) -> Result<Option<Arc<Cache>>, ClusterFileError> {
-        let cluster = self.members.view().genesis.cluster_id();
-        let left = self.local.caches.find_left(cluster, id);
+        let left = self.local.caches.find_left(self.members.cluster(), id);
         if left.is_empty() {
             return Ok(None);
         }
@@ -197,19 +183,14 @@ impl Announcer {
     }
 
     /// Reconciles reattached caches once this node has caught up with a member: deletes removed
-    /// paths and announces unknown ones.
-    ///
-    /// **Errors**: [`ShareError`]; the next attempt begins again.
+    /// paths and announces unknown ones. After an error the next attempt begins again.
     pub(crate) fn finish_coming_back(&self) -> Result<(), ShareError> {
-        let snapshot = self.local.caches.snapshot();
-        let back = snapshot.values().filter(|cache| is_coming_back(cache));
-        let back: Vec<_> = back
-            .filter_map(|cache| Some((cache.settings.shared_as?, cache)))
-            .collect();
+        let mut back = self.shared();
+        back.retain(|(_, cache)| is_coming_back(cache));
         if back.is_empty() || !self.view.has_caught_up() {
             return Ok(());
         }
-        for (id, cache) in back {
+        for &(id, ref cache) in &back {
             let Some(config) = self.view.cache(id) else {
                 continue;
             };
@@ -234,19 +215,19 @@ impl Announcer {
         let is_accepted = self.is_accepted(id);
         let (mut removed, mut announced) = (0, 0);
         each_page(&self.local, cache, |page| {
-            let mut unsaid = Vec::new();
+            let mut unannounced = Vec::new();
             for row in page {
                 let hash = row.info.path.hash();
                 if self.view.is_announced(id, hash) || self.view.why_removed(id, hash).is_some() {
                     removed += u64::from(self.prune_row(id, cache, hash)?);
                 } else if is_accepted && is_signed(cache, &row.info) {
-                    unsaid.push(*hash);
+                    unannounced.push(*hash);
                 }
             }
-            if !unsaid.is_empty() {
-                announced += unsaid.len();
-                self.note(id, &unsaid).map_err(ShareError::Outbox)?;
-                self.announce(cache, id, &unsaid);
+            if !unannounced.is_empty() {
+                announced += unannounced.len();
+                self.note(id, &unannounced)?;
+                self.announce(cache, id, &unannounced);
             }
             Ok::<_, ShareError>(())
         })?;

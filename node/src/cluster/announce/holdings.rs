@@ -35,10 +35,9 @@ impl Announcer {
     pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
         // NARs of public caches are announced once, to all members.
         let mut held = BTreeMap::from([(None, BTreeSet::new())]);
-        let snapshot = self.local.caches.snapshot();
-        let private = snapshot.values().filter(|cache| !cache.settings.public);
-        let private = private.filter_map(|cache| cache.settings.shared_as);
-        held.extend(private.map(|id| (Some(id), BTreeSet::new())));
+        let private = self.shared().into_iter();
+        let private = private.filter(|(_, cache)| !cache.settings.public);
+        held.extend(private.map(|(id, _)| (Some(id), BTreeSet::new())));
         each_shared(&self.local, |id, cache, row| {
             let hash = row.info.path.hash();
             // Rows of damaged NARs are hidden, and not held.
@@ -53,14 +52,13 @@ impl Announcer {
             Ok(())
         })?;
         for (private, held) in held {
-            let local = private.map(|id| self.local.caches.find_shared(&id));
             let records = self.difference(private, &held);
-            match (private, local.flatten()) {
-                (Some(id), Some(cache)) if self.keys.has(id) => {
+            match private.map(|id| (id, self.local.caches.find_shared(&id))) {
+                Some((id, Some(cache))) if self.keys.has(id) => {
                     self.append_for(&cache, id, records)
                 }
-                (Some(_), _) => {}
-                (None, _) => self.append(records),
+                Some(_) => {}
+                None => self.append(records),
             }
         }
         Ok(())
@@ -68,9 +66,12 @@ impl Announcer {
 
     /// The records that make the announced holdings match `held`.
     fn difference(&self, private: Option<CacheId>, held: &BTreeSet<NarTag>) -> Vec<Record> {
-        let said: BTreeSet<NarTag> = self.view.held_here(private).into_iter().collect();
-        let new: Vec<NarTag> = held.difference(&said).copied().collect();
-        let gone: Vec<NarTag> = said.difference(held).copied().collect();
+        let announced = BTreeSet::from_iter(match private {
+            None => self.view.directory().held_by(self.me),
+            Some(cache) => self.view.directory().held_by_under(cache, self.me),
+        });
+        let new: Vec<NarTag> = held.difference(&announced).copied().collect();
+        let gone: Vec<NarTag> = announced.difference(held).copied().collect();
         let holds = new.chunks(TAGS_MAX).map(|tags| Record::Hold(tags.to_vec()));
         let releases = gone.chunks(TAGS_MAX);
         let releases = releases.map(|tags| Record::Release(tags.to_vec()));

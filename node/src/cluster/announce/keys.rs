@@ -1,14 +1,13 @@
 //! Grants the keys of caches to members, and installs the keys granted to this node.
 
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::CacheId;
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::sealing::{SealingKey, SecretContext};
 use attic_p2p::record::{CacheConfig, Grant, Record, Right};
 use attic_p2p::signed::Signed;
-use attic_store::{PublicKey, SecretKey, StoreError};
+use attic_store::{PublicKey, SecretKey};
 
 use crate::caches::Cache;
-use crate::caches::publish::Publisher;
 use crate::cluster::announce::{Announcer, ShareError};
 use crate::sys::random::random;
 
@@ -16,24 +15,13 @@ impl Announcer {
     /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
     /// readers, and both to the holder of the cluster key (see [`escrow`](crate::cluster::escrow)).
     pub(crate) fn grant_to_all(&self) -> Result<(), ShareError> {
-        for cache in self.local.caches.snapshot().values() {
-            self.grant_all(cache)?;
+        for (id, cache) in self.shared() {
+            // A cache that is not in the log yet got its grants when it was shared.
+            if let Some((seed, config)) = self.files.owner_seed(&id)?.zip(self.view.cache(id)) {
+                self.give_keys(&cache, &config, &seed)?;
+            }
         }
         Ok(())
-    }
-
-    fn grant_all(&self, cache: &Cache) -> Result<(), ShareError> {
-        let Some(id) = cache.settings.shared_as else {
-            return Ok(());
-        };
-        let Some(seed) = self.files.owner_seed(&id)? else {
-            return Ok(());
-        };
-        match self.view.cache(id) {
-            Some(config) => self.give_keys(cache, &config, &seed),
-            // All grants possible at the time were issued when the cache was shared.
-            None => Ok(()),
-        }
     }
 
     /// Grants the keys of an owned cache to the nodes entitled to them.
@@ -63,18 +51,12 @@ impl Announcer {
             may && !self.keys.is_shut_out(member.node, name)
         });
         let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
-        let genesis = self.members.genesis();
-        let heir = genesis.cluster_key;
+        let heir = self.members.view().genesis.cluster_key;
         for (node, sealing_key) in writers.chain([(heir, SealingKey::of_cluster(&heir))]) {
             if self.view.has_grant(id, node, Right::Sign, epoch) {
                 continue;
             }
-            let context = SecretContext {
-                cluster: genesis.cluster_id(),
-                cache: id,
-                recipient: node,
-            };
-            let text = secret.to_text();
+            let (context, text) = (self.context(id, node), secret.to_text());
             let sealed = sealing_key.and_then(|key| key.seal(&context, text.as_bytes(), random()));
             let Ok(sealed) = sealed else {
                 tracing::warn!(%node, "a member's sealing key is invalid");
@@ -94,20 +76,15 @@ impl Announcer {
     }
 
     /// Installs the private cache keys granted to this node. Returns whether they unsealed any
-    /// records.
-    ///
-    /// **Errors**: [`ShareError`]; the next attempt installs the remaining keys.
+    /// records. After an error the next attempt installs the remaining keys.
     pub(crate) fn take_reader_keys(&self) -> Result<bool, ShareError> {
-        Ok(!self.keys.take_granted()?.is_empty())
+        Ok(self.keys.take_granted()?)
     }
 
     /// Installs the signing keys granted to this node. Existing paths are signed soon after: see
     /// [`resign`](crate::keeper::resign).
     pub(crate) fn take_keys(&self) -> Result<(), ShareError> {
-        for cache in self.local.caches.snapshot().values() {
-            let Some(id) = cache.settings.shared_as else {
-                continue;
-            };
+        for (id, cache) in self.shared() {
             // The grant may date from an earlier membership with other rights.
             let config = self.view.cache(id);
             if !config.is_some_and(|config| self.may_found(&config.genesis.name)) {
@@ -115,17 +92,11 @@ impl Announcer {
             }
             // Clients trust only the key named in the cache's configuration.
             let fits = |secret: &SecretKey| Some(secret.public()) == cache.settings.public_key;
-            match self.keys_given(id).find(fits) {
-                Some(secret)
-                    if cache
-                        .secret
-                        .as_ref()
-                        .is_none_or(|old| old.public() != secret.public()) =>
-                {
-                    self.local.caches.give_key(&cache.name, secret)?;
-                    tracing::debug!(cache = %cache.name, "received a cache's signing key");
-                }
-                Some(_) | None => {}
+            if let Some(secret) = self.keys_given(id).find(fits)
+                && !cache.secret.as_ref().is_some_and(fits)
+            {
+                self.local.caches.give_key(&cache.name, secret)?;
+                tracing::debug!(cache = %cache.name, "received a cache's signing key");
             }
         }
         Ok(())
@@ -133,23 +104,26 @@ impl Announcer {
 
     /// The cache's latest signing keys sealed to this node and, if available, to the cluster key.
     fn keys_given(&self, cache: CacheId) -> impl Iterator<Item = SecretKey> {
-        let cluster = self.members.view().genesis.cluster_id();
-        let own = (self.me, self.opening_key.clone());
+        let own = (self.me, self.keys.opening_key.clone());
         let recipients = std::iter::once(own).chain(self.members.cluster_opening_key());
         recipients.filter_map(move |(recipient, opening_key)| {
-            let context = SecretContext {
-                cluster,
-                cache,
-                recipient,
-            };
             let sealed = self.view.key_for(cache, recipient)?;
-            let text = opening_key.open(&context, &sealed).ok()?;
-            std::str::from_utf8(&text).ok()?.parse().ok()
+            let text = opening_key.open(&self.context(cache, recipient), &sealed);
+            std::str::from_utf8(&text.ok()?).ok()?.parse().ok()
         })
     }
 
-    /// Removes signatures by keys that the cache no longer has.
-    pub(super) fn give_up_keys(
+    fn context(&self, cache: CacheId, recipient: NodeId) -> SecretContext {
+        SecretContext {
+            cluster: self.members.cluster(),
+            cache,
+            recipient,
+        }
+    }
+
+    /// Removes signatures by keys that the cache no longer has, and renews this node's records. A
+    /// restart resumes the work.
+    pub(super) fn drop_retired_keys(
         &self,
         id: CacheId,
         before: &Cache,
@@ -161,29 +135,9 @@ impl Announcer {
         if gone.is_empty() {
             return Ok(());
         }
-        self.sign_again((id, cache), |publisher| {
-            publisher.drop_signatures(cache, &gone)
-        })
-    }
-
-    /// Changes the signatures of a cache's paths and renews this node's records for them.
-    ///
-    /// **Errors**: [`ShareError`]; a restart resumes the work.
-    fn sign_again(
-        &self,
-        (id, cache): (CacheId, &Cache),
-        change: impl FnOnce(&Publisher) -> Result<u64, StoreError>,
-    ) -> Result<(), ShareError> {
-        self.outbox
-            .lock()
-            .note_all(id)
-            .map_err(ShareError::Outbox)?;
-        match change(&self.local.publisher)? {
-            0 => self
-                .outbox
-                .lock()
-                .cross_out_all(id)
-                .map_err(ShareError::Outbox),
+        self.outbox.lock().note_all(id)?;
+        match self.local.publisher.drop_signatures(cache, &gone)? {
+            0 => Ok(self.outbox.lock().cross_out_all(id)?),
             _ => self.announce_own(id, cache),
         }
     }

@@ -19,10 +19,9 @@ impl Announcer {
         if is_noted && !self.is_unannounced(id, hash) {
             self.cross_out(id, &[*hash]);
         }
-        if self.is_announced_here(id, hash) {
-            return;
-        }
-        if let Err(error) = self.prune(id, hash) {
+        if !self.is_announced_here(id, hash)
+            && let Err(error) = self.prune(id, hash)
+        {
             tracing::error!(
                 cause = chain(&error),
                 "a removed path could not be removed here"
@@ -66,11 +65,8 @@ impl Announcer {
     ///
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn judge(&self, id: CacheId) -> Result<(), StoreError> {
-        let is_known = self.view.cache(id).is_some();
-        if !is_known || !self.unpruned.lock().remove(&id) {
-            return Ok(());
-        }
-        match self.local.caches.find_shared(&id) {
+        let is_due = self.view.cache(id).is_some() && self.unpruned.lock().remove(&id);
+        match self.local.caches.find_shared(&id).filter(|_| is_due) {
             Some(cache) => each_row(&self.local, &cache, |row| {
                 self.prune(id, row.info.path.hash())
             }),
@@ -89,14 +85,17 @@ impl Announcer {
             return Ok(false);
         };
         // Checked before locking the outbox, because that lock blocks pushes.
-        let is_needed = self.is_needed_yet((id, cache), hash)?;
+        let is_needed = match self.reason_to_keep(id, hash) {
+            Some(needed) => self.is_needed_here((id, cache), hash, needed)?,
+            None => false,
+        };
         // Held until the row is deleted: a push writes the outbox first and then looks up the row.
         let outbox = self.outbox.lock();
         if outbox.contains(id, hash) {
             return Ok(false);
         }
-        let said = self.view.path(id, hash);
-        let stays = match &said {
+        let announced = self.view.path(id, hash);
+        let stays = match &announced {
             Some(record) => record.info.nar_hash == row.info.nar_hash,
             // Announced but unverified: a key or certificate may not have arrived yet.
             None => self.view.is_announced(id, hash),
@@ -115,30 +114,23 @@ impl Announcer {
             return Ok(true);
         }
         drop(outbox);
-        match said.filter(|record| record.info.signatures != row.info.signatures) {
-            Some(record) => self
-                .local
-                .publisher
-                .follow(cache, &record.info)
-                .map(|()| false),
-            None => Ok(false),
+        if let Some(record) =
+            announced.filter(|record| record.info.signatures != row.info.signatures)
+        {
+            self.local.publisher.follow(cache, &record.info)?;
         }
+        Ok(false)
     }
 
-    /// Whether a path with no live record should be announced again.
-    fn is_needed_yet(
-        &self,
-        (id, cache): (CacheId, &Cache),
-        hash: &StorePathHash,
-    ) -> Result<bool, StoreError> {
+    /// The need for which a path with no live record is announced again.
+    fn reason_to_keep(&self, id: CacheId, hash: &StorePathHash) -> Option<Needed> {
         if self.view.is_announced(id, hash) {
-            return Ok(false);
+            return None;
         }
         match self.view.why_removed(id, hash) {
-            Some(DelReason::Expired) => self.is_needed_here((id, cache), hash, Needed::ByUse),
-            Some(_) => Ok(false),
+            Some(reason) => (reason == DelReason::Expired).then_some(Needed::ByUse),
             // The reason is no longer known, but no node removes a path that it knows to be pinned.
-            None => self.is_needed_here((id, cache), hash, Needed::ByPins),
+            None => Some(Needed::ByPins),
         }
     }
 

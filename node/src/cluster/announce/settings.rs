@@ -8,15 +8,14 @@ use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
 use crate::caches::Cache;
+use crate::caches::local::period;
 use crate::cluster::announce::{Announcer, ShareError, WRITE_PATIENCE};
 use crate::cluster::files::ClusterFileError;
 use crate::sys::random::random;
 
 impl Announcer {
     /// Shares a local cache with the cluster (a private one only with its readers) and announces
-    /// all its paths.
-    ///
-    /// **Errors**: [`ShareError`]; a second attempt finishes the work.
+    /// all its paths. After an error a second attempt finishes the work.
     pub(crate) fn share(&self, cache: &Cache) -> Result<CacheId, ShareError> {
         let seed = random();
         let genesis = genesis_of(&cache.name, &seed);
@@ -25,12 +24,9 @@ impl Announcer {
         if !cache.settings.public {
             self.keys.found(id, &seed)?;
         }
-        self.outbox
-            .lock()
-            .note_all(id)
-            .map_err(ShareError::Outbox)?;
+        self.outbox.lock().note_all(id)?;
         let shared = self.local.caches.share_as(&cache.name, id)?;
-        self.announce_cache(&shared, id, genesis, &seed)?;
+        self.announce_cache(&shared, self.config_of(&shared, genesis, 1), &seed)?;
         self.announce_all(id, &shared)?;
         Ok(id)
     }
@@ -39,26 +35,19 @@ impl Announcer {
     fn announce_cache(
         &self,
         cache: &Cache,
-        id: CacheId,
-        genesis: CacheGenesis,
+        config: CacheConfig,
         seed: &[u8; 32],
     ) -> Result<(), ShareError> {
-        let config = self.config_of(cache, genesis, 1);
-        let owner = Identity::from_seed(*seed);
-        let signed = Record::Cache(Signed::new(config.clone(), &owner));
-        self.append_for(cache, id, vec![signed]);
+        let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
+        let id = config.genesis.cache_id();
+        self.append_for(cache, id, vec![Record::Cache(signed)]);
         self.give_keys(cache, &config, seed)
     }
 
     /// Announces again, with all their paths, caches that this node created but that a crash kept
-    /// out of the log.
-    ///
-    /// **Errors**: [`ShareError`]; the next start resumes the work.
+    /// out of the log. After an error the next start resumes the work.
     pub(crate) fn found_again(&self) -> Result<(), ShareError> {
-        for cache in self.local.caches.snapshot().values() {
-            let Some(id) = cache.settings.shared_as else {
-                continue;
-            };
+        for (id, cache) in self.shared() {
             let Some(seed) = self.files.owner_seed(&id)? else {
                 continue;
             };
@@ -68,38 +57,25 @@ impl Announcer {
                 continue;
             }
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
-            self.outbox
-                .lock()
-                .note_all(id)
-                .map_err(ShareError::Outbox)?;
-            self.announce_cache(cache, id, genesis, &seed)?;
+            self.outbox.lock().note_all(id)?;
+            self.announce_cache(&cache, self.config_of(&cache, genesis, 1), &seed)?;
         }
         Ok(())
     }
 
     /// Whether this node created the cache and so may change it.
-    ///
-    /// **Errors**: a file is damaged.
     pub(crate) fn owns(&self, id: &CacheId) -> Result<bool, ClusterFileError> {
         Ok(self.files.owner_seed(id)?.is_some())
     }
 
     /// Announces the settings of an owned cache and grants its key to the writers. Waits briefly
     /// for the log, so that a node joining afterwards sees the change.
-    ///
-    /// **Errors**: [`ShareError::NotOwner`] if another node owns it.
     pub(crate) fn reconfigure(&self, cache: &Cache, destroyed: bool) -> Result<(), ShareError> {
         let Some(id) = cache.settings.shared_as else {
             return Ok(());
         };
         let version = self.announce_settings(id, cache, destroyed)?;
-        let is_awaited = |_: &mut _| {
-            let shown = self.view.cache(id);
-            shown.is_some_and(|config| config.version < version)
-        };
-
-        self.version_shown
-            .wait_while_for(&mut self.versions.lock(), is_awaited, WRITE_PATIENCE);
+        self.wait_until(&|| self.view.cache(id).is_none_or(|now| now.version >= version));
         Ok(())
     }
 
@@ -115,16 +91,13 @@ impl Announcer {
         let revocation = self.members.sign_revocation(Subject::Cache(id));
         let revocation = revocation.map_err(|_| ShareError::Orphaned)?;
         self.append(vec![Record::Revoke(revocation)]);
-
-        let is_awaited = |_: &mut _| !self.view.is_gone(id);
-        self.version_shown
-            .wait_while_for(&mut self.versions.lock(), is_awaited, WRITE_PATIENCE);
+        self.wait_until(&|| self.view.is_gone(id));
         Ok(())
     }
 
     /// Whether all creators of the cache are revoked, so that no member can change it.
     fn is_orphaned(&self, id: CacheId) -> bool {
-        let makers = self.view.makers(id);
+        let makers = self.view.directory().makers(id);
         // Local revocations may not be in the log yet.
         let revocations = &self.members.view().revocations;
         let is_out = |node: &NodeId| {
@@ -149,33 +122,30 @@ impl Announcer {
         destroyed: bool,
     ) -> Result<u64, ShareError> {
         let seed = self.files.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
-        let current = self.shown(id).ok_or(ShareError::Unshown)?;
+        // The cache may have been announced just now.
+        self.wait_until(&|| self.view.cache(id).is_some());
+        let current = self.view.cache(id).ok_or(ShareError::Unshown)?;
         let (version, newest) = {
             let mut versions = self.versions.lock();
-            let said = versions.get(&id).copied().unwrap_or(0);
-            let version = said.max(current.version).saturating_add(1);
-            versions.insert(id, version);
+            let version = versions.entry(id).or_default();
+            *version = current.version.max(*version).saturating_add(1);
             // Read under the lock, so that the higher version has the newer settings.
-            (version, self.local.caches.find_shared(&id))
+            (*version, self.local.caches.find_shared(&id))
         };
         let cache = newest.as_deref().unwrap_or(cache);
-        let next = CacheConfig {
-            destroyed,
-            ..self.config_of(cache, current.genesis, version)
-        };
-        let owner = Identity::from_seed(seed);
-        let signed = Record::Cache(Signed::new(next.clone(), &owner));
-        self.append_for(cache, id, vec![signed]);
-        self.give_keys(cache, &next, &seed)?;
+        let mut next = self.config_of(cache, current.genesis, version);
+        next.destroyed = destroyed;
+        self.announce_cache(cache, next, &seed)?;
         Ok(version)
     }
 
-    /// The cache's configuration in the directory. Waits briefly in case it was just announced.
-    fn shown(&self, id: CacheId) -> Option<CacheConfig> {
-        let is_awaited = |_: &mut _| self.view.cache(id).is_none();
-        self.version_shown
-            .wait_while_for(&mut self.versions.lock(), is_awaited, WRITE_PATIENCE);
-        self.view.cache(id)
+    /// Waits briefly for a change of a cache to show in the directory.
+    fn wait_until(&self, is_shown: &dyn Fn() -> bool) {
+        self.version_shown.wait_while_for(
+            &mut self.versions.lock(),
+            |_| !is_shown(),
+            WRITE_PATIENCE,
+        );
     }
 
     /// A cache's settings in their announced form.
@@ -187,7 +157,6 @@ impl Announcer {
     ) -> CacheConfig {
         let current = cache.public_key().into_iter();
         let old = cache.settings.old_public_keys.iter().cloned();
-        let retention = cache.settings.retention(self.default_retention);
         CacheConfig {
             genesis,
             version,
@@ -195,7 +164,7 @@ impl Announcer {
             priority: cache.settings.priority.cast_unsigned(),
             public: cache.settings.public,
             store_dir: cache.settings.store_dir.clone(),
-            retention: retention.map(|period| period.as_secs()),
+            retention: period(&self.local, cache).map(|period| period.as_secs()),
             destroyed: false,
             keep_references: cache.settings.keep_references,
         }

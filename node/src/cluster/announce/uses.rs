@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::log::LogError;
-use attic_p2p::record::{DelReason, PathTag, Record, Touch};
+use attic_p2p::record::{CacheConfig, DelReason, PathTag, Record, Touch};
 use attic_store::liveness::Uses;
 use attic_store::{StoreError, StorePathHash};
 use thiserror::Error;
 
+use crate::bucket::backlog::Key;
 use crate::caches::Cache;
 use crate::caches::local::period;
-use crate::caches::rows::each_row;
+use crate::caches::rows::{each_page, each_row};
 use crate::cluster::announce::{Announcer, ShareError};
 use crate::sys::clock::unix_now;
 
@@ -67,50 +68,39 @@ impl Announcer {
         &self,
         is_due: impl Fn(&Cache, Duration) -> bool,
     ) -> Result<(), ExpireError> {
-        for cache in self.local.caches.snapshot().values() {
-            let Some((id, period)) = cache.settings.shared_as.zip(period(&self.local, cache))
-            else {
-                continue;
-            };
-            if is_due(cache, period) {
-                self.local
-                    .caches
-                    .see_period(&cache.name, period.as_secs(), unix_now())
-                    .map_err(ShareError::Cache)?;
-                self.announce_touches_of((id, cache), announce_after(period).as_secs())?;
+        for (id, cache) in self.shared() {
+            if let Some(period) =
+                period(&self.local, &cache).filter(|period| is_due(&cache, *period))
+            {
+                let caches = &self.local.caches;
+                let seen = caches.see_period(&cache.name, period.as_secs(), unix_now());
+                seen.map_err(ShareError::Cache)?;
+                self.announce_reads(id, &cache, announce_after(period).as_secs())?;
             }
         }
         Ok(())
     }
 
-    fn announce_touches_of(
-        &self,
-        (id, cache): (CacheId, &Cache),
-        news: u64,
-    ) -> Result<(), ExpireError> {
+    /// Announces the reads that came at least `gap` seconds after the last known use.
+    fn announce_reads(&self, id: CacheId, cache: &Cache, gap: u64) -> Result<(), ExpireError> {
         let (mut hours, now) = (BTreeMap::<u32, Vec<PathTag>>::new(), unix_now());
-        let mut look = |hash: &StorePathHash, used_at: u64| -> Result<(), LogError> {
+        let mut look = |hash: &StorePathHash, used_at: u64| -> Result<(), ExpireError> {
             let used_at = used_at.min(now);
-            let is_news = |known: u64| used_at >= known.saturating_add(news);
-            if !is_news(self.view.touched_at(id, hash).0) {
-                return Ok(());
-            }
-            let known = self.view.path_use(id, hash)?;
-            if known.is_some_and(|path| is_news(path.used_at.0)) {
+            let is_new = |known: u64| used_at >= known.saturating_add(gap);
+            if is_new(self.view.touched_at(id, hash).0)
+                && let Some(known) = self.view.path_use(id, hash)?
+                && is_new(known.used_at.0)
+            {
                 let hour = u32::try_from(used_at / HOUR.as_secs()).unwrap_or(u32::MAX);
                 hours.entry(hour).or_default().push(PathTag::of(hash));
             }
             Ok(())
         };
-        let mut outcome = Ok(());
-        each_row(&self.local, cache, |row| {
-            if outcome.is_ok() {
-                outcome = look(row.info.path.hash(), self.local.store.accessed_at(row)?);
-            }
-            Ok(())
+        each_page(&self.local, cache, |page| {
+            page.iter()
+                .try_for_each(|row| look(row.info.path.hash(), self.local.store.accessed_at(row)?))
         })?;
-        outcome?;
-        for (hash, used_at) in self.take_evicted(id) {
+        for ((_, hash), used_at) in self.take_evicted(id) {
             look(&hash, used_at)?;
         }
         for (hour, paths) in hours {
@@ -127,38 +117,31 @@ impl Announcer {
     }
 
     /// Takes the uses that `note_use` recorded for a cache.
-    fn take_evicted(&self, id: CacheId) -> Vec<(StorePathHash, u64)> {
+    fn take_evicted(&self, id: CacheId) -> BTreeMap<Key, u64> {
         let mut evicted = self.evicted.lock();
-        let (own, others) = std::mem::take(&mut *evicted)
-            .into_iter()
-            .partition::<BTreeMap<_, _>, _>(|((cache, _), _)| *cache == id);
+        let all = std::mem::take(&mut *evicted).into_iter();
+        let (own, others) = all.partition(|((cache, _), _)| *cache == id);
         *evicted = others;
-        let own = own.into_iter();
-        own.map(|((_, hash), used_at)| (hash, used_at)).collect()
+        own
     }
 
     /// Publishes the retention period of each owned cache if the cluster has another value, because
     /// the default changed.
-    ///
-    /// **Errors**: those of [`Announcer::reconfigure`].
     pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
-        for cache in self.local.caches.snapshot().values() {
-            let Some(id) = cache.settings.shared_as else {
-                continue;
-            };
-            let known = self.view.cache(id).map(|config| config.retention);
-            let period = period(&self.local, cache).map(|period| period.as_secs());
-            let is_news = known.is_some_and(|known| known != period);
-            if is_news && cache.settings.left.is_none() && self.owns(&id)? {
-                self.reconfigure(cache, false)?;
+        for (id, cache) in self.shared() {
+            let period = period(&self.local, &cache).map(|period| period.as_secs());
+            let differs = |config: CacheConfig| config.retention != period;
+            if self.view.cache(id).is_some_and(differs)
+                && cache.settings.left.is_none()
+                && self.owns(&id)?
+            {
+                self.reconfigure(&cache, false)?;
             }
         }
         Ok(())
     }
 
     /// Whether local state shows that a path removed from the cluster is still needed.
-    ///
-    /// **Errors**: store errors.
     pub(crate) fn is_needed_here(
         &self,
         (id, cache): (CacheId, &Cache),
@@ -168,10 +151,12 @@ impl Announcer {
         if !self.is_accepted(id) {
             return Ok(false);
         }
-        let mut looked = self.unused.lock();
-        looked.retain(|_, looked| looked.at.elapsed() < UNUSED_FRESH);
-        if let Some(looked) = looked.get(&(id, needed)) {
-            return Ok(looked.is_needed(hash));
+        // A path newer than the snapshot counts as used but not pinned.
+        let is_needed = |paths: &HashSet<_>| paths.contains(hash) == (needed == Needed::ByPins);
+        let mut snapshots = self.unused.lock();
+        snapshots.retain(|_, (at, _)| at.elapsed() < UNUSED_FRESH);
+        if let Some((_, paths)) = snapshots.get(&(id, needed)) {
+            return Ok(is_needed(paths));
         }
         let before = match (needed, period(&self.local, cache)) {
             // No margin for unpublished uses: re-announcing publishes the use.
@@ -181,23 +166,17 @@ impl Announcer {
         };
         let reach = cache.settings.reach();
         let unused = self.local.store.unused_since(&cache.name, before, reach)?;
-        let unused: HashSet<StorePathHash> = unused.into_iter().collect();
-        let paths = match needed {
-            Needed::ByUse => unused,
-            Needed::ByPins => {
-                let mut pinned = HashSet::new();
-                each_row(&self.local, cache, |row| {
-                    let hash = row.info.path.hash();
-                    pinned.extend((!unused.contains(hash)).then_some(*hash));
-                    Ok(())
-                })?;
-                pinned
-            }
-        };
-        let at = Instant::now();
-        let new = Unused { at, needed, paths };
-        let is_needed = new.is_needed(hash);
-        looked.insert((id, needed), new);
+        let mut paths: HashSet<StorePathHash> = unused.into_iter().collect();
+        if needed == Needed::ByPins {
+            let unpinned = std::mem::take(&mut paths);
+            each_row(&self.local, cache, |row| {
+                let hash = row.info.path.hash();
+                paths.extend((!unpinned.contains(hash)).then_some(*hash));
+                Ok(())
+            })?;
+        }
+        let is_needed = is_needed(&paths);
+        snapshots.insert((id, needed), (Instant::now(), paths));
         Ok(is_needed)
     }
 
@@ -216,24 +195,9 @@ pub(crate) enum Needed {
     ByPins,
 }
 
-/// A short-lived snapshot of a cache's needed paths, since many paths expire at once.
-pub(crate) struct Unused {
-    at: Instant,
-    needed: Needed,
-    /// The unused paths; for [`Needed::ByPins`], the pinned paths.
-    paths: HashSet<StorePathHash>,
-}
-
-impl Unused {
-    /// A path newer than the snapshot counts as used but not pinned.
-    fn is_needed(&self, hash: &StorePathHash) -> bool {
-        let is_listed = self.paths.contains(hash);
-        match self.needed {
-            Needed::ByUse => !is_listed,
-            Needed::ByPins => is_listed,
-        }
-    }
-}
+/// A cache's unused paths or, for [`Needed::ByPins`], its pinned ones. Cached briefly, since many
+/// paths expire at once.
+pub(super) type Snapshot = (Instant, HashSet<StorePathHash>);
 
 /// Minimum gap between published uses of a path: an hour to a day, to limit log growth, but at most
 /// half the period.
@@ -244,13 +208,10 @@ pub(crate) fn announce_after(period: Duration) -> Duration {
 /// Why an expiry run failed.
 #[derive(Debug, Error)]
 pub(crate) enum ExpireError {
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A log cannot be read.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// A cache could not be reconfigured.
     #[error(transparent)]
     Share(#[from] ShareError),
 }

@@ -21,7 +21,6 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::segment::Segment;
 use bytes::Bytes;
 
-/// The log of one node.
 pub(super) struct LogFile {
     author: NodeId,
     pub(super) path: PathBuf,
@@ -103,10 +102,8 @@ impl LogFile {
             return Ok(None);
         };
         let (len, seq, _) = split(&head);
-        let entry = Entry {
-            offset: offset + HEAD_LEN as u64,
-            len,
-        };
+        let offset = offset + HEAD_LEN as u64;
+        let entry = Entry { offset, len };
         let follows = len <= SEGMENT_LEN_MAX && entry.end() <= end && self.last() < seq;
         if !follows {
             return Ok(None);
@@ -125,10 +122,8 @@ impl LogFile {
                 let (len, seq, _) = split(head.first_chunk().expect("that long"));
                 // A cheap filter that passes only about one offset in 10^9.
                 let may_be = len <= SEGMENT_LEN_MAX && self.last() < seq && seq <= SEQ_MAX;
-                if !may_be {
-                    continue;
-                }
-                if let Some((_, _, segment)) = self.whole_at(at, end)?
+                if may_be
+                    && let Some((_, _, segment)) = self.whole_at(at, end)?
                     && self.is_signed(seq, segment)
                 {
                     return Ok(Some((at, seq)));
@@ -182,8 +177,8 @@ impl LogFile {
             // The first header gives the log's first number, unless it is corrupt.
             true => {
                 let head = self.head_at(at, next)?.map(|head| split(&head).1);
-                let told = head.filter(|first| *first < seq && seq - first <= room);
-                told.unwrap_or(seq.saturating_sub(1)).max(1)
+                let first = head.filter(|first| *first < seq && seq - first <= room);
+                first.unwrap_or(seq.saturating_sub(1)).max(1)
             }
         };
         self.len = next;
@@ -239,24 +234,16 @@ impl LogFile {
 
     /// Copies this log from `first` on to a temporary file, optionally replacing or adding one
     /// segment. Unreadable entries keep their numbers.
-    pub(super) fn rewritten(
-        &self,
-        first: u64,
-        instead: Option<(u64, &[u8])>,
-    ) -> io::Result<LogFile> {
+    pub(super) fn rewritten(&self, first: u64, patch: Option<(u64, &[u8])>) -> io::Result<LogFile> {
         let draft = self.path.with_extension("tmp");
         let _ = fs::remove_file(&draft);
         let mut log = LogFile::open(&draft, self.author)?;
-        let seqs: BTreeSet<u64> = (self.entries.range(first..))
-            .map(|(seq, _)| *seq)
-            .chain(instead.map(|(seq, _)| seq))
-            .collect();
+        let mut seqs = BTreeSet::from_iter(self.entries.range(first..).map(|(seq, _)| *seq));
+        seqs.extend(patch.map(|(seq, _)| seq));
         for seq in seqs {
-            let replaced = instead.filter(|(replaced, _)| *replaced == seq);
-            let segment = match (replaced, self.entries.get(&seq)) {
-                (Some((_, segment)), _) => Some(Bytes::copy_from_slice(segment)),
-                (None, Some(entry)) => read_entry(&self.file, seq, *entry)?,
-                (None, None) => None,
+            let segment = match patch.filter(|(patched, _)| *patched == seq) {
+                Some((_, segment)) => Some(Bytes::copy_from_slice(segment)),
+                None => self.read(seq)?,
             };
             match segment {
                 Some(segment) => log.append(seq, &segment)?,
@@ -281,10 +268,8 @@ impl LogFile {
 
     /// Reads segment `seq`, if it is present and intact.
     pub(super) fn read(&self, seq: u64) -> io::Result<Option<Bytes>> {
-        match self.entries.get(&seq) {
-            Some(entry) => read_entry(&self.file, seq, *entry),
-            None => Ok(None),
-        }
+        let entry = self.entries.get(&seq);
+        entry.map_or(Ok(None), |entry| read_entry(&self.file, seq, *entry))
     }
 
     pub(super) fn append(&mut self, seq: u64, segment: &[u8]) -> io::Result<()> {
@@ -292,12 +277,10 @@ impl LogFile {
     }
 
     fn append_with(&mut self, seq: u64, segment: &[u8], check: [u8; 8]) -> io::Result<()> {
-        let len = u32::try_from(segment.len()).ok();
-        let len = len.filter(|len| *len <= SEGMENT_LEN_MAX);
         let ascends = self.entries.is_empty() || self.last() < seq;
-        let (Some(len), true) = (len, ascends) else {
-            return Err(io::ErrorKind::InvalidInput.into());
-        };
+        let len = u32::try_from(segment.len()).ok();
+        let len = len.filter(|len| ascends && *len <= SEGMENT_LEN_MAX);
+        let len = len.ok_or(io::ErrorKind::InvalidInput)?;
         let bytes = entry_bytes(seq, segment, check);
         if let Err(error) = self.file.write_all_at(&bytes, self.len) {
             // If this fails, the next start truncates the partial entry.
@@ -339,12 +322,8 @@ impl LogFile {
 
 /// Encodes an entry. `segment` must be within the length limit.
 pub(super) fn entry_bytes(seq: u64, segment: &[u8], check: [u8; 8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEAD_LEN + segment.len());
-    bytes.extend_from_slice(&(segment.len() as u32).to_be_bytes());
-    bytes.extend_from_slice(&seq.to_be_bytes());
-    bytes.extend_from_slice(&check);
-    bytes.extend_from_slice(segment);
-    bytes
+    let len = (segment.len() as u32).to_be_bytes();
+    [&len[..], &seq.to_be_bytes(), &check, segment].concat()
 }
 
 /// Reads a segment, if it is intact.

@@ -11,7 +11,7 @@ fn node(n: u8) -> NodeId {
 }
 
 /// A segment containing `text`.
-fn segment(who: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
+fn segment(author: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
     let cluster = ClusterId::from_bytes([1; 16]);
     let place = Place {
         cluster,
@@ -21,7 +21,7 @@ fn segment(who: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
     };
     let body = text.as_ref().into();
     let record = Record::Unknown { kind: 200, body };
-    let identity = Identity::from_seed([who; 32]);
+    let identity = Identity::from_seed([author; 32]);
     let segment = Segment::append(&identity, place, &record.encode().unwrap());
     segment.unwrap().bytes().clone()
 }
@@ -30,12 +30,29 @@ fn open(dir: &Path) -> LogFiles {
     LogFiles::open(dir, node(1)).unwrap()
 }
 
-fn put(log: &mut LogFiles, who: u8, seq: u64, text: &str) {
-    log.append(node(who), seq, segment(who, seq, text)).unwrap();
+/// Logs in which `author` has written `texts`, numbered from 1.
+fn filled(author: u8, texts: &[impl AsRef<str>]) -> (tempfile::TempDir, LogFiles) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
+    for (seq, text) in (1..).zip(texts) {
+        put(&mut log, author, seq, text.as_ref());
+    }
+    (dir, log)
 }
 
-fn get(log: &LogFiles, who: u8, seq: u64) -> Option<String> {
-    let segment = Segment::decode(log.read(node(who), seq).unwrap()?).unwrap();
+fn damage(log: &LogFiles, author: u8, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(log.path(&node(author))).unwrap();
+    change(&mut bytes);
+    fs::write(log.path(&node(author)), bytes).unwrap();
+}
+
+fn put(log: &mut LogFiles, author: u8, seq: u64, text: &str) {
+    log.append(node(author), seq, segment(author, seq, text))
+        .unwrap();
+}
+
+fn get(log: &LogFiles, author: u8, seq: u64) -> Option<String> {
+    let segment = Segment::decode(log.read(node(author), seq).unwrap()?).unwrap();
     let entry = segment.entries().next().unwrap();
     let Record::Unknown { body, .. } = entry.record.read() else {
         panic!("{:?}", entry.record.read());
@@ -45,9 +62,7 @@ fn get(log: &LogFiles, who: u8, seq: u64) -> Option<String> {
 
 #[test]
 fn appended_segments_survive_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    (1..=3).for_each(|seq| put(&mut log, 1, seq, &format!("one {seq}")));
+    let (dir, mut log) = filled(1, &["one 1", "one 2", "one 3"]);
     put(&mut log, 2, 7, "two");
     let log = open(dir.path());
     assert_eq!(log.range(node(1)), Some((1, 3)));
@@ -75,24 +90,15 @@ fn numbers_ascend() {
 fn a_torn_end_is_cut_off_and_can_be_written_again() {
     let whole = HEAD_LEN + segment(1, 2, "second segment").len();
     for left in 0..whole {
-        let dir = tempfile::tempdir().unwrap();
-        let mut log = open(dir.path());
-        put(&mut log, 1, 1, "first segment");
-        put(&mut log, 1, 2, "second segment");
-        let path = log.path(&node(1));
-        let bytes = fs::read(&path).unwrap();
-        fs::write(&path, &bytes[..bytes.len() - whole + left]).unwrap();
+        let (dir, log) = filled(1, &["first segment", "second segment"]);
+        damage(&log, 1, |bytes| bytes.truncate(bytes.len() - whole + left));
         let mut log = open(dir.path());
         assert_eq!(log.range(node(1)), Some((1, 1)), "{left} bytes left");
         put(&mut log, 1, 2, "again");
         assert_eq!(get(&open(dir.path()), 1, 2).unwrap(), "again");
     }
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    put(&mut log, 1, 1, "first segment");
-    let path = log.path(&node(1));
-    let blank = [fs::read(&path).unwrap(), vec![0; 300]].concat();
-    fs::write(&path, blank).unwrap();
+    let (dir, log) = filled(1, &["first segment"]);
+    damage(&log, 1, |bytes| bytes.extend([0; 300]));
     assert_eq!(open(dir.path()).range(node(1)), Some((1, 1)));
 }
 
@@ -100,25 +106,20 @@ fn a_torn_end_is_cut_off_and_can_be_written_again() {
 #[test]
 fn an_end_of_which_a_page_was_never_written_is_cut_off() {
     for zeros in [1, 100, 4096] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut log = open(dir.path());
-        put(&mut log, 1, 1, "first");
-        let before = log.total_len_bytes();
-        let around = 2 * HEAD_LEN + segment(1, 2, "").len() + before as usize;
+        let (dir, mut log) = filled(1, &["first"]);
+        let second = log.total_len_bytes() as usize + HEAD_LEN;
+        let around = second + HEAD_LEN + segment(1, 2, "").len();
         put(&mut log, 1, 2, &"x".repeat(8192 + zeros - around));
-        let path = log.path(&node(1));
-        let mut bytes = fs::read(&path).unwrap();
-        let page = (bytes.len() - 1) / 4096 * 4096;
-        assert!((before as usize + HEAD_LEN..bytes.len()).contains(&page));
-        bytes[page..].fill(0);
-        fs::write(&path, &bytes).unwrap();
+        damage(&log, 1, |bytes| {
+            let page = (bytes.len() - 1) / 4096 * 4096;
+            assert!((second..bytes.len()).contains(&page));
+            bytes[page..].fill(0);
+        });
         let mut log = open(dir.path());
         assert_eq!(log.range(node(1)), Some((1, 1)), "{zeros} bytes");
         put(&mut log, 1, 2, "again");
         // Zeros inside an entry are corruption, not a torn tail.
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[before as usize + HEAD_LEN..][..50].fill(0);
-        fs::write(&path, &bytes).unwrap();
+        damage(&log, 1, |bytes| bytes[second..][..50].fill(0));
         assert_eq!(open(dir.path()).range(node(1)), Some((1, 2)));
     }
 }
@@ -137,12 +138,9 @@ fn entries_embedded_in_a_segment_are_ignored() {
         let text = entry_bytes(1, &inner, check(1, &inner));
         log.append(node(2), 1, segment(2, 1, &text)).unwrap();
         put(&mut log, 2, 2, "second");
-        let path = log.path(&node(2));
-        let mut bytes = fs::read(&path).unwrap();
         // Corrupt the length and the checksum.
-        bytes[3] ^= 1;
-        bytes[13] ^= 1;
-        fs::write(&path, &bytes).unwrap();
+        damage(&log, 2, |bytes| bytes[3] ^= 1);
+        damage(&log, 2, |bytes| bytes[13] ^= 1);
         let log = open(dir.path());
         assert_eq!(log.range(node(2)), Some((1, 2)));
         assert_eq!(log.read(node(2), 1).unwrap(), None);
@@ -158,16 +156,10 @@ fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
     let texts_len: usize = texts.iter().map(|text| text.len()).sum();
     let len = texts_len + 3 * (HEAD_LEN + segment(2, 1, "").len());
     for at in 0..len {
-        let dir = tempfile::tempdir().unwrap();
-        let mut log = open(dir.path());
-        (1..)
-            .zip(texts)
-            .for_each(|(seq, text)| put(&mut log, 2, seq, text));
+        let (dir, log) = filled(2, &texts);
         let path = log.path(&node(2));
-        let mut bytes = fs::read(&path).unwrap();
-        let sound = bytes.clone();
-        bytes[at] ^= 0x41;
-        fs::write(&path, &bytes).unwrap();
+        let sound = fs::read(&path).unwrap();
+        damage(&log, 2, |bytes| bytes[at] ^= 0x41);
 
         let mut log = open(dir.path());
         assert_eq!(log.range(node(2)), Some((1, 3)), "byte {at}");
@@ -183,9 +175,7 @@ fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
             log.mend(node(2), lost, sound_one).unwrap();
         }
         for log in [log, open(dir.path())] {
-            (1..)
-                .zip(texts)
-                .for_each(|(seq, text)| assert_eq!(get(&log, 2, seq).unwrap(), text));
+            assert_eq!([1, 2, 3].map(|seq| get(&log, 2, seq).unwrap()), texts);
             assert_eq!(get(&log, 2, 4).unwrap(), "fourth");
         }
         assert!(fs::read(&path).unwrap().starts_with(&sound), "byte {at}");
@@ -194,17 +184,12 @@ fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
 
 #[test]
 fn unreadable_entries_keep_their_numbers_in_a_rewrite() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    (1..=9).for_each(|seq| put(&mut log, 1, seq, &seq.to_string().repeat(40)));
-    let path = log.path(&node(1));
-    let mut bytes = fs::read(&path).unwrap();
+    let texts = Vec::from_iter((1..=9).map(|seq| seq.to_string().repeat(40)));
+    let (dir, log) = filled(1, &texts);
     // Heads and bodies of 5, 6 and 9.
-    let len = bytes.len() / 9;
-    for seq in [5, 6, 9] {
-        (0..len).for_each(|at| bytes[(seq - 1) * len + at] ^= 0xff);
-    }
-    fs::write(&path, &bytes).unwrap();
+    let len = log.total_len_bytes() as usize / 9;
+    let spoilt = (4 * len..6 * len).chain(8 * len..9 * len);
+    damage(&log, 1, |bytes| spoilt.for_each(|at| bytes[at] ^= 0xff));
     let mut log = open(dir.path());
     assert_eq!(log.range(node(1)), Some((1, 9)));
     log.forget_before(node(1), 5).unwrap();
@@ -220,10 +205,8 @@ fn unreadable_entries_keep_their_numbers_in_a_rewrite() {
 }
 
 #[test]
-fn forgetting_the_beginning_keeps_what_follows() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    (1..=9).for_each(|seq| put(&mut log, 1, seq, &seq.to_string().repeat(100)));
+fn forgetting_the_beginning_keeps_the_rest() {
+    let (dir, mut log) = filled(1, &vec!["x".repeat(100); 9]);
     let before = log.total_len_bytes();
     log.forget_before(node(1), 3).unwrap();
     assert_eq!(log.total_len_bytes(), before, "too little to be worth it");
@@ -239,9 +222,7 @@ fn forgetting_the_beginning_keeps_what_follows() {
 
 #[test]
 fn forgetting_the_end_frees_its_numbers() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    (1..=5).for_each(|seq| put(&mut log, 2, seq, "x"));
+    let (dir, mut log) = filled(2, &["x"; 5]);
     log.forget_after(node(2), 2).unwrap();
     log.forget_after(node(2), u64::MAX).unwrap();
     assert_eq!(log.range(node(2)), Some((1, 2)));
@@ -251,12 +232,7 @@ fn forgetting_the_end_frees_its_numbers() {
 
 #[test]
 fn a_segment_corrupted_after_opening_is_not_served() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    put(&mut log, 1, 1, "segment");
-    let path = log.path(&node(1));
-    let mut bytes = fs::read(&path).unwrap();
-    *bytes.last_mut().unwrap() ^= 1;
-    fs::write(&path, bytes).unwrap();
+    let (_dir, log) = filled(1, &["segment"]);
+    damage(&log, 1, |bytes| *bytes.last_mut().unwrap() ^= 1);
     assert_eq!(get(&log, 1, 1), None);
 }

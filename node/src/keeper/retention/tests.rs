@@ -15,28 +15,24 @@ fn g3_no_path_expires_before_its_period_is_over() {
     let now = 1_800_000_000;
     for hours in [1, 2, 5, 24, 24 * 7, 24 * 30, 24 * 365] {
         let period = hours * HOUR;
-        let margin = untold(period);
+        let margin = announce_lag(period);
         assert!(margin <= 25 * HOUR && margin < period);
-        let last_told = now - period.as_secs() - margin.as_secs();
-        assert_eq!(expires_before(now, period), last_told);
+        let last_announced = now - period.as_secs() - margin.as_secs();
+        assert_eq!(expires_before(now, period), last_announced);
         // Worst case: a read just too early to be published.
-        let read = last_told + announce_after(period).as_secs();
-        let told = read + announce_every(period).as_secs();
-        assert!(told <= now - period.as_secs(), "{hours}");
+        let read = last_announced + announce_after(period).as_secs();
+        let announced = read + announce_every(period).as_secs();
+        assert!(announced <= now - period.as_secs(), "{hours}");
     }
     assert_eq!(expires_before(now, Duration::from_secs(4)), now - 7);
     assert_eq!(expires_before(now, Duration::from_secs(1)), now - 2);
-    assert_eq!(expires_before(now, period_of(u64::MAX)), 0);
-    assert_eq!(expires_before(10, HOUR), 0);
-}
-
-/// A period as the settings of a cache have it.
-fn period_of(seconds: u64) -> Duration {
-    let settings = Settings {
-        retention_period: Some(seconds),
+    let longest = Settings {
+        retention_period: Some(u64::MAX),
         ..Settings::default()
     };
-    settings.retention(Duration::ZERO).unwrap()
+    let longest = longest.retention(Duration::ZERO).unwrap();
+    assert_eq!(expires_before(now, longest), 0);
+    assert_eq!(expires_before(10, HOUR), 0);
 }
 
 /// A node with paths that were pushed long ago and share a NAR.
@@ -67,9 +63,7 @@ impl Old {
         let row = |number: u8| PathRow {
             cache: "main".parse().unwrap(),
             info: PathInfo {
-                path: format!("{}-p", StorePathHash::from_bytes([number; 20]))
-                    .parse()
-                    .unwrap(),
+                path: format!("{number:032}-p").parse().unwrap(),
                 nar_hash: nar.nar_hash,
                 nar_size: nar.nar_size,
                 references: [].into(),
@@ -108,10 +102,8 @@ impl Old {
 async fn g3_reading_a_nar_is_a_use_of_each_path_that_has_it() {
     let old = Old::new().await;
     let nar = NarFile::canonical(&old.rows[0].info.nar_hash).url();
-    assert_eq!(
-        old.used_after("GET", "nix-cache-info").await,
-        [false, false]
-    );
+    let used = old.used_after("GET", "nix-cache-info").await;
+    assert_eq!(used, [false, false]);
     assert_eq!(old.used_after("GET", &nar).await, [true, true]);
 }
 

@@ -1,6 +1,6 @@
-//! Frames that have arrived, before and after they are verified.
+//! Frames that have arrived and are not verified yet.
 
-use attic_p2p::fetch::RequestId;
+use attic_p2p::fetch::{Event, RequestId};
 use attic_p2p::ids::NodeId;
 
 use crate::transfer::link::Received;
@@ -14,21 +14,16 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    pub(super) fn checked(&self, good: bool) -> Checked {
-        Checked {
-            node: self.node,
-            request: self.request,
-            chunk: self.chunk,
-            good,
+    /// The result of verifying the frame, for the scheduler.
+    pub(super) fn checked(&self, good: bool) -> Event {
+        let (node, request, chunk) = (self.node, self.request, self.chunk);
+        match good {
+            true => Event::Arrived {
+                node,
+                request,
+                chunk,
+            },
+            false => Event::Bad { node },
         }
     }
-}
-
-/// The result of verifying an arrival.
-pub(super) struct Checked {
-    pub(super) node: NodeId,
-    pub(super) request: RequestId,
-    pub(super) chunk: u32,
-    /// Whether the frame was valid. If so, the chunk is now available.
-    pub(super) good: bool,
 }

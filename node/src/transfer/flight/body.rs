@@ -24,6 +24,8 @@ pub(crate) struct FlightReader {
     plan: Arc<Plan>,
     landings: watch::Receiver<()>,
     form: Form,
+    /// Each chunk's offset in this form, followed by the total length.
+    offsets: Vec<u64>,
     number: u64,
     /// The remaining bytes.
     range: Range<u64>,
@@ -37,73 +39,48 @@ pub(crate) struct FlightReader {
 type Block = Result<Vec<Bytes>, FlightError>;
 
 /// The form in which chunks are read.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 enum Form {
     Frames,
-    /// Holds each chunk's offset in the NAR, followed by the total length.
-    Plain(Arc<[u64]>),
+    Plain,
 }
 
-impl Form {
-    fn plain(plan: &Plan) -> Form {
-        let lens = plan.manifest.chunks().iter();
-        let ends = lens.scan(0, |end, entry| {
-            *end += u64::from(entry.raw_len);
-            Some(*end)
-        });
-        Form::Plain(std::iter::once(0).chain(ends).collect())
-    }
-
-    /// A chunk's offset, or the total length if `chunk` is the chunk count.
-    fn offset(&self, plan: &Plan, chunk: u32) -> u64 {
-        match self {
-            Form::Frames => plan.layout.offset(chunk),
-            Form::Plain(offsets) => offsets[chunk as usize],
-        }
-    }
-
-    /// The chunk containing `position`, clamped to the last chunk.
-    fn chunk_at(&self, plan: &Plan, position: u64) -> u32 {
-        let (mut low, mut high) = (0, plan.layout.chunks() - 1);
-        while low < high {
-            let middle = low + (high - low).div_ceil(2);
-            match self.offset(plan, middle) <= position {
-                true => low = middle,
-                false => high = middle - 1,
-            }
-        }
-        low
-    }
+/// The chunk containing `position`, clamped to the last chunk.
+fn chunk_at(offsets: &[u64], position: u64) -> u32 {
+    offsets[1..offsets.len() - 1].partition_point(|offset| *offset <= position) as u32
 }
 
 impl FlightReader {
     /// Reads a range of the `.nar.zst`, clipped to its size. `None` until the manifest is known.
     pub(crate) fn frames(follower: Follower, range: Range<u64>) -> Option<FlightReader> {
-        FlightReader::new(follower, |_| Form::Frames, range)
+        FlightReader::new(follower, Form::Frames, range)
     }
 
     /// Like `frames`, for the uncompressed NAR.
     pub(crate) fn plain(follower: Follower, range: Range<u64>) -> Option<FlightReader> {
-        FlightReader::new(follower, Form::plain, range)
+        FlightReader::new(follower, Form::Plain, range)
     }
 
-    fn new(
-        follower: Follower,
-        form: impl FnOnce(&Plan) -> Form,
-        range: Range<u64>,
-    ) -> Option<FlightReader> {
+    fn new(follower: Follower, form: Form, range: Range<u64>) -> Option<FlightReader> {
         let flight = &follower.flight;
         let plan = Arc::clone(flight.plan()?);
-        let form = form(&plan);
-        let size = form.offset(&plan, plan.layout.chunks());
+        let (mut offsets, mut size) = (vec![0], 0);
+        for entry in plan.manifest.chunks() {
+            size += u64::from(match form {
+                Form::Frames => entry.frame_len,
+                Form::Plain => entry.raw_len,
+            });
+            offsets.push(size);
+        }
         let range = range.start.min(size)..range.end.min(size);
-        let chunk = form.chunk_at(&plan, range.start);
+        let chunk = chunk_at(&offsets, range.start);
         let (number, landings) = (flight.reads(chunk), flight.landings());
         Some(FlightReader {
             follower,
             plan,
             landings,
             form,
+            offsets,
             number,
             range,
             chunk,
@@ -113,9 +90,7 @@ impl FlightReader {
     }
 
     /// The next bytes, and where they came from; `None` at the end of the range. Waits for them as long
-    /// as the flight goes on.
-    ///
-    /// **Cancellation**: may be dropped and called again.
+    /// as the flight goes on. Cancel safe.
     ///
     /// **Errors**: the error that ended the flight, or [`FlightError::Lost`] if a chunk cannot be
     /// read back. Earlier bytes are valid.
@@ -124,14 +99,9 @@ impl FlightReader {
         Ok(self.ready.pop_front())
     }
 
-    /// Waits until there is something to yield, or nothing more will come.
-    ///
-    /// **Cancellation**, **Errors**: as [`FlightReader::next`].
+    /// Waits until there is something to yield, or nothing more will come. Cancel safe.
     pub(crate) async fn begun(&mut self) -> Result<(), FlightError> {
-        while self.ready.is_empty() {
-            if self.range.is_empty() {
-                return Ok(());
-            }
+        while self.ready.is_empty() && !self.range.is_empty() {
             if self.ahead.is_none() {
                 let count = self.landed().await?;
                 self.read(count);
@@ -154,14 +124,10 @@ impl FlightReader {
     async fn landed(&mut self) -> Result<u32, FlightError> {
         loop {
             self.landings.mark_unchanged();
-            match self.here()? {
-                0 => self
-                    .landings
-                    .changed()
-                    .await
-                    .map_err(|_| FlightError::Ended)?,
-                count => return Ok(count),
+            if let count @ 1.. = self.here()? {
+                return Ok(count);
             }
+            self.landings.changed().await.or(Err(FlightError::Ended))?;
         }
     }
 
@@ -174,21 +140,16 @@ impl FlightReader {
             Stage::Searching | Stage::Promised => all - 1,
         };
         let end = self.end().min(readable);
-        let offset = |chunk| self.form.offset(&self.plan, chunk);
+        let offset = |chunk: u32| self.offsets[chunk as usize];
         let in_block = |chunk: &u32| offset(*chunk) - offset(self.chunk) < BLOCK_LEN;
         let wanted = (self.chunk..end).take_while(in_block).count() as u32;
-        Ok(match wanted {
-            0 => 0,
-            wanted => self.follower.flight.held_run(self.chunk, wanted),
-        })
+        Ok(self.follower.flight.held_run(self.chunk, wanted))
     }
 
     /// One past the last chunk of the range.
     fn end(&self) -> u32 {
-        match self.range.end {
-            0 => 0,
-            end => self.form.chunk_at(&self.plan, end - 1) + 1,
-        }
+        let last = self.range.end.checked_sub(1);
+        last.map_or(0, |last| chunk_at(&self.offsets, last) + 1)
     }
 
     /// Begins to read the next chunks.
@@ -198,15 +159,15 @@ impl FlightReader {
         let next = (chunks.end < self.end()).then_some(chunks.end);
         self.follower.flight.reads_on(self.number, next);
         let (flight, plan) = (Arc::clone(&self.follower.flight), Arc::clone(&self.plan));
-        let form = self.form.clone();
-        self.ahead = Some(spawn_blocking(move || read(&flight, &plan, &form, chunks)));
+        let form = self.form;
+        self.ahead = Some(spawn_blocking(move || read(&flight, &plan, form, chunks)));
     }
 
     /// Takes a block, cut to the range.
     fn take(&mut self, block: Vec<Bytes>) {
         let first = self.chunk - block.len() as u32;
         for (chunk, bytes) in (first..).zip(block) {
-            let begin = self.form.offset(&self.plan, chunk);
+            let begin = self.offsets[chunk as usize];
             let from = (self.range.start - begin) as usize;
             let to = (self.range.end - begin).min(bytes.len() as u64) as usize;
             self.range.start = begin + to as u64;
@@ -223,25 +184,26 @@ impl Drop for FlightReader {
 }
 
 /// Reads fetched chunks. Blocks.
-fn read(flight: &Shared, plan: &Plan, form: &Form, chunks: Range<u32>) -> Block {
+fn read(flight: &Shared, plan: &Plan, form: Form, chunks: Range<u32>) -> Block {
     let mut decoder = FrameDecoder::new();
     let mut read = |chunk| -> Result<Bytes, FlightError> {
         let entry = plan.entry(chunk);
-        let lost = FlightError::Lost(entry.id);
-        let Some(frame) = flight.frame_at(plan, chunk)? else {
-            return Err(lost);
+        let lost = || FlightError::Lost(entry.id);
+        let frame = match flight.window.as_ref().and_then(|window| window.take(chunk)) {
+            Some(frame) => frame,
+            None => flight.frame(entry)?.ok_or_else(lost)?,
         };
         if let (Form::Frames, None) = (form, &flight.window) {
             return Ok(frame);
         }
         let plain = decoder.decode(&frame, entry.raw_len as usize);
-        let plain = plain.map_err(|_| lost)?;
+        let plain = plain.map_err(|_| lost())?;
         if let Some(window) = &flight.window {
             window.check(&flight.wanted.nar, plan, (chunk, &plain))?;
         }
         Ok(match form {
             Form::Frames => frame,
-            Form::Plain(_) => plain.into(),
+            Form::Plain => plain.into(),
         })
     };
     chunks.map(&mut read).collect()

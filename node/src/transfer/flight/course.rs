@@ -4,17 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{
-    Action, BanReason, Event, Fetch, FetchError, FetchOptions, FetchStats, RequestId, Tier,
-};
+use attic_p2p::fetch::{Action, BanReason, Event, Fetch, FetchError, FetchOptions, RequestId};
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::{Have, SegmentSet};
 
 use crate::metrics::Source;
 use crate::sys::random::random;
 use crate::transfer::bucket_source::BUCKET;
 use crate::transfer::exchange::{BanCause, Exchange};
-use crate::transfer::flight::arrival::{Arrival, Checked};
+use crate::transfer::flight::arrival::Arrival;
 use crate::transfer::flight::plan::Plan;
 use crate::transfer::flight::state::Shared;
 use crate::transfer::flight::window::AHEAD_MAX;
@@ -23,12 +20,12 @@ use crate::transfer::link::{Answer, AskId, Asked, Listener, Question};
 /// A download under way.
 pub(super) struct Course {
     flight: Arc<Shared>,
-    plan: Arc<Plan>,
+    pub(super) plan: Arc<Plan>,
     exchange: Exchange,
     listener: Listener,
-    fetch: Fetch,
-    /// Requests that were sent and not answered in full.
-    requests: BTreeMap<RequestId, Request>,
+    pub(super) fetch: Fetch,
+    /// Requests that were sent, each with the number of its unanswered chunks.
+    requests: BTreeMap<RequestId, (Asked, u32)>,
     /// Maps link answers to requests. An entry outlives its request so that late answers count.
     asks: BTreeMap<AskId, RequestId>,
     /// Frames to be verified. Bounded by the memory that all links share.
@@ -39,14 +36,7 @@ pub(super) struct Course {
     pub(super) searching: bool,
     /// Chunks before this index are no longer needed.
     passed: u32,
-    over: Option<Result<(), FetchError>>,
-}
-
-/// A request for chunks.
-struct Request {
-    asked: Asked,
-    /// Number of unanswered chunks.
-    left: u32,
+    pub(super) over: Option<Result<(), FetchError>>,
 }
 
 impl Course {
@@ -93,47 +83,13 @@ impl Course {
         }
     }
 
-    /// The outcome, once finished.
-    pub(super) fn over(&self) -> Option<Result<(), FetchError>> {
-        self.over
-    }
-
-    /// The complete segments.
-    pub(super) fn held(&self) -> &SegmentSet {
-        self.fetch.held()
-    }
-
-    pub(super) fn stats(&self) -> FetchStats {
-        self.fetch.stats()
-    }
-
-    /// How long until [`Course::tick`] is due.
+    /// How long until the next tick is due.
     pub(super) fn rest(&self) -> Duration {
         let now = self.exchange.with_peers(|now, _| now);
         let wake = self.fetch.next_wake().unwrap_or(now);
         wake.saturating_sub(now)
     }
 
-    pub(super) fn tick(&mut self) {
-        self.step(Event::Tick);
-    }
-
-    /// Notes what a source holds.
-    pub(super) fn source(&mut self, node: NodeId, tier: Tier, have: Have) {
-        self.step(Event::Source { node, tier, have });
-    }
-
-    /// Notes that a source holds more.
-    pub(super) fn gains(&mut self, node: NodeId, segments: Vec<u32>) {
-        self.step(Event::Gained { node, segments });
-    }
-
-    /// Notes that a source went away.
-    pub(super) fn gone(&mut self, node: NodeId) {
-        self.step(Event::Gone { node });
-    }
-
-    /// Notes where the readers are.
     pub(super) fn readers_moved(&mut self) {
         let chunk = self.flight.needed();
         if self.flight.window.is_some() && chunk > self.passed {
@@ -189,38 +145,24 @@ impl Course {
     }
 
     /// Takes the outcome of verifying arrivals.
-    pub(super) fn checked(&mut self, checked: Vec<Checked>) {
-        let mut landed = Vec::new();
-        for arrival in checked.iter().filter(|arrival| arrival.good) {
-            let source = match arrival.node == BUCKET {
-                true => Source::S3,
-                false => Source::Peer,
-            };
-            let places = self.plan.places(arrival.chunk).into_iter();
-            landed.extend(places.map(|chunk| (chunk, source)));
-        }
-        self.flight.land(landed);
-        for arrival in checked {
-            let Checked {
-                node,
-                request,
-                chunk,
-                good,
-            } = arrival;
-            if !good {
-                self.step(Event::Bad { node });
-                continue;
-            }
-            self.step(Event::Arrived {
-                node,
-                request,
-                chunk,
-            });
-            for twin in self.plan.places(chunk) {
-                if twin != chunk {
-                    self.step(Event::Present { chunk: twin });
+    pub(super) fn checked(&mut self, checked: Vec<Event>) {
+        let (mut landed, mut events) = (Vec::new(), Vec::new());
+        for event in checked {
+            events.push(event);
+            if let Some(&Event::Arrived { node, chunk, .. }) = events.last() {
+                let source = match node == BUCKET {
+                    true => Source::S3,
+                    false => Source::Peer,
+                };
+                for place in self.plan.places(chunk) {
+                    landed.push((place, source));
+                    events.extend((place != chunk).then_some(Event::Present { chunk: place }));
                 }
             }
+        }
+        self.flight.land(landed);
+        for event in events {
+            self.step(event);
         }
         // The first chunk that a reader needs may have changed.
         self.readers_moved();
@@ -228,30 +170,25 @@ impl Course {
 
     /// Notes an answer for one chunk of a request.
     fn answered(&mut self, request: RequestId) {
-        if let Some(of) = self.requests.get_mut(&request) {
-            of.left = of.left.saturating_sub(1);
-            if of.left == 0 {
-                self.ended(request);
-            }
+        match self.requests.get_mut(&request) {
+            Some((_, left)) if *left > 1 => *left -= 1,
+            _ => self.ended(request),
         }
     }
 
     /// Forgets a request that gets no more answers.
     fn ended(&mut self, request: RequestId) {
-        if let Some(of) = self.requests.remove(&request) {
-            self.asks.remove(&of.asked.id());
+        if let Some((asked, _)) = self.requests.remove(&request) {
+            self.asks.remove(&asked.id);
         }
     }
 
     /// Passes an event to the scheduler and performs the resulting actions.
-    fn step(&mut self, event: Event) {
+    pub(super) fn step(&mut self, event: Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            let fetch = &mut self.fetch;
-            let actions = self
-                .exchange
-                .with_peers(|now, peers| fetch.handle(now, event, peers));
-            for action in actions {
+            let handle = |now, peers: &mut _| self.fetch.handle(now, event, peers);
+            for action in self.exchange.with_peers(handle) {
                 events.extend(self.act(action));
             }
         }
@@ -273,21 +210,21 @@ impl Course {
                     priority: self.flight.priority(),
                     deadline,
                 };
-                match self.exchange.ask(node, question, &self.listener) {
-                    Ok(asked) => {
-                        self.asks.insert(asked.id(), request);
-                        self.requests.insert(request, Request { asked, left });
-                    }
-                    Err(_) => return Some(Event::Gone { node }),
-                }
+                let Some(asked) = self.exchange.ask(node, question, &self.listener) else {
+                    return Some(Event::Gone { node });
+                };
+                self.asks.insert(asked.id, request);
+                self.requests.insert(request, (asked, left));
             }
             Action::Cancel { request, .. } => {
                 self.requests.remove(&request);
-                self.forget_old_asks();
+                while self.asks.len() > self.requests.len() + LATE_ASKS_MAX {
+                    self.asks.pop_first();
+                }
             }
             Action::Ban { node, time, why } => match why {
                 BanReason::WrongBytes => {
-                    let why = "sent bytes that are not what was asked for";
+                    let why = "sent bytes that do not match the request";
                     self.exchange.shun(node, time, BanCause::WrongBytes, why);
                 }
             },
@@ -301,20 +238,12 @@ impl Course {
         }
         None
     }
-
-    /// Keeps the table of asks from growing with the length of the flight.
-    fn forget_old_asks(&mut self) {
-        while self.asks.len() > self.requests.len() + LATE_ASKS_MAX {
-            self.asks.pop_first();
-        }
-    }
 }
 
 impl Drop for Course {
     /// Releases the in-flight counts in the peer table. Requests cancel themselves on drop.
     fn drop(&mut self) {
-        let fetch = &mut self.fetch;
-        self.exchange.with_peers(|_, peers| fetch.stop(peers));
+        self.exchange.with_peers(|_, peers| self.fetch.stop(peers));
     }
 }
 

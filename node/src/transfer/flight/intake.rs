@@ -1,10 +1,12 @@
 //! Verifies untrusted frames and stores their chunks. Runs on a blocking thread.
 
+use attic_p2p::fetch::Event;
 use attic_store::{ChunkId, ImportError};
 
-use crate::transfer::flight::arrival::{Arrival, Checked};
-use crate::transfer::flight::plan::{Plan, is_pinned};
+use crate::transfer::flight::arrival::Arrival;
+use crate::transfer::flight::plan::Plan;
 use crate::transfer::flight::state::Shared;
+use crate::transfer::link::is_pinned;
 
 /// Verifies frames and stores the good ones, in memory if the NAR is only streamed. Releases the
 /// credit of all frames on return.
@@ -16,42 +18,33 @@ pub(super) fn take_in(
     flight: &Shared,
     plan: &Plan,
     arrivals: Vec<Arrival>,
-) -> Result<Vec<Checked>, ImportError> {
+) -> Result<Vec<Event>, ImportError> {
     if let Some(window) = &flight.window {
         return Ok(window.take_in(plan, &arrivals));
     }
-    let frame = |arrival: &Arrival| -> bool {
-        is_pinned(arrival.received.bytes(), plan.entry(arrival.chunk))
-    };
-    let mut good: Vec<bool> = arrivals.iter().map(frame).collect();
+    let fits = |arrival: &Arrival| is_pinned(&arrival.received.bytes, plan.entry(arrival.chunk));
+    let mut good: Vec<bool> = arrivals.iter().map(fits).collect();
     let unknown = |index: &usize| good[*index] && !flight.is_held(arrivals[*index].chunk);
     let unknown: Vec<usize> = (0..arrivals.len()).filter(unknown).collect();
     let frame = |index: &usize| -> (ChunkId, u32, &[u8]) {
         let arrival = &arrivals[*index];
         let entry = plan.entry(arrival.chunk);
-        (entry.id, entry.raw_len, arrival.received.bytes())
+        (entry.id, entry.raw_len, &arrival.received.bytes)
     };
     let frames: Vec<_> = unknown.iter().map(frame).collect();
-    match flight.store.put_frames(&flight.lease, &frames) {
-        Ok(()) => {}
-        // The error names a chunk, of which there may be a good and a bad frame.
-        Err(ImportError::Frame { .. } | ImportError::WrongChunk(_)) => {
-            for (index, frame) in unknown.iter().zip(&frames) {
-                good[*index] = is_chunk(flight, frame)?;
-            }
+    if !store(flight, &frames)? {
+        // The store names a chunk, of which there may be a good and a bad frame.
+        for (index, frame) in unknown.iter().zip(frames) {
+            good[*index] = store(flight, &[frame])?;
         }
-        Err(error) => return Err(error),
     }
-    let checked = arrivals.iter().zip(good);
-    Ok(checked
-        .map(|(arrival, good)| arrival.checked(good))
-        .collect())
+    let checked = |(arrival, good): (&Arrival, _)| arrival.checked(good);
+    Ok(arrivals.iter().zip(good).map(checked).collect())
 }
 
-/// Stores one frame, if it holds its chunk.
-fn is_chunk(flight: &Shared, frame: &(ChunkId, u32, &[u8])) -> Result<bool, ImportError> {
-    let (id, raw_len, bytes) = frame;
-    match flight.store.put_frame(&flight.lease, *id, *raw_len, bytes) {
+/// Stores frames. False if one of them does not hold its chunk.
+fn store(flight: &Shared, frames: &[(ChunkId, u32, &[u8])]) -> Result<bool, ImportError> {
+    match flight.store.put_frames(&flight.lease, frames) {
         Ok(()) => Ok(true),
         Err(ImportError::Frame { .. } | ImportError::WrongChunk(_)) => Ok(false),
         Err(error) => Err(error),

@@ -15,7 +15,6 @@ pub(super) struct Parts {
     total: Option<u32>,
 }
 
-/// The result of adding a part.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Joined {
     More,
@@ -100,10 +99,8 @@ mod tests {
         assert_eq!(parts.join(&wanted, 0, 500, &whole[..300]), Joined::More);
         let joined = parts.join(&wanted, 300, 500, &whole[300..]);
         assert_eq!(joined, Joined::Whole(Bytes::copy_from_slice(&whole)));
-        assert_eq!(
-            Parts::default().join(&wanted, 0, 500, &[8; 500]),
-            Joined::Bad
-        );
+        let other = Parts::default().join(&wanted, 0, 500, &[8; 500]);
+        assert_eq!(other, Joined::Bad);
     }
 
     #[test]

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use attic_p2p::wire::Layout;
 use attic_store::ChunkId;
-use attic_store::frame::check;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 
@@ -15,8 +14,8 @@ pub(super) struct Plan {
     pub(super) manifest: Manifest,
     pub(super) encoded: Bytes,
     pub(super) layout: Arc<Layout>,
-    /// All positions of chunks that occur more than once.
-    twins: HashMap<ChunkId, Vec<u32>>,
+    /// All positions of chunks that occur more than once, and are fetched once.
+    pub(super) twins: HashMap<ChunkId, Vec<u32>>,
 }
 
 impl Plan {
@@ -34,11 +33,6 @@ impl Plan {
         }
     }
 
-    /// Makes the flight fetch each occurrence of a chunk separately.
-    pub(super) fn forget_twins(&mut self) {
-        self.twins.clear();
-    }
-
     pub(super) fn entry(&self, chunk: u32) -> &ManifestEntry {
         &self.manifest.chunks()[chunk as usize]
     }
@@ -53,9 +47,4 @@ impl Plan {
         let entries = self.manifest.chunks().iter();
         entries.map(|entry| entry.id).collect()
     }
-}
-
-/// Whether a frame matches its manifest entry.
-pub(super) fn is_pinned(frame: &[u8], entry: &ManifestEntry) -> bool {
-    frame.len() as u64 == u64::from(entry.frame_len) && check(frame) == entry.frame_check
 }

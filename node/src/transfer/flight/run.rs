@@ -2,52 +2,60 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use attic_p2p::fetch::{FetchError, NO_SOURCE_AFTER, SOURCES_MAX, Tier};
+use attic_p2p::fetch::{Event, FetchError, NO_SOURCE_AFTER, SOURCES_MAX, Tier};
 use attic_p2p::ids::NodeId;
+use attic_p2p::provider;
 use attic_p2p::wire::{Have, SegmentSet};
 use attic_store::{Assembled, ImportError, Imported, StoreError};
+use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};
 use crate::transfer::exchange::BanCause;
-use crate::transfer::flight::arrival::Checked;
 use crate::transfer::flight::course::Course;
 use crate::transfer::flight::intake::{BATCH_MAX, take_in};
-use crate::transfer::flight::manifest::{Joined, Parts as ManifestParts, plan};
+use crate::transfer::flight::manifest::{Joined, Parts, plan};
 use crate::transfer::flight::plan::Plan;
-use crate::transfer::flight::state::{Shared, Stage};
+use crate::transfer::flight::state::{Shared, Stage, insert_all};
 use crate::transfer::flight::window::passed_on;
-use crate::transfer::flight::{FlightError, Gained, Inner, LINGER, Parts};
-use crate::transfer::link::{Answer, AskId, Asked, Heard, Listener, Question};
+use crate::transfer::flight::{FlightError, Inner, LINGER};
+use crate::transfer::link::{Answer, Asked, Listener, Question, Response};
 
 /// Runs a flight until it finishes or is abandoned, then removes it from the table.
 ///
 /// `asking` yields peers found to be fetching the same NAR.
 pub(super) async fn run(flights: Arc<Inner>, flight: Arc<Shared>, asking: mpsc::Receiver<NodeId>) {
-    let _undecided = Undecided {
+    let (listener, inbox) = mpsc::channel(INBOX_MAX);
+    let _undecided = Undecided(&flights, &flight);
+    let mut run = Run {
         flights: Arc::clone(&flights),
         flight: Arc::clone(&flight),
+        listener,
+        inbox,
+        changes: flights.sources.changes(),
+        asking,
+        peers: BTreeMap::new(),
+        crowd: BTreeSet::new(),
+        reuses: false,
+        begun: false,
+        batch: JoinSet::new(),
     };
-    let mut run = Run::new(&flights.parts, Arc::clone(&flight), asking);
     let outcome = tokio::select! {
-        outcome = run.fly(&flights) => outcome,
+        outcome = run.fly() => outcome,
         () = abandoned(&flights, &flight) => Err(FlightError::Ended),
     };
     // A batch that is being stored is not cut off.
-    if let Some(batch) = run.batch.take() {
-        let _ = batch.await;
-    }
+    run.batch.join_next().await;
     match outcome {
         Ok(imported) => {
-            flights.counters.landed.fetch_add(1, Ordering::Relaxed);
+            flights.table.lock().totals.landed += 1;
             if flight.window.is_none() {
-                flights.parts.sources.came(&flight.wanted);
+                flights.sources.came(&flight.wanted);
                 // There may be no subscribers.
                 let _ = flights.landings.send(flight.wanted.object());
             }
@@ -61,15 +69,15 @@ pub(super) async fn run(flights: Arc<Inner>, flight: Arc<Shared>, asking: mpsc::
 }
 
 /// Fails an unfinished flight on drop, so that followers never wait for a dead task.
-struct Undecided {
-    flights: Arc<Inner>,
-    flight: Arc<Shared>,
-}
+struct Undecided<'a>(&'a Inner, &'a Shared);
 
-impl Drop for Undecided {
+impl Drop for Undecided<'_> {
     fn drop(&mut self) {
-        self.flight.advance(Stage::Failed(FlightError::Ended));
-        self.flights.remove(&self.flight);
+        let Undecided(flights, flight) = self;
+        flight.advance(Stage::Failed(FlightError::Ended));
+        let mut table = flights.table.lock();
+        table.remove(flight);
+        table.totals.failed += u64::from(matches!(flight.stage(), Stage::Failed(_)));
     }
 }
 
@@ -81,18 +89,19 @@ async fn abandoned(flights: &Inner, flight: &Shared) {
         if flight.window.is_none() {
             sleep(LINGER).await;
         }
-        if flights.remove_unfollowed(flight) {
-            return;
+        let mut table = flights.table.lock();
+        if flight.followers() == 0 {
+            return table.remove(flight);
         }
     }
 }
 
 /// The state of a flight's task.
 struct Run {
-    parts: Parts,
+    flights: Arc<Inner>,
     flight: Arc<Shared>,
     listener: Listener,
-    inbox: mpsc::Receiver<Heard>,
+    inbox: mpsc::Receiver<Response>,
     changes: watch::Receiver<()>,
     asking: mpsc::Receiver<NodeId>,
     peers: BTreeMap<NodeId, Peer>,
@@ -102,8 +111,8 @@ struct Run {
     reuses: bool,
     /// Whether the offer has been notified of this flight.
     begun: bool,
-    /// Frames being verified and stored.
-    batch: Option<JoinHandle<Result<Vec<Checked>, ImportError>>>,
+    /// Verifies and stores frames, one batch at a time.
+    batch: JoinSet<Result<Vec<Event>, ImportError>>,
 }
 
 /// A peer that may be a source.
@@ -113,52 +122,30 @@ struct Peer {
     have: Option<Have>,
 }
 
-/// A peer that was asked for the manifest.
-struct Informant {
-    node: NodeId,
-    _asked: Asked,
-    parts: ManifestParts,
-}
+/// The peers that are asked for the manifest, and the parts that each has sent.
+type Informants = BTreeMap<NodeId, (Asked, Parts)>;
 
 impl Run {
-    fn new(parts: &Parts, flight: Arc<Shared>, asking: mpsc::Receiver<NodeId>) -> Run {
-        let (listener, inbox) = mpsc::channel(INBOX_MAX);
-        Run {
-            parts: parts.clone(),
-            flight,
-            listener,
-            inbox,
-            changes: parts.sources.changes(),
-            asking,
-            peers: BTreeMap::new(),
-            crowd: BTreeSet::new(),
-            reuses: false,
-            begun: false,
-            batch: None,
-        }
-    }
-
-    async fn fly(&mut self, flights: &Inner) -> Result<Imported, FlightError> {
-        let (sources, flight) = (Arc::clone(&self.parts.sources), Arc::clone(&self.flight));
-        let may_reuse = blocking(move || sources.may_reuse(&flight.wanted));
-        self.reuses = may_reuse.await;
+    async fn fly(&mut self) -> Result<Imported, FlightError> {
+        let (sources, flight) = (Arc::clone(&self.flights.sources), Arc::clone(&self.flight));
+        self.reuses = blocking(move || sources.may_reuse(&flight.wanted)).await;
         let mut plan = self.find_manifest().await?;
         if self.flight.window.is_some() {
-            // A duplicate chunk may occur much later, and its frame would stay in memory until
-            // then.
-            plan.forget_twins();
+            // A duplicate chunk may occur much later, and its frame would have to stay in memory.
+            plan.twins.clear();
         }
         let plan = Arc::new(plan);
         self.flight.planned(Arc::clone(&plan));
         let mut course = Course::new(
             Arc::clone(&self.flight),
             Arc::clone(&plan),
-            self.parts.exchange.clone(),
+            self.flights.exchange.clone(),
             self.listener.clone(),
         );
         course.hold(self.find_here(&plan).await?);
         let fetched = self.fetch(&mut course).await;
-        flights.count(course.stats());
+        self.flights.table.lock().totals.arrived += course.fetch.stats().arrived;
+        self.flights.table.lock().totals.hedged += course.fetch.stats().hedged;
         drop(course);
         self.peers.clear();
         // Links do not wait for a flight that no longer listens.
@@ -173,30 +160,33 @@ impl Run {
 
     /// Requests the manifest from one peer, and from a second if the first is slow.
     async fn find_manifest(&mut self) -> Result<Plan, FlightError> {
-        let mut asked: BTreeMap<AskId, Informant> = BTreeMap::new();
+        let mut asked = Informants::new();
         let mut refused: BTreeMap<NodeId, Instant> = BTreeMap::new();
         let mut progressed = Instant::now();
         let mut next_ask = progressed;
         self.find_peers();
         loop {
             if asked.len() < INFORMANTS_MAX && (asked.is_empty() || Instant::now() >= next_ask) {
-                if let Some(informant) = self.ask_manifest(&asked, &refused) {
-                    asked.insert(informant._asked.id(), informant);
+                refused.retain(|_, until| *until > Instant::now());
+                let is_free = |node: &_| !asked.contains_key(node) && !refused.contains_key(node);
+                if let Some((node, request)) = self.ask_manifest(is_free) {
+                    asked.insert(node, (request, Parts::default()));
                 }
                 next_ask = Instant::now() + SECOND_INFORMANT_AFTER;
             }
             tokio::select! {
-                Some(heard) = self.inbox.recv() => {
-                    let Some(informant) = asked.get_mut(&heard.ask) else {
-                        self.note(heard, None);
+                Some(response) = self.inbox.recv() => {
+                    let (node, wanted) = (response.node, &self.flight.wanted);
+                    let informant = asked.get_mut(&node);
+                    let Some((_, parts)) = informant.filter(|(of, _)| of.id == response.ask) else {
+                        self.note(response, None);
                         continue;
                     };
-                    let node = heard.node;
-                    match self.part(informant, heard.answer) {
-                        Told::More => progressed = Instant::now(),
-                        Told::Plan(plan) => return *plan,
-                        Told::Nothing(retry) => {
-                            asked.remove(&heard.ask);
+                    match self.part(parts, response) {
+                        Ok(Some(whole)) => return plan(wanted, whole).ok_or(FlightError::Announced),
+                        Ok(None) => progressed = Instant::now(),
+                        Err(retry) => {
+                            asked.remove(&node);
                             refused.insert(node, Instant::now() + retry);
                         }
                     }
@@ -212,63 +202,34 @@ impl Run {
     }
 
     /// Requests the manifest from one more peer, preferring near peers that report chunks.
-    fn ask_manifest(
-        &mut self,
-        asked: &BTreeMap<AskId, Informant>,
-        refused: &BTreeMap<NodeId, Instant>,
-    ) -> Option<Informant> {
-        let now = Instant::now();
-        let fit = |node: &NodeId| {
-            refused.get(node).is_none_or(|until| *until <= now)
-                && asked.values().all(|informant| informant.node != *node)
-        };
-        let known = self.peers.iter().filter(|(node, _)| fit(node));
+    fn ask_manifest(&self, is_free: impl Fn(&NodeId) -> bool) -> Option<(NodeId, Asked)> {
+        let known = self.peers.iter().filter(|(node, _)| is_free(node));
         let silent = |peer: &Peer| !matches!(peer.have, Some(Have::Complete | Have::Partial(_)));
-        let best = known.min_by_key(|(_, peer)| (silent(peer), peer.tier));
-        let node = *best?.0;
+        let node = *known.min_by_key(|(_, peer)| (silent(peer), peer.tier))?.0;
         let question = Question::Manifest(self.flight.wanted.object());
-        let asked = self
-            .parts
-            .exchange
-            .ask(node, question, &self.listener)
-            .ok()?;
-        Some(Informant {
-            node,
-            _asked: asked,
-            parts: ManifestParts::default(),
-        })
+        Some(node).zip(self.flights.exchange.ask(node, question, &self.listener))
     }
 
-    /// Handles an answer to a manifest request.
-    fn part(&self, informant: &mut Informant, answer: Answer) -> Told {
-        match answer {
+    /// Handles an answer to a manifest request, and returns the manifest once it is whole. The error
+    /// is the time after which the peer may be asked again.
+    fn part(&self, parts: &mut Parts, response: Response) -> Result<Option<Bytes>, Duration> {
+        match response.answer {
             Answer::Manifest {
                 offset,
                 total,
                 bytes,
-            } => {
-                let wanted = &self.flight.wanted;
-                match informant.parts.join(wanted, offset, total, &bytes) {
-                    Joined::More => Told::More,
-                    Joined::Whole(whole) => {
-                        Told::Plan(Box::new(plan(wanted, whole).ok_or(FlightError::Announced)))
-                    }
-                    Joined::Bad => {
-                        let why = "sent a manifest that does not match the request";
-                        let exchange = &self.parts.exchange;
-                        exchange.ban(informant.node, BanCause::WrongBytes, why);
-                        Told::Nothing(RETRY_AFTER_NOTHING)
-                    }
+            } => match parts.join(&self.flight.wanted, offset, total, &bytes) {
+                Joined::More => Ok(None),
+                Joined::Whole(whole) => Ok(Some(whole)),
+                Joined::Bad => {
+                    let why = "sent a manifest that does not match the request";
+                    let exchange = &self.flights.exchange;
+                    exchange.ban(response.node, BanCause::WrongBytes, why);
+                    Err(RETRY_AFTER_NOTHING)
                 }
-            }
-            Answer::Busy(retry) => Told::Nothing(retry),
-            Answer::NotFound(_)
-            | Answer::Error
-            | Answer::Gone
-            | Answer::Have(_)
-            | Answer::Gained(_)
-            | Answer::Others(_)
-            | Answer::Chunk { .. } => Told::Nothing(RETRY_AFTER_NOTHING),
+            },
+            Answer::Busy(retry) => Err(retry),
+            _ => Err(RETRY_AFTER_NOTHING),
         }
     }
 
@@ -279,7 +240,7 @@ impl Run {
             return Ok(Vec::new());
         }
         let (flight, plan) = (Arc::clone(&self.flight), Arc::clone(plan));
-        let sources = Arc::clone(&self.parts.sources);
+        let sources = Arc::clone(&self.flights.sources);
         let find = move || -> Result<Vec<u32>, StoreError> {
             if flight.window.is_none() {
                 sources.seed(&flight.wanted, &flight.lease, &plan.ids());
@@ -299,9 +260,9 @@ impl Run {
 
     /// Fetches the missing chunks.
     async fn fetch(&mut self, course: &mut Course) -> Result<(), FlightError> {
-        for (node, peer) in &self.peers {
-            if let Some(have) = &peer.have {
-                course.source(*node, peer.tier, have.clone());
+        for (&node, &Peer { tier, ref have, .. }) in &self.peers {
+            if let Some(have) = have.clone() {
+                course.step(Event::Source { node, tier, have });
             }
         }
         course.readers_moved();
@@ -309,7 +270,7 @@ impl Run {
         loop {
             self.report_gained(course);
             self.promise(course);
-            if let Some(outcome) = course.over() {
+            if let Some(outcome) = course.over {
                 return Ok(outcome?);
             }
             self.store_arrivals(course);
@@ -318,8 +279,8 @@ impl Run {
             }
             let wake = Instant::now() + course.rest();
             tokio::select! {
-                Some(heard) = self.inbox.recv() => self.note(heard, Some(course)),
-                checked = done(&mut self.batch) => course.checked(checked?),
+                Some(response) = self.inbox.recv() => self.note(response, Some(course)),
+                Some(checked) = self.batch.join_next() => course.checked(joined(checked)?),
                 () = self.flight.moved.notified() => course.readers_moved(),
                 Ok(()) = self.changes.changed() => self.find_peers(),
                 Some(node) = self.asking.recv() => self.meet([node]),
@@ -327,23 +288,20 @@ impl Run {
                     self.find_peers();
                     search_at = Instant::now() + SEARCH_EVERY;
                 }
-                () = sleep_until(wake) => course.tick(),
+                () = sleep_until(wake) => course.step(Event::Tick),
             }
         }
     }
 
     /// Starts verifying and storing the next batch, unless one is running.
     fn store_arrivals(&mut self, course: &mut Course) {
-        let Some(plan) = self.flight.plan().filter(|_| self.batch.is_none()) else {
-            return;
-        };
-        if course.arrivals.is_empty() {
-            return;
-        }
         let len = course.arrivals.len().min(BATCH_MAX);
-        let arrivals = course.arrivals.drain(..len).collect();
-        let (flight, plan) = (Arc::clone(&self.flight), Arc::clone(plan));
-        self.batch = Some(spawn_blocking(move || take_in(&flight, &plan, arrivals)));
+        if len > 0 && self.batch.is_empty() {
+            let arrivals = course.arrivals.drain(..len).collect();
+            let (flight, plan) = (Arc::clone(&self.flight), Arc::clone(&course.plan));
+            self.batch
+                .spawn_blocking(move || take_in(&flight, &plan, arrivals));
+        }
     }
 
     /// Advances to `Promised` once every segment is local or has a source.
@@ -351,13 +309,11 @@ impl Run {
         if !matches!(self.flight.stage(), Stage::Searching) {
             return;
         }
-        let mut covered = course.held().clone();
+        let mut covered = course.fetch.held().clone();
         for peer in self.peers.values() {
             match &peer.have {
                 Some(Have::Complete) => covered = SegmentSet::full(covered.len()),
-                Some(Have::Partial(have)) => have.iter().for_each(|segment| {
-                    covered.insert(segment);
-                }),
+                Some(Have::Partial(have)) => insert_all(&mut covered, have.iter()),
                 Some(Have::Nothing) | None => {}
             }
         }
@@ -370,16 +326,16 @@ impl Run {
     /// call retries.
     fn report_gained(&mut self, course: &mut Course) {
         let has_news = !(self.begun && course.gained.is_empty());
-        if !has_news || self.flight.window.is_some() {
-            return;
-        }
-        if let Ok(slot) = self.parts.gains.try_reserve() {
+        if has_news
+            && self.flight.window.is_none()
+            && let Ok(slot) = self.flights.gains.try_reserve()
+        {
             let object = self.flight.wanted.object();
             let segments = std::mem::take(&mut course.gained);
             // On `Begun`, the receiver looks up the segments already present.
             slot.send(match std::mem::replace(&mut self.begun, true) {
-                true => Gained::Segments { object, segments },
-                false => Gained::Begun(object),
+                true => provider::Event::Gained { object, segments },
+                false => provider::Event::Begun { object },
             });
         }
     }
@@ -388,14 +344,12 @@ impl Run {
     fn find_peers(&mut self) {
         self.changes.mark_unchanged();
         let wanted = &self.flight.wanted;
-        let sources = self.parts.sources.of(&wanted.nar);
-        let fellows = self.parts.sources.fellows(wanted);
+        let sources = self.flights.sources.of(&wanted.nar);
+        let fellows = self.flights.sources.fellows(wanted);
         for (node, tier) in sources.into_iter().chain(fellows) {
             self.ask_have(node, tier);
         }
-        for node in std::mem::take(&mut self.crowd) {
-            self.meet([node]);
-        }
+        self.meet(self.crowd.clone());
     }
 
     /// Queries peers that fetch the same NAR, and keeps them for a retry after a disconnect.
@@ -404,7 +358,7 @@ impl Run {
             if self.crowd.len() < PEERS_MAX {
                 self.crowd.insert(node);
             }
-            if let Some(tier) = self.parts.sources.tier(&node) {
+            if let Some(tier) = self.flights.sources.tier(&node) {
                 self.ask_have(node, tier);
             }
         }
@@ -412,93 +366,66 @@ impl Run {
 
     /// Sends a `Have` query, unless one is open to this peer.
     fn ask_have(&mut self, node: NodeId, tier: Tier) {
-        let asked = node == self.parts.exchange.me() || self.peers.contains_key(&node);
+        let asked = node == self.flights.exchange.me() || self.peers.contains_key(&node);
         let is_barred = tier == Tier::Origin && !self.reuses;
         if asked || is_barred || self.peers.len() >= PEERS_MAX {
             return;
         }
         let question = Question::Have(self.flight.wanted.object());
-        if let Ok(query) = self.parts.exchange.ask(node, question, &self.listener) {
-            let peer = Peer {
-                tier,
-                query,
-                have: None,
-            };
-            self.peers.insert(node, peer);
+        if let Some(query) = self.flights.exchange.ask(node, question, &self.listener) {
+            let have = None;
+            self.peers.insert(node, Peer { tier, query, have });
         }
     }
 
     /// Handles a peer's answer and passes it to the scheduler, if that has started.
-    fn note(&mut self, heard: Heard, course: Option<&mut Course>) {
-        let node = heard.node;
+    fn note(&mut self, response: Response, course: Option<&mut Course>) {
+        let node = response.node;
         let known = self.peers.get_mut(&node);
-        let Some(peer) = known.filter(|peer| peer.query.id() == heard.ask) else {
+        let Some(peer) = known.filter(|peer| peer.query.id == response.ask) else {
             if let Some(course) = course {
-                course.answer(node, heard.ask, heard.answer);
+                course.answer(node, response.ask, response.answer);
             }
             return;
         };
-        match heard.answer {
-            Answer::Have(have) => {
-                peer.have = Some(have.clone());
-                if let Some(course) = course {
-                    course.source(node, peer.tier, have);
-                }
+        let tier = peer.tier;
+        let event = match (response.answer, &mut peer.have) {
+            (Answer::Have(have), known) => {
+                *known = Some(have.clone());
+                Event::Source { node, tier, have }
             }
-            Answer::Gained(segments) => self.gained(node, segments, course),
-            Answer::Others(nodes) => self.meet(nodes),
+            (Answer::Gained(segments), Some(Have::Partial(have))) => {
+                insert_all(have, segments.iter().copied());
+                Event::Gained { node, segments }
+            }
+            // The peer has started fetching.
+            (Answer::Gained(segments), known @ Some(Have::Nothing)) => {
+                let Some(plan) = self.flight.plan() else {
+                    // The segment count is still unknown, so query the peer again later.
+                    self.peers.remove(&node);
+                    return;
+                };
+                let mut have = SegmentSet::empty(plan.layout.segments());
+                insert_all(&mut have, segments);
+                let have = known.insert(Have::Partial(have)).clone();
+                Event::Source { node, tier, have }
+            }
+            (Answer::Others(nodes), _) => return self.meet(nodes),
             // The next search for sources queries this peer again.
-            Answer::Gone | Answer::NotFound(_) | Answer::Error | Answer::Busy(_) => {
+            (Answer::Gone | Answer::NotFound(_) | Answer::Error | Answer::Busy(_), _) => {
                 self.peers.remove(&node);
-                if let Some(course) = course {
-                    course.gone(node);
-                }
+                Event::Gone { node }
             }
-            Answer::Chunk { .. } | Answer::Manifest { .. } => {}
+            (Answer::Gained(_) | Answer::Chunk { .. } | Answer::Manifest { .. }, _) => return,
+        };
+        if let Some(course) = course {
+            course.step(event);
         }
     }
 
-    /// Records a peer's new segments. A peer that had none has started fetching.
-    fn gained(&mut self, node: NodeId, gained: Vec<u32>, course: Option<&mut Course>) {
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
-        let segments = self.flight.plan().map(|plan| plan.layout.segments());
-        match (&mut peer.have, segments) {
-            (Some(Have::Partial(have)), _) => {
-                for &segment in &gained {
-                    have.insert(segment);
-                }
-                if let Some(course) = course {
-                    course.gains(node, gained);
-                }
-            }
-            (Some(Have::Nothing), Some(segments)) => {
-                let mut have = SegmentSet::empty(segments);
-                for segment in gained {
-                    have.insert(segment);
-                }
-                peer.have = Some(Have::Partial(have.clone()));
-                if let Some(course) = course {
-                    course.source(node, peer.tier, Have::Partial(have));
-                }
-            }
-            // The segment count is still unknown, so query the peer again later.
-            (Some(Have::Nothing), None) => {
-                self.peers.remove(&node);
-            }
-            (Some(Have::Complete) | None, _) => {}
-        }
-    }
-
-    async fn assemble(&self, plan: &Arc<Plan>) -> Result<Imported, FlightError> {
-        let (flight, of) = (Arc::clone(&self.flight), Arc::clone(plan));
-        let assemble = move || {
-            flight
-                .store
-                .assemble(&flight.lease, &of.ids(), &mut |_, _| {})
-        };
-        match blocking(assemble).await? {
+    async fn assemble(&self, plan: &Plan) -> Result<Imported, FlightError> {
+        let (flight, ids) = (Arc::clone(&self.flight), plan.ids());
+        match blocking(move || flight.store.assemble(&flight.lease, &ids, &mut |_, _| {})).await? {
             Assembled::Done(imported) => {
                 let file = (imported.file_hash, imported.file_size);
                 let is_it = imported.nar_hash == self.flight.wanted.nar
@@ -509,28 +436,6 @@ impl Run {
                 let lost = lost.first().copied().unwrap_or_default();
                 Err(FlightError::Lost(plan.entry(lost).id))
             }
-        }
-    }
-}
-
-/// The effect of an answer to a manifest request.
-enum Told {
-    More,
-    Plan(Box<Result<Plan, FlightError>>),
-    /// Do not ask this peer again for this long.
-    Nothing(Duration),
-}
-
-/// Waits for the running batch. Never resolves if no batch is running.
-async fn done(
-    batch: &mut Option<JoinHandle<Result<Vec<Checked>, ImportError>>>,
-) -> Result<Vec<Checked>, ImportError> {
-    match batch {
-        None => std::future::pending().await,
-        Some(running) => {
-            let outcome = running.await;
-            *batch = None;
-            joined(outcome)
         }
     }
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::{Have, Layout, Priority, SegmentSet};
+use attic_p2p::provider::Holding;
+use attic_p2p::wire::{Have, Priority, SegmentSet};
 use attic_store::manifest::ManifestEntry;
 use attic_store::{Imported, Lease, Store, StoreError};
 use bytes::Bytes;
@@ -12,9 +13,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::metrics::Source;
-use crate::transfer::flight::plan::{Plan, is_pinned};
+use crate::transfer::flight::plan::Plan;
 use crate::transfer::flight::window::Window;
 use crate::transfer::flight::{FlightError, Wanted};
+use crate::transfer::link::is_pinned;
 
 /// One flight.
 pub(super) struct Shared {
@@ -29,7 +31,8 @@ pub(super) struct Shared {
     stage: watch::Sender<Stage>,
     /// Marked as changed whenever chunks have landed.
     landings: watch::Sender<()>,
-    followers: watch::Sender<Followers>,
+    /// The priority of each follower.
+    followers: watch::Sender<Vec<Priority>>,
     readers: Mutex<Readers>,
     /// Notified when a reader moves.
     pub(super) moved: Notify,
@@ -56,12 +59,6 @@ struct Held {
     segments: Option<SegmentSet>,
 }
 
-#[derive(Clone, Copy, Default)]
-struct Followers {
-    clients: usize,
-    background: usize,
-}
-
 /// The next chunk that each reader needs.
 #[derive(Default)]
 struct Readers {
@@ -85,7 +82,7 @@ impl Shared {
             held: Mutex::default(),
             stage: watch::Sender::new(Stage::Searching),
             landings: watch::Sender::new(()),
-            followers: watch::Sender::new(Followers::default()),
+            followers: watch::Sender::default(),
             readers: Mutex::default(),
             moved: Notify::new(),
             met,
@@ -118,9 +115,7 @@ impl Shared {
     /// Records fully stored segments.
     pub(super) fn complete(&self, complete: impl IntoIterator<Item = u32>) {
         if let Some(segments) = &mut self.held.lock().segments {
-            for segment in complete {
-                segments.insert(segment);
-            }
+            insert_all(segments, complete);
         }
     }
 
@@ -170,31 +165,31 @@ impl Shared {
     }
 
     pub(super) fn joined(&self, who: Priority) {
-        self.followers
-            .send_modify(|followers| *followers.of(who) += 1);
+        self.followers.send_modify(|followers| followers.push(who));
     }
 
     pub(super) fn left(&self, who: Priority) {
-        self.followers
-            .send_modify(|followers| *followers.of(who) -= 1);
+        self.followers.send_modify(|followers| {
+            let at = followers.iter().position(|other| *other == who);
+            followers.swap_remove(at.expect("it has joined"));
+        });
     }
 
     pub(super) fn followers(&self) -> usize {
-        self.followers.borrow().count()
+        self.followers.borrow().len()
     }
 
     pub(super) fn priority(&self) -> Priority {
-        match self.followers.borrow().clients {
-            0 => Priority::Background,
-            _ => Priority::Client,
+        match self.followers.borrow().contains(&Priority::Client) {
+            true => Priority::Client,
+            false => Priority::Background,
         }
     }
 
     /// Waits until there are no followers.
     pub(super) async fn unfollowed(&self) {
-        let mut followers = self.followers.subscribe();
         // The sender lives as long as `self`.
-        let _ = followers.wait_for(|followers| followers.count() == 0).await;
+        let _ = self.followers.subscribe().wait_for(Vec::is_empty).await;
     }
 
     /// Registers a reader at `chunk` and returns its number.
@@ -210,12 +205,10 @@ impl Shared {
 
     /// Moves a reader to `chunk`. `None` unregisters it.
     pub(super) fn reads_on(&self, reader: u64, chunk: Option<u32>) {
-        let mut readers = self.readers.lock();
         match chunk {
-            Some(chunk) => readers.at.insert(reader, chunk),
-            None => readers.at.remove(&reader),
+            Some(chunk) => self.readers.lock().at.insert(reader, chunk),
+            None => self.readers.lock().at.remove(&reader),
         };
-        drop(readers);
         self.moved.notify_one();
     }
 
@@ -236,37 +229,16 @@ impl Shared {
         readers.at.values().filter_map(missing).min().unwrap_or(all)
     }
 
-    /// The frame of a fetched chunk, for a sequential reader. A frame that is not stored can be
-    /// taken only once.
-    ///
-    /// Reads the disk, so it may block.
-    pub(super) fn frame_at(&self, plan: &Plan, chunk: u32) -> Result<Option<Bytes>, StoreError> {
-        let passing = self.window.as_ref().and_then(|window| window.take(chunk));
-        match passing {
-            Some(frame) => Ok(Some(frame)),
-            None => self.frame(plan.entry(chunk)),
-        }
-    }
-
-    /// The frame of a fetched chunk, checked against the manifest. `None` if it is lost.
-    ///
-    /// Reads the disk, so it may block.
+    /// The frame of a fetched chunk, checked against the manifest. `None` if it is lost. Blocks.
     pub(super) fn frame(&self, entry: &ManifestEntry) -> Result<Option<Bytes>, StoreError> {
         let frame = self.store.frame(&entry.id)?;
         Ok(frame.filter(|frame| is_pinned(frame, entry)))
     }
 }
 
-impl Followers {
-    fn count(self) -> usize {
-        self.clients + self.background
-    }
-
-    fn of(&mut self, who: Priority) -> &mut usize {
-        match who {
-            Priority::Client => &mut self.clients,
-            Priority::Background => &mut self.background,
-        }
+pub(super) fn insert_all(set: &mut SegmentSet, segments: impl IntoIterator<Item = u32>) {
+    for segment in segments {
+        set.insert(segment);
     }
 }
 
@@ -284,16 +256,14 @@ impl FlightView {
         Some(FlightView { flight, plan })
     }
 
-    pub(crate) fn layout(&self) -> Arc<Layout> {
-        Arc::clone(&self.plan.layout)
+    pub(crate) fn holding(&self) -> Holding {
+        Holding {
+            layout: Arc::clone(&self.plan.layout),
+            manifest: self.plan.encoded.clone(),
+            have: self.have(),
+        }
     }
 
-    /// The encoded manifest.
-    pub(crate) fn manifest(&self) -> Bytes {
-        self.plan.encoded.clone()
-    }
-
-    /// Which segments are here.
     pub(crate) fn have(&self) -> Have {
         match &self.flight.held.lock().segments {
             Some(segments) if segments.is_full() => Have::Complete,

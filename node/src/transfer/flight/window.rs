@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use attic_p2p::fetch::Event;
 use attic_store::frame::FrameDecoder;
 use attic_store::{ChunkId, Imported, NarHash};
 use bytes::Bytes;
@@ -13,75 +14,65 @@ use sha2::{Digest, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::transfer::flight::FlightError;
-use crate::transfer::flight::arrival::{Arrival, Checked};
-use crate::transfer::flight::plan::{Plan, is_pinned};
+use crate::transfer::flight::arrival::Arrival;
+use crate::transfer::flight::plan::Plan;
+use crate::transfer::link::is_pinned;
 
 /// Frames buffered for the client.
 pub(super) struct Window {
-    state: Mutex<State>,
-    _turn: OwnedSemaphorePermit,
-}
-
-struct State {
     /// Keyed by chunk index.
-    frames: BTreeMap<u32, Bytes>,
+    frames: Mutex<BTreeMap<u32, Bytes>>,
     /// The next chunk to hash, and the hash of all before it. `None` for a client that begins in the middle.
-    digest: Option<(u32, Sha256)>,
+    digest: Mutex<Option<(u32, Sha256)>>,
+    _turn: OwnedSemaphorePermit,
 }
 
 impl Window {
     /// `turn` is a permit that limits the number of windows, and so their memory.
     pub(super) fn new(turn: OwnedSemaphorePermit) -> Window {
-        let state = State {
-            frames: BTreeMap::new(),
-            digest: Some((0, Sha256::new())),
-        };
         Window {
-            state: Mutex::new(state),
+            frames: Mutex::default(),
+            digest: Mutex::new(Some((0, Sha256::new()))),
             _turn: turn,
         }
     }
 
     /// Verifies frames and their chunks against the manifest, and buffers the good ones.
-    pub(super) fn take_in(&self, plan: &Plan, arrivals: &[Arrival]) -> Vec<Checked> {
+    pub(super) fn take_in(&self, plan: &Plan, arrivals: &[Arrival]) -> Vec<Event> {
         let mut decoder = FrameDecoder::new();
         let check = |arrival: &Arrival| {
-            let (entry, frame) = (plan.entry(arrival.chunk), arrival.received.bytes());
+            let (entry, frame) = (plan.entry(arrival.chunk), &arrival.received.bytes);
             let is_chunk = |chunk: Vec<u8>| ChunkId::of(&chunk) == entry.id;
             let decoded = decoder.decode(frame, entry.raw_len as usize);
             let good = is_pinned(frame, entry) && decoded.is_ok_and(is_chunk);
             if good {
                 // A copy: the frame may share the buffer of others.
                 let frame = Bytes::copy_from_slice(frame);
-                self.state.lock().frames.insert(arrival.chunk, frame);
+                self.frames.lock().insert(arrival.chunk, frame);
             }
             arrival.checked(good)
         };
         arrivals.iter().map(check).collect()
     }
 
-    /// Removes and returns a buffered frame.
     pub(super) fn take(&self, chunk: u32) -> Option<Bytes> {
-        self.state.lock().frames.remove(&chunk)
+        self.frames.lock().remove(&chunk)
     }
 
-    /// Hashes the next chunk that the client gets.
-    ///
-    /// **Errors**: [`FlightError::WrongNar`] at the last chunk if the NAR hash does not match.
+    /// Hashes the next chunk that the client gets. Fails at the last chunk of a wrong NAR.
     pub(super) fn check(
         &self,
         nar: &NarHash,
         plan: &Plan,
         (chunk, plain): (u32, &[u8]),
     ) -> Result<(), FlightError> {
-        let mut state = self.state.lock();
-        let digest = state.digest.take().filter(|(next, _)| *next == chunk);
-        let Some((_, mut digest)) = digest else {
+        let mut state = self.digest.lock();
+        let Some((_, mut digest)) = state.take().filter(|(next, _)| *next == chunk) else {
             return Ok(());
         };
         digest.update(plain);
         if chunk + 1 < plan.layout.chunks() {
-            state.digest = Some((chunk + 1, digest));
+            *state = Some((chunk + 1, digest));
             return Ok(());
         }
         let is_it = digest.finalize().as_slice() == nar.as_bytes();

@@ -12,113 +12,81 @@ use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
 
 use crate::sys::log::chain;
-use crate::transfer::flight::{FlightView, Flights};
+use crate::transfer::flight::FlightView;
 
 /// A NAR opened for peers.
 #[derive(Clone)]
-pub(super) enum Served {
-    Whole(Arc<Whole>),
-    InFlight(FlightView),
-}
-
-impl Served {
-    /// Bytes of its manifest.
-    pub(super) fn len(&self) -> usize {
-        match self {
-            Served::Whole(whole) => whole.manifest.len(),
-            Served::InFlight(view) => view.manifest().len(),
-        }
-    }
-}
-
-/// A NAR of the store.
-pub(super) struct Whole {
-    reader: NarReader,
-    layout: Arc<Layout>,
-    manifest: Bytes,
-}
-
-/// The outcome of a look-up.
-pub(super) struct Found {
-    pub(super) served: Served,
+pub(super) struct Served {
     pub(super) holding: Holding,
+    source: Source,
+}
+
+#[derive(Clone)]
+enum Source {
+    Store(Arc<NarReader>),
+    Flight(FlightView),
 }
 
 /// The result of a job.
 pub(super) enum Done {
-    LookUp {
-        job: JobId,
-        object: Object,
-        found: Option<Found>,
-    },
+    LookUp(JobId, Object, Option<Served>),
     /// The peer may not read the object.
-    Refused {
-        job: JobId,
-    },
-    Chunk {
-        job: JobId,
-        bytes: Option<Bytes>,
-    },
+    Refused(JobId),
     Run(Run),
 }
 
-/// Finds an object in the store, or among the flights.
-pub(super) fn look_up(
-    store: &Store,
-    flights: &Flights,
-    object: &Object,
-    known: Option<Served>,
-) -> Option<Found> {
-    let whole = match known {
-        Some(Served::Whole(whole)) => Some(whole),
-        Some(Served::InFlight(_)) | None => open(store, object).unwrap_or_else(|error| {
-            tracing::error!(nar = %object.nar, cause = chain(&error), "look up NAR for a peer");
-            None
-        }),
-    };
-    if let Some(whole) = whole {
-        let holding = Holding {
-            layout: Arc::clone(&whole.layout),
-            have: Have::Complete,
-            manifest: whole.manifest.clone(),
-        };
-        let served = Served::Whole(whole);
-        return Some(Found { served, holding });
+/// Opens a stored NAR if it is complete and its manifest matches the object.
+pub(super) fn look_up(store: &Store, object: &Object, known: Option<Served>) -> Option<Served> {
+    if let Some(known) = known.filter(|known| matches!(known.source, Source::Store(_))) {
+        return Some(known);
     }
-    in_flight(flights, object)
-}
-
-/// Finds an object among the flights.
-pub(super) fn in_flight(flights: &Flights, object: &Object) -> Option<Found> {
-    let view = flights.view(object)?;
+    let reader = store.open_nar(&object.nar).unwrap_or_else(|error| {
+        tracing::error!(nar = %object.nar, cause = chain(&error), "look up NAR for a peer");
+        None
+    })?;
     let holding = Holding {
-        layout: view.layout(),
-        have: view.have(),
-        manifest: view.manifest(),
+        layout: Arc::new(Layout::of(reader.manifest()).ok()?),
+        have: Have::Complete,
+        manifest: reader.manifest().encode().into(),
     };
-    let served = Served::InFlight(view);
-    Some(Found { served, holding })
+    let source = Source::Store(Arc::new(reader));
+    (ManifestId::of(&holding.manifest) == object.manifest).then_some(Served { holding, source })
 }
 
-/// Opens the NAR if it is complete and its manifest matches the object.
-fn open(store: &Store, object: &Object) -> Result<Option<Arc<Whole>>, StoreError> {
-    let Some(reader) = store.open_nar(&object.nar)? else {
-        return Ok(None);
-    };
-    let manifest = Bytes::from(reader.manifest().encode());
-    let layout = Layout::of(reader.manifest());
-    let (Ok(layout), true) = (layout, ManifestId::of(&manifest) == object.manifest) else {
-        return Ok(None);
-    };
-    let layout = Arc::new(layout);
-    Ok(Some(Arc::new(Whole {
-        reader,
-        layout,
-        manifest,
-    })))
+impl Served {
+    pub(super) fn in_flight(view: FlightView) -> Served {
+        let (holding, source) = (view.holding(), Source::Flight(view));
+        Served { holding, source }
+    }
+
+    /// The run that begins at `first`: a block of a whole NAR, a single chunk of one in flight.
+    fn chunks_from(&self, first: u32) -> Range<u32> {
+        let layout = &self.holding.layout;
+        let limit = match self.source {
+            Source::Store(_) => layout.offset(first) + BLOCK_LEN as u64,
+            Source::Flight(_) => return first..first + 1,
+        };
+        let end = (first + 1..layout.chunks()).find(|chunk| layout.offset(chunk + 1) > limit);
+        first..end.unwrap_or(layout.chunks())
+    }
+
+    /// Reads a run. A read error is logged and truncates the run.
+    pub(super) fn read(&self, mut run: Run) -> Run {
+        let outcome = match &self.source {
+            Source::Store(reader) => run.read(reader, &self.holding.layout),
+            Source::Flight(view) => view
+                .frame(run.chunks.start)
+                .map(|frame| run.frames.extend(frame)),
+        };
+        if let Err(error) = outcome {
+            tracing::error!(nar = %run.object.nar, cause = chain(&error), "read NAR for a peer");
+        }
+        run
+    }
 }
 
 /// Consecutive chunks that are read together.
+#[derive(Clone)]
 pub(super) struct Run {
     object: Object,
     chunks: Range<u32>,
@@ -127,112 +95,76 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// The run that begins at `chunk`: a block of a whole NAR, a single chunk of one in flight.
-    pub(super) fn beginning(object: Object, chunk: u32, served: &Served) -> Run {
-        let end = match served {
-            Served::InFlight(_) => chunk + 1,
-            Served::Whole(whole) => {
-                let layout = &whole.layout;
-                let limit = layout.offset(chunk) + BLOCK_LEN as u64;
-                let within = |chunk: &u32| layout.offset(*chunk + 1) <= limit;
-                let more = (chunk + 1..layout.chunks()).take_while(within).count();
-                chunk + 1 + more as u32
+    fn read(&mut self, reader: &NarReader, layout: &Layout) -> Result<(), StoreError> {
+        let mut chunks = self.chunks.clone();
+        let mut blocks = reader.frames(layout.offset(chunks.start)..layout.offset(chunks.end));
+        while let Some(mut block) = blocks.next_block()? {
+            while !block.is_empty()
+                && let Some(chunk) = chunks.next()
+            {
+                let len = (layout.chunk_len(chunk) as usize).min(block.len());
+                self.frames.push(block.split_to(len));
             }
-        };
-        Run {
-            object,
-            chunks: chunk..end,
-            frames: Vec::new(),
         }
+        Ok(())
+    }
+
+    fn has(&self, object: &Object, chunk: u32) -> bool {
+        self.object == *object && self.chunks.contains(&chunk)
+    }
+
+    fn frame(&self, chunk: u32) -> Option<Bytes> {
+        let index = (chunk - self.chunks.start) as usize;
+        self.frames.get(index).cloned()
     }
 }
 
-/// Reads a run. A read error is logged and truncates the run.
-pub(super) fn read_run(served: &Served, mut run: Run) -> Run {
-    let outcome = match served {
-        Served::Whole(whole) => read_whole(whole, &mut run),
-        Served::InFlight(view) => view
-            .frame(run.chunks.start)
-            .map(|frame| run.frames.extend(frame)),
-    };
-    if let Err(error) = outcome {
-        tracing::error!(nar = %run.object.nar, cause = chain(&error), "read NAR for a peer");
-    }
-    run
-}
-
-fn read_whole(whole: &Whole, run: &mut Run) -> Result<(), StoreError> {
-    let layout = &whole.layout;
-    let range = layout.offset(run.chunks.start)..layout.offset(run.chunks.end);
-    let mut blocks = whole.reader.frames(range);
-    let mut chunks = run.chunks.clone();
-    while let Some(mut block) = blocks.next_block()? {
-        while !block.is_empty()
-            && let Some(chunk) = chunks.next()
-        {
-            let len = (layout.chunk_len(chunk) as usize).min(block.len());
-            run.frames.push(block.split_to(len));
-        }
-    }
-    Ok(())
-}
-
-/// The read-ahead cache: runs in flight and recently read.
+/// The read-ahead cache.
 #[derive(Default)]
 pub(super) struct Ahead {
-    reading: Vec<Reading>,
+    /// Runs being read, each with the jobs that wait for one of its chunks.
+    reading: Vec<(Run, Vec<(JobId, u32)>)>,
     /// The most recently read last.
     read: VecDeque<(Run, Instant)>,
-}
-
-struct Reading {
-    object: Object,
-    chunks: Range<u32>,
-    waiting: Vec<(JobId, u32)>,
 }
 
 impl Ahead {
     /// A chunk that was read already.
     pub(super) fn take(&self, object: &Object, chunk: u32) -> Option<Bytes> {
-        let of = |run: &&Run| run.object == *object && run.chunks.contains(&chunk);
-        let run = self.read.iter().map(|(run, _)| run).rev().find(of)?;
-        let frame = run.frames.get((chunk - run.chunks.start) as usize);
-        frame.cloned()
+        let (run, _) = self.read.iter().rfind(|(run, _)| run.has(object, chunk))?;
+        run.frame(chunk)
     }
 
-    /// Attaches a job to a running read of the chunk. Returns whether there is one.
-    pub(super) fn wait(&mut self, object: &Object, chunk: u32, job: JobId) -> bool {
-        let of =
-            |reading: &&mut Reading| reading.object == *object && reading.chunks.contains(&chunk);
-        let reading = self.reading.iter_mut().find(of);
-        let found = reading.is_some();
-        reading
-            .into_iter()
-            .for_each(|reading| reading.waiting.push((job, chunk)));
-        found
-    }
-
-    /// Notes a run that is being read, for a job that waits for its first chunk.
-    pub(super) fn begin(&mut self, run: &Run, job: JobId) {
-        let waiting = vec![(job, run.chunks.start)];
-        self.reading.push(Reading {
-            object: run.object,
-            chunks: run.chunks.clone(),
-            waiting,
-        });
+    /// Makes a job wait for a chunk. Returns the run to read, unless it is being read.
+    pub(super) fn request(
+        &mut self,
+        job: JobId,
+        object: Object,
+        chunk: u32,
+        served: &Served,
+    ) -> Option<Run> {
+        let mut reading = self.reading.iter_mut();
+        if let Some((_, waiting)) = reading.find(|(run, _)| run.has(&object, chunk)) {
+            waiting.push((job, chunk));
+            return None;
+        }
+        let run = Run {
+            object,
+            chunks: served.chunks_from(chunk),
+            frames: Vec::new(),
+        };
+        self.reading.push((run.clone(), vec![(job, chunk)]));
+        Some(run)
     }
 
     /// Takes a run that was read; returns the chunks that jobs wait for.
     pub(super) fn finish(&mut self, run: Run) -> Vec<(JobId, Option<Bytes>)> {
-        let is_it =
-            |reading: &Reading| reading.object == run.object && reading.chunks == run.chunks;
-        let Some(at) = self.reading.iter().position(is_it) else {
-            return Vec::new();
-        };
-        let reading = self.reading.swap_remove(at);
-        let frame = |chunk: u32| run.frames.get((chunk - run.chunks.start) as usize).cloned();
-        let waiting = reading.waiting.iter();
-        let answers = waiting.map(|(job, chunk)| (*job, frame(*chunk))).collect();
+        let is_it = |(of, _): &mut (Run, _)| of.object == run.object && of.chunks == run.chunks;
+        let waiting = self
+            .reading
+            .extract_if(.., is_it)
+            .flat_map(|(_, jobs)| jobs);
+        let answers = Vec::from_iter(waiting.map(|(job, chunk)| (job, run.frame(chunk))));
         if run.frames.len() > 1 {
             self.read.push_back((run, Instant::now()));
         }
@@ -242,7 +174,6 @@ impl Ahead {
         answers
     }
 
-    /// Drops expired runs.
     pub(super) fn forget_old(&mut self) {
         self.read.retain(|(_, read)| read.elapsed() < AHEAD_FOR);
     }

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::ClusterId;
+use attic_p2p::provider::Event;
 use attic_p2p::wire::Frame;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::mpsc::{Receiver, Sender};
+use tokio::time::{Instant, sleep_until};
 
-use crate::sys::log::chain;
-use crate::transfer::exchange::{BanCause, Exchange};
-use crate::transfer::link::{FrameReader, LinkError, SEND_DEADLINE, greeting};
+use crate::transfer::exchange::Exchange;
+use crate::transfer::link::{FrameReader, LinkError, greeting, send};
 use crate::transfer::offer::{Incoming, StreamId};
 
 /// The dependencies of a stream.
@@ -22,79 +22,50 @@ pub(super) struct StreamParts {
     pub(super) cluster: ClusterId,
     pub(super) exchange: Exchange,
     pub(super) pace: Arc<Pace>,
-    pub(super) inbox: mpsc::Sender<Incoming>,
+    pub(super) inbox: Sender<Incoming>,
 }
 
-/// Serves a stream until it ends, then notifies the server task.
-pub(super) async fn serve_stream(
-    stream: BulkStream,
-    frames: mpsc::Receiver<Frame>,
-    parts: StreamParts,
-) {
-    let (sender, receiver) = stream.split();
-    let outcome = tokio::select! {
-        outcome = write(sender, frames, &parts) => outcome,
-        outcome = read(receiver, &parts) => outcome,
-    };
-    let peer = parts.id.peer;
-    match outcome {
-        Ok(()) => {}
-        Err(LinkError::Misdeed(misdeed)) => {
-            parts
-                .exchange
-                .ban(peer, BanCause::Protocol, &misdeed.to_string());
-        }
-        Err(error) => tracing::debug!(%peer, cause = chain(&error), "stream ended"),
-    }
-    let _ = parts.inbox.send(Incoming::Over(parts.id)).await;
-}
-
-async fn read(receiver: BulkReceiver, parts: &StreamParts) -> Result<(), LinkError> {
-    let mut frames = FrameReader::new(receiver, parts.cluster);
-    while let Some(frame) = frames.next().await? {
-        if parts
-            .inbox
-            .send(Incoming::Frame(parts.id, frame))
-            .await
-            .is_err()
-        {
-            break;
-        }
-    }
-    Ok(())
-}
-
-/// Sends the provider's frames until the channel closes.
-async fn write(
-    mut sender: BulkSender,
-    mut frames: mpsc::Receiver<Frame>,
-    parts: &StreamParts,
-) -> Result<(), LinkError> {
-    send(&mut sender, &greeting(parts.cluster)).await?;
-    while let Some(frame) = frames.recv().await {
-        let bytes = match &frame {
-            Frame::Data { bytes, .. } | Frame::Manifest { bytes, .. } => bytes.len() as u64,
-            _ => 0,
+impl StreamParts {
+    /// Serves a stream until it ends, then notifies the server task.
+    pub(super) async fn serve(self, stream: BulkStream, frames: Receiver<Frame>) {
+        let (sender, receiver) = stream.split();
+        let outcome = tokio::select! {
+            outcome = self.write(sender, frames) => outcome,
+            outcome = self.read(receiver) => outcome,
         };
-        if bytes > 0 {
-            parts.pace.wait(bytes).await;
-        }
-        send(&mut sender, &frame).await?;
-        if bytes > 0 {
-            parts.exchange.traffic().sent(parts.id.peer, bytes);
-            let sent = Incoming::Sent(parts.id, bytes);
-            if parts.inbox.send(sent).await.is_err() {
-                break;
-            }
-        }
+        self.exchange.stream_ended(self.id.peer, outcome);
+        let _ = self.inbox.send(Incoming::Over(self.id)).await;
     }
-    Ok(())
-}
 
-async fn send(sender: &mut BulkSender, frame: &Frame) -> Result<(), LinkError> {
-    let frame = frame.encode();
-    let sent = timeout(SEND_DEADLINE, sender.send(&frame.head, &frame.body)).await;
-    Ok(sent.map_err(|_| LinkError::Stuck)??)
+    async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
+        let (peer, mut frames) = (self.id.peer, FrameReader::new(receiver, self.cluster));
+        while let Some(frame) = frames.next().await? {
+            self.report(Event::Frame { peer, frame }).await;
+        }
+        Ok(())
+    }
+
+    /// Sends the provider's frames until the channel closes.
+    async fn write(&self, mut to: BulkSender, mut queue: Receiver<Frame>) -> Result<(), LinkError> {
+        send(&mut to, greeting(self.cluster).encode()).await?;
+        while let Some(frame) = queue.recv().await {
+            let (Frame::Data { bytes, .. } | Frame::Manifest { bytes, .. }) = &frame else {
+                send(&mut to, frame.encode()).await?;
+                continue;
+            };
+            let (peer, bytes) = (self.id.peer, bytes.len() as u64);
+            self.pace.wait(bytes).await;
+            send(&mut to, frame.encode()).await?;
+            self.exchange.traffic().sent(peer, bytes);
+            self.report(Event::Sent { peer, bytes }).await;
+        }
+        Ok(())
+    }
+
+    async fn report(&self, event: Event) {
+        // The server task aborts its streams when it ends.
+        let _ = self.inbox.send(Incoming::Event(self.id, event)).await;
+    }
 }
 
 /// The rate at which all streams together send.
@@ -120,9 +91,7 @@ impl Pace {
 
     /// The time that the next call of [`Pace::wait`] would take.
     pub(crate) fn backlog(&self) -> Duration {
-        self.free_at
-            .lock()
-            .saturating_duration_since(Instant::now())
+        self.free_at.lock().duration_since(Instant::now())
     }
 
     /// Waits until `bytes` may be sent. Cancelling wastes the slice.

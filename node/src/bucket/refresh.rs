@@ -1,19 +1,20 @@
-//! Builds and refreshes the index of the bucket's packs.
+//! Builds and refreshes the index of the bucket's packs. Progress is kept after an error.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use attic_p2p::collector::Listed;
 use attic_p2p::ids::NodeId;
-use attic_p2p::journal::journal_prefix;
+use attic_p2p::journal::{Entry, journal_prefix};
 use attic_store::PackId;
 use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, PackEnd, read_pack_end};
 use attic_store::bucket::{BucketError, Object, Operation, each_object};
-use tokio::task::JoinSet;
+use futures::StreamExt;
 
-use crate::bucket::{ReadError, SharedBucket, read_entry};
+use crate::bucket::clock::unix_time;
+use crate::bucket::{ReadError, SharedBucket, at_once, read_entry, warn_unwritten};
 use crate::sys::log::chain;
-use crate::sys::task::{blocking, joined};
 
 impl SharedBucket {
     /// Records the completion of a refresh started at `begun`.
@@ -22,67 +23,68 @@ impl SharedBucket {
             .send_modify(|looked| *looked = (*looked).max(Some(begun)));
     }
 
-    /// Refreshes the index from a full listing.
-    ///
-    /// **Errors**: bucket errors; progress is kept.
-    pub(crate) async fn index_all(self: &Arc<Self>) -> Result<(), ReadError> {
-        let begun = Instant::now();
-        let looking = Arc::clone(self);
-        let before = blocking(move || looking.index.packs()).await;
-        let damaged = self.damaged_packs();
-        let mut listed = BTreeSet::new();
-        let mut unknown = Vec::new();
+    /// Lists all packs and records their lengths.
+    pub(crate) async fn list_packs(&self) -> Result<Vec<Listed>, BucketError> {
+        let mut listed = Vec::new();
         let look = |object: Object| {
             if let Some(pack) = PackId::of_object_key(&object.key) {
-                listed.insert(pack);
                 self.note_len(pack, object.len);
-                if !before.contains(&pack) {
-                    unknown.push((pack, object.len));
-                }
+                listed.push(Listed {
+                    pack,
+                    len: object.len,
+                    modified: unix_time(object.modified),
+                });
             }
         };
         each_object(&*self.remote, PACKS, None, look).await?;
+        Ok(listed)
+    }
+
+    /// Refreshes the index from a full listing.
+    pub(crate) async fn index_all(self: &Arc<Self>) -> Result<(), ReadError> {
+        let begun = Instant::now();
+        let before = self.blocking(|shared| shared.index.packs()).await;
+        let damaged = self.damaged_packs();
+        let mut packs = self.list_packs().await?;
+        let listed: BTreeSet<PackId> = packs.iter().map(|listed| listed.pack).collect();
+        packs.retain(|listed| !before.contains(&listed.pack));
+        let unknown = packs.iter().map(|new| (new.pack, new.len)).collect();
         self.index_packs(unknown).await?;
         // Packs added during the listing are not in `before`, so they stay.
-        let gone: Vec<&PackId> = before.difference(&listed).collect();
-        gone.iter().for_each(|pack| self.index.forget(**pack));
-        if !gone.is_empty() {
+        let gone = &before - &listed;
+        gone.iter().for_each(|pack| self.index.forget(*pack));
+        if let packs @ 1.. = gone.len() {
             // The first listing after startup also reports packs deleted long ago.
-            tracing::debug!(
-                packs = gone.len(),
-                "indexed packs are missing from the bucket"
-            );
+            tracing::debug!(packs, "indexed packs are missing from the bucket");
         }
         for pack in damaged.difference(&listed) {
             self.damage().forget(pack);
         }
-        self.flush().await;
+        let flushed = self.blocking(|shared| shared.index.flush());
+        flushed.await.unwrap_or_else(warn_unwritten);
         self.has_looked(begun);
         Ok(())
     }
 
     /// Indexes new packs named in the journals of `keepers`.
-    ///
-    /// **Errors**: bucket errors; progress is kept.
-    pub(crate) async fn index_new(
-        self: &Arc<Self>,
-        keepers: impl IntoIterator<Item = NodeId>,
-    ) -> Result<(), ReadError> {
+    pub(crate) async fn index_new(self: &Arc<Self>, keepers: Vec<NodeId>) -> Result<(), ReadError> {
         let begun = Instant::now();
-        let looking = Arc::clone(self);
-        let known = blocking(move || looking.index.packs()).await;
-        let mut keepers = keepers.into_iter().peekable();
-        if keepers.peek().is_none() {
+        let known = self.blocking(|shared| shared.index.packs()).await;
+        if keepers.is_empty() {
             // No other request follows, so probe to detect the start or end of an outage.
             self.ask().await?;
         }
         for keeper in keepers {
             let prefix = journal_prefix(&keeper);
             loop {
-                let after = self.read_up_to().get(&keeper).cloned();
+                let after = self.read.lock().get(&keeper).cloned();
                 let page = self.remote.list(&prefix, after.as_deref()).await?;
                 for object in &page.objects {
-                    let packs = self.packs_of(&keeper, &object.key).await?;
+                    let mut packs = BTreeSet::new();
+                    let entry = self.entry(&keeper, &object.key).await?;
+                    for reference in entry.map(|entry| entry.references).unwrap_or_default() {
+                        packs.extend(reference.packs.iter().map(|(pack, _)| *pack));
+                    }
                     let mut unknown = Vec::new();
                     for pack in packs.difference(&known) {
                         if let Some(len) = self.remote.head(&pack.object_key()).await? {
@@ -90,7 +92,7 @@ impl SharedBucket {
                         }
                     }
                     self.index_packs(unknown).await?;
-                    self.read_up_to().insert(keeper, object.key.clone());
+                    self.read.lock().insert(keeper, object.key.clone());
                 }
                 if page.is_last || page.objects.is_empty() {
                     break;
@@ -101,28 +103,22 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// The packs that an entry of a journal names.
-    async fn packs_of(&self, keeper: &NodeId, key: &str) -> Result<BTreeSet<PackId>, BucketError> {
-        let entry = match read_entry(&*self.remote, &self.cluster, keeper, key).await {
-            Err(error) if error.is_of_object() => None,
-            read => read?,
-        };
-        let references = entry.map(|entry| entry.references).unwrap_or_default();
-        let packs = references.iter().flat_map(|reference| &reference.packs);
-        Ok(packs.map(|(pack, _)| *pack).collect())
+    /// Reads an entry of a keeper's journal. `None` if it is missing or damaged.
+    pub(crate) async fn entry(&self, of: &NodeId, key: &str) -> Result<Option<Entry>, BucketError> {
+        match read_entry(&*self.remote, &self.cluster, of, key).await {
+            Err(error) if error.is_of_object() => Ok(None),
+            read => read,
+        }
     }
 
     /// Indexes packs from their trailers. If the bucket responds, unreadable packs are skipped
     /// until the next listing.
-    ///
-    /// **Errors**: the bucket does not respond; progress is kept.
     async fn index_packs(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
-        let unread = self.read_ends(packs).await;
-        let (mut left_out, failed): (Vec<_>, Vec<_>) =
-            { unread.into_iter() }.partition(|unread| unread.error.is_of_object());
+        let mut left_out = self.read_ends(packs).await;
         // Retry once, in case of a brief outage.
-        let failed = failed.into_iter().map(|unread| (unread.pack, unread.len));
-        left_out.extend(self.read_ends(failed.collect()).await);
+        let failed = left_out.extract_if(.., |unread| !unread.error.is_of_object());
+        let failed = failed.map(|unread| (unread.pack, unread.len)).collect();
+        left_out.extend(self.read_ends(failed).await);
         let Some(first) = left_out.first() else {
             return Ok(());
         };
@@ -141,31 +137,22 @@ impl SharedBucket {
 
     /// Reads pack trailers and returns the failures.
     async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<Unread> {
-        let mut packs = packs.into_iter();
-        let mut reading = JoinSet::new();
+        let mut ends = at_once(self, packs, |shared, (pack, len)| async move {
+            shared.contents(pack, len).await
+        });
         let mut unread = Vec::new();
-        loop {
-            while reading.len() < ENDS_AT_ONCE
-                && let Some((pack, len)) = packs.next()
-            {
-                let shared = Arc::clone(self);
-                reading.spawn(async move { (pack, len, shared.contents(pack, len).await) });
-            }
-            let Some(read) = reading.join_next().await else {
-                return unread;
-            };
-            match joined(read) {
-                (pack, _, Ok(contents)) => self.add(pack, contents).await,
+        while let Some(((pack, len), contents)) = ends.next().await {
+            match contents {
+                Ok(contents) => self.add(pack, contents).await,
                 // Deleted since the listing.
-                (_, _, Err(BucketError::NotFound { .. })) => {}
-                (pack, len, Err(error)) => unread.push(Unread { pack, len, error }),
+                Err(BucketError::NotFound { .. }) => {}
+                Err(error) => unread.push(Unread { pack, len, error }),
             }
         }
+        unread
     }
 
     /// The contents of a pack of `len` bytes.
-    ///
-    /// **Errors**: bucket errors; [`BucketError::Lied`] if the object is not a complete pack.
     async fn contents(&self, pack: PackId, len: u64) -> Result<PackContents, BucketError> {
         let key = pack.object_key();
         let mut from = len.saturating_sub(PACK_END_LEN);
@@ -191,6 +178,3 @@ struct Unread {
     len: u64,
     error: BucketError,
 }
-
-/// Maximum concurrent trailer reads.
-const ENDS_AT_ONCE: usize = 16;
