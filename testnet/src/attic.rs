@@ -17,8 +17,10 @@ pub use self::api::{
 };
 use self::config::Config;
 pub use self::push::{Push, Pushed};
+use crate::http::Request;
 use crate::netns::Place;
 use crate::node::TestNode;
+use crate::sys::temp_dir;
 
 mod api;
 mod config;
@@ -37,7 +39,7 @@ pub struct Attic {
 impl Attic {
     /// A user on the host of `node`.
     pub fn beside(node: &TestNode) -> Attic {
-        let home = TempDir::new().expect("make a home");
+        let home = temp_dir();
         let place = node.place().clone();
         Attic { home, place }
     }
@@ -48,8 +50,6 @@ impl Attic {
     }
 
     /// `attic login server endpoint [token]`. The first server is the default one.
-    ///
-    /// **Errors**: the configuration is malformed.
     pub fn login(&self, server: &str, node: &TestNode, token: Option<&str>) -> Result<()> {
         let endpoint = format!("http://{}", node.address());
         let mut config = Config::load(&self.user_config())?;
@@ -58,21 +58,16 @@ impl Attic {
     }
 
     /// `attic use cache`: adds the substituter to the user's `nix.conf` and `netrc`.
-    ///
-    /// **Errors**: as [`info`](Attic::info); a response without an endpoint or key; malformed
-    /// files.
     pub fn use_cache(&self, cache: &str) -> Result<()> {
         let config = self.info(cache)?;
         let substituter = config.substituter_endpoint;
-        let substituter = substituter.ok_or(AtticError::Untold("substituter_endpoint"))?;
-        let public_key = config.public_key.ok_or(AtticError::Untold("public_key"))?;
+        let substituter = substituter.ok_or(AtticError::Missing("substituter_endpoint"))?;
+        let public_key = config.public_key.ok_or(AtticError::Missing("public_key"))?;
         let (api, _) = self.resolve(cache)?;
         nix::use_cache(&self.user_config(), &substituter, &public_key, api.token())
     }
 
     /// `attic push cache paths…`.
-    ///
-    /// **Errors**: those of [`push_as`](Attic::push_as).
     pub fn push<P: AsRef<str>>(&self, cache: &str, paths: &[P]) -> Result<Pushed> {
         self.push_as(&Push::default(), cache, paths)
     }
@@ -87,38 +82,30 @@ impl Attic {
     }
 
     /// `attic cache create cache`.
-    ///
-    /// **Errors**: a refusal.
     pub fn create(&self, cache: &str, request: &CreateCache) -> Result<()> {
         let (api, cache) = self.resolve(cache)?;
-        self.place.enter(|| api.create_cache(cache, request))
+        let post = |target: &str| Request::json("POST", target, request);
+        self.place.enter(|| api.cache_route(cache, post).map(drop))
     }
 
     /// `attic cache configure cache`. Like attic, resets the retention period to the server's
     /// default unless `change` sets it.
-    ///
-    /// **Errors**: a refusal.
-    pub fn configure(&self, cache: &str, change: CacheConfig) -> Result<()> {
+    pub fn configure(&self, cache: &str, mut change: CacheConfig) -> Result<()> {
         let (api, cache) = self.resolve(cache)?;
-        let period = change.retention_period.unwrap_or(RetentionPeriod::Global);
-        let change = CacheConfig {
-            retention_period: Some(period),
-            ..change
-        };
-        self.place.enter(|| api.configure_cache(cache, &change))
+        change.retention_period = change.retention_period.or(Some(RetentionPeriod::Global));
+        let patch = |target: &str| Request::json("PATCH", target, &change);
+        self.place.enter(|| api.cache_route(cache, patch).map(drop))
     }
 
     /// `attic cache destroy --no-confirm cache`.
-    ///
-    /// **Errors**: a refusal.
     pub fn destroy(&self, cache: &str) -> Result<()> {
         let (api, cache) = self.resolve(cache)?;
-        self.place.enter(|| api.destroy_cache(cache))
+        let request = |target: &str| Request::new("DELETE", target);
+        self.place.enter(|| api.cache_route(cache, request))?;
+        Ok(())
     }
 
     /// `attic cache info cache`.
-    ///
-    /// **Errors**: a refusal, or an answer that attic cannot read.
     pub fn info(&self, cache: &str) -> Result<CacheConfig> {
         let (api, cache) = self.resolve(cache)?;
         self.place.enter(|| api.cache_config(cache))

@@ -5,10 +5,8 @@
 
 use std::env;
 use std::fmt::{Display, Formatter, Result as FmtResult};
-use std::fs;
-use std::io::Result;
-use std::path::Path;
 use std::process::Command;
+use std::time::Instant;
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -75,73 +73,56 @@ pub enum Subject {
 /// One line of the results.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
-    /// Description of the measurement.
-    pub what: String,
-    /// The figure of the node.
-    pub ours: Figure,
-    /// The baseline, if any.
-    pub against: Option<Against>,
-    /// The target, if any.
-    pub wanted: Option<Bound>,
+    what: String,
+    ours: Figure,
+    against: Option<Baseline>,
+    wanted: Option<Bound>,
 }
 
-/// A number and its unit.
-#[derive(Clone, Debug, Serialize)]
-pub struct Figure {
-    /// The number.
-    pub value: f64,
-    /// Its unit, as printed.
-    pub unit: &'static str,
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Figure {
+    value: f64,
+    unit: &'static str,
 }
 
-/// A baseline measurement.
 #[derive(Clone, Debug, Serialize)]
-pub struct Against {
-    /// Name of the baseline.
-    pub name: String,
-    /// Its figure, in the same unit.
-    pub figure: Figure,
+struct Baseline {
+    name: String,
+    figure: Figure,
 }
 
 /// The target for a figure, or for its ratio if it has a baseline.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub enum Bound {
-    /// This or more.
+enum Bound {
     AtLeast(f64),
-    /// This or less.
     AtMost(f64),
 }
 
 impl Row {
-    /// A row without a baseline.
-    fn alone(
-        what: impl Into<String>,
-        value: f64,
-        unit: &'static str,
-        wanted: Option<Bound>,
-    ) -> Row {
+    fn new(what: impl Into<String>, value: f64, unit: &'static str) -> Row {
         Row {
             what: what.into(),
             ours: Figure { value, unit },
             against: None,
-            wanted,
+            wanted: None,
         }
     }
 
-    /// The node's figure divided by the baseline.
-    pub fn ratio(&self) -> Option<f64> {
-        self.against
-            .as_ref()
-            .map(|against| self.ours.value / against.figure.value)
+    /// With a baseline in the same unit.
+    fn against(mut self, name: &str, value: f64) -> Row {
+        let (name, figure) = (name.to_owned(), Figure { value, ..self.ours });
+        self.against = Some(Baseline { name, figure });
+        self
     }
 
-    /// Whether the target is met; `None` without a target.
-    pub fn is_met(&self) -> Option<bool> {
-        let value = self.ratio().unwrap_or(self.ours.value);
-        self.wanted.map(|bound| match bound {
-            Bound::AtLeast(bound) => value >= bound,
-            Bound::AtMost(bound) => value <= bound,
-        })
+    fn at_least(mut self, bound: f64) -> Row {
+        self.wanted = Some(Bound::AtLeast(bound));
+        self
+    }
+
+    fn at_most(mut self, bound: f64) -> Row {
+        self.wanted = Some(Bound::AtMost(bound));
+        self
     }
 }
 
@@ -150,68 +131,40 @@ impl Row {
 /// Panics when something that it needs is missing.
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
+    // In run order, each with whether `all` includes it.
+    let benchmarks: [(Subject, bool, Measure); 15] = [
+        (Subject::Nar, true, serve::warm_nar),
+        (Subject::Narinfo, true, serve::narinfo_hits),
+        (Subject::Push, true, push::push),
+        (Subject::Copy, true, copy::copy),
+        (Subject::Hook, true, |_| hook::hook()),
+        (Subject::Memory, true, |_| memory::memory()),
+        (Subject::Locators, true, |_| locators::locators()),
+        (Subject::Mesh, true, mesh::mesh),
+        (Subject::Huge, false, |_| huge::huge()),
+        (Subject::Dead, false, |_| dead::dead()),
+        (Subject::Collection, false, |_| collection::collection()),
+        (Subject::Plan, false, |_| plan::plan()),
+        (Subject::S3, false, |_| s3::s3()),
+        (Subject::Sharing, false, mesh::sharing::sharing),
+        (Subject::Upstream, false, upstream::upstream),
+    ];
     let mut rows = Vec::new();
-    for subject in ORDER {
-        if subjects.contains(&subject) || subjects.contains(&Subject::All) {
-            let measured = subject.measure(repeat);
-            measured.iter().for_each(|row| say(&row.to_string()));
+    for (subject, in_all, measure) in benchmarks {
+        if subjects.contains(&subject) || in_all && subjects.contains(&Subject::All) {
+            let measured = measure(repeat);
+            measured.iter().for_each(|row| progress(&row.to_string()));
             rows.extend(measured);
         }
     }
-    let others = [
-        Subject::Huge,
-        Subject::Dead,
-        Subject::Collection,
-        Subject::Plan,
-        Subject::S3,
-        Subject::Sharing,
-        Subject::Upstream,
-    ];
-    for subject in others {
-        if subjects.contains(&subject) {
-            rows.extend(subject.measure(repeat));
-        }
-    }
     if subjects.contains(&Subject::Chunking) {
-        chunking::print().expect("run nix-store");
+        chunking::print();
     }
     rows
 }
 
-/// The benchmarks in `all`, in run order.
-const ORDER: [Subject; 8] = [
-    Subject::Nar,
-    Subject::Narinfo,
-    Subject::Push,
-    Subject::Copy,
-    Subject::Hook,
-    Subject::Memory,
-    Subject::Locators,
-    Subject::Mesh,
-];
-
-impl Subject {
-    fn measure(self, repeat: u32) -> Vec<Row> {
-        match self {
-            Subject::Nar => serve::warm_nar(repeat),
-            Subject::Narinfo => serve::narinfo_hits(repeat),
-            Subject::Push => push::push(repeat),
-            Subject::Copy => copy::copy(repeat),
-            Subject::Hook => hook::hook(),
-            Subject::Memory => memory::memory(),
-            Subject::Locators => locators::locators(),
-            Subject::Huge => huge::huge(),
-            Subject::Dead => dead::dead(),
-            Subject::Collection => collection::collection(),
-            Subject::Plan => plan::plan(),
-            Subject::Mesh => mesh::mesh(repeat),
-            Subject::Sharing => mesh::sharing::sharing(repeat),
-            Subject::S3 => s3::s3(),
-            Subject::Upstream => upstream::upstream(repeat),
-            Subject::All | Subject::Chunking => Vec::new(),
-        }
-    }
-}
+/// A benchmark, given the number of repetitions.
+type Measure = fn(u32) -> Vec<Row>;
 
 /// The rows as a Markdown table.
 pub fn table(rows: &[Row]) -> String {
@@ -226,22 +179,21 @@ pub fn table(rows: &[Row]) -> String {
 impl Display for Row {
     /// A line of a Markdown table.
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        let against = self.against.as_ref();
-        let against = against.map_or("–".into(), |a| format!("{} {}", a.figure, a.name));
-        let ratio = self
-            .ratio()
-            .map_or("–".into(), |ratio| format!("{ratio:.2}"));
-        let wanted = self.wanted.map_or("–".into(), |bound| bound.to_string());
-        let met = match self.is_met() {
-            None => "",
-            Some(true) => "met",
-            Some(false) => "**missed**",
-        };
         let Row { what, ours, .. } = self;
-        write!(
-            f,
-            "| {what} | {ours} | {against} | {ratio} | {wanted} | {met} |"
-        )
+        write!(f, "| {what} | {ours} | ")?;
+        let mut value = ours.value;
+        if let Some(Baseline { name, figure }) = &self.against {
+            value /= figure.value;
+            write!(f, "{figure} {name} | {value:.2} | ")?;
+        } else {
+            write!(f, "– | – | ")?;
+        }
+        let verdict = |met| if met { "met" } else { "**missed**" };
+        match self.wanted {
+            Some(Bound::AtLeast(bound)) => write!(f, "≥ {bound} | {} |", verdict(value >= bound)),
+            Some(Bound::AtMost(bound)) => write!(f, "≤ {bound} | {} |", verdict(value <= bound)),
+            None => write!(f, "– |  |"),
+        }
     }
 }
 
@@ -253,34 +205,23 @@ impl Display for Figure {
             10.0.. => 1,
             _ => 2,
         };
-        write!(f, "{value:.digits$}")?;
-        if unit.is_empty() {
-            Ok(())
-        } else {
-            write!(f, " {unit}")
-        }
+        f.write_str(format!("{value:.digits$} {unit}").trim_end())
     }
 }
 
-impl Display for Bound {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        match self {
-            Bound::AtLeast(bound) => write!(f, "≥ {bound}"),
-            Bound::AtMost(bound) => write!(f, "≤ {bound}"),
-        }
-    }
+/// The seconds that `work` takes.
+fn timed<T>(work: impl FnOnce() -> T) -> f64 {
+    let started = Instant::now();
+    work();
+    started.elapsed().as_secs_f64()
 }
 
-/// Writes the rows to a file.
-///
-/// **Errors**: the file cannot be written.
-pub fn write_json(rows: &[Row], file: &Path) -> Result<()> {
-    let text = serde_json::to_string_pretty(rows)?;
-    fs::write(file, text + "\n")
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
 }
 
 /// Prints progress, since a run takes many minutes.
-fn say(what: &str) {
+fn progress(what: &str) {
     eprintln!("bench: {what}");
 }
 
@@ -293,6 +234,11 @@ fn percentile_99(mut values: Vec<f64>) -> f64 {
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
+}
+
+/// The median of each figure over several rounds.
+fn medians<const N: usize>(rounds: &[[f64; N]]) -> [f64; N] {
+    std::array::from_fn(|figure| median(rounds.iter().map(|round| round[figure]).collect()))
 }
 
 /// Builds the node when run through cargo; otherwise the binary next to this executable is

@@ -8,14 +8,13 @@ use tempfile::TempDir;
 
 use crate::netns::Place;
 use crate::program::{self, Outcome, Running};
+use crate::sys::temp_dir;
 
 /// A user of a node: knows its data directory, and has a home.
 #[derive(Debug)]
 pub struct Cli {
     data_dir: PathBuf,
     config: PathBuf,
-    /// Overrides the node's own address.
-    endpoint: Option<String>,
     home: TempDir,
     place: Place,
     env: Vec<(String, String)>,
@@ -23,34 +22,14 @@ pub struct Cli {
 
 impl Cli {
     /// A user with an empty home, of the node with this data directory and configuration file.
-    pub(crate) fn new(data_dir: &Path, config: &Path) -> Cli {
-        let home = TempDir::new().expect("make a home");
-        let (data_dir, config) = (data_dir.to_owned(), config.to_owned());
+    pub(crate) fn new(data_dir: &Path, config: &Path, place: &Place, env: &[(&str, &str)]) -> Cli {
+        let own = |&(name, value): &(&str, &str)| (name.to_owned(), value.to_owned());
         Cli {
-            data_dir,
-            config,
-            endpoint: None,
-            home,
-            place: Place::machine(),
-            env: Vec::new(),
-        }
-    }
-
-    /// The same user, at `place` and with more in the environment.
-    pub(crate) fn on_host(self, place: Place, env: &[(&str, &str)]) -> Cli {
-        let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-        Cli {
-            place,
+            data_dir: data_dir.to_owned(),
+            config: config.to_owned(),
+            home: temp_dir(),
+            place: place.clone(),
             env: env.iter().map(own).collect(),
-            ..self
-        }
-    }
-
-    /// The same user, who reaches the node only at `endpoint`.
-    pub(crate) fn at(self, endpoint: String) -> Cli {
-        Cli {
-            endpoint: Some(endpoint),
-            ..self
         }
     }
 
@@ -83,9 +62,6 @@ impl Cli {
             .env_remove("NO_COLOR")
             .env_remove("ATTIC_NODE_ENDPOINT")
             .envs(self.env.iter().map(|(name, value)| (name, value)));
-        if let Some(endpoint) = &self.endpoint {
-            command.env("ATTIC_NODE_ENDPOINT", endpoint);
-        }
         command
     }
 
@@ -93,6 +69,12 @@ impl Cli {
     #[track_caller]
     pub fn run(&self, args: &[&str]) -> Outcome {
         program::run(&mut self.command(args))
+    }
+
+    /// Runs `attic-node args…`, which must succeed.
+    #[track_caller]
+    pub fn run_ok(&self, args: &[&str]) -> Outcome {
+        self.run(args).succeeds()
     }
 
     /// Starts `attic-node args…`.
@@ -104,9 +86,7 @@ impl Cli {
     /// Runs `attic-node args… --json` and reads its answer.
     #[track_caller]
     pub fn json(&self, args: &[&str]) -> Value {
-        let args: Vec<&str> = args.iter().copied().chain(["--json"]).collect();
-        let outcome = self.run(&args).succeeds();
-        serde_json::from_str(&outcome.stdout).unwrap_or_else(|error| panic!("{error}\n{outcome}"))
+        self.run_ok(&[args, &["--json"]].concat()).json()
     }
 
     /// Runs `attic-node push main paths…`.

@@ -3,12 +3,9 @@
 //! As root, hosts are network namespaces on one switch ([`Network`]): they have addresses, find each
 //! other, and can be cut off. Otherwise they are loopback addresses, where only processes can fail.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::ops::{Index, IndexMut};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
-use attic_node_core::api::{ClusterView, PeerState, PeerView};
+use attic_node_core::api::{PeerState, PeerView};
 use rustix::process::geteuid;
 
 pub use self::network::{Family, Network};
@@ -16,7 +13,8 @@ pub use self::sites::Sites;
 use crate::netns::{Namespace, Place};
 use crate::nix::NixClient;
 use crate::node::TestNode;
-use crate::program::{self, Outcome, eventually};
+use crate::program::{self, Outcome, soon, until};
+use crate::sys::free_loopback;
 
 mod network;
 mod sites;
@@ -34,11 +32,8 @@ pub struct Cluster {
 enum Hosts {
     Namespaces(Network),
     Sites(Sites),
-    /// Host `i` is 127.`a`.`b`.`i+1`.
-    Loopback {
-        a: u8,
-        b: u8,
-    },
+    /// Host `i` is at address `i + 1` of this /24.
+    Loopback([u8; 3]),
 }
 
 impl Cluster {
@@ -54,7 +49,7 @@ impl Cluster {
         let hosts = if geteuid().is_root() {
             Hosts::Namespaces(Network::new())
         } else {
-            free_loopback()
+            Hosts::Loopback(free_loopback(1, &[MESH_PORT]))
         };
         Cluster::on(hosts, count, config)
     }
@@ -75,7 +70,8 @@ impl Cluster {
     /// `count` nodes on loopback addresses, even as root.
     #[track_caller]
     pub fn on_loopback(count: usize, config: &str) -> Cluster {
-        Cluster::on(free_loopback(), count, config)
+        let hosts = Hosts::Loopback(free_loopback(1, &[MESH_PORT]));
+        Cluster::on(hosts, count, config)
     }
 
     #[track_caller]
@@ -107,10 +103,10 @@ impl Cluster {
     #[track_caller]
     pub fn join_all(self) -> Cluster {
         let ticket = self.invite(0, &["--write", "*", "--uses", "1000"]);
-        for node in 1..self.len() {
+        for node in 1..self.size() {
             self.join(node, &ticket).succeeds();
         }
-        let all: Vec<usize> = (0..self.len()).collect();
+        let all: Vec<usize> = (0..self.size()).collect();
         self.wait_connected(&all);
         for node in all {
             self.wait_writable(node, "main");
@@ -131,9 +127,9 @@ impl Cluster {
                 let host = sites.add_host();
                 TestNode::on_host(sites.place(host), &self.config, &[])
             }
-            Hosts::Loopback { a, b } => {
+            Hosts::Loopback([a, b, c]) => {
                 let part = u8::try_from(number + 1).expect("at most 255 nodes on loopback");
-                let listen = format!("{}:{MESH_PORT}", Ipv4Addr::new(127, *a, *b, part));
+                let listen = format!("{a}.{b}.{c}.{part}:{MESH_PORT}");
                 let env = [
                     ("ATTIC_NODE_MESH_LISTEN", &*listen),
                     // The machine's interfaces do not belong to this node.
@@ -146,28 +142,29 @@ impl Cluster {
         number
     }
 
-    /// How many nodes there are, running or not.
-    pub fn len(&self) -> usize {
+    /// The number of nodes, running or not.
+    pub fn size(&self) -> usize {
         self.nodes.len()
-    }
-
-    /// Whether there are no nodes.
-    pub fn is_empty(&self) -> bool {
-        self.nodes.is_empty()
     }
 
     /// `attic-node invite args…` on a node: the ticket.
     #[track_caller]
     pub fn invite(&self, node: usize, args: &[&str]) -> String {
         let args = [&["invite"], args].concat();
-        let printed = self[node].cli().run(&args).succeeds();
+        let printed = self[node].run_ok(&args);
         printed.stdout.trim().to_owned()
     }
 
     /// `attic-node join ticket` on a node.
     #[track_caller]
     pub fn join(&self, node: usize, ticket: &str) -> Outcome {
-        self[node].cli().run(&["join", ticket])
+        self[node].run(&["join", ticket])
+    }
+
+    /// Lets a node join with a ticket that node 0 makes with these options of `invite`.
+    #[track_caller]
+    pub fn admit(&self, node: usize, options: &[&str]) {
+        self.join(node, &self.invite(0, options)).succeeds();
     }
 
     /// A node's peer list.
@@ -176,19 +173,18 @@ impl Cluster {
         self[node].ask("peers")
     }
 
-    /// The cluster as a node sees it. Panics when it is in none.
+    /// A node's view of the peer with this id.
     #[track_caller]
-    pub fn view(&self, node: usize) -> ClusterView {
-        self[node].ask("cluster")
+    pub fn peer(&self, node: usize, id: &str) -> Option<PeerView> {
+        let mut peers = self.peers(node).into_iter();
+        peers.find(|peer| peer.node.to_string() == id)
     }
 
     /// Ids of the nodes that a node is connected to, sorted.
     #[track_caller]
     pub fn connected(&self, node: usize) -> Vec<String> {
-        let peers = self.peers(node);
-        let connected = peers
-            .iter()
-            .filter(|peer| peer.state == PeerState::Connected);
+        let peers = self.peers(node).into_iter();
+        let connected = peers.filter(|peer| peer.state == PeerState::Connected);
         let mut ids: Vec<_> = connected.map(|peer| peer.node.to_string()).collect();
         ids.sort();
         ids
@@ -202,9 +198,7 @@ impl Cluster {
             let mut others: Vec<_> = ids.iter().filter(|other| *other != id).cloned().collect();
             others.sort();
             let what = format!("node {node} to be connected to exactly {nodes:?}");
-            eventually(&what, CONNECT_MAX, || {
-                (self.connected(*node) == others).then_some(())
-            });
+            until(&what, || self.connected(*node) == others);
         }
     }
 
@@ -213,12 +207,10 @@ impl Cluster {
     pub fn wait_among(&self, nodes: &[usize]) {
         for node in nodes {
             let what = format!("node {node} to be connected to {nodes:?}");
-            eventually(&what, CONNECT_MAX, || {
+            until(&what, || {
                 let connected = self.connected(*node);
-                let others = nodes.iter().filter(|other| *other != node);
-                { others }
-                    .all(|other| connected.contains(&self[*other].id()))
-                    .then_some(())
+                let mut others = nodes.iter().filter(|other| *other != node);
+                others.all(|other| connected.contains(&self[*other].id()))
             });
         }
     }
@@ -227,10 +219,29 @@ impl Cluster {
     #[track_caller]
     pub fn wait_writable(&self, node: usize, cache: &str) {
         let what = format!("node {node} to be handed the key of {cache}");
-        eventually(&what, CONNECT_MAX, || {
-            let view = self.view(node);
+        soon(&what, || {
+            let view = self[node].view();
             let found = view.caches.iter().find(|c| c.name.as_str() == cache)?;
             found.writable.then_some(())
+        });
+    }
+
+    /// Waits until a node stores at least `bytes` bytes of NARs. A client can have a whole NAR
+    /// before its node has stored it.
+    #[track_caller]
+    pub fn wait_held(&self, node: usize, bytes: u64) {
+        until(&format!("node {node} to hold {bytes} bytes"), || {
+            let caches = self[node].usage().caches;
+            caches.iter().map(|cache| cache.file_bytes).sum::<u64>() >= bytes
+        });
+    }
+
+    /// Waits until the directory of every node lists `count` paths. A node can serve a path earlier
+    /// through a query, but cannot remove it yet.
+    #[track_caller]
+    pub fn wait_listed(&self, count: u64) {
+        until(&format!("all nodes to list {count} paths"), || {
+            self.nodes.iter().all(|node| node.view().paths == count)
         });
     }
 
@@ -247,13 +258,8 @@ impl Cluster {
             table += &format!("{number:<5}{namespace:<40}{url:<30}{pid:<9}{data_dir}\n");
         }
         let last = self.nodes.last().expect("a cluster has a node");
-        let peers = [
-            "peers",
-            "--data-dir",
-            &last.data_dir().display().to_string(),
-        ];
         let mut words = last.place().command(program::attic_node());
-        words.args(peers);
+        words.args(["peers", "--data-dir"]).arg(last.data_dir());
         table + &format!("\n$ {}", program::describe(&words))
     }
 
@@ -297,24 +303,7 @@ impl IndexMut<usize> for Cluster {
     }
 }
 
-/// A loopback range whose mesh port is currently free.
-#[track_caller]
-fn free_loopback() -> Hosts {
-    // Never reuse a range within a process: it stays unbound until its node is up.
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let start = std::process::id();
-    let mut ranges = (0..1000).map(|_| {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let [.., high, low] = start.wrapping_add(step.wrapping_mul(257)).to_be_bytes();
-        (high | 0x80, low)
-    });
-    let free =
-        |(a, b): &(u8, u8)| TcpListener::bind((Ipv4Addr::new(127, *a, *b, 1), MESH_PORT)).is_ok();
-    let (a, b) = ranges.find(free).expect("some loopback range is free");
-    Hosts::Loopback { a, b }
-}
-
+/// A configuration without replication: data moves only on request.
+pub const ONE_COPY: &str = "[mesh]\nreplicas = 1\n";
 /// Port for other nodes, unless configured otherwise.
 const MESH_PORT: u16 = 7746;
-/// Longest that connecting may take: two lost first tries and their backoff.
-const CONNECT_MAX: Duration = Duration::from_secs(30);

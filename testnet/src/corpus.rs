@@ -1,8 +1,7 @@
 //! Real store paths: closures made from Debian packages by `testnet/scripts/make-corpus.sh`.
 
-use std::env;
-use std::fs;
 use std::path::PathBuf;
+use std::{env, fs};
 
 use crate::program::user_cache;
 
@@ -16,18 +15,14 @@ pub struct Closure {
 }
 
 impl Closure {
-    /// The corpus `S`, `L1` or `L2` of this machine. Panics, saying how to make it, when it is not
-    /// there: tests use no network.
+    /// The corpus `S`, `L1` or `L2` of this machine. Panics with a hint if it is missing: tests use
+    /// no network.
     #[track_caller]
     pub fn load(name: &str) -> Closure {
         let read = |extension: &str| {
             let file = directory().join(format!("{name}.{extension}"));
-            fs::read_to_string(&file).unwrap_or_else(|error| {
-                panic!(
-                    "{}: {error}\nhint: testnet/scripts/prepare.sh, with `bench` for more than S",
-                    file.display()
-                )
-            })
+            let hint = "hint: testnet/scripts/prepare.sh, with `bench` for more than S";
+            fs::read_to_string(&file).unwrap_or_else(|error| panic!("{file:?}: {error}\n{hint}"))
         };
         let root = read("env").trim().to_owned();
         let paths = read("paths").lines().map(str::to_owned).collect();

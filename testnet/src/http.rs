@@ -1,14 +1,19 @@
 //! A small HTTP/1.1 client that can also send malformed requests.
 //!
 //! Blocking, one thread per connection, so that a test decides byte by byte what is sent and sees
-//! byte by byte what comes back. [`Response::complete`] tells a cut body from a whole one.
+//! byte by byte what comes back. [`Response::complete`] distinguishes a cut body from a whole one.
 
+use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Read, Result, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use crate::sys::hash_part;
 
 /// The read timeout.
-pub const SILENCE_MAX: Duration = Duration::from_secs(60);
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// A request to be sent.
 #[derive(Clone, Debug)]
@@ -22,10 +27,9 @@ pub struct Request {
 impl Request {
     /// A request without a body.
     pub fn new(method: &str, target: &str) -> Request {
-        let (method, target) = (method.to_owned(), target.to_owned());
         Request {
-            method,
-            target,
+            method: method.to_owned(),
+            target: target.to_owned(),
             headers: Vec::new(),
             body: None,
         }
@@ -43,26 +47,28 @@ impl Request {
 
     /// `PUT target` with a body.
     pub fn put(target: &str, body: impl Into<Vec<u8>>) -> Request {
-        Request {
-            body: Some(body.into()),
-            ..Request::new("PUT", target)
-        }
+        Request::new("PUT", target).body(body.into())
     }
 
     /// `POST target` with a body.
     pub fn post(target: &str, body: impl Into<Vec<u8>>) -> Request {
-        Request {
-            body: Some(body.into()),
-            ..Request::new("POST", target)
-        }
+        Request::new("POST", target).body(body.into())
     }
 
-    /// `PATCH target` with a body.
-    pub fn patch(target: &str, body: impl Into<Vec<u8>>) -> Request {
-        Request {
-            body: Some(body.into()),
-            ..Request::new("PATCH", target)
-        }
+    /// A request with a JSON body.
+    pub fn json(method: &str, target: &str, body: &impl serde::Serialize) -> Request {
+        let request = Request::new(method, target).header("content-type", "application/json");
+        request.body(serde_json::to_vec(body).expect("JSON"))
+    }
+
+    /// `GET` of the narinfo of a store path.
+    pub fn narinfo(cache: &str, path: &str) -> Request {
+        Request::get(&format!("/{cache}/{}.narinfo", hash_part(path)))
+    }
+
+    fn body(mut self, body: Vec<u8>) -> Request {
+        self.body = Some(body);
+        self
     }
 
     /// With one more header. `Host` and `Content-Length` are sent unless given here.
@@ -77,18 +83,12 @@ impl Request {
     }
 
     /// Sends it over a connection of its own and reads the answer.
-    ///
-    /// **Errors**: the connection cannot be made, or it ends before the head of an answer.
     pub fn send(&self, address: SocketAddr) -> Result<Response> {
         Connection::open(address)?.send(self)
     }
 
     fn to_bytes(&self, address: SocketAddr) -> Vec<u8> {
-        let has = |name: &str| {
-            self.headers
-                .iter()
-                .any(|(n, _)| n.eq_ignore_ascii_case(name))
-        };
+        let has = |name| header(&self.headers, name).is_some();
         let mut head = format!("{} {} HTTP/1.1\r\n", self.method, self.target);
         if !has("host") {
             head += &format!("Host: {address}\r\n");
@@ -124,10 +124,44 @@ pub struct Response {
 impl Response {
     /// Value of the first header of this (lower-case) name.
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers
-            .iter()
-            .find(|(n, _)| n == name)
-            .map(|(_, value)| value.as_str())
+        header(&self.headers, name)
+    }
+
+    /// The fields of a narinfo in the body, by name; `Sig` lines are joined by a space.
+    pub fn fields(&self) -> BTreeMap<String, String> {
+        let mut fields = BTreeMap::new();
+        for (name, value) in self.text().lines().filter_map(|line| line.split_once(": ")) {
+            let field: &mut String = fields.entry(name.to_owned()).or_default();
+            if !field.is_empty() {
+                field.push(' ');
+            }
+            field.push_str(value);
+        }
+        fields
+    }
+
+    /// One value of the metrics in the body, by name and labels as written there.
+    pub(crate) fn metric(&self, name: &str) -> Option<f64> {
+        let (text, start) = (self.text(), format!("{name} "));
+        let value = text.lines().find_map(|line| line.strip_prefix(&start))?;
+        value.trim().parse().ok()
+    }
+
+    /// Whether the status acknowledges a write.
+    pub fn is_accepted(&self) -> bool {
+        matches!(self.status, 200 | 201 | 204)
+    }
+
+    /// Panics unless the status acknowledges a write.
+    #[track_caller]
+    pub fn assert_accepted(&self) {
+        assert!(self.is_accepted(), "{} {}", self.status, self.text());
+    }
+
+    /// Panics, naming `what`, unless the status is 4xx.
+    #[track_caller]
+    pub fn assert_refused(&self, what: &str) {
+        assert!((400..500).contains(&self.status), "{what}: {}", self.status);
     }
 
     /// The body as text.
@@ -147,8 +181,6 @@ pub struct Connection {
 
 impl Connection {
     /// Connects.
-    ///
-    /// **Errors**: the operating system's.
     pub fn open(address: SocketAddr) -> Result<Connection> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
@@ -160,12 +192,15 @@ impl Connection {
         })
     }
 
+    /// Sends a request without waiting for its answer.
+    pub fn begin(&mut self, request: &Request) -> Result<()> {
+        self.send_raw(&request.to_bytes(self.address))
+    }
+
     /// Sends a request and reads its answer. An answer that comes while the body is still being
     /// sent is read as well.
-    ///
-    /// **Errors**: the connection ends before the head of an answer.
     pub fn send(&mut self, request: &Request) -> Result<Response> {
-        let sent = self.stream.write_all(&request.to_bytes(self.address));
+        let sent = self.begin(request);
         let answer = self.read_response(request.method == "HEAD");
         // A server may refuse a body and close: its answer matters more than our broken pipe.
         answer.or_else(|error| sent.and(Err(error)))
@@ -175,15 +210,12 @@ impl Connection {
     ///
     /// **Errors**: the body cannot be read, which leaves the request unfinished; or there is no answer.
     pub fn send_streamed(&mut self, request: Request, body: &mut impl Read) -> Result<Response> {
-        let request = request.header("transfer-encoding", "chunked");
-        let mut sent = self.stream.write_all(&request.to_bytes(self.address));
+        let mut sent = self.begin(&request.header("transfer-encoding", "chunked"));
         let mut buffer = vec![0; 64 << 10];
         while sent.is_ok() && !self.is_answered()? {
             let len = read_some(body, &mut buffer)?;
             let head = format!("{len:x}\r\n").into_bytes();
-            sent = self
-                .stream
-                .write_all(&[&head, &buffer[..len], b"\r\n"].concat());
+            sent = self.send_raw(&[&head, &buffer[..len], b"\r\n"].concat());
             if len == 0 {
                 break;
             }
@@ -203,8 +235,6 @@ impl Connection {
     }
 
     /// Sends bytes as they are.
-    ///
-    /// **Errors**: the server has closed the connection.
     pub fn send_raw(&mut self, bytes: &[u8]) -> Result<()> {
         self.stream.write_all(bytes)
     }
@@ -216,22 +246,12 @@ impl Connection {
     }
 
     /// Reads the head of an answer and leaves its body unread.
-    ///
-    /// **Errors**: the connection ends or is silent before the head is whole.
     pub fn read_head(&mut self) -> Result<Response> {
-        let head = loop {
-            if let Some(end) = find(&self.pending, b"\r\n\r\n") {
-                let rest = self.pending.split_off(end + 4);
-                break std::mem::replace(&mut self.pending, rest);
-            }
-            self.fill()?;
-        };
+        let head = self.read_until(b"\r\n\r\n")?;
         parse_head(&head).ok_or_else(|| invalid(&head))
     }
 
     /// Reads an answer; `bodiless` when it is to a `HEAD`.
-    ///
-    /// **Errors**: the connection ends or is silent before its head is whole.
     pub fn read_response(&mut self, bodiless: bool) -> Result<Response> {
         let mut response = self.read_head()?;
         while (100..200).contains(&response.status) {
@@ -253,8 +273,6 @@ impl Connection {
     }
 
     /// Reads `length` bytes of body.
-    ///
-    /// **Errors**: the connection ends before.
     pub fn read_body(&mut self, length: usize) -> Result<Vec<u8>> {
         let mut body = Vec::with_capacity(length);
         self.read_exactly(length, &mut body)?;
@@ -262,8 +280,6 @@ impl Connection {
     }
 
     /// Reads and discards `length` body bytes.
-    ///
-    /// **Errors**: the connection ends before.
     pub fn skip_body(&mut self, length: usize) -> Result<()> {
         let mut left = length.saturating_sub(self.pending.len());
         self.pending.clear();
@@ -277,33 +293,22 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a `GET`, discards the body and returns its length.
-    ///
-    /// **Errors**: no response, a status other than 200, no length, or a truncated body.
-    pub fn download(&mut self, target: &str) -> Result<usize> {
-        let request = Request::get(target).to_bytes(self.address);
-        self.stream.write_all(&request)?;
-        let head = self.read_head()?;
-        let length = head
-            .header("content-length")
-            .and_then(|length| length.parse().ok());
-        let length = length
-            .filter(|_| head.status == 200)
-            .ok_or_else(|| invalid(b"no body"))?;
-        self.skip_body(length)?;
-        Ok(length)
+    /// Sends a `GET`, reads the head of a 200, and returns the length of the body.
+    #[track_caller]
+    pub fn begin_download(&mut self, target: &str) -> usize {
+        self.begin(&Request::get(target)).expect("send a request");
+        let head = self.read_head().expect("an answer");
+        assert_eq!(head.status, 200, "{target}");
+        let length = head.header("content-length").expect("a length");
+        length.parse().expect("a number")
     }
 
-    /// Sends a `GET`, returns the time to the first body byte, and closes the connection.
-    ///
-    /// **Errors**: no answer, or none with a body.
-    pub fn first_byte(mut self, target: &str) -> Result<Duration> {
-        let request = Request::get(target).to_bytes(self.address);
-        let started = Instant::now();
-        self.stream.write_all(&request)?;
-        self.read_head()?;
-        self.read_body(1)?;
-        Ok(started.elapsed())
+    /// Sends a `GET`, discards the body and returns its length.
+    #[track_caller]
+    pub fn download(&mut self, target: &str) -> usize {
+        let length = self.begin_download(target);
+        self.skip_body(length).expect("a whole body");
+        length
     }
 
     /// Moves up to `length` body bytes to `into`, keeping partial data on error.
@@ -322,14 +327,12 @@ impl Connection {
 
     fn read_chunked(&mut self, into: &mut Vec<u8>) -> Result<()> {
         loop {
-            let line = self.read_line()?;
+            let line = self.read_until(b"\r\n")?;
             let size = line.split(|&b| b == b';').next().unwrap_or_default();
-            let size = std::str::from_utf8(size)
-                .ok()
-                .and_then(|s| usize::from_str_radix(s, 16).ok());
-            let size = size.ok_or_else(|| invalid(&line))?;
+            let size = usize::from_str_radix(&String::from_utf8_lossy(size), 16);
+            let size = size.map_err(|_| invalid(&line))?;
             self.read_exactly(size, into)?;
-            if !self.read_line()?.is_empty() {
+            if !self.read_until(b"\r\n")?.is_empty() {
                 return Err(invalid(b"chunk end"));
             }
             if size == 0 {
@@ -338,13 +341,11 @@ impl Connection {
         }
     }
 
-    fn read_line(&mut self) -> Result<Vec<u8>> {
+    /// Consumes the bytes through the next `mark`, and returns those before it.
+    fn read_until(&mut self, mark: &[u8]) -> Result<Vec<u8>> {
         loop {
-            if let Some(end) = find(&self.pending, b"\r\n") {
-                let rest = self.pending.split_off(end + 2);
-                let mut line = std::mem::replace(&mut self.pending, rest);
-                line.truncate(end);
-                return Ok(line);
+            if let Some(end) = self.pending.windows(mark.len()).position(|w| w == mark) {
+                return Ok(self.pending.drain(..end + mark.len()).take(end).collect());
             }
             self.fill()?;
         }
@@ -376,12 +377,8 @@ fn read_some(stream: &mut impl Read, buffer: &mut [u8]) -> Result<usize> {
 fn parse_head(head: &[u8]) -> Option<Response> {
     let text = String::from_utf8_lossy(head);
     let mut lines = text.trim_end().split("\r\n");
-    let status = lines
-        .next()?
-        .strip_prefix("HTTP/1.")?
-        .get(2..5)?
-        .parse()
-        .ok()?;
+    let status_line = lines.next()?.strip_prefix("HTTP/1.")?;
+    let status = status_line.get(2..5)?.parse().ok()?;
     let header = |line: &str| {
         let (name, value) = line.split_once(':')?;
         Some((name.to_ascii_lowercase(), value.trim().to_owned()))
@@ -395,10 +392,40 @@ fn parse_head(head: &[u8]) -> Option<Response> {
     })
 }
 
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack
-        .windows(needle.len())
-        .position(|window| window == needle)
+fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    let (_, value) = headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name))?;
+    Some(value)
+}
+
+/// Serves a loopback port until the process exits. `answer` maps the head and body of a request to
+/// a status, which header lines may follow, and a body.
+pub fn serve_http(
+    answer: impl Fn(&str, &[u8]) -> (String, Vec<u8>) + Send + Sync + 'static,
+) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("an address");
+    let exchange = Arc::new(move |stream| {
+        let mut client = Connection {
+            stream,
+            address,
+            pending: Vec::new(),
+        };
+        let head = String::from_utf8_lossy(&client.read_until(b"\r\n\r\n")?).into_owned();
+        let length = |line: &str| line.strip_prefix("content-length: ")?.parse().ok();
+        let length = head.to_lowercase().lines().find_map(length);
+        let (status, body) = answer(&head, &client.read_body(length.unwrap_or(0))?);
+        let framing = format!("Content-Length: {}\r\nConnection: close", body.len());
+        client.send_raw(format!("HTTP/1.1 {status}\r\n{framing}\r\n\r\n").as_bytes())?;
+        client.send_raw(&body)
+    });
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let exchange = Arc::clone(&exchange);
+            // An error means the client disconnected.
+            thread::spawn(move || drop(exchange(stream)));
+        }
+    });
+    address
 }
 
 fn invalid(what: &[u8]) -> Error {

@@ -1,9 +1,7 @@
 //! Tokens in the format of `atticadm make-token`, both valid and invalid.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
@@ -13,6 +11,7 @@ use tempfile::TempDir;
 
 use crate::program;
 use crate::seed::Seed;
+use crate::sys::{temp_dir, unix_time, write_private};
 
 /// The claims of a token.
 #[derive(Clone, Debug, Serialize)]
@@ -49,7 +48,7 @@ pub struct Access {
 impl Claims {
     /// Claims for `sub`, valid for a month from now, with no permissions.
     pub fn new(sub: &str) -> Claims {
-        let now = now();
+        let now = unix_time().as_secs();
         Claims {
             exp: Some(now + 30 * 24 * 3600),
             nbf: Some(now),
@@ -62,7 +61,7 @@ impl Claims {
 
     /// Claims with all permissions on all caches.
     pub fn all(sub: &str) -> Claims {
-        Claims::new(sub).allow("*", ALL)
+        Claims::new(sub).allow("*", "r w d cc cr cq cd")
     }
 
     /// Appends [`rights`](Access::caches) for the caches matching `pattern`.
@@ -75,12 +74,8 @@ impl Claims {
     /// Encodes the claims as an unsigned token.
     pub fn unsigned(&self) -> String {
         let claims = serde_json::to_vec(self).expect("claims are JSON");
-        let part = |json: &[u8]| BASE64URL_NOPAD.encode(json);
-        format!(
-            "{}.{}.",
-            part(br#"{"alg":"none","typ":"JWT"}"#),
-            part(&claims)
-        )
+        let header = BASE64URL_NOPAD.encode(br#"{"alg":"none","typ":"JWT"}"#);
+        format!("{header}.{}.", BASE64URL_NOPAD.encode(&claims))
     }
 }
 
@@ -146,9 +141,7 @@ impl TokenKey {
     }
 
     fn new(dir: TempDir, algorithm: Algorithm, key: EncodingKey, text: &str) -> TokenKey {
-        let file = dir.path().join("token-key");
-        fs::write(&file, text).expect("write a key");
-        fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).expect("restrict a key");
+        write_private(&dir.path().join("token-key"), text);
         TokenKey {
             dir,
             algorithm,
@@ -175,24 +168,11 @@ pub fn sign_with_secret(claims: &Claims, secret: &[u8]) -> String {
     encode(&Header::new(Algorithm::HS256), claims, &key).expect("claims are JSON")
 }
 
-/// Seconds since 1970.
-pub fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
-}
-
 #[track_caller]
 fn openssl(args: &[&str]) -> String {
     let mut command = Command::new("openssl");
     program::run(command.args(args)).succeeds().stdout
 }
-
-fn temp_dir() -> TempDir {
-    TempDir::new().expect("make a directory")
-}
-
-/// Every right that a token can give.
-pub const ALL: &str = "r w d cc cr cq cd";
 
 #[cfg(test)]
 mod tests {

@@ -12,6 +12,7 @@ use data_encoding::BASE64;
 use rustix::process::Pid;
 
 use crate::node::TestNode;
+use crate::sys::entries_below;
 
 /// Named secrets, each in every encoding that would reveal it.
 #[derive(Clone, Debug, Default)]
@@ -86,19 +87,12 @@ impl Secrets {
     /// The secrets found in file names or contents below `dir`.
     #[track_caller]
     pub fn in_files(&self, dir: &Path) -> BTreeSet<String> {
+        assert!(dir.is_dir(), "no directory {dir:?}");
         let mut found = BTreeSet::new();
-        for entry in fs::read_dir(dir).expect("list files").flatten() {
-            found.extend(self.in_bytes(entry.file_name().as_encoded_bytes()));
-            let path = entry.path();
-            // A running node makes and deletes files meanwhile.
-            match entry.file_type() {
-                Ok(kind) if kind.is_dir() => found.extend(self.in_files(&path)),
-                Ok(kind) if kind.is_file() => {
-                    let bytes = fs::read(&path).unwrap_or_default();
-                    found.extend(self.in_bytes(&bytes));
-                }
-                _ => {}
-            }
+        for path in entries_below(dir) {
+            found.extend(self.in_bytes(path.file_name().expect("a name").as_encoded_bytes()));
+            // Reading fails for a directory, a socket, and a file that the node has just deleted.
+            found.extend(self.in_bytes(&fs::read(&path).unwrap_or_default()));
         }
         found
     }

@@ -31,7 +31,7 @@
 //! node.push(&[&path]).succeeds();
 //!
 //! let nix = NixClient::fresh(&node, "main");
-//! nix.run("nix-store", &["--realise", &path]).succeeds();
+//! nix.realise(&[&path]).succeeds();
 //! assert_eq!(nix.read(&path), b"hello");
 //! ```
 //!
@@ -68,5 +68,6 @@ pub mod seed;
 pub mod served;
 pub mod sim;
 pub mod static_cache;
+pub mod sys;
 pub mod upload;
 pub mod villain;

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use crate::cluster::Network;
 use crate::netns::Place;
 use crate::program::{self, Outcome, soon, user_cache};
+use crate::sys::temp_dir;
 
 /// A booted machine whose changes lie on top of a shared image.
 pub struct Machine {
@@ -24,10 +25,8 @@ pub struct Machine {
 impl Machine {
     /// Boots a new machine. It sees the host's directory `shared` as `/mnt`, and has no name server.
     pub fn boot(network: &mut Network, shared: &Path) -> Machine {
-        let (host, dir) = (
-            network.add_host(),
-            TempDir::new().expect("make a directory"),
-        );
+        let host = network.add_host();
+        let dir = temp_dir();
         let name = format!("m{}-{host}", std::process::id());
         for part in ["changes/etc", "work", "root"] {
             fs::create_dir_all(dir.path().join(part)).expect("make a directory");
@@ -59,20 +58,9 @@ impl Machine {
     /// A shell script for `user`, which stops at its first failure.
     pub fn command(&self, user: &str, script: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args([
-            "--all",
-            "--target",
-            &self.init().expect("it runs").to_string(),
-        ]);
-        command.args([
-            "setpriv",
-            "--reset-env",
-            "--init-groups",
-            "--reuid",
-            user,
-            "--regid",
-            user,
-        ]);
+        let init = self.init().expect("it runs").to_string();
+        command.args(["--all", "--target", &init, "setpriv", "--reset-env"]);
+        command.args(["--init-groups", "--reuid", user, "--regid", user]);
         command.args(["sh", "-ec", &format!("cd; {script}")]);
         command
     }
@@ -81,6 +69,12 @@ impl Machine {
     #[track_caller]
     pub fn root(&self, script: &str) -> Outcome {
         program::run(&mut self.command("root", script))
+    }
+
+    /// Runs a script as root, which must succeed.
+    #[track_caller]
+    pub fn root_ok(&self, script: &str) -> Outcome {
+        self.root(script).succeeds()
     }
 
     /// Runs a script as an ordinary user, whom the Nix daemon does not trust.
@@ -95,18 +89,13 @@ impl Machine {
         command
             .args(["--mount", "sh", "-ec", BOOT, "boot"])
             .args(&self.cgroups)
-            .current_dir(self.dir.path());
-        command
+            .current_dir(self.dir.path())
             .env("IMAGE", user_cache().join("attic-node-machine"))
-            .env("NAME", &self.name);
-        command.env("NETWORK", self.place.namespace().expect("a host").name());
-        self.container = Some(
-            command
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .spawn()
-                .expect("run unshare"),
-        );
+            .env("NAME", &self.name)
+            .env("NETWORK", self.place.namespace().expect("a host").name())
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
+        self.container = Some(command.spawn().expect("run unshare"));
         soon("the machine to boot", || {
             let ended = self.container.as_mut()?.try_wait().expect("wait");
             assert_eq!(ended, None, "systemd-nspawn ended");
@@ -125,11 +114,8 @@ impl Machine {
 
     fn remove_cgroups(&self) {
         for cgroup in &self.cgroups {
-            program::run(
-                Command::new("find")
-                    .arg(cgroup)
-                    .args(["-type", "d", "-delete"]),
-            );
+            let mut find = Command::new("find");
+            program::run(find.arg(cgroup).args(["-type", "d", "-delete"]));
         }
     }
 }
@@ -138,11 +124,8 @@ impl Drop for Machine {
     fn drop(&mut self) {
         let init = self.init();
         if init.is_some() && std::thread::panicking() {
-            eprintln!(
-                "{}",
-                self.root("journalctl --lines=30 --unit=attic-node --unit=nix-daemon")
-                    .stdout
-            );
+            let journal = self.root("journalctl --lines=30 --unit=attic-node --unit=nix-daemon");
+            eprintln!("{}", journal.stdout);
         }
         if let Some(container) = &mut self.container {
             let _ = init.map_or_else(
@@ -166,10 +149,8 @@ fn cgroups(name: &str) -> Vec<PathBuf> {
     let groups = hierarchies.into_iter().filter_map(|(mount, mark)| {
         let (_, group) = own.lines().find_map(|line| line.split_once(mark))?;
         let group = PathBuf::from(format!("/sys/fs/cgroup/{mount}{group}"));
-        group
-            .join("cgroup.procs")
-            .exists()
-            .then(|| group.join(name))
+        let is_mounted = group.join("cgroup.procs").exists();
+        is_mounted.then(|| group.join(name))
     });
     groups.collect()
 }

@@ -1,21 +1,22 @@
 //! `testnet up`: a cluster to play with. `testnet sim`: a simulated one. `testnet collection`: simulated
 //! keepers that collect a bucket. `testnet bench`: measures a release build against what it should reach.
 
+use std::error::Error;
 use std::fmt::Display;
+use std::fs;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::spawn_blocking;
-
 use testnet::bench::{self, Subject, locators};
 use testnet::cluster::Cluster;
 use testnet::collection::{self, Counts, Setting};
 use testnet::sim::{self, Mutant, Options, Scale, Scenario, report};
 use testnet::villain::{self, VillainArgs};
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::spawn_blocking;
 
 /// Tools around a real attic-node
 #[derive(Debug, Parser)]
@@ -128,88 +129,55 @@ enum Step {
 }
 
 fn main() -> ExitCode {
-    match Args::parse().verb {
-        Verb::Up { nodes } => up(nodes.into()),
-        Verb::Sim(args) => match simulate(&args) {
-            Ok(true) => ExitCode::SUCCESS,
-            Ok(false) => ExitCode::FAILURE,
-            Err(error) => {
-                eprintln!("error: {error}");
-                ExitCode::FAILURE
-            }
-        },
-        Verb::Collection(args) => match collect(&args) {
-            Ok(true) => ExitCode::SUCCESS,
-            Ok(false) => ExitCode::FAILURE,
-            Err(error) => {
-                eprintln!("error: {error}");
-                ExitCode::FAILURE
-            }
-        },
+    match run(Args::parse().verb) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns whether all simulated runs passed, if there were any.
+fn run(verb: Verb) -> Result<bool, Box<dyn Error>> {
+    match verb {
+        Verb::Up { nodes } => Runtime::new()?.block_on(up(nodes.into()))?,
+        Verb::Sim(args) => return Ok(simulate(&args)?),
+        Verb::Collection(args) => return Ok(collect(&args)?),
         Verb::Bench {
             subjects,
             repeat,
             json,
-        } => bench(&subjects, repeat, &json),
-        Verb::Villain(args) => misbehave(args),
-        Verb::Locators {
-            step: Step::Fill,
-            dir,
         } => {
-            locators::fill(&dir);
-            ExitCode::SUCCESS
+            let rows = bench::run(&subjects, repeat);
+            print(bench::table(&rows));
+            let written = fs::write(&json, serde_json::to_string_pretty(&rows)? + "\n");
+            written.map_err(|error| format!("write {}: {error}", json.display()))?;
         }
-        Verb::Locators {
-            step: Step::Read,
-            dir,
-        } => {
-            say(locators::read(&dir));
-            ExitCode::SUCCESS
-        }
+        Verb::Villain(args) => Runtime::new()?.block_on(villain::run(args))?,
+        Verb::Locators { step, dir } => match step {
+            Step::Fill => locators::fill(&dir),
+            Step::Read => print(locators::read(&dir)),
+        },
     }
+    Ok(true)
 }
 
 /// Prints a line, ignoring a closed pipe.
-fn say(line: impl Display) {
+fn print(line: impl Display) {
     let _ = writeln!(io::stdout().lock(), "{line}");
 }
 
-fn up(nodes: usize) -> ExitCode {
-    let kept = Runtime::new().and_then(|runtime| {
-        runtime.block_on(async {
-            // Caught from the beginning: an interrupted start is cleaned up as well.
-            let mut interrupted = signal(SignalKind::interrupt())?;
-            let mut terminated = signal(SignalKind::terminate())?;
-            let cluster = spawn_blocking(move || Cluster::joined(nodes)).await?;
-            say(cluster.table());
-            tokio::select! {
-                _ = interrupted.recv() => {}
-                _ = terminated.recv() => {}
-            }
-            Ok(())
-        })
-    });
-    match kept {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn misbehave(args: VillainArgs) -> ExitCode {
-    let ended = Runtime::new().map(|runtime| runtime.block_on(villain::run(args)));
-    match ended {
-        Ok(Ok(())) => ExitCode::SUCCESS,
-        Ok(Err(error)) => {
-            eprintln!("error: {error}");
-            ExitCode::FAILURE
-        }
-        Err(error) => {
-            eprintln!("error: {error}");
-            ExitCode::FAILURE
-        }
+async fn up(nodes: usize) -> io::Result<()> {
+    // Caught from the beginning: an interrupted start is cleaned up as well.
+    let mut interrupted = signal(SignalKind::interrupt())?;
+    let mut terminated = signal(SignalKind::terminate())?;
+    let cluster = spawn_blocking(move || Cluster::joined(nodes)).await?;
+    print(cluster.table());
+    tokio::select! {
+        _ = interrupted.recv() => Ok(()),
+        _ = terminated.recv() => Ok(()),
     }
 }
 
@@ -229,7 +197,7 @@ fn simulate(args: &SimArgs) -> Result<bool, String> {
     let mut good = true;
     for scenario in &scenarios {
         let outcomes = sim::run_seeds(scenario, &options, args.seeds, threads);
-        say(report::table(scenario, &outcomes));
+        print(report::table(scenario, &outcomes));
         eprint!("{}", report::failures(&outcomes));
         let written = report::write(&args.out, scenario, &outcomes);
         written.map_err(|error| format!("write {}: {error}", args.out.display()))?;
@@ -253,37 +221,18 @@ fn collect(args: &CollectionArgs) -> Result<bool, String> {
     for setting in &settings {
         let (name, first) = (setting.name, args.seed);
         let outcomes = collection::run_seeds(setting, first, args.seeds, args.mutant, threads);
-        let bad = outcomes
-            .iter()
-            .filter(|outcome| !outcome.violations.is_empty());
-        let mut bad_count = 0;
-        for outcome in bad {
-            bad_count += 1;
-            let collection::Outcome {
-                seed, violations, ..
-            } = outcome;
-            for violation in violations {
+        let mut bad = 0;
+        for outcome in &outcomes {
+            let seed = outcome.seed;
+            bad += usize::from(!outcome.violations.is_empty());
+            for violation in &outcome.violations {
                 eprintln!("{violation}; repeat with collection --setting {name} --seed {seed}");
             }
         }
         let counts = Counts::sum(outcomes.iter().map(|outcome| outcome.counts));
-        say(format_args!(
-            "{name}: {} schedules, {bad_count} bad; {counts}",
-            outcomes.len()
-        ));
-        good &= bad_count == 0;
+        let all = outcomes.len();
+        print(format!("{name}: {all} schedules, {bad} bad; {counts}"));
+        good &= bad == 0;
     }
     Ok(good)
-}
-
-fn bench(subjects: &[Subject], repeat: u32, json: &Path) -> ExitCode {
-    let rows = bench::run(subjects, repeat);
-    say(bench::table(&rows));
-    match bench::write_json(&rows, json) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: write {}: {error}", json.display());
-            ExitCode::FAILURE
-        }
-    }
 }

@@ -7,109 +7,71 @@ use std::process::Command;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::program::{self, Outcome};
+use crate::sys::temp_dir;
 
-/// A tmpfs of fixed size, unmounted when dropped. Making one needs root.
+/// A mounted file system, unmounted when dropped. Making one needs root.
 #[derive(Debug)]
-pub struct Tmpfs {
-    mounted: Mounted,
+pub struct Disk {
+    dir: TempDir,
+    _image: Option<NamedTempFile>,
 }
 
-impl Tmpfs {
-    /// Mounts a tmpfs of `size_bytes`.
+impl Disk {
+    /// A tmpfs of fixed size.
     #[track_caller]
-    pub fn new(size_bytes: u64) -> Tmpfs {
+    pub fn tmpfs(size_bytes: u64) -> Disk {
         let size = format!("size={size_bytes}");
-        let mounted = Mounted::new(&["-t", "tmpfs", "-o", &size, "attic-node-test"]);
-        let mounted = mounted.unwrap_or_else(|said| panic!("{said}"));
-        Tmpfs { mounted }
+        let disk = Disk::mount(&["-t", "tmpfs", "-o", &size, "attic-node-test"], None);
+        disk.unwrap_or_else(|failure| panic!("{failure}"))
     }
 
-    /// The mount point.
-    pub fn path(&self) -> &Path {
-        self.mounted.0.path()
-    }
-}
-
-/// A file system of some other kind in a file, unmounted when dropped. Making one needs root.
-#[derive(Debug)]
-pub struct ImageDisk {
-    mounted: Mounted,
-    _image: NamedTempFile,
-}
-
-impl ImageDisk {
-    /// A btrfs (copy-on-write) image. `None` as for [`ImageDisk::exfat`].
+    /// A btrfs (copy-on-write) image. `None` as for [`Disk::exfat`].
     #[track_caller]
-    pub fn btrfs(size_bytes: u64, what: &str) -> Option<ImageDisk> {
-        let make = ["mkfs.btrfs", "--quiet", "--mixed"];
-        ImageDisk::new(size_bytes, &make, "btrfs", what)
+    pub fn btrfs(size_bytes: u64) -> Option<Disk> {
+        Disk::image(size_bytes, "btrfs", "mkfs.btrfs", &["--quiet", "--mixed"])
     }
 
     /// An exFAT image: no permissions, links or sockets. If the tools are missing or mounting
-    /// fails, reports `what` as skipped and returns `None`.
+    /// fails, reports a skip and returns `None`.
     #[track_caller]
-    pub fn exfat(size_bytes: u64, what: &str) -> Option<ImageDisk> {
-        ImageDisk::new(size_bytes, &["mkfs.exfat"], "exfat-fuse", what)
+    pub fn exfat(size_bytes: u64) -> Option<Disk> {
+        Disk::image(size_bytes, "exfat-fuse", "mkfs.exfat", &[])
     }
 
     #[track_caller]
-    fn new(size_bytes: u64, make: &[&str], kind: &str, what: &str) -> Option<ImageDisk> {
+    fn image(size_bytes: u64, kind: &str, mkfs: &str, options: &[&str]) -> Option<Disk> {
         let image = NamedTempFile::new().expect("make an image");
         image.as_file().set_len(size_bytes).expect("make it long");
-        let made = Command::new(make[0])
-            .args(&make[1..])
-            .arg(image.path())
-            .output();
-        match made {
+        let source = image.path().display().to_string();
+        match Command::new(mkfs).args(options).arg(&source).output() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                eprintln!(
-                    "SKIPPED {what}: no {}; testnet/scripts/prepare.sh installs it",
-                    make[0]
-                );
+                eprintln!("SKIPPED {kind}: no {mkfs}; testnet/scripts/prepare.sh installs it");
                 return None;
             }
-            made => assert!(made.expect("run it").status.success(), "{make:?}"),
+            made => assert!(made.expect("run it").status.success(), "{mkfs}"),
         }
-        let source = image.path().to_str().expect("UTF-8");
-        match Mounted::new(&["-t", kind, "-o", "loop", source]) {
-            Ok(mounted) => Some(ImageDisk {
-                mounted,
-                _image: image,
-            }),
-            Err(said) => {
-                eprintln!("SKIPPED {what}: {said}");
-                None
-            }
+        let disk = Disk::mount(&["-t", kind, "-o", "loop", &source], Some(image));
+        disk.map_err(|why| eprintln!("SKIPPED {kind}: {why}")).ok()
+    }
+
+    fn mount(args: &[&str], image: Option<NamedTempFile>) -> Result<Disk, Outcome> {
+        let dir = temp_dir();
+        let outcome = program::run(Command::new("mount").args(args).arg(dir.path()));
+        match outcome.status.success() {
+            true => Ok(Disk { dir, _image: image }),
+            false => Err(outcome),
         }
     }
 
     /// The mount point.
     pub fn path(&self) -> &Path {
-        self.mounted.0.path()
+        self.dir.path()
     }
 }
 
-#[derive(Debug)]
-struct Mounted(TempDir);
-
-impl Mounted {
-    /// **Errors**: the output of a failed `mount`.
-    fn new(args: &[&str]) -> Result<Mounted, Outcome> {
-        let dir = TempDir::new().expect("make a mount point");
-        let outcome = program::run(Command::new("mount").args(args).arg(dir.path()));
-        match outcome.status.success() {
-            true => Ok(Mounted(dir)),
-            false => Err(outcome),
-        }
-    }
-}
-
-impl Drop for Mounted {
+impl Drop for Disk {
     fn drop(&mut self) {
         // Lazily: a process that a failing test left behind may still hold files open.
-        let _ = Command::new("umount")
-            .arg("--lazy")
-            .arg(self.0.path())
-            .status();
+        let _ = Command::new("umount").arg("-l").arg(self.path()).status();
     }
 }

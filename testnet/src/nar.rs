@@ -4,12 +4,9 @@
 #[derive(Clone, Debug)]
 pub enum Node {
     /// A regular file.
-    File {
-        /// Whether its owner may execute it.
-        executable: bool,
-        /// Its bytes.
-        contents: Vec<u8>,
-    },
+    File(Vec<u8>),
+    /// A regular file that its owner may execute.
+    Executable(Vec<u8>),
     /// A symbolic link and its target.
     Symlink(Vec<u8>),
     /// Directory entries, in write order.
@@ -19,10 +16,7 @@ pub enum Node {
 impl Node {
     /// A regular file that is not executable.
     pub fn file(contents: impl Into<Vec<u8>>) -> Node {
-        Node::File {
-            executable: false,
-            contents: contents.into(),
-        }
+        Node::File(contents.into())
     }
 
     /// A directory of the named members, written in the order given, right or wrong.
@@ -33,22 +27,16 @@ impl Node {
 
     /// Encodes this tree as a NAR.
     pub fn to_nar(&self) -> Vec<u8> {
-        let mut nar = Vec::new();
-        string(&mut nar, b"nix-archive-1");
+        let mut nar = tokens("nix-archive-1");
         self.write(&mut nar);
         nar
     }
 
     fn write(&self, out: &mut Vec<u8>) {
-        string(out, b"(");
-        string(out, b"type");
         match self {
-            Node::File {
-                executable,
-                contents,
-            } => {
-                string(out, b"regular");
-                if *executable {
+            Node::File(contents) | Node::Executable(contents) => {
+                out.extend(tokens("( type regular"));
+                if matches!(self, Node::Executable(_)) {
                     string(out, b"executable");
                     string(out, b"");
                 }
@@ -56,16 +44,13 @@ impl Node {
                 string(out, contents);
             }
             Node::Symlink(target) => {
-                string(out, b"symlink");
-                string(out, b"target");
+                out.extend(tokens("( type symlink target"));
                 string(out, target);
             }
             Node::Directory(members) => {
-                string(out, b"directory");
+                out.extend(tokens("( type directory"));
                 for (name, node) in members {
-                    string(out, b"entry");
-                    string(out, b"(");
-                    string(out, b"name");
+                    out.extend(tokens("entry ( name"));
                     string(out, name);
                     string(out, b"node");
                     node.write(out);
@@ -77,9 +62,18 @@ impl Node {
     }
 }
 
+/// Encodes each of the space-separated `words` as a string of a NAR.
+pub fn tokens(words: &str) -> Vec<u8> {
+    let mut out = Vec::new();
+    for word in words.split(' ') {
+        string(&mut out, word.as_bytes());
+    }
+    out
+}
+
 /// Appends a string as a NAR writes it: length as 8 bytes little endian, bytes, zeros up to a
 /// multiple of 8.
-pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
+fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
     out.extend_from_slice(bytes);
     out.resize(out.len().next_multiple_of(8), 0);

@@ -18,29 +18,16 @@ use crate::http::Request;
 use crate::upload::Upload;
 
 /// Pushes a path to `main`, sending every chunk. Returns whether the node reports it as stored.
-///
-/// **Errors**: no response, or an error response.
 pub fn push(address: SocketAddr, token: &str, upload: &Upload) -> Result<bool> {
-    let chunks = chunks(&upload.nar);
-    push_planned(
-        address,
-        token,
-        upload,
-        Some(upload.nar.len() as u64),
-        &chunks,
-    )
+    push_planned(address, token, upload, true, &chunks(&upload.nar))
 }
 
 /// Like [`push`], without declaring the NAR size.
-///
-/// **Errors**: as [`push`].
 pub fn push_unannounced(address: SocketAddr, token: &str, upload: &Upload) -> Result<bool> {
-    push_planned(address, token, upload, None, &chunks(&upload.nar))
+    push_planned(address, token, upload, false, &chunks(&upload.nar))
 }
 
 /// As [`push`], with chunks of `len` bytes whatever the contents.
-///
-/// **Errors**: as [`push`].
 pub fn push_in_pieces(
     address: SocketAddr,
     token: &str,
@@ -48,23 +35,20 @@ pub fn push_in_pieces(
     len: usize,
 ) -> Result<bool> {
     let pieces: Vec<Vec<u8>> = upload.nar.chunks(len).map(<[u8]>::to_vec).collect();
-    push_planned(
-        address,
-        token,
-        upload,
-        Some(upload.nar.len() as u64),
-        &pieces,
-    )
+    push_planned(address, token, upload, true, &pieces)
 }
 
 fn push_planned(
     address: SocketAddr,
     token: &str,
     upload: &Upload,
-    nar_size: Option<u64>,
+    declare_size: bool,
     chunks: &[Vec<u8>],
 ) -> Result<bool> {
-    let info = info(upload);
+    let (info, nar_size) = (
+        info(upload),
+        declare_size.then_some(upload.nar.len() as u64),
+    );
     let path = PlanPath {
         hash: *info.path.hash(),
         nar_hash: info.nar_hash,
@@ -102,13 +86,7 @@ fn push_planned(
     // A session's chunks are not collected until it ends.
     let end = Request::new("DELETE", route("").trim_end_matches('/'));
     end.token(token).send(address)?;
-    Ok(matches!(
-        reply.results[..],
-        [attic_node_core::api::CommitResult {
-            outcome: CommitOutcome::Ok { .. },
-            ..
-        }]
-    ))
+    Ok(matches!(&reply.results[..], [only] if matches!(only.outcome, CommitOutcome::Ok { .. })))
 }
 
 fn answer<T: DeserializeOwned>(address: SocketAddr, token: &str, request: Request) -> Result<T> {
@@ -119,12 +97,14 @@ fn answer<T: DeserializeOwned>(address: SocketAddr, token: &str, request: Reques
     }
 }
 
-fn info(upload: &Upload) -> PathInfo {
+/// The metadata of an upload, as a commit carries it.
+pub fn info(upload: &Upload) -> PathInfo {
     let narinfo = NarInfo::parse(upload.narinfo().as_bytes(), &StoreDir::default());
     narinfo.expect("a narinfo").info
 }
 
-fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
+/// Cuts a NAR as the node does.
+pub fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
     let mut chunks = Vec::new();
     let mut chunker = Chunker::new(ChunkerParams::CURRENT);
     let mut emit = |chunk: &[u8]| chunks.push(chunk.to_vec());

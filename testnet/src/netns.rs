@@ -3,8 +3,8 @@
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::program;
+use crate::sys::process_stat;
 
 /// A network namespace with its loopback interface up, removed when dropped. Making one needs root.
 #[derive(Debug)]
@@ -28,9 +29,9 @@ impl Namespace {
         let number = MADE.fetch_add(1, Ordering::Relaxed);
         let (pid, start) = (std::process::id(), start_time("self").expect("a process"));
         let name = format!("{PREFIX}{pid}-{start}-{number}-{role}");
-        ip(&["netns", "add", &name]);
+        program::run(Command::new("ip").args(["netns", "add", &name])).succeeds();
         let namespace = Namespace { name };
-        namespace.ip(&["link", "set", "lo", "up"]);
+        namespace.ip("link set lo up");
         namespace
     }
 
@@ -39,22 +40,24 @@ impl Namespace {
         &self.name
     }
 
-    /// Runs `ip args…` in the namespace.
     #[track_caller]
-    pub fn ip(&self, args: &[&str]) {
-        ip(&[&["-n", &self.name], args].concat());
+    pub(crate) fn ip(&self, words: &str) {
+        self.run("ip", words);
     }
 
-    /// Runs `tc args…` in the namespace.
+    /// Runs `ip` or `tc` on the namespace, with space-separated arguments.
     #[track_caller]
-    pub fn tc(&self, args: &[&str]) {
-        let mut command = Command::new("tc");
-        command.args(["-n", &self.name]).args(args);
-        program::run(&mut command).succeeds();
+    pub(crate) fn run(&self, tool: &str, words: &str) {
+        let mut command = Command::new(tool);
+        program::run(command.args(["-n", &self.name]).args(words.split(' '))).succeeds();
     }
 
-    fn file(&self) -> PathBuf {
-        Path::new(DIRECTORY).join(&self.name)
+    /// Lays a cable from a new `interface` to a new `port` of a bridge in `switch`.
+    #[track_caller]
+    pub(crate) fn plug_into(&self, interface: &str, switch: &Namespace, port: &str, bridge: &str) {
+        let peer = format!("peer name {port} netns {}", switch.name);
+        self.ip(&format!("link add {interface} type veth {peer}"));
+        switch.ip(&format!("link set {port} master {bridge} up"));
     }
 }
 
@@ -86,16 +89,17 @@ impl Place {
 
     /// `program`, ready to run there. Its process id is that of the program itself.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
-        match &self.0 {
-            None => Command::new(program),
-            Some(namespace) => {
-                let mut command = Command::new("ip");
-                command
-                    .args(["netns", "exec", &namespace.name])
-                    .arg(program);
-                command
-            }
-        }
+        let Some(namespace) = &self.0 else {
+            return Command::new(program);
+        };
+        let mut ip = Command::new("ip");
+        ip.args(["netns", "exec", &namespace.name]).arg(program);
+        ip
+    }
+
+    pub(crate) fn sysctl(&self, name: &str, value: &str) {
+        let write = || fs::write(format!("/proc/sys/{name}"), value);
+        self.enter(write).expect(name);
     }
 
     /// Runs `work` there, on a thread of its own. Sockets it opens stay there.
@@ -105,15 +109,13 @@ impl Place {
             return work();
         };
         let worker = || {
-            let file = File::open(namespace.file()).expect("the namespace is there");
+            let file = File::open(Path::new(DIRECTORY).join(&namespace.name)).expect("a namespace");
             let kind = Some(LinkNameSpaceType::Network);
             move_into_link_name_space(file.as_fd(), kind).expect("enter the namespace");
             work()
         };
-        thread::scope(|scope| match scope.spawn(worker).join() {
-            Ok(done) => done,
-            Err(panic) => resume_unwind(panic),
-        })
+        thread::scope(|scope| scope.spawn(worker).join())
+            .unwrap_or_else(|panic| resume_unwind(panic))
     }
 }
 
@@ -137,11 +139,8 @@ fn is_leftover(name: &str) -> bool {
 }
 
 /// Process start time in clock ticks since boot; `None` after exit.
-fn start_time(pid: &str) -> Option<String> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command name may contain anything, so count fields from its end.
-    let (_, fields) = stat.rsplit_once(')')?;
-    fields.split_whitespace().nth(19).map(str::to_owned)
+pub fn start_time(pid: &str) -> Option<String> {
+    process_stat(pid, 19).map(|ticks| ticks.to_string())
 }
 
 /// Kills a namespace's processes and removes it. May race with another process.
@@ -153,15 +152,7 @@ fn remove(name: &str) {
             let _ = kill_process(pid, Signal::KILL);
         }
     }
-    let _ = Command::new("ip")
-        .args(["netns", "del", name])
-        .stderr(Stdio::null())
-        .status();
-}
-
-#[track_caller]
-fn ip(args: &[&str]) {
-    program::run(Command::new("ip").args(args)).succeeds();
+    let _ = Command::new("ip").args(["netns", "del", name]).output();
 }
 
 /// The state directory of `ip netns`.

@@ -4,13 +4,13 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::http::Request;
-use crate::program::{eventually, pid_of};
+use crate::program::soon;
+use crate::sys::temp_dir;
 
 /// An nginx that serves a directory, stopped when dropped.
 #[derive(Debug)]
@@ -31,8 +31,10 @@ impl Nginx {
     /// Like [`Nginx::serve`], on an address of this thread's network.
     #[track_caller]
     pub fn serve_at(ip: IpAddr, root: &Path) -> Nginx {
-        let dir = TempDir::new().expect("make a directory");
-        let address = free_address(ip);
+        let dir = temp_dir();
+        // nginx does not report which port 0 became, so take one that was free a moment ago.
+        let free = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
+        let address = free.expect("bind a free port");
         let config = dir.path().join("nginx.conf");
         fs::write(&config, configuration(dir.path(), address, root)).expect("write nginx.conf");
         let process = Command::new("nginx")
@@ -43,9 +45,7 @@ impl Nginx {
             .stdin(Stdio::null())
             .spawn()
             .expect("start nginx\nhint: testnet/scripts/prepare.sh bench");
-        eventually("nginx to answer", Duration::from_secs(10), || {
-            Request::get("/").send(address).ok()
-        });
+        soon("nginx to answer", || Request::get("/").send(address).ok());
         Nginx {
             process,
             address,
@@ -62,27 +62,14 @@ impl Nginx {
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
-
-    /// Its master process.
-    pub fn pid(&self) -> Pid {
-        pid_of(&self.process)
-    }
 }
 
 impl Drop for Nginx {
     fn drop(&mut self) {
         // The master ends its workers.
-        let _ = kill_process(self.pid(), Signal::TERM);
+        let _ = kill_process(Pid::from_child(&self.process), Signal::TERM);
         let _ = self.process.wait();
     }
-}
-
-/// A port that was free a moment ago: nginx cannot say which port 0 became. Benchmarks only.
-fn free_address(ip: IpAddr) -> SocketAddr {
-    let listener = TcpListener::bind((ip, 0)).expect("bind a free port");
-    listener
-        .local_addr()
-        .expect("a bound socket has an address")
 }
 
 fn configuration(dir: &Path, address: SocketAddr, root: &Path) -> String {

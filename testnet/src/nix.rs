@@ -1,7 +1,6 @@
 //! Debian's Nix, with nothing of the machine's or the user's configuration.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -9,7 +8,8 @@ use tempfile::TempDir;
 
 use crate::netns::Place;
 use crate::node::TestNode;
-use crate::program::{self, Outcome, Running};
+use crate::program::{self, Outcome};
+use crate::sys::{read_trimmed, temp_dir, write_private};
 
 /// A Nix with its own configuration, narinfo cache and, except for the host's Nix, store.
 #[derive(Debug)]
@@ -118,14 +118,8 @@ impl NixClient {
     pub fn showing(self, token: &str) -> NixClient {
         let netrc = self.dir.path().join("netrc");
         let entry = format!("machine 127.0.0.1\nlogin token\npassword {token}\n");
-        fs::write(&netrc, entry).expect("write netrc");
-        fs::set_permissions(&netrc, PermissionsExt::from_mode(0o600)).expect("restrict netrc");
+        write_private(&netrc, &entry);
         self.set("netrc-file", &netrc.display().to_string())
-    }
-
-    /// Its directory for `nix.conf` of the user (`XDG_CONFIG_HOME`).
-    pub fn user_config(&self) -> PathBuf {
-        self.dir.path().join("config")
     }
 
     /// `program` of this Nix, ready to run.
@@ -139,7 +133,7 @@ impl NixClient {
             .args(args)
             .env("NIX_CONF_DIR", dir)
             .env("XDG_CACHE_HOME", dir.join("cache"))
-            .env("XDG_CONFIG_HOME", self.user_config())
+            .env("XDG_CONFIG_HOME", dir.join("config"))
             .env("HOME", dir)
             .env_remove("NIX_REMOTE")
             .env_remove("NIX_PATH")
@@ -153,10 +147,35 @@ impl NixClient {
         program::run(&mut self.command(program, args))
     }
 
-    /// Starts `program`.
+    /// Runs `program`, which must succeed.
     #[track_caller]
-    pub fn start(&self, program: &str, args: &[&str]) -> Running {
-        program::start(&mut self.command(program, args))
+    pub fn run_ok(&self, program: &str, args: &[&str]) -> Outcome {
+        self.run(program, args).succeeds()
+    }
+
+    /// `nix-store --realise paths…`.
+    #[track_caller]
+    pub fn realise(&self, paths: &[&str]) -> Outcome {
+        self.run("nix-store", &[&["--realise"], paths].concat())
+    }
+
+    /// `nix copy --to url paths…`.
+    #[track_caller]
+    pub fn copy_to(&self, url: &str, paths: &[&str]) -> Outcome {
+        self.run("nix", &[&["copy", "--to", url], paths].concat())
+    }
+
+    /// `nix copy --from url paths…`.
+    #[track_caller]
+    pub fn copy_from(&self, url: &str, paths: &[&str]) -> Outcome {
+        self.run("nix", &[&["copy", "--from", url], paths].concat())
+    }
+
+    /// Adds a signature to a path in its store.
+    #[track_caller]
+    pub fn sign(&self, path: &str, key: &KeyPair) {
+        let file = key.secret_file();
+        self.run_ok("nix", &["store", "sign", "--key-file", &file, path]);
     }
 
     /// The file system location of store path `path`.
@@ -176,9 +195,8 @@ impl NixClient {
 
     /// Whether its store has `path`.
     pub fn has(&self, path: &str) -> bool {
-        self.run("nix-store", &["--check-validity", path])
-            .status
-            .success()
+        let checked = self.run("nix-store", &["--check-validity", path]);
+        checked.status.success()
     }
 
     /// Adds files or directories to the store; each keeps its last component as its name.
@@ -186,41 +204,36 @@ impl NixClient {
     pub fn add<P: AsRef<Path>>(&self, paths: &[P]) -> Vec<String> {
         let mut command = self.command("nix-store", &["--add"]);
         command.args(paths.iter().map(AsRef::as_ref));
-        program::run(&mut command)
-            .succeeds()
-            .lines()
-            .map(str::to_owned)
-            .collect()
+        program::run(&mut command).succeeds().into_lines()
     }
 
     /// Adds one file to the store.
     #[track_caller]
     pub fn add_file(&self, name: &str, contents: &[u8]) -> String {
-        self.add_files(&[(name, contents)]).remove(0)
+        self.add_files([(name.to_owned(), contents)]).remove(0)
     }
 
     /// Adds files to the store, as one path each.
     #[track_caller]
-    pub fn add_files(&self, files: &[(&str, &[u8])]) -> Vec<String> {
+    pub fn add_files<B: AsRef<[u8]>>(
+        &self,
+        files: impl IntoIterator<Item = (String, B)>,
+    ) -> Vec<String> {
         let dir = temp_dir();
-        let write = |(name, contents): &(&str, &[u8])| {
+        let write = |(name, contents): (String, B)| {
             let path = dir.path().join(name);
             fs::write(&path, contents).expect("write a file to add");
             path
         };
-        let paths: Vec<PathBuf> = files.iter().map(write).collect();
-        self.add(&paths)
+        self.add(&Vec::from_iter(files.into_iter().map(write)))
     }
 
     /// Builds a Nix expression and gives the paths of its outputs. A function `run name script` is
     /// in scope, which makes a derivation that runs a shell script.
     #[track_caller]
     pub fn build(&self, expression: &str) -> Vec<String> {
-        let whole = with_run(expression);
-        let built = self
-            .run("nix-build", &["--no-out-link", "--quiet", "-E", &whole])
-            .succeeds();
-        built.lines().map(str::to_owned).collect()
+        let args = ["--no-out-link", "--quiet", "-E", &with_run(expression)];
+        self.run_ok("nix-build", &args).into_lines()
     }
 
     /// The derivation that [`build`](NixClient::build) would build.
@@ -233,19 +246,20 @@ impl NixClient {
     /// NAR hashes that its store records for `paths`, in their order.
     #[track_caller]
     pub fn nar_hashes(&self, paths: &[&str]) -> Vec<String> {
-        let args: Vec<&str> = ["--query", "--hash"].iter().chain(paths).copied().collect();
-        self.run("nix-store", &args)
-            .succeeds()
-            .lines()
-            .map(str::to_owned)
-            .collect()
+        self.query("--hash", paths)
+    }
+
+    /// The lines of `nix-store --query option paths…`.
+    #[track_caller]
+    pub fn query(&self, option: &str, paths: &[&str]) -> Vec<String> {
+        let args = [&["--query", option], paths].concat();
+        self.run_ok("nix-store", &args).into_lines()
     }
 
     /// Reads every byte of its store again and compares with the recorded hashes.
     #[track_caller]
     pub fn verify_store(&self) {
-        self.run("nix-store", &["--verify", "--check-contents"])
-            .succeeds();
+        self.run_ok("nix-store", &["--verify", "--check-contents"]);
     }
 }
 
@@ -264,15 +278,9 @@ impl KeyPair {
         let dir = temp_dir();
         let (secret, public) = (dir.path().join("secret"), dir.path().join("public"));
         let mut command = Command::new("nix-store");
-        command
-            .args(["--generate-binary-cache-key", name])
-            .arg(secret)
-            .arg(&public);
-        program::run(&mut command).succeeds();
-        let public = fs::read_to_string(public)
-            .expect("read the public key")
-            .trim()
-            .to_owned();
+        command.args(["--generate-binary-cache-key", name]);
+        program::run(command.args([&secret, &public])).succeeds();
+        let public = read_trimmed(&public);
         KeyPair { dir, public }
     }
 
@@ -283,10 +291,7 @@ impl KeyPair {
 
     /// The secret half as text.
     pub fn secret(&self) -> String {
-        fs::read_to_string(self.secret_file())
-            .expect("read the secret key")
-            .trim()
-            .to_owned()
+        read_trimmed(&self.dir.path().join("secret"))
     }
 }
 
@@ -296,6 +301,23 @@ fn with_run(expression: &str) -> String {
     format!("let run = {run}; in {expression}")
 }
 
-fn temp_dir() -> TempDir {
-    TempDir::new().expect("make a directory")
+/// Builds a path in the host's store with a shell script. Unlike an added path, it needs a signature.
+#[track_caller]
+pub fn built_path(name: &str, script: &str) -> String {
+    let expression = format!("run \"{name}\" ''{script}''");
+    NixClient::host().build(&expression).remove(0)
+}
+
+/// A [`built_path`] of `len` incompressible bytes.
+#[track_caller]
+pub fn random_path(name: &str, len: usize) -> String {
+    built_path(name, &format!("head -c {len} /dev/urandom > $out"))
+}
+
+/// The NAR of a file or directory.
+pub fn dump(path: &str) -> Vec<u8> {
+    let mut command = NixClient::host().command("nix-store", &["--dump", path]);
+    let dumped = command.output().expect("run nix-store");
+    assert!(dumped.status.success(), "{dumped:?}");
+    dumped.stdout
 }

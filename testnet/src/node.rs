@@ -1,28 +1,27 @@
 //! A real `attic-node up`.
 
 use std::fs::{self, File};
-use std::io::Result;
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::thread;
-use std::time::Duration;
 
+use attic_node_core::api::{CacheView, ClusterView, Status, UsageReply};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use attic_node_core::api::{CacheView, Status, UsageReply};
-
 use crate::cli::Cli;
-use crate::http::{Request, Response};
+use crate::http::{Connection, Request, Response};
 use crate::netns::Place;
-use crate::program::{self, Outcome, eventually};
+use crate::program::{self, Daemon, Outcome, soon};
 use crate::proxy::FaultProxy;
 use crate::served::{self, Served};
+use crate::sys::{files_below, read_trimmed, temp_dir, write_private};
+use crate::upload::Upload;
 
-/// Startup and shutdown timeout.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A configuration whose mesh takes a free port and discovers no other test's nodes.
+pub const ISOLATED: &str = "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n";
 
 /// A node with a data directory of its own, killed when dropped.
 ///
@@ -31,7 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct TestNode {
     dir: TempDir,
     data_dir: PathBuf,
-    process: Option<Child>,
+    process: Option<Daemon>,
     address: SocketAddr,
     cli: Cli,
     place: Place,
@@ -47,53 +46,44 @@ impl TestNode {
     /// A node with this configuration file, ready.
     #[track_caller]
     pub fn with_config(config: &str) -> TestNode {
-        let dir = TempDir::new().expect("make a directory");
-        let data_dir = dir.path().join("data");
-        TestNode::start_in(dir, data_dir, config)
+        TestNode::new(None, config, Place::machine(), &[])
+    }
+
+    /// A ready node that has made a cluster of its own.
+    #[track_caller]
+    pub fn founding(config: &str) -> TestNode {
+        let node = TestNode::with_config(config);
+        node.run_ok(&["cluster", "init"]);
+        node
     }
 
     /// A node on a host of its own, with more in its environment, ready. In a namespace it listens
     /// on the port that the program chooses by itself.
     #[track_caller]
     pub fn on_host(place: Place, config: &str, env: &[(&str, &str)]) -> TestNode {
-        let dir = TempDir::new().expect("make a directory");
-        let data_dir = dir.path().join("data");
-        let mut node = TestNode::prepare(dir, data_dir, config, place, env);
-        node.start_again();
-        node
+        TestNode::new(None, config, place, env)
     }
 
     /// A ready node using `data_dir`.
     #[track_caller]
     pub fn at(data_dir: &Path, config: &str) -> TestNode {
-        let dir = TempDir::new().expect("make a directory");
-        TestNode::start_in(dir, data_dir.to_owned(), config)
+        TestNode::new(Some(data_dir), config, Place::machine(), &[])
     }
 
     #[track_caller]
-    fn start_in(dir: TempDir, data_dir: PathBuf, config: &str) -> TestNode {
-        let mut node = TestNode::prepare(dir, data_dir, config, Place::machine(), &[]);
-        node.start_again();
-        node
-    }
-
-    fn prepare(
-        dir: TempDir,
-        data_dir: PathBuf,
-        config: &str,
-        place: Place,
-        env: &[(&str, &str)],
-    ) -> TestNode {
-        let cli = Cli::new(&data_dir, &dir.path().join("config.toml"));
-        let node = TestNode {
+    fn new(data_dir: Option<&Path>, config: &str, place: Place, env: &[(&str, &str)]) -> TestNode {
+        let dir = temp_dir();
+        let data_dir = data_dir.map_or_else(|| dir.path().join("data"), Path::to_owned);
+        let mut node = TestNode {
+            cli: Cli::new(&data_dir, &dir.path().join("config.toml"), &place, env),
             dir,
             data_dir,
             process: None,
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
-            cli: cli.on_host(place.clone(), env),
             place,
         };
         node.configure(config);
+        node.start_again();
         node
     }
 
@@ -103,32 +93,22 @@ impl TestNode {
     pub fn start_again(&mut self) {
         assert!(self.process.is_none(), "the node is running");
         // Do not mistake a killed process's address file for the new address.
-        blank(&self.data_dir.join("address"));
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_file())
-            .expect("log");
-        let mut command = self.up_command();
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("log"))
-            .stderr(log);
-        self.process = Some(command.spawn().expect("start attic-node up"));
-        self.address = eventually("the node to say where it listens", PATIENCE, || {
-            self.check_alive();
-            fs::read_to_string(self.data_dir.join("address"))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()
+        let file = self.data_dir.join("address");
+        blank(&file);
+        let process = Daemon::start(&mut self.up_command(), &self.log_file());
+        self.address = process.wait_for("the node to be ready", || {
+            let address = fs::read_to_string(&file).ok()?.trim().parse().ok()?;
+            let ready = self.place.enter(|| Request::get("/readyz").send(address));
+            (ready.ok()?.status == 200).then_some(address)
         });
-        eventually("the node to be ready", PATIENCE, || {
-            self.check_alive();
-            self.get("/readyz")
-                .ok()
-                .filter(|response| response.status == 200)
-        });
+        self.process = Some(process);
+    }
+
+    /// Kills the node and starts it again.
+    #[track_caller]
+    pub fn crash_and_restart(&mut self) {
+        self.kill();
+        self.start_again();
     }
 
     /// `attic-node up` as this node is started.
@@ -148,20 +128,13 @@ impl TestNode {
 
     /// Sends SIGKILL.
     pub fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().expect("kill the node");
-            process.wait().expect("wait for the node");
-        }
+        self.process = None;
     }
 
     /// Sends SIGTERM and returns the exit status.
     #[track_caller]
     pub fn stop(&mut self) -> ExitStatus {
-        kill_process(self.pid(), Signal::TERM).expect("signal the node");
-        let mut process = self.process.take().expect("the node is running");
-        eventually("the node to stop", PATIENCE, || {
-            process.try_wait().expect("wait for the node")
-        })
+        self.process.take().expect("the node is running").stop()
     }
 
     /// Sends SIGSTOP: connections stay open but get no response.
@@ -179,7 +152,7 @@ impl TestNode {
     /// Its process id.
     #[track_caller]
     pub fn pid(&self) -> Pid {
-        program::pid_of(self.process.as_ref().expect("the node is running"))
+        self.process.as_ref().expect("the node is running").pid()
     }
 
     /// The current listen address.
@@ -210,11 +183,20 @@ impl TestNode {
     /// Its admin token.
     #[track_caller]
     pub fn token(&self) -> String {
-        let file = self.data_dir.join("admin-token");
-        fs::read_to_string(file)
-            .expect("read the admin token")
-            .trim()
-            .to_owned()
+        read_trimmed(&self.data_dir.join("admin-token"))
+    }
+
+    /// The secret key of the cluster that it made.
+    #[track_caller]
+    pub fn cluster_key(&self) -> String {
+        fs::read_to_string(self.data_dir.join("cluster/cluster.key")).expect("the cluster's key")
+    }
+
+    /// Rebuilds a cluster on this node from the bucket alone.
+    #[track_caller]
+    pub fn rebuild_cluster(&self, cluster_key: &str) {
+        let file = write_private(&self.dir.path().join("cluster.key"), cluster_key);
+        self.run_ok(&["cluster", "rebuild", "--from-s3", "--cluster-key", &file]);
     }
 
     /// Its user on this machine.
@@ -222,24 +204,35 @@ impl TestNode {
         &self.cli
     }
 
+    /// [`Cli::run`] as its user.
+    #[track_caller]
+    pub fn run(&self, args: &[&str]) -> Outcome {
+        self.cli.run(args)
+    }
+
+    /// [`Cli::run_ok`] as its user.
+    #[track_caller]
+    pub fn run_ok(&self, args: &[&str]) -> Outcome {
+        self.cli.run_ok(args)
+    }
+
     /// A user who reaches the node only through `proxy`.
     pub fn cli_through(&self, proxy: &FaultProxy) -> Cli {
-        self.another_user()
-            .at(format!("http://{}", proxy.address()))
+        self.user_with(&[("ATTIC_NODE_ENDPOINT", &proxy.endpoint())])
     }
 
     /// A token for somebody, with these options of `token create`.
     #[track_caller]
     pub fn issue_token(&self, subject: &str, rights: &[&str]) -> String {
         let create = ["token", "create", "--sub", subject, "--validity", "1d"];
-        let created = self.cli.run(&[&create, rights].concat()).succeeds();
+        let created = self.cli.run_ok(&[&create, rights].concat());
         created.stdout.trim().to_owned()
     }
 
-    /// Another user on this machine, with an empty home.
-    pub fn another_user(&self) -> Cli {
-        let cli = Cli::new(&self.data_dir, &self.dir.path().join("config.toml"));
-        cli.on_host(self.place.clone(), &[])
+    /// Another user on this machine, with an empty home and more in the environment.
+    pub fn user_with(&self, env: &[(&str, &str)]) -> Cli {
+        let config = self.dir.path().join("config.toml");
+        Cli::new(&self.data_dir, &config, &self.place, env)
     }
 
     /// Pushes paths to its cache `main`.
@@ -248,37 +241,86 @@ impl TestNode {
         self.cli.push(paths)
     }
 
+    /// Pushes a path, and waits until the bucket has it.
+    #[track_caller]
+    pub fn push_durably(&self, cache: &str, path: &str) {
+        self.run_ok(&["push", "--wait", "durable", cache, path]);
+    }
+
+    /// Uploads a path as `nix copy` would, and checks that it is accepted.
+    #[track_caller]
+    pub fn publish(&self, cache: &str, upload: &Upload) {
+        for request in upload.requests(cache) {
+            self.send_as_admin(request).assert_accepted();
+        }
+    }
+
     /// `GET target` without a token.
-    ///
-    /// **Errors**: no answer.
-    pub fn get(&self, target: &str) -> Result<Response> {
+    #[track_caller]
+    pub fn get(&self, target: &str) -> Response {
         self.send(Request::get(target))
+    }
+
+    /// Requests the narinfo of a path without a token.
+    #[track_caller]
+    pub fn narinfo(&self, cache: &str, path: &str) -> Response {
+        self.send(Request::narinfo(cache, path))
+    }
+
+    /// The target of a path's NAR in `main`, as its narinfo names it.
+    pub fn nar_target(&self, path: &str) -> String {
+        format!("/main/{}", self.narinfo("main", path).fields()["URL"])
+    }
+
+    /// The `FileSize` of a path in `main`.
+    pub fn file_size(&self, path: &str) -> u64 {
+        let fields = self.narinfo("main", path).fields();
+        fields["FileSize"].parse().expect("a size")
     }
 
     /// A request to the admin API, `POST` when it has a body.
     #[track_caller]
     pub fn api(&self, target: &str, body: Option<&str>) -> Response {
         let target = format!("/_node/v1/{target}");
-        let request = match body {
+        self.send_as_admin(match body {
             None => Request::get(&target),
             Some(body) => Request::post(&target, body).header("Content-Type", "application/json"),
-        };
-        self.send(request.token(&self.token()))
-            .expect("the node answers")
+        })
     }
 
     /// Parses the response to an admin API `GET`. Panics unless the status is 200.
     #[track_caller]
     pub fn ask<T: serde::de::DeserializeOwned>(&self, target: &str) -> T {
-        parse(&self.api(target, None))
+        let response = self.api(target, None);
+        let text = response.text();
+        assert_eq!(response.status, 200, "{text}");
+        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
-    /// Sends a request from the node's own host.
-    ///
-    /// **Errors**: no answer.
-    pub fn send(&self, request: Request) -> Result<Response> {
-        let address = self.address;
-        self.place.enter(|| request.send(address))
+    /// Connects from the node's own host.
+    #[track_caller]
+    pub fn connect(&self) -> Connection {
+        let open = || Connection::open(self.address);
+        self.place.enter(open).expect("connect to the node")
+    }
+
+    /// Sends a request over a connection of its own.
+    #[track_caller]
+    pub fn send(&self, request: Request) -> Response {
+        self.connect().send(&request).expect("the node answers")
+    }
+
+    /// Sends a request with the admin token.
+    #[track_caller]
+    pub fn send_as_admin(&self, request: Request) -> Response {
+        self.send(request.token(&self.token()))
+    }
+
+    /// Its view of its cluster, once it is in one.
+    #[track_caller]
+    pub fn view(&self) -> ClusterView {
+        let view = || serde_json::from_slice(&self.api("cluster", None).body).ok();
+        soon("the node to be in a cluster", view)
     }
 
     /// Its peer id.
@@ -308,23 +350,28 @@ impl TestNode {
     /// Reads a path (or its hash part) from its cache `main` as Nix would, and checks every byte.
     #[track_caller]
     pub fn read(&self, path: &str) -> Served {
-        let (address, hash) = (self.address, served::hash_part(path));
-        let read = || served::read(address, "main", hash);
-        self.place.enter(read).expect("the node answers")
+        served::read(path, |request| self.send(request))
+    }
+
+    /// Like [`read`](TestNode::read), for a path that must be served whole. Returns its NAR.
+    #[track_caller]
+    pub fn read_whole(&self, path: &str) -> Vec<u8> {
+        match self.read(path) {
+            Served::Whole(nar) => nar,
+            other => panic!("{other:?} for {path}"),
+        }
     }
 
     /// One value of its `/metrics`, by name and labels as written there.
     #[track_caller]
     pub fn metric(&self, name: &str) -> Option<f64> {
-        let text = self.get("/metrics").expect("the node answers").text();
-        let value = |line: &str| {
-            line.strip_prefix(name)?
-                .strip_prefix(' ')?
-                .trim()
-                .parse()
-                .ok()
-        };
-        text.lines().find_map(value)
+        self.get("/metrics").metric(name)
+    }
+
+    /// The value of `attic_node_mesh_<name>`, which must exist.
+    #[track_caller]
+    pub fn mesh_metric(&self, name: &str) -> f64 {
+        self.metric(&format!("attic_node_mesh_{name}")).expect(name)
     }
 
     /// Peak resident memory in bytes.
@@ -335,43 +382,26 @@ impl TestNode {
 
     /// Its pack files, sorted.
     pub fn packs(&self) -> Vec<PathBuf> {
-        let mut packs = Vec::new();
-        collect_files(&self.data_dir, &mut packs);
-        packs.retain(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == "pack")
-        });
-        packs.sort();
+        let mut packs = files_below(&self.data_dir);
+        packs.retain(|path| path.extension() == Some("pack".as_ref()));
         packs
     }
 
     /// Bytes of its pack files.
     pub fn pack_bytes(&self) -> u64 {
-        let lens = self
-            .packs()
-            .into_iter()
-            .filter_map(|pack| fs::metadata(pack).ok());
-        lens.map(|meta| meta.len()).sum()
+        let metas = self.packs().into_iter().flat_map(fs::metadata);
+        metas.map(|meta| meta.len()).sum()
     }
 
     /// Bytes that its data directory takes on the disk, holes not counted.
     pub fn disk_bytes(&self) -> u64 {
-        let mut files = Vec::new();
-        collect_files(&self.data_dir, &mut files);
-        let metas = files.iter().filter_map(|file| fs::metadata(file).ok());
+        let files = files_below(&self.data_dir);
+        let metas = files.iter().flat_map(fs::metadata);
         metas.map(|meta| meta.blocks() * 512).sum()
     }
 
     fn log_file(&self) -> PathBuf {
         self.dir.path().join("log")
-    }
-
-    #[track_caller]
-    fn check_alive(&self) {
-        let pid = self.pid();
-        let state = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
-        let alive = state.is_ok_and(|text| !text.contains(") Z "));
-        assert!(alive, "the node ended by itself:\n{}", self.log());
     }
 }
 
@@ -389,24 +419,6 @@ impl Drop for TestNode {
         self.kill();
         if thread::panicking() {
             eprintln!("--- log of the node at {}\n{}---", self.address, self.log());
-        }
-    }
-}
-
-#[track_caller]
-fn parse<T: serde::de::DeserializeOwned>(response: &Response) -> T {
-    assert_eq!(response.status, 200, "{}", response.text());
-    serde_json::from_slice(&response.body)
-        .unwrap_or_else(|error| panic!("{error}: {}", response.text()))
-}
-
-fn collect_files(dir: &Path, into: &mut Vec<PathBuf>) {
-    // A running node may delete files concurrently. Skip them.
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        match entry.file_type() {
-            Ok(kind) if kind.is_dir() => collect_files(&entry.path(), into),
-            Ok(kind) if kind.is_file() => into.push(entry.path()),
-            _ => {}
         }
     }
 }

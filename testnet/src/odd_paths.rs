@@ -6,17 +6,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use tempfile::TempDir;
-
 use crate::nix::NixClient;
 use crate::program::large;
+use crate::sys::temp_dir;
 
 /// Adds odd paths to the store of `nix` and gives their names.
 ///
 /// The same each time, so that a store holds them once however often tests run.
 #[track_caller]
 pub fn add(nix: &NixClient) -> Vec<String> {
-    let dir = TempDir::new().expect("make a directory");
+    let dir = temp_dir();
     let mut paths = nix.add(&sources(dir.path()));
     // One self-referencing path, and one with forty references.
     paths.extend(nix.build("run \"odd-self\" ''echo $out > $out''"));

@@ -3,9 +3,9 @@
 use attic_node_core::api::sharing::SharingStatus;
 
 use crate::cluster::Cluster;
+use crate::http::Request;
 use crate::nix::{KeyPair, NixClient};
-use crate::program::soon;
-use crate::served::{hash_part, narinfo_fields};
+use crate::program::{soon, until};
 
 /// Nodes and their stores, by number.
 pub struct Office {
@@ -31,7 +31,7 @@ impl Office {
         let mut stores = Vec::new();
         for (number, config) in configs.iter().enumerate() {
             let (node, store) = (&mut nodes[number], NixClient::empty());
-            store.run("nix-store", &["--init"]).succeeds();
+            store.run_ok("nix-store", &["--init"]);
             node.stop();
             node.configure(&format!(
                 "[nix-store]\nroot = {:?}\npublic-keys = [{:?}]\n{config}",
@@ -39,13 +39,9 @@ impl Office {
                 key.public
             ));
             node.start_again();
-            node.cli().run(&["share", "on"]).succeeds();
-            stores.push(
-                store
-                    .substituter(&node.url("main"))
-                    .trusting(&key.public)
-                    .on_host_of(node),
-            );
+            node.run_ok(&["share", "on"]);
+            let store = store.substituter(&node.url("main")).trusting(&key.public);
+            stores.push(store.on_host_of(node));
         }
         Office { nodes, stores, key }
     }
@@ -55,30 +51,15 @@ impl Office {
         let mut path = String::new();
         for &owner in owners {
             path = self.stores[owner].add_file(name, contents);
-            self.sign(owner, &path, &self.key);
+            self.stores[owner].sign(&path, &self.key);
         }
         path
     }
 
-    /// Adds a signature in one store.
-    pub fn sign(&self, owner: usize, path: &str, key: &KeyPair) {
-        self.stores[owner]
-            .run(
-                "nix",
-                &["store", "sign", "--key-file", &key.secret_file(), path],
-            )
-            .succeeds();
-    }
-
     /// The target of a path's NAR, if a node finds the path in `cache`.
     pub fn look_up(&self, node: usize, cache: &str, path: &str) -> Option<String> {
-        let request = crate::http::Request::get(&format!("/{cache}/{}.narinfo", hash_part(path)));
-        let answer = self.nodes[node]
-            .send(request.token(&self.nodes[node].token()))
-            .expect("an answer");
-        narinfo_fields(&answer.text())
-            .get("URL")
-            .map(|url| format!("/{cache}/{url}"))
+        let answer = self.nodes[node].send_as_admin(Request::narinfo(cache, path));
+        Some(format!("/{cache}/{}", answer.fields().get("URL")?))
     }
 
     /// Waits until a node has the filters of `sources` members and finds `path` in `main`.
@@ -93,9 +74,7 @@ impl Office {
     /// Waits until the sharing status of a node is as wanted.
     #[track_caller]
     pub fn await_status(&self, node: usize, wanted: impl Fn(&SharingStatus) -> bool) {
-        soon("a status of sharing", || {
-            wanted(&self.status(node)).then_some(())
-        });
+        until("a status of sharing", || wanted(&self.status(node)));
     }
 
     /// The sharing status of a node.

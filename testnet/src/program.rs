@@ -1,15 +1,20 @@
 //! Runs programs with captured output, a timeout and descriptive failures.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
+use std::fs::{self, File};
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, ExitStatus, Output, Stdio};
+use std::str::FromStr;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use std::{env, fs, mem, thread};
+use std::{env, mem, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::sys::env_flag;
 
 /// Longest a program may run before the test that started it fails. With NARs of 4 GiB, some
 /// programs compress one for a quarter of an hour.
@@ -53,9 +58,9 @@ impl Outcome {
 
     /// Panics with the output unless stdout or stderr contains `text`.
     #[track_caller]
-    pub fn says(self, text: &str) -> Outcome {
-        let said = self.stdout.contains(text) || self.stderr.contains(text);
-        assert!(said, "expected to read {text:?} in\n{self}");
+    pub fn prints(self, text: &str) -> Outcome {
+        let found = self.stdout.contains(text) || self.stderr.contains(text);
+        assert!(found, "expected to read {text:?} in\n{self}");
         self
     }
 
@@ -63,19 +68,26 @@ impl Outcome {
     pub fn lines(&self) -> impl Iterator<Item = &str> {
         self.stdout.lines()
     }
+
+    /// The lines of its standard output, owned.
+    pub fn into_lines(self) -> Vec<String> {
+        self.lines().map(str::to_owned).collect()
+    }
+
+    /// Its standard output as JSON.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}\n{self}"))
+    }
 }
 
 impl Display for Outcome {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        let Outcome {
-            command,
-            status,
-            stdout,
-            stderr,
-        } = self;
+        writeln!(f, "$ {}\n{}", self.command, self.status)?;
         write!(
             f,
-            "$ {command}\n{status}\n--- stdout\n{stdout}\n--- stderr\n{stderr}"
+            "--- stdout\n{}\n--- stderr\n{}",
+            self.stdout, self.stderr
         )
     }
 }
@@ -97,19 +109,13 @@ impl Running {
         self.pid
     }
 
-    /// Waits until it has written `text` to standard error, for `limit` at most.
+    /// Waits until it has written `text` to standard error.
     #[track_caller]
-    pub fn wait_until_it_says(&self, text: &str, limit: Duration) {
-        eventually(
-            &format!("`{}` to say {text:?}", self.command),
-            limit,
-            || {
-                let stderr = self.stderr.lock().expect("no panic under this lock");
-                String::from_utf8_lossy(&stderr)
-                    .contains(text)
-                    .then_some(())
-            },
-        );
+    pub fn wait_for_stderr(&self, text: &str) {
+        until(&format!("`{}` to print {text:?}", self.command), || {
+            let stderr = self.stderr.lock().expect("no panic under this lock");
+            String::from_utf8_lossy(&stderr).contains(text)
+        });
     }
 
     /// Waits for the exit and also returns peak resident memory in bytes.
@@ -168,6 +174,67 @@ impl Drop for Running {
     }
 }
 
+/// A server that appends its output to a log file, killed when dropped.
+#[derive(Debug)]
+pub(crate) struct Daemon {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Daemon {
+    #[track_caller]
+    pub(crate) fn start(command: &mut Command, log: &Path) -> Daemon {
+        let file = File::options().create(true).append(true).open(log);
+        let (file, log) = (file.expect("open a log"), log.to_owned());
+        command.stdout(file.try_clone().expect("log")).stderr(file);
+        let child = command.stdin(Stdio::null()).spawn();
+        let child = child.unwrap_or_else(|error| panic!("start {command:?}: {error}"));
+        Daemon { child, log }
+    }
+
+    pub(crate) fn pid(&self) -> Pid {
+        Pid::from_child(&self.child)
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(self.pid(), signal).expect("signal a server");
+    }
+
+    #[track_caller]
+    pub(crate) fn stop(mut self) -> ExitStatus {
+        self.signal(Signal::TERM);
+        soon("a server to stop", || self.child.try_wait().expect("wait"))
+    }
+
+    /// Like [`soon`], but fails at once when the server exits.
+    #[track_caller]
+    pub(crate) fn wait_for<T>(&self, what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
+        let log = || fs::read_to_string(&self.log).unwrap_or_default();
+        soon(what, || {
+            assert!(rss_peak(self.pid()).is_some(), "it exited:\n{}", log());
+            ready()
+        })
+    }
+
+    /// Waits for a value in the log, between `start` and `end`.
+    #[track_caller]
+    pub(crate) fn wait_for_logged<T: FromStr>(&self, start: &str, end: char) -> T {
+        self.wait_for(start, || {
+            let log = fs::read_to_string(&self.log).ok()?;
+            let (value, _) = log.split_once(start)?.1.split_once(end)?;
+            value.trim().parse().ok()
+        })
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
 /// Starts `command`, with nothing on its standard input.
 #[track_caller]
 pub fn start(command: &mut Command) -> Running {
@@ -184,7 +251,7 @@ pub fn start_reading(command: &mut Command, stdin: Stdio) -> Running {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| panic!("start `{text}`: {error}"));
-    let pid = pid_of(&child);
+    let pid = Pid::from_child(&child);
     let stderr = Arc::new(Mutex::new(Vec::new()));
     let copied = {
         let (pipe, stderr) = (child.stderr.take().expect("it is piped"), stderr.clone());
@@ -221,32 +288,15 @@ pub fn run(command: &mut Command) -> Outcome {
     start(command).wait()
 }
 
-/// The process id of `child`.
-pub fn pid_of(child: &Child) -> Pid {
-    i32::try_from(child.id())
-        .ok()
-        .and_then(Pid::from_raw)
-        .expect("a process id is positive")
-}
-
 /// The program under test: `ATTIC_NODE_BIN`, or what cargo built beside the running test.
 pub fn attic_node() -> PathBuf {
     if let Some(path) = env::var_os("ATTIC_NODE_BIN") {
         return PathBuf::from(path);
     }
     let exe = env::current_exe().expect("a program knows where it is");
-    let found = exe
-        .ancestors()
-        .skip(1)
-        .take(2)
-        .map(|dir| dir.join("attic-node"))
-        .find(|p| p.is_file());
-    found.unwrap_or_else(|| {
-        panic!(
-            "no attic-node beside {}\nhint: cargo build --workspace --bins",
-            exe.display()
-        )
-    })
+    let dirs = exe.ancestors().skip(1).take(2);
+    let found = dirs.map(|dir| dir.join("attic-node")).find(|p| p.is_file());
+    found.expect("no attic-node beside this program\nhint: cargo build --workspace --bins")
 }
 
 /// Waits until `ready` gives something. Panics, naming `what`, when that takes longer than `limit`.
@@ -273,6 +323,12 @@ pub fn soon<T>(what: &str, ready: impl FnMut() -> Option<T>) -> T {
     eventually(what, Duration::from_secs(90), ready)
 }
 
+/// Like [`soon`], for a condition.
+#[track_caller]
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    soon(what, || holds().then_some(()));
+}
+
 /// The directory in which the scripts put test data and programs.
 pub fn user_cache() -> PathBuf {
     let home = || PathBuf::from(env::var_os("HOME").expect("HOME is set")).join(".cache");
@@ -283,14 +339,14 @@ pub fn user_cache() -> PathBuf {
 pub const SKIP_ROOT: &str = "ATTIC_NODE_TEST_SKIP_ROOT";
 
 /// True when running as root. Otherwise panics, so that a test cannot pass without running, or
-/// reports `what` as skipped if [`SKIP_ROOT`] is `1`.
+/// reports the test as skipped if [`SKIP_ROOT`] is `1`.
 #[track_caller]
-pub fn is_root(what: &str) -> bool {
+pub fn is_root() -> bool {
     let root = rustix::process::geteuid().is_root();
     if !root {
-        let skip = env::var_os(SKIP_ROOT).is_some_and(|value| value == "1");
+        let what = thread::current().name().unwrap_or("this test").to_owned();
         assert!(
-            skip,
+            env_flag(SKIP_ROOT),
             "{what} needs root\nhint: testnet/scripts/test.sh runs it with sudo; {SKIP_ROOT}=1 \
              leaves it out"
         );
@@ -302,28 +358,18 @@ pub fn is_root(what: &str) -> bool {
 /// Most memory the process ever had resident, in bytes; `None` once it has ended.
 pub fn rss_peak(pid: Pid) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:"))?;
-    let kib: u64 = line.trim().trim_end_matches(" kB").parse().ok()?;
+    let (kib, _) = status.split_once("VmHWM:")?.1.split_once(" kB")?;
+    let kib: u64 = kib.trim().parse().ok()?;
     Some(kib << 10)
 }
 
 /// Formats a command line, without shell quoting.
 pub fn describe(command: &Command) -> String {
-    let words = [command.get_program()]
-        .into_iter()
-        .chain(command.get_args());
-    words
-        .map(|word| word.to_string_lossy().into_owned())
-        .collect::<Vec<_>>()
-        .join(" ")
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ")
 }
 
-/// Whether slow tests are enabled.
+/// Whether slow tests are enabled, with NARs of up to 4 GiB.
 pub fn large() -> bool {
-    env::var_os(LARGE).is_some_and(|value| value == "1")
+    env_flag("ATTIC_NODE_TEST_LARGE")
 }
-
-/// The environment variable that enables slow tests with a NAR over 4 GiB.
-pub const LARGE: &str = "ATTIC_NODE_TEST_LARGE";

@@ -5,10 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -27,7 +25,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::program::eventually;
+use crate::program::until;
 use crate::seed::Seed;
 
 /// How long a cut connection stays open after its last byte.
@@ -67,6 +65,13 @@ pub enum Fault {
     Slow(u64),
 }
 
+impl Fault {
+    /// This fault if `condition` holds, else none.
+    pub fn when(self, condition: bool) -> Fault {
+        if condition { self } else { Fault::None }
+    }
+}
+
 /// A request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exchange {
@@ -93,50 +98,28 @@ pub struct FaultProxy {
 struct Shared {
     upstream: Mutex<SocketAddr>,
     decide: Decide,
-    limits: Limits,
-    requests: Mutex<Vec<Arc<Record>>>,
+    limit: Option<Limit>,
+    requests: Mutex<Vec<Record>>,
     /// True once held requests may go on.
     released: watch::Sender<bool>,
 }
 
-/// Limits for all requests.
-#[derive(Default)]
-struct Limits {
-    body_len_max: Option<u64>,
-    /// How long each request waits before it is passed on.
-    delay: Duration,
-    /// Bandwidth limit shared by request bodies.
-    uplink: Option<Arc<Uplink>>,
-}
-
-/// A rate-limited FIFO link.
-struct Uplink {
-    per_second: u64,
-    free_at: Mutex<Instant>,
-}
-
-impl Uplink {
-    /// Queues `len` bytes and returns their completion time.
-    fn pass(&self, len: usize) -> Instant {
-        let cost = Duration::from_secs_f64(len as f64 / self.per_second as f64);
-        let mut free_at = lock(&self.free_at);
-        *free_at = (*free_at).max(Instant::now()) + cost;
-        *free_at
-    }
+/// A limit on all requests.
+enum Limit {
+    BodyLen(u64),
+    /// Each request waits this long before it is passed on.
+    Delay(Duration),
+    /// All request bodies queue for one link.
+    Uplink {
+        per_second: u64,
+        free_at: Mutex<Instant>,
+    },
 }
 
 type Decide = Box<dyn Fn(&Head) -> Fault + Send + Sync>;
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
-
 /// An exchange under way.
-struct Record {
-    head: Head,
-    fault: Fault,
-    /// 0 until the client gets a status.
-    status: AtomicU64,
-    request_bytes: AtomicU64,
-    answer_bytes: AtomicU64,
-}
+type Record = Arc<Mutex<Exchange>>;
 
 impl FaultProxy {
     /// A proxy that breaks nothing.
@@ -168,46 +151,41 @@ impl FaultProxy {
         upstream: SocketAddr,
         decide: impl Fn(&Head) -> Fault + Send + Sync + 'static,
     ) -> FaultProxy {
-        FaultProxy::build(upstream, Box::new(decide), Limits::default())
+        FaultProxy::build(upstream, Box::new(decide), None)
     }
 
     /// A proxy that answers 413 to every request body longer than `body_len_max`, as the proxies
     /// of hosting services do.
     pub fn limiting(upstream: SocketAddr, body_len_max: u64) -> FaultProxy {
-        let limits = Limits {
-            body_len_max: Some(body_len_max),
-            ..Limits::default()
-        };
-        FaultProxy::build(upstream, Box::new(|_| Fault::None), limits)
+        FaultProxy::limited(upstream, Limit::BodyLen(body_len_max))
     }
 
     /// A proxy that delays every request.
     pub fn delaying(upstream: SocketAddr, delay: Duration) -> FaultProxy {
-        let limits = Limits {
-            delay,
-            ..Limits::default()
-        };
-        FaultProxy::build(upstream, Box::new(|_| Fault::None), limits)
+        FaultProxy::limited(upstream, Limit::Delay(delay))
     }
 
     /// A proxy that limits all request bodies together to `per_second` bytes per second.
     pub fn uplink(upstream: SocketAddr, per_second: u64) -> FaultProxy {
-        let uplink = Uplink {
-            per_second,
-            free_at: Mutex::new(Instant::now()),
-        };
-        let limits = Limits {
-            uplink: Some(Arc::new(uplink)),
-            ..Limits::default()
-        };
-        FaultProxy::build(upstream, Box::new(|_| Fault::None), limits)
+        let free_at = Mutex::new(Instant::now());
+        FaultProxy::limited(
+            upstream,
+            Limit::Uplink {
+                per_second,
+                free_at,
+            },
+        )
     }
 
-    fn build(upstream: SocketAddr, decide: Decide, limits: Limits) -> FaultProxy {
+    fn limited(upstream: SocketAddr, limit: Limit) -> FaultProxy {
+        FaultProxy::build(upstream, Box::new(|_| Fault::None), Some(limit))
+    }
+
+    fn build(upstream: SocketAddr, decide: Decide, limit: Option<Limit>) -> FaultProxy {
         let shared = Arc::new(Shared {
             upstream: Mutex::new(upstream),
             decide,
-            limits,
+            limit,
             requests: Mutex::default(),
             released: watch::Sender::new(false),
         });
@@ -216,12 +194,9 @@ impl FaultProxy {
             .enable_all()
             .build();
         let runtime = runtime.expect("start a runtime");
-        let listener = runtime
-            .block_on(TcpListener::bind(("127.0.0.1", 0)))
-            .expect("bind");
-        let address = listener
-            .local_addr()
-            .expect("a bound socket has an address");
+        let bind = TcpListener::bind("127.0.0.1:0");
+        let listener = runtime.block_on(bind).expect("bind");
+        let address = listener.local_addr().expect("an address");
         runtime.spawn(accept(listener, Arc::clone(&shared)));
         FaultProxy {
             address,
@@ -233,6 +208,10 @@ impl FaultProxy {
     /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    pub(crate) fn endpoint(&self) -> String {
+        format!("http://{}", self.address)
     }
 
     /// URL of a cache behind it.
@@ -252,10 +231,15 @@ impl FaultProxy {
 
     /// All requests so far, in the order in which they came.
     pub fn log(&self) -> Vec<Exchange> {
-        lock(&self.shared.requests)
-            .iter()
-            .map(|record| record.exchange())
-            .collect()
+        let requests = lock(&self.shared.requests);
+        requests.iter().map(|record| lock(record).clone()).collect()
+    }
+
+    /// The requests so far whose target contains `text`.
+    pub fn requests(&self, text: &str) -> Vec<Exchange> {
+        let mut log = self.log();
+        log.retain(|exchange| exchange.head.target.contains(text));
+        log
     }
 
     /// Forgets the requests so far.
@@ -265,66 +249,28 @@ impl FaultProxy {
 
     /// Bytes of request bodies that passed so far.
     pub fn request_bytes(&self) -> u64 {
-        self.log()
-            .iter()
-            .map(|exchange| exchange.request_bytes)
-            .sum()
+        self.log().iter().map(|sent| sent.request_bytes).sum()
     }
 
-    /// Waits until this many bytes of request bodies have passed.
-    #[track_caller]
-    pub fn wait_for_request_bytes(&self, bytes: u64) {
-        let what = format!("{bytes} bytes of request bodies");
-        eventually(&what, Duration::from_secs(60), || {
-            (self.request_bytes() >= bytes).then_some(())
-        });
+    /// The number of requests so far that met `fault`.
+    pub fn count(&self, fault: Fault) -> usize {
+        self.log().iter().filter(|sent| sent.fault == fault).count()
     }
 
     /// Waits until a request is held.
     #[track_caller]
     pub fn wait_for_held_request(&self) {
-        eventually("a request to be held", Duration::from_secs(60), || {
-            self.log()
-                .iter()
-                .any(|exchange| exchange.fault == Fault::Hold)
-                .then_some(())
-        });
+        until("a request to be held", || self.count(Fault::Hold) > 0);
     }
 
     /// How many requests there were of each method and route, for messages.
     pub fn summary(&self) -> BTreeMap<String, usize> {
         let mut summary = BTreeMap::new();
         for Exchange { head, .. } in self.log() {
-            *summary
-                .entry(format!("{} {}", head.method, route(&head.target)))
-                .or_default() += 1;
+            let kind = format!("{} {}", head.method, route(&head.target));
+            *summary.entry(kind).or_default() += 1;
         }
         summary
-    }
-}
-
-impl Debug for FaultProxy {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.debug_struct("FaultProxy")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
-}
-
-impl Record {
-    fn exchange(&self) -> Exchange {
-        let status = self.status.load(Ordering::Relaxed);
-        Exchange {
-            head: self.head.clone(),
-            fault: self.fault,
-            status: u16::try_from(status).ok().filter(|&status| status != 0),
-            request_bytes: self.request_bytes.load(Ordering::Relaxed),
-            answer_bytes: self.answer_bytes.load(Ordering::Relaxed),
-        }
-    }
-
-    fn saw(&self, status: u16) {
-        self.status.store(u64::from(status), Ordering::Relaxed);
     }
 }
 
@@ -347,64 +293,47 @@ async fn handle(
     shared: Arc<Shared>,
 ) -> Result<Response<BoxBody<Bytes, AnyError>>, AnyError> {
     let record = shared.record(&request);
+    let fault = lock(&record).fault;
     let declared = request.body().size_hint().exact().unwrap_or(0);
-    if shared.limits.body_len_max.is_some_and(|max| declared > max) {
-        return Ok(plain(&record, 413));
+    match shared.limit {
+        Some(Limit::BodyLen(max)) if declared > max => return Ok(plain(&record, 413)),
+        Some(Limit::Delay(delay)) => sleep(delay).await,
+        _ => {}
     }
-    if !shared.limits.delay.is_zero() {
-        sleep(shared.limits.delay).await;
-    }
-    match record.fault {
+    let mut released = shared.released.subscribe();
+    match fault {
         Fault::Status(status) => return Ok(plain(&record, status)),
         Fault::Close => return Err("closed on purpose".into()),
-        Fault::Hold => drop(
-            shared
-                .released
-                .subscribe()
-                .wait_for(|released| *released)
-                .await?,
-        ),
-        Fault::None
-        | Fault::LoseAnswer
-        | Fault::CutAnswer(_)
-        | Fault::CutRequest(_)
-        | Fault::Slow(_) => {}
+        Fault::Hold => drop(released.wait_for(|released| *released).await?),
+        _ => {}
     }
-    let answer = forward(request, &shared, &record).await?;
-    let (head, body) = answer.into_parts();
-    if record.fault == Fault::LoseAnswer {
+    let metered = |direction, inner| Metered {
+        inner,
+        direction,
+        record: Arc::clone(&record),
+        shared: Arc::clone(&shared),
+        is_cut: false,
+        pause: None,
+        rest: Bytes::new(),
+    };
+    let upstream = *lock(&shared.upstream);
+    let request = request.map(|body| metered(Direction::Request, body));
+    let (head, body) = forward(request, upstream).await?.into_parts();
+    if fault == Fault::LoseAnswer {
         // The node has done its work once its whole answer is here.
         body.collect().await?;
         return Err("answer lost on purpose".into());
     }
-    record.saw(head.status.as_u16());
-    let cut = match record.fault {
-        Fault::CutAnswer(after) => Some(after),
-        _ => None,
-    };
-    let mut body = Metered::new(
-        body,
-        Arc::clone(&record),
-        |record| &record.answer_bytes,
-        cut,
-        None,
-    );
-    if let Fault::Slow(per_second) = record.fault {
-        body.slow = Some(Slow {
-            per_second,
-            released: shared.released.subscribe(),
-        });
-    }
+    lock(&record).status = Some(head.status.as_u16());
+    let body = metered(Direction::Answer, body);
     Ok(Response::from_parts(head, body.boxed()))
 }
 
 /// Sends the request to the node over a connection of its own.
 async fn forward(
-    request: Request<Incoming>,
-    shared: &Shared,
-    record: &Arc<Record>,
+    mut request: Request<Metered>,
+    upstream: SocketAddr,
 ) -> Result<Response<Incoming>, AnyError> {
-    let upstream = *lock(&shared.upstream);
     let stream = TcpStream::connect(upstream).await?;
     stream.set_nodelay(true)?;
     let (mut sender, connection) = client::conn::http1::Builder::new()
@@ -412,54 +341,28 @@ async fn forward(
         .handshake(TokioIo::new(stream))
         .await?;
     tokio::spawn(async move { drop(connection.await) });
-    let cut = match record.fault {
-        Fault::CutRequest(after) => Some(after),
-        _ => None,
-    };
-    let max = shared.limits.body_len_max;
-    let (mut head, body) = request.into_parts();
-    head.headers.entry(HOST).or_insert_with(|| {
-        upstream
-            .to_string()
-            .parse()
-            .expect("an address is a header value")
-    });
-    let mut body = Metered::new(
-        body,
-        Arc::clone(record),
-        |record| &record.request_bytes,
-        cut,
-        max,
-    );
-    body.uplink.clone_from(&shared.limits.uplink);
-    Ok(sender.send_request(Request::from_parts(head, body)).await?)
+    let host = upstream.to_string().parse()?;
+    request.headers_mut().entry(HOST).or_insert(host);
+    Ok(sender.send_request(request).await?)
 }
 
 impl Shared {
-    fn record(&self, request: &Request<Incoming>) -> Arc<Record> {
-        let target = request
-            .uri()
-            .path_and_query()
-            .map_or("", |target| target.as_str());
-        let range = request
-            .headers()
-            .get(RANGE)
-            .and_then(|range| range.to_str().ok());
+    fn record(&self, request: &Request<Incoming>) -> Record {
+        let (target, range) = (request.uri().path_and_query(), request.headers().get(RANGE));
         let mut requests = lock(&self.requests);
         let head = Head {
             number: requests.len(),
             method: request.method().to_string(),
-            target: target.to_owned(),
-            range: range.map(str::to_owned),
+            target: target.map(ToString::to_string).unwrap_or_default(),
+            range: range.and_then(|range| Some(range.to_str().ok()?.to_owned())),
         };
-        let fault = (self.decide)(&head);
-        let record = Arc::new(Record {
+        let record = Arc::new(Mutex::new(Exchange {
+            fault: (self.decide)(&head),
             head,
-            fault,
-            status: AtomicU64::new(0),
-            request_bytes: AtomicU64::new(0),
-            answer_bytes: AtomicU64::new(0),
-        });
+            status: None,
+            request_bytes: 0,
+            answer_bytes: 0,
+        }));
         requests.push(Arc::clone(&record));
         record
     }
@@ -468,71 +371,61 @@ impl Shared {
 /// A body that counts its bytes and fails at the cut point.
 struct Metered {
     inner: Incoming,
-    record: Arc<Record>,
-    counter: fn(&Record) -> &AtomicU64,
-    cut_after: Option<u64>,
-    len_max: Option<u64>,
-    passed: u64,
-    /// Delays the error after a cut, so that hyper flushes buffered data instead of dropping it.
-    cut: Option<Pin<Box<Sleep>>>,
-    slow: Option<Slow>,
-    uplink: Option<Arc<Uplink>>,
-    /// Throttling delay for the last bytes sent.
+    direction: Direction,
+    record: Record,
+    shared: Arc<Shared>,
+    is_cut: bool,
+    /// Throttles, or delays the error after a cut so that hyper flushes its buffer first.
     pause: Option<Pin<Box<Sleep>>>,
     /// Received but not yet forwarded.
     rest: Bytes,
 }
 
-struct Slow {
-    per_second: u64,
-    /// True once throttling is lifted.
-    released: watch::Receiver<bool>,
+#[derive(Clone, Copy)]
+enum Direction {
+    Request,
+    Answer,
 }
 
 impl Metered {
-    fn new(
-        inner: Incoming,
-        record: Arc<Record>,
-        counter: fn(&Record) -> &AtomicU64,
-        cut_after: Option<u64>,
-        len_max: Option<u64>,
-    ) -> Metered {
-        Metered {
-            inner,
-            record,
-            counter,
-            cut_after,
-            len_max,
-            passed: 0,
-            cut: None,
-            slow: None,
-            uplink: None,
-            pause: None,
-            rest: Bytes::new(),
+    /// Takes the part of `rest` that may pass now.
+    fn meter(&mut self) -> Result<Bytes, AnyError> {
+        let exchange = &mut *lock(&self.record);
+        let (passed, limit) = match self.direction {
+            Direction::Request => (&mut exchange.request_bytes, self.shared.limit.as_ref()),
+            Direction::Answer => (&mut exchange.answer_bytes, None),
+        };
+        let cost = |len: u64, rate: u64| Duration::from_secs_f64(len as f64 / rate as f64);
+        let mut len = self.rest.len() as u64;
+        match (self.direction, exchange.fault) {
+            (Direction::Request, Fault::CutRequest(at))
+            | (Direction::Answer, Fault::CutAnswer(at))
+                if *passed + len > at =>
+            {
+                (len, self.is_cut) = (at - *passed, true);
+                self.pause = Some(Box::pin(sleep(LINGER)));
+            }
+            (Direction::Answer, Fault::Slow(per_second)) if !*self.shared.released.borrow() => {
+                // Ten pieces per second.
+                len = len.min(per_second / 10);
+                self.pause = Some(Box::pin(sleep(cost(len, per_second))));
+            }
+            _ => {}
         }
-    }
-
-    /// The part of `data` that may still pass.
-    fn meter(&mut self, mut data: Bytes) -> Result<Bytes, AnyError> {
-        let left = self.cut_after.map_or(u64::MAX, |limit| limit - self.passed);
-        let left = usize::try_from(left).unwrap_or(usize::MAX);
-        if data.len() > left {
-            self.cut = Some(Box::pin(sleep(LINGER)));
+        *passed += len;
+        match limit {
+            Some(Limit::BodyLen(max)) if *passed > *max => return Err("body too long".into()),
+            Some(Limit::Uplink {
+                per_second,
+                free_at,
+            }) => {
+                let mut free_at = lock(free_at);
+                *free_at = (*free_at).max(Instant::now()) + cost(len, *per_second);
+                self.pause = Some(Box::pin(sleep_until(*free_at)));
+            }
+            _ => {}
         }
-        data.truncate(left);
-        self.passed += data.len() as u64;
-        if let Some(slow) = self.slow.as_ref().filter(|slow| !*slow.released.borrow()) {
-            let cost = Duration::from_secs_f64(data.len() as f64 / slow.per_second as f64);
-            self.pause = Some(Box::pin(sleep(cost)));
-        }
-        if let Some(uplink) = &self.uplink {
-            self.pause = Some(Box::pin(sleep_until(uplink.pass(data.len()))));
-        }
-        (self.counter)(&self.record).fetch_add(data.len() as u64, Ordering::Relaxed);
-        match self.len_max {
-            Some(max) if self.passed > max => Err("body too long".into()),
-            _ => Ok(data),
-        }
+        Ok(self.rest.split_to(len as usize))
     }
 }
 
@@ -544,42 +437,26 @@ impl Body for Metered {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, AnyError>>> {
-        if let Some(linger) = &mut self.cut {
-            return linger
-                .as_mut()
-                .poll(context)
-                .map(|()| Some(Err("cut on purpose".into())));
-        }
         if let Some(pause) = self.pause.as_mut() {
             ready!(pause.as_mut().poll(context));
         }
+        if self.is_cut {
+            return Poll::Ready(Some(Err("cut on purpose".into())));
+        }
         if self.rest.is_empty() {
-            let frame = match Pin::new(&mut self.inner).poll_frame(context) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error.into()))),
-                Poll::Ready(Some(Ok(frame))) => frame,
+            let Some(frame) = ready!(Pin::new(&mut self.inner).poll_frame(context)?) else {
+                return Poll::Ready(None);
             };
             match frame.into_data() {
                 Ok(data) => self.rest = data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
-        // A throttled body sends ten pieces per second.
-        let most = self
-            .slow
-            .as_ref()
-            .map_or(u64::MAX, |slow| slow.per_second / 10);
-        let len = self
-            .rest
-            .len()
-            .min(usize::try_from(most).unwrap_or(usize::MAX));
-        let data = self.rest.split_to(len);
-        Poll::Ready(Some(self.meter(data).map(Frame::data)))
+        Poll::Ready(Some(self.meter().map(Frame::data)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.cut.is_none() && self.rest.is_empty() && self.inner.is_end_stream()
+        !self.is_cut && self.rest.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -588,7 +465,7 @@ impl Body for Metered {
 }
 
 fn plain(record: &Record, status: u16) -> Response<BoxBody<Bytes, AnyError>> {
-    record.saw(status);
+    lock(record).status = Some(status);
     let body = Full::from("injected by the test\n").map_err(|never: Infallible| match never {});
     let mut response = Response::new(body.boxed());
     *response.status_mut() = status.try_into().expect("a status code");
@@ -598,11 +475,7 @@ fn plain(record: &Record, status: u16) -> Response<BoxBody<Bytes, AnyError>> {
 /// A target without path hashes and session ids.
 fn route(target: &str) -> String {
     let particular = |part: &&str| !(part.len() >= 32 && part.is_ascii());
-    target
-        .split('/')
-        .filter(particular)
-        .collect::<Vec<_>>()
-        .join("/")
+    Vec::from_iter(target.split('/').filter(particular)).join("/")
 }
 
 /// Ignores poisoning, so the log stays readable after a test panics.

@@ -1,14 +1,17 @@
 //! Real S3 servers, which a machine may have or not: [`Garage`](crate::garage::Garage) and
 //! [`Moto`](crate::moto::Moto), put into cache folders by `testnet/scripts/garage.sh`.
 
-use std::env;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
+use tempfile::TempDir;
 
+use crate::node::ISOLATED;
 use crate::program::user_cache;
+use crate::proxy::FaultProxy;
+use crate::sys::{env_flag, write_private};
 
 /// A bucket's endpoint and credentials.
 #[derive(Clone, Debug)]
@@ -23,6 +26,8 @@ pub struct S3Access {
     pub key_id: String,
     /// The key's secret.
     pub secret: String,
+    /// Holds the key files that [`config`](S3Access::config) names.
+    pub key_dir: Arc<TempDir>,
 }
 
 impl S3Access {
@@ -40,25 +45,31 @@ impl S3Access {
         }
     }
 
-    /// Configures an isolated node to use the bucket via `endpoint`, which may be a proxy. Writes
-    /// the credentials to `dir`.
+    /// The address of the server.
+    pub fn address(&self) -> SocketAddr {
+        let address = self.endpoint.trim_start_matches("http://");
+        address.parse().expect("the address of the server")
+    }
+
+    /// The same bucket behind a proxy.
+    pub fn through(&self, proxy: &FaultProxy) -> S3Access {
+        S3Access {
+            endpoint: proxy.endpoint(),
+            ..self.clone()
+        }
+    }
+
+    /// Configures an isolated node to use the bucket. Ends in the section `[s3]`.
     #[track_caller]
-    pub fn config(&self, endpoint: &str, dir: &Path) -> String {
-        let secret = |name: &str, text: &str| {
-            let path = dir.join(name);
-            fs::write(&path, text).expect("write a key");
-            fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("make it private");
-            path.display().to_string()
-        };
-        let (id, key) = (
-            secret("key-id", &self.key_id),
-            secret("secret", &self.secret),
-        );
+    pub fn config(&self) -> String {
+        // New files each time: a running node may be reading the earlier ones.
+        let dir = TempDir::new_in(&*self.key_dir).expect("a directory").keep();
+        let id = write_private(&dir.join("key-id"), &self.key_id);
+        let key = write_private(&dir.join("secret"), &self.secret);
         format!(
-            "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n[s3]\nbucket = \"{}\"\n\
-             endpoint = \"{endpoint}\"\nregion = \"{}\"\naccess-key-id-file = \"{id}\"\n\
-             secret-access-key-file = \"{key}\"\n",
-            self.bucket, self.region
+            "{ISOLATED}[s3]\nbucket = {:?}\nendpoint = {:?}\nregion = {:?}\n\
+             access-key-id-file = {id:?}\nsecret-access-key-file = {key:?}\n",
+            self.bucket, self.endpoint, self.region
         )
     }
 
@@ -80,15 +91,8 @@ pub(crate) fn program_in_cache(folder: &str, path: &str, what: &str) -> Option<P
     if program.is_file() {
         return Some(program);
     }
-    let is_wanted = env::var_os(WANTED).is_some_and(|value| value == "1");
-    assert!(
-        !is_wanted,
-        "{what} needs {}\nhint: testnet/scripts/garage.sh puts it there",
-        program.display()
-    );
-    eprintln!(
-        "SKIPPED {what}: no {} (testnet/scripts/garage.sh puts it there)",
-        program.display()
-    );
+    let hint = "testnet/scripts/garage.sh puts it there";
+    assert!(!env_flag(WANTED), "{what} needs {program:?}\nhint: {hint}");
+    eprintln!("SKIPPED {what}: no {} ({hint})", program.display());
     None
 }

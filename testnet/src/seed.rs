@@ -1,7 +1,6 @@
 //! Randomness that can be repeated.
 
-use std::env;
-use std::time::{SystemTime, UNIX_EPOCH};
+use crate::sys::{env_number, unix_time};
 
 /// A stream of random numbers which its starting value fixes (SplitMix64).
 ///
@@ -18,10 +17,8 @@ impl Seed {
     /// A stream for the test `name`: from `ATTIC_NODE_TEST_SEED` when that is set, else new at each
     /// run. Prints how to repeat it; the test runner shows that when the test fails.
     pub fn for_test(name: &str) -> Seed {
-        let value = match env::var("ATTIC_NODE_TEST_SEED") {
-            Ok(text) => text.parse().expect("ATTIC_NODE_TEST_SEED is a number"),
-            Err(_) => now_nanos(),
-        };
+        let fresh = unix_time().as_nanos() as u32;
+        let value = env_number("ATTIC_NODE_TEST_SEED", fresh.into());
         println!("{name}: repeat with ATTIC_NODE_TEST_SEED={value}");
         Seed(value)
     }
@@ -55,11 +52,4 @@ impl Seed {
         }
         bytes
     }
-}
-
-fn now_nanos() -> u64 {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .expect("the clock is after 1970");
-    u64::try_from(since.as_nanos() & u128::from(u32::MAX)).expect("32 bits fit")
 }

@@ -4,15 +4,14 @@
 //! content faults by editing the files.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Result, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::thread;
 
 use tempfile::TempDir;
 
+use crate::http::serve_http;
 use crate::nix::{KeyPair, NixClient};
-use crate::served::hash_part;
+use crate::sys::{hash_part, temp_dir};
 
 /// A cache in a directory of its own. Its server ends with the process.
 #[derive(Debug)]
@@ -27,19 +26,9 @@ impl StaticCache {
     /// An empty cache that signs with a key of this name.
     #[track_caller]
     pub fn serve(key: &str) -> StaticCache {
-        let dir = TempDir::new().expect("make a directory");
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("bind");
-        let address = listener
-            .local_addr()
-            .expect("a bound socket has an address");
+        let dir = temp_dir();
         let root = dir.path().to_owned();
-        thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let root = root.clone();
-                // An error means the client disconnected.
-                thread::spawn(move || drop(answer(stream, &root)));
-            }
-        });
+        let address = serve_http(move |head, _| answer(head, &root));
         StaticCache {
             dir,
             key: KeyPair::generate(key),
@@ -62,8 +51,7 @@ impl StaticCache {
     pub fn add(&self, paths: &[&str], compression: &str) {
         let (dir, key) = (self.dir.path().display(), self.key.secret_file());
         let url = format!("file://{dir}?compression={compression}&secret-key={key}");
-        let args = [&["copy", "--to", url.as_str()][..], paths].concat();
-        NixClient::host().run("nix", &args).succeeds();
+        NixClient::host().copy_to(&url, paths).succeeds();
     }
 
     /// The file of the NAR of a path that it holds.
@@ -77,38 +65,22 @@ impl StaticCache {
     }
 }
 
-fn answer(stream: TcpStream, root: &Path) -> Result<()> {
-    let mut head = Vec::new();
-    let mut lines = BufReader::new(&stream).lines();
-    while let Some(line) = lines.next().transpose()?.filter(|line| !line.is_empty()) {
-        head.push(line);
-    }
-    let target = head.first().and_then(|line| line.split(' ').nth(1));
-    let name = target.unwrap_or("/").trim_start_matches('/');
-    let file = match name.contains("..") {
-        false => fs::read(root.join(name)).ok(),
-        true => None,
-    };
-    let range = head.iter().find_map(|line| {
-        let (name, value) = line.split_once(": ")?;
-        let begin = value.strip_prefix("bytes=")?.strip_suffix('-')?;
-        name.eq_ignore_ascii_case("range")
-            .then(|| begin.parse().ok())?
+fn answer(head: &str, root: &Path) -> (String, Vec<u8>) {
+    let name = head.split(' ').nth(1).filter(|name| !name.contains(".."));
+    let file = name.and_then(|name| fs::read(root.join(name.trim_start_matches('/'))).ok());
+    let range = head.to_lowercase().lines().find_map(|line| {
+        let begin = line.strip_prefix("range: bytes=")?.strip_suffix('-')?;
+        begin.parse::<usize>().ok()
     });
-    let (status, extra, body) = match (file, range) {
-        (None, _) => ("404 Not Found", String::new(), Vec::new()),
+    let (status, body) = match (file, range) {
+        (None, _) => ("404 Not Found".to_owned(), Vec::new()),
         (Some(file), Some(begin)) if begin < file.len() => {
             let (last, len) = (file.len() - 1, file.len());
-            let extra = format!("Content-Range: bytes {begin}-{last}/{len}\r\n");
-            ("206 Partial Content", extra, file[begin..].to_vec())
+            let status =
+                format!("206 Partial Content\r\nContent-Range: bytes {begin}-{last}/{len}");
+            (status, file[begin..].to_vec())
         }
-        (Some(file), _) => ("200 OK", String::new(), file),
+        (Some(file), _) => ("200 OK".to_owned(), file),
     };
-    let len = body.len();
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Length: {len}\r\nAccept-Ranges: bytes\r\n\
-         Connection: close\r\n{extra}\r\n"
-    );
-    (&stream).write_all(head.as_bytes())?;
-    (&stream).write_all(&body)
+    (status + "\r\nAccept-Ranges: bytes", body)
 }

@@ -1,11 +1,8 @@
 //! A store path made of bytes, and the requests that would put it into a cache.
 
-use std::io::Result;
-use std::net::SocketAddr;
-
 use attic_store::hash::{FileHash, NarHash};
 
-use crate::http::{Request, Response};
+use crate::http::Request;
 use crate::nar::Node;
 use crate::seed::Seed;
 
@@ -40,18 +37,21 @@ impl Upload {
         Upload::file(seed, name, contents)
     }
 
+    /// `count` [`random`](Upload::random) paths, called `<name>-<number>`.
+    pub fn many(seed: &mut Seed, name: &str, count: usize, len: usize) -> Vec<Upload> {
+        let make = |number| Upload::random(seed, &format!("{name}-{number}"), len);
+        (0..count).map(make).collect()
+    }
+
     /// A path with this NAR, right or wrong, and a random hash part.
     pub fn of_nar(seed: &mut Seed, name: &str, nar: Vec<u8>) -> Upload {
-        let hash = attic_store::nixbase32::encode(&seed.bytes(20));
-        let file = nar.clone();
-        let (name, references) = (name.to_owned(), Vec::new());
         Upload {
-            hash,
-            name,
+            hash: attic_store::nixbase32::encode(&seed.bytes(20)),
+            name: name.to_owned(),
+            file: nar.clone(),
             nar,
-            file,
             compression: "none",
-            references,
+            references: Vec::new(),
         }
     }
 
@@ -124,51 +124,14 @@ impl Upload {
         others.map(|line| format!("{line}\n")).collect()
     }
 
-    /// Sends the NAR.
-    ///
-    /// **Errors**: no answer.
-    pub fn put_nar(&self, address: SocketAddr, cache: &str, token: &str) -> Result<Response> {
-        let target = format!("/{cache}/{}", self.url());
-        Request::put(&target, self.file.clone())
-            .token(token)
-            .send(address)
+    /// The request that uploads the NAR, without a token.
+    pub fn put_nar(&self, cache: &str) -> Request {
+        Request::put(&format!("/{cache}/{}", self.url()), self.file.clone())
     }
 
-    /// Sends `narinfo` under this path's name.
-    ///
-    /// **Errors**: no answer.
-    pub fn put_narinfo(
-        &self,
-        address: SocketAddr,
-        cache: &str,
-        token: &str,
-        narinfo: &str,
-    ) -> Result<Response> {
-        Request::put(&self.narinfo_target(cache), narinfo)
-            .token(token)
-            .send(address)
-    }
-
-    /// Sends the NAR, then the narinfo, and checks that both are accepted.
-    #[track_caller]
-    pub fn publish(&self, address: SocketAddr, cache: &str, token: &str) {
-        let nar = self
-            .put_nar(address, cache, token)
-            .expect("answer to the NAR");
-        assert!(
-            matches!(nar.status, 200 | 201 | 204),
-            "NAR: {} {}",
-            nar.status,
-            nar.text()
-        );
-        let info = self
-            .put_narinfo(address, cache, token, &self.narinfo())
-            .expect("answer");
-        assert!(
-            matches!(info.status, 200 | 201 | 204),
-            "narinfo: {} {}",
-            info.status,
-            info.text()
-        );
+    /// The requests that upload the NAR and then the narinfo, without a token.
+    pub fn requests(&self, cache: &str) -> [Request; 2] {
+        let narinfo = Request::put(&self.narinfo_target(cache), self.narinfo());
+        [self.put_nar(cache), narinfo]
     }
 }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use attic_store::StorePathHash;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use thiserror::Error;
 use url::Url;
 
@@ -30,8 +31,11 @@ pub enum AtticError {
     #[error("{1} in {0:?}")]
     Unreadable(String, #[source] serde_json::Error),
     /// The response lacks a required field.
-    #[error("the server did not tell {0}")]
-    Untold(&'static str),
+    #[error("the response lacks {0}")]
+    Missing(&'static str),
+    /// An endpoint or a route is not a valid URL.
+    #[error(transparent)]
+    Url(#[from] url::ParseError),
     /// A user file or setting is invalid.
     #[error("{0}")]
     Config(String),
@@ -172,12 +176,6 @@ pub enum UploadedKind {
     Deduplicated,
 }
 
-#[derive(Serialize)]
-struct GetMissingPaths<'a> {
-    cache: &'a str,
-    store_path_hashes: Vec<StorePathHash>,
-}
-
 #[derive(Deserialize)]
 struct MissingPaths {
     missing_paths: Vec<StorePathHash>,
@@ -192,22 +190,10 @@ pub struct Api {
 
 impl Api {
     /// The server at this URL.
-    ///
-    /// **Errors**: the URL is invalid.
     pub fn new(endpoint: &str, token: Option<&str>) -> Result<Api> {
         Ok(Api {
-            endpoint: parse(endpoint)?,
+            endpoint: Url::parse(endpoint)?,
             token: token.map(str::to_owned),
-        })
-    }
-
-    /// Switches to the API endpoint that the server advertises.
-    ///
-    /// **Errors**: the URL is invalid.
-    pub fn at(self, endpoint: &str) -> Result<Api> {
-        Ok(Api {
-            endpoint: parse(endpoint)?,
-            ..self
         })
     }
 
@@ -216,57 +202,28 @@ impl Api {
         self.token.as_deref()
     }
 
-    /// Settings of a cache.
-    ///
-    /// **Errors**: a refusal, or an answer that attic cannot read.
-    pub fn cache_config(&self, cache: &str) -> Result<CacheConfig> {
-        read(&self.send(cache_config(cache), Request::get)?)
+    pub(super) fn cache_config(&self, cache: &str) -> Result<CacheConfig> {
+        read(&self.cache_route(cache, Request::get)?)
     }
 
-    /// Makes a cache.
-    ///
-    /// **Errors**: a refusal.
-    pub fn create_cache(&self, cache: &str, request: &CreateCache) -> Result<()> {
-        let body = json(request)?;
-        self.send(cache_config(cache), |target| {
-            with_json(Request::post(target, body))
-        })?;
-        Ok(())
+    /// Sends a request to the route that reads, creates, configures and destroys a cache.
+    pub(super) fn cache_route(
+        &self,
+        cache: &str,
+        make: impl Fn(&str) -> Request,
+    ) -> Result<Response> {
+        self.send(&format!("_api/v1/cache-config/{cache}"), make)
     }
 
-    /// Changes settings of a cache.
-    ///
-    /// **Errors**: a refusal.
-    pub fn configure_cache(&self, cache: &str, change: &CacheConfig) -> Result<()> {
-        let body = json(change)?;
-        self.send(cache_config(cache), |target| {
-            with_json(Request::patch(target, body))
-        })?;
-        Ok(())
-    }
-
-    /// Destroys a cache.
-    ///
-    /// **Errors**: a refusal.
-    pub fn destroy_cache(&self, cache: &str) -> Result<()> {
-        self.send(cache_config(cache), |target| Request::new("DELETE", target))?;
-        Ok(())
-    }
-
-    /// Which of these paths a cache lacks.
-    ///
-    /// **Errors**: a refusal, or an answer that attic cannot read.
+    /// The paths among `hashes` that a cache lacks.
     pub fn missing_paths(
         &self,
         cache: &str,
-        store_path_hashes: Vec<StorePathHash>,
+        hashes: Vec<StorePathHash>,
     ) -> Result<Vec<StorePathHash>> {
-        let body = json(&GetMissingPaths {
-            cache,
-            store_path_hashes,
-        })?;
-        let ask = |target: &str| with_json(Request::post(target, body));
-        let answer: MissingPaths = read(&self.send("_api/v1/get-missing-paths".to_owned(), ask)?)?;
+        let body = json!({ "cache": cache, "store_path_hashes": hashes });
+        let post = |target: &str| Request::json("POST", target, &body);
+        let answer: MissingPaths = read(&self.send("_api/v1/get-missing-paths", post)?)?;
         Ok(answer.missing_paths)
     }
 
@@ -282,7 +239,7 @@ impl Api {
         force_preamble: bool,
     ) -> Result<Uploaded> {
         let (target, address) = self.locate("_api/v1/upload-path")?;
-        let info = json(info)?;
+        let info = serde_json::to_string(info).expect("JSON");
         let request = self.dress(Request::new("PUT", &target));
         let is_long = info.len() >= PREAMBLE_THRESHOLD;
         let (request, preamble) = if force_preamble || is_long {
@@ -297,17 +254,14 @@ impl Api {
     }
 
     /// Builds a request for `path` with `make` and sends it.
-    fn send(&self, path: String, make: impl FnOnce(&str) -> Request) -> Result<Response> {
-        let (target, address) = self.locate(&path)?;
+    fn send(&self, path: &str, make: impl Fn(&str) -> Request) -> Result<Response> {
+        let (target, address) = self.locate(path)?;
         accept(self.dress(make(&target)).send(address)?)
     }
 
     /// Target and address of a path below the endpoint.
     fn locate(&self, path: &str) -> Result<(String, SocketAddr)> {
-        let url = self
-            .endpoint
-            .join(path)
-            .map_err(|error| no_url(path, error))?;
+        let url = self.endpoint.join(path)?;
         let address = url.socket_addrs(|| None)?;
         let address = address.first().ok_or(io::ErrorKind::AddrNotAvailable);
         Ok((url.path().to_owned(), *address.map_err(io::Error::from)?))
@@ -326,18 +280,6 @@ impl Api {
     }
 }
 
-fn cache_config(cache: &str) -> String {
-    format!("_api/v1/cache-config/{cache}")
-}
-
-fn with_json(request: Request) -> Request {
-    request.header("content-type", "application/json")
-}
-
-fn json(body: &impl Serialize) -> Result<String> {
-    serde_json::to_string(body).map_err(|error| AtticError::Config(error.to_string()))
-}
-
 /// Converts a non-2xx response to an error.
 fn accept(answer: Response) -> Result<Response> {
     if (200..300).contains(&answer.status) {
@@ -353,14 +295,6 @@ fn accept(answer: Response) -> Result<Response> {
 fn read<T: DeserializeOwned>(answer: &Response) -> Result<T> {
     serde_json::from_slice(&answer.body)
         .map_err(|error| AtticError::Unreadable(answer.text(), error))
-}
-
-fn parse(url: &str) -> Result<Url> {
-    Url::parse(url).map_err(|error| no_url(url, error))
-}
-
-fn no_url(text: &str, error: url::ParseError) -> AtticError {
-    AtticError::Config(format!("{text:?}: {error}"))
 }
 
 /// JSON of at least this many bytes is sent as a preamble.

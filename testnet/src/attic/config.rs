@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::{AtticError, Result};
+use crate::sys::write_private;
 
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]
 pub(super) struct Config {
@@ -33,7 +34,8 @@ impl Config {
 
     pub(super) fn save(&self, user_config: &Path) -> Result<()> {
         let text = toml::to_string(self).map_err(|error| AtticError::Config(error.to_string()))?;
-        super::nix::write_private(&file(user_config), &text)
+        write_private(&file(user_config), &text);
+        Ok(())
     }
 
     /// Adds a server, or changes it. A token that is not given stays as it is.
@@ -72,7 +74,7 @@ mod tests {
 
     #[test]
     fn the_file_is_what_attic_writes() {
-        let dir = tempfile::tempdir().expect("make a directory");
+        let dir = crate::sys::temp_dir();
         let mut config = Config::load(dir.path()).expect("nothing is configured");
         config.login("central", "https://attic.example/", Some("eyJ…"));
         config.login("other", "http://localhost:8080", None);

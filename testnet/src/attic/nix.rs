@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use url::{Host, Url};
 
 use super::{AtticError, Result};
+use crate::sys::write_private;
 
 /// Adds a substituter, and its token if given.
 pub(super) fn use_cache(
@@ -16,10 +16,7 @@ pub(super) fn use_cache(
     public_key: &str,
     token: Option<&str>,
 ) -> Result<()> {
-    let (conf, netrc) = (
-        user_config.join("nix/nix.conf"),
-        user_config.join("nix/netrc"),
-    );
+    let [conf, netrc] = ["nix/nix.conf", "nix/netrc"].map(|file| user_config.join(file));
     let mut lines: Vec<String> = read(&conf).lines().map(str::to_owned).collect();
     prepend(&mut lines, "substituters", substituter, NIXOS_CACHE);
     prepend(&mut lines, "trusted-public-keys", public_key, NIXOS_KEY);
@@ -27,20 +24,11 @@ pub(super) fn use_cache(
         let url = Url::parse(substituter).ok();
         let host = url.as_ref().and_then(Url::host);
         let host = host.ok_or_else(|| AtticError::Config(format!("{substituter}: no host")))?;
-        write_private(&netrc, &with_token(&read(&netrc), &host, token))?;
+        write_private(&netrc, &with_token(&read(&netrc), &host, token));
         set(&mut lines, "netrc-file", |_| netrc.display().to_string());
     }
     // Without a last line feed, as attic has it.
-    write_private(&conf, &lines.join("\n"))
-}
-
-/// Writes a file that only its owner may read.
-pub(super) fn write_private(file: &Path, text: &str) -> Result<()> {
-    if let Some(directory) = file.parent() {
-        fs::create_dir_all(directory)?;
-    }
-    fs::write(file, text)?;
-    fs::set_permissions(file, PermissionsExt::from_mode(0o600))?;
+    write_private(&conf, &lines.join("\n"));
     Ok(())
 }
 
@@ -98,7 +86,7 @@ mod tests {
 
     #[test]
     fn the_files_are_what_attic_writes() {
-        let dir = tempfile::tempdir().expect("make a directory");
+        let dir = crate::sys::temp_dir();
         let add = |url: &str, key: &str, token| {
             use_cache(dir.path(), url, key, token).expect("it is written");
             read(&dir.path().join("nix/nix.conf"))

@@ -1,18 +1,17 @@
 //! `attic push`: which paths are sent, and sending them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::process::Stdio;
 use std::sync::Mutex;
-use std::thread;
 
 use attic_store::{NarHash, StorePathHash};
 use serde::Deserialize;
 
-use super::api::{Api, CacheConfig, NarInfo, Uploaded};
+use super::api::{Api, NarInfo, Uploaded};
 use super::{AtticError, Result};
 use crate::nix::NixClient;
-use crate::served::hash_part;
+use crate::sys::{base_name, hash_part, in_parallel};
 
 /// Options of `attic push`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,11 +51,26 @@ struct ValidPath {
 pub(super) fn push(options: &Push, api: Api, cache: &str, paths: &[&str]) -> Result<Pushed> {
     let config = api.cache_config(cache)?;
     let api = match &config.api_endpoint {
-        Some(endpoint) => api.at(endpoint)?,
+        Some(endpoint) => Api::new(endpoint, api.token())?,
         None => api,
     };
-    let mut pushed = Pushed::default();
-    let plan = plan(options, &api, cache, &config, paths, &mut pushed)?;
+    let mut plan = query(paths, !options.no_closure)?;
+    let all = plan.len();
+    if !options.ignore_upstream_cache_filter {
+        let upstreams = config.upstream_cache_key_names.unwrap_or_default();
+        plan.retain(|_, path| !path.is_signed_by(&upstreams));
+    }
+    let filtered = plan.len();
+    if !plan.is_empty() {
+        let missing = api.missing_paths(cache, plan.keys().copied().collect())?;
+        plan.retain(|hash, _| missing.contains(hash));
+    }
+    let mut pushed = Pushed {
+        uploaded: BTreeMap::new(),
+        already_cached: filtered - plan.len(),
+        in_upstream: all - filtered,
+    };
+    // Like attic, sends the paths regardless of their references.
     let queue = Mutex::new(plan.into_values());
     let next = || queue.lock().expect("no panic under this lock").next();
     let work = || {
@@ -67,42 +81,11 @@ pub(super) fn push(options: &Push, api: Api, cache: &str, paths: &[&str]) -> Res
         }
         results
     };
-    let results = thread::scope(|scope| {
-        let workers = [(); JOBS].map(|()| scope.spawn(work));
-        workers.map(|worker| worker.join().expect("an upload does not panic"))
-    });
+    let results = in_parallel(0..JOBS, |_| work());
     for (path, sent) in results.into_iter().flatten() {
         pushed.uploaded.insert(path, sent?);
     }
     Ok(pushed)
-}
-
-/// The paths to send, not in reference order.
-fn plan(
-    options: &Push,
-    api: &Api,
-    cache: &str,
-    config: &CacheConfig,
-    paths: &[&str],
-    pushed: &mut Pushed,
-) -> Result<BTreeMap<StorePathHash, ValidPath>> {
-    let mut plan = query(paths, !options.no_closure)?;
-    let all = plan.len();
-    if !options.ignore_upstream_cache_filter {
-        let upstreams = config.upstream_cache_key_names.as_deref();
-        let upstreams = upstreams.unwrap_or_default();
-        plan.retain(|_, path| !path.is_signed_by(upstreams));
-    }
-    let filtered = plan.len();
-    pushed.in_upstream = all - filtered;
-    if plan.is_empty() {
-        return Ok(plan);
-    }
-    let missing = api.missing_paths(cache, plan.keys().copied().collect())?;
-    let missing: BTreeSet<StorePathHash> = missing.into_iter().collect();
-    plan.retain(|hash, _| missing.contains(hash));
-    pushed.already_cached = filtered - plan.len();
-    Ok(plan)
 }
 
 /// Queries the host's Nix for `paths`, optionally with their closure.
@@ -112,9 +95,9 @@ fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, ValidP
         args.push("--recursive");
     }
     args.extend(paths);
-    let told = NixClient::host().run("nix", &args).succeeds().stdout;
+    let output = NixClient::host().run_ok("nix", &args).stdout;
     let known: Vec<ValidPath> =
-        serde_json::from_str(&told).map_err(|error| AtticError::Unreadable(told, error))?;
+        serde_json::from_str(&output).map_err(|error| AtticError::Unreadable(output, error))?;
     let by_hash = |path: ValidPath| {
         let hash = hash_part(&path.path).parse();
         let hash = hash.map_err(|error| AtticError::Config(format!("{}: {error}", path.path)))?;
@@ -135,7 +118,11 @@ impl ValidPath {
             cache: cache.to_owned(),
             store_path_hash: hash_part(&self.path).to_owned(),
             store_path: self.path.clone(),
-            references: self.references.iter().map(|path| base_name(path)).collect(),
+            references: self
+                .references
+                .iter()
+                .map(|r| base_name(r).into())
+                .collect(),
             system: None,
             deriver: None,
             sigs: self.signatures.clone(),
@@ -159,10 +146,6 @@ fn upload(api: &Api, cache: &str, path: &ValidPath, force_preamble: bool) -> Res
         return Err(io::Error::other(format!("nix-store --dump {}: {ended}", path.path)).into());
     }
     uploaded
-}
-
-fn base_name(path: &str) -> String {
-    path.rsplit('/').next().unwrap_or(path).to_owned()
 }
 
 /// Uploads at a time.

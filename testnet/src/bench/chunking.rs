@@ -3,8 +3,6 @@
 //! Cuts the NARs of L1 and then L2 by several parameters, and compresses what each adds.
 
 use std::collections::HashSet;
-use std::io::Result;
-use std::process::Command;
 
 use attic_store::ChunkId;
 use attic_store::nar::{NarLimits, NarParser};
@@ -13,6 +11,7 @@ use zstd::bulk::{Compressor, Decompressor};
 
 use super::cpu;
 use crate::corpus::Closure;
+use crate::nix::dump;
 
 /// Parameters to try: minimum, average, maximum in KiB.
 const LENS: [(usize, usize, usize); 3] = [(16, 64, 256), (32, 128, 512), (64, 256, 1024)];
@@ -20,11 +19,8 @@ const LENS: [(usize, usize, usize); 3] = [(16, 64, 256), (32, 128, 512), (64, 25
 const LEVELS: [i32; 4] = [1, 2, 3, 5];
 
 /// Prints the table of the `attic_store` crate documentation.
-///
-/// # Errors
-/// When `nix-store` cannot be run.
-pub(super) fn print() -> Result<()> {
-    let sets = [load("L1")?, load("L2")?];
+pub(super) fn print() {
+    let sets = ["L1", "L2"].map(|set| Closure::load(set).paths.iter().map(|p| load(p)).collect());
     println!(
         "| min/avg/max KiB | cuts at files | chunks | mean KiB | L1, L2 unique MB | zstd 1, 2, 3, 5: L1 + L2 MB (CPU s/GB) | decode CPU s/GB |"
     );
@@ -34,7 +30,6 @@ pub(super) fn print() -> Result<()> {
             println!("{}", row(&sets, lens, at_files));
         }
     }
-    Ok(())
 }
 
 /// A NAR and where large files begin in it.
@@ -43,16 +38,8 @@ struct Nar {
     files: Vec<(usize, u64)>,
 }
 
-fn load(set: &str) -> Result<Vec<Nar>> {
-    let closure = Closure::load(set);
-    closure.paths.iter().map(|path| dump(path)).collect()
-}
-
-fn dump(path: &str) -> Result<Nar> {
-    let bytes = Command::new("nix-store")
-        .args(["--dump", path])
-        .output()?
-        .stdout;
+fn load(path: &str) -> Nar {
+    let bytes = dump(path);
     let mut files = Vec::new();
     for (_, average, _) in LENS {
         let len = (average << 10) as u64;
@@ -61,14 +48,10 @@ fn dump(path: &str) -> Result<Nar> {
             ..NarLimits::default()
         });
         parser.push(&bytes).expect("nix-store writes NARs");
-        files.extend(
-            parser
-                .take_boundaries()
-                .into_iter()
-                .map(|offset| (average, offset)),
-        );
+        let offsets = parser.take_boundaries().into_iter();
+        files.extend(offsets.map(|offset| (average, offset)));
     }
-    Ok(Nar { bytes, files })
+    Nar { bytes, files }
 }
 
 fn row(sets: &[Vec<Nar>; 2], (min, average, max): (usize, usize, usize), at_files: bool) -> String {
@@ -84,15 +67,12 @@ fn row(sets: &[Vec<Nar>; 2], (min, average, max): (usize, usize, usize), at_file
         }
         fresh
     });
-    let bytes = unique
-        .each_ref()
-        .map(|chunks| chunks.iter().map(|chunk| chunk.len()).sum::<usize>());
+    let bytes = unique.each_ref().map(|chunks| total_len(chunks));
     let giga = (bytes[0] + bytes[1]) as f64 / 1e9;
     let levels = LEVELS.map(|level| {
         let started = cpu::of_this_process();
-        let sizes = unique
-            .each_ref()
-            .map(|chunks| compressed_len(chunks, level));
+        let size = |chunks| frames(chunks, level).map(|frame| frame.len()).sum();
+        let sizes: [usize; 2] = [size(&unique[0]), size(&unique[1])];
         let spent = (cpu::of_this_process() - started) / giga;
         format!("{:.1} + {:.1} ({spent:.1})", mega(sizes[0]), mega(sizes[1]))
     });
@@ -116,11 +96,8 @@ fn row(sets: &[Vec<Nar>; 2], (min, average, max): (usize, usize, usize), at_file
 fn pieces(nar: &Nar, average: usize, at_files: bool) -> Vec<&[u8]> {
     let mut rest = &nar.bytes[..];
     let mut pieces = Vec::new();
-    let files = nar
-        .files
-        .iter()
-        .filter(|(of, _)| at_files && *of == average);
-    for (_, offset) in files.rev() {
+    let files = nar.files.iter().rev();
+    for (_, offset) in files.filter(|(of, _)| at_files && *of == average) {
         let (before, piece) = rest.split_at(*offset as usize);
         pieces.push(piece);
         rest = before;
@@ -130,26 +107,22 @@ fn pieces(nar: &Nar, average: usize, at_files: bool) -> Vec<&[u8]> {
     pieces
 }
 
-fn compressed_len(chunks: &[&[u8]], level: i32) -> usize {
-    let mut compressor = Compressor::new(level).expect("a zstd context");
-    chunks
-        .iter()
-        .map(|chunk| compressor.compress(chunk).expect("compresses").len())
-        .sum()
+fn total_len(chunks: &[&[u8]]) -> usize {
+    chunks.iter().map(|chunk| chunk.len()).sum()
+}
+
+fn frames(chunks: &[&[u8]], level: i32) -> impl Iterator<Item = Vec<u8>> {
+    let mut zstd = Compressor::new(level).expect("a zstd context");
+    let compress = move |chunk: &&[u8]| zstd.compress(chunk).expect("a frame");
+    chunks.iter().map(compress)
 }
 
 fn decode_seconds(chunks: &[&[u8]]) -> f64 {
-    let mut compressor = Compressor::new(2).expect("a zstd context");
-    let frames: Vec<Vec<u8>> = chunks
-        .iter()
-        .map(|chunk| compressor.compress(chunk).expect("compresses"))
-        .collect();
-    let mut decompressor = Decompressor::new().expect("a zstd context");
+    let frames: Vec<_> = frames(chunks, 2).collect();
+    let mut zstd = Decompressor::new().expect("a zstd context");
     let started = cpu::of_this_process();
     for (frame, chunk) in frames.iter().zip(chunks) {
-        decompressor
-            .decompress(frame, chunk.len())
-            .expect("decompresses");
+        zstd.decompress(frame, chunk.len()).expect("a chunk");
     }
     cpu::of_this_process() - started
 }

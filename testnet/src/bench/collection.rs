@@ -6,13 +6,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use super::{Row, percentile_99, progress, timed};
 use crate::native;
 use crate::node::TestNode;
 use crate::seed::Seed;
-use crate::served::Served;
 use crate::upload::Upload;
-
-use super::{Against, Bound, Figure, Row, say};
 
 /// In milliseconds.
 #[derive(Default)]
@@ -30,7 +28,7 @@ pub(super) fn collection() -> Vec<Row> {
     let mut dead = Vec::new();
     for number in 0..PAIRS {
         if number % 200 == 0 {
-            say(&format!("push {} of {} paths", 2 * number, 2 * PAIRS));
+            progress(&format!("push {} of {} paths", 2 * number, 2 * PAIRS));
         }
         for (name, paths) in [("live", &mut live), ("dead", &mut dead)] {
             let upload = Upload::random(&mut seed, name, LEN);
@@ -40,33 +38,29 @@ pub(super) fn collection() -> Vec<Row> {
     }
     let mut remove = vec!["rm", "main"];
     remove.extend(dead.iter().map(|(path, _)| path.as_str()));
-    node.cli().run(&remove).succeeds();
+    node.run_ok(&remove);
 
-    say("quiet");
+    progress("quiet");
     let quiet = load(node, &live, || thread::sleep(QUIET));
-    say("collect");
+    progress("collect");
     let mut collected = Value::Null;
     let busy = load(node, &live, || {
-        let gc = node.cli().run(&["gc", "--full", "--json"]).succeeds();
-        collected = serde_json::from_str(&gc.stdout).expect("JSON");
+        collected = node.cli().json(&["gc", "--full"])
     });
-    say(&collected.to_string());
+    progress(&collected.to_string());
     let seconds = collected["millis"].as_f64().unwrap_or_default() / 1000.0;
     let freed = collected["freed_bytes"].as_f64().unwrap_or_default() / 1e6;
-    let row = |what: &str, mut ours: Vec<f64>, mut quiet: Vec<f64>| Row {
-        what: format!("{what} while garbage is collected, p99 of {}", ours.len()),
-        ours: millis(p99(&mut ours)),
-        against: Some(Against {
-            name: format!("in quiet, of {}", quiet.len()),
-            figure: millis(p99(&mut quiet)),
-        }),
-        wanted: Some(Bound::AtMost(1.5)),
+    let row = |what: &str, ours: Vec<f64>, quiet: Vec<f64>| {
+        let what = format!("{what} while garbage is collected, p99 of {}", ours.len());
+        let baseline = format!("in quiet, of {}", quiet.len());
+        let row = Row::new(what, percentile_99(ours), "ms");
+        row.against(&baseline, percentile_99(quiet)).at_most(1.5)
     };
     vec![
         row("push of 256 KiB", busy.pushes, quiet.pushes),
         row("substitution of 1 MiB", busy.reads, quiet.reads),
-        Row::alone("bytes freed meanwhile", freed, "MB", None),
-        Row::alone("in", seconds, "s", None),
+        Row::new("bytes freed meanwhile", freed, "MB"),
+        Row::new("in", seconds, "s"),
     ]
 }
 
@@ -81,9 +75,7 @@ fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce()) -> Times
         while !is_over.load(Ordering::Relaxed) {
             let due = began + EACH * number;
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            let asked = Instant::now();
-            request(number.into());
-            times.push(asked.elapsed().as_secs_f64() * 1000.0);
+            times.push(timed(|| request(number.into())) * 1e3);
             number += 1;
         }
         times
@@ -99,10 +91,7 @@ fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce()) -> Times
         let reading = scope.spawn(|| {
             pace(Box::new(|number| {
                 let (path, len) = &live[number as usize * 7 % live.len()];
-                match node.read(path) {
-                    Served::Whole(nar) => assert_eq!(nar.len(), *len),
-                    other => panic!("{path}: {other:?}"),
-                }
+                assert_eq!(node.read_whole(path).len(), *len);
             }))
         });
         work();
@@ -112,16 +101,6 @@ fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce()) -> Times
             reads: reading.join().expect("reads"),
         }
     })
-}
-
-fn p99(times: &mut [f64]) -> f64 {
-    times.sort_unstable_by(f64::total_cmp);
-    let place = times.len() * 99 / 100;
-    times.get(place).copied().unwrap_or_default()
-}
-
-fn millis(value: f64) -> Figure {
-    Figure { value, unit: "ms" }
 }
 
 /// Pairs of one live and one dead path.

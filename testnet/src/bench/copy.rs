@@ -3,24 +3,19 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Instant;
 
+use super::{Row, median, progress, timed};
 use crate::corpus::{self, Closure};
 use crate::nginx::Nginx;
 use crate::nix::{KeyPair, NixClient};
 use crate::node::TestNode;
 use crate::program;
 
-use super::{Against, Bound, Figure, Row, median, say};
-
 /// L1 from the node, and from nginx in each compression that people use.
 pub(super) fn copy(repeat: u32) -> Vec<Row> {
     let closure = Closure::load("L1");
-    let statics: Vec<StaticCache> = ["none", "zstd", "xz"]
-        .into_iter()
-        .map(|c| StaticCache::of(&closure, c))
-        .collect();
-    say("push L1");
+    let statics = ["none", "zstd", "xz"].map(|kind| StaticCache::of(&closure, kind));
+    progress("push L1");
     let node = TestNode::start();
     node.push(&[&closure.root]).succeeds();
     let key = node.public_key("main");
@@ -28,7 +23,7 @@ pub(super) fn copy(repeat: u32) -> Vec<Row> {
     let mut ours = Vec::new();
     let mut theirs = vec![Vec::new(); statics.len()];
     for round in 1..=repeat {
-        say(&format!("copy L1 from each in turn, {round} of {repeat}"));
+        progress(&format!("copy L1 from each in turn, {round} of {repeat}"));
         ours.push(time_copy(&node.url("main"), &key, &closure));
         for (cache, times) in statics.iter().zip(&mut theirs) {
             times.push(time_copy(&cache.nginx.url(), &cache.key, &closure));
@@ -38,26 +33,13 @@ pub(super) fn copy(repeat: u32) -> Vec<Row> {
     let mut theirs: Vec<(f64, &StaticCache)> =
         theirs.into_iter().map(median).zip(&statics).collect();
     theirs.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let rows = theirs
-        .into_iter()
-        .enumerate()
-        .map(|(rank, (time, cache))| Row {
-            what: "`nix copy --from` of L1 into an empty store, wall clock".into(),
-            ours: Figure {
-                value: ours,
-                unit: "s",
-            },
-            against: Some(Against {
-                name: format!("nginx, {}", cache.compression),
-                figure: Figure {
-                    value: time,
-                    unit: "s",
-                },
-            }),
-            // The target applies to the fastest baseline.
-            wanted: (rank == 0).then_some(Bound::AtMost(1.05)),
-        });
-    rows.collect()
+    let what = "`nix copy --from` of L1 into an empty store, wall clock";
+    let mut rows = theirs.into_iter().map(|(time, cache)| {
+        Row::new(what, ours, "s").against(&format!("nginx, {}", cache.compression), time)
+    });
+    // The target applies to the fastest baseline.
+    let fastest = rows.next().map(|row| row.at_most(1.05));
+    fastest.into_iter().chain(rows).collect()
 }
 
 /// A file-based binary cache written by Nix. Reused across runs, because xz takes minutes.
@@ -71,7 +53,7 @@ impl StaticCache {
     pub(super) fn of(closure: &Closure, compression: &'static str) -> StaticCache {
         let dir = corpus::directory().join(format!("static-L1-{compression}"));
         let key = fs::read_to_string(dir.join("public-key")).unwrap_or_else(|_| {
-            say(&format!("make a static cache, {compression}"));
+            progress(&format!("make a static cache, {compression}"));
             fill(&dir, closure, compression)
         });
         StaticCache {
@@ -94,11 +76,8 @@ fn fill(dir: &Path, closure: &Closure, compression: &str) -> String {
     );
     let nix = NixClient::host();
     // Takes longer than any program of a test may run.
-    let status = nix
-        .command("nix", &["copy", "--to", &url, &closure.root])
-        .stderr(Stdio::null())
-        .status();
-    let status = status.expect("run nix");
+    let mut copy = nix.command("nix", &["copy", "--to", &url, &closure.root]);
+    let status = copy.stderr(Stdio::null()).status().expect("run nix");
     assert!(status.success(), "nix copy --to {url}");
     fs::write(dir.join("public-key"), &key.public).expect("write the key");
     key.public
@@ -107,14 +86,7 @@ fn fill(dir: &Path, closure: &Closure, compression: &str) -> String {
 /// Seconds until the closure is in an empty store, in a directory that was never used before.
 pub(super) fn time_copy(url: &str, key: &str, closure: &Closure) -> f64 {
     let nix = NixClient::empty().substituter(url).trusting(key);
-    flush(Path::new("/"));
-    let started = Instant::now();
-    nix.run("nix", &["copy", "--from", url, &closure.root])
-        .succeeds();
-    started.elapsed().as_secs_f64()
-}
-
-/// Syncs earlier writes, so they do not slow down the next copy.
-fn flush(file_system: &Path) {
-    program::run(Command::new("sync").arg("--file-system").arg(file_system)).succeeds();
+    // Earlier writes must not slow this copy down.
+    program::run(Command::new("sync").args(["--file-system", "/"])).succeeds();
+    timed(|| nix.copy_from(url, &[&closure.root]).succeeds())
 }

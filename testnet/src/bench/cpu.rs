@@ -1,8 +1,8 @@
 //! CPU time, user and kernel together, in seconds.
 
-use std::fs;
-
 use rustix::process::Pid;
+
+use crate::sys::process_stat;
 
 /// Includes all threads.
 pub(super) fn of_this_process() -> f64 {
@@ -20,20 +20,9 @@ pub(super) fn of(pid: Pid) -> f64 {
     read(&pid.as_raw_nonzero().to_string(), 11)
 }
 
-/// Sums two fields of `/proc/<pid>/stat`, indexed after the program name, which may contain any
-/// character.
+/// Sums two adjacent fields of `/proc/<pid>/stat`.
 #[track_caller]
 fn read(pid: &str, first: usize) -> f64 {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
-    let fields = stat
-        .rsplit(')')
-        .next()
-        .unwrap_or_default()
-        .split_whitespace();
-    let ticks: u64 = fields
-        .skip(first)
-        .take(2)
-        .map(|t| t.parse::<u64>().expect("ticks"))
-        .sum();
-    ticks as f64 / rustix::param::clock_ticks_per_second() as f64
+    let ticks = |field| process_stat(pid, field).expect("the process is running");
+    (ticks(first) + ticks(first + 1)) as f64 / rustix::param::clock_ticks_per_second() as f64
 }

@@ -1,25 +1,18 @@
 //! Row P9: how long a build waits for the post-build hook.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::fs;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use tempfile::TempDir;
-
+use super::{Row, median, percentile_99, progress};
 use crate::program::attic_node;
-
-use super::{Bound, Row, median, percentile_99, say};
+use crate::sys::{dir_of_nobody, temp_dir};
 
 /// Calls the hook as Nix does: as root, where the queue is another user's.
 pub(super) fn hook() -> Vec<Row> {
-    say(&format!("call the hook {RUNS} times"));
-    let dir = TempDir::new().expect("make a directory");
-    fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("open the directory");
-    let data = dir.path().join("data");
-    fs::create_dir(&data).expect("make a directory");
-    chown(&data, Some(NOBODY), Some(NOBODY)).expect("give it away, as root");
-    let queue = data.join("queue");
+    progress(&format!("call the hook {RUNS} times"));
+    let dir = temp_dir();
+    let queue = dir_of_nobody(dir.path(), "data").join("queue");
     let program = attic_node();
     let paths = ["out", "dev", "doc"].map(|name| format!("/nix/store/{}-{name}", "0".repeat(32)));
     let call = || {
@@ -39,18 +32,11 @@ pub(super) fn hook() -> Vec<Row> {
     let queued = fs::read_to_string(queue.join("incoming")).expect("read the queue");
     let records = queued.lines().filter(|line| !line.is_empty()).count();
     assert_eq!(records, (RUNS + 1) * paths.len());
-    let wanted = Some(Bound::AtMost(20.0));
+    let usual = median(millis.clone());
     vec![
-        Row::alone(
-            "the post-build hook returns after: median",
-            median(millis.clone()),
-            "ms",
-            wanted,
-        ),
-        Row::alone("… p99", percentile_99(millis), "ms", wanted),
+        Row::new("the post-build hook returns after: median", usual, "ms").at_most(20.0),
+        Row::new("… p99", percentile_99(millis), "ms").at_most(20.0),
     ]
 }
 
 const RUNS: usize = 200;
-/// The user that owns nothing else.
-const NOBODY: u32 = 65_534;

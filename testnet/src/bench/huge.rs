@@ -3,62 +3,40 @@
 //! Its contents compress to about an eighth and repeat nothing, so that it has as many chunks as a NAR
 //! of that size has, on an eighth of the disk.
 
-use std::env;
 use std::io::Result;
 
 use attic_store::NarHash;
-use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::http::{Connection, Request};
-use crate::nar::string;
+use super::{Row, mib, progress};
+use crate::http::Request;
+use crate::nar::tokens;
 use crate::node::TestNode;
 use crate::seed::Seed;
-use crate::served::narinfo_fields;
-
-use super::{Bound, Row, say};
-
-/// Default for `ATTIC_NODE_BENCH_GIB`.
-const GIB: u64 = 100;
+use crate::sys::env_number;
 
 /// Uploads the NAR as plain Nix would, downloads it, removes its path and collects.
 pub(super) fn huge() -> Vec<Row> {
-    let gib = env::var("ATTIC_NODE_BENCH_GIB").map_or(GIB, |text| {
-        text.parse().expect("ATTIC_NODE_BENCH_GIB is a number")
-    });
+    let gib = env_number("ATTIC_NODE_BENCH_GIB", 100);
     let node = TestNode::start();
-    say(&format!("upload a NAR of {gib} GiB"));
+    progress(&format!("upload a NAR of {gib} GiB"));
     let path = upload(&node, gib << 30).expect("an upload");
     let taken = node.rss_peak();
     let chunks = node.metric("attic_node_store_chunks");
-    say("download it");
-    let narinfo = node
-        .get(&format!("/main/{HASH}.narinfo"))
-        .expect("an answer");
-    let url = narinfo_fields(&narinfo.text())["URL"].clone();
-    let mut connection = Connection::open(node.address()).expect("connect");
-    connection
-        .download(&format!("/main/{url}"))
-        .expect("a whole body");
+    progress("download it");
+    node.connect().download(&node.nar_target(&path));
     let served = node.rss_peak();
-    say("remove and collect it");
-    node.cli().run(&["rm", "main", &path]).succeeds();
-    let gc = node.cli().run(&["gc", "--json"]).succeeds();
-    let gc: Value = serde_json::from_str(&gc.stdout).expect("JSON");
-    say(&format!("{chunks:?} chunks; {gc}"));
-    let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    let memory = Some(Bound::AtMost(256.0));
+    progress("remove and collect it");
+    node.run_ok(&["rm", "main", &path]);
+    let gc = node.cli().json(&["gc"]);
+    progress(&format!("{chunks:?} chunks; {gc}"));
     let seconds = gc["millis"].as_f64().unwrap_or_default() / 1000.0;
+    let taking = format!("memory of the node taking a NAR of {gib} GiB");
     vec![
-        Row::alone(
-            format!("memory of the node taking a NAR of {gib} GiB"),
-            mib(taken),
-            "MiB",
-            memory,
-        ),
-        Row::alone("serving it", mib(served), "MiB", memory),
-        Row::alone("collecting it, memory", mib(node.rss_peak()), "MiB", None),
-        Row::alone("collecting it, wall", seconds, "s", None),
+        Row::new(taking, mib(taken), "MiB").at_most(256.0),
+        Row::new("serving it", mib(served), "MiB").at_most(256.0),
+        Row::new("collecting it, memory", mib(node.rss_peak()), "MiB"),
+        Row::new("collecting it, wall", seconds, "s"),
     ]
 }
 
@@ -74,52 +52,32 @@ fn upload(node: &TestNode, len: u64) -> Result<String> {
     })?;
     let nar_hash = NarHash::from_bytes(hasher.finalize().into());
     let file = format!("nar/{}.nar", nar_hash.nix32());
-    let mut connection = Connection::open(node.address())?;
-    let (host, token) = (node.address(), node.token());
-    connection.send_raw(
-        format!(
-            "PUT /main/{file} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
-             Content-Length: {nar_size}\r\n\r\n"
-        )
-        .as_bytes(),
-    )?;
+    let (mut connection, token) = (node.connect(), node.token());
+    let put = Request::new("PUT", &format!("/main/{file}")).token(&token);
+    connection.begin(&put.header("Content-Length", &nar_size.to_string()))?;
     make(len, |bytes| connection.send_raw(bytes))?;
-    let answer = connection.read_response(false)?;
-    assert!(answer.status < 300, "{} {}", answer.status, answer.text());
+    connection.read_response(false)?.assert_accepted();
     let path = format!("/nix/store/{HASH}-huge");
     let narinfo = format!(
         "StorePath: {path}\nURL: {file}\nCompression: none\nNarHash: {nar_hash}\n\
          NarSize: {nar_size}\nReferences: \n"
     );
     let request = Request::put(&format!("/main/{HASH}.narinfo"), narinfo).token(&token);
-    let answer = request.send(node.address())?;
-    assert!(answer.status < 300, "{} {}", answer.status, answer.text());
+    node.send(request).assert_accepted();
     Ok(path)
 }
 
-/// Streams a deterministic NAR of one `len`-byte file.
+/// Streams a deterministic NAR of one `len`-byte file. `len` must be a multiple of [`BLOCK`].
 fn make(len: u64, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-    let (head, tail) = around(len);
-    take(&head)?;
+    take(&tokens("nix-archive-1 ( type regular contents"))?;
+    take(&len.to_le_bytes())?;
     let mut seed = Seed::new(len);
     let mut block = vec![0; BLOCK];
     for _ in 0..len / BLOCK as u64 {
         fill(&mut block, &mut seed);
         take(&block)?;
     }
-    take(&tail)
-}
-
-/// The NAR header and trailer for one file. `len` must be a multiple of 8.
-fn around(len: u64) -> (Vec<u8>, Vec<u8>) {
-    let mut head = Vec::new();
-    for text in ["nix-archive-1", "(", "type", "regular", "contents"] {
-        string(&mut head, text.as_bytes());
-    }
-    head.extend_from_slice(&len.to_le_bytes());
-    let mut tail = Vec::new();
-    string(&mut tail, b")");
-    (head, tail)
+    take(&tokens(")"))
 }
 
 /// A random bit in each byte.

@@ -9,12 +9,11 @@ use std::time::Instant;
 
 use attic_store::LocatorProbe;
 use serde::{Deserialize, Serialize};
-use tempfile::TempDir;
 
+use super::{Row, mib, progress};
 use crate::program;
 use crate::seed::Seed;
-
-use super::{Bound, Row, say};
+use crate::sys::temp_dir;
 
 const CHUNKS: u64 = 10_000_000;
 const CHUNKS_PER_PACK: u64 = 500;
@@ -30,26 +29,23 @@ struct Reading {
 
 /// Fills a table and reads it.
 pub(super) fn locators() -> Vec<Row> {
-    let dir = TempDir::new().expect("make a directory");
-    say("fill a locator table");
+    let dir = temp_dir();
+    progress("fill a locator table");
     child("fill", dir.path());
-    say("read it");
+    progress("read it");
     let printed = child("read", dir.path());
     let reading: Reading = serde_json::from_str(&printed).expect("a reading");
-    let row = |what: &str, value: f64, unit: &'static str, wanted: Bound| {
-        let what = format!("chunk locators at 10 M chunks, {what}");
-        Row::alone(what, value, unit, Some(wanted))
+    let row = |what: &str, value: f64, unit: &'static str| {
+        Row::new(
+            format!("chunk locators at 10 M chunks, {what}"),
+            value,
+            unit,
+        )
     };
-    let rss = reading.rss_bytes as f64 / f64::from(1 << 20);
     vec![
-        row("memory", rss, "MiB", Bound::AtMost(100.0)),
-        row(
-            "lookups",
-            reading.lookups_per_second,
-            "/s",
-            Bound::AtLeast(1e5),
-        ),
-        row("open", reading.open_seconds, "s", Bound::AtMost(2.0)),
+        row("memory", mib(reading.rss_bytes), "MiB").at_most(100.0),
+        row("lookups", reading.lookups_per_second, "/s").at_least(1e5),
+        row("open", reading.open_seconds, "s").at_most(2.0),
     ]
 }
 

@@ -17,9 +17,9 @@ use attic_p2p::segment::{Place, Segment, SegmentId};
 use attic_store::PackId;
 use attic_store::liveness::{Reach, Uses};
 
+use super::{Row, mib, progress};
+use crate::program;
 use crate::sim::charter::Charter;
-
-use super::{Bound, Row, say};
 
 const PATHS: usize = 1_000_000;
 /// Packs that each record needs.
@@ -30,7 +30,7 @@ const RECORDS: usize = 24;
 
 /// Plans expiry and pack deletion for a million paths with twenty million pack references.
 pub(super) fn plan() -> Vec<Row> {
-    say("make the log of a million paths");
+    progress("make the log of a million paths");
     let charter = Charter::new(6);
     let identity = charter.identity(1);
     let cluster = charter.genesis.cluster_id();
@@ -70,10 +70,8 @@ pub(super) fn plan() -> Vec<Row> {
         append(&records.collect::<Vec<_>>());
     }
 
-    say("see what has expired");
-    let before = rss("VmRSS");
-    forget_peak();
-    let started = Instant::now();
+    progress("find the expired paths");
+    let finish = measure("expired paths, of a million paths");
     let mut uses = Uses::default();
     let mut after = None;
     loop {
@@ -91,13 +89,11 @@ pub(super) fn plan() -> Vec<Row> {
     let expired = uses
         .unused_since(PATHS as u64 / 2, Reach::Closure, [])
         .len();
-    let expiry = (started.elapsed(), rss("VmHWM") - before);
-    say(&format!("{expired} expired"));
+    let expiry = finish();
+    progress(&format!("{expired} expired"));
 
-    say("see which packs go");
-    let before = rss("VmRSS");
-    forget_peak();
-    let started = Instant::now();
+    progress("see which packs go");
+    let finish = measure("which packs go, of a million paths with twenty million references");
     let pack = |number: u128| PackId::from_bytes((number + 1).to_be_bytes());
     let mut references = References::default();
     for (number, dot) in (0u128..).zip(&dots) {
@@ -139,32 +135,20 @@ pub(super) fn plan() -> Vec<Row> {
             false => Life::Dead,
         },
     );
-    let collection = (started.elapsed(), rss("VmHWM") - before);
+    let collection = finish();
     assert_eq!(plan.would_go().count() as u128, PACKS / 10);
-    let rows = |what: &str, (time, memory): (std::time::Duration, f64)| {
-        let (seconds, most) = (time.as_secs_f64(), Some(Bound::AtMost(60.0)));
-        [
-            Row::alone(what.to_owned(), seconds, "s", most),
-            Row::alone("… memory", memory, "MiB", Some(Bound::AtMost(512.0))),
-        ]
-    };
-    let expiry = rows("what has expired, of a million paths", expiry);
-    let collection = rows(
-        "which packs go, of a million paths with twenty million references",
-        collection,
-    );
-    expiry.into_iter().chain(collection).collect()
+    [expiry, collection].concat()
 }
 
-/// A line of this process's `status`, in MiB.
-fn rss(name: &str) -> f64 {
-    let status = fs::read_to_string("/proc/self/status").expect("Linux");
-    let mut lines = status.lines();
-    let line = lines.find(|line| line.starts_with(name)).expect("a line");
-    let kib = line.split_whitespace().nth(1).expect("a number");
-    kib.parse::<f64>().expect("a number") / 1024.0
-}
-
-fn forget_peak() {
+/// Starts to measure time and added memory. The returned function ends the measurement.
+fn measure(what: &str) -> impl FnOnce() -> [Row; 2] {
+    // Resets the peak to the current resident size.
     fs::write("/proc/self/clear_refs", "5").expect("Linux");
+    let peak = || mib(program::rss_peak(rustix::process::getpid()).expect("Linux"));
+    let (before, started) = (peak(), Instant::now());
+    move || {
+        let time = Row::new(what, started.elapsed().as_secs_f64(), "s");
+        let memory = Row::new("… memory", peak() - before, "MiB");
+        [time.at_most(60.0), memory.at_most(512.0)]
+    }
 }

@@ -1,14 +1,10 @@
 //! The cost of a push.
 
-use std::time::Instant;
-
+use super::{Row, cpu, medians, progress, timed};
 use crate::corpus::Closure;
 use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::proxy::FaultProxy;
-
-use super::cpu;
-use super::{Against, Bound, Figure, Row, median, say};
 
 /// Bytes that attic stores for L1: 64 KiB chunks, zstd level 8.
 const ATTIC_STORED_MB: f64 = 669.0;
@@ -19,93 +15,40 @@ const ATTIC_CPU_PER_GB: f64 = 150.0;
 pub(super) fn push(repeat: u32) -> Vec<Row> {
     let closure = Closure::load("L1");
     let gigabytes = nar_bytes(&closure) as f64 / 1e9;
-    let mut cpu = Vec::new();
-    let mut wall = Vec::new();
-    let mut again = Vec::new();
-    let mut stored = 0.0;
-    let mut requests = (0, 0);
+    let mut rounds = Vec::new();
     for round in 1..=repeat {
-        say(&format!("push L1, {round} of {repeat}"));
+        progress(&format!("push L1, {round} of {repeat}"));
         let node = TestNode::start();
         let before = cpu::of_children() + cpu::of(node.pid());
-        let started = Instant::now();
-        node.push(&[&closure.root]).succeeds();
-        wall.push(started.elapsed().as_secs_f64());
-        let after = cpu::of_children() + cpu::of(node.pid());
-        cpu.push((after - before) / gigabytes);
-        stored = node.pack_bytes() as f64 / 1e6;
+        let wall = timed(|| node.push(&[&closure.root]).succeeds());
+        let cpu = (cpu::of_children() + cpu::of(node.pid()) - before) / gigabytes;
+        let stored = node.pack_bytes() as f64 / 1e6;
 
-        let started = Instant::now();
-        node.push(&[&closure.root]).succeeds();
-        again.push(started.elapsed().as_secs_f64());
+        let again = timed(|| node.push(&[&closure.root]).succeeds());
         let proxy = FaultProxy::clean(node.address());
         node.cli_through(&proxy).push(&[&closure.root]).succeeds();
-        let chunks = proxy
-            .log()
-            .into_iter()
-            .filter(|exchange| exchange.head.method == "PUT");
-        requests = (
-            proxy.log().len(),
-            chunks.map(|exchange| exchange.request_bytes).sum::<u64>(),
-        );
+        let log = proxy.log();
+        let chunks = log.iter().filter(|exchange| exchange.head.method == "PUT");
+        let sent: u64 = chunks.map(|exchange| exchange.request_bytes).sum();
+        rounds.push([cpu, stored, wall, again, log.len() as f64, sent as f64]);
     }
+    let [cpu, stored, wall, again, requests, sent] = medians(&rounds);
+    let attic = format!("attic (which takes about {ATTIC_CPU_PER_GB} CPU s per GB)");
+    let row = |what, value, unit| Row::new(format!("push of L1, {what}"), value, unit);
     vec![
-        Row::alone(
-            "push of L1, CPU of client and server per GB of NAR",
-            median(cpu),
-            "s",
-            Some(Bound::AtMost(12.0)),
-        ),
-        Row {
-            what: "push of L1, stored".into(),
-            ours: Figure {
-                value: stored,
-                unit: "MB",
-            },
-            against: Some(Against {
-                name: format!("attic (which takes about {ATTIC_CPU_PER_GB} CPU s per GB)"),
-                figure: Figure {
-                    value: ATTIC_STORED_MB,
-                    unit: "MB",
-                },
-            }),
-            wanted: Some(Bound::AtMost(1.15)),
-        },
-        Row::alone(
-            "push of L1, NAR bytes per second",
-            gigabytes * 1e3 / median(wall),
-            "MB/s",
-            None,
-        ),
-        Row::alone(
-            "push of L1 again, wall clock",
-            median(again),
-            "s",
-            Some(Bound::AtMost(0.5)),
-        ),
-        Row::alone(
-            "push of L1 again, requests",
-            requests.0 as f64,
-            "",
-            Some(Bound::AtMost(1.0)),
-        ),
-        Row::alone(
-            "push of L1 again, chunk bytes sent",
-            requests.1 as f64,
-            "B",
-            Some(Bound::AtMost(0.0)),
-        ),
+        row("CPU of client and server per GB of NAR", cpu, "s").at_most(12.0),
+        row("stored", stored, "MB")
+            .against(&attic, ATTIC_STORED_MB)
+            .at_most(1.15),
+        row("NAR bytes per second", gigabytes * 1e3 / wall, "MB/s"),
+        Row::new("push of L1 again, wall clock", again, "s").at_most(0.5),
+        Row::new("push of L1 again, requests", requests, "").at_most(1.0),
+        Row::new("push of L1 again, chunk bytes sent", sent, "B").at_most(0.0),
     ]
 }
 
 pub(super) fn nar_bytes(closure: &Closure) -> u64 {
-    let args: Vec<&str> = ["--query", "--size"]
-        .into_iter()
-        .chain(closure.all())
-        .collect();
-    let sizes = NixClient::host().run("nix-store", &args).succeeds();
-    sizes
-        .lines()
-        .map(|line| line.parse::<u64>().expect("a size"))
-        .sum()
+    let sizes = NixClient::host().query("--size", &Vec::from_iter(closure.all()));
+    let parse = |size: &String| size.parse::<u64>().expect("a size");
+    sizes.iter().map(parse).sum()
 }

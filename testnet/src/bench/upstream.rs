@@ -1,19 +1,18 @@
 //! The overhead of proxying an upstream cache through a node.
 
+use super::copy::{StaticCache, time_copy};
+use super::{Row, medians, progress};
 use crate::corpus::Closure;
 use crate::node::TestNode;
-
-use super::copy::{StaticCache, time_copy};
-use super::{Against, Bound, Figure, Row, median, say};
 
 /// `nix copy --from` of L1 through a cold and then a warm node, compared with the upstream itself.
 pub(super) fn upstream(repeat: u32) -> Vec<Row> {
     let closure = Closure::load("L1");
     let measure = |compression| {
         let cache = StaticCache::of(&closure, compression);
-        let (mut cold, mut warm, mut direct) = (Vec::new(), Vec::new(), Vec::new());
+        let mut rounds = Vec::new();
         for round in 1..=repeat {
-            say(&format!(
+            progress(&format!(
                 "copy L1 from each in turn, {compression}, {round} of {repeat}"
             ));
             let node = TestNode::with_config(&format!(
@@ -21,30 +20,16 @@ pub(super) fn upstream(repeat: u32) -> Vec<Row> {
                 cache.nginx.url(),
                 cache.key
             ));
-            direct.push(time_copy(&cache.nginx.url(), &cache.key, &closure));
-            cold.push(time_copy(&node.url("main"), &cache.key, &closure));
-            warm.push(time_copy(&node.url("main"), &cache.key, &closure));
+            let urls = [cache.nginx.url(), node.url("main"), node.url("main")];
+            rounds.push(urls.map(|url| time_copy(&url, &cache.key, &closure)));
         }
-        let direct = median(direct);
-        let row = |what: String, ours: f64, wanted| Row {
-            what,
-            ours: Figure {
-                value: ours,
-                unit: "s",
-            },
-            against: Some(Against {
-                name: "the upstream itself".into(),
-                figure: Figure {
-                    value: direct,
-                    unit: "s",
-                },
-            }),
-            wanted,
-        };
+        let [direct, cold, warm] = medians(&rounds);
+        let row =
+            |what: &str, ours| Row::new(what, ours, "s").against("the upstream itself", direct);
         let what = format!("`nix copy --from` of L1 that only an upstream has, {compression}");
         [
-            row(what, median(cold), Some(Bound::AtMost(1.1))),
-            row("… again, from the node".into(), median(warm), None),
+            row(&what, cold).at_most(1.1),
+            row("… again, from the node", warm),
         ]
     };
     ["xz", "zstd"].into_iter().flat_map(measure).collect()

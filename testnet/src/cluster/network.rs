@@ -1,6 +1,5 @@
 //! Hosts on one switch, which can be unplugged, partitioned and throttled.
 
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::Arc;
@@ -38,43 +37,24 @@ impl Network {
     #[track_caller]
     pub fn add_host(&mut self) -> usize {
         let number = self.hosts.len();
-        assert!(
-            number < HOSTS_MAX,
-            "a network has at most {HOSTS_MAX} hosts"
-        );
+        assert!(number < HOSTS_MAX, "too many hosts");
         let host = Arc::new(Namespace::new(&format!("n{number}")));
         if has_ipv6() {
             // Otherwise every plug-in takes a second in which link-local addresses do not work.
-            let no_detection = || fs::write("/proc/sys/net/ipv6/conf/default/accept_dad", "0");
-            Place::inside(&host)
-                .enter(no_detection)
-                .expect("switch address detection off");
+            Place::inside(&host).sysctl("net/ipv6/conf/default/accept_dad", "0");
         }
-        let port = port(number);
-        let switch = self.switch.name();
-        host.ip(&[
-            "link", "add", "eth0", "type", "veth", "peer", "name", &port, "netns", switch,
-        ]);
-        self.switch
-            .ip(&["link", "set", &port, "master", COMMON, "up"]);
-        self.hosts.push(host);
+        host.plug_into("eth0", &self.switch, &port(number), COMMON);
         for address in self.addresses(number) {
-            let length = if address.is_ipv4() { 24 } else { 64 };
-            let address = format!("{address}/{length}");
-            self.hosts[number].ip(&["addr", "add", &address, "dev", "eth0"]);
+            host.ip(&format!("addr add {} dev eth0", with_prefix(address)));
         }
-        self.hosts[number].ip(&["link", "set", "eth0", "up"]);
+        host.ip("link set eth0 up");
+        self.hosts.push(host);
         number
     }
 
-    /// How many hosts there are.
-    pub fn len(&self) -> usize {
+    /// The number of hosts.
+    pub fn size(&self) -> usize {
         self.hosts.len()
-    }
-
-    /// Whether there are no hosts.
-    pub fn is_empty(&self) -> bool {
-        self.hosts.is_empty()
     }
 
     /// The place for running a host's programs.
@@ -89,19 +69,15 @@ impl Network {
             Family::Four => "-4",
             Family::Six => "-6",
         };
-        self.hosts[host].ip(&[family, "addr", "flush", "dev", "eth0"]);
+        self.hosts[host].ip(&format!("{family} addr flush dev eth0"));
     }
 
     /// Gives a host other addresses than it has: 10.77.0.`i+101` and fd77::`i+101`.
     #[track_caller]
     pub fn move_host(&self, host: usize) {
-        let part = host_part(host + 100);
-        let fresh = [format!("10.77.0.{part}/24"), format!("fd77::{part:x}/64")];
-        for (address, fresh) in self.addresses(host).iter().zip(fresh) {
-            let length = if address.is_ipv4() { 24 } else { 64 };
-            let gone = format!("{address}/{length}");
-            self.hosts[host].ip(&["addr", "del", &gone, "dev", "eth0"]);
-            self.hosts[host].ip(&["addr", "add", &fresh, "dev", "eth0"]);
+        for (old, new) in std::iter::zip(self.addresses(host), self.addresses(host + 100)) {
+            self.hosts[host].ip(&format!("addr del {} dev eth0", with_prefix(old)));
+            self.hosts[host].ip(&format!("addr add {} dev eth0", with_prefix(new)));
         }
     }
 
@@ -120,14 +96,13 @@ impl Network {
     /// Pulls the cable of a host: it sees that its link is down.
     #[track_caller]
     pub fn cut(&self, host: usize) {
-        self.switch.ip(&["link", "set", &port(host), "down"]);
+        self.set_port(host, "down");
     }
 
     /// Reconnects a host to the hosts outside any [`partition`](Network::partition) group.
     #[track_caller]
     pub fn heal(&self, host: usize) {
-        self.switch
-            .ip(&["link", "set", &port(host), "master", COMMON, "up"]);
+        self.set_port(host, &format!("master {COMMON} up"));
     }
 
     /// Isolates each group. Hosts in no group stay together. Packets between groups are dropped
@@ -135,55 +110,41 @@ impl Network {
     #[track_caller]
     pub fn partition(&mut self, groups: &[&[usize]]) {
         self.ensure_bridges(groups.len() + 1);
-        for host in 0..self.len() {
+        for host in 0..self.size() {
             let group = groups.iter().position(|group| group.contains(&host));
-            let bridge = bridge(group.map_or(0, |group| group + 1));
-            self.switch
-                .ip(&["link", "set", &port(host), "master", &bridge]);
+            let bridge = group.map_or(0, |group| group + 1);
+            self.set_port(host, &format!("master lan{bridge}"));
         }
     }
 
     /// Undoes every [`cut`](Network::cut) and [`partition`](Network::partition).
     #[track_caller]
     pub fn heal_all(&self) {
-        (0..self.len()).for_each(|host| self.heal(host));
+        (0..self.size()).for_each(|host| self.heal(host));
     }
 
     /// Limits a host's bandwidth in each direction. `None` lifts the limit.
     #[track_caller]
     pub fn limit(&self, host: usize, bytes_per_second: Option<u64>) {
-        let port = port(host);
-        for (namespace, interface) in [(&*self.hosts[host], "eth0"), (&self.switch, &*port)] {
-            let at = ["dev", interface, "root"];
-            // Replaced by the default when deleted, so that there always is one to delete.
-            match bytes_per_second {
-                None => namespace.tc(&[&["qdisc", "replace"], &at[..], &["pfifo"]].concat()),
-                Some(rate) => {
-                    let burst = BURST_MIN.max(rate / BURSTS_PER_SECOND).to_string();
-                    let rate = format!("{rate}bps");
-                    let filter = ["tbf", "rate", &rate, "burst", &burst, "latency", "50ms"];
-                    namespace.tc(&[&["qdisc", "replace"], &at[..], &filter[..]].concat());
-                }
-            }
+        let queue = bytes_per_second.map_or("pfifo".to_owned(), |rate| {
+            let burst = BURST_MIN.max(rate / BURSTS_PER_SECOND);
+            format!("tbf rate {rate}bps burst {burst} latency 50ms")
+        });
+        for (namespace, interface) in [(&*self.hosts[host], "eth0"), (&self.switch, &*port(host))] {
+            namespace.run("tc", &format!("qdisc replace dev {interface} root {queue}"));
         }
     }
 
+    #[track_caller]
+    fn set_port(&self, host: usize, state: &str) {
+        self.switch.ip(&format!("link set {} {state}", port(host)));
+    }
+
     fn ensure_bridges(&mut self, wanted: usize) {
-        while self.bridges < wanted {
-            let bridge = bridge(self.bridges);
-            let options = [
-                "type",
-                "bridge",
-                "stp_state",
-                "0",
-                "forward_delay",
-                "0",
-                "mcast_snooping",
-                "0",
-            ];
-            self.switch
-                .ip(&[&["link", "add", &bridge], &options[..]].concat());
-            self.switch.ip(&["link", "set", &bridge, "up"]);
+        for number in self.bridges..wanted {
+            let options = "type bridge stp_state 0 forward_delay 0 mcast_snooping 0";
+            self.switch.ip(&format!("link add lan{number} {options}"));
+            self.switch.ip(&format!("link set lan{number} up"));
             self.bridges += 1;
         }
     }
@@ -208,8 +169,8 @@ fn port(host: usize) -> String {
     format!("port{host}")
 }
 
-fn bridge(number: usize) -> String {
-    format!("lan{number}")
+fn with_prefix(address: IpAddr) -> String {
+    format!("{address}/{}", if address.is_ipv4() { 24 } else { 64 })
 }
 
 /// The last byte of a host's addresses.

@@ -1,6 +1,5 @@
 //! Sites behind NAT routers, and one public host.
 
-use std::fs;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -25,12 +24,11 @@ pub struct Sites {
 }
 
 impl Sites {
-    /// No hosts yet.
     #[track_caller]
-    pub fn new() -> Sites {
+    pub(super) fn new() -> Sites {
         let between = Namespace::new("between");
-        between.ip(&["link", "add", BRIDGE, "type", "bridge", "stp_state", "0"]);
-        between.ip(&["link", "set", BRIDGE, "up"]);
+        between.ip(&format!("link add {BRIDGE} type bridge stp_state 0"));
+        between.ip(&format!("link set {BRIDGE} up"));
         Sites {
             hosts: Vec::new(),
             routers: Vec::new(),
@@ -46,14 +44,17 @@ impl Sites {
         if number == 0 {
             self.plug_in(&host, "eth0", outer_part(0));
         } else {
-            let router = self.add_router(number);
-            let inside = ["type", "veth", "peer", "name", "eth0", "netns", host.name()];
-            router.ip(&[&["link", "add", "lan"], &inside[..]].concat());
-            router.ip(&["addr", "add", "192.168.1.1/24", "dev", "lan"]);
-            router.ip(&["link", "set", "lan", "up"]);
-            host.ip(&["addr", "add", "192.168.1.2/24", "dev", "eth0"]);
-            host.ip(&["link", "set", "eth0", "up"]);
-            host.ip(&["route", "add", "default", "via", "192.168.1.1"]);
+            let router = Arc::new(Namespace::new(&format!("r{number}")));
+            self.plug_in(&router, "wan", outer_part(number));
+            Place::inside(&router).sysctl("net/ipv4/ip_forward", "1");
+            set_rules(&router, RULES);
+            let peer = format!("peer name eth0 netns {}", host.name());
+            router.ip(&format!("link add lan type veth {peer}"));
+            router.ip("addr add 192.168.1.1/24 dev lan");
+            router.ip("link set lan up");
+            host.ip("addr add 192.168.1.2/24 dev eth0");
+            host.ip("link set eth0 up");
+            host.ip("route add default via 192.168.1.1");
             self.routers.push(router);
         }
         self.hosts.push(host);
@@ -76,30 +77,11 @@ impl Sites {
         Ipv4Addr::new(10, 88, 0, outer_part(host)).into()
     }
 
-    /// A router that is connected outwards.
-    #[track_caller]
-    fn add_router(&self, number: usize) -> Arc<Namespace> {
-        let router = Arc::new(Namespace::new(&format!("r{number}")));
-        self.plug_in(&router, "wan", outer_part(number));
-        let forward = || fs::write("/proc/sys/net/ipv4/ip_forward", "1");
-        let entered = Place::inside(&router).enter(forward);
-        entered.expect("let the router forward");
-        set_rules(&router, RULES);
-        router
-    }
-
     #[track_caller]
     fn plug_in(&self, namespace: &Namespace, interface: &str, part: u8) {
-        let port = format!("port{part}");
-        let between = self.between.name();
-        namespace.ip(&[
-            "link", "add", interface, "type", "veth", "peer", "name", &port, "netns", between,
-        ]);
-        let address = format!("10.88.0.{part}/24");
-        namespace.ip(&["addr", "add", &address, "dev", interface]);
-        namespace.ip(&["link", "set", interface, "up"]);
-        self.between
-            .ip(&["link", "set", &port, "master", BRIDGE, "up"]);
+        namespace.plug_into(interface, &self.between, &format!("port{part}"), BRIDGE);
+        namespace.ip(&format!("addr add 10.88.0.{part}/24 dev {interface}"));
+        namespace.ip(&format!("link set {interface} up"));
     }
 }
 
@@ -116,12 +98,6 @@ fn set_rules(router: &Arc<Namespace>, rules: &str) {
     file.write_all(rules.as_bytes()).expect("write rules");
     let mut nft = Place::inside(router).command("nft");
     program::run(nft.arg("-f").arg(file.path())).succeeds();
-}
-
-impl Default for Sites {
-    fn default() -> Sites {
-        Sites::new()
-    }
 }
 
 const BRIDGE: &str = "between";

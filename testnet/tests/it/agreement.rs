@@ -2,61 +2,37 @@
 //! and their shared bucket.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use attic_node_core::api::GcReply;
 use attic_store::{Options, Store};
 use testnet::cluster::{Cluster, Network};
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{eventually, is_root};
+use testnet::program::{soon, until};
 use testnet::seed::Seed;
-use testnet::served::hash_part;
+use testnet::sys::in_parallel;
 
-use crate::s3::{Server, contents, rebuild};
+use crate::s3::{Server, contents, copy};
 
-const TIME_MAX: Duration = Duration::from_secs(60);
 const SIZE_CAP: u64 = 24 << 20;
 
-/// The test's store paths. `tool-a`, `tool-b` and `late` refer to `lib`.
-struct Paths {
-    tool_a: String,
-    tool_b: String,
-    late: String,
-    nightly: String,
-    rubbish: String,
-}
-
-fn build() -> Paths {
+/// `tool_a`, `tool_b`, `late`, `nightly` and `rubbish`. The first three refer to one library.
+fn build() -> [String; 5] {
     let built = "let file = name: len: run name ''head -c ${len} /dev/urandom > $out'';
         lib = file \"agreed-lib\" \"1000000\";
         using = name: dep: run name ''(head -c 300000 /dev/urandom; echo ${dep}) > $out'';
         in [ (using \"agreed-a\" lib) (using \"agreed-b\" lib) (using \"agreed-late\" lib)
              (using \"agreed-nightly\" (file \"agreed-dep\" \"500000\")) (file \"agreed-rubbish\" \"3000000\") ]";
-    let [tool_a, tool_b, late, nightly, rubbish]: [String; 5] = { NixClient::host().build(built) }
-        .try_into()
-        .expect("five paths");
-    Paths {
-        tool_a,
-        tool_b,
-        late,
-        nightly,
-        rubbish,
-    }
-}
-
-fn status(node: &TestNode, cache: &str, path: &str) -> u16 {
-    let target = format!("/{cache}/{}.narinfo", hash_part(path));
-    node.get(&target).expect("the node answers").status
+    let paths = NixClient::host().build(built);
+    paths.try_into().expect("five paths")
 }
 
 /// Runs GC on this node until the bucket has no garbage or candidates left.
 #[track_caller]
 fn collect_all(node: &TestNode) -> GcReply {
-    eventually("the bucket to have no garbage", TIME_MAX, || {
-        node.cli().run(&["gc", "--force"]).succeeds();
+    soon("the bucket to have no garbage", || {
+        node.run_ok(&["gc", "--force"]);
         let reply = node.cli().json(&["gc", "--dry-run"]);
         let reply: GcReply = serde_json::from_value(reply).expect("a reply");
         let bucket = reply.bucket.as_ref().expect("a keeper's");
@@ -75,88 +51,68 @@ fn collect_all(node: &TestNode) -> GcReply {
 /// rebuild from the bucket, which must hold no unneeded pack.
 #[test]
 fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
-    if !is_root("g5 agreement") {
-        return;
-    }
+    require_root!();
     let mut network = Network::new();
     let host = network.add_host();
     let (place, address) = (network.place(host), network.address(host));
     let Some(server) = Server::start_on(&place, address, "g5 agreement") else {
         return;
     };
-    let dir = tempfile::TempDir::new().expect("make a directory");
     let access = server.access();
-    let (_, s3) = { access.config(&access.endpoint, dir.path()) }
-        .split_once("[s3]")
-        .map(|(mesh, s3)| (mesh.to_owned(), s3.to_owned()))
-        .expect("a section");
+    let isolated = access.config();
+    let (_, s3) = isolated.split_once("[s3]").expect("a section");
     let config =
         format!("[mesh]\nreplicas = 1\n[s3]{s3}grace = \"0s\"\n[store]\npack-size = \"1 MiB\"\n");
     let capped = format!("{config}size-cap = \"{SIZE_CAP} B\"\n");
     let mut cluster = Cluster::on_network(network, 4, &capped);
-    let keeper = cluster.invite(0, &["--role", "keeper", "--write", "*"]);
-    cluster.join(1, &keeper).succeeds();
+    cluster.admit(1, &["--role", "keeper", "--write", "*"]);
     let member = cluster.invite(0, &["--write", "*", "--uses", "2"]);
     for node in [2, 3] {
         cluster.join(node, &member).succeeds();
     }
     cluster.wait_connected(&[0, 1, 2, 3]);
-    cluster[0].cli().run(&["cache", "create", "ci"]).succeeds();
+    cluster[0].run_ok(&["cache", "create", "ci"]);
     for node in 0..4 {
         cluster.wait_writable(node, "main");
         cluster.wait_writable(node, "ci");
     }
-    let paths = build();
-    push(&cluster[0], "main", &paths.tool_a);
-    for path in [&paths.tool_b, &paths.nightly, &paths.rubbish] {
-        push(&cluster[1], "ci", path);
+    let [tool_a, tool_b, late, nightly, rubbish] = build();
+    cluster[0].push_durably("main", &tool_a);
+    for path in [&tool_b, &nightly, &rubbish] {
+        cluster[1].push_durably("ci", path);
     }
-    eventually("node 2 to know of all", TIME_MAX, || {
-        (cluster.view(2).paths == 7).then_some(())
-    });
-    let pin = ["pin", "add", "ci", "nightly", &paths.nightly];
-    cluster[2].cli().run(&pin).succeeds();
+    until("node 2 to know of all", || cluster[2].view().paths == 7);
+    cluster[2].run_ok(&["pin", "add", "ci", "nightly", &nightly]);
     // Node 3 is on host 4.
     cluster.network().partition(&[&[4]]);
-    cluster[3].push(&[&paths.late]).succeeds();
+    cluster[3].push(&[&late]).succeeds();
 
-    let period = ["cache", "configure", "ci", "--retention-period", "3s"];
-    cluster[0].cli().run(&period).succeeds();
-    eventually("time to pass", TIME_MAX, || {
+    cluster[0].run_ok(&["cache", "configure", "ci", "--retention-period", "3s"]);
+    until("time to pass", || {
         let would = cluster[0].cli().json(&["gc", "--dry-run", "--force"]);
         let is_over = would["expired"][0]["paths"] == 3;
         // The dry run also predicts deletions from the bucket.
         let freed = would["bucket"]["going"]["bytes"].as_u64();
-        (is_over && freed > Some(0)).then_some(())
+        is_over && freed > Some(0)
     });
-    let told = cluster[0].cli().run(&["gc", "--force"]).succeeds();
-    told.says("Expired: 3 paths of cache ci");
+    let output = cluster[0].run_ok(&["gc", "--force"]);
+    output.prints("Expired: 3 paths of cache ci");
     collect_all(&cluster[0]);
+    let are_expired = |node: &TestNode| {
+        [&tool_b, &rubbish].map(|path| node.narinfo("ci", path).status) == [404; 2]
+    };
     for node in [0, 1, 2] {
-        eventually("what expired to be gone", Duration::from_secs(5), || {
-            let gone = [&paths.tool_b, &paths.rubbish];
-            let mut gone = gone.iter().map(|path| status(&cluster[node], "ci", path));
-            gone.all(|status| status == 404).then_some(())
-        });
+        until("expired paths to be gone", || are_expired(&cluster[node]));
     }
 
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1, 2, 3]);
-    push(&cluster[3], "main", &paths.late);
+    cluster[3].push_durably("main", &late);
     // Both keepers, at once.
-    std::thread::scope(|scope| {
-        scope.spawn(|| collect_all(&cluster[0]));
-        collect_all(&cluster[1]);
-    });
-    let mut live = vec![
-        ("main", paths.tool_a),
-        ("main", paths.late),
-        ("ci", paths.nightly),
-    ];
+    in_parallel(0..2, |keeper| collect_all(&cluster[keeper]));
+    let mut live = vec![("main", tool_a), ("main", late), ("ci", nightly)];
     for node in 0..4 {
-        for path in [&paths.tool_b, &paths.rubbish] {
-            assert_eq!(status(&cluster[node], "ci", path), 404, "node {node}");
-        }
+        until("expired paths to be gone", || are_expired(&cluster[node]));
         for (cache, path) in &live {
             copy(&cluster[node], cache, path);
         }
@@ -165,7 +121,7 @@ fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     for number in 0..4 {
         let name = format!("agreed-more-{number}");
         let more = NixClient::host().add_file(&name, &Seed::new(number).bytes(10 << 20));
-        push(&cluster[0], "main", &more);
+        cluster[0].push_durably("main", &more);
         for node in 0..4 {
             let bytes = cluster[node].disk_bytes();
             assert!(
@@ -177,21 +133,18 @@ fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     }
     collect_all(&cluster[0]);
 
-    let key = fs::read_to_string(cluster[0].data_dir().join("cluster/cluster.key"));
-    let (key, id) = (key.expect("the cluster's key"), cluster.view(0).cluster);
+    let (key, id) = (cluster[0].cluster_key(), cluster[0].view().cluster);
     for node in 0..4 {
         cluster[node].kill();
     }
     let network = cluster.network();
     let host = network.add_host();
     let mut rebuilt = TestNode::on_host(network.place(host), &config, &[]);
-    rebuild(&rebuilt, &dir, &key);
+    rebuilt.rebuild_cluster(&key);
     for (cache, path) in &live {
         copy(&rebuilt, cache, path);
     }
-    for path in [&paths.tool_b, &paths.rubbish] {
-        assert_eq!(status(&rebuilt, "ci", path), 404);
-    }
+    assert!(are_expired(&rebuilt));
 
     // The rebuilt node and the bucket now hold only live data.
     rebuilt.kill();
@@ -219,22 +172,4 @@ fn keys(store: &Path, caches: &[&str]) -> BTreeSet<[u8; 32]> {
         }
     }
     keys
-}
-
-/// Pushes a path, and waits until the bucket has it.
-#[track_caller]
-fn push(node: &TestNode, cache: &str, path: &str) {
-    let push = ["push", "--wait", "durable", cache, path];
-    node.cli().run(&push).succeeds();
-}
-
-/// Copies a path's closure from a node into an empty Nix store and verifies it.
-#[track_caller]
-fn copy(node: &TestNode, cache: &str, path: &str) {
-    let nix = NixClient::empty()
-        .trusting(&node.public_key(cache))
-        .on_host_of(node);
-    let args = ["copy", "--from", &node.url(cache), path];
-    nix.run("nix", &args).succeeds();
-    nix.verify_store();
 }

@@ -11,9 +11,9 @@ use std::fs;
 use std::process::Command;
 
 use testnet::attic::{Attic, AtticError, CreateCache};
-use testnet::http::{Request, Response};
+use testnet::http::Request;
 use testnet::jwt::{Claims, RsaFile, TokenKey};
-use testnet::nix::NixClient;
+use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome};
 
@@ -53,15 +53,10 @@ impl Server {
         }
     }
 
-    #[track_caller]
-    fn ask(&self, request: Request) -> Response {
-        self.node.send(request).expect("the node answers")
-    }
-
     /// The response status for a request whose token has these claims.
     #[track_caller]
     fn status(&self, request: Request, claims: &Claims) -> u16 {
-        self.ask(request.token(&self.key.sign(claims))).status
+        self.node.send(request.token(&self.key.sign(claims))).status
     }
 }
 
@@ -81,22 +76,13 @@ fn user(node: &TestNode, token: Option<&str>) -> Attic {
 
 /// Asserts a refusal with this status and error name.
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, AtticError>, status: u16, word: &str) {
-    match result {
-        Err(AtticError::Refused {
-            status: code,
-            refusal,
-        }) => {
-            assert_eq!(
-                (code, refusal.error.as_str()),
-                (status, word),
-                "{refusal:?}"
-            );
-            assert_eq!(refusal.code, code);
-            assert!(!refusal.message.is_empty());
-        }
-        other => panic!("{other:?}"),
-    }
+fn refused<T: std::fmt::Debug>(result: Result<T, AtticError>, code: u16, name: &str) {
+    let Err(AtticError::Refused { status, refusal }) = result else {
+        panic!("{result:?}");
+    };
+    assert_eq!((status, &*refusal.error), (code, name), "{refusal:?}");
+    assert_eq!(refusal.code, code);
+    assert!(!refusal.message.is_empty());
 }
 
 /// A request for a cache's settings. Needs pull permission.
@@ -107,26 +93,23 @@ fn ask_config(cache: &str) -> Request {
 /// A request for the paths that a cache lacks. Needs push permission.
 fn ask_missing(cache: &str, hashes: &[&str]) -> Request {
     let body = serde_json::json!({ "cache": cache, "store_path_hashes": hashes });
-    Request::post("/_api/v1/get-missing-paths", body.to_string())
-        .header("content-type", "application/json")
+    Request::json("POST", "/_api/v1/get-missing-paths", &body)
 }
 
-/// A host store path. It is built rather than added, so Nix requires a signature.
 #[track_caller]
 fn path(name: &str) -> String {
-    let built = format!("run \"{name}\" ''head -c 200000 /dev/urandom > $out''");
-    NixClient::host().build(&built).remove(0)
+    random_path(name, 200_000)
 }
 
-/// Presets a substituter in the user's Nix configuration, so that attic's client does not add the
-/// public default.
+/// `attic use`, after presetting a substituter so that attic's client does not add the public default.
 #[track_caller]
-fn configure_nix(attic: &Attic, node: &TestNode) {
+fn use_cache(attic: &Attic, node: &TestNode, cache: &str) {
     let file = attic.user_config().join("nix/nix.conf");
     fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
     let (url, key) = (node.url("main"), node.public_key("main"));
     let conf = format!("substituters = {url}\ntrusted-public-keys = {key}\n");
     fs::write(file, conf).expect("write nix.conf");
+    attic.use_cache(cache).expect("used");
 }
 
 /// Fetches paths into an empty Nix store. Substituters, trusted keys and credentials come only from
@@ -151,10 +134,7 @@ fn fetches<P: AsRef<str>>(attic: &Attic, node: &TestNode, paths: &[P]) {
     let (nix, outcome) = realise(attic, node, paths);
     outcome.succeeds();
     nix.verify_store();
-    for path in paths {
-        assert_eq!(
-            nix.read(path.as_ref()),
-            NixClient::host().read(path.as_ref())
-        );
+    for path in paths.iter().map(AsRef::as_ref) {
+        assert_eq!(nix.read(path), NixClient::host().read(path));
     }
 }

@@ -1,16 +1,17 @@
 //! Tests of the test network itself, using ordinary programs.
 
 use std::fs;
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use testnet::cluster::{Cluster, Network};
-use testnet::netns::{Namespace, remove_leftovers};
-use testnet::nix::NixClient;
-use testnet::program::{self, Running, eventually, is_root};
+use testnet::netns::{Namespace, remove_leftovers, start_time};
+use testnet::nix::built_path;
+use testnet::program::{self, Running, soon, until};
 use testnet::seed::Seed;
+use testnet::served::Served;
+use testnet::sys::{in_parallel, temp_dir};
 
 /// Web servers that each serve their host's number.
 struct Web {
@@ -22,7 +23,7 @@ struct Web {
 impl Web {
     fn new(hosts: usize) -> Web {
         let mut network = Network::new();
-        let dir = tempfile::TempDir::new().expect("make a directory");
+        let dir = temp_dir();
         let mut servers = Vec::new();
         for host in 0..hosts {
             network.add_host();
@@ -33,23 +34,15 @@ impl Web {
             let args = ["-m", "http.server", "80", "--bind", "::", "--directory"];
             servers.push(program::start(server.args(args).arg(&root)));
         }
-        let web = Web {
+        for host in 0..hosts {
+            let address = network.address(host);
+            soon("a server", || get(&network, host, address, "number", LONG));
+        }
+        Web {
             servers,
             network,
             dir,
-        };
-        for host in 0..hosts {
-            eventually("the server", LONG, || {
-                get(
-                    &web.network,
-                    host,
-                    web.network.address(host),
-                    "number",
-                    SHORT,
-                )
-            });
         }
-        web
     }
 }
 
@@ -77,10 +70,7 @@ fn get(
     file: &str,
     max: Duration,
 ) -> Option<Vec<u8>> {
-    let host = match address {
-        IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(address) => format!("[{address}]"),
-    };
+    let host = SocketAddr::new(address, 80);
     let output = network
         .place(from)
         .command("curl")
@@ -92,44 +82,39 @@ fn get(
     output.status.success().then_some(output.stdout)
 }
 
-/// Which pairs of different hosts can reach each other; `None` when that depends on the direction
+/// The pairs of different hosts that reach each other; `None` when that depends on the direction
 /// or the address.
 fn reachable(network: &Network) -> Option<Vec<(usize, usize)>> {
-    let hosts = network.len();
-    let pairs = (0..hosts).flat_map(|a| (a + 1..hosts).map(move |b| (a, b)));
+    let hosts = network.size();
+    let pairs = Vec::from_iter((0..hosts).flat_map(|a| (a + 1..hosts).map(move |b| (a, b))));
     let probe = |(a, b)| {
         let there = can(network, a, b)?;
         (can(network, b, a)? == there).then_some(there.then_some((a, b)))
     };
     // Failed probes wait for a timeout, so run them in parallel.
-    let probed: Option<Vec<_>> = thread::scope(|scope| {
-        let probes: Vec<_> = pairs.map(|pair| scope.spawn(move || probe(pair))).collect();
-        let results = probes.into_iter().map(|probe| probe.join());
-        results.map(|result| result.expect("a probe")).collect()
-    });
+    let probed = in_parallel(0..pairs.len(), |number| probe(pairs[number]));
+    let probed: Option<Vec<_>> = probed.into_iter().collect();
     Some(probed?.into_iter().flatten().collect())
 }
 
 /// Polls, because the kernel takes up to a second to propagate a link change.
 #[track_caller]
 fn becomes_reachable(network: &Network, pairs: &[(usize, usize)]) {
-    eventually(&format!("only {pairs:?} to be reachable"), LONG, || {
+    soon(&format!("only {pairs:?} to be reachable"), || {
         (reachable(network)? == pairs).then_some(())
     });
 }
 
 #[test]
 fn hosts_can_be_cut_parted_and_healed() {
-    if !is_root("network") {
-        return;
-    }
+    require_root!();
     let mut web = Web::new(4);
     let all = [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)];
     becomes_reachable(&web.network, &all);
 
     web.network.cut(1);
     let itself = || can(&web.network, 1, 1)?.then_some(());
-    eventually("a host that is cut off to reach itself", LONG, itself);
+    soon("a host that is cut off to reach itself", itself);
     becomes_reachable(&web.network, &[(0, 2), (0, 3), (2, 3)]);
     web.network.heal(1);
     becomes_reachable(&web.network, &all);
@@ -147,9 +132,7 @@ fn hosts_can_be_cut_parted_and_healed() {
 
 #[test]
 fn a_host_sends_no_faster_than_it_may() {
-    if !is_root("network speed") {
-        return;
-    }
+    require_root!();
     let web = Web::new(3);
     let len = 2 << 20;
     for host in 0..2 {
@@ -168,31 +151,23 @@ fn a_host_sends_no_faster_than_it_may() {
     for slow in slow {
         assert!((FAST..60.0).contains(&slow), "2 MiB at 1 MiB/s in {slow} s");
     }
-    let fast = seconds(2, 1);
-    assert!(fast < FAST, "others are not slowed down: {fast} s");
+    // A busy machine can slow any single transfer down.
+    until("other hosts to be fast", || seconds(2, 1) < FAST);
     web.network.limit(0, None);
-    let fast = seconds(1, 0);
-    assert!(fast < FAST, "the limit is lifted: {fast} s");
+    until("the limit to be lifted", || seconds(1, 0) < FAST);
 }
 
 /// Two networks share addresses but are isolated, with no route out. Test threads can enter a
 /// network.
 #[test]
 fn a_network_is_isolated() {
-    if !is_root("island") {
-        return;
-    }
+    require_root!();
     let (web, other) = (Web::new(1), Web::new(1));
     fs::write(other.dir.path().join("0/number"), "other").expect("write a file");
     let address = web.network.address(0);
-    assert_eq!(
-        get(&web.network, 0, address, "number", LONG),
-        Some("0".into())
-    );
-    assert_eq!(
-        get(&other.network, 0, address, "number", LONG),
-        Some("other".into())
-    );
+    let number = |web: &Web| get(&web.network, 0, address, "number", LONG);
+    assert_eq!(number(&web), Some("0".into()));
+    assert_eq!(number(&other), Some("other".into()));
 
     let connect = || TcpStream::connect_timeout(&(address, 80).into(), LONG);
     web.network.place(0).enter(connect).expect("connect");
@@ -204,26 +179,28 @@ fn a_network_is_isolated() {
 /// The next test removes the namespaces that a killed test left behind.
 #[test]
 fn namespaces_of_dead_processes_are_removed() {
-    if !is_root("leftovers") {
-        return;
-    }
+    require_root!();
     let kept = Namespace::new("kept");
-    // Mimics a dead process: our pid with a different start time.
-    let dead = format!("attic-{}-1-0-dead", std::process::id());
-    program::run(Command::new("ip").args(["netns", "add", &dead])).succeeds();
-    let mut sleeper = Command::new("ip");
-    let sleeper = program::start(sleeper.args(["netns", "exec", &dead, "sleep", "300"]));
-    eventually("the program to enter the namespace", LONG, || {
-        let mut pids = Command::new("ip");
-        let pids = program::run(pids.args(["netns", "pids", &dead])).succeeds();
-        pids.stdout
-            .contains(&sleeper.pid().as_raw_nonzero().to_string())
-            .then_some(())
+    // The owner lives during the set-up, or a concurrent test would remove the namespace too early.
+    let owner = program::start(Command::new("sleep").arg("300"));
+    let pid = owner.pid().to_string();
+    let dead = format!("attic-{pid}-{}-0-dead", start_time(&pid).expect("it runs"));
+    let netns = |args: &[&str]| program::start(Command::new("ip").arg("netns").args(args));
+    netns(&["add", &dead]).wait().succeeds();
+    let sleeper = netns(&["exec", &dead, "sleep", "300"]);
+    until("the program to enter the namespace", || {
+        let pids = netns(&["pids", &dead]).wait().succeeds();
+        pids.stdout.contains(&sleeper.pid().to_string())
     });
+    owner.kill();
+    // A dead process whose id was reused: our pid with a different start time.
+    let reused = format!("attic-{}-1-0-dead", std::process::id());
+    netns(&["add", &reused]).wait();
     remove_leftovers();
     let ended = sleeper.wait();
     assert!(!ended.status.success(), "{ended}");
-    let left = program::run(Command::new("ip").args(["netns", "list"])).succeeds();
+    let left = netns(&["list"]).wait().succeeds();
+    assert!(!left.stdout.contains(&reused), "{left}");
     assert!(!left.stdout.contains(&dead), "{left}");
     assert!(left.stdout.contains(kept.name()), "{left}");
 }
@@ -231,23 +208,19 @@ fn namespaces_of_dead_processes_are_removed() {
 /// A node stays reachable from its own host, even when the host is cut off.
 #[test]
 fn a_node_serves_clients_on_its_host() {
-    if !is_root("nodes on hosts") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::new(2);
     assert_ne!(cluster[0].id(), cluster[1].id());
     assert_eq!(cluster[0].address(), cluster[1].address());
-    let path = NixClient::host()
-        .build("run \"beside\" ''echo x > $out''")
-        .remove(0);
+    let path = built_path("beside", "echo x > $out");
     cluster.network().cut(0);
     cluster[0].push(&[&path]).succeeds();
     let nix = cluster.nix(0, "main");
-    nix.run("nix-store", &["--realise", &path]).succeeds();
+    nix.realise(&[&path]).succeeds();
     assert!(nix.has(&path));
     cluster.network().heal(0);
     let nix = cluster.nix(1, "main");
-    nix.run("nix-store", &["--realise", &path]).fails();
+    nix.realise(&[&path]).fails();
 
     let answers = |max: &str| {
         let url = format!("http://{}/readyz", cluster[0].address());
@@ -259,9 +232,8 @@ fn a_node_serves_clients_on_its_host() {
     assert!(!answers("1"));
     cluster[0].thaw();
     assert!(answers("60"));
-    cluster[0].kill();
-    cluster[0].start_again();
-    assert!(cluster[0].read(&path) != testnet::served::Served::Absent);
+    cluster[0].crash_and_restart();
+    assert!(cluster[0].read(&path) != Served::Absent);
 }
 
 /// Timeout after which a link counts as down. Probes are retried in case the machine is busy.

@@ -1,15 +1,13 @@
 //! A node takes its key for the bucket from a container's endpoint, and again when it has expired.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
-use std::thread;
 
 use serde_json::json;
 use testnet::garage::Garage;
+use testnet::http::serve_http;
 use testnet::netns::Place;
 use testnet::nix::NixClient;
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon};
 
 #[test]
@@ -22,44 +20,27 @@ fn a_key_from_the_container_endpoint_is_renewed() {
         json!({ "AccessKeyId": access.key_id, "SecretAccessKey": secret, "Token": "t", "Expiration": end }).to_string()
     };
     let current = Arc::new(Mutex::new(key("withdrawn", "2020-01-01T00:00:00Z")));
-    let (listener, served) = (
-        TcpListener::bind("127.0.0.1:0").unwrap(),
-        Arc::clone(&current),
-    );
-    let url = format!("http://{}/key", listener.local_addr().unwrap());
-    thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            BufReader::new(&stream)
-                .lines()
-                .map_while(Result::ok)
-                .find(String::is_empty);
-            let _ = write!(
-                stream,
-                "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{}",
-                served.lock().unwrap()
-            );
-        }
-    });
+    let served = Arc::clone(&current);
+    let server = serve_http(move |_, _| ("200 OK".into(), served.lock().unwrap().clone().into()));
+    let url = format!("http://{server}/key");
 
     let config = format!(
-        "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n[s3]\nbucket = {:?}\nendpoint = {:?}\nregion = {:?}",
+        "{ISOLATED}[s3]\nbucket = {:?}\nendpoint = {:?}\nregion = {:?}",
         access.bucket, access.endpoint, access.region
     );
     let mut node = TestNode::on_host(Place::machine(), &config, &[(ENDPOINT, &url)]);
-    node.cli().run(&["cluster", "init"]).succeeds();
+    node.run_ok(&["cluster", "init"]);
     soon("the first key to be refused", || {
         node.status().bucket?.failing_since
     });
     *current.lock().unwrap() = key(&access.secret, "2099-01-01T00:00:00Z");
     let path = NixClient::host().add_file("with-a-renewed-key", b"x");
-    node.cli()
-        .run(&["push", "main", &path, "--wait=durable"])
-        .succeeds();
+    node.run_ok(&["push", "main", &path, "--wait=durable"]);
 
     node.stop();
     program::run(node.up_command().env_remove(ENDPOINT))
         .fails()
-        .says("no credentials for S3");
+        .prints("no credentials for S3");
 }
 
 const ENDPOINT: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";

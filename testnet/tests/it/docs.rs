@@ -10,11 +10,7 @@ pub(crate) fn repository(file: &str) -> PathBuf {
 pub(crate) fn example(page: &str, heading: &str) -> String {
     let text = std::fs::read_to_string(repository("docs").join(page)).unwrap();
     let (_, section) = text.split_once(&format!("# {heading}\n")).expect(heading);
-    let (_language, code) = section
-        .split("```")
-        .nth(1)
-        .unwrap()
-        .split_once('\n')
-        .unwrap();
+    let block = section.split("```").nth(1).unwrap();
+    let (_language, code) = block.split_once('\n').unwrap();
     code.to_owned()
 }

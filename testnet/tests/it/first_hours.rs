@@ -3,28 +3,24 @@
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
-use std::time::Duration;
 
-use rustix::process::{Signal, kill_process};
 use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, is_root};
+use testnet::program;
 
 /// Joining replaces the node's empty cache with the cluster's, so the key that `use` wrote must be
 /// replaced too.
 #[test]
 fn a_cache_that_is_in_use_gets_the_keys_of_the_cluster() {
-    if !is_root("join after use") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::new(2);
     let nix_conf = cluster[1].cli().user_config().join("nix/nix.conf");
-    cluster[1].cli().run(&["use", "main"]).succeeds();
+    cluster[1].run_ok(&["use", "main"]);
     let before = cluster[1].public_key("main");
     let ticket = cluster.invite(0, &[]);
     let joined = cluster.join(1, &ticket).succeeds();
-    joined.says("Nix substitutes from \"main\"");
+    joined.prints("Nix substitutes from \"main\"");
     let text = fs::read_to_string(&nix_conf).expect("a nix.conf");
     assert!(text.contains(&cluster[0].public_key("main")), "{text}");
     assert!(!text.contains(&before), "{text}");
@@ -33,22 +29,19 @@ fn a_cache_that_is_in_use_gets_the_keys_of_the_cluster() {
 /// The next morning the same command is typed again.
 #[test]
 fn join_starts_a_node_that_is_a_member_already() {
-    if !is_root("second day") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &[]);
     // The ticket as copied from a quoted email.
     let (begin, end) = ticket.split_at(60);
     let quoted = format!("Hi,\n> attic-node join <{begin}\n> {end}>\n");
     let opened = cluster.join(1, &quoted).succeeds();
-    opened.says("connect to TCP port 7746 of this machine, which is open now");
-    cluster.join(1, &ticket).succeeds().says("is in cluster");
+    opened.prints("connect to TCP port 7746 of this machine, which is open now");
+    cluster.join(1, &ticket).succeeds().prints("is in cluster");
     cluster[1].stop();
     let join = cluster[1].cli().start(&["join", &ticket]);
-    join.wait_until_it_says("already", Duration::from_secs(10));
-    kill_process(join.pid(), Signal::TERM).expect("signal the node");
-    join.wait().succeeds().says("Stopping");
+    join.wait_for_stderr("already");
+    join.terminate().succeeds().prints("Stopping");
 }
 
 /// Regression test: `use` reported success although a later `substituters` line overrode its
@@ -57,9 +50,8 @@ fn join_starts_a_node_that_is_a_member_already() {
 fn use_reports_the_effective_configuration() {
     let node = TestNode::start();
     let cli = node.cli();
-    cli.run(&["use", "main"])
-        .succeeds()
-        .says("✅ Nix substitutes from");
+    cli.run_ok(&["use", "main"])
+        .prints("✅ Nix substitutes from");
     let nix_conf = cli.user_config().join("nix/nix.conf");
     let text = fs::read_to_string(&nix_conf).expect("a nix.conf");
     fs::write(
@@ -67,9 +59,8 @@ fn use_reports_the_effective_configuration() {
         format!("{text}substituters = https://cache.example\n"),
     )
     .expect("write it");
-    cli.run(&["use", "main"])
-        .succeeds()
-        .says("✅ Nix substitutes from");
+    cli.run_ok(&["use", "main"])
+        .prints("✅ Nix substitutes from");
     let text = fs::read_to_string(&nix_conf).expect("a nix.conf");
     assert!(
         text.starts_with("substituters = https://cache.example\n"),
@@ -77,27 +68,25 @@ fn use_reports_the_effective_configuration() {
     );
     let mut overruled = cli.command(&["use", "main"]);
     overruled.env("NIX_CONFIG", "substituters = https://cache.example");
-    let said = program::run(&mut overruled).succeeds();
-    said.says("warning: \"main\" is in ")
-        .says("hint: try it without the environment variable");
+    let output = program::run(&mut overruled).succeeds();
+    output
+        .prints("warning: \"main\" is in ")
+        .prints("hint: try it without the environment variable");
 }
 
 /// The script uses absolute paths for the program and the queue, and succeeds if either is missing.
 #[test]
 fn the_generated_hook_queues_built_paths_and_never_fails() {
-    if !is_root("queue hook") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let cli = node.cli();
     let hook = cli.home().join("hook").display().to_string();
-    cli.run(&["queue", "hook", &hook])
-        .succeeds()
-        .says("post-build-hook = ");
+    cli.run_ok(&["queue", "hook", &hook])
+        .prints("post-build-hook = ");
     let nix = NixClient::host().set("post-build-hook", &hook);
     let built = nix.build(&format!("run \"hooked\" \"echo {hook} > $out\""));
-    let listed = cli.run(&["queue", "list"]).succeeds();
-    listed.says(built[0].trim_start_matches("/nix/store/"));
+    let listed = cli.run_ok(&["queue", "list"]);
+    listed.prints(built[0].trim_start_matches("/nix/store/"));
     let script = fs::read_to_string(&hook).expect("a script");
     let broken = script.replace(
         &program::attic_node().display().to_string(),
@@ -112,38 +101,35 @@ fn the_generated_hook_queues_built_paths_and_never_fails() {
 #[test]
 fn a_taken_port_is_named_with_its_setting() {
     let node = TestNode::start();
-    let cli = node.another_user();
+    let cli = node.user_with(&[]);
     let data_dir = cli.home().join("data").display().to_string();
     let address = node.address().to_string();
     cli.run(&["up", "--listen", &address, "--data-dir", &data_dir])
         .exits_with(1)
-        .says("choose another port with http.listen");
+        .prints("choose another port with http.listen");
     let taken = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     let address = taken.local_addr().expect("an address");
     let config = format!("[mesh]\nlisten = \"{address}\"\nmdns = \"false\"\n");
     let other = TestNode::with_config(&config);
     other
-        .cli()
         .run(&["cluster", "init"])
         .exits_with(1)
-        .says("choose another port with mesh.listen");
+        .prints("choose another port with mesh.listen");
 }
 
 /// A new member cannot change a cluster cache for a few seconds; these commands wait until it can.
 #[test]
 fn pins_are_set_and_paths_removed_right_after_a_cluster_was_made() {
-    if !is_root("pins in a new cluster") {
-        return;
-    }
+    require_root!();
     let node = TestNode::with_config("[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = \"false\"\n");
     let path = NixClient::host().add_file("first-hours-pinned", b"pinned");
     node.push(&[&path]).succeeds();
     let result = node.cli().home().join("result");
     symlink(&path, &result).expect("make a link");
     let result = result.display().to_string();
-    let run = |args: &[&str]| node.cli().run(args).succeeds();
+    let run = |args: &[&str]| node.run_ok(args);
     run(&["cluster", "init"]);
-    run(&["pin", "add", "main", "release", &result]).says("first-hours-pinned as \"release\"");
+    run(&["pin", "add", "main", "release", &result]).prints("first-hours-pinned as \"release\"");
     run(&["pin", "rm", "main", "release"]);
-    run(&["rm", "main", &result]).says("1 path removed");
+    run(&["rm", "main", &result]).prints("1 path removed");
 }

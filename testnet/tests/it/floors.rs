@@ -3,12 +3,12 @@
 use std::fs;
 use std::process::Command;
 
-use tempfile::TempDir;
 use testnet::program::{self, Outcome};
+use testnet::sys::temp_dir;
 
 /// Checks a workspace whose node crate has these files.
 fn check(files: &[(&str, &str)]) -> Outcome {
-    let workspace = TempDir::new().expect("make a directory");
+    let workspace = temp_dir();
     for (name, code) in files {
         let file = workspace.path().join("node/src").join(name);
         fs::create_dir_all(file.parent().expect("a folder")).expect("make a directory");
@@ -23,9 +23,11 @@ fn imports_point_down() {
     check(&[("http.rs", "use crate::sys::A;"), ("sys.rs", "")]).succeeds();
     for code in ["use crate::{http::{A, B}};", "fn f() { crate::http::f() }"] {
         let checked = check(&[("sys.rs", code), ("http.rs", "")]);
-        checked.fails().says("sys.rs imports http.rs from above");
+        checked.fails().prints("sys.rs imports http.rs from above");
     }
-    check(&[("new.rs", "")]).fails().says("new is on no floor");
+    check(&[("new.rs", "")])
+        .fails()
+        .prints("new is on no floor");
 }
 
 #[test]
@@ -36,5 +38,5 @@ fn only_a_parent_and_its_submodule_may_import_each_other() {
         ("sys/a.rs", "use super::b::B;"),
         ("sys/b.rs", "use super::A;"),
     ];
-    check(&siblings).fails().says("circle");
+    check(&siblings).fails().prints("circle");
 }

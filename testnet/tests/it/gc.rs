@@ -2,15 +2,18 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use testnet::native;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{eventually, is_root};
+use testnet::program::{self, until};
 use testnet::seed::Seed;
-use testnet::served::{Served, hash_part, narinfo_fields};
+use testnet::served::Served;
+use testnet::sys::{in_parallel, unix_time};
 use testnet::upload::Upload;
+
+use crate::support::assert_serves;
 
 /// Removing a path frees its own chunks and leaves those that another path needs.
 #[test]
@@ -22,17 +25,13 @@ fn g6_only_unshared_chunks_are_reclaimed() {
 
 fn only_unshared_chunks_are_reclaimed(node: &TestNode) {
     let mut seed = Seed::for_test("g6");
-    let (shared, own, other) = (
-        seed.bytes(6 << 20),
-        seed.bytes(6 << 20),
-        seed.bytes(6 << 20),
-    );
+    let [shared, own, other] = [6 << 20; 3].map(|len| seed.bytes(len));
     let doomed = Upload::file(&mut seed, "doomed", [shared.as_slice(), &own].concat());
     let kept = Upload::file(&mut seed, "kept", [shared.as_slice(), &other].concat());
     for upload in [&doomed, &kept] {
-        upload.publish(node.address(), "main", &node.token());
+        node.publish("main", upload);
     }
-    node.cli().run(&["rm", "main", &doomed.path()]).succeeds();
+    node.run_ok(&["rm", "main", &doomed.path()]);
     let before = node.pack_bytes();
     assert_eq!(node.read(&doomed.path()), Served::Absent);
 
@@ -42,50 +41,37 @@ fn only_unshared_chunks_are_reclaimed(node: &TestNode) {
 
     let done = node.cli().json(&["gc", "--full"]);
     let freed = before - node.pack_bytes();
-    let [foreseen, told] = [&dry, &done].map(|run| run["freed_bytes"].as_u64().expect("bytes"));
-    assert!(foreseen.abs_diff(told) < told / 10, "{dry} and {done}");
+    let [foreseen, reported] = [&dry, &done].map(|run| run["freed_bytes"].as_u64().expect("bytes"));
+    assert!(foreseen.abs_diff(reported) < reported / 10, "{dry} {done}");
     assert_eq!(dry["dropped_nars"], done["dropped_nars"]);
     let counters = ["runs", "dropped_nars", "freed_bytes", "evicted_paths"]
         .map(|name| node.metric(&format!("attic_node_gc_{name}_total")));
-    assert_eq!(
-        counters,
-        [Some(1.0), Some(1.0), Some(told as f64), Some(0.0)]
-    );
+    assert_eq!(counters, [1.0, 1.0, reported as f64, 0.0].map(Some));
     assert!(
         (5 << 20..=7 << 20).contains(&freed),
         "{freed} bytes were freed: {done}"
     );
-    assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
+    assert_serves(node, &kept);
     let again = node.cli().json(&["gc", "--full"]);
     // The removal record itself can be dropped only now that nothing older is left.
-    assert!(
-        again["freed_bytes"]
-            .as_u64()
-            .is_some_and(|bytes| bytes < 4096),
-        "{again}"
-    );
+    let freed = again["freed_bytes"].as_u64().expect("bytes");
+    assert!(freed < 4096, "{again}");
 }
 
 #[test]
 fn g6_a_collection_survives_files_that_are_gone() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let mut seed = Seed::for_test("g6_gone");
-    let uploads: Vec<Upload> = (0..30)
-        .map(|n| Upload::random(&mut seed, &format!("gone-{n}"), 400_000))
-        .collect();
-    uploads
-        .iter()
-        .for_each(|upload| upload.publish(node.address(), "main", &node.token()));
+    let uploads = Upload::many(&mut seed, "gone", 30, 400_000);
+    for upload in &uploads {
+        node.publish("main", upload);
+    }
     let packs = node.packs();
     assert!(packs.len() > 5, "{packs:?}");
     std::fs::remove_file(&packs[1]).expect("remove a pack");
-    let all: Vec<String> = uploads.iter().map(Upload::path).collect();
-    let args: Vec<&str> = ["rm", "main"]
-        .into_iter()
-        .chain(all.iter().map(String::as_str))
-        .collect();
-    node.cli().run(&args).succeeds();
-    node.cli().run(&["gc", "--full"]).succeeds();
+    let mut remove = node.cli().command(&["rm", "main"]);
+    program::run(remove.args(uploads.iter().map(Upload::path))).succeeds();
+    node.run_ok(&["gc", "--full"]);
     let left = node.pack_bytes();
     assert!(left < 64 << 10, "{left} bytes are left");
 }
@@ -94,7 +80,6 @@ fn g6_a_collection_survives_files_that_are_gone() {
 #[test]
 fn g6_gc_spares_uploads_in_flight() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
-    let (address, token) = (node.address(), node.token());
     let mut seed = Seed::for_test("g6_race");
     let shared = seed.bytes(2 << 20);
     let done = AtomicBool::new(false);
@@ -107,8 +92,8 @@ fn g6_gc_spares_uploads_in_flight() {
         for _ in 0..30 {
             // Its chunks become garbage, and are wanted again a moment later.
             let upload = Upload::file(&mut seed, "race", shared.as_slice());
-            upload.publish(address, "main", &token);
-            assert_eq!(node.read(&upload.path()), Served::Whole(upload.nar.clone()));
+            node.publish("main", &upload);
+            assert_serves(node, &upload);
             let body = format!("{{\"paths\":[\"{}\"]}}", upload.hash);
             assert_eq!(node.api("caches/main/remove", Some(&body)).status, 200);
         }
@@ -118,46 +103,34 @@ fn g6_gc_spares_uploads_in_flight() {
 
 #[test]
 fn a_pin_protects_its_closure_from_removal_and_eviction() {
-    if !is_root("pins") {
-        return;
-    }
+    require_root!();
     let node = &TestNode::with_config("[store]\nsize-cap = \"24 MiB\"\npack-size = \"1 MiB\"\n");
     let expression = "let leaf = run \"pin-leaf\" ''head -c 1000000 /dev/urandom > $out''; \
                       middle = run \"pin-middle\" ''echo ${leaf} > $out''; in \
                       run \"pin-root\" ''echo ${middle} > $out''";
     let host = NixClient::host();
     let root = host.build(expression).remove(0);
-    let closure = host
-        .run("nix-store", &["--query", "--requisites", &root])
-        .succeeds();
-    let closure: Vec<&str> = closure.lines().collect();
+    let closure = host.query("--requisites", &[&root]);
     assert_eq!(closure.len(), 3);
     node.push(&[&root]).succeeds();
     let cli = node.cli();
-    cli.run(&["pin", "add", "main", "keep-this", &root])
-        .succeeds();
-    cli.run(&["pin", "list", "main"])
-        .succeeds()
-        .says("keep-this");
+    cli.run_ok(&["pin", "add", "main", "keep-this", &root]);
+    cli.run_ok(&["pin", "list", "main"]).prints("keep-this");
 
-    let removed = cli.run(&["rm", "main", closure[0]]);
-    removed.fails().says("keep-this");
-    assert!(matches!(node.read(closure[0]), Served::Whole(_)));
+    let removed = cli.run(&["rm", "main", &closure[0]]);
+    removed.fails().prints("keep-this");
+    node.read_whole(&closure[0]);
 
     let mut seed = Seed::for_test("pins");
-    for number in 0..40 {
-        let upload = Upload::random(&mut seed, &format!("filler-{number}"), 1 << 20);
-        upload.publish(node.address(), "main", &node.token());
+    for upload in &Upload::many(&mut seed, "filler", 40, 1 << 20) {
+        node.publish("main", upload);
     }
-    cli.run(&["gc", "--full"]).succeeds();
+    cli.run_ok(&["gc", "--full"]);
     for path in &closure {
-        assert!(
-            matches!(node.read(path), Served::Whole(_)),
-            "{path} was evicted"
-        );
+        node.read_whole(path);
     }
-    cli.run(&["pin", "rm", "main", "keep-this"]).succeeds();
-    cli.run(&["rm", "main", &root]).succeeds();
+    cli.run_ok(&["pin", "rm", "main", "keep-this"]);
+    cli.run_ok(&["rm", "main", &root]);
     assert_eq!(node.read(&root), Served::Absent);
 }
 
@@ -165,9 +138,7 @@ fn a_pin_protects_its_closure_from_removal_and_eviction() {
 /// recently used path needs it.
 #[test]
 fn g3_unused_paths_expire() {
-    if !is_root("g3") {
-        return;
-    }
+    require_root!();
     let expression = "let dep = name: run name ''head -c 9000 /dev/urandom > $out''; \
                           use = name: dep: run name ''echo ${dep} > $out''; in \
                       [ (use \"g3-read\" (dep \"g3-read-dep\")) \
@@ -177,51 +148,51 @@ fn g3_unused_paths_expire() {
     let [read, pinned, unused]: [String; 3] =
         host.build(expression).try_into().expect("three paths");
     let closure_of = |path: &str| {
-        let asked = host.run("nix-store", &["--query", "--requisites", path]);
-        let paths: Vec<String> = asked.succeeds().lines().map(str::to_owned).collect();
+        let paths = host.query("--requisites", &[path]);
         assert_eq!(paths.len(), 2);
         paths
     };
     let node = &TestNode::start();
     let cli = node.cli();
     node.push(&[&read, &pinned, &unused]).succeeds();
-    cli.run(&["pin", "add", "main", "release", &pinned])
-        .succeeds();
-    cli.run(&["gc"]).succeeds();
+    cli.run_ok(&["pin", "add", "main", "release", &pinned]);
+    cli.run_ok(&["gc"]);
     let kept = node.read(&unused);
     assert!(matches!(kept, Served::Whole(_)), "kept for ever");
-    let period = ["cache", "configure", "main", "--retention-period", "3s"];
-    cli.run(&period)
-        .succeeds()
-        .says("RetentionPeriod: 3 seconds");
-    eventually("time to pass", Duration::from_secs(60), || {
+    let period = ["cache", "configure", "main", "--retention-period", "8s"];
+    cli.run_ok(&period).prints("RetentionPeriod: 8 seconds");
+    until("time to pass", || {
         let would = cli.json(&["gc", "--dry-run"]);
-        (would["expired"][0]["paths"] == 4).then_some(())
+        would["expired"][0]["paths"] == 4
     });
-    assert!(matches!(node.read(&read), Served::Whole(_)));
-    let mut would = cli.run(&["gc", "--dry-run"]).succeeds();
+    node.read_whole(&read);
+    let mut would = cli.run_ok(&["gc", "--dry-run"]);
     for path in closure_of(&unused) {
-        would = would.says(&format!("  {path}"));
+        would = would.prints(&format!("  {path}"));
     }
     would
-        .says("Would expire: 2 paths of cache main, which nobody used for 3 seconds")
-        .says("dropped: 2 NARs");
-    let told = cli.run(&["gc"]).succeeds();
-    told.says("Expired: 2 paths of cache main, which nobody used for 3 seconds")
-        .says("dropped: 2 NARs");
+        .prints("Would expire: 2 paths of cache main, which nobody used for 8 seconds")
+        .prints("dropped: 2 NARs");
+    // On a busy machine, the earlier read may be a whole period old by now.
+    node.read_whole(&read);
+    let output = cli.run_ok(&["gc"]);
+    output
+        .prints("Expired: 2 paths of cache main, which nobody used for 8 seconds")
+        .prints("dropped: 2 NARs");
     for path in closure_of(&unused) {
         assert_eq!(node.read(&path), Served::Absent);
     }
     for path in [closure_of(&read), closure_of(&pinned)].concat() {
-        assert!(matches!(node.read(&path), Served::Whole(_)), "{path}");
+        node.read_whole(&path);
     }
     assert_eq!(node.metric("attic_node_gc_expired_paths_total"), Some(2.0));
-    let status = cli.run(&["gc", "status"]).succeeds();
-    status.says("Expired: 2 paths of cache main").says("Next: ");
-    cli.run(&["cache", "configure", "main", "--reset-retention-period"])
-        .succeeds();
-    let told = cli.json(&["gc"]);
-    assert_eq!(told["expired"], serde_json::json!([]));
+    let status = cli.run_ok(&["gc", "status"]);
+    status
+        .prints("Expired: 2 paths of cache main")
+        .prints("Next: ");
+    cli.run_ok(&["cache", "configure", "main", "--reset-retention-period"]);
+    let output = cli.json(&["gc"]);
+    assert_eq!(output["expired"], serde_json::json!([]));
 }
 
 /// Row G4: the references of a used path are kept unless `--keep-references=false` is set.
@@ -234,22 +205,18 @@ fn g4_references_expire_independently_if_configured() {
     let mut root = Upload::random(&mut seed, "root", 9000);
     root.references = vec![leaf.base_name()];
     for upload in [&leaf, &root] {
-        upload.publish(node.address(), "main", &node.token());
+        node.publish("main", upload);
     }
     let period = ["cache", "configure", "main", "--retention-period", "8s"];
-    cli.run(&period).succeeds().says("KeepReferences: true");
+    cli.run_ok(&period).prints("KeepReferences: true");
     let would_expire = || cli.json(&["gc", "--dry-run"])["expired"][0]["paths"].clone();
-    eventually("time to pass", Duration::from_secs(60), || {
-        (would_expire() == 2).then_some(())
-    });
-    assert!(matches!(node.read(&root.path()), Served::Whole(_)));
+    until("time to pass", || would_expire() == 2);
+    node.read_whole(&root.path());
     assert_eq!(would_expire(), serde_json::Value::Null);
-    cli.run(&["cache", "configure", "main", "--keep-references=false"])
-        .succeeds();
-    let told = cli.run(&["gc"]).succeeds();
-    told.says("Expired: 1 path of cache main");
+    cli.run_ok(&["cache", "configure", "main", "--keep-references=false"]);
+    cli.run_ok(&["gc"]).prints("Expired: 1 path of cache main");
     assert_eq!(node.read(&leaf.path()), Served::Absent);
-    assert!(matches!(node.read(&root.path()), Served::Whole(_)));
+    node.read_whole(&root.path());
 }
 
 /// Row G3: GC runs automatically. The default retention period applies unless a cache overrides it.
@@ -259,18 +226,16 @@ fn g3_a_node_collects_by_itself() {
         &TestNode::with_config("[gc]\ninterval = \"1s\"\ndefault-retention-period = \"2s\"\n");
     let cli = node.cli();
     let mut seed = Seed::for_test("g3-itself");
-    cli.run(&["cache", "create", "kept", "--retention-period", "0s"])
-        .succeeds();
+    cli.run_ok(&["cache", "create", "kept", "--retention-period", "0s"]);
     let upload = Upload::random(&mut seed, "expires", 9000);
     for cache in ["main", "kept"] {
-        upload.publish(node.address(), cache, &node.token());
+        node.publish(cache, &upload);
     }
-    eventually("the path to expire", Duration::from_secs(60), || {
-        (node.metric("attic_node_gc_expired_paths_total") == Some(1.0)).then_some(())
+    until("the path to expire", || {
+        node.metric("attic_node_gc_expired_paths_total") == Some(1.0)
     });
     assert_eq!(node.read(&upload.path()), Served::Absent);
-    let kept = node.get(&format!("/kept/{}.narinfo", hash_part(&upload.path())));
-    assert_eq!(kept.expect("an answer").status, 200);
+    assert_eq!(node.narinfo("kept", &upload.path()).status, 200);
 }
 
 /// Only the newest revisions of a pin are kept.
@@ -278,17 +243,13 @@ fn g3_a_node_collects_by_itself() {
 fn a_pin_keeps_the_configured_number_of_revisions() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("revisions");
-    let uploads: Vec<Upload> = (0..4)
-        .map(|n| Upload::random(&mut seed, &format!("revision-{n}"), 9000))
-        .collect();
+    let uploads = Upload::many(&mut seed, "revision", 4, 9000);
     for upload in &uploads {
-        upload.publish(node.address(), "main", &node.token());
-        node.cli()
-            .run(&["pin", "add", "main", "app", &upload.path(), "--keep", "2"])
-            .succeeds();
+        node.publish("main", upload);
+        node.run_ok(&["pin", "add", "main", "app", &upload.path(), "--keep", "2"]);
     }
     for (number, upload) in uploads.iter().enumerate() {
-        let outcome = node.cli().run(&["rm", "main", &upload.path()]);
+        let outcome = node.run(&["rm", "main", &upload.path()]);
         assert_eq!(
             outcome.status.success(),
             number < 2,
@@ -313,26 +274,17 @@ fn g7_the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
             }
             highest
         });
-        let uploading: Vec<_> = (0..4)
-            .map(|worker| {
-                scope.spawn(move || {
-                    let mut refusals = Vec::new();
-                    for number in 0..25 {
-                        let mut seed = Seed::new(worker * 1000 + number);
-                        let len = if number == 12 { 8 << 20 } else { 1 << 20 };
-                        let upload = Upload::random(&mut seed, "filler", len);
-                        if let Err(refusal) = native::push(address, token, &upload) {
-                            refusals.push(refusal.to_string());
-                        }
-                    }
-                    refusals
-                })
-            })
-            .collect();
-        let refusals: Vec<_> = uploading.into_iter().map(|worker| worker.join()).collect();
+        let refusals = in_parallel(0..4, |worker| {
+            let refusal = |number| {
+                let mut seed = Seed::new(worker as u64 * 1000 + number);
+                let len = if number == 12 { 8 << 20 } else { 1 << 20 };
+                let upload = Upload::random(&mut seed, "filler", len);
+                Some(native::push(address, token, &upload).err()?.to_string())
+            };
+            (0..25).filter_map(refusal).collect::<Vec<_>>()
+        });
         done.store(true, Ordering::Relaxed);
         for refusals in refusals {
-            let refusals = refusals.expect("a worker ends");
             // Uploads in flight cannot be evicted, so space may briefly run out.
             assert!(
                 refusals.iter().all(|refusal| refusal.contains("space")) && refusals.len() < 5,
@@ -361,11 +313,8 @@ fn g7_the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     let mut uploads = Vec::new();
     for number in 0..200 {
         let upload = Upload::random(&mut seed, &format!("filler-{number}"), 1 << 20);
-        upload.publish(node.address(), "main", &node.token());
-        match node.read(&upload.path()) {
-            Served::Whole(_) => {}
-            other => panic!("the newest, {number}, is there: {other:?}"),
-        }
+        node.publish("main", &upload);
+        node.read_whole(&upload.path());
         highest = highest.max(node.disk_bytes());
         uploads.push(upload.path());
     }
@@ -376,12 +325,9 @@ fn g7_the_size_cap_is_never_exceeded_by_more_than_one_percent() {
         "evicts no more than it must: {left} bytes are left"
     );
     // Timestamps have one-second resolution, so the order is approximate.
-    assert!(
-        uploads[..100]
-            .iter()
-            .all(|path| node.read(path) == Served::Absent),
-        "the oldest go"
-    );
+    for path in &uploads[..100] {
+        assert_eq!(node.read(path), Served::Absent, "the oldest are evicted");
+    }
 }
 
 /// A path larger than the cap is refused without evicting anything. If its size was not announced,
@@ -392,47 +338,36 @@ fn g7_a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let (address, token) = (node.address(), &node.token());
     let mut seed = Seed::for_test("g7_larger");
-    let small: Vec<Upload> = (0..8)
-        .map(|number| Upload::random(&mut seed, &format!("small-{number}"), 1 << 20))
-        .collect();
+    let small = Upload::many(&mut seed, "small", 8, 1 << 20);
     for upload in &small {
         native::push(address, token, upload).expect("it fits");
     }
     let large = Upload::random(&mut seed, "large", 40_000_000);
     let refused = native::push(address, token, &large).expect_err("it cannot fit");
     assert!(refused.to_string().contains("space"), "{refused}");
-    let put = large.put_nar(address, "main", token).expect("an answer");
+    let put = node.send_as_admin(large.put_nar("main"));
     assert_eq!(put.status, 507, "{}", put.text());
     for upload in &small {
-        let is_whole = node.read(&upload.path()) == Served::Whole(upload.nar.clone());
-        assert!(is_whole, "{} is still there", upload.name);
+        assert_serves(&node, upload);
     }
     let further = Upload::random(&mut seed, "further", 4 << 20);
     native::push(address, token, &further).expect("there is space at once");
 
     let refused = native::push_unannounced(address, token, &large).expect_err("it cannot fit");
     assert!(refused.to_string().contains("space"), "{refused}");
-    assert!(
-        node.disk_bytes() <= CAP + CAP / 100,
-        "{}",
-        node.disk_bytes()
-    );
+    let bytes = node.disk_bytes();
+    assert!(bytes <= CAP + CAP / 100, "{bytes}");
     let last = Upload::random(&mut seed, "last", 4 << 20);
     native::push(address, token, &last).expect("the session gives its space back");
-    assert!(
-        node.disk_bytes() <= CAP + CAP / 100,
-        "{}",
-        node.disk_bytes()
-    );
+    let bytes = node.disk_bytes();
+    assert!(bytes <= CAP + CAP / 100, "{bytes}");
 }
 
 /// `nix copy --to` sends one path at a time. A closure that fits is accepted; a larger one fails,
 /// even on retry, and no served path lacks a reference.
 #[test]
 fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
-    if !is_root("g7 nix copy") {
-        return;
-    }
+    require_root!();
     let node = &TestNode::with_config("[store]\nsize-cap = \"32 MiB\"\npack-size = \"1 MiB\"\n");
     let host = NixClient::host();
     let nix = NixClient::host().authorised(node);
@@ -451,8 +386,7 @@ fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
             );
         }
         let root = host.build(&expression).remove(0);
-        let closure = host.run("nix-store", &["--query", "--requisites", &root]);
-        let closure: Vec<String> = closure.succeeds().lines().map(str::to_owned).collect();
+        let closure = host.query("--requisites", &[&root]);
         assert_eq!(closure.len(), paths);
         (root, closure)
     };
@@ -463,14 +397,11 @@ fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
         let (root, closure) = chain(&format!("fits-{turn}"), 4);
         copy(none, &root).succeeds();
         for path in &closure {
-            assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
+            node.read_whole(path);
         }
         // Timestamps have one-second resolution, and the next closure must be newer.
-        let seconds = || UNIX_EPOCH.elapsed().expect("a clock").as_secs();
-        let used = seconds();
-        eventually("the next second", Duration::from_secs(10), || {
-            (seconds() > used).then_some(())
-        });
+        let used = unix_time().as_secs();
+        until("the next second", || unix_time().as_secs() > used);
     }
     let evicted = node.metric("attic_node_gc_evicted_paths_total");
     assert!(evicted > Some(0.0), "{evicted:?}");
@@ -479,13 +410,10 @@ fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
     let again = ["--option", "narinfo-cache-positive-ttl", "0"];
     for options in [none, none, &again] {
         let refused = copy(options, &root);
-        refused.fails().says("507").says("no space");
+        refused.fails().prints("507").prints("no space");
         assert!(!is_served(&root));
         for path in closure.iter().filter(|path| is_served(path)) {
-            let target = format!("/main/{}.narinfo", hash_part(path));
-            let narinfo = node.get(&target).expect("an answer").text();
-            let references = narinfo_fields(&narinfo)["References"].clone();
-            for reference in references.split_whitespace() {
+            for reference in node.narinfo("main", path).fields()["References"].split_whitespace() {
                 let reference = format!("/nix/store/{reference}");
                 assert!(is_served(&reference), "{path} refers to {reference}");
             }

@@ -8,8 +8,9 @@ use tempfile::TempDir;
 use testnet::cluster::Network;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, soon};
+use testnet::program::{self, Outcome, until};
 use testnet::seed::Seed;
+use testnet::sys::temp_dir;
 
 use crate::docs::{example, repository};
 
@@ -21,7 +22,7 @@ struct Site {
 
 impl Site {
     fn new(config: &str) -> Site {
-        let (mut network, dir) = (Network::new(), TempDir::new().unwrap());
+        let (mut network, dir) = (Network::new(), temp_dir());
         let host = network.add_host();
         certify(&dir);
         let node = TestNode::on_host(network.place(host), &localised(config, &dir), &[]);
@@ -43,19 +44,13 @@ impl Site {
 
     fn cli(&self, url: &str, authority: &str, args: &[&str]) -> Outcome {
         let mut command = self.node.cli().command(args);
-        program::run(
-            command
-                .args(["--endpoint", url, "--ca-file"])
-                .arg(self.dir.path().join(authority)),
-        )
+        command.args(["--endpoint", url, "--ca-file"]);
+        program::run(command.arg(self.dir.path().join(authority)))
     }
 
     fn serves_all_clients(&self, url: &str) {
-        soon("https to answer", || {
-            self.cli(url, "ca.pem", &["du"])
-                .status
-                .success()
-                .then_some(())
+        until("https to answer", || {
+            self.cli(url, "ca.pem", &["du"]).status.success()
         });
         // Larger than the body that nginx takes by default.
         let path = |seed| NixClient::host().add_file("over-https", &Seed::new(seed).bytes(2 << 20));
@@ -64,11 +59,8 @@ impl Site {
             .succeeds();
         let attic = repository("../shared/attic/attic.zst");
         if let Ok(packed) = fs::File::open(attic) {
-            fs::write(
-                self.dir.path().join("attic"),
-                zstd::decode_all(packed).unwrap(),
-            )
-            .unwrap();
+            let program = zstd::decode_all(packed).unwrap();
+            fs::write(self.dir.path().join("attic"), program).unwrap();
             paths.push(path(2));
             let push = format!(
                 "chmod +x attic; ./attic login node {url} {}; ./attic push main {}",
@@ -79,21 +71,13 @@ impl Site {
         }
         let nix = NixClient::fresh(&self.node, "main").set("substituters", &format!("{url}/main"));
         let mut fetch = nix.command("nix-store", &["-r"]);
-        program::run(
-            fetch
-                .args(paths)
-                .env("NIX_SSL_CERT_FILE", self.dir.path().join("ca.pem")),
-        )
-        .succeeds()
-        .says(url);
+        fetch.env("NIX_SSL_CERT_FILE", self.dir.path().join("ca.pem"));
+        program::run(fetch.args(paths)).succeeds().prints(url);
     }
 
     fn behind(&self, config: &str, proxy: &str) {
-        fs::write(
-            self.dir.path().join("proxy.conf"),
-            localised(config, &self.dir),
-        )
-        .unwrap();
+        let config = localised(config, &self.dir);
+        fs::write(self.dir.path().join("proxy.conf"), config).unwrap();
         let proxy = program::start(&mut self.shell(proxy));
         self.serves_all_clients("https://localhost");
         proxy.kill();
@@ -119,17 +103,15 @@ fn certify(dir: &TempDir) {
 
 #[test]
 fn the_node_serves_https_and_follows_a_renewal() {
-    let (site, url) = (
-        Site::new(&example("https.md", "In the node")),
-        "https://localhost:7747",
-    );
+    let site = Site::new(&example("https.md", "In the node"));
+    let url = "https://localhost:7747";
     site.serves_all_clients(url);
     let mut untrusting = site.node.cli().command(&["du", "--endpoint", url]);
-    program::run(&mut untrusting).fails().says("--ca-file");
+    program::run(&mut untrusting).fails().prints("--ca-file");
     program::run(untrusting.env("SSL_CERT_FILE", site.dir.path().join("ca.pem"))).succeeds();
     site.cli(url, "key.pem", &["du"])
         .fails()
-        .says("no certificate");
+        .prints("no certificate");
 
     program::run(
         &mut site.shell(r"(printf '\357\273\277'; sed 's/$/\r/' ca.pem) > old.pem; : > key.pem"),
@@ -150,18 +132,11 @@ fn clients_work_through_nginx_and_the_public_url_is_named() {
     );
     site.behind(&config, "exec nginx -p . -e stderr -c proxy.conf");
     let cli = site.node.cli();
-    assert!(
-        cli.run(&["use", "main", "--print"])
-            .stdout
-            .contains("= https://localhost/main\n")
-    );
+    let lines = cli.run(&["use", "main", "--print"]).stdout;
+    assert!(lines.contains("= https://localhost/main\n"));
     let ticket: Ticket = cli.run(&["invite"]).stdout.parse().unwrap();
-    assert!(
-        ticket
-            .addresses()
-            .iter()
-            .any(|address| address.multiaddr().starts_with("/dns/localhost/tcp/7746"))
-    );
+    let mut addresses = ticket.addresses().iter();
+    assert!(addresses.any(|address| address.multiaddr().starts_with("/dns/localhost/tcp/7746")));
 }
 
 #[test]

@@ -6,13 +6,14 @@ use std::fs;
 use serde_json::{Value, json};
 use testnet::http::Request;
 use testnet::moto::Moto;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{KeyPair, NixClient, dump, random_path};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, is_root};
-use testnet::served::{hash_part, narinfo_fields};
+use testnet::program::{self, Outcome};
 use testnet::static_cache::StaticCache;
+use testnet::sys::base_name;
 
-use self::server::{AtticServer, Settings, contents, dump};
+use self::server::{AtticServer, Settings, contents};
+use crate::support::{fetch_verified, json_lines};
 
 mod server;
 
@@ -25,8 +26,7 @@ fn chain(name: &str, len: usize) -> Vec<String> {
         noise(name, number, &format!("echo ${{{before}}} >> $out;"))
     });
     let last = host.build(&expression).remove(0);
-    let closure = host.run("nix-store", &["--query", "--requisites", &last]);
-    let closure: Vec<String> = closure.succeeds().lines().map(str::to_owned).collect();
+    let closure = host.query("--requisites", &[&last]);
     assert_eq!(closure.len(), len, "{closure:?}");
     closure
 }
@@ -52,23 +52,13 @@ fn import(node: &TestNode, attic: &AtticServer, args: &[&str]) -> Outcome {
 
 #[track_caller]
 fn import_from(node: &TestNode, database: &str, storage: &str, args: &[&str]) -> Outcome {
-    let all = [
-        "import",
-        "attic",
-        "--database",
-        database,
-        "--storage",
-        storage,
-    ];
-    node.cli().run(&[&all, args].concat())
+    let source = ["--database", database, "--storage", storage];
+    node.run(&[&["import", "attic"][..], &source, args].concat())
 }
 
 /// The statuses that `import --json` gave to paths, by path.
 fn statuses(outcome: &Outcome) -> BTreeMap<String, String> {
-    let events = outcome.lines().map(|line| {
-        let event: Value = serde_json::from_str(line).expect("events are JSON");
-        event
-    });
+    let events = json_lines(outcome).into_iter();
     let text = |value: &Value| value.as_str().expect("a text").to_owned();
     events
         .filter(|event| event["event"] == "path")
@@ -79,12 +69,9 @@ fn statuses(outcome: &Outcome) -> BTreeMap<String, String> {
 /// Signatures that a node serves for a path.
 #[track_caller]
 fn signatures(node: &TestNode, cache: &str, path: &str) -> Vec<String> {
-    let request = Request::get(&format!("/{cache}/{}.narinfo", hash_part(path)));
-    let answer = node
-        .send(request.token(&node.token()))
-        .expect("the node answers");
+    let answer = node.send_as_admin(Request::narinfo(cache, path));
     assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-    let fields = narinfo_fields(&answer.text());
+    let fields = answer.fields();
     fields["Sig"].split(' ').map(str::to_owned).collect()
 }
 
@@ -93,11 +80,9 @@ fn signatures(node: &TestNode, cache: &str, path: &str) -> Vec<String> {
 #[track_caller]
 fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: usize) {
     let host = NixClient::host();
-    let file = key.secret_file();
-    let sign = ["store", "sign", "--key-file", &file, path];
-    host.run("nix", &sign).succeeds();
+    host.sign(path, key);
     // Earlier runs have left signatures of other keys with this name.
-    let made = host.run("nix", &["path-info", "--sigs", path]).succeeds();
+    let made = host.run_ok("nix", &["path-info", "--sigs", path]);
     let (name, _) = key.public.split_once(':').expect("a key has a name");
     let mut served = signatures(node, cache, path);
     let uploaded = served.extract_if(.., |signature| signature.starts_with("somebody-1:"));
@@ -109,17 +94,11 @@ fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: 
     assert!(words.any(|word| word == named[0]), "{served:?} {made}");
 }
 
-fn base_name(path: &str) -> &str {
-    path.rsplit('/').next().expect("a path has a name")
-}
-
 /// A full migration: a public and a private cache, every compression that attic writes, and a
 /// missing chunk. Clients that trust attic's key see no difference.
 #[test]
 fn g14_caches_of_attic_are_served_with_the_same_signatures() {
-    if !is_root("g14 attic") {
-        return;
-    }
+    require_root!();
     let attic = AtticServer::start();
     let (key, private_key) = (KeyPair::generate("g14"), KeyPair::generate("g14-private"));
     let paths = chain("g14-attic", 6);
@@ -149,7 +128,7 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
 
     let node = TestNode::start();
     let dry = import(&node, &attic, &["--dry-run"]).exits_with(1);
-    let dry = dry.says("chunk 3 of 5 is missing in attic's storage");
+    let dry = dry.prints("chunk 3 of 5 is missing in attic's storage");
     assert!(
         dry.stdout
             .contains(&format!("import {}", base_name(&paths[4]))),
@@ -163,9 +142,9 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
 
     let outcome = import(&node, &attic, &["--json"]).exits_with(1);
     let outcome = outcome
-        .says("chunk 3 of 5 is missing in attic's storage")
-        .says("1 of 6 not imported")
-        .says("nobody-1");
+        .prints("chunk 3 of 5 is missing in attic's storage")
+        .prints("1 of 6 not imported")
+        .prints("nobody-1");
     let found = statuses(&outcome);
     for (number, path) in paths.iter().enumerate() {
         let wanted = if number == 3 { "failed" } else { "pushed" };
@@ -175,12 +154,7 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
         check_signed(&node, "g14", path, &key, 1);
     }
     check_signed(&node, "g14-private", &paths[5], &private_key, 1);
-    let narinfo = format!("/g14-private/{}.narinfo", hash_part(&paths[5]));
-    assert_eq!(
-        node.get(&narinfo).expect("the node answers").status,
-        404,
-        "nobody but the owner learns what is there"
-    );
+    assert_eq!(node.narinfo("g14-private", &paths[5]).status, 404);
 
     let view: Value = node.ask("caches/g14");
     let nixos = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
@@ -204,34 +178,26 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
     }
     import(&node, &attic, &[])
         .succeeds()
-        .says("0 imported, 6 already there");
+        .prints("0 imported, 6 already there");
 
     // Attic's clients need to change only the URL.
     let nix = NixClient::empty()
         .substituter(&node.url("g14"))
         .trusting(&key.public);
-    nix.run("nix-store", &["--realise", &paths[4]]).succeeds();
-    nix.verify_store();
+    fetch_verified(&nix, &[&paths[4]]);
 
     // SQLite's shared-memory file tracks readers and is not database content.
-    let is_content = |(file, _): &(std::path::PathBuf, Vec<u8>)| !file.ends_with("server.db-shm");
-    let after: Vec<_> = contents(attic.directory())
-        .into_iter()
-        .filter(is_content)
-        .collect();
-    let before = before.into_iter().filter(is_content);
-    let restored = |(file, _): &(std::path::PathBuf, Vec<u8>)| *file != lacking[2];
-    let after: Vec<_> = after.into_iter().filter(restored).collect();
-    assert!(before.eq(after), "the import wrote to attic's files");
+    let [mut before, mut after] = [before, contents(attic.directory())];
+    before.retain(|(file, _)| !file.ends_with("server.db-shm"));
+    after.retain(|(file, _)| !file.ends_with("server.db-shm") && *file != lacking[2]);
+    assert!(before == after, "the import wrote to attic's files");
 }
 
 /// A stopped atticd leaves no WAL, and the import creates no files. Data that attic stored twice is
 /// read from the intact copy.
 #[test]
 fn g14_a_stopped_attic_is_read_without_a_trace() {
-    if !is_root("g14 stopped") {
-        return;
-    }
+    require_root!();
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-stopped");
     let cache = attic.add_cache("g14-stopped", &key, &settings(true));
@@ -247,11 +213,7 @@ fn g14_a_stopped_attic_is_read_without_a_trace() {
     attic.add_nar(&twin, "br", usize::MAX);
     let dir = attic.stop();
     let before = contents(dir.path());
-    assert!(
-        before
-            .iter()
-            .all(|(file, _)| !file.ends_with("server.db-wal"))
-    );
+    assert!(!dir.path().join("server.db-wal").exists());
 
     let node = TestNode::start();
     let database = format!(
@@ -261,11 +223,11 @@ fn g14_a_stopped_attic_is_read_without_a_trace() {
     let storage = dir.path().join("storage").display().to_string();
     import_from(&node, &database, &storage, &[])
         .succeeds()
-        .says("2 imported, 0 already there");
+        .prints("2 imported, 0 already there");
     let nix = NixClient::empty()
         .substituter(&node.url("g14-stopped"))
         .trusting(&key.public);
-    nix.run("nix-store", &["--realise", &paths[1]]).succeeds();
+    nix.realise(&[&paths[1]]).succeeds();
     assert!(
         before == contents(dir.path()),
         "the import wrote to attic's files"
@@ -276,9 +238,7 @@ fn g14_a_stopped_attic_is_read_without_a_trace() {
 /// cache, like a new node's, takes attic's key and settings.
 #[test]
 fn g14_an_existing_cache_keeps_its_key_unless_it_is_empty() {
-    if !is_root("g14 there") {
-        return;
-    }
+    require_root!();
     let attic = AtticServer::start();
     let (main_key, used_key) = (KeyPair::generate("main"), KeyPair::generate("used"));
     let paths = chain("g14-there", 3);
@@ -287,37 +247,34 @@ fn g14_an_existing_cache_keeps_its_key_unless_it_is_empty() {
     attic.add_path(main, &paths[0], "zstd", usize::MAX);
     attic.add_path(used, &paths[1], "zstd", usize::MAX);
     let node = TestNode::start();
-    node.cli().run(&["cache", "create", "used"]).succeeds();
-    node.cli().run(&["push", "used", &paths[0]]).succeeds();
+    node.run_ok(&["cache", "create", "used"]);
+    node.run_ok(&["push", "used", &paths[0]]);
     let own_key = node.public_key("used");
 
     let outcome = import(&node, &attic, &[]).succeeds();
-    outcome.says("cache used has paths here and a key of its own");
+    outcome.prints("cache used has paths here and a key of its own");
     assert_eq!(node.public_key("main"), main_key.public);
     assert_eq!(node.ask::<Value>("caches/main")["priority"], 41);
     assert_eq!(node.public_key("used"), own_key);
     check_signed(&node, "used", &paths[1], &used_key, 2);
 
     let unknown = import(&node, &attic, &["--cache", "other"]).exits_with(2);
-    unknown.says("attic has no cache other; it has: main, used");
+    unknown.prints("attic has no cache other; it has: main, used");
     let postgres = import_from(&node, "postgres://attic@db/attic", &attic.storage(), &[]);
-    postgres.exits_with(2).says("docs/attic.md");
+    postgres.exits_with(2).prints("docs/attic.md");
 }
 
 /// Large objects are read in parts.
 #[test]
 fn g14_an_attic_with_a_bucket_is_read_in_place() {
-    if !is_root("g14 bucket") {
-        return;
-    }
+    require_root!();
     let Some(moto) = Moto::start("g14 an attic with a bucket") else {
         return;
     };
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-bucket");
     let cache = attic.add_cache("g14-bucket", &key, &settings(true));
-    let large = "run \"g14-bucket-large\" ''head -c 9000000 /dev/urandom > $out''";
-    let large = NixClient::host().build(large).remove(0);
+    let large = random_path("g14-bucket-large", 9_000_000);
     let mut paths = chain("g14-bucket", 2);
     attic.add_path(cache, &paths[0], "zstd", 20_000);
     let lacking = attic.add_path(cache, &paths[1], "br", 50_000);
@@ -329,23 +286,15 @@ fn g14_an_attic_with_a_bucket_is_read_in_place() {
         access.bucket, access.endpoint, access.region
     );
     let node = TestNode::start();
-    let database = attic.file();
-    let args = [
-        "import",
-        "attic",
-        "--database",
-        &database,
-        "--storage",
-        &url,
-    ];
-    let mut command = node.cli().command(&args);
+    let mut command = node.cli().command(&["import", "attic"]);
     command
+        .args(["--database", &attic.file(), "--storage", &url])
         .env("AWS_ACCESS_KEY_ID", &access.key_id)
         .env("AWS_SECRET_ACCESS_KEY", &access.secret);
     program::run(&mut command)
         .exits_with(1)
-        .says("no object")
-        .says("1 of 3 not imported");
+        .prints("no object")
+        .prints("1 of 3 not imported");
     paths[1] = large;
     for path in &paths {
         check_signed(&node, "g14-bucket", path, &key, 1);
@@ -355,9 +304,7 @@ fn g14_an_attic_with_a_bucket_is_read_in_place() {
 /// Tables copied from PostgreSQL through CSV have only text columns.
 #[test]
 fn g14_tables_copied_from_postgres_are_read() {
-    if !is_root("g14 postgres") {
-        return;
-    }
+    require_root!();
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-postgres");
     let cache = attic.add_cache("g14-postgres", &key, &settings(false));
@@ -389,12 +336,10 @@ fn g14_tables_copied_from_postgres_are_read() {
         attic.database.execute_batch(&copy).expect("copy a table");
     }
     let node = TestNode::start();
-    import(&node, &attic, &[]).succeeds().says("2 imported");
+    import(&node, &attic, &[]).succeeds().prints("2 imported");
     let view: Value = node.ask("caches/g14-postgres");
-    assert_eq!(
-        (&view["public"], &view["priority"]),
-        (&json!(false), &json!(41))
-    );
+    assert_eq!(view["public"], false);
+    assert_eq!(view["priority"], 41);
     assert_eq!(view["retention_period"], "Global");
     for path in &paths {
         check_signed(&node, "g14-postgres", path, &key, 1);
@@ -404,9 +349,7 @@ fn g14_tables_copied_from_postgres_are_read() {
 /// Covers every compression format.
 #[test]
 fn g14_a_directory_of_narinfos_is_imported_whole() {
-    if !is_root("g14 directory") {
-        return;
-    }
+    require_root!();
     let cache = StaticCache::serve("g14-static-1");
     let paths = chain("g14-static", 6);
     // Dependencies first, so that each path gets its own compression.
@@ -423,53 +366,43 @@ fn g14_a_directory_of_narinfos_is_imported_whole() {
     let directory = cache.directory().display().to_string();
     let args = ["import", "nix-cache", &directory];
     let dry = node
-        .cli()
         .run(&[&args[..], &["--dry-run"]].concat())
         .exits_with(1);
-    dry.says("1 of 6 not imported");
-    let outcome = node.cli().run(&args).exits_with(1);
+    dry.prints("1 of 6 not imported");
+    let outcome = node.run(&args).exits_with(1);
     outcome
-        .says(base_name(&paths[0]))
-        .says("1 of 6 not imported");
+        .prints(base_name(&paths[0]))
+        .prints("1 of 6 not imported");
     fs::write(&lost, nar).expect("write a NAR");
-    node.cli()
-        .run(&args)
-        .succeeds()
-        .says("1 imported, 5 already there");
+    node.run_ok(&args).prints("1 imported, 5 already there");
     for trusted in [&node.public_key("main"), &cache.key.public] {
         let nix = NixClient::fresh(&node, "main").trusting(trusted);
-        nix.run("nix-store", &["--realise", &paths[5]]).succeeds();
-        nix.verify_store();
+        fetch_verified(&nix, &[&paths[5]]);
     }
 }
 
 /// An HTTP import fetches the closures of the named paths.
 #[test]
 fn g14_closures_are_imported_from_the_web() {
-    if !is_root("g14 web") {
-        return;
-    }
+    require_root!();
     let cache = StaticCache::serve("g14-web-1");
     let (paths, others) = (chain("g14-web", 3), chain("g14-web-other", 1));
     cache.add(&[&paths[2], &others[0]], "xz");
     let node = TestNode::start();
     let url = format!("http://{}", cache.address());
-    let import = |args: &[&str]| {
-        node.cli()
-            .run(&[&["import", "nix-cache", &url], args].concat())
-    };
-    import(&[]).exits_with(2).says("name the paths to import");
+    let import = |args: &[&str]| node.run(&[&["import", "nix-cache", &url], args].concat());
+    import(&[]).exits_with(2).prints("name the paths to import");
     let stranger = KeyPair::generate("g14-web-1").public;
     let refused = import(&[&paths[2], "--signed-by", &stranger]).exits_with(1);
-    refused.says("no key that was named signed it");
+    refused.prints("no key that was named signed it");
     let trusted = ["--signed-by", &cache.key.public];
     import(&[&[paths[2].as_str()][..], &trusted].concat())
         .succeeds()
-        .says("3 imported, 0 already there");
-    let listed = node.cli().run(&["ls", "main"]).succeeds();
+        .prints("3 imported, 0 already there");
+    let listed = node.run_ok(&["ls", "main"]);
     assert_eq!(listed.lines().count(), 3, "{listed}");
     let nix = NixClient::fresh(&node, "main");
-    nix.run("nix-store", &["--realise", &paths[2]]).succeeds();
+    nix.realise(&[&paths[2]]).succeeds();
     let missing = "00000000000000000000000000000000";
-    import(&[missing]).exits_with(1).says("does not have it");
+    import(&[missing]).exits_with(1).prints("does not have it");
 }

@@ -7,7 +7,8 @@ use std::process::Command;
 use tempfile::TempDir;
 use testnet::cluster::Network;
 use testnet::machine::Machine;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, Outcome, until};
+use testnet::sys::temp_dir;
 
 use crate::docs::repository;
 
@@ -24,20 +25,16 @@ struct Lab {
 
 impl Lab {
     fn new() -> Lab {
-        let files = TempDir::new().unwrap();
+        let files = temp_dir();
         fs::set_permissions(&files, Permissions::from_mode(0o755)).unwrap();
         let pack = r#"strip -o attic-node "$1"; "$0" ./attic-node "$(dpkg --print-architecture)" attic-node.deb"#;
         let mut command = Command::new("sh");
         command
             .args(["-ec", pack])
             .arg(repository("cli/packaging/deb.sh"))
-            .arg(program::attic_node());
-        program::run(
-            command
-                .current_dir(&files)
-                .env("DPKG_DEB_COMPRESSOR_TYPE", "none"),
-        )
-        .succeeds();
+            .arg(program::attic_node())
+            .env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+        program::run(command.current_dir(&files)).succeeds();
         Lab {
             network: Network::new(),
             files,
@@ -50,7 +47,7 @@ impl Lab {
 
     fn machine(&mut self) -> Machine {
         let machine = self.bare_machine();
-        machine.root("dpkg -i /mnt/attic-node.deb").succeeds();
+        machine.root_ok("dpkg -i /mnt/attic-node.deb");
         machine
     }
 }
@@ -83,9 +80,7 @@ fn shows(outcome: Outcome, text: &str) -> Outcome {
 #[track_caller]
 fn await_path(machine: &Machine, path: &str) {
     let ask = format!("nix-store --store http://127.0.0.1:7745/main --check-validity {path}");
-    program::soon("the path to spread", || {
-        machine.user(&ask).status.success().then_some(())
-    });
+    until("the path to spread", || machine.user(&ask).status.success());
 }
 
 const PROVEN: &str = "✅ Nix substitutes from \"main\": it fetched";

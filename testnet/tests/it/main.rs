@@ -4,6 +4,15 @@
 //! that need root fail without it unless explicitly skipped; see `README.md` for how to run
 //! everything.
 
+/// Fails the test without root, or ends it early if `ATTIC_NODE_TEST_SKIP_ROOT=1`.
+macro_rules! require_root {
+    () => {
+        if !testnet::program::is_root() {
+            return;
+        }
+    };
+}
+
 mod agreement;
 mod attic;
 mod cluster;
@@ -31,5 +40,6 @@ mod s3_server;
 mod sharing;
 mod sim;
 mod substitute;
+mod support;
 mod unattended;
 mod upstream;

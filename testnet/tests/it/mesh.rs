@@ -23,34 +23,17 @@ mod visible;
 use std::time::{Duration, Instant};
 
 use testnet::cluster::Cluster;
-use testnet::nix::NixClient;
-use testnet::node::TestNode;
-use testnet::program::eventually;
-use testnet::served::{Served, hash_part};
+use testnet::nix::random_path;
+use testnet::program::until;
 
-/// A host store path with `len` incompressible bytes. It is built rather than added, so Nix
-/// requires a signature.
-#[track_caller]
-fn path(name: &str, len: usize) -> String {
-    let built = format!("run \"{name}\" ''head -c {len} /dev/urandom > $out''");
-    NixClient::host().build(&built).remove(0)
-}
-
-/// Status of a narinfo request for a path.
-#[track_caller]
-fn status(node: &TestNode, path: &str) -> u16 {
-    let target = format!("/main/{}.narinfo", hash_part(path));
-    node.get(&target).expect("the node answers").status
-}
+use crate::support::{fetch_verified, narinfo_status};
 
 /// Waits until each of `nodes` answers `wanted` for a path.
 #[track_caller]
 fn all_answer(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u16) {
     for node in nodes {
         let what = format!("node {node} to answer {wanted} for {path}");
-        eventually(&what, SPREAD_MAX, || {
-            (status(&cluster[*node], path) == wanted).then_some(())
-        });
+        until(&what, || narinfo_status(&cluster[*node], path) == wanted);
     }
 }
 
@@ -60,7 +43,11 @@ fn all_keep_answering(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u1
     let start = Instant::now();
     while start.elapsed() < LASTING {
         for node in nodes {
-            assert_eq!(status(&cluster[*node], path), wanted, "node {node}, {path}");
+            assert_eq!(
+                narinfo_status(&cluster[*node], path),
+                wanted,
+                "node {node}, {path}"
+            );
         }
     }
 }
@@ -69,38 +56,24 @@ fn all_keep_answering(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u1
 #[track_caller]
 fn realise(cluster: &Cluster, node: usize, paths: &[&str]) {
     let nix = cluster.nix(node, "main");
-    let args = [&["--realise"], paths].concat();
-    nix.run("nix-store", &args).succeeds();
-    nix.verify_store();
+    fetch_verified(&nix, paths);
     assert!(paths.iter().all(|path| nix.has(path)), "node {node}");
 }
 
-/// Reads a path from a node and makes sure that it came whole.
+/// Pushes a new path of `len` bytes to one node, and waits until each of `others` serves it.
 #[track_caller]
-fn read_whole(cluster: &Cluster, node: usize, path: &str) -> Vec<u8> {
-    match cluster[node].read(path) {
-        Served::Whole(nar) => nar,
-        other => panic!("node {node}: {other:?} for {path}"),
-    }
-}
-
-/// Waits until a node holds at least `bytes` bytes of NARs.
-#[track_caller]
-fn wait_held(cluster: &Cluster, node: usize, bytes: u64) {
-    let what = format!("node {node} to hold {bytes} bytes");
-    eventually(&what, SPREAD_MAX, || {
-        let caches = cluster[node].usage().caches;
-        let held: u64 = caches.iter().map(|cache| cache.file_bytes).sum();
-        (held >= bytes).then_some(())
-    });
+fn spread(cluster: &Cluster, node: usize, others: &[usize], name: &str, len: usize) -> String {
+    let path = random_path(name, len);
+    cluster[node].push(&[&path]).succeeds();
+    all_answer(cluster, others, &path, 200);
+    path
 }
 
 /// Chunk bytes that a node sent to and received from peers.
 #[track_caller]
 fn moved(cluster: &Cluster, node: usize) -> (u64, u64) {
-    let number = |name| cluster[node].metric(name).expect("a number") as u64;
-    let sent = number("attic_node_mesh_bulk_sent_bytes");
-    (sent, number("attic_node_mesh_bulk_received_bytes"))
+    let bytes = |name| cluster[node].mesh_metric(name) as u64;
+    (bytes("bulk_sent_bytes"), bytes("bulk_received_bytes"))
 }
 
 /// Timeout for a change to reach a node. Speed here depends on machine load, so the simulator

@@ -8,8 +8,7 @@ use testnet::corpus::Closure;
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::TestNode;
 use testnet::odd_paths;
-use testnet::program::is_root;
-use testnet::served::hash_part;
+use testnet::sys::base_name;
 
 /// A narinfo as ncps before 0.10 reads it: every line known and complete, none twice but `Sig`.
 fn parse_strictly(text: &str) -> BTreeMap<&str, Vec<&str>> {
@@ -60,16 +59,11 @@ fn parse_strictly(text: &str) -> BTreeMap<&str, Vec<&str>> {
     fields
 }
 
-fn base_name(path: &str) -> &str {
-    path.strip_prefix("/nix/store/").expect("a store path")
-}
-
 /// Compares a served narinfo with the output of `nix path-info --json`.
 #[track_caller]
 fn compare(node: &TestNode, known: &Value) {
     let path = known["path"].as_str().expect("a path");
-    let target = format!("/main/{}.narinfo", hash_part(path));
-    let text = node.get(&target).expect("an answer").text();
+    let text = node.narinfo("main", path).text();
     let fields = parse_strictly(&text);
     let strings = |value: &Value| -> Vec<String> {
         let values = value.as_array().into_iter().flatten();
@@ -107,15 +101,12 @@ fn compare(node: &TestNode, known: &Value) {
 
 #[test]
 fn s6_every_field_of_every_path_is_the_one_that_nix_knows() {
-    if !is_root("s6 fields") {
-        return;
-    }
+    require_root!();
     let host = NixClient::host();
     let closure = Closure::load("S");
     let signed = host.build("run \"s6-fields\" ''echo x > $out''").remove(0);
     let key = KeyPair::generate("s6-upstream-1");
-    let sign = ["store", "sign", "--key-file", &key.secret_file(), &signed];
-    host.run("nix", &sign).succeeds();
+    host.sign(&signed, &key);
     let odd = odd_paths::add(&host);
     let mut roots: Vec<&str> = odd.iter().map(String::as_str).collect();
     roots.extend([closure.root.as_str(), &signed]);
@@ -137,8 +128,7 @@ fn s6_every_field_of_every_path_is_the_one_that_nix_knows() {
     let copied = TestNode::start();
     let url = format!("{}?compression=zstd", copied.url("main"));
     let nix = NixClient::host().authorised(&copied);
-    nix.run("nix", &[&["copy", "--to", &url], &roots[..]].concat())
-        .succeeds();
+    nix.copy_to(&url, &roots).succeeds();
     for node in [&pushed, &copied] {
         known.iter().for_each(|info| compare(node, info));
     }

@@ -4,19 +4,20 @@
 //! a skip. A newer Nix adds tables to every store database it opens, so it gets a copy or its own
 //! store, never the host's.
 
-use std::env;
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use testnet::corpus::Closure;
-use testnet::nix::NixClient;
+use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::odd_paths;
 use testnet::program::{self, Outcome, is_root};
 use testnet::proxy::FaultProxy;
 use testnet::static_cache::StaticCache;
 
+use crate::substitute::{Fill, inspect};
+use crate::support::chroot_store_with;
 use crate::upstream::config;
 
 /// A Nix that `newer-nix.sh` unpacked.
@@ -29,7 +30,7 @@ struct Newer {
 impl Newer {
     /// All installed versions, sorted by name. Reports `what` as skipped if there are none.
     fn all(what: &str) -> Vec<Newer> {
-        if !is_root(what) {
+        if !is_root() {
             return Vec::new();
         }
         let folder = program::user_cache().join("attic-node-nix");
@@ -62,6 +63,11 @@ impl Newer {
         nix.run(program.to_str().expect("a folder named in UTF-8"), args)
     }
 
+    #[track_caller]
+    fn run_ok(&self, nix: &NixClient, program: &str, args: &[&str]) -> Outcome {
+        self.run(nix, program, args).succeeds()
+    }
+
     /// Runs `attic-node push main --store …` as a user whose `nix` is this one.
     #[track_caller]
     fn push(&self, node: &TestNode, source: &NixClient, roots: &[&str]) -> Outcome {
@@ -86,56 +92,30 @@ impl Newer {
     #[track_caller]
     fn nar_hashes(&self, nix: &NixClient, paths: &[&str]) -> Vec<String> {
         let queried = self.run(nix, "nix-store", &with(&["--query", "--hash"], paths));
-        queried.succeeds().lines().map(str::to_owned).collect()
+        queried.succeeds().into_lines()
     }
 
     /// Reads every byte of the store of `nix` again and compares with the recorded hashes.
     #[track_caller]
     fn verify_store(&self, nix: &NixClient) {
-        self.run(nix, "nix-store", &["--verify", "--check-contents"])
-            .succeeds();
+        self.run_ok(nix, "nix-store", &["--verify", "--check-contents"]);
     }
-}
-
-/// How paths get into the node.
-#[derive(Clone, Copy, Debug)]
-enum Fill {
-    /// `attic-node push`, which asks `nix path-info --json`.
-    Push,
-    /// `nix copy --to` with this compression.
-    Copy(&'static str),
 }
 
 /// A node filled with the closures of `roots` using `newer`.
 #[track_caller]
 fn filled(newer: &Newer, fill: Fill, roots: &[&str]) -> TestNode {
     let node = TestNode::start();
-    let source = copied_from_the_machine(roots);
+    let source = chroot_store_with(roots);
     match fill {
         Fill::Push => drop(newer.push(&node, &source, roots).succeeds()),
         Fill::Copy(compression) => {
             let source = source.authorised(&node);
             let url = format!("{}?compression={compression}", node.url("main"));
-            newer
-                .run(&source, "nix", &with(&["copy", "--to", &url], roots))
-                .succeeds();
+            newer.run_ok(&source, "nix", &with(&["copy", "--to", &url], roots));
         }
     }
     node
-}
-
-/// A store with `roots` and their closures, made by the machine's Nix.
-#[track_caller]
-fn copied_from_the_machine(roots: &[&str]) -> NixClient {
-    let nix = NixClient::empty();
-    let to = format!("local?root={}", nix.physical("/").display());
-    NixClient::host()
-        .run(
-            "nix",
-            &with(&["copy", "--no-check-sigs", "--to", &to], roots),
-        )
-        .succeeds();
-    nix
 }
 
 /// Fills a node with closure S and the odd paths. Then copies everything from it into an empty
@@ -154,16 +134,12 @@ fn check(fill: Fill) {
 
         let copied = NixClient::fresh(&node, "main");
         let url = node.url("main");
-        newer
-            .run(&copied, "nix", &with(&["copy", "--from", &url], &roots))
-            .succeeds();
+        newer.run_ok(&copied, "nix", &with(&["copy", "--from", &url], &roots));
         assert_eq!(newer.nar_hashes(&copied, &all), wanted);
         newer.verify_store(&copied);
 
         let realised = NixClient::fresh(&node, "main");
-        newer
-            .run(&realised, "nix-store", &with(&["--realise"], &roots))
-            .succeeds();
+        newer.run_ok(&realised, "nix-store", &with(&["--realise"], &roots));
         assert_eq!(newer.nar_hashes(&realised, &all), wanted);
         newer.verify_store(&realised);
     }
@@ -195,9 +171,7 @@ fn newer_nix_reads_what_it_uploads_in_older_compressions() {
             eprintln!("Nix {} {compression}", newer.version);
             let node = filled(&newer, Fill::Copy(compression), &odd);
             let nix = NixClient::fresh(&node, "main");
-            newer
-                .run(&nix, "nix-store", &with(&["--realise"], &odd))
-                .succeeds();
+            newer.run_ok(&nix, "nix-store", &with(&["--realise"], &odd));
             assert_eq!(newer.nar_hashes(&nix, &odd), host.nar_hashes(&odd));
             newer.verify_store(&nix);
         }
@@ -213,12 +187,10 @@ fn newer_nix_publishes_twice_without_complaint() {
         let roots = [closure.root.as_str()];
         let node = filled(&newer, Fill::Push, &roots);
         let stored = node.pack_bytes();
-        let source = copied_from_the_machine(&roots).authorised(&node);
+        let source = chroot_store_with(&roots).authorised(&node);
         newer.push(&node, &source, &roots).succeeds();
         let url = format!("{}?compression=zstd", node.url("main"));
-        newer
-            .run(&source, "nix", &with(&["copy", "--to", &url], &roots))
-            .succeeds();
+        newer.run_ok(&source, "nix", &with(&["copy", "--to", &url], &roots));
         assert_eq!(node.pack_bytes(), stored, "something was stored twice");
     }
 }
@@ -232,23 +204,7 @@ fn s12_newer_nix_looks_into_the_node_without_downloading_all_of_it() {
         let root = closure.root.as_str();
         let node = filled(&newer, Fill::Push, &[root]);
         let nix = NixClient::fresh(&node, "main");
-        let url = node.url("main");
-        let ask = |words: &[&str], path: &str| {
-            newer.run(&nix, "nix", &with(words, &["--store", &url, path]))
-        };
-
-        let listed = ask(&["path-info", "--recursive"], root).succeeds();
-        assert_eq!(listed.lines().count(), closure.all().count());
-        let absent = "/nix/store/00000000000000000000000000000000-absent";
-        ask(&["path-info"], absent).fails().says("is not valid");
-        ask(&["store", "verify", "--recursive"], root).succeeds();
-
-        let listing = ask(&["store", "ls", "--json", "--recursive"], root).succeeds();
-        let listing: serde_json::Value = serde_json::from_str(&listing.stdout).expect("a listing");
-        assert_eq!(listing["entries"]["manifest"]["type"], "regular");
-        let manifest = format!("{root}/manifest");
-        let shown = ask(&["store", "cat"], &manifest).succeeds();
-        assert_eq!(shown.stdout.as_bytes(), NixClient::host().read(&manifest));
+        inspect(&node, &closure, |args| newer.run(&nix, "nix", args));
     }
 }
 
@@ -258,9 +214,7 @@ fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
     for newer in Newer::all("newer Nix s7") {
         eprintln!("Nix {}", newer.version);
         let upstream = StaticCache::serve("upstream-1");
-        let built =
-            NixClient::host().build("run \"s7-newer\" ''head -c 1000000 /dev/urandom > $out''");
-        let path = built[0].as_str();
+        let path = &random_path("s7-newer", 1_000_000);
         upstream.add(&[path], "xz");
         let proxy = FaultProxy::clean(upstream.address());
         let mut node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
@@ -274,29 +228,19 @@ fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
         };
         let (copied, realised) = (nix(), nix());
         for nix in [&copied, &realised] {
-            newer
-                .run(nix, "nix", &["path-info", "--store", &url, path])
-                .succeeds();
+            newer.run_ok(nix, "nix", &["path-info", "--store", &url, path]);
         }
         assert!(node.stop().success());
         node.start_again();
         front.set_upstream(node.address());
         front.clear_log();
-        newer
-            .run(&copied, "nix", &["copy", "--from", &url, path])
-            .succeeds();
-        newer
-            .run(&realised, "nix-store", &["--realise", path])
-            .succeeds();
+        newer.run_ok(&copied, "nix", &["copy", "--from", &url, path]);
+        newer.run_ok(&realised, "nix-store", &["--realise", path]);
         for nix in [&copied, &realised] {
             newer.verify_store(nix);
         }
         // Nix did not request the narinfo again.
-        let asked = front.log();
-        let asked = asked
-            .iter()
-            .filter(|asked| asked.head.target.contains(".narinfo"));
-        assert_eq!(asked.count(), 0, "{:#?}", front.log());
+        assert_eq!(front.requests(".narinfo"), []);
     }
 }
 
@@ -304,16 +248,14 @@ fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
 fn newer_nix_that_trusts_no_key_takes_nothing() {
     for newer in Newer::all("newer Nix, no key") {
         eprintln!("Nix {}", newer.version);
-        let path = NixClient::host()
-            .build("run \"untrusted\" ''echo x > $out''")
-            .remove(0);
+        let path = built_path("untrusted", "echo x > $out");
         let node = filled(&newer, Fill::Push, &[&path]);
         let nix = NixClient::fresh(&node, "main").trusting("");
         let url = node.url("main");
         newer
             .run(&nix, "nix", &["copy", "--from", &url, &path])
             .fails()
-            .says("lacks a signature by a trusted key");
+            .prints("lacks a signature by a trusted key");
         newer.run(&nix, "nix-store", &["--realise", &path]).fails();
         newer
             .run(&nix, "nix-store", &["--check-validity", &path])

@@ -7,10 +7,11 @@ use testnet::browser::Browser;
 use testnet::cluster::Network;
 use testnet::garage::Garage;
 use testnet::http::Request;
-use testnet::mount::Tmpfs;
+use testnet::mount::Disk;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, soon, time_max};
+use testnet::program::{self, soon, until};
+use testnet::sys::temp_dir;
 
 use crate::docs::repository;
 use crate::page::picture;
@@ -19,18 +20,11 @@ use crate::page::picture;
 fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
     let mut network = Network::new();
     let host = network.add_host();
-    let (place, dir, disk) = (
-        network.place(host),
-        tempfile::tempdir().unwrap(),
-        Tmpfs::new(2 << 30),
-    );
+    let (place, dir, disk) = (network.place(host), temp_dir(), Disk::tmpfs(2 << 30));
     let Some(mut garage) = Garage::start_on(place.clone(), network.address(host), "outages") else {
         return;
     };
-    let config = garage
-        .access()
-        .config(&garage.access().endpoint, dir.path())
-        + "[http]\nlisten = \"127.0.0.1:0\"\n";
+    let config = garage.access().config() + "[http]\nlisten = \"127.0.0.1:0\"\n";
     let mut member = TestNode::on_host(place.clone(), &config, &[]);
     let upstream = format!(
         "[[upstream]]\nurl = {:?}\npublic-keys = [{:?}]",
@@ -42,15 +36,9 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
     fs::remove_dir_all(node.data_dir()).unwrap();
     std::os::unix::fs::symlink(disk.path(), node.data_dir()).unwrap();
     node.start_again();
-    assert!(
-        node.status().problems[0]
-            .title
-            .contains("bucket is not used")
-    );
-    member
-        .cli()
-        .run(&["join", &node.cli().run(&["invite"]).stdout])
-        .succeeds();
+    let problems = node.status().problems;
+    assert!(problems[0].title.contains("bucket is not used"));
+    member.run_ok(&["join", &node.run(&["invite"]).stdout]);
 
     // The shipped rules, evaluated by a Prometheus that scrapes the node.
     let rules = repository("cli/packaging/monitoring/alerts.yml");
@@ -70,11 +58,10 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
             .current_dir(&dir),
     );
     let has_series = |query: &str| {
-        soon(query, || {
+        until(query, || {
             promtool(&["query", "instant", "http://127.0.0.1:9090", query])
                 .stdout
                 .contains("=>")
-                .then_some(())
         })
     };
     queries().iter().for_each(|query| has_series(query));
@@ -85,7 +72,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
         browser.shows(title);
         has_series(alert);
         soon(title, || {
-            Some(node.cli().run(&["status"]).stdout).filter(|text| text.contains(title))
+            Some(node.run(&["status"]).stdout).filter(|text| text.contains(title))
         })
     };
     is_shown(
@@ -117,18 +104,14 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {
         "No other member can be reached",
         "ALERTS{alertname='AtticNodeIsolated'}",
     );
-    node.get(&format!("/main/{:032}.narinfo", 0)).unwrap();
+    node.get(&format!("/main/{:032}.narinfo", 0));
     is_shown(
         "An upstream cache fails",
         "ALERTS{alertname='AtticNodeUpstreamFails'}",
     );
 
-    program::run(
-        std::process::Command::new("mount")
-            .args(["-o", "remount,size=64m"])
-            .arg(disk.path()),
-    )
-    .succeeds();
+    let mut mount = std::process::Command::new("mount");
+    program::run(mount.args(["-o", "remount,size=64m"]).arg(disk.path())).succeeds();
     is_shown(
         "The disk is nearly full",
         "attic_node_store_free_bytes < 1e8",
@@ -182,9 +165,7 @@ fn metrics_come_in_the_format_that_is_asked_for() {
         (open, open),
         (&format!("{open};q=0.5,text/plain"), "text/plain"),
     ] {
-        let answer = node
-            .send(Request::get("/metrics").header("Accept", accept))
-            .unwrap();
+        let answer = node.send(Request::get("/metrics").header("Accept", accept));
         assert!(answer.header("content-type").unwrap().starts_with(kind));
         assert_eq!(answer.text().ends_with("# EOF\n"), kind == open);
     }
@@ -206,6 +187,6 @@ fn a_watching_status_outlasts_the_node() {
     );
     let watch = node.cli().start(&["status", "--watch"]);
     node.stop();
-    watch.wait_until_it_says("no node runs", time_max());
+    watch.wait_for_stderr("no node runs");
     watch.terminate().succeeds();
 }

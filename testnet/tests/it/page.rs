@@ -8,7 +8,7 @@ use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::served::hash_part;
+use testnet::sys::hash_part;
 
 pub(crate) fn picture(browser: &Browser, name: &str) {
     browser.pictures(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
@@ -18,9 +18,7 @@ pub(crate) fn picture(browser: &Browser, name: &str) {
 fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     let nodes = Cluster::new(2);
     let (node, browser) = (&nodes[0], Browser::start(nodes[0].place()));
-    node.cli()
-        .run(&["cache", "create", "hidden", "--private"])
-        .succeeds();
+    node.run_ok(&["cache", "create", "hidden", "--private"]);
     let press = |labels: [&str; 2]| labels.iter().for_each(|label| browser.press(label));
     let site = format!("http://localhost:{}", node.address().port());
     browser.open(&format!("{site}/hidden"));
@@ -78,15 +76,8 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
 
     press(["Machines", "Make a ticket"]);
     browser.shows("sudo attic-node install attic1");
-    nodes
-        .join(
-            1,
-            browser
-                .value("document.querySelector('pre').textContent")
-                .as_str()
-                .unwrap(),
-        )
-        .succeeds();
+    let ticket = browser.value("document.querySelector('pre').textContent");
+    nodes.join(1, ticket.as_str().unwrap()).succeeds();
     browser.shows("connected");
     picture(&browser, "machines");
     press(["Revoke", "Yes"]);
@@ -121,11 +112,9 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
 #[test]
 fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
     let node = TestNode::start();
-    node.cli()
-        .run(&["cache", "create", "hidden", "--private"])
-        .succeeds();
+    node.run_ok(&["cache", "create", "hidden", "--private"]);
     let path = NixClient::host().add_file("hidden-plan", b"x");
-    node.cli().run(&["push", "hidden", &path]).succeeds();
+    node.run_ok(&["push", "hidden", &path]);
     let [outsider, reader] =
         ["main", "hidden"].map(|cache| node.issue_token(cache, &["--pull", cache]));
     for route in [
@@ -141,26 +130,24 @@ fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
             request().token(&reader),
         ];
         assert_eq!(
-            answers.map(|request| node.send(request).unwrap().text().contains("hidden")),
+            answers.map(|request| node.send(request).text().contains("hidden")),
             [false, false, true],
             "{route}"
         );
     }
     assert_eq!(
         node.send(Request::post("/_node/v1/caches/hidden/sample", ""))
-            .unwrap()
             .status,
         401
     );
     for route in ["gc/next", "progress", "nix-store", "nix-store/paths"] {
         assert_eq!(
             node.send(Request::get(&format!("/_node/v1/{route}")).token(&reader))
-                .unwrap()
                 .status,
             403
         );
     }
     let by_file: Value = node.ask(&format!("caches/hidden/search?q={path}/bin/x"));
     assert_eq!(by_file["paths"].as_array().unwrap().len(), 1);
-    assert_eq!(node.get("/main").unwrap().text(), "not found\n");
+    assert_eq!(node.get("/main").text(), "not found\n");
 }

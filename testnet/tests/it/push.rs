@@ -11,13 +11,14 @@ mod words;
 
 use testnet::nix::NixClient;
 use testnet::seed::Seed;
+use testnet::sys::temp_dir;
 
 /// Adds a directory of `files` files, each `file_len` random bytes, to the host store. `changed`
 /// alters one file.
 ///
 /// Deterministic, so that repeated runs do not grow the store.
 fn directory(name: &str, files: u64, file_len: usize, changed: bool) -> String {
-    let dir = tempfile::TempDir::new().expect("make a directory");
+    let dir = temp_dir();
     let path = dir.path().join(name);
     std::fs::create_dir(&path).expect("make a directory");
     for number in 0..files {

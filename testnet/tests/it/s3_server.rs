@@ -4,7 +4,6 @@
 //! tests report a skip, or fail if `ATTIC_NODE_TEST_S3=1` is set.
 
 use std::future::Future;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,21 +92,17 @@ fn a_bucket_that_keeps_old_versions_is_found_out() {
         report.keeps_versions
     };
     assert!(!keeps_versions());
-    let address = access.endpoint.strip_prefix("http://");
-    let address: SocketAddr = address
-        .and_then(|text| text.parse().ok())
-        .expect("its address");
     let enabled = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                    <Status>Enabled</Status></VersioningConfiguration>";
     let target = format!("/{}?versioning", access.bucket);
-    let answer = Request::put(&target, enabled).send(address);
+    let answer = Request::put(&target, enabled).send(access.address());
     assert_eq!(answer.expect("an answer").status, 200);
     assert!(keeps_versions());
 }
 
 #[test]
-fn garage_refuses_in_words_that_say_what_is_wrong() {
-    let Some(garage) = Garage::start("garage_refuses_in_words_that_say_what_is_wrong") else {
+fn refusals_of_garage_name_their_cause() {
+    let Some(garage) = Garage::start("refusals_of_garage_name_their_cause") else {
         return;
     };
     let with = |change: fn(&mut S3Access)| {
@@ -126,8 +121,8 @@ fn garage_refuses_in_words_that_say_what_is_wrong() {
     let wrong_secret = with(|access| access.secret = "0".repeat(64));
     for error in &wrong_secret {
         assert!(matches!(error, BucketError::Denied { .. }), "{error:?}");
-        let said = error.to_string();
-        assert!(!said.contains(&"0".repeat(64)), "{said}");
+        let output = error.to_string();
+        assert!(!output.contains(&"0".repeat(64)), "{output}");
     }
     for error in with(|access| access.key_id = format!("GK{}", "0".repeat(24))) {
         assert!(matches!(error, BucketError::Denied { .. }), "{error:?}");
@@ -146,16 +141,15 @@ fn a_write_whose_answer_is_lost_was_sent_once_and_is_there() {
     else {
         return;
     };
-    let proxy = FaultProxy::new(garage.address(), |head| match head.method.as_str() {
-        "PUT" => Fault::LoseAnswer,
-        // Cut the first GET to force a retry.
-        "GET" if head.number < 2 => Fault::CutAnswer(10),
-        _ => Fault::None,
+    let proxy = FaultProxy::new(garage.access().address(), |head| {
+        match head.method.as_str() {
+            "PUT" => Fault::LoseAnswer,
+            // Cut the first GET to force a retry.
+            "GET" if head.number < 2 => Fault::CutAnswer(10),
+            _ => Fault::None,
+        }
     });
-    let access = S3Access {
-        endpoint: format!("http://{}", proxy.address()),
-        ..garage.access().clone()
-    };
+    let access = garage.access().through(&proxy);
     block_on(async {
         let bucket = access.client();
         let body = Bytes::from(vec![7; 100_000]);

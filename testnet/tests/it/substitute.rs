@@ -1,19 +1,21 @@
 //! Real Nix, signature checking on, against a node that was filled in each of the possible ways.
 
 use std::collections::BTreeSet;
-use std::thread;
 
 use testnet::corpus::Closure;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{KeyPair, NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::odd_paths;
-use testnet::program::{Outcome, is_root};
-use testnet::served::hash_part;
+use testnet::program::Outcome;
+use testnet::proxy::FaultProxy;
+use testnet::sys::{hash_part, in_parallel, temp_dir};
+
+use crate::support::{NextSubstituter, fetch_verified};
 
 /// How paths get into the node.
 #[derive(Clone, Copy, Debug)]
-enum Fill {
+pub(crate) enum Fill {
     /// `attic-node push`.
     Push,
     /// `nix copy --to` with this compression.
@@ -28,11 +30,7 @@ fn filled(fill: Fill, roots: &[&str]) -> TestNode {
         Fill::Copy(compression) => {
             let nix = NixClient::host().authorised(&node);
             let url = format!("{}?compression={compression}", node.url("main"));
-            let args: Vec<&str> = ["copy", "--to", &url]
-                .into_iter()
-                .chain(roots.iter().copied())
-                .collect();
-            nix.run("nix", &args).succeeds();
+            nix.copy_to(&url, roots).succeeds();
         }
     }
     node
@@ -40,31 +38,18 @@ fn filled(fill: Fill, roots: &[&str]) -> TestNode {
 
 /// Fills a node, copies everything from it into an empty store, and compares every hash.
 fn check(fill: Fill) {
-    if !is_root(&format!("substitute {fill:?}")) {
-        return;
-    }
+    require_root!();
     let host = NixClient::host();
     let closure = Closure::load("S");
     let odd = odd_paths::add(&host);
-    let roots: Vec<&str> = odd
-        .iter()
-        .map(String::as_str)
-        .chain([closure.root.as_str()])
-        .collect();
+    let roots = Vec::from_iter(odd.iter().chain([&closure.root]).map(String::as_str));
     let node = filled(fill, &roots);
 
     let nix = NixClient::fresh(&node, "main");
     let url = node.url("main");
     look_into(&nix, &url, &roots);
-    let args: Vec<&str> = ["copy", "--from", &url]
-        .into_iter()
-        .chain(roots.iter().copied())
-        .collect();
-    nix.run("nix", &args).succeeds();
-    let all: Vec<&str> = closure
-        .all()
-        .chain(odd.iter().map(String::as_str))
-        .collect();
+    nix.copy_from(&url, &roots).succeeds();
+    let all = Vec::from_iter(closure.all().chain(odd.iter().map(String::as_str)));
     assert_eq!(nix.nar_hashes(&all), host.nar_hashes(&all));
     nix.verify_store();
 }
@@ -72,17 +57,12 @@ fn check(fill: Fill) {
 /// Asserts that `nix path-info --store` lists the whole closure and each NAR matches its narinfo.
 #[track_caller]
 fn look_into(nix: &NixClient, url: &str, roots: &[&str]) {
-    let lines = |outcome: Outcome| {
-        let lines = outcome.succeeds();
-        lines.lines().map(str::to_owned).collect::<BTreeSet<_>>()
-    };
     let args = ["path-info", "--recursive", "--store", url];
-    let listed = lines(nix.run("nix", &[&args, roots].concat()));
-    let args = ["--query", "--requisites"];
-    let known = lines(NixClient::host().run("nix-store", &[&args, roots].concat()));
-    assert_eq!(listed, known);
+    let listed = nix.run_ok("nix", &[&args, roots].concat()).into_lines();
+    let known = NixClient::host().query("--requisites", roots);
+    assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from_iter(known));
     let args = ["store", "verify", "--recursive", "--store", url];
-    nix.run("nix", &[&args, roots].concat()).succeeds();
+    nix.run_ok("nix", &[&args, roots].concat());
 }
 
 #[test]
@@ -117,112 +97,70 @@ fn s15_paths_uploaded_uncompressed_are_copied_from_the_node() {
 
 #[test]
 fn nix_store_realises_from_a_pushed_node() {
-    if is_root("realise after push") {
-        realise(Fill::Push);
-    }
+    require_root!();
+    realise(Fill::Push);
 }
 
 #[test]
 fn nix_store_realises_from_an_uploaded_node() {
-    if is_root("realise after upload") {
-        realise(Fill::Copy("zstd"));
-    }
+    require_root!();
+    realise(Fill::Copy("zstd"));
 }
 
 /// The node as a substituter, as a build sees it.
 fn realise(fill: Fill) {
     let closure = Closure::load("S");
     let odd = odd_paths::add(&NixClient::host());
-    let roots: Vec<&str> = odd
-        .iter()
-        .map(String::as_str)
-        .chain([closure.root.as_str()])
-        .collect();
+    let roots = Vec::from_iter(odd.iter().chain([&closure.root]).map(String::as_str));
     let node = filled(fill, &roots);
     let nix = NixClient::fresh(&node, "main");
-    let args: Vec<&str> = ["--realise"].into_iter().chain(roots).collect();
-    nix.run("nix-store", &args).succeeds();
-    nix.verify_store();
+    fetch_verified(&nix, &roots);
     assert!(closure.all().all(|path| nix.physical(path).exists()));
 }
 
 /// S12: `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
 fn s12_nix_looks_into_the_node_without_downloading_all_of_it() {
-    if !is_root("s12") {
-        return;
-    }
+    require_root!();
     let closure = Closure::load("S");
     let node = filled(Fill::Push, &[&closure.root]);
     let nix = NixClient::fresh(&node, "main");
-    let url = node.url("main");
+    inspect(&node, &closure, |args| nix.run("nix", args));
+}
 
-    let listed = nix.run(
-        "nix",
-        &["path-info", "--recursive", "--store", &url, &closure.root],
-    );
-    let listed = listed.succeeds();
+/// Runs the commands of `nix` that look into a store, on a node that holds `closure`.
+pub(crate) fn inspect(node: &TestNode, closure: &Closure, nix: impl Fn(&[&str]) -> Outcome) {
+    let (url, root) = (node.url("main"), &closure.root);
+    let ask = |words: &[&str], path: &str| nix(&[words, &["--store", &url, path]].concat());
+
+    let listed = ask(&["path-info", "--recursive"], root).succeeds();
     assert_eq!(listed.lines().count(), closure.all().count());
     let absent = "/nix/store/00000000000000000000000000000000-absent";
-    nix.run("nix", &["path-info", "--store", &url, absent])
-        .fails()
-        .says("is not valid");
+    ask(&["path-info"], absent).fails().prints("is not valid");
+    ask(&["store", "verify", "--recursive"], root).succeeds();
 
-    nix.run(
-        "nix",
-        &[
-            "store",
-            "verify",
-            "--recursive",
-            "--store",
-            &url,
-            &closure.root,
-        ],
-    )
-    .succeeds();
-
-    let manifest = format!("{}/manifest", closure.root);
-    let listing = nix.run(
-        "nix",
-        &[
-            "store",
-            "ls",
-            "--json",
-            "--recursive",
-            "--store",
-            &url,
-            &closure.root,
-        ],
-    );
-    let listing: serde_json::Value =
-        serde_json::from_str(&listing.succeeds().stdout).expect("a listing");
-    assert_eq!(listing["entries"]["manifest"]["type"], "regular");
-    let shown = nix
-        .run("nix", &["store", "cat", "--store", &url, &manifest])
-        .succeeds();
+    let listing = ask(&["store", "ls", "--json", "--recursive"], root).succeeds();
+    assert_eq!(listing.json()["entries"]["manifest"]["type"], "regular");
+    let manifest = format!("{root}/manifest");
+    let shown = ask(&["store", "cat"], &manifest).succeeds();
     assert_eq!(shown.stdout.as_bytes(), NixClient::host().read(&manifest));
 }
 
 /// S12: build logs, listings and debug information travel with `nix copy` and come back.
 #[test]
 fn s12_logs_listings_and_debug_info_come_back() {
-    if !is_root("s12 logs") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let host = NixClient::host().authorised(&node);
     let url = node.url("main");
-    let drv = host.instantiate("run \"s12-logged\" ''echo the log says so; echo x > $out''");
-    host.run("nix-store", &["--realise", &drv]).succeeds();
-    host.run("nix", &["store", "copy-log", "--to", &url, &drv])
-        .succeeds();
+    let drv = host.instantiate("run \"s12-logged\" ''echo a line of the log; echo x > $out''");
+    host.realise(&[&drv]).succeeds();
+    host.run_ok("nix", &["store", "copy-log", "--to", &url, &drv]);
     // Nix shows a log only of a derivation that the store has.
-    host.run("nix", &["copy", "--derivation", "--to", &url, &drv])
-        .succeeds();
+    host.run_ok("nix", &["copy", "--derivation", "--to", &url, &drv]);
     let nix = NixClient::fresh(&node, "main");
-    nix.run("nix", &["log", "--store", &url, &drv])
-        .succeeds()
-        .says("the log says so");
+    nix.run_ok("nix", &["log", "--store", &url, &drv])
+        .prints("a line of the log");
 
     let id = "0123456789abcdef0123456789abcdef01234567";
     let script = format!(
@@ -231,15 +169,11 @@ fn s12_logs_listings_and_debug_info_come_back() {
         &id[..2],
         &id[2..]
     );
-    let path = host
-        .build(&format!("run \"s12-debug\" ''{script}''"))
-        .remove(0);
+    let path = built_path("s12-debug", &script);
     let to = format!("{url}?compression=zstd&write-nar-listing=1&index-debug-info=1");
-    host.run("nix", &["copy", "--to", &to, &path]).succeeds();
+    host.copy_to(&to, &[&path]).succeeds();
     let get = |target: String| {
-        let response = Request::get(&target)
-            .send(node.address())
-            .expect("an answer");
+        let response = node.send(Request::get(&target));
         assert_eq!(response.status, 200, "{target}: {}", response.text());
         serde_json::from_slice::<serde_json::Value>(&response.body).expect("JSON")
     };
@@ -248,12 +182,7 @@ fn s12_logs_listings_and_debug_info_come_back() {
         .as_str()
         .expect("an archive")
         .trim_start_matches("../");
-    assert_eq!(
-        node.get(&format!("/main/{archive}"))
-            .expect("an answer")
-            .status,
-        200
-    );
+    assert_eq!(node.get(&format!("/main/{archive}")).status, 200);
     let listing = get(format!("/main/{}.ls", hash_part(&path)));
     assert_eq!(listing["root"]["entries"]["lib"]["type"], "directory");
 }
@@ -261,56 +190,38 @@ fn s12_logs_listings_and_debug_info_come_back() {
 /// The listing that the node makes is the one that Nix would have made, byte for byte.
 #[test]
 fn s12_a_listing_is_what_nix_writes() {
-    if !is_root("s12 listings") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let host = NixClient::host();
     let closure = Closure::load("S");
     node.push(&[&closure.root]).succeeds();
-    let dir = tempfile::TempDir::new().expect("make a directory");
+    let dir = temp_dir();
     let to = format!(
         "file://{}?compression=none&write-nar-listing=1",
         dir.path().display()
     );
-    host.run("nix", &["copy", "--to", &to, &closure.root])
-        .succeeds();
+    host.copy_to(&to, &[&closure.root]).succeeds();
     for path in closure.all() {
         let name = format!("{}.ls", hash_part(path));
         let by_nix = std::fs::read_to_string(dir.path().join(&name)).expect("Nix wrote a listing");
-        let by_node = node
-            .get(&format!("/main/{name}"))
-            .expect("an answer")
-            .text();
+        let by_node = node.get(&format!("/main/{name}")).text();
         assert_eq!(by_node, by_nix, "{path}");
     }
 }
 
-/// Signatures that paths bring along are kept beside the node's own (S6).
+/// The existing signatures of a path are kept beside the node's own (S6).
 #[test]
 fn s6_upstream_signatures_are_kept() {
-    if !is_root("s6 signatures") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let upstream = KeyPair::generate("upstream-1");
     let host = NixClient::host();
     let path = host.build("run \"s6-signed\" ''echo x > $out''").remove(0);
-    host.run(
-        "nix",
-        &[
-            "store",
-            "sign",
-            "--key-file",
-            &upstream.secret_file(),
-            &path,
-        ],
-    )
-    .succeeds();
+    host.sign(&path, &upstream);
     node.push(&[&path]).succeeds();
     for key in [upstream.public, node.public_key("main")] {
         let nix = NixClient::fresh(&node, "main").trusting(&key);
-        nix.run("nix-store", &["--realise", &path]).succeeds();
+        nix.realise(&[&path]).succeeds();
         assert!(nix.has(&path), "with {key}");
     }
 }
@@ -318,22 +229,18 @@ fn s6_upstream_signatures_are_kept() {
 /// Without a key that it trusts, Nix takes nothing from the node.
 #[test]
 fn a_client_that_trusts_another_key_takes_nothing() {
-    if !is_root("wrong key") {
-        return;
-    }
-    let path = NixClient::host()
-        .build("run \"untrusted\" ''echo x > $out''")
-        .remove(0);
+    require_root!();
+    let path = built_path("untrusted", "echo x > $out");
     let node = filled(Fill::Push, &[&path]);
     let other = KeyPair::generate("main-1");
     for nix in [
         NixClient::fresh(&node, "main").trusting(""),
         NixClient::fresh(&node, "main").trusting(&other.public),
     ] {
-        nix.run("nix", &["copy", "--from", &node.url("main"), &path])
+        nix.copy_from(&node.url("main"), &[&path])
             .fails()
-            .says("lacks a valid signature");
-        nix.run("nix-store", &["--realise", &path]).fails();
+            .prints("lacks a valid signature");
+        nix.realise(&[&path]).fails();
         assert!(!nix.has(&path));
     }
 }
@@ -341,14 +248,12 @@ fn a_client_that_trusts_another_key_takes_nothing() {
 /// Content-addressed paths keep their `CA` field.
 #[test]
 fn content_addressed_paths_need_no_key() {
-    if !is_root("content-addressed") {
-        return;
-    }
+    require_root!();
     let path = NixClient::host().add_file("content-addressed", b"x");
     for fill in [Fill::Push, Fill::Copy("xz")] {
         let node = filled(fill, &[&path]);
         let nix = NixClient::fresh(&node, "main").trusting("");
-        nix.run("nix-store", &["--realise", &path]).succeeds();
+        nix.realise(&[&path]).succeeds();
         assert!(nix.has(&path), "{fill:?}");
     }
 }
@@ -357,20 +262,9 @@ fn content_addressed_paths_need_no_key() {
 /// or lost what it had.
 #[test]
 fn s1_a_build_goes_on_with_the_next_substituter() {
-    if !is_root("s1") {
-        return;
-    }
-    let host = NixClient::host();
-    let path = host.build("run \"s1-next\" ''echo x > $out''").remove(0);
-    let next = KeyPair::generate("next-1");
-    let dir = tempfile::TempDir::new().expect("make a directory");
-    let second = format!("file://{}", dir.path().display());
-    let signing = format!("{second}?secret-key={}", next.secret_file());
-    host.run("nix", &["copy", "--to", &signing, &path])
-        .succeeds();
-
-    // By default, Nix prefers a `file://` cache.
-    let last = format!("{second}?priority=100");
+    require_root!();
+    let path = built_path("s1-next", "echo x > $out");
+    let next = NextSubstituter::holding(&path);
     let asked = |node: &TestNode| {
         let status = node.status();
         status.narinfo_hits + status.narinfo_misses
@@ -378,10 +272,8 @@ fn s1_a_build_goes_on_with_the_next_substituter() {
     let mut node = TestNode::start();
     let realise = |node: &TestNode, what: &str| {
         let asked_before = asked(node);
-        let keys = format!("{} {}", node.public_key("main"), next.public);
-        let nix = NixClient::fresh(node, "main").trusting(&keys);
-        let nix = nix.substituter(&format!("{} {last}", node.url("main")));
-        nix.run("nix-store", &["--realise", &path]).succeeds();
+        let nix = next.behind(&node.url("main"), &node.public_key("main"));
+        nix.realise(&[&path]).succeeds();
         assert!(nix.has(&path), "{what}");
         assert!(asked(node) > asked_before, "the node was not asked: {what}");
     };
@@ -391,17 +283,14 @@ fn s1_a_build_goes_on_with_the_next_substituter() {
         std::fs::remove_file(pack).expect("remove a pack");
     }
     realise(&node, "the node's packs are gone while it runs");
-    node.kill();
-    node.start_again();
+    node.crash_and_restart();
     realise(&node, "the node's packs are gone when it starts");
 }
 
 /// Sixteen builds at once, four of them into one store.
 #[test]
 fn many_clients_substitute_at_once() {
-    if !is_root("many clients") {
-        return;
-    }
+    require_root!();
     let host = NixClient::host();
     let paths = host.build(
         "builtins.genList (n: run \"many-${toString n}\" ''head -c 300000 /dev/urandom > $out'') 8",
@@ -409,24 +298,15 @@ fn many_clients_substitute_at_once() {
     let roots: Vec<&str> = paths.iter().map(String::as_str).collect();
     let node = filled(Fill::Push, &roots);
     let shared = NixClient::fresh(&node, "main");
+    // Nix cannot create one store from several processes at once.
+    shared.run_ok("nix-store", &["--init"]);
     // Each client has its own narinfo cache: Nix 2.8 cannot share one that is still being created.
-    let realise = |nix: NixClient| {
-        let args: Vec<&str> = ["--realise"]
-            .into_iter()
-            .chain(roots.iter().copied())
-            .collect();
-        nix.run("nix-store", &args).succeeds()
-    };
-    thread::scope(|scope| {
-        for number in 0..16 {
-            let nix = NixClient::fresh(&node, "main");
-            let nix = if number < 4 {
-                nix.sharing_store_of(&shared)
-            } else {
-                nix
-            };
-            scope.spawn(|| realise(nix));
+    in_parallel(0..16, |number| {
+        let mut nix = NixClient::fresh(&node, "main");
+        if number < 4 {
+            nix = nix.sharing_store_of(&shared);
         }
+        nix.realise(&roots).succeeds();
     });
     shared.verify_store();
 }
@@ -434,31 +314,16 @@ fn many_clients_substitute_at_once() {
 /// Reading a closure changes nothing: only GET and HEAD are ever sent, and no retries are needed.
 #[test]
 fn reading_uses_only_get_and_head() {
-    if !is_root("methods of a reader") {
-        return;
-    }
+    require_root!();
     let closure = Closure::load("S");
     let node = filled(Fill::Push, &[&closure.root]);
-    let proxy = testnet::proxy::FaultProxy::clean(node.address());
+    let proxy = FaultProxy::clean(node.address());
     let nix = NixClient::fresh(&node, "main").substituter(&proxy.url("main"));
-    nix.run(
-        "nix",
-        &["copy", "--from", &proxy.url("main"), &closure.root],
-    )
-    .succeeds();
-    let log = proxy.log();
-    assert!(
-        log.iter()
-            .all(|exchange| matches!(exchange.head.method.as_str(), "GET" | "HEAD"))
-    );
-    assert!(
-        log.iter().all(|exchange| exchange.status == Some(200)),
-        "{:?}",
-        proxy.summary()
-    );
-    let nars = log
-        .iter()
-        .filter(|exchange| exchange.head.target.contains("/nar/"))
-        .count();
-    assert_eq!(nars, closure.all().count());
+    nix.copy_from(&proxy.url("main"), &[&closure.root])
+        .succeeds();
+    for exchange in proxy.log() {
+        assert!(matches!(exchange.head.method.as_str(), "GET" | "HEAD"));
+        assert_eq!(exchange.status, Some(200), "{exchange:?}");
+    }
+    assert_eq!(proxy.requests("/nar/").len(), closure.all().count());
 }

@@ -1,26 +1,19 @@
 //! Rows P8 and P9: unattended pushing of the host's builds.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use tempfile::TempDir;
 use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, attic_node, eventually, is_root};
-use testnet::served::Served;
+use testnet::program::{self, attic_node, eventually, until};
+use testnet::sys::{NOBODY, base_name, dir_of_nobody, temp_dir, unix_time};
 
 use crate::docs::example;
-
-/// Status of the narinfo of a path.
-fn narinfo(node: &TestNode, path: &str) -> u16 {
-    let hash = &path.trim_start_matches("/nix/store/")[..32];
-    let answer = node.get(&format!("/main/{hash}.narinfo"));
-    answer.expect("an answer").status
-}
+use crate::support::{fresh_path, narinfo_status};
 
 /// The host's Nix with a hook that adds to `queue`. Uses a script, because hooks take no arguments.
 fn hooked(dir: &Path, queue: &Path) -> NixClient {
@@ -36,38 +29,25 @@ fn hooked(dir: &Path, queue: &Path) -> NixClient {
     NixClient::host().set("post-build-hook", &script.display().to_string())
 }
 
-/// Builds something that was never built before.
-fn build(nix: &NixClient, name: &str) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.expect("after 1970").as_nanos();
-    let built = nix.build(&format!("run \"{name}\" \"echo {now} > $out\""));
-    built.into_iter().next().expect("one output")
-}
-
 #[test]
 fn p9_built_paths_are_queued_and_flushed() {
-    if !is_root("p9 flush") {
-        return;
-    }
-    let (node, dir) = (TestNode::start(), TempDir::new().expect("make a directory"));
+    require_root!();
+    let (node, dir) = (TestNode::start(), temp_dir());
     let queue: PathBuf = node.data_dir().join("queue");
-    let path = build(&hooked(dir.path(), &queue), "p9-flushed");
-    assert_eq!(narinfo(&node, &path), 404);
+    let path = fresh_path(&hooked(dir.path(), &queue), "p9-flushed");
+    assert_eq!(narinfo_status(&node, &path), 404);
     let cli = node.cli();
-    let name = path.trim_start_matches("/nix/store/");
-    cli.run(&["queue", "list"]).succeeds().says(name);
-    cli.run(&["queue", "flush", "main", "--wait"])
-        .succeeds()
-        .says("All done!");
-    assert_eq!(narinfo(&node, &path), 200);
+    let name = base_name(&path);
+    cli.run_ok(&["queue", "list"]).prints(name);
+    cli.run_ok(&["queue", "flush", "main", "--wait"])
+        .prints("All done!");
+    assert_eq!(narinfo_status(&node, &path), 200);
 }
 
 /// Row P16: runs the recipe in `docs/build-machines.md` verbatim on a fresh host.
 #[test]
 fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
-    if !is_root("p16 recipe") {
-        return;
-    }
+    require_root!();
     let page = include_str!("../../../docs/build-machines.md");
     let recipe = example("build-machines.md", "Without root");
     let script = format!("{recipe}kill $!; wait\n");
@@ -82,9 +62,8 @@ fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
     let host = network.add_host();
     let nix = NixClient::host().at(network.place(host));
     let nix = nix.unset("substituters").unset("trusted-public-keys");
-    let flake = TempDir::new().expect("make a directory");
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.expect("after 1970").as_nanos();
+    let flake = temp_dir();
+    let now = unix_time().as_nanos();
     let derivation = format!(
         "{{ outputs = _: {{ packages.x86_64-linux.default = derivation {{
             name = \"p16\"; system = \"x86_64-linux\"; builder = \"/bin/sh\";
@@ -104,66 +83,49 @@ fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
     let result = fs::read_link(flake.path().join("result")).expect("it was built");
     let result = result.display().to_string();
     let node = &cluster[0];
-    assert!(matches!(node.read(&result), Served::Whole(_)), "{result}");
-    eventually("the machine to be gone", Duration::from_secs(30), || {
-        cluster.connected(0).is_empty().then_some(())
-    });
+    node.read_whole(&result);
+    until("the machine to be gone", || cluster.connected(0).is_empty());
 }
 
 /// A hook run by root leaves no root-owned files in the node user's directory.
 #[test]
 fn p9_the_hook_acts_as_the_owner_of_the_queue() {
-    if !is_root("p9 owner") {
-        return;
-    }
-    let dir = TempDir::new().expect("make a directory");
-    fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("open the directory");
-    let data = dir.path().join("data");
-    fs::create_dir(&data).expect("make a directory");
-    chown(&data, Some(NOBODY), Some(NOBODY)).expect("give it away");
-    let queue = data.join("queue");
-    let path = build(&hooked(dir.path(), &queue), "p9-owner");
+    require_root!();
+    let dir = temp_dir();
+    let queue = dir_of_nobody(dir.path(), "data").join("queue");
+    let path = fresh_path(&hooked(dir.path(), &queue), "p9-owner");
     let incoming = queue.join("incoming");
     for made in [&queue, &incoming] {
         let metadata = fs::metadata(made).expect("the hook has made it");
         assert_eq!((metadata.uid(), metadata.gid()), (NOBODY, NOBODY));
     }
     let text = fs::read_to_string(&incoming).expect("read the queue");
-    assert!(
-        text.contains(path.trim_start_matches("/nix/store/")),
-        "{text}"
-    );
+    assert!(text.contains(base_name(&path)), "{text}");
     let node = TestNode::start();
     let queue = queue.display().to_string();
-    node.cli()
-        .run(&["queue", "flush", "main", "--queue", &queue])
+    node.run(&["queue", "flush", "main", "--queue", &queue])
         .exits_with(1)
-        .says("hint: run as that user");
+        .prints("hint: run as that user");
 }
 
 /// A directory's owner controls its symlinks, so root's hook must not follow them to a place that
 /// only root may write.
 #[test]
 fn p9_the_hook_is_not_led_astray_by_links() {
-    if !is_root("p9 links") {
-        return;
-    }
-    let dir = TempDir::new().expect("make a directory");
+    require_root!();
+    let dir = temp_dir();
     let at = |name: &str| dir.path().join(name);
-    fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("open the directory");
-    for name in ["roots", "theirs"] {
-        fs::create_dir(at(name)).expect("make a directory");
-    }
+    dir_of_nobody(dir.path(), "theirs");
+    fs::create_dir(at("roots")).expect("make a directory");
     symlink("../roots", at("theirs/link")).expect("make a link");
     symlink("theirs/link", at("data")).expect("make a link");
-    chown(at("theirs"), Some(NOBODY), Some(NOBODY)).expect("give it away");
     let hook = |queue: &Path| {
         let mut command = Command::new(attic_node());
         command.args(["hook", "--queue"]).arg(queue);
         command.env("OUT_PATHS", "/nix/store/00000000000000000000000000000000-x");
         program::run(&mut command).succeeds()
     };
-    hook(&at("data/queue")).says("not queued");
+    hook(&at("data/queue")).prints("not queued");
     assert!(
         !at("roots/queue").exists(),
         "made by root for somebody else"
@@ -178,11 +140,9 @@ fn p8_new_store_paths_are_pushed_automatically() {
     nix.add_file("p8-before", b"before");
     let root = nix.physical("/").display().to_string();
     let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
-    watch.wait_until_it_says("Pushing new store paths", Duration::from_secs(60));
+    watch.wait_for_stderr("Pushing new store paths");
     let path = nix.add_file("p8-new", b"new");
-    eventually("it to be pushed", Duration::from_secs(60), || {
-        (narinfo(&node, &path) == 200).then_some(())
-    });
+    until("it to be pushed", || narinfo_status(&node, &path) == 200);
     watch.terminate().succeeds();
 }
 
@@ -192,7 +152,7 @@ fn p8_a_watcher_reports_liveness_and_backlog() {
     let (mut node, nix) = (TestNode::start(), NixClient::empty());
     // Create the store to watch.
     nix.add_file("p8-earlier", b"earlier");
-    let dir = TempDir::new().expect("make a directory");
+    let dir = temp_dir();
     let file = dir.path().join("watcher.prom");
     let [root, metrics] = [&nix.physical("/"), &file].map(|path| path.display().to_string());
     let watch = node.cli().start(&[
@@ -230,9 +190,6 @@ fn p8_a_watcher_reports_liveness_and_backlog() {
     wait("it to be pushed", &|[seen, pushed_until, waiting]| {
         waiting == 0 && pushed_until == seen && seen > later
     });
-    assert_eq!(narinfo(&node, &path), 200);
+    assert_eq!(narinfo_status(&node, &path), 200);
     watch.terminate().succeeds();
 }
-
-/// The user that owns nothing else.
-const NOBODY: u32 = 65_534;

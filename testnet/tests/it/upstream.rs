@@ -1,39 +1,39 @@
 //! Rows S1, S7, S8, S9 and S10 with real Nix: one substituter on localhost in front of binary caches on
 //! the web, as `nix copy --to file://` writes them.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::thread;
-use std::time::Duration;
+use std::{fs, thread};
 
 use testnet::cluster::Cluster;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{KeyPair, NixClient, random_path};
 use testnet::node::TestNode;
-use testnet::program::{eventually, is_root};
-use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
-use testnet::served::hash_part;
+use testnet::program::until;
+use testnet::proxy::{Fault, FaultProxy, Head};
 use testnet::static_cache::StaticCache;
+use testnet::sys::hash_part;
+
+use crate::support::{NextSubstituter, fetch_verified, narinfo_status};
 
 pub(crate) mod shared;
 
-/// A host store path with `len` incompressible bytes. It is built rather than added, so Nix
-/// requires a signature.
+/// An upstream that holds one path of `len` random bytes, and that path.
 #[track_caller]
-pub(crate) fn path(name: &str, len: usize) -> String {
-    let built = format!("run \"{name}\" ''head -c {len} /dev/urandom > $out''");
-    NixClient::host().build(&built).remove(0)
+fn upstream_with(name: &str, len: usize, compression: &str) -> (StaticCache, String) {
+    let (upstream, path) = (StaticCache::serve("upstream-1"), random_path(name, len));
+    upstream.add(&[&path], compression);
+    (upstream, path)
 }
 
 /// Rebuilds a path with different contents, as another builder might.
 #[track_caller]
 fn rebuilt(name: &str, len: usize) -> String {
     let host = NixClient::host();
-    let old = path(name, len);
+    let old = random_path(name, len);
     let old_hash = host.nar_hashes(&[&old]);
-    host.run("nix-store", &["--delete", &old]).succeeds();
-    let new = path(name, len);
+    host.run_ok("nix-store", &["--delete", &old]);
+    let new = random_path(name, len);
     assert_eq!(old, new);
     assert_ne!(old_hash, host.nar_hashes(&[&new]));
     new
@@ -57,47 +57,27 @@ pub(crate) fn nix(node: &TestNode, upstreams: &[&StaticCache]) -> NixClient {
     NixClient::fresh(node, "main").trusting(&keys.join(" "))
 }
 
-/// The proxied requests whose target contains `text`.
-pub(crate) fn asked(proxy: &FaultProxy, text: &str) -> Vec<Exchange> {
-    let of = |exchange: &Exchange| exchange.head.target.contains(text);
-    proxy.log().into_iter().filter(of).collect()
+/// Asserts the number of NAR requests that reached an upstream.
+#[track_caller]
+fn assert_downloads(proxy: &FaultProxy, count: usize) {
+    assert_eq!(proxy.requests("/nar/").len(), count, "{:#?}", proxy.log());
 }
 
 fn is_nar(head: &Head) -> bool {
     head.target.contains("/nar/")
 }
 
-/// Status of a narinfo request for a path.
-#[track_caller]
-fn status(node: &TestNode, path: &str) -> u16 {
-    let target = format!("/main/{}.narinfo", hash_part(path));
-    node.get(&target).expect("the node answers").status
-}
-
-/// The NAR target from a node's narinfo for a path.
-#[track_caller]
-fn nar_target(node: &TestNode, path: &str) -> String {
-    let narinfo = format!("/main/{}.narinfo", hash_part(path));
-    let narinfo = node.get(&narinfo).expect("the node answers").text();
-    let url = narinfo.lines().find_map(|line| line.strip_prefix("URL: "));
-    format!("/main/{}", url.expect("a narinfo has a URL"))
-}
-
 /// Two upstreams, every compression that Nix writes: each path is fetched once, by whichever Nix
 /// asks first, and the next Nix has it from the node.
 #[test]
 fn s7_paths_of_two_upstreams_come_through_the_node_once() {
-    if !is_root("s7 compressions") {
-        return;
-    }
-    let (first, second) = (
-        StaticCache::serve("first-1"),
-        StaticCache::serve("second-1"),
-    );
+    require_root!();
+    let first = StaticCache::serve("first-1");
+    let second = StaticCache::serve("second-1");
     let compressions = ["xz", "zstd", "bzip2", "gzip", "br", "none"];
     let mut paths = Vec::new();
     for (number, compression) in compressions.into_iter().enumerate() {
-        let path = path(&format!("s7-{compression}"), 2 << 20);
+        let path = random_path(&format!("s7-{compression}"), 2 << 20);
         let upstream = if number % 2 == 0 { &first } else { &second };
         upstream.add(&[&path], compression);
         paths.push(path);
@@ -109,66 +89,47 @@ fn s7_paths_of_two_upstreams_come_through_the_node_once() {
         (two, &*second.key.public),
     ]));
     let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-    for round in 0..2 {
+    for _ in 0..2 {
         let nix = nix(&node, &[&first, &second]);
-        let args = [&["--realise"][..], &paths[..]].concat();
-        nix.run("nix-store", &args).succeeds();
+        nix.realise(&paths).succeeds();
         assert_eq!(nix.nar_hashes(&paths), NixClient::host().nar_hashes(&paths));
         nix.verify_store();
         for proxy in &proxies {
-            assert_eq!(
-                asked(proxy, "/nar/").len(),
-                3,
-                "round {round}: {:#?}",
-                proxy.log()
-            );
+            assert_downloads(proxy, 3);
         }
     }
     // Trusting only the cache's key works too: the node signs paths that an upstream signed.
-    let trusting = NixClient::fresh(&node, "main");
-    let args = [&["--realise"][..], &paths[..]].concat();
-    trusting.run("nix-store", &args).succeeds();
+    NixClient::fresh(&node, "main").realise(&paths).succeeds();
 }
 
 /// A path without a trusted signature is a miss.
 #[test]
 fn s7_a_path_signed_with_an_unknown_key_is_refused() {
-    if !is_root("s7 unknown key") {
-        return;
-    }
-    let upstream = StaticCache::serve("upstream-1");
-    let path = path("s7-unknown-key", 1 << 20);
-    upstream.add(&[&path], "xz");
+    require_root!();
+    let (upstream, path) = upstream_with("s7-unknown-key", 1 << 20, "xz");
     let other = KeyPair::generate("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
     let node = TestNode::with_config(&config(&[(&proxy, &*other.public)]));
-    assert_eq!(status(&node, &path), 404);
+    assert_eq!(narinfo_status(&node, &path), 404);
     let nix = nix(&node, &[&upstream]);
-    nix.run("nix-store", &["--realise", &path]).fails();
-    assert_eq!(asked(&proxy, "/nar/"), []);
-    node.cli()
-        .run(&["status"])
-        .succeeds()
-        .says("0 found, 0 B received");
+    nix.realise(&[&path]).fails();
+    assert_eq!(proxy.requests("/nar/"), []);
+    node.run_ok(&["status"]).prints("0 found, 0 B received");
 }
 
 #[test]
 fn g11_status_counts_upstream_hits() {
-    if !is_root("g11 hits") {
-        return;
-    }
-    let upstream = StaticCache::serve("upstream-1");
-    let path = path("g11-hits", 1000);
-    upstream.add(&[&path], "xz");
+    require_root!();
+    let (upstream, path) = upstream_with("g11-hits", 1000, "xz");
     let proxy = FaultProxy::clean(upstream.address());
     let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
-    assert_eq!(status(&node, &path), 200);
-    let said = node.cli().run(&["status"]).succeeds();
-    said.says("Narinfo: 1 found, 0 not (100.0% hits)");
+    assert_eq!(narinfo_status(&node, &path), 200);
+    let output = node.run_ok(&["status"]);
+    output.prints("Narinfo: 1 found, 0 not (100.0% hits)");
     let missing = "/nix/store/00000000000000000000000000000000-missing";
-    assert_eq!(status(&node, missing), 404);
-    let said = node.cli().run(&["status"]).succeeds();
-    said.says("Narinfo: 1 found, 1 not (50.0% hits)");
+    assert_eq!(narinfo_status(&node, missing), 404);
+    let output = node.run_ok(&["status"]);
+    output.prints("Narinfo: 1 found, 1 not (50.0% hits)");
 }
 
 /// An upstream for a nonexistent cache is never used and may be a typo. `status`, `config check`
@@ -180,65 +141,50 @@ fn g16_an_upstream_for_a_missing_cache_is_reported() {
         "[[upstream]]\nurl = \"http://127.0.0.1:9\"\npublic-keys = [\"{key}\"]\n\
          caches = [\"mian\", \"main\"]\n"
     ));
-    let (told, checked) = (
-        "there is no cache mian",
-        "is for cache mian, which is not there",
-    );
-    node.cli().run(&["status"]).succeeds().says(told);
-    let check = node.cli().run(&["config", "check"]).succeeds();
-    let check = check.says(checked);
+    let listed = "there is no cache mian";
+    let checked = "is for cache mian, which is not there";
+    node.run_ok(&["status"]).prints(listed);
+    let check = node.run_ok(&["config", "check"]);
+    let check = check.prints(checked);
     assert!(!check.stderr.contains("cache main"), "{check}");
     let log = node.log();
     let warned = |line: &str| line.contains("upstream is for a cache that is not there");
     let warnings: Vec<&str> = log.lines().filter(|line| warned(line)).collect();
     assert!(warnings.len() == 1 && warnings[0].contains("mian"), "{log}");
 
-    node.cli().run(&["cache", "create", "mian"]).succeeds();
-    let status = node.cli().run(&["status"]).succeeds();
-    assert!(!status.stdout.contains(told), "{status}");
-    let check = node.cli().run(&["config", "check"]).succeeds();
+    node.run_ok(&["cache", "create", "mian"]);
+    let status = node.run_ok(&["status"]);
+    assert!(!status.stdout.contains(listed), "{status}");
+    let check = node.run_ok(&["config", "check"]);
     assert!(!check.stderr.contains(checked), "{check}");
 }
 
 #[test]
 fn s7_the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
-    if !is_root("s7 second node") {
-        return;
-    }
-    let upstream = StaticCache::serve("upstream-1");
-    let path = path("s7-second-node", 5 << 20);
-    upstream.add(&[&path], "xz");
+    require_root!();
+    let (upstream, path) = upstream_with("s7-second-node", 5 << 20, "xz");
     let proxy = FaultProxy::clean(upstream.address());
     let config = config(&[(&proxy, &*upstream.key.public)]);
     let cluster = Cluster::on_loopback(2, &config).join_all();
     let first = nix(&cluster[0], &[&upstream]);
-    first.run("nix-store", &["--realise", &path]).succeeds();
-    assert_eq!(asked(&proxy, "/nar/").len(), 1);
+    first.realise(&[&path]).succeeds();
+    assert_eq!(proxy.requests("/nar/").len(), 1);
     // Until the announcement arrives, the second node would use the upstream too.
     let target = format!("/main/{}.narinfo", hash_part(&path));
-    eventually(
-        "the second node to hear of it",
-        Duration::from_secs(30),
-        || {
-            let narinfo = cluster[1].get(&target).expect("the node answers");
-            narinfo.text().contains("Compression: zstd").then_some(())
-        },
-    );
+    until("the second node to receive the record", || {
+        let narinfo = cluster[1].get(&target);
+        narinfo.text().contains("Compression: zstd")
+    });
     let second = nix(&cluster[1], &[&upstream]);
-    second.run("nix-store", &["--realise", &path]).succeeds();
-    second.verify_store();
-    assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
+    fetch_verified(&second, &[&path]);
+    assert_downloads(&proxy, 1);
 }
 
 /// Nix caches NAR URLs for a month. A restarted node must look them up again.
 #[test]
 fn s7_a_nar_url_survives_a_restart() {
-    if !is_root("s7 restart") {
-        return;
-    }
-    let upstream = StaticCache::serve("upstream-1");
-    let path = path("s7-restart", 3 << 20);
-    upstream.add(&[&path], "xz");
+    require_root!();
+    let (upstream, path) = upstream_with("s7-restart", 3 << 20, "xz");
     for copies in [false, true] {
         let proxy = FaultProxy::clean(upstream.address());
         let mut node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
@@ -246,20 +192,19 @@ fn s7_a_nar_url_survives_a_restart() {
         let front = FaultProxy::clean(node.address());
         let url = front.url("main");
         let nix = nix(&node, &[&upstream]).substituter(&url);
-        nix.run("nix", &["path-info", "--store", &url, &path])
-            .succeeds();
+        nix.run_ok("nix", &["path-info", "--store", &url, &path]);
         assert!(node.stop().success());
         node.start_again();
         front.set_upstream(node.address());
         front.clear_log();
         match copies {
-            false => nix.run("nix-store", &["--realise", &path]).succeeds(),
-            true => nix.run("nix", &["copy", "--from", &url, &path]).succeeds(),
+            false => nix.realise(&[&path]).succeeds(),
+            true => nix.copy_from(&url, &[&path]).succeeds(),
         };
         nix.verify_store();
         // Nix did not ask for the narinfo again.
-        assert_eq!(asked(&front, ".narinfo"), []);
-        assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
+        assert_eq!(front.requests(".narinfo"), []);
+        assert_downloads(&proxy, 1);
     }
 }
 
@@ -267,52 +212,45 @@ fn s7_a_nar_url_survives_a_restart() {
 /// A client with the old narinfo gets the old NAR from another upstream, or nothing.
 #[test]
 fn s5_an_upstream_rebuild_does_not_change_an_old_url() {
-    if !is_root("s5 changed mind") {
-        return;
-    }
+    require_root!();
     let (old, new) = (StaticCache::serve("old-1"), StaticCache::serve("new-1"));
-    let path = path("s5-changed-mind", 2 << 20);
+    let path = random_path("s5-changed-mind", 2 << 20);
     let hashes = NixClient::host().nar_hashes(&[&path]);
     old.add(&[&path], "xz");
-    let (changed, faithful) = (
-        FaultProxy::clean(new.address()),
-        FaultProxy::clean(old.address()),
-    );
+    let changed = FaultProxy::clean(new.address());
+    let faithful = FaultProxy::clean(old.address());
     let both = [(&changed, &*new.key.public), (&faithful, &*old.key.public)];
-    let mut told = Vec::new();
+    let mut clients = Vec::new();
     for _ in 0..2 {
         let node = TestNode::with_config(&config(&both));
         let front = FaultProxy::clean(node.address());
         let nix = nix(&node, &[&old, &new]).substituter(&front.url("main"));
-        nix.run("nix", &["path-info", "--store", &front.url("main"), &path])
-            .succeeds();
-        told.push((node, front, nix));
+        nix.run_ok("nix", &["path-info", "--store", &front.url("main"), &path]);
+        clients.push((node, front, nix));
     }
     rebuilt("s5-changed-mind", 2 << 20);
     new.add(&[&path], "xz");
-    let (mut node, front, nix) = told.remove(0);
+    let (mut node, front, nix) = clients.remove(0);
     assert!(node.stop().success());
     node.start_again();
     front.set_upstream(node.address());
-    nix.run("nix-store", &["--realise", &path]).succeeds();
+    nix.realise(&[&path]).succeeds();
     assert_eq!(nix.nar_hashes(&[&path]), hashes);
-    assert_eq!(asked(&changed, "/nar/"), []);
+    assert_eq!(changed.requests("/nar/"), []);
 
-    let (mut node, front, nix) = told.remove(0);
+    let (mut node, front, nix) = clients.remove(0);
     assert!(node.stop().success());
     node.configure(&config(&both[..1]));
     node.start_again();
     front.set_upstream(node.address());
-    nix.run("nix-store", &["--realise", &path]).fails();
-    let nars = asked(&front, "/nar/");
+    nix.realise(&[&path]).fails();
+    let nars = front.requests("/nar/");
     assert!(!nars.is_empty() && nars.iter().all(|nar| nar.status == Some(404)));
-    assert_eq!(asked(&changed, "/nar/"), []);
+    assert_eq!(changed.requests("/nar/"), []);
     // A new client gets the new build.
-    let asking_now = NixClient::fresh(&node, "main").trusting(&new.key.public);
-    asking_now
-        .run("nix-store", &["--realise", &path])
-        .succeeds();
-    assert_ne!(asking_now.nar_hashes(&[&path]), hashes);
+    let later = NixClient::fresh(&node, "main").trusting(&new.key.public);
+    later.realise(&[&path]).succeeds();
+    assert_ne!(later.nar_hashes(&[&path]), hashes);
 }
 
 /// A dead upstream gets one request, however many paths are looked up.
@@ -324,11 +262,11 @@ fn s8_a_dead_upstream_is_asked_once() {
     let node = TestNode::with_config(&config);
     for number in 0..20 {
         let path = format!("/nix/store/{number:032}-missing");
-        assert_eq!(status(&node, &path), 404);
+        assert_eq!(narinfo_status(&node, &path), 404);
     }
-    assert_eq!(asked(&dead, "narinfo").len(), 1, "{:#?}", dead.log());
-    node.cli().run(&["status"]).succeeds().says("left alone");
-    let json = node.cli().run(&["status", "--json"]).succeeds().stdout;
+    assert_eq!(dead.requests("narinfo").len(), 1, "{:#?}", dead.log());
+    node.run_ok(&["status"]).prints("left alone");
+    let json = node.run_ok(&["status", "--json"]).stdout;
     assert!(json.contains("\"failing_since\""), "{json}");
 }
 
@@ -354,50 +292,42 @@ fn s8_a_late_look_up_is_not_waited_for_again() {
         table(&measure, "measure")
     );
     let node = TestNode::with_config(&config);
-    node.cli().run(&["cache", "create", "measure"]).succeeds();
+    node.run_ok(&["cache", "create", "measure"]);
     let path = "/nix/store/00000000000000000000000000000000-missing";
-    assert_eq!(status(&node, path), 404);
+    assert_eq!(narinfo_status(&node, path), 404);
     // The timing reference is an earlier lookup that waits for its full deadline.
     thread::scope(|scope| {
-        let other = scope.spawn(|| {
-            let target = format!("/measure/{}.narinfo", hash_part(path));
-            node.get(&target).expect("the node answers").status
-        });
+        let other = scope.spawn(|| node.narinfo("measure", path).status);
         measure.wait_for_held_request();
         for _ in 0..3 {
-            assert_eq!(status(&node, path), 404);
+            assert_eq!(narinfo_status(&node, path), 404);
         }
         assert!(!other.is_finished(), "it was waited for again");
         assert_eq!(other.join().expect("no panic"), 404);
     });
-    assert_eq!(asked(&dead, "narinfo").len(), 1, "{:#?}", dead.log());
+    assert_eq!(dead.requests("narinfo").len(), 1, "{:#?}", dead.log());
 }
 
 /// SIGTERM with one NAR streaming and one stalled: the first completes, the second gets a 404, and
 /// the node exits before its shutdown timeout.
 #[test]
 fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
-    if !is_root("stop") {
-        return;
-    }
+    require_root!();
     const LEN: usize = 24 << 20;
     let upstream = StaticCache::serve("upstream-1");
-    let [moving, hanging] = ["stop-moving", "stop-hanging"].map(|name| path(name, LEN));
+    let [moving, hanging] = ["stop-moving", "stop-hanging"].map(|name| random_path(name, LEN));
     upstream.add(&[&moving, &hanging], "none");
     let file = upstream.nar_file(&hanging);
     let held = file.file_name().expect("a file").display().to_string();
     let proxy = FaultProxy::new(upstream.address(), move |head| {
-        match head.target.contains(&held) {
-            true => Fault::Hold,
-            false => Fault::None,
-        }
+        Fault::Hold.when(head.target.contains(&held))
     });
     let config = config(&[(&proxy, &*upstream.key.public)]).replace("\"3s\"", "\"10m\"");
     let config = format!("[http]\nshutdown-timeout = \"10m\"\n{config}");
     let mut node = TestNode::with_config(&config);
-    let (address, waiting) = (node.address(), nar_target(&node, &hanging));
+    let (address, waiting) = (node.address(), node.nar_target(&hanging));
     let mut reading = TcpStream::connect(address).expect("connect");
-    let target = nar_target(&node, &moving);
+    let target = node.nar_target(&moving);
     let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     reading.write_all(request.as_bytes()).expect("ask");
     let mut some = [0; 1000];
@@ -421,11 +351,9 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
 /// ends. Upstreams with another build are still used.
 #[test]
 fn s7_one_bad_download_hides_a_path_no_longer_than_a_miss() {
-    if !is_root("s7 bad download") {
-        return;
-    }
+    require_root!();
     let (bad, good) = (StaticCache::serve("bad-1"), StaticCache::serve("good-1"));
-    let path = path("s7-bad-download", 2 << 20);
+    let path = random_path("s7-bad-download", 2 << 20);
     bad.add(&[&path], "none");
     rebuilt("s7-bad-download", 2 << 20);
     good.add(&[&path], "none");
@@ -441,53 +369,34 @@ fn s7_one_bad_download_hides_a_path_no_longer_than_a_miss() {
         }
         let both = [(&first, &*bad.key.public), (&second, &*good.key.public)];
         let node = TestNode::with_config(&config(&both));
-        let told = nix(&node, &[&bad, &good]);
-        told.run("nix-store", &["--realise", &path]).fails();
-        assert!(!told.has(&path));
-        let asking_now = nix(&node, &[&bad, &good]);
-        asking_now
-            .run("nix-store", &["--realise", &path])
-            .succeeds();
-        asking_now.verify_store();
+        let unlucky = nix(&node, &[&bad, &good]);
+        unlucky.realise(&[&path]).fails();
+        assert!(!unlucky.has(&path));
+        let later = nix(&node, &[&bad, &good]);
+        fetch_verified(&later, &[&path]);
 
         let forgets = "[pull-through]\nnegative-ttl = \"1s\"\n";
         let alone = TestNode::with_config(&format!("{forgets}{}", config(&both[..1])));
-        let told = nix(&alone, &[&bad]);
-        told.run("nix-store", &["--realise", &path]).fails();
+        let unlucky = nix(&alone, &[&bad]);
+        unlucky.realise(&[&path]).fails();
         fs::write(&file, &whole).expect("write a NAR");
-        let narinfo = format!("/main/{}.narinfo", hash_part(&path));
-        eventually(
-            "the upstream to be believed",
-            Duration::from_secs(60),
-            || {
-                let status = alone.get(&narinfo).expect("the node answers").status;
-                (status == 200).then_some(())
-            },
-        );
-        let asking_now = nix(&alone, &[&bad]);
-        asking_now
-            .run("nix-store", &["--realise", &path])
-            .succeeds();
-        asking_now.verify_store();
+        until("the upstream to be used again", || {
+            narinfo_status(&alone, &path) == 200
+        });
+        let later = nix(&alone, &[&bad]);
+        fetch_verified(&later, &[&path]);
     }
 }
 
 /// A client that disconnects does not affect the others.
 #[test]
 fn s9_many_clients_at_once_are_one_download() {
-    if !is_root("s9") {
-        return;
-    }
-    let upstream = StaticCache::serve("upstream-1");
-    let path = path("s9-one-download", 8 << 20);
-    upstream.add(&[&path], "none");
-    let proxy = FaultProxy::new(upstream.address(), |head| match is_nar(head) {
-        true => Fault::Hold,
-        false => Fault::None,
-    });
+    require_root!();
+    let (upstream, path) = upstream_with("s9-one-download", 8 << 20, "none");
+    let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
     let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
-    assert_eq!(status(&node, &path), 200);
-    let target = nar_target(&node, &path);
+    assert_eq!(narinfo_status(&node, &path), 200);
+    let target = node.nar_target(&path);
     let mut leaving = TcpStream::connect(node.address()).expect("connect");
     let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     leaving.write_all(request.as_bytes()).expect("ask");
@@ -496,16 +405,9 @@ fn s9_many_clients_at_once_are_one_download() {
         let clients: Vec<_> = (0..4)
             .map(|_| scope.spawn(|| Request::get(&target).send(node.address())))
             .collect();
-        let nixes: Vec<_> = (0..2)
-            .map(|_| {
-                let nix = nix(&node, &[&upstream]);
-                let path = &path;
-                scope.spawn(move || {
-                    nix.run("nix-store", &["--realise", path]).succeeds();
-                    nix.verify_store();
-                })
-            })
-            .collect();
+        for _ in 0..2 {
+            scope.spawn(|| fetch_verified(&nix(&node, &[&upstream]), &[&path]));
+        }
         proxy.release();
         let mut some = [0; 1000];
         leaving.read_exact(&mut some).expect("read something");
@@ -515,20 +417,15 @@ fn s9_many_clients_at_once_are_one_download() {
             assert!(answer.status == 200 && answer.complete);
             assert!(answer.body.len() > 8 << 20);
         }
-        nixes
-            .into_iter()
-            .for_each(|nix| nix.join().expect("no panic"));
     });
-    assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
+    assert_downloads(&proxy, 1);
 }
 
 /// A build falls back to its next substituter on any upstream fault. Recoverable faults need no
 /// fallback.
 #[test]
 fn s1_no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
-    if !is_root("s1 upstream faults") {
-        return;
-    }
+    require_root!();
     type Decide = fn(&Head) -> Fault;
     let rows: [(&str, Decide); 9] = [
         ("500", |_| Fault::Status(500)),
@@ -536,34 +433,20 @@ fn s1_no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
         ("429", |_| Fault::Status(429)),
         ("closed", |_| Fault::Close),
         ("hanging", |_| Fault::Hold),
-        ("nar 404", |head| on_nar(head, Fault::Status(404))),
-        ("nar 500", |head| on_nar(head, Fault::Status(500))),
-        ("nar hanging", |head| on_nar(head, Fault::Hold)),
+        ("nar 404", |head| Fault::Status(404).when(is_nar(head))),
+        ("nar 500", |head| Fault::Status(500).when(is_nar(head))),
+        ("nar hanging", |head| Fault::Hold.when(is_nar(head))),
         ("nar always cut", |head| {
-            on_nar(head, Fault::CutAnswer(70_000))
+            Fault::CutAnswer(70_000).when(is_nar(head))
         }),
     ];
-    let next = KeyPair::generate("next-1");
-    let dir = tempfile::TempDir::new().expect("make a directory");
-    let second = format!("file://{}", dir.path().display());
-    let signing = format!(
-        "{second}?compression=none&secret-key={}",
-        next.secret_file()
-    );
-    let upstream = StaticCache::serve("upstream-1");
-    let path = path("s1-upstream-faults", 3 << 20);
-    upstream.add(&[&path], "xz");
-    NixClient::host()
-        .run("nix", &["copy", "--to", &signing, &path])
-        .succeeds();
+    let (upstream, path) = upstream_with("s1-upstream-faults", 3 << 20, "xz");
+    let next = NextSubstituter::holding(&path);
     for (name, decide) in rows {
         let proxy = FaultProxy::new(upstream.address(), decide);
         let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
-        let nix = nix(&node, &[&upstream])
-            .trusting(&format!("{} {}", upstream.key.public, next.public))
-            // By default, Nix prefers a `file://` cache.
-            .substituter(&format!("{} {second}?priority=100", node.url("main")));
-        let outcome = nix.run("nix-store", &["--realise", &path]);
+        let nix = next.behind(&node.url("main"), &upstream.key.public);
+        let outcome = nix.realise(&[&path]);
         assert!(outcome.status.success(), "{name}: {outcome}");
         nix.verify_store();
         assert!(
@@ -573,36 +456,20 @@ fn s1_no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
     }
 }
 
-fn on_nar(head: &Head, fault: Fault) -> Fault {
-    match is_nar(head) {
-        true => fault,
-        false => Fault::None,
-    }
-}
-
 /// There is no other substituter, so success proves that the node resumed.
 #[test]
 fn s1_a_cut_download_is_resumed_and_the_build_does_not_see_it() {
-    if !is_root("s1 resumed") {
-        return;
-    }
+    require_root!();
     for compression in ["none", "xz"] {
-        let upstream = StaticCache::serve("upstream-1");
-        let path = path("s1-resumed", 6 << 20);
-        upstream.add(&[&path], compression);
+        let (upstream, path) = upstream_with("s1-resumed", 6 << 20, compression);
         let proxy = FaultProxy::new(upstream.address(), |head| {
             let cuts = is_nar(head) && head.number < 4;
-            if cuts {
-                Fault::CutAnswer(1 << 20)
-            } else {
-                Fault::None
-            }
+            Fault::CutAnswer(1 << 20).when(cuts)
         });
         let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
         let nix = nix(&node, &[&upstream]);
-        nix.run("nix-store", &["--realise", &path]).succeeds();
-        nix.verify_store();
-        let nars = asked(&proxy, "/nar/");
+        fetch_verified(&nix, &[&path]);
+        let nars = proxy.requests("/nar/");
         assert!(nars.len() > 2, "{nars:#?}");
         assert!(
             nars[1..].iter().all(|nar| nar.head.range.is_some()),
@@ -615,23 +482,10 @@ fn s1_a_cut_download_is_resumed_and_the_build_does_not_see_it() {
 /// substituter.
 #[test]
 fn s1_a_corrupt_or_changed_nar_never_gets_into_a_store() {
-    if !is_root("s1 corrupt") {
-        return;
-    }
-    let next = KeyPair::generate("next-1");
-    let dir = tempfile::TempDir::new().expect("make a directory");
-    let second = format!("file://{}", dir.path().display());
-    let signing = format!(
-        "{second}?compression=none&secret-key={}",
-        next.secret_file()
-    );
+    require_root!();
     for compression in ["none", "xz", "zstd"] {
-        let upstream = StaticCache::serve("upstream-1");
-        let path = path("s1-corrupt", 4 << 20);
-        upstream.add(&[&path], compression);
-        NixClient::host()
-            .run("nix", &["copy", "--to", &signing, &path])
-            .succeeds();
+        let (upstream, path) = upstream_with("s1-corrupt", 4 << 20, compression);
+        let next = NextSubstituter::holding(&path);
         let file = upstream.nar_file(&path);
         let mut bytes = fs::read(&file).expect("read a NAR");
         let middle = bytes.len() / 2;
@@ -639,18 +493,14 @@ fn s1_a_corrupt_or_changed_nar_never_gets_into_a_store() {
         let proxy = FaultProxy::clean(upstream.address());
         let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
         // The narinfo is known before the NAR changes.
-        assert_eq!(status(&node, &path), 200);
+        assert_eq!(narinfo_status(&node, &path), 200);
         fs::write(&file, bytes).expect("write a NAR");
 
         let alone = nix(&node, &[&upstream]);
-        alone.run("nix-store", &["--realise", &path]).fails();
+        alone.realise(&[&path]).fails();
         assert!(!alone.has(&path), "{compression}");
-        let keys = format!("{} {}", upstream.key.public, next.public);
-        let both = NixClient::empty()
-            .trusting(&keys)
-            .substituter(&format!("{} {second}?priority=100", node.url("main")));
-        both.run("nix-store", &["--realise", &path]).succeeds();
-        both.verify_store();
-        assert_eq!(asked(&proxy, "/nar/").len(), 1, "{:#?}", proxy.log());
+        let both = next.behind(&node.url("main"), &upstream.key.public);
+        fetch_verified(&both, &[&path]);
+        assert_downloads(&proxy, 1);
     }
 }

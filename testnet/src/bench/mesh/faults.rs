@@ -1,17 +1,14 @@
 //! The cost of peer failures.
 
-use std::time::Instant;
-
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::Cluster;
-use crate::http::{Connection, Request};
-use crate::seed::Seed;
-
 use super::{
-    Bound, ONE_COPY, QUARTER_GIGABIT, Row, against, download, median, nar, number, paths,
-    percentile_99, say, spread_to,
+    QUARTER_GIGABIT, Row, download, median, nar, paths, percentile_99, progress, spread_to,
 };
+use crate::bench::timed;
+use crate::cluster::{Cluster, ONE_COPY};
+use crate::http::Request;
+use crate::seed::Seed;
 
 /// Node 4 fetches what nodes 0 to 3 hold.
 struct Holders {
@@ -22,7 +19,7 @@ struct Holders {
 impl Holders {
     fn new(name: &str, count: usize, len: u64) -> Holders {
         let cluster = Cluster::joined_with_config(5, ONE_COPY);
-        say("push to one node of five");
+        progress("push to one node of five");
         let paths = paths(name, count, len);
         cluster[0].push(&paths).succeeds();
         spread_to(&cluster, &[1, 2, 3], &paths);
@@ -35,8 +32,7 @@ impl Holders {
     /// Restarts node 4 to reset its peer speed and reliability estimates, then fetches one NAR to
     /// prime them.
     fn refresh(&mut self) {
-        self.cluster[4].kill();
-        self.cluster[4].start_again();
+        self.cluster[4].crash_and_restart();
         self.cluster.wait_connected(&[0, 1, 2, 3, 4]);
         self.fetch(|| ());
     }
@@ -45,9 +41,9 @@ impl Holders {
     fn fetch(&mut self, midway: impl FnOnce() + Send) -> (f64, f64) {
         let path = self.paths.next().expect("enough paths");
         let nar = nar(&self.cluster, 4, &path);
-        let before = number(&self.cluster, 4, "hedged_bytes");
+        let before = self.cluster[4].mesh_metric("hedged_bytes");
         let took = download(&self.cluster, 4, &nar, midway);
-        let hedged = number(&self.cluster, 4, "hedged_bytes") - before;
+        let hedged = self.cluster[4].mesh_metric("hedged_bytes") - before;
         (took, hedged / nar.len as f64)
     }
 }
@@ -68,35 +64,20 @@ pub(super) fn stalled(repeat: u32) -> Vec<Row> {
         let stop = || kill_process(pid, Signal::STOP).expect("stop the node");
         let (took, twice) = holders.fetch(stop);
         holders.cluster[round % 4].thaw();
-        say(&format!(
-            "{:.3} s, {took:.3} s with a source stopped",
-            healthy[round]
-        ));
+        let usual = healthy[round];
+        progress(&format!("{usual:.3} s, {took:.3} s with a source stopped"));
         stalled.push(took);
         hedged.push(twice);
     }
     let usual = median(healthy.clone());
-    let added = stalled.iter().map(|took| (took - usual) * 1e3);
-    let spread = percentile_99(healthy) - usual;
+    let added = (percentile_99(stalled) - usual) * 1e3;
+    let spread = (percentile_99(healthy) - usual) * 1e3;
+    let hedged = percentile_99(hedged) * 100.0;
+    let what = "one of four sources stopped in mid-transfer, added (p99)";
     vec![
-        Row::alone(
-            "one of four sources stopped in mid-transfer, added (p99)",
-            percentile_99(added.collect()),
-            "ms",
-            Some(Bound::AtMost(300.0)),
-        ),
-        Row::alone(
-            "… by which healthy transfers differ (p99)",
-            spread * 1e3,
-            "ms",
-            None,
-        ),
-        Row::alone(
-            "… asked for twice, of all bytes (p99)",
-            percentile_99(hedged) * 100.0,
-            "%",
-            Some(Bound::AtMost(3.0)),
-        ),
+        Row::new(what, added, "ms").at_most(300.0),
+        Row::new("… by which healthy transfers differ (p99)", spread, "ms"),
+        Row::new("… asked for twice, of all bytes (p99)", hedged, "%").at_most(3.0),
     ]
 }
 
@@ -116,46 +97,26 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
         network.partition(&[&[round % 4], &[(round + 1) % 4]]);
         misses.extend((0..5).map(|_| miss(&holders.cluster, &mut seed)));
         let (took, _) = holders.fetch(|| ());
-        say(&format!(
-            "{:.3} s, {took:.3} s from half of them",
-            healthy[round]
-        ));
+        let usual = healthy[round];
+        progress(&format!("{usual:.3} s, {took:.3} s from half of them"));
         parted.push(took);
         holders.cluster.network().heal_all();
     }
-    let usual = percentile_99(healthy);
-    let slowed = Row::alone(
-        "NAR while half of the peers are black holes (p99)",
-        percentile_99(parted),
-        "s",
-        None,
-    );
+    let [usual, parted, miss] = [healthy, parted, misses].map(percentile_99);
+    let what = "NAR while half of the peers are black holes (p99)";
+    let slowed = Row::new(what, parted, "s");
     vec![
-        against("all of them (p99)", usual, Bound::AtMost(2.0), slowed),
-        Row::alone(
-            "… narinfo that nobody has (p99)",
-            percentile_99(misses),
-            "ms",
-            Some(Bound::AtMost(DEADLINE_MS)),
-        ),
+        slowed.against("all of them (p99)", usual).at_most(2.0),
+        Row::new("… narinfo that nobody has (p99)", miss, "ms").at_most(DEADLINE_MS),
     ]
 }
 
 /// Milliseconds until node 4 returns 404 for an unknown path.
 fn miss(cluster: &Cluster, seed: &mut Seed) -> f64 {
-    let digits = b"0123456789abcdfghijklmnpqrsvwxyz";
-    let hash: String = (0..32)
-        .map(|_| char::from(digits[seed.below(32) as usize]))
-        .collect();
-    let request = Request::get(&format!("/main/{hash}.narinfo"));
-    let address = cluster[4].address();
-    cluster[4].place().enter(|| {
-        let mut client = Connection::open(address).expect("connect");
-        let started = Instant::now();
-        let answer = client.send(&request).expect("an answer");
-        assert_eq!(answer.status, 404);
-        started.elapsed().as_secs_f64() * 1e3
-    })
+    let hash = attic_store::nixbase32::encode(&seed.bytes(20));
+    let request = Request::narinfo("main", &hash);
+    let mut client = cluster[4].connect();
+    timed(|| assert_eq!(client.send(&request).expect("an answer").status, 404)) * 1e3
 }
 
 /// The default deadline for peer lookups.

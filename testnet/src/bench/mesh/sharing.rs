@@ -1,29 +1,25 @@
 //! Substituting from the Nix stores of members.
 
-use std::time::Instant;
-
-use tempfile::TempDir;
-
-use super::{Bound, GIGABIT, Nar, Row, against, download, median, say};
-use crate::http::{Connection, Request};
+use super::{GIGABIT, Nar, Row, download, median, progress};
+use crate::bench::timed;
+use crate::http::Request;
 use crate::nginx::Nginx;
 use crate::nix::NixClient;
 use crate::office::Office;
 use crate::seed::Seed;
+use crate::sys::temp_dir;
 
 pub(in crate::bench) fn sharing(repeat: u32) -> Vec<Row> {
     vec![copy(repeat), sleep(repeat), miss(repeat)]
 }
 
 fn copy(repeat: u32) -> Row {
-    say("a path of 1 GB that does not compress");
+    progress("a path of 1 GB that does not compress");
     let mut office = Office::new(&["", ""]);
     let path = office.install(&[0], "large", &Seed::new(1).bytes(1_000_000_000));
-    let files = TempDir::new().expect("make a directory");
+    let files = temp_dir();
     let to = format!("file://{}?compression=none", files.path().display());
-    office.stores[0]
-        .run("nix", &["copy", "--to", &to, &path])
-        .succeeds();
+    office.stores[0].copy_to(&to, &[&path]).succeeds();
     let network = office.nodes.network();
     (0..2).for_each(|host| network.limit(host, Some(GIGABIT)));
     let address = network.address(0);
@@ -40,21 +36,13 @@ fn copy(repeat: u32) -> Row {
             (&mut ours, office.nodes[1].url("main")),
             (&mut theirs, nginx.url()),
         ] {
-            let (nix, started) = (
-                NixClient::empty().on_host_of(&office.nodes[1]),
-                Instant::now(),
-            );
-            nix.run("nix", &["copy", "--from", &url, &path]).succeeds();
-            times.push(started.elapsed().as_secs_f64());
+            let nix = NixClient::empty().on_host_of(&office.nodes[1]);
+            times.push(timed(|| nix.copy_from(&url, &[&path]).succeeds()));
         }
     }
-    let row = Row::alone(
-        "nix copy of 1 GB from a member's store, 1 Gbit/s",
-        median(ours),
-        "s",
-        None,
-    );
-    against("nginx", median(theirs), Bound::AtMost(1.3), row)
+    let what = "nix copy of 1 GB from a member's store, 1 Gbit/s";
+    let row = Row::new(what, median(ours), "s");
+    row.against("nginx", median(theirs)).at_most(1.3)
 }
 
 fn sleep(repeat: u32) -> Row {
@@ -73,42 +61,23 @@ fn sleep(repeat: u32) -> Row {
         nodes[0].thaw();
         asleep - download(nodes, 2, &nar, || ())
     };
-    Row::alone(
-        "delay when one of two sources sleeps halfway",
-        median((0..repeat).map(cost).collect()),
-        "s",
-        Some(Bound::AtMost(1.0)),
-    )
+    let delay = median((0..repeat).map(cost).collect());
+    Row::new("delay when one of two sources sleeps halfway", delay, "s").at_most(1.0)
 }
 
 /// Two nodes of one cluster take turns, of which only the first uses filters.
 fn miss(repeat: u32) -> Row {
     let office = Office::new(&["", "", "take = false"]);
     office.await_offer(1, 1, &office.install(&[0], "small", b"small"));
-    let mut clients = [1, 2].map(|node| {
-        let address = office.nodes[node].address();
-        (
-            office.nodes[node]
-                .place()
-                .enter(|| Connection::open(address).expect("connect")),
-            Vec::new(),
-        )
-    });
+    let mut clients = [1, 2].map(|node| (office.nodes[node].connect(), Vec::new()));
     for number in 0..400 * repeat {
         for (client, times) in &mut clients {
-            let (request, started) = (
-                Request::get(&format!("/main/{number:032}.narinfo")),
-                Instant::now(),
-            );
-            assert_eq!(client.send(&request).expect("an answer").status, 404);
-            times.push(started.elapsed().as_secs_f64() * 1e6);
+            let request = Request::get(&format!("/main/{number:032}.narinfo"));
+            let miss = || assert_eq!(client.send(&request).expect("an answer").status, 404);
+            times.push(timed(miss) * 1e6);
         }
     }
     let [with, without] = clients.map(|(_, times)| median(times));
-    against(
-        "without filters",
-        without,
-        Bound::AtMost(1.05),
-        Row::alone("a miss", with, "µs", None),
-    )
+    let row = Row::new("a miss", with, "µs");
+    row.against("without filters", without).at_most(1.05)
 }

@@ -1,61 +1,45 @@
 //! Propagation of records, data and membership.
 
-use std::fs;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use crate::cluster::Cluster;
-use crate::http::{Connection, Request};
-use crate::served::hash_part;
-
-use super::{
-    Bound, EIGHTH_GIGABIT, ONE_COPY, PATIENCE, Row, against, download, median, nar, number, path,
-    paths, percentile_99, say,
-};
+use super::{EIGHTH_GIGABIT, PATIENCE, Row, download, median, nar, paths, percentile_99, progress};
+use crate::bench::medians;
+use crate::cluster::{Cluster, ONE_COPY};
+use crate::http::{Connection, Request, Response};
+use crate::nix::random_path;
+use crate::sys::in_parallel;
 
 /// Seven nodes fetch the same NAR from one holder at once.
 pub(super) fn flash_crowd(repeat: u32) -> Vec<Row> {
     const LEN: u64 = 32 << 20;
     let mut cluster = Cluster::joined_with_config(NODES, ONE_COPY);
-    say("push to one node of eight");
+    progress("push to one node of eight");
     let paths = paths("flash-crowd", repeat as usize, LEN);
     cluster[0].push(&paths).succeeds();
     (0..NODES).for_each(|host| cluster.network().limit(host, Some(EIGHTH_GIGABIT)));
-    let (mut ideal, mut middle, mut slowest, mut copies) = (0.0, vec![], vec![], vec![]);
+    let mut rounds = Vec::new();
     for path in &paths {
         let nars: Vec<_> = (1..NODES).map(|node| nar(&cluster, node, path)).collect();
-        let before = number(&cluster, 0, "bulk_sent_bytes");
-        let times: Vec<f64> = thread::scope(|scope| {
-            let fetch = |(node, nar)| {
-                let cluster = &cluster;
-                scope.spawn(move || download(cluster, node, nar, || ()))
-            };
-            let fetches: Vec<_> = (1..NODES).zip(&nars).map(fetch).collect();
-            let times = fetches.into_iter().map(|fetch| fetch.join());
-            times.map(|time| time.expect("a download")).collect()
+        let before = cluster[0].mesh_metric("bulk_sent_bytes");
+        let times = in_parallel(1..NODES, |node| {
+            download(&cluster, node, &nars[node - 1], || ())
         });
-        let sent = number(&cluster, 0, "bulk_sent_bytes") - before;
-        ideal = nars[0].len as f64 / EIGHTH_GIGABIT as f64;
-        copies.push(sent / nars[0].len as f64);
-        middle.push(median(times.clone()));
-        slowest.push(percentile_99(times));
-        let (copies, slowest) = (copies[copies.len() - 1], slowest[slowest.len() - 1]);
-        say(&format!(
+        let sent = cluster[0].mesh_metric("bulk_sent_bytes") - before;
+        let ideal = nars[0].len as f64 / EIGHTH_GIGABIT as f64;
+        let (copies, slowest) = (sent / nars[0].len as f64, percentile_99(times.clone()));
+        progress(&format!(
             "{copies:.2} copies, the last after {slowest:.2} s of {ideal:.2} s"
         ));
+        rounds.push([ideal, median(times), slowest, copies]);
     }
+    let [ideal, middle, slowest, copies] = medians(&rounds);
     let what = "seven nodes fetch one NAR at once, links of 125 Mbit/s, the median of them";
-    let half = Row::alone(what, median(middle), "s", None);
-    let last = Row::alone("… the last of them", median(slowest), "s", None);
+    let row = |what, seconds| Row::new(what, seconds, "s").against("the link alone", ideal);
     vec![
-        against("the link alone", ideal, Bound::AtMost(1.3), half),
-        against("the link alone", ideal, Bound::AtMost(2.0), last),
-        Row::alone(
-            "… copies that the holder sent",
-            median(copies),
-            "",
-            Some(Bound::AtMost(3.0)),
-        ),
+        row(what, middle).at_most(1.3),
+        row("… the last of them", slowest).at_most(2.0),
+        Row::new("… copies that the holder sent", copies, "").at_most(3.0),
     ]
 }
 
@@ -63,83 +47,52 @@ pub(super) fn flash_crowd(repeat: u32) -> Vec<Row> {
 pub(super) fn convergence(repeat: u32) -> Vec<Row> {
     let cluster = Cluster::joined_with_config(NODES, ONE_COPY);
     let paths = paths("convergence", repeat as usize * 7, 1000);
-    say("push paths to one node of eight, one by one");
-    let mut delays = Vec::new();
+    progress("push paths to one node of eight, one by one");
+    let (mut delays, metrics) = (Vec::new(), Request::get("/metrics"));
     for (known, path) in (1..).zip(&paths) {
-        let (pushed, times) = thread::scope(|scope| {
-            let watch = |node| {
-                let cluster = &cluster;
-                scope.spawn(move || knows(cluster, node, f64::from(known)))
-            };
-            let watches: Vec<_> = (1..NODES).map(watch).collect();
-            cluster[0].push(&[path]).succeeds();
-            let pushed = Instant::now();
-            let times = watches.into_iter().map(|watch| watch.join());
-            let times: Vec<Instant> = times.map(|time| time.expect("an instant")).collect();
-            (pushed, times)
+        let times = in_parallel(0..NODES, |node| {
+            if node == 0 {
+                cluster[0].push(&[path]).succeeds();
+            } else {
+                poll(&mut cluster[node].connect(), &metrics, |answer| {
+                    answer.metric("attic_node_mesh_path_records") >= Some(f64::from(known))
+                });
+            }
+            Instant::now()
         });
         // The record may arrive before `push` exits.
-        let since = |time: &Instant| time.saturating_duration_since(pushed);
-        delays.extend(times.iter().map(|time| since(time).as_secs_f64() * 1e3));
+        let since = |time: &Instant| time.saturating_duration_since(times[0]).as_secs_f64() * 1e3;
+        delays.extend(times[1..].iter().map(since));
     }
+    let what = "after a push to one of eight nodes its path is in the directory of another (p99)";
     vec![
-        Row::alone(
-            "after a push to one of eight nodes its path is in the directory of another (p99)",
-            percentile_99(delays.clone()),
-            "ms",
-            Some(Bound::AtMost(100.0)),
-        ),
-        Row::alone("… (median)", median(delays), "ms", None),
+        Row::new(what, percentile_99(delays.clone()), "ms").at_most(100.0),
+        Row::new("… (median)", median(delays), "ms"),
     ]
 }
 
-/// Waits until a node's directory has `paths` records and returns that instant.
-fn knows(cluster: &Cluster, node: usize, paths: f64) -> Instant {
-    let address = cluster[node].address();
-    let request = Request::get("/metrics");
-    cluster[node].place().enter(|| {
-        let mut client = Connection::open(address).expect("connect");
-        let started = Instant::now();
-        loop {
-            let text = client.send(&request).expect("an answer").text();
-            let now = Instant::now();
-            let mut values = text
-                .lines()
-                .filter_map(|line| line.strip_prefix("attic_node_mesh_path_records "));
-            let known = values.find_map(|value| value.trim().parse::<f64>().ok());
-            if known >= Some(paths) {
-                return now;
-            }
-            assert!(
-                started.elapsed() < PATIENCE,
-                "node {node} has {known:?} paths"
-            );
-            thread::sleep(LOOK_EVERY);
-        }
-    })
+/// Repeats a request at a steady pace until its response is as wanted.
+fn poll(client: &mut Connection, request: &Request, wanted: impl Fn(Response) -> bool) {
+    let started = Instant::now();
+    while !wanted(client.send(request).expect("an answer")) {
+        assert!(started.elapsed() < PATIENCE, "timed out: {request:?}");
+        thread::sleep(LOOK_EVERY);
+    }
 }
 
 /// Background traffic of eight idle nodes.
 pub(super) fn idle() -> Vec<Row> {
     let cluster = Cluster::joined(NODES);
-    say("leave eight nodes alone");
+    progress("leave eight nodes alone");
     thread::sleep(SETTLE);
-    let moved = || -> Vec<u64> {
-        (0..NODES)
-            .map(|node| interface_bytes(&cluster, node))
-            .collect()
-    };
+    let moved = || -> [u64; NODES] { std::array::from_fn(|node| interface_bytes(&cluster, node)) };
     let (before, started) = (moved(), Instant::now());
     thread::sleep(IDLE);
     let seconds = started.elapsed().as_secs_f64();
     let rates = moved().into_iter().zip(before);
     let rates = rates.map(|(after, before)| (after - before) as f64 / seconds);
-    vec![Row::alone(
-        "eight idle nodes, sent and received by each, with all headers (median)",
-        median(rates.collect()),
-        "B/s",
-        Some(Bound::AtMost(2000.0)),
-    )]
+    let what = "eight idle nodes, sent and received by each, with all headers (median)";
+    vec![Row::new(what, median(rates.collect()), "B/s").at_most(2000.0)]
 }
 
 /// Bytes that the interface of a node's host has sent and received.
@@ -156,34 +109,24 @@ fn interface_bytes(cluster: &Cluster, node: usize) -> u64 {
 /// From `attic-node join` on a running node until it serves what the cluster has.
 pub(super) fn join(repeat: u32) -> Vec<Row> {
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
-    let path = path("join", 1000);
+    let path = random_path("bench-join", 1000);
     cluster[0].push(&[&path]).succeeds();
     let ticket = cluster.invite(0, &["--uses", "100"]);
     let mut times = Vec::new();
     for _ in 0..repeat * 2 {
         let node = cluster.add();
-        let request = Request::get(&format!("/main/{}.narinfo", hash_part(&path)));
+        let request = Request::narinfo("main", &path);
         let started = Instant::now();
         let joining = cluster[node].cli().start(&["join", &ticket]);
-        let address = cluster[node].address();
-        let hit = cluster[node].place().enter(|| {
-            let mut client = Connection::open(address).expect("connect");
-            while client.send(&request).expect("an answer").status != 200 {
-                assert!(started.elapsed() < PATIENCE, "node {node} serves nothing");
-                thread::sleep(LOOK_EVERY);
-            }
-            started.elapsed().as_secs_f64()
-        });
+        let mut client = cluster[node].connect();
+        poll(&mut client, &request, |answer| answer.status == 200);
+        let hit = started.elapsed().as_secs_f64();
         joining.wait().succeeds();
-        say(&format!("served after {hit:.3} s"));
+        progress(&format!("served after {hit:.3} s"));
         times.push(hit);
     }
-    vec![Row::alone(
-        "from `join` to the first narinfo from a peer, with the start of the program",
-        median(times),
-        "s",
-        Some(Bound::AtMost(1.0)),
-    )]
+    let what = "from `join` to the first narinfo from a peer, with the start of the program";
+    vec![Row::new(what, median(times), "s").at_most(1.0)]
 }
 
 const NODES: usize = 8;

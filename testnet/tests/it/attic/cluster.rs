@@ -1,23 +1,18 @@
 //! An attic token grants the same access on every node that has the key.
 
-use std::time::Duration;
-
 use testnet::attic::{AtticError, CacheConfig, CreateCache};
 use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::jwt::{Claims, RsaFile, TokenKey};
-use testnet::program::{eventually, is_root};
-use testnet::served::hash_part;
+use testnet::program::until;
 
-use super::{configure_nix, fetches, path, realise, refused, taking, user};
+use super::{fetches, path, realise, refused, taking, use_cache, user};
 
 /// Nix reads a path pushed with attic's protocol from another node with the same token. Another
 /// tenant's token is refused.
 #[test]
 fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
-    if !is_root("c10 attic") {
-        return;
-    }
+    require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
     let cluster = Cluster::joined_with_config(2, &taking(&[&key]));
     let rights = "r w cc cr cq cd";
@@ -29,18 +24,16 @@ fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
     cluster.wait_writable(1, "customer-a-1");
     let path = path("c10-attic");
     here.push("customer-a-1", &[&path]).expect("pushed");
-    let narinfo = format!("/customer-a-1/{}.narinfo", hash_part(&path));
-    let status = |node: usize, target: &str, token: &str| {
-        let request = Request::get(target).token(token);
-        cluster[node].send(request).expect("an answer").status
+    let status = |cache: &str, token: &str| {
+        let request = Request::narinfo(cache, &path).token(token);
+        cluster[1].send(request).status
     };
-    eventually("the other node to hear of the path", HEARD_MAX, || {
-        (status(1, &narinfo, &token) == 200).then_some(())
+    until("the path to spread", || {
+        status("customer-a-1", &token) == 200
     });
 
     let there = user(&cluster[1], Some(&token));
-    configure_nix(&there, &cluster[1]);
-    there.use_cache("customer-a-1").expect("used");
+    use_cache(&there, &cluster[1], "customer-a-1");
     fetches(&there, &cluster[1], &[&path]);
     let again = there.push("customer-a-1", &[&path]).expect("asked");
     assert_eq!((again.uploaded.len(), again.already_cached), (0, 1));
@@ -49,13 +42,11 @@ fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
     for cache in ["customer-a-1", "customer-a-2"] {
         refused(stranger.info(cache), 401, "Unauthorized");
         refused(stranger.push(cache, &[&path]), 401, "Unauthorized");
-        let narinfo = format!("/{cache}/{}.narinfo", hash_part(&path));
-        assert_eq!(status(1, &narinfo, &neighbour), 404);
+        assert_eq!(status(cache, &neighbour), 404);
     }
     // An authorized user's configuration with an unauthorized token.
     let other = user(&cluster[1], Some(&token));
-    configure_nix(&other, &cluster[1]);
-    other.use_cache("customer-a-1").expect("used");
+    use_cache(&other, &cluster[1], "customer-a-1");
     let netrc = other.user_config().join("nix/netrc");
     let machine = std::fs::read_to_string(&netrc).expect("a netrc");
     std::fs::write(&netrc, machine.replace(&token, &neighbour)).expect("write netrc");
@@ -68,9 +59,7 @@ fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
 /// visibility is fixed.
 #[test]
 fn p1_a_cluster_cache_is_managed_by_its_creator() {
-    if !is_root("p1 cluster") {
-        return;
-    }
+    require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
     let cluster = Cluster::joined_with_config(2, &taking(&[&key]));
     let token = key.sign(&Claims::all("root"));
@@ -91,12 +80,9 @@ fn p1_a_cluster_cache_is_managed_by_its_creator() {
         refused(there.destroy(cache), 403, "AccessError");
         refused(here.configure(cache, change), 409, "Conflict");
         here.destroy(cache).expect("destroyed");
-        eventually("the other node to lose it", HEARD_MAX, || {
-            let told = there.info(cache);
-            matches!(told, Err(AtticError::Refused { status: 404, .. })).then_some(())
+        until("the other node to lose it", || {
+            let output = there.info(cache);
+            matches!(output, Err(AtticError::Refused { status: 404, .. }))
         });
     }
 }
-
-/// Maximum time for a push to become visible on another node.
-pub(super) const HEARD_MAX: Duration = Duration::from_secs(30);

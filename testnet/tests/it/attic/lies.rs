@@ -6,7 +6,6 @@ use testnet::attic::{Api, AtticError, NarInfo, Uploaded};
 use testnet::http::Request;
 use testnet::jwt::Claims;
 use testnet::seed::Seed;
-use testnet::served::{hash_part, narinfo_fields};
 use testnet::upload::Upload;
 
 use super::Server;
@@ -33,19 +32,13 @@ fn api(server: &Server) -> Api {
     Api::new(&endpoint, Some(&token)).expect("a URL")
 }
 
-pub(super) fn put(
-    server: &Server,
-    cache: &str,
-    info: &NarInfo,
-    nar: &[u8],
-) -> Result<Uploaded, AtticError> {
-    assert_eq!(info.cache, cache);
+pub(super) fn put(server: &Server, info: &NarInfo, nar: &[u8]) -> Result<Uploaded, AtticError> {
     api(server).upload_path(info, nar, false)
 }
 
 /// Status of a narinfo request with all permissions.
 fn status(server: &Server, path: &str) -> u16 {
-    let narinfo = Request::get(&format!("/test/{}.narinfo", hash_part(path)));
+    let narinfo = Request::narinfo("test", path);
     server.status(narinfo, &Claims::all("root"))
 }
 
@@ -76,6 +69,9 @@ fn p1_a_nar_that_contradicts_its_metadata_is_refused() {
     };
     let nar = upload.nar.as_slice();
     let longer = [nar, &[0; 8]].concat();
+    let foreign_hash = with(&|info| info.store_path_hash.clone_from(&other.hash));
+    let half_hash = with(&|info| info.nar_hash.truncate(40));
+    let bad_reference = with(&|info| info.references.push("../x".to_owned()));
     let rows: [(&str, NarInfo, &[u8]); 9] = [
         ("another NAR", info.clone(), &other.nar),
         ("a NAR cut short", info.clone(), &nar[..nar.len() / 2]),
@@ -83,24 +79,12 @@ fn p1_a_nar_that_contradicts_its_metadata_is_refused() {
         ("no NAR", info.clone(), &[]),
         ("a size too small", with(&|info| info.nar_size -= 1), nar),
         ("a size too large", with(&|info| info.nar_size += 1), nar),
-        (
-            "another path's hash part",
-            with(&|info| info.store_path_hash.clone_from(&other.hash)),
-            nar,
-        ),
-        (
-            "half a NAR hash",
-            with(&|info| info.nar_hash.truncate(40)),
-            nar,
-        ),
-        (
-            "a reference that is no path",
-            with(&|info| info.references.push("../x".to_owned())),
-            nar,
-        ),
+        ("another path's hash part", foreign_hash, nar),
+        ("half a NAR hash", half_hash, nar),
+        ("a reference that is no path", bad_reference, nar),
     ];
     for (what, info, nar) in rows {
-        match put(server, "test", &info, nar) {
+        match put(server, &info, nar) {
             Err(AtticError::Refused { status, refusal }) => {
                 assert_eq!((status, refusal.code), (400, 400), "{what}: {refusal:?}");
                 assert_eq!(refusal.error, "RequestError", "{what}: {refusal:?}");
@@ -111,7 +95,7 @@ fn p1_a_nar_that_contradicts_its_metadata_is_refused() {
             assert_eq!(status(server, &path.path()), 404, "{what}");
         }
     }
-    put(server, "test", &info, nar).expect("the truth is taken");
+    put(server, &info, nar).expect("the truth is taken");
     assert_eq!(status(server, &upload.path()), 200);
 }
 
@@ -145,11 +129,13 @@ fn p1_a_narinfo_matches_the_upload() {
     let mut upload = Upload::random(&mut seed, "above", 1000);
     upload.references = vec![upload.base_name(), below.base_name()];
     upload.references.sort();
-    let uploaded = put(&server, "test", &info_of(&upload, "test"), &upload.nar);
+    let uploaded = put(&server, &info_of(&upload, "test"), &upload.nar);
     uploaded.expect("uploaded");
     let narinfo = Request::get(&upload.narinfo_target("test"));
-    let narinfo = server.ask(narinfo.token(&server.key.sign(&Claims::all("root"))));
-    let fields = narinfo_fields(&narinfo.text());
+    let narinfo = server
+        .node
+        .send(narinfo.token(&server.key.sign(&Claims::all("root"))));
+    let fields = narinfo.fields();
     assert_eq!(fields["StorePath"], upload.path());
     assert_eq!(fields["NarHash"], upload.nar_hash().to_string());
     assert_eq!(fields["NarSize"], upload.nar.len().to_string());

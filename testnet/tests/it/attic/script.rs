@@ -1,21 +1,14 @@
 //! Row P1: attic's own integration test, and other behaviour visible to its users.
 
-use std::time::Duration;
-
 use testnet::attic::{
     CacheConfig, CreateCache, KeypairConfig, Push, Pushed, RetentionPeriod, UploadedKind,
 };
 use testnet::jwt::Claims;
-use testnet::nix::{KeyPair, NixClient};
-use testnet::node::TestNode;
-use testnet::program::{eventually, is_root};
-use testnet::served::{Served, hash_part, narinfo_fields};
+use testnet::nix::{KeyPair, NixClient, built_path};
+use testnet::program::{soon, until};
+use testnet::sys::hash_part;
 
-use super::{Server, ask_config, configure_nix, fetches, path, realise, refused};
-
-fn status(node: &TestNode, target: &str) -> u16 {
-    node.get(target).expect("the node answers").status
-}
+use super::{Server, ask_config, fetches, path, realise, refused, use_cache};
 
 fn kinds(pushed: &Pushed) -> Vec<UploadedKind> {
     pushed.uploaded.values().map(|path| path.kind).collect()
@@ -24,9 +17,7 @@ fn kinds(pushed: &Pushed) -> Vec<UploadedKind> {
 /// The subtests of attic's `integration-tests/basic`, one after the other.
 #[test]
 fn p1_attics_own_script_passes() {
-    if !is_root("p1 script") {
-        return;
-    }
+    require_root!();
     let server = &Server::start();
     let node = &server.node;
     let attic = server.root();
@@ -39,8 +30,7 @@ fn p1_attics_own_script_passes() {
     attic.create("test", &CreateCache::default()).expect("made");
     let one = path("p1-one");
     attic.push("test", &[&one]).expect("pushed");
-    configure_nix(&attic, node);
-    attic.use_cache("readonly:test").expect("used");
+    use_cache(&attic, node, "readonly:test");
     fetches(&attic, node, &[&one]);
 
     refused(attic.push("readonly:test", &[&one]), 403, "AccessError");
@@ -53,7 +43,7 @@ fn p1_attics_own_script_passes() {
     fetches(&attic, node, &many);
 
     let narinfo = format!("/test/{}.narinfo", hash_part(&one));
-    let seen = || ["/test/nix-cache-info", &narinfo].map(|target| status(node, target));
+    let seen = || ["/test/nix-cache-info", &narinfo].map(|target| node.get(target).status);
     assert_eq!(seen(), [404; 2]);
     let public = CacheConfig {
         is_public: Some(true),
@@ -67,13 +57,13 @@ fn p1_attics_own_script_passes() {
         ..CacheConfig::default()
     };
     attic.configure("test", brief).expect("configured");
-    eventually("all paths to expire", Duration::from_secs(60), || {
+    soon("all paths to expire", || {
         // Requesting a path would count as a use.
-        node.cli().run(&["gc"]).succeeds();
+        node.run_ok(&["gc"]);
         let expired = node.metric("attic_node_gc_expired_paths_total")?;
         (expired == 1.0 + many.len() as f64).then_some(())
     });
-    assert_eq!(status(node, &narinfo), 404);
+    assert_eq!(node.get(&narinfo).status, 404);
     attic
         .configure("test", CacheConfig::default())
         .expect("configured");
@@ -89,7 +79,7 @@ fn p1_attics_own_script_passes() {
     attic.info("test").expect("it is there");
     attic.destroy("test").expect("destroyed");
     refused(attic.info("test"), 404, "NoSuchCache");
-    assert_eq!(status(node, "/test/nix-cache-info"), 404);
+    assert_eq!(node.get("/test/nix-cache-info").status, 404);
 }
 
 /// A cached path is not sent again. A path in another cache is sent, but stored once.
@@ -115,8 +105,9 @@ fn p1_a_push_sends_what_the_cache_lacks() {
 fn g7_a_push_beyond_the_quota_is_refused() {
     let server = Server::start();
     server.create(&["test"]);
-    let quota = ["cache", "configure", "test", "--quota", "100KB"];
-    server.node.cli().run(&quota).succeeds();
+    server
+        .node
+        .run_ok(&["cache", "configure", "test", "--quota", "100KB"]);
     let path = path("g7-quota");
     refused(server.root().push("test", &[&path]), 507, "QuotaReached");
 }
@@ -124,25 +115,17 @@ fn g7_a_push_beyond_the_quota_is_refused() {
 /// Clients send a closure in any order, and put long reference lists in a preamble before the NAR.
 #[test]
 fn p1_paths_may_arrive_before_their_references() {
-    if !is_root("p1 order") {
-        return;
-    }
+    require_root!();
     let server = Server::start();
     server.create(&["test"]);
     let attic = server.root();
-    let names: Vec<String> = (0..70)
-        .map(|number| format!("p1-a-name-that-takes-some-room-{number}"))
-        .collect();
-    let files: Vec<(&str, &[u8])> = names
+    let names = (0..70).map(|number| format!("p1-a-name-that-takes-some-room-{number}"));
+    let files = NixClient::host().add_files(names.map(|name| (name.clone(), name)));
+    let all: Vec<String> = files
         .iter()
-        .map(|name| (&**name, name.as_bytes()))
-        .collect();
-    let files = NixClient::host().add_files(&files);
-    let all: Vec<String> = { files.iter() }
         .map(|file| format!("${{builtins.storePath {file}}}"))
         .collect();
-    let top = format!("run \"p1-top\" ''echo {} > $out''", all.join(" "));
-    let top = NixClient::host().build(&top).remove(0);
+    let top = built_path("p1-top", &format!("echo {} > $out", all.join(" ")));
     let alone = Push {
         no_closure: true,
         ..Push::default()
@@ -150,8 +133,7 @@ fn p1_paths_may_arrive_before_their_references() {
     attic.push_as(&alone, "test", &[&top]).expect("pushed");
     let rest = attic.push("test", &[&top]).expect("pushed");
     assert_eq!((rest.uploaded.len(), rest.already_cached), (files.len(), 1));
-    configure_nix(&attic, &server.node);
-    attic.use_cache("test").expect("used");
+    use_cache(&attic, &server.node, "test");
     fetches(&attic, &server.node, &[&top]);
 }
 
@@ -161,8 +143,7 @@ fn p1_paths_signed_upstream_are_skipped() {
     let server = Server::start();
     let (attic, path) = (server.root(), path("p1-upstream"));
     let key = KeyPair::generate("upstream-7");
-    let sign = ["store", "sign", "--key-file", &key.secret_file(), &path];
-    NixClient::host().run("nix", &sign).succeeds();
+    NixClient::host().sign(&path, &key);
     let cache = CreateCache {
         upstream_cache_key_names: vec!["upstream-7".to_owned()],
         ..CreateCache::default()
@@ -192,18 +173,16 @@ fn p1_old_signatures_and_urls_are_harmless_after_migration() {
     // Unique per run: the host store keeps signatures from earlier runs.
     let path = path(&format!("p1-moved-{key_name}"));
     let old = KeyPair::generate(key_name);
-    let sign = ["store", "sign", "--key-file", &old.secret_file(), &path];
-    NixClient::host().run("nix", &sign).succeeds();
+    NixClient::host().sign(&path, &old);
     server.root().push("main", &[&path]).expect("pushed");
-    assert!(matches!(node.read(&path), Served::Whole(_)));
+    node.read_whole(&path);
 
-    let get = |target: &str| node.get(target).expect("an answer");
-    let narinfo = get(&format!("/main/{}.narinfo", hash_part(&path))).text();
+    let narinfo = node.narinfo("main", &path).text();
     assert_eq!(narinfo.matches("\nSig: ").count(), 1, "{narinfo}");
-    let nar = get(&format!("/main/{}", narinfo_fields(&narinfo)["URL"]));
-    let by_path = get(&format!("/main/nar/{}.nar", hash_part(&path)));
+    let nar = node.get(&node.nar_target(&path));
+    let by_path = node.get(&format!("/main/nar/{}.nar", hash_part(&path)));
     assert_eq!((by_path.status, by_path.body), (200, nar.body));
-    let absent = get(&format!("/main/nar/{}.nar", "0".repeat(32)));
+    let absent = node.get(&format!("/main/nar/{}.nar", "0".repeat(32)));
     assert_eq!(absent.status, 404);
 }
 
@@ -213,11 +192,8 @@ fn p1_caches_are_configured() {
     let server = Server::start();
     let (node, attic) = (&server.node, server.root());
     attic.create("test", &CreateCache::default()).expect("made");
-    refused(
-        attic.create("test", &CreateCache::default()),
-        400,
-        "CacheAlreadyExists",
-    );
+    let again = attic.create("test", &CreateCache::default());
+    refused(again, 400, "CacheAlreadyExists");
     let info = || attic.info("test").expect("it is there");
     let made = info();
     let wanted = CacheConfig {
@@ -249,10 +225,9 @@ fn p1_caches_are_configured() {
         ..wanted
     };
     assert_eq!(info(), changed);
-    let nix_cache_info = node.get("/test/nix-cache-info").expect("an answer").text();
-    assert_eq!(narinfo_fields(&nix_cache_info)["Priority"], "30");
+    assert_eq!(node.get("/test/nix-cache-info").fields()["Priority"], "30");
     // A public cache's settings are public too.
-    assert_eq!(server.ask(ask_config("test")).status, 200);
+    assert_eq!(server.node.send(ask_config("test")).status, 200);
 
     // Attic's client sends the retention period with every change. It applies only when nothing
     // else changes.
@@ -275,9 +250,7 @@ fn p1_caches_are_configured() {
 /// Nix and attic have priorities below zero.
 #[test]
 fn p1_a_negative_priority_is_valid() {
-    if !is_root("p1 priority") {
-        return;
-    }
+    require_root!();
     let server = Server::start();
     let (node, attic) = (&server.node, server.root());
     let first = CreateCache {
@@ -288,17 +261,14 @@ fn p1_a_negative_priority_is_valid() {
     assert_eq!(attic.info("test").expect("it is there").priority, Some(-1));
     let path = path("p1-priority");
     attic.push("test", &[&path]).expect("pushed");
-    configure_nix(&attic, node);
-    attic.use_cache("test").expect("used");
+    use_cache(&attic, node, "test");
     fetches(&attic, node, &[&path]);
 }
 
 /// A new key signs both existing and new paths.
 #[test]
 fn p1_a_regenerated_key_is_used() {
-    if !is_root("p1 key") {
-        return;
-    }
+    require_root!();
     let server = Server::start();
     server.create(&["test"]);
     let (node, attic) = (&server.node, server.root());
@@ -313,14 +283,9 @@ fn p1_a_regenerated_key_is_used() {
     let after = attic.info("test").expect("it is there").public_key;
     assert_ne!(before, after);
     attic.push("test", &[&new]).expect("pushed");
-    configure_nix(&attic, node);
-    attic.use_cache("test").expect("used");
-    eventually(
-        "what is there to be signed",
-        Duration::from_secs(30),
-        || {
-            let (_, outcome) = realise(&attic, node, &[&old, &new]);
-            outcome.status.success().then_some(())
-        },
-    );
+    use_cache(&attic, node, "test");
+    until("existing paths to be signed", || {
+        let (_, outcome) = realise(&attic, node, &[&old, &new]);
+        outcome.status.success()
+    });
 }

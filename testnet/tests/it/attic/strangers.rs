@@ -1,16 +1,18 @@
 //! Rows P12 and C10: responses to unauthorized clients reveal nothing about a private cache, not
 //! even its existence.
 
-use testnet::attic::{Api, AtticError, NarInfo};
+use serde_json::json;
+use testnet::attic::{Api, CreateCache, NarInfo};
 use testnet::http::{Request, Response};
-use testnet::jwt::{Claims, TokenKey, now};
+use testnet::jwt::{Claims, TokenKey};
 use testnet::nar::Node;
 use testnet::seed::Seed;
-use testnet::served::narinfo_fields;
+use testnet::sys::unix_time;
 use testnet::upload::Upload;
 
 use super::lies::{info_of, put};
 use super::{Server, ask_config, ask_missing, refused};
+use crate::support::undated;
 
 /// A private cache with one path, and the hash part of another.
 struct Vault {
@@ -28,10 +30,12 @@ impl Vault {
         let mut seed = Seed::for_test(test);
         let path = Upload::random(&mut seed, "secret", 100_000);
         let absent = Upload::random(&mut seed, "secret", 100_000);
-        put(&server, "vault", &info_of(&path, "vault"), &path.nar).expect("uploaded");
+        put(&server, &info_of(&path, "vault"), &path.nar).expect("uploaded");
         let narinfo = Request::get(&path.narinfo_target("vault"));
-        let narinfo = server.ask(narinfo.token(&server.key.sign(&Claims::all("root"))));
-        let url = narinfo_fields(&narinfo.text())["URL"].clone();
+        let narinfo = server
+            .node
+            .send(narinfo.token(&server.key.sign(&Claims::all("root"))));
+        let url = narinfo.fields()["URL"].clone();
         Vault {
             server,
             path,
@@ -46,8 +50,8 @@ impl Vault {
         let other = TokenKey::hs256(&mut Seed::for_test("another key"));
         let all = Claims::all("root");
         let expired = Claims {
-            exp: Some(now() - 3600),
-            nbf: Some(now() - 7200),
+            exp: Some(unix_time().as_secs() - 3600),
+            nbf: Some(unix_time().as_secs() - 7200),
             ..all.clone()
         };
         let elsewhere = Claims::new("neighbour").allow("other", "r w cc cr cq cd");
@@ -66,16 +70,15 @@ impl Vault {
             Some(token) => request.token(token),
             None => request,
         };
-        let mut answer = self.server.ask(request);
-        answer.headers.retain(|(name, _)| name != "date");
-        answer
+        undated(self.server.node.send(request))
     }
 
     /// Checks that every stranger gets the same answer to each of `requests`, with this status.
     #[track_caller]
     fn answers_alike(&self, what: &str, status: u16, requests: &[Request]) {
         for (who, token) in self.strangers() {
-            let answers: Vec<Response> = { requests.iter() }
+            let answers: Vec<Response> = requests
+                .iter()
                 .map(|request| self.answer(request.clone(), token.as_deref()))
                 .collect();
             assert_eq!(answers[0].status, status, "{what}, asked by {who}");
@@ -90,35 +93,17 @@ impl Vault {
 fn p12_a_private_cache_answers_strangers_as_if_it_were_not_there() {
     let vault = Vault::new("p12_read");
     let Vault { path, absent, .. } = &vault;
-    let nar = |cache: &str, url: &str| format!("/{cache}/{url}");
-    let other_nar = vault
-        .url
-        .replace(&path.nar_hash().nix32(), &absent.nar_hash().nix32());
+    let hashes = [path, absent].map(|upload| upload.nar_hash().nix32());
+    let other_nar = vault.url.replace(&hashes[0], &hashes[1]);
     assert_ne!(other_nar, vault.url, "the URL holds the hash of the NAR");
-    let objects = [
-        (
-            "a narinfo",
-            path.narinfo_target("vault"),
-            absent.narinfo_target("vault"),
-            path.narinfo_target("nowhere"),
-        ),
-        (
-            "a NAR",
-            nar("vault", &vault.url),
-            nar("vault", &other_nar),
-            nar("nowhere", &vault.url),
-        ),
-        (
-            "a listing",
-            format!("/vault/{}.ls", path.hash),
-            format!("/vault/{}.ls", absent.hash),
-            format!("/nowhere/{}.ls", path.hash),
-        ),
-    ];
-    for (what, present, absent, elsewhere) in &objects {
-        let targets = [present, absent, elsewhere];
-        vault.answers_alike(what, 404, &targets.map(|target| Request::get(target)));
-        vault.answers_alike(what, 404, &targets.map(|target| Request::head(target)));
+    let files = |ending| [path, absent].map(|upload| format!("{}.{ending}", upload.hash));
+    let nars = [vault.url.clone(), other_nar];
+    for [present, absent] in &[files("narinfo"), nars, files("ls")] {
+        let targets = [("vault", present), ("vault", absent), ("nowhere", present)];
+        for method in ["GET", "HEAD"] {
+            let request = |(cache, file)| Request::new(method, &format!("/{cache}/{file}"));
+            vault.answers_alike(present, 404, &targets.map(request));
+        }
     }
     let info = ["/vault/nix-cache-info", "/nowhere/nix-cache-info"];
     vault.answers_alike("nix-cache-info", 404, &info.map(Request::get));
@@ -137,13 +122,11 @@ fn p12_the_attic_api_reveals_nothing_to_strangers() {
     ];
     vault.answers_alike("missing paths", 401, &missing);
     let config = |cache: &str| format!("/_api/v1/cache-config/{cache}");
-    let json = |request: Request| request.header("content-type", "application/json");
-    let change = |cache| json(Request::patch(&config(cache), r#"{"is_public":true}"#));
+    let change = |cache| Request::json("PATCH", &config(cache), &json!({ "is_public": true }));
     vault.answers_alike("a change", 401, &caches.map(change));
     let destroy = |cache| Request::new("DELETE", &config(cache));
     vault.answers_alike("destroying", 401, &caches.map(destroy));
-    let create = r#"{"keypair":"Generate","is_public":true,"store_dir":"/nix/store","priority":41,"upstream_cache_key_names":[]}"#;
-    let create = |cache| json(Request::post(&config(cache), create));
+    let create = |cache| Request::json("POST", &config(cache), &CreateCache::default());
     vault.answers_alike("making one", 401, &caches.map(create));
     let upload = |upload: &Upload, cache| {
         let info = serde_json::to_string(&info_of(upload, cache)).expect("JSON");
@@ -185,10 +168,9 @@ fn p12_a_hash_is_no_proof_of_possession() {
     }
     let read = |cache: &str| {
         let narinfo = Request::get(&path.narinfo_target(cache));
-        server.ask(narinfo.token(&token)).status
+        server.node.send(narinfo.token(&token)).status
     };
     assert_eq!((read("vault"), read("other")), (404, 404));
-    let whole: Result<_, AtticError> = put(&info, &path.nar);
-    whole.expect("who has the bytes may have the path");
+    put(&info, &path.nar).expect("the bytes prove possession");
     assert_eq!((read("vault"), read("other")), (404, 200));
 }

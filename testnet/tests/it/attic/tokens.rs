@@ -4,17 +4,18 @@ use std::fs;
 
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use serde_json::json;
+use testnet::attic::CreateCache;
 use testnet::http::Request;
-use testnet::jwt::{Claims, RsaFile, TokenKey, now, sign_with_secret};
+use testnet::jwt::{Claims, RsaFile, TokenKey, sign_with_secret};
 use testnet::node::TestNode;
 use testnet::seed::Seed;
+use testnet::sys::unix_time;
 
 use super::{Server, ask_config, ask_missing, refused, taking, user};
 
 /// Status of a request for the settings of `nowhere`: 404 if the token is valid.
-fn judge(node: &TestNode, token: &str) -> u16 {
-    let answer = node.send(ask_config("nowhere").token(token));
-    answer.expect("the node answers").status
+fn token_status(node: &TestNode, token: &str) -> u16 {
+    node.send(ask_config("nowhere").token(token)).status
 }
 
 /// Only one entry applies: the exact name, or else the token's first matching pattern.
@@ -22,68 +23,48 @@ fn judge(node: &TestNode, token: &str) -> u16 {
 fn g13_one_entry_of_a_token_decides() {
     let server = Server::start();
     server.create(&["team-x", "team-ci-x", "teams"]);
-    let claims = || Claims::new("g13");
+    // The entries of a token, a cache, and the statuses of a pull and a push.
     let rows = [
-        // Pull and push.
-        (claims().allow("team-x", "r w"), "team-x", 200, 200),
-        (claims().allow("team-x", "r"), "team-x", 200, 403),
-        (claims().allow("team-x", "w"), "team-x", 403, 200),
-        (claims().allow("team-x", "cq"), "team-x", 403, 403),
-        (claims().allow("team-x", ""), "team-x", 401, 401),
-        (claims(), "team-x", 401, 401),
+        (vec![("team-x", "r w")], "team-x", 200, 200),
+        (vec![("team-x", "r")], "team-x", 200, 403),
+        (vec![("team-x", "w")], "team-x", 403, 200),
+        (vec![("team-x", "cq")], "team-x", 403, 403),
+        (vec![("team-x", "")], "team-x", 401, 401),
+        (vec![], "team-x", 401, 401),
         // Patterns.
-        (claims().allow("*", "r"), "team-x", 200, 403),
-        (claims().allow("team-*", "r"), "teams", 401, 401),
-        (claims().allow("*-x", "r"), "team-ci-x", 200, 403),
-        (claims().allow("t*ci*", "r"), "team-ci-x", 200, 403),
-        (claims().allow("eam-*", "r"), "team-x", 401, 401),
-        (claims().allow("Team-*", "r"), "team-x", 401, 401),
+        (vec![("*", "r")], "team-x", 200, 403),
+        (vec![("team-*", "r")], "teams", 401, 401),
+        (vec![("*-x", "r")], "team-ci-x", 200, 403),
+        (vec![("t*ci*", "r")], "team-ci-x", 200, 403),
+        (vec![("eam-*", "r")], "team-x", 401, 401),
+        (vec![("Team-*", "r")], "team-x", 401, 401),
         // Order, whichever way the patterns would sort.
+        (vec![("*", "r"), ("team-*", "w")], "team-x", 200, 403),
+        (vec![("team-*", "w"), ("*", "r")], "team-x", 403, 200),
         (
-            claims().allow("*", "r").allow("team-*", "w"),
-            "team-x",
-            200,
-            403,
-        ),
-        (
-            claims().allow("team-*", "w").allow("*", "r"),
-            "team-x",
-            403,
-            200,
-        ),
-        (
-            claims().allow("team-*", "r").allow("team-ci-*", "w"),
+            vec![("team-*", "r"), ("team-ci-*", "w")],
             "team-ci-x",
             200,
             403,
         ),
         (
-            claims().allow("team-ci-*", "w").allow("team-*", "r"),
+            vec![("team-ci-*", "w"), ("team-*", "r")],
             "team-ci-x",
             403,
             200,
         ),
         // An exact name overrides all patterns, even if it allows nothing.
-        (
-            claims().allow("*", "r").allow("team-x", "w"),
-            "team-x",
-            403,
-            200,
-        ),
-        (
-            claims().allow("*", "r w").allow("team-x", ""),
-            "team-x",
-            401,
-            401,
-        ),
+        (vec![("*", "r"), ("team-x", "w")], "team-x", 403, 200),
+        (vec![("*", "r w"), ("team-x", "")], "team-x", 401, 401),
     ];
-    for (claims, cache, pull, push) in rows {
-        let told = [
-            server.status(ask_config(cache), &claims),
-            server.status(ask_missing(cache, &[]), &claims),
-        ];
-        let claims = serde_json::to_string(&claims).expect("JSON");
-        assert_eq!(told, [pull, push], "{cache}: {claims}");
+    for (entries, cache, pull, push) in rows {
+        let mut claims = Claims::new("g13");
+        for (pattern, rights) in &entries {
+            claims = claims.allow(pattern, rights);
+        }
+        let requests = [ask_config(cache), ask_missing(cache, &[])];
+        let statuses = requests.map(|request| server.status(request, &claims));
+        assert_eq!(statuses, [pull, push], "{cache}: {entries:?}");
     }
 }
 
@@ -92,26 +73,16 @@ fn g13_rights_are_separate() {
     let server = Server::start();
     server.create(&["test"]);
     let config = "/_api/v1/cache-config/test";
-    let json = |request: Request| request.header("content-type", "application/json");
-    let create = r#"{"keypair":"Generate","is_public":false,"store_dir":"/nix/store","priority":41,"upstream_cache_key_names":[]}"#;
+    let create = Request::json("POST", config, &CreateCache::default());
+    let patch = |body| Request::json("PATCH", config, &body);
+    let retention = json!({ "retention_period": { "Period": 0 } });
     let requests = [
         ("r", ask_config("test"), 200),
         ("w", ask_missing("test", &[]), 200),
         // The cache already exists.
-        ("cc", json(Request::post(config, create)), 400),
-        (
-            "cr",
-            json(Request::patch(config, r#"{"priority":40}"#)),
-            200,
-        ),
-        (
-            "cr cq",
-            json(Request::patch(
-                config,
-                r#"{"retention_period":{"Period":0}}"#,
-            )),
-            200,
-        ),
+        ("cc", create, 400),
+        ("cr", patch(json!({ "priority": 40 })), 200),
+        ("cr cq", patch(retention), 200),
         ("cd", Request::new("DELETE", config), 200),
     ];
     for (right, request, _) in &requests {
@@ -136,7 +107,7 @@ fn g13_token_validity_period_is_enforced() {
         exp,
         ..Claims::all("g13")
     };
-    let (now, hour) = (now(), 3600);
+    let (now, hour) = (unix_time().as_secs(), 3600);
     let rows = [
         (claims(Some(now), Some(now + hour)), 404),
         (claims(None, Some(now + hour)), 404),
@@ -147,8 +118,8 @@ fn g13_token_validity_period_is_enforced() {
         (claims(Some(now + hour), None), 401),
     ];
     for (claims, status) in rows {
-        let told = judge(&server.node, &server.key.sign(&claims));
-        assert_eq!(told, status, "{claims:?}");
+        let token = server.key.sign(&claims);
+        assert_eq!(token_status(&server.node, &token), status, "{claims:?}");
     }
 }
 
@@ -177,8 +148,8 @@ fn g13_token_issuer_and_audience_are_enforced() {
     ];
     for (claims, status) in rows {
         let token = key.sign(&claims);
-        assert_eq!(judge(&bound, &token), status, "{claims:?}");
-        assert_eq!(judge(&free, &token), 404, "{claims:?}");
+        assert_eq!(token_status(&bound, &token), status, "{claims:?}");
+        assert_eq!(token_status(&free, &token), 404, "{claims:?}");
     }
 }
 
@@ -197,9 +168,9 @@ fn g13_several_keys_are_accepted_at_once() {
     ];
     let others = [TokenKey::hs256(seed), TokenKey::rs256(RsaFile::Private)];
     let node = TestNode::with_config(&taking(&keys.each_ref()));
-    let judge = |key: &TokenKey| judge(&node, &key.sign(&Claims::all("g13")));
-    assert_eq!(keys.each_ref().map(judge), [404; 6]);
-    assert_eq!(others.each_ref().map(judge), [401; 2]);
+    let token_status = |key: &TokenKey| token_status(&node, &key.sign(&Claims::all("g13")));
+    assert_eq!(keys.each_ref().map(token_status), [404; 6]);
+    assert_eq!(others.each_ref().map(token_status), [401; 2]);
     let attic = user(&node, Some(&keys[4].sign(&Claims::all("g13"))));
     refused(attic.info("nowhere"), 404, "NoSuchCache");
 }
@@ -212,7 +183,7 @@ fn g13_a_token_cannot_choose_how_it_is_verified() {
     let node = TestNode::with_config(&taking(&[&rsa, &hmac]));
     let claims = Claims::all("g13");
     let good = rsa.sign(&claims);
-    assert_eq!(judge(&node, &good), 404);
+    assert_eq!(token_status(&node, &good), 404);
 
     let pem = fs::read_to_string(rsa.file()).expect("read a key");
     let lines = pem.lines().filter(|line| !line.starts_with('-'));
@@ -227,7 +198,7 @@ fn g13_a_token_cannot_choose_how_it_is_verified() {
     ];
     for secret in secrets {
         let token = sign_with_secret(&claims, secret);
-        assert_eq!(judge(&node, &token), 401, "signed with {secret:?}");
+        assert_eq!(token_status(&node, &token), 401, "signed with {secret:?}");
     }
 
     let unsigned = claims.unsigned();
@@ -245,7 +216,7 @@ fn g13_a_token_cannot_choose_how_it_is_verified() {
         format!("{good}."),
     ];
     for token in forged {
-        assert_eq!(judge(&node, &token), 401, "{token}");
+        assert_eq!(token_status(&node, &token), 401, "{token}");
     }
 }
 
@@ -254,7 +225,7 @@ fn g13_a_token_cannot_choose_how_it_is_verified() {
 fn g13_a_bad_token_does_not_close_a_public_cache() {
     let server = Server::start();
     let expired = Claims {
-        exp: Some(now() - 3600),
+        exp: Some(unix_time().as_secs() - 3600),
         nbf: None,
         ..Claims::all("g13")
     };

@@ -4,11 +4,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use testnet::http::{Connection, Request, Response};
+use testnet::http::{Request, Response};
 use testnet::node::TestNode;
+use testnet::program::until;
 use testnet::seed::Seed;
-use testnet::served::{Served, narinfo_fields};
+use testnet::served::Served;
+use testnet::sys::in_parallel;
 use testnet::upload::Upload;
+
+use crate::support::{assert_serves, assert_within, narinfo_status};
 
 /// A node whose cache `main` holds one path, whose NAR has several blocks.
 struct Filled {
@@ -21,24 +25,21 @@ impl Filled {
         let node = TestNode::start();
         let mut seed = Seed::for_test(test);
         let upload = Upload::random(&mut seed, "reading", 3_000_000);
-        upload.publish(node.address(), "main", &node.token());
+        node.publish("main", &upload);
         Filled { node, upload }
     }
 
     fn get(&self, target: &str) -> Response {
-        self.node.get(target).expect("an answer")
+        self.node.get(target)
     }
 
     fn head(&self, target: &str) -> Response {
-        Request::head(target)
-            .send(self.node.address())
-            .expect("an answer")
+        self.node.send(Request::head(target))
     }
 
     /// Target of the NAR, as the narinfo names it.
     fn nar_target(&self) -> String {
-        let narinfo = self.get(&self.upload.narinfo_target("main")).text();
-        format!("/main/{}", narinfo_fields(&narinfo)["URL"])
+        self.node.nar_target(&self.upload.path())
     }
 }
 
@@ -46,9 +47,9 @@ impl Filled {
 #[test]
 fn s6_a_narinfo_has_every_field_and_a_signature() {
     let Filled { node, upload } = &Filled::new("s6");
-    let response = node.get(&upload.narinfo_target("main")).expect("an answer");
+    let response = node.get(&upload.narinfo_target("main"));
     assert_eq!(response.header("content-type"), Some("text/x-nix-narinfo"));
-    let fields = narinfo_fields(&response.text());
+    let fields = response.fields();
     assert_eq!(fields["StorePath"], upload.path());
     assert_eq!(fields["NarHash"], upload.nar_hash().to_string());
     assert_eq!(fields["NarSize"], upload.nar.len().to_string());
@@ -85,20 +86,12 @@ fn s14_nars_are_immutable_and_narinfos_are_revalidated() {
         assert_eq!(head.header("cache-control"), Some(freshness), "{target}");
     }
     for target in [filled.nar_target(), filled.upload.narinfo_target("main")] {
-        let etag = filled
-            .head(&target)
-            .header("etag")
-            .expect("an ETag")
-            .to_owned();
-        let again = Request::get(&target).header("If-None-Match", &etag);
-        let again = again.send(filled.node.address()).expect("an answer");
+        let head = filled.head(&target);
+        let unless = |etag| Request::get(&target).header("If-None-Match", etag);
+        let etag = head.header("etag").expect("an ETag");
+        let [again, other] = [etag, "\"other\""].map(|etag| filled.node.send(unless(etag)));
         assert_eq!((again.status, again.body.len()), (304, 0), "{target}");
-        let other = Request::get(&target).header("If-None-Match", "\"other\"");
-        assert_eq!(
-            other.send(filled.node.address()).expect("an answer").status,
-            200,
-            "{target}"
-        );
+        assert_eq!(other.status, 200, "{target}");
     }
 }
 
@@ -178,7 +171,7 @@ fn s4_ranges_are_exact_and_resumable() {
         ];
         for (range, from, to) in rows {
             let request = Request::get(target).header("Range", &range);
-            let part = request.send(filled.node.address()).expect("an answer");
+            let part = filled.node.send(request);
             assert_eq!(part.status, 206, "{range}");
             let content_range = format!("bytes {from}-{}/{len}", to - 1);
             assert_eq!(
@@ -204,7 +197,7 @@ fn s4_impossible_ranges_get_416_and_senseless_ones_the_whole() {
     let len = whole.body.len();
     let ask = |range: &str| {
         let request = Request::get(&target).header("Range", range);
-        request.send(filled.node.address()).expect("an answer")
+        filled.node.send(request)
     };
     for range in [
         format!("bytes={len}-"),
@@ -244,7 +237,7 @@ fn s4_impossible_ranges_get_416_and_senseless_ones_the_whole() {
         let request = Request::get(&target)
             .header("Range", "bytes=1-")
             .header("If-Range", if_range);
-        let response = request.send(filled.node.address()).expect("an answer");
+        let response = filled.node.send(request);
         assert_eq!(response.status, status, "If-Range: {if_range}");
     }
 }
@@ -255,25 +248,16 @@ fn g2_nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
     let mut filled = Filled::new("g2");
     let target = filled.nar_target();
     let before = filled.get(&target);
-    filled.node.kill();
-    filled.node.start_again();
+    filled.node.crash_and_restart();
     let after = filled.get(&target);
     assert_eq!(before.header("etag"), after.header("etag"));
     assert!(before.body == after.body, "the bytes changed");
 
     let other = TestNode::start();
     let mut noise = Seed::new(1);
-    Upload::file(&mut noise, "other", b"other".as_slice()).publish(
-        other.address(),
-        "main",
-        &other.token(),
-    );
-    filled
-        .upload
-        .clone()
-        .zstd()
-        .publish(other.address(), "main", &other.token());
-    let elsewhere = other.get(&target).expect("an answer");
+    other.publish("main", &Upload::file(&mut noise, "other", "other"));
+    other.publish("main", &filled.upload.clone().zstd());
+    let elsewhere = other.get(&target);
     assert!(
         before.body == elsewhere.body,
         "another node serves other bytes under the same name"
@@ -287,20 +271,20 @@ fn s5_replacing_a_path_never_changes_what_an_old_url_gives() {
     let (node, old) = (&filled.node, &filled.upload);
     let old_target = filled.nar_target();
     let old_body = filled.get(&old_target).body;
-    node.cli().run(&["rm", "main", &old.path()]).succeeds();
+    node.run_ok(&["rm", "main", &old.path()]);
     let new = Upload::random(&mut Seed::new(5), &old.name, 1000);
     let new = Upload {
         hash: old.hash.clone(),
         ..new
     };
-    new.publish(node.address(), "main", &node.token());
-    assert_eq!(node.read(&new.path()), Served::Whole(new.nar.clone()));
+    node.publish("main", &new);
+    assert_serves(node, &new);
     let answer = filled.get(&old_target);
     assert!(
         answer.status == 404 || answer.body == old_body,
         "the old URL gives other bytes"
     );
-    node.cli().run(&["gc", "--full"]).succeeds();
+    node.run_ok(&["gc", "--full"]);
     assert_eq!(filled.get(&old_target).status, 404, "P15: gone");
 }
 
@@ -342,11 +326,7 @@ fn s1_reads_are_answered_200_or_404_at_once() {
         let started = Instant::now();
         let response = filled.get(&target);
         assert_eq!(response.status, status, "{target}: {}", response.text());
-        assert!(
-            started.elapsed() < Duration::from_secs(5),
-            "{target} took {:?}",
-            started.elapsed()
-        );
+        assert_within(started, Duration::from_secs(5), &target);
         assert!(response.complete, "{target}");
     }
 }
@@ -355,7 +335,6 @@ fn s1_reads_are_answered_200_or_404_at_once() {
 #[test]
 fn s1_narinfo_p99_is_below_500_ms_while_the_node_works() {
     let filled = &Filled::new("s1_p99");
-    let (address, token) = (filled.node.address(), &filled.node.token());
     let hit = &filled.upload.narinfo_target("main");
     let done = &AtomicBool::new(false);
     let working = || !done.load(Ordering::Relaxed);
@@ -363,7 +342,8 @@ fn s1_narinfo_p99_is_below_500_ms_while_the_node_works() {
         scope.spawn(|| {
             let mut seed = Seed::new(17);
             while working() {
-                Upload::random(&mut seed, "busy", 4 << 20).publish(address, "main", token);
+                let upload = Upload::random(&mut seed, "busy", 4 << 20);
+                filled.node.publish("main", &upload);
             }
         });
         scope.spawn(|| {
@@ -372,15 +352,10 @@ fn s1_narinfo_p99_is_below_500_ms_while_the_node_works() {
                 assert_eq!(filled.node.api("verify", Some("{}")).status, 200);
             }
         });
-        let readers: Vec<_> = (0..4u64)
-            .map(|reader| scope.spawn(move || timed_narinfos(filled, hit, &mut Seed::new(reader))))
-            .collect();
-        let times = readers
-            .into_iter()
-            .flat_map(|reader| reader.join().expect("a reader ends"));
-        let times = times.collect();
+        let read = |reader| timed_narinfos(filled, hit, &mut Seed::new(reader as u64));
+        let times = scope.spawn(move || in_parallel(0..4, read)).join();
         done.store(true, Ordering::Relaxed);
-        times
+        times.expect("the readers end").concat()
     });
     times.sort();
     let p99 = times[times.len() * 99 / 100];
@@ -413,17 +388,9 @@ fn s1_and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
     }
     filled.node.start_again();
     assert_eq!(filled.get(&nar).status, 404);
-    assert_eq!(
-        filled.get(&filled.upload.narinfo_target("main")).status,
-        404
-    );
-    filled
-        .upload
-        .publish(filled.node.address(), "main", &filled.node.token());
-    assert_eq!(
-        filled.node.read(&filled.upload.path()),
-        Served::Whole(filled.upload.nar.clone())
-    );
+    assert_eq!(narinfo_status(&filled.node, &filled.upload.path()), 404);
+    filled.node.publish("main", &filled.upload);
+    assert_serves(&filled.node, &filled.upload);
 }
 
 /// S9 on one node: aborted downloads do not affect concurrent ones.
@@ -432,20 +399,11 @@ fn s9_readers_do_not_disturb_each_other() {
     let filled = &Filled::new("s9");
     let target = filled.nar_target();
     let whole = filled.get(&target).body;
-    thread::scope(|scope| {
-        for number in 0..24 {
-            let (target, whole) = (&target, &whole);
-            scope.spawn(move || {
-                if number % 3 == 0 {
-                    // Reads the head and leaves.
-                    let mut connection = Connection::open(filled.node.address()).expect("connect");
-                    let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-                    connection.send_raw(request.as_bytes()).expect("send");
-                    assert_eq!(connection.read_head().expect("a head").status, 200);
-                } else {
-                    assert!(filled.get(target).body == *whole, "wrong bytes");
-                }
-            });
+    in_parallel(0..24, |number| {
+        if number % 3 == 0 {
+            filled.node.connect().begin_download(&target);
+        } else {
+            assert!(filled.get(&target).body == whole, "wrong bytes");
         }
     });
 }
@@ -478,7 +436,7 @@ fn s12_a_listing_has_correct_file_offsets() {
 fn g11_metrics_are_there_before_anything_happened() {
     let node = TestNode::start();
     for target in ["/healthz", "/readyz"] {
-        assert_eq!(node.get(target).expect("an answer").status, 200, "{target}");
+        assert_eq!(node.get(target).status, 200, "{target}");
     }
     for source in ["local", "peer", "s3", "upstream"] {
         let name = format!("attic_node_narinfo_hits_total{{source=\"{source}\"}}");
@@ -499,13 +457,13 @@ fn g11_metrics_are_there_before_anything_happened() {
 fn g11_metrics_count_what_happened() {
     let filled = &Filled::new("g11");
     let Filled { node, upload } = filled;
-    assert!(matches!(node.read(&upload.path()), Served::Whole(_)));
+    node.read_whole(&upload.path());
     assert_eq!(node.read(&"0".repeat(32)), Served::Absent);
     let hits = node.metric("attic_node_narinfo_hits_total{source=\"local\"}");
     assert_eq!(hits, Some(1.0));
     assert_eq!(node.metric("attic_node_narinfo_misses_total"), Some(1.0));
-    let sent = node
-        .metric("attic_node_nar_sent_bytes_total")
-        .expect("a counter");
-    assert_eq!(sent, filled.get(&filled.nar_target()).body.len() as f64);
+    let size = node.file_size(&upload.path()) as f64;
+    until("the sent bytes to be counted", || {
+        node.metric("attic_node_nar_sent_bytes_total") == Some(size)
+    });
 }

@@ -4,45 +4,27 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::LARGE;
-use testnet::program::is_root;
+use testnet::program::{self, large};
 use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
 use testnet::seed::Seed;
-use testnet::served::{hash_part, narinfo_fields};
-
-/// Path size in bytes: 1 GiB if large tests are enabled.
-fn len() -> usize {
-    match std::env::var_os(LARGE) {
-        Some(_) => 1 << 30,
-        None => 24 << 20,
-    }
-}
 
 /// Downloads a path through a proxy that cuts the first `cuts` NAR responses. Returns the NAR
 /// requests and the full file size.
 fn download(test: &str, cuts: usize, after: u64) -> (Vec<Exchange>, u64) {
     let node = TestNode::start();
-    let contents = Seed::new(4).bytes(len());
+    let contents = Seed::new(4).bytes(if large() { 1 << 30 } else { 24 << 20 });
     let path = NixClient::host().add_file(test, &contents);
     node.push(&[&path]).succeeds();
     let done = AtomicUsize::new(0);
     let proxy = FaultProxy::new(node.address(), move |head| {
         let cut = is_nar(head) && done.fetch_add(1, Ordering::Relaxed) < cuts;
-        if cut {
-            Fault::CutAnswer(after)
-        } else {
-            Fault::None
-        }
+        Fault::CutAnswer(after).when(cut)
     });
     let nix = NixClient::fresh(&node, "main").substituter(&proxy.url("main"));
-    nix.run("nix", &["copy", "--from", &proxy.url("main"), &path])
-        .succeeds();
+    nix.copy_from(&proxy.url("main"), &[&path]).succeeds();
     assert!(nix.read(&path) == contents, "wrong bytes");
     nix.verify_store();
-    let narinfo = node.get(&format!("/main/{}.narinfo", hash_part(&path)));
-    let narinfo = narinfo.expect("an answer").text();
-    let file_size = narinfo_fields(&narinfo)["FileSize"].parse();
-    (nar_requests(&proxy), file_size.expect("a number"))
+    (nar_requests(&proxy), node.file_size(&path))
 }
 
 fn nar_requests(proxy: &FaultProxy) -> Vec<Exchange> {
@@ -55,9 +37,7 @@ fn is_nar(head: &Head) -> bool {
 }
 
 fn check(test: &str, cuts: usize, after: u64) {
-    if !is_root(test) {
-        return;
-    }
+    require_root!();
     let (requests, file_size) = download(test, cuts, after);
     assert_eq!(requests.len(), cuts + 1, "{requests:#?}");
     // Each request starts exactly where the previous one ended.
@@ -85,9 +65,7 @@ fn s4_a_download_cut_three_times_is_resumed() {
 /// A node that is killed in mid-download and started again serves the rest.
 #[test]
 fn s4_a_download_outlives_a_crash_of_the_node() {
-    if !is_root("s4-crash") {
-        return;
-    }
+    require_root!();
     let mut node = TestNode::start();
     let contents = Seed::new(44).bytes(24 << 20);
     let path = NixClient::host().add_file("s4-crash", &contents);
@@ -100,10 +78,10 @@ fn s4_a_download_outlives_a_crash_of_the_node() {
         true => Fault::Hold,
     });
     let nix = NixClient::fresh(&node, "main");
-    let copy = nix.start("nix", &["copy", "--from", &proxy.url("main"), &path]);
+    let mut copy = nix.command("nix", &["copy", "--from", &proxy.url("main"), &path]);
+    let copy = program::start(&mut copy);
     proxy.wait_for_held_request();
-    node.kill();
-    node.start_again();
+    node.crash_and_restart();
     proxy.set_upstream(node.address());
     proxy.release();
     copy.wait().succeeds();

@@ -13,10 +13,10 @@ fn g11_spans_of_requests_reach_a_collector() {
     let config = format!("[log]\notlp-endpoint = {:?}\n", collector.url());
     let mut node = TestNode::with_config(&config);
     let upload = Upload::random(&mut Seed::for_test("g11_spans"), "watched", 1000);
-    upload.publish(node.address(), "main", &node.token());
+    node.publish("main", &upload);
     node.read(&upload.path());
     let absent = format!("/main/{}.ls", "0".repeat(32));
-    assert_eq!(node.get(&absent).expect("an answer").status, 404);
+    assert_eq!(node.get(&absent).status, 404);
     // Pending spans are flushed on shutdown.
     assert!(node.stop().success());
 
@@ -35,8 +35,8 @@ fn g11_spans_of_requests_reach_a_collector() {
         let is_it = |span: &&Value| attribute(span, "http.route").as_deref() == Some(route);
         let span = spans.iter().find(is_it);
         let span = span.unwrap_or_else(|| panic!("no span of {route}: {spans:?}"));
-        let told = attribute(span, "http.response.status_code");
-        assert_eq!(told.as_deref(), Some(status), "{route}");
+        let recorded = attribute(span, "http.response.status_code");
+        assert_eq!(recorded.as_deref(), Some(status), "{route}");
     }
     let text = serde_json::to_string(&spans).expect("JSON");
     assert!(!text.contains("watched"), "{text}");

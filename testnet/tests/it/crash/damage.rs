@@ -1,17 +1,16 @@
 //! Row G8: flipped bytes are found, never served, and healed by the next push.
 
-use std::env;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use serde_json::Value;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::is_root;
 use testnet::seed::Seed;
 use testnet::served::Served;
+use testnet::sys::env_number;
 use testnet::upload::Upload;
+
+use crate::support::{assert_serves, flip_bits};
 
 /// A node with forty paths in several packs.
 struct Rotten {
@@ -22,28 +21,16 @@ struct Rotten {
 impl Rotten {
     fn new(seed: &mut Seed) -> Rotten {
         let node = TestNode::with_config("[store]\npack-size = \"2 MiB\"\n");
-        let make = |n| Upload::random(seed, &format!("rotten-{n}"), 300_000);
-        let rotten = Rotten {
-            uploads: (0..40).map(make).collect(),
-            node,
-        };
+        let uploads = Upload::many(seed, "rotten", 40, 300_000);
+        let rotten = Rotten { node, uploads };
         rotten.push_all();
         rotten
     }
 
-    /// Flips three bits in every pack.
-    fn rot(&self, seed: &mut Seed) {
-        self.node
-            .packs()
-            .iter()
-            .for_each(|pack| flip(pack, 3, seed));
-    }
-
     fn push_all(&self) {
-        let (address, token) = (self.node.address(), self.node.token());
-        self.uploads
-            .iter()
-            .for_each(|upload| upload.publish(address, "main", &token));
+        for upload in &self.uploads {
+            self.node.publish("main", upload);
+        }
     }
 
     /// Reads every path and counts those that are absent or cut. Panics on wrong bytes.
@@ -57,19 +44,16 @@ impl Rotten {
     }
 }
 
+/// Flips `count` random bits in every pack.
+fn rot(node: &TestNode, count: u64, seed: &mut Seed) {
+    node.packs().iter().for_each(|pack| flip(pack, count, seed));
+}
+
 /// Flips one bit at each of `count` random places of a file.
 fn flip(file: &Path, count: u64, seed: &mut Seed) {
     let len = fs::metadata(file).expect("a pack").len();
-    let file = File::options()
-        .read(true)
-        .write(true)
-        .open(file)
-        .expect("open a pack");
     for _ in 0..count {
-        let (at, mut byte) = (seed.below(len), [0]);
-        file.read_exact_at(&mut byte, at).expect("read a byte");
-        byte[0] ^= 1 << seed.below(8);
-        file.write_all_at(&byte, at).expect("write a byte");
+        flip_bits(file, seed.below(len), 1 << seed.below(8));
     }
 }
 
@@ -78,20 +62,16 @@ fn flipped_bytes_are_never_served(test: &str, restart: bool) {
     let mut rotten = Rotten::new(&mut seed);
     if restart {
         rotten.node.kill();
-        rotten.rot(&mut seed);
+        rot(&rotten.node, 3, &mut seed);
         rotten.node.start_again();
     } else {
-        rotten.rot(&mut seed);
+        rot(&rotten.node, 3, &mut seed);
     }
     assert!(rotten.missing() > 0, "three flips in each pack hit nobody");
     // Once damage is detected, the response is a 404 rather than a cut body.
     for upload in &rotten.uploads {
-        assert_ne!(
-            rotten.node.read(&upload.path()),
-            Served::Cut,
-            "{}",
-            upload.name
-        );
+        let served = rotten.node.read(&upload.path());
+        assert_ne!(served, Served::Cut, "{}", upload.name);
     }
     rotten.push_all();
     assert_eq!(rotten.missing(), 0, "a push heals everything");
@@ -112,10 +92,12 @@ fn g8_verify_finds_what_is_damaged_and_what_was_healed() {
     let mut seed = Seed::for_test("g8_verify");
     let rotten = Rotten::new(&mut seed);
     let cli = rotten.node.cli();
-    cli.run(&["verify"]).succeeds();
-    rotten.rot(&mut seed);
-    let found = cli.run(&["verify", "--repair", "--json"]).exits_with(1);
-    let found: Value = serde_json::from_str(&found.stdout).expect("JSON");
+    cli.run_ok(&["verify"]);
+    rot(&rotten.node, 3, &mut seed);
+    let found = cli
+        .run(&["verify", "--repair", "--json"])
+        .exits_with(1)
+        .json();
     let damaged = found["damaged_nars"].as_u64().expect("a number");
     let listed = found["damaged"].as_array().expect("a list");
     assert!(damaged > 0 && listed.len() as u64 == damaged, "{found}");
@@ -127,16 +109,14 @@ fn g8_verify_finds_what_is_damaged_and_what_was_healed() {
     rotten.push_all();
     assert_eq!(rotten.missing(), 0, "a push heals everything");
     // The damaged copies are garbage now.
-    cli.run(&["gc", "--full"]).succeeds();
-    cli.run(&["verify"]).succeeds();
+    cli.run_ok(&["gc", "--full"]);
+    cli.run_ok(&["verify"]);
 }
 
 /// Row G8: `push --recheck` finds and heals damage that no read has detected.
 #[test]
 fn g8_a_native_push_heals_undiscovered_damage() {
-    if !is_root("g8 native") {
-        return;
-    }
+    require_root!();
     let mut node = TestNode::start();
     let contents = Seed::new(81).bytes(6 << 20);
     let path = NixClient::host().add_file("g8-native", &contents);
@@ -144,28 +124,17 @@ fn g8_a_native_push_heals_undiscovered_damage() {
     for round in 0..3 {
         node.kill();
         let mut seed = Seed::new(round);
-        node.packs()
-            .iter()
-            .for_each(|pack| flip(pack, 2, &mut seed));
+        rot(&node, 2, &mut seed);
         node.start_again();
-        let args = ["push", "main", &path, "--recheck"];
-        node.cli().run(&args).succeeds();
-        assert!(
-            matches!(node.read(&path), Served::Whole(_)),
-            "round {round}"
-        );
+        node.run_ok(&["push", "main", &path, "--recheck"]);
+        node.read_whole(&path);
         // After a read detects the damage, a plain push heals it.
         node.kill();
-        node.packs()
-            .iter()
-            .for_each(|pack| flip(pack, 2, &mut seed));
+        rot(&node, 2, &mut seed);
         node.start_again();
         let _ = node.read(&path);
         node.push(&[&path]).succeeds();
-        assert!(
-            matches!(node.read(&path), Served::Whole(_)),
-            "round {round}"
-        );
+        node.read_whole(&path);
     }
 }
 
@@ -173,35 +142,25 @@ fn g8_a_native_push_heals_undiscovered_damage() {
 /// them.
 #[test]
 fn g8_a_plain_push_heals_what_verify_found() {
-    if !is_root("g8 verify push") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let path = NixClient::host().add_file("g8-verify-push", &Seed::new(82).bytes(6 << 20));
     node.push(&[&path]).succeeds();
     for round in 0..3 {
         let mut seed = Seed::new(100 + round);
-        node.packs()
-            .iter()
-            .for_each(|pack| flip(pack, 3, &mut seed));
-        let found = node.cli().run(&["verify", "--json"]).exits_with(1);
-        let found: Value = serde_json::from_str(&found.stdout).expect("JSON");
+        rot(&node, 3, &mut seed);
+        let found = node.run(&["verify", "--json"]).exits_with(1).json();
         assert_eq!(found["damaged_nars"], 1, "{found}");
         assert_eq!(node.read(&path), Served::Absent, "round {round}");
         node.push(&[&path]).succeeds();
-        assert!(
-            matches!(node.read(&path), Served::Whole(_)),
-            "round {round}"
-        );
-        let healed = node.cli().run(&["verify", "--json"]).succeeds();
-        let healed: Value = serde_json::from_str(&healed.stdout).expect("JSON");
+        node.read_whole(&path);
+        let healed = node.run_ok(&["verify", "--json"]).json();
         assert!(
             healed["spare_records"].as_u64() > Some(0),
             "round {round}: {healed}"
         );
-        node.cli().run(&["verify", "--repair"]).succeeds();
-        let clean = node.cli().run(&["verify", "--json"]).succeeds();
-        let clean: Value = serde_json::from_str(&clean.stdout).expect("JSON");
+        node.run_ok(&["verify", "--repair"]);
+        let clean = node.run_ok(&["verify", "--json"]).json();
         assert_eq!(clean["spare_records"], 0, "round {round}: {clean}");
     }
 }
@@ -213,25 +172,16 @@ fn g8_a_plain_push_heals_what_verify_found() {
 /// `ATTIC_NODE_TEST_DAMAGES` sets the number of rounds (default 30).
 #[test]
 fn s3_a_large_nar_is_whole_or_404_and_cut_at_most_once() {
-    let damages = env::var("ATTIC_NODE_TEST_DAMAGES").map_or(30, |text| {
-        text.parse().expect("ATTIC_NODE_TEST_DAMAGES is a number")
-    });
+    let damages = env_number("ATTIC_NODE_TEST_DAMAGES", 30);
     let mut seed = Seed::for_test("s3_large");
     let mut node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
-    let uploads: Vec<Upload> = (0..3)
-        .map(|n| Upload::random(&mut seed, &format!("large-{n}"), 4 << 20))
-        .collect();
+    let uploads = Upload::many(&mut seed, "large", 3, 4 << 20);
     let (mut reads, mut cuts, mut absent) = (0, 0, 0);
     let mut history = String::new();
     for round in 0..damages {
         for upload in &uploads {
-            upload.publish(node.address(), "main", &node.token());
-            let whole = Served::Whole(upload.nar.clone());
-            assert_eq!(
-                node.read(&upload.path()),
-                whole,
-                "round {round}: a push heals"
-            );
+            node.publish("main", upload);
+            assert_serves(&node, upload);
         }
         let restart = seed.below(2) == 0;
         let rot = seed.below(3) == 0;
@@ -282,21 +232,13 @@ fn s3_a_large_nar_is_whole_or_404_and_cut_at_most_once() {
 fn a_lost_index_is_rebuilt_from_packs() {
     let mut rotten = Rotten::new(&mut Seed::for_test("rebuild"));
     assert!(rotten.node.stop().success());
-    rotten
-        .node
-        .cli()
-        .run(&["verify", "--rebuild-index"])
-        .succeeds();
+    rotten.node.run_ok(&["verify", "--rebuild-index"]);
     rotten.node.start_again();
     assert_eq!(rotten.missing(), 0);
 
     rotten.node.kill();
     delete_all_but_packs(&rotten.node);
-    rotten
-        .node
-        .cli()
-        .run(&["verify", "--rebuild-index"])
-        .succeeds();
+    rotten.node.run_ok(&["verify", "--rebuild-index"]);
     rotten.node.start_again();
     assert_eq!(rotten.missing(), 0);
 }
@@ -327,13 +269,8 @@ fn a_torn_pack_loses_only_what_is_torn() {
 
 /// Removes every store directory except the packs, including the index.
 fn delete_all_but_packs(node: &TestNode) {
-    let packs = node.packs();
-    let dirs = packs.first().expect("there are packs").ancestors();
-    let pack_dir = dirs
-        .into_iter()
-        .find(|dir| dir.ends_with("packs"))
-        .expect("a pack directory");
-    let store_dir = pack_dir.parent().expect("packs lie in the store");
+    let store_dir = node.data_dir().join("store");
+    let pack_dir = store_dir.join("packs");
     for entry in fs::read_dir(store_dir).expect("list the store").flatten() {
         if entry.path() != pack_dir && entry.path().is_dir() {
             fs::remove_dir_all(entry.path()).expect("delete a directory");

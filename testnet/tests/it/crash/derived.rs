@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::seed::Seed;
 use testnet::served::Served;
+use testnet::sys::files_below;
 use testnet::upload::Upload;
 
 /// Files that cannot be rebuilt: packs, keys and membership files.
@@ -27,18 +28,13 @@ const WAYS: [&str; 5] = ["empty", "half", "zeros", "noise", "flipped"];
 #[test]
 fn g8_damaged_rebuildable_files_do_not_prevent_startup() {
     let mut seed = Seed::for_test("g8 derived");
-    let mut node = TestNode::with_config("[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n");
-    node.cli().run(&["cluster", "init"]).succeeds();
+    let mut node = TestNode::founding(ISOLATED);
     node.issue_token("somebody", &["--pull", "main"]);
-    node.cli().run(&["invite"]).succeeds();
-    let uploads: Vec<Upload> = (0..8)
-        .map(|n| Upload::random(&mut seed, &format!("derived-{n}"), 50_000))
-        .collect();
-    let publish = |node: &TestNode, uploads: &[Upload]| {
-        let (address, token) = (node.address(), node.token());
-        { uploads.iter() }.for_each(|upload| upload.publish(address, "main", &token));
-    };
-    publish(&node, &uploads);
+    node.run_ok(&["invite"]);
+    let uploads = Upload::many(&mut seed, "derived", 8, 50_000);
+    for upload in &uploads {
+        node.publish("main", upload);
+    }
     assert!(node.stop().success());
     let files = replaceable(node.data_dir());
     assert!(files.len() > 10, "{files:?}");
@@ -52,7 +48,7 @@ fn g8_damaged_rebuildable_files_do_not_prevent_startup() {
             assert_eq!(read, Served::Whole(upload.nar.clone()), "{way}");
         }
         let more = Upload::random(&mut seed, "derived-more", 50_000);
-        publish(&node, std::slice::from_ref(&more));
+        node.publish("main", &more);
         assert_eq!(node.read(&more.path()), Served::Whole(more.nar), "{way}");
         assert!(node.stop().success(), "{way}");
     }
@@ -60,23 +56,12 @@ fn g8_damaged_rebuildable_files_do_not_prevent_startup() {
 
 /// The rebuildable files in a data directory, sorted.
 fn replaceable(dir: &Path) -> Vec<PathBuf> {
-    let (mut files, mut folders) = (Vec::new(), vec![dir.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).expect("list").flatten() {
-            let kind = entry.file_type().expect("a kind");
-            match kind.is_dir() {
-                true => folders.push(entry.path()),
-                false if kind.is_file() => files.push(entry.path()),
-                false => {}
-            }
-        }
-    }
+    let mut files = files_below(dir);
     let is_irreplaceable = |file: &PathBuf| {
         let name = file.strip_prefix(dir).expect("below it").to_string_lossy();
         IRREPLACEABLE.iter().any(|known| name.starts_with(known))
     };
     files.retain(|file| !is_irreplaceable(file));
-    files.sort();
     files
 }
 

@@ -4,51 +4,53 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
 
-use testnet::mount::Tmpfs;
+use testnet::mount::Disk;
 use testnet::nix::NixClient;
-use testnet::node::TestNode;
-use testnet::program::{eventually, is_root};
+use testnet::node::{ISOLATED, TestNode};
+use testnet::program::until;
 use testnet::seed::Seed;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
+use crate::support::{assert_serves, offer};
+
+/// A node on a disk of 96 MiB.
+fn on_small_disk(config: &str) -> (Disk, TestNode) {
+    let disk = Disk::tmpfs(96 << 20);
+    let config = format!("{config}[store]\npack-size = \"8 MiB\"\n");
+    let node = TestNode::at(&disk.path().join("data"), &config);
+    (disk, node)
+}
+
 #[test]
 fn a_full_disk_refuses_writes_and_goes_on_reading() {
-    if !is_root("full disk") {
-        return;
-    }
-    let disk = Tmpfs::new(96 << 20);
-    let mut node = TestNode::at(
-        &disk.path().join("data"),
-        "[store]\npack-size = \"8 MiB\"\n",
-    );
+    require_root!();
+    let (_disk, mut node) = on_small_disk("");
     let mut seed = Seed::for_test("full_disk");
     let kept = Upload::random(&mut seed, "kept", 4 << 20);
     let doomed = Upload::random(&mut seed, "doomed", 24 << 20);
     for upload in [&kept, &doomed] {
-        upload.publish(node.address(), "main", &node.token());
+        node.publish("main", upload);
     }
     fill(&node, &mut seed);
     let large = NixClient::host().add_file("full-disk-large", &Seed::new(77).bytes(128 << 20));
-    node.push(&[&large]).exits_with(1).says("space");
+    node.push(&[&large]).exits_with(1).prints("space");
     assert_eq!(node.read(&large), Served::Absent);
-    assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
-    assert_eq!(node.get("/healthz").expect("an answer").status, 200);
+    assert_serves(&node, &kept);
+    assert_eq!(node.get("/healthz").status, 200);
 
     // The node starts on a full disk.
-    node.kill();
-    node.start_again();
-    assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
+    node.crash_and_restart();
+    assert_serves(&node, &kept);
 
     // Removing and collecting need no space, and make some.
-    node.cli().run(&["rm", "main", &doomed.path()]).succeeds();
-    node.cli().run(&["gc", "--full"]).succeeds();
+    node.run_ok(&["rm", "main", &doomed.path()]);
+    node.run_ok(&["gc", "--full"]);
     let after = Upload::random(&mut seed, "after", 8 << 20);
-    after.publish(node.address(), "main", &node.token());
+    node.publish("main", &after);
     for upload in [&after, &kept] {
-        assert_eq!(node.read(&upload.path()), Served::Whole(upload.nar.clone()));
+        assert_serves(&node, upload);
     }
 }
 
@@ -57,67 +59,47 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
 /// cannot.
 #[test]
 fn p5_a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
-    if !is_root("full disk, pushed again") {
-        return;
-    }
-    let disk = Tmpfs::new(96 << 20);
-    let node = TestNode::at(
-        &disk.path().join("data"),
-        "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n[store]\npack-size = \"8 MiB\"\n",
-    );
+    require_root!();
+    let (disk, node) = on_small_disk(ISOLATED);
     // Enough paths to overflow the rest of a file's last page.
-    let files: Vec<(String, Vec<u8>)> = (0..200)
-        .map(|n| (format!("full-again-{n}"), Seed::new(8000 + n).bytes(1000)))
-        .collect();
-    let files: Vec<(&str, &[u8])> = files
-        .iter()
-        .map(|(name, contents)| (name.as_str(), contents.as_slice()))
-        .collect();
-    let paths = NixClient::host().add_files(&files);
+    let file = |n: u64| (format!("full-again-{n}"), Seed::new(8000 + n).bytes(1000));
+    let paths = NixClient::host().add_files((0..200).map(file));
     let foreign = disk.path().join("foreign");
     node.push(&paths).succeeds();
     fill_to_the_last_byte(&foreign);
-    node.push(&paths).succeeds().says("200 already cached");
+    node.push(&paths).succeeds().prints("200 already cached");
     std::fs::remove_file(&foreign).expect("make space");
 
-    node.cli().run(&["invite", "--write", "main"]).succeeds();
-    node.push(&paths).succeeds().says("200 already cached");
+    node.run_ok(&["invite", "--write", "main"]);
+    node.push(&paths).succeeds().prints("200 already cached");
     // Drain the outbox: paths still in it would need no new record.
     let outbox = node.data_dir().join("cluster/outbox");
-    eventually("the log to have it", Duration::from_secs(60), || {
+    until("the log to have it", || {
         let noted = std::fs::metadata(&outbox).expect("there is an outbox");
-        (noted.len() == 0).then_some(())
+        noted.len() == 0
     });
     fill_to_the_last_byte(&foreign);
     let refused = node.push(&paths).exits_with(1);
-    refused.says("the node has no space left");
+    refused.prints("the node has no space left");
     let is_there = |path: &String| matches!(node.read(path), Served::Whole(_));
     assert!(paths.iter().all(is_there));
     std::fs::remove_file(&foreign).expect("make space");
-    node.push(&paths).succeeds().says("200 already cached");
+    node.push(&paths).succeeds().prints("200 already cached");
 }
 
 /// Another process fills the disk during uploads. Reads return 200 or 404, writes 507, and nothing
 /// acknowledged is lost. Writes resume without a restart once there is space.
 #[test]
 fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
-    if !is_root("foreign full disk") {
-        return;
-    }
-    let disk = Tmpfs::new(96 << 20);
-    let mut node = TestNode::at(
-        &disk.path().join("data"),
-        "[store]\npack-size = \"8 MiB\"\n",
-    );
+    require_root!();
+    let (disk, mut node) = on_small_disk("");
     let mut seed = Seed::for_test("foreign_full");
     let kept = Upload::random(&mut seed, "kept", 4 << 20);
-    kept.publish(node.address(), "main", &node.token());
+    node.publish("main", &kept);
     let large = NixClient::host().add_file("foreign-full-large", &Seed::new(78).bytes(1 << 20));
     let foreign = disk.path().join("foreign");
     for round in 0..4 {
-        let uploads: Vec<Upload> = (0..60)
-            .map(|n| Upload::random(&mut seed, &format!("meanwhile-{round}-{n}"), 20_000))
-            .collect();
+        let uploads = Upload::many(&mut seed, &format!("meanwhile-{round}"), 60, 20_000);
         let published = thread::scope(|scope| {
             let publishing = scope.spawn(|| uploads.iter().map(|up| offer(&node, up)).collect());
             fill_to_the_last_byte(&foreign);
@@ -125,12 +107,7 @@ fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
             published
         });
         for upload in &uploads {
-            assert_eq!(
-                node.get(&upload.narinfo_target("absent"))
-                    .expect("answer")
-                    .status,
-                404
-            );
+            assert_eq!(node.get(&upload.narinfo_target("absent")).status, 404);
         }
         for (upload, published) in uploads.iter().zip(&published) {
             match node.read(&upload.path()) {
@@ -138,51 +115,34 @@ fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
                 other => assert!(!published, "{}: {other:?}", upload.name),
             }
         }
-        assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
+        assert_serves(&node, &kept);
         let late = Upload::random(&mut seed, "late", 1 << 20);
         assert!(!offer(&node, &late), "there is no space");
-        node.push(&[&large]).exits_with(1).says("space");
-        assert_eq!(node.get("/healthz").expect("an answer").status, 200);
+        node.push(&[&large]).exits_with(1).prints("space");
+        assert_eq!(node.get("/healthz").status, 200);
 
         // After a restart on a full disk, writes are refused but reads, removal and GC work.
         node.kill();
         fill_to_the_last_byte(&disk.path().join(format!("foreign-{round}")));
         node.start_again();
-        assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
+        assert_serves(&node, &kept);
         assert!(!offer(&node, &late), "there is no space");
         let removed = uploads.iter().zip(&published).find(|(_, taken)| **taken);
         if let Some((upload, _)) = removed {
-            node.cli().run(&["rm", "main", &upload.path()]).succeeds();
+            node.run_ok(&["rm", "main", &upload.path()]);
         }
-        node.cli().run(&["gc"]).succeeds();
-        assert_eq!(node.read(&kept.path()), Served::Whole(kept.nar.clone()));
+        node.run_ok(&["gc"]);
+        assert_serves(&node, &kept);
         std::fs::remove_file(disk.path().join(format!("foreign-{round}"))).expect("make space");
 
         std::fs::remove_file(&foreign).expect("make space");
-        late.publish(node.address(), "main", &node.token());
-        assert_eq!(node.read(&late.path()), Served::Whole(late.nar.clone()));
-        node.cli().run(&["rm", "main", &late.path()]).succeeds();
-        node.cli().run(&["gc", "--full"]).succeeds();
+        node.publish("main", &late);
+        assert_serves(&node, &late);
+        node.run_ok(&["rm", "main", &late.path()]);
+        node.run_ok(&["gc", "--full"]);
     }
     node.push(&[&large]).succeeds();
-    node.cli().run(&["verify"]).succeeds();
-}
-
-/// Tries to publish and returns whether the node accepted. Refusals must be 507.
-pub(super) fn offer(node: &TestNode, upload: &Upload) -> bool {
-    let (address, token) = (node.address(), node.token());
-    let taken = |status: u16| {
-        assert!(matches!(status, 201 | 507), "{status}");
-        status == 201
-    };
-    let nar = upload.put_nar(address, "main", &token).expect("an answer");
-    taken(nar.status)
-        && taken(
-            upload
-                .put_narinfo(address, "main", &token, &upload.narinfo())
-                .expect("an answer")
-                .status,
-        )
+    node.run_ok(&["verify"]);
 }
 
 /// Writes a file until not a byte more fits.
@@ -200,10 +160,8 @@ fn fill(node: &TestNode, seed: &mut Seed) {
     let mut refused = 0;
     for number in 0..60 {
         let upload = Upload::random(seed, &format!("filler-{number}"), 4 << 20);
-        let answer = upload
-            .put_nar(node.address(), "main", &node.token())
-            .expect("an answer");
-        if matches!(answer.status, 200 | 201 | 204) {
+        let answer = node.send_as_admin(upload.put_nar("main"));
+        if answer.is_accepted() {
             continue;
         }
         assert_eq!(answer.status, 507, "{}", answer.text());

@@ -3,33 +3,26 @@
 //! `ATTIC_NODE_TEST_KILLS` sets the number of kills per loop (default 20).
 
 use std::collections::BTreeMap;
-use std::env;
-use std::fs;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
-use attic_node_core::api::ClusterView;
 use testnet::http::Request;
 use testnet::native;
-use testnet::node::TestNode;
-use testnet::program::eventually;
+use testnet::node::{ISOLATED, TestNode};
+use testnet::program::until;
 use testnet::seed::Seed;
 use testnet::served::Served;
+use testnet::sys::{env_number, in_parallel};
 use testnet::upload::Upload;
+
+use crate::support::assert_serves;
 
 /// How many paths one round writes.
 const ROUND: usize = 12;
 /// The oldest paths beyond this limit are removed, to keep the cost per kill constant.
 const PATHS_MAX: usize = 40 * ROUND;
-
-fn kills() -> u32 {
-    let set = env::var("ATTIC_NODE_TEST_KILLS").ok();
-    set.map_or(20, |text| {
-        text.parse().expect("ATTIC_NODE_TEST_KILLS is a number")
-    })
-}
 
 /// The acknowledged state of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,11 +110,7 @@ impl Witness {
     #[track_caller]
     fn check(&mut self) {
         for upload in &self.uploads {
-            let promise = self
-                .promises
-                .get(&upload.hash)
-                .copied()
-                .unwrap_or(Promise::Either);
+            let promise = *self.promises.get(&upload.hash).unwrap_or(&Promise::Either);
             let (right, found) = match self.node.read(&upload.path()) {
                 Served::Whole(nar) => (promise != Promise::Gone && nar == upload.nar, "there"),
                 Served::Absent => (promise != Promise::There, "absent"),
@@ -130,10 +119,8 @@ impl Witness {
             assert!(right, "{} is {found}, promised: {promise:?}", upload.hash);
         }
         let verify = self.node.cli().json(&["verify"]);
-        assert_eq!(
-            (&verify["damaged_records"], &verify["damaged_nars"]),
-            (&0.into(), &0.into())
-        );
+        assert_eq!(verify["damaged_records"], 0);
+        assert_eq!(verify["damaged_nars"], 0);
         let old = self.uploads.len().saturating_sub(PATHS_MAX);
         let old: Vec<Upload> = self.uploads.drain(..old).collect();
         self.remove_all(&old);
@@ -174,15 +161,8 @@ struct Wire {
 impl Wire {
     /// Whether the node acknowledged the upload.
     fn publish(&self, upload: &Upload) -> bool {
-        let ok = |status: u16| matches!(status, 200 | 201 | 204);
-        let (address, token) = (self.address, self.token.as_str());
-        let narinfo = upload.narinfo();
-        upload
-            .put_nar(address, "main", token)
-            .is_ok_and(|nar| ok(nar.status))
-            && upload
-                .put_narinfo(address, "main", token, &narinfo)
-                .is_ok_and(|narinfo| ok(narinfo.status))
+        let mut requests = upload.requests("main").into_iter();
+        requests.all(|request| self.send(request))
     }
 
     /// Whether the node acknowledged the native push.
@@ -202,85 +182,78 @@ impl Wire {
     }
 
     fn post(&self, route: &str, body: &str) -> bool {
-        let request = Request::post(&format!("/_node/v1/{route}"), body).token(&self.token);
-        let request = request.header("Content-Type", "application/json");
-        request
-            .send(self.address)
-            .is_ok_and(|response| response.status == 200)
+        let request = Request::post(&format!("/_node/v1/{route}"), body);
+        self.send(request.header("Content-Type", "application/json"))
     }
+
+    fn send(&self, request: Request) -> bool {
+        let response = request.token(&self.token).send(self.address);
+        response.is_ok_and(|response| response.is_accepted())
+    }
+
+    /// Applies `action` to one upload after the other, and counts the acknowledgements.
+    fn count(&self, uploads: &[Upload], action: fn(&Wire, &Upload) -> bool) -> usize {
+        uploads.iter().take_while(|up| action(self, up)).count()
+    }
+}
+
+/// Repeats a round that kills the node, and checks all promises after each.
+fn kill_repeatedly(test: &str, round: impl Fn(&mut Witness)) {
+    let mut witness = Witness::new(test);
+    for _ in 0..env_number("ATTIC_NODE_TEST_KILLS", 20) {
+        round(&mut witness);
+        witness.check();
+    }
+    witness.check_that_nothing_leaked();
 }
 
 #[test]
 fn g9_kills_during_uploads_lose_nothing_acknowledged() {
-    let mut witness = Witness::new("g9_uploads");
-    for _ in 0..kills() {
+    kill_repeatedly("g9_uploads", |witness| {
         let uploads = witness.more_uploads();
-        let mut published = Vec::new();
+        let mut published = 0;
         witness.kill_during(Duration::from_millis(400), |wire| {
-            published = uploads
-                .iter()
-                .take_while(|upload| wire.publish(upload))
-                .collect();
+            published = wire.count(&uploads, Wire::publish);
         });
-        witness.promise(Promise::There, published);
-        witness.check();
-    }
-    witness.check_that_nothing_leaked();
+        witness.promise(Promise::There, &uploads[..published]);
+    });
 }
 
 /// Sessions, chunks and commits of the node's own push, several at once.
 #[test]
 fn g9_kills_during_native_pushes_lose_nothing_acknowledged() {
-    let mut witness = Witness::new("g9_native");
-    for _ in 0..kills() {
+    kill_repeatedly("g9_native", |witness| {
         let uploads = witness.more_uploads();
         let mut published = Vec::new();
         witness.kill_during(Duration::from_millis(400), |wire| {
-            thread::scope(|scope| {
-                let workers: Vec<_> = uploads
-                    .chunks(ROUND / 3)
-                    .map(|some| {
-                        let pushed = move || some.iter().take_while(|up| wire.push(up));
-                        scope.spawn(move || pushed().collect::<Vec<_>>())
-                    })
-                    .collect();
-                for worker in workers {
-                    published.extend(worker.join().expect("a worker ends"));
-                }
+            published = in_parallel(0..3, |worker| {
+                let share = &uploads[worker * ROUND / 3..][..ROUND / 3];
+                &share[..wire.count(share, Wire::push)]
             });
         });
-        witness.promise(Promise::There, published);
-        witness.check();
-    }
-    witness.check_that_nothing_leaked();
+        witness.promise(Promise::There, published.into_iter().flatten());
+    });
 }
 
 #[test]
-fn g9_kills_during_removal_bring_nothing_back() {
-    let mut witness = Witness::new("g9_removal");
-    for _ in 0..kills() {
+fn g9_kills_during_removal_restore_nothing() {
+    kill_repeatedly("g9_removal", |witness| {
         let uploads = witness.more_uploads();
         let wire = witness.wire();
         assert!(uploads.iter().all(|upload| wire.publish(upload)));
         let mut removed = 0;
         witness.kill_during(Duration::from_millis(100), |wire| {
-            removed = uploads
-                .iter()
-                .take_while(|upload| wire.remove(upload))
-                .count();
+            removed = wire.count(&uploads, Wire::remove);
         });
         witness.promise(Promise::Gone, &uploads[..removed]);
         // The removal in flight at the kill may or may not have been applied.
         witness.promise(Promise::There, uploads.iter().skip(removed + 1));
-        witness.check();
-    }
-    witness.check_that_nothing_leaked();
+    });
 }
 
 #[test]
 fn g9_kills_during_compaction_lose_nothing() {
-    let mut witness = Witness::new("g9_compaction");
-    for _ in 0..kills() {
+    kill_repeatedly("g9_compaction", |witness| {
         let uploads = witness.more_uploads();
         let (kept, doomed) = uploads.split_at(ROUND / 2);
         let wire = witness.wire();
@@ -291,16 +264,13 @@ fn g9_kills_during_compaction_lose_nothing() {
         witness.promise(Promise::There, kept);
         witness.promise(Promise::Gone, doomed);
         witness.kill_during(Duration::from_millis(100), Wire::collect_until_the_end);
-        witness.check();
-    }
-    witness.check_that_nothing_leaked();
+    });
 }
 
 /// Uploads, removals and collections at once, as on a busy node.
 #[test]
 fn g9_kills_during_everything_at_once_lose_nothing() {
-    let mut witness = Witness::new("g9_everything");
-    for _ in 0..kills() {
+    kill_repeatedly("g9_everything", |witness| {
         let (uploads, doomed) = (witness.more_uploads(), witness.more_uploads());
         let wire = witness.wire();
         assert!(doomed.iter().all(|upload| wire.publish(upload)));
@@ -309,32 +279,23 @@ fn g9_kills_during_everything_at_once_lose_nothing() {
             thread::scope(|scope| {
                 scope.spawn(|| wire.collect_until_the_end());
                 scope.spawn(|| {
-                    removed = doomed
-                        .iter()
-                        .take_while(|upload| wire.remove(upload))
-                        .count();
+                    removed = wire.count(&doomed, Wire::remove);
                 });
-                published = uploads
-                    .iter()
-                    .take_while(|upload| wire.publish(upload))
-                    .count();
+                published = wire.count(&uploads, Wire::publish);
             });
         });
         witness.promise(Promise::There, &uploads[..published]);
         witness.promise(Promise::Gone, &doomed[..removed]);
         witness.promise(Promise::There, doomed.iter().skip(removed + 1));
-        witness.check();
-    }
-    witness.check_that_nothing_leaked();
+    });
 }
 
 /// A crash can lose the log record that creates a cache. Paths pushed before it is rewritten belong
 /// to an unknown cache and must not be treated as removed.
 #[test]
-fn what_is_pushed_before_the_log_knows_its_cache_stays() {
-    let mut seed = Seed::for_test("what_is_pushed_before_the_log_knows_its_cache_stays");
-    let mut node = TestNode::with_config("[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n");
-    node.cli().run(&["cluster", "init"]).succeeds();
+fn a_path_pushed_before_its_cache_is_logged_stays() {
+    let mut seed = Seed::for_test("a_path_pushed_before_its_cache_is_logged_stays");
+    let mut node = TestNode::founding(ISOLATED);
     node.stop();
     let logs = node.data_dir().join("cluster/log");
     for log in fs::read_dir(&logs).expect("the logs") {
@@ -342,16 +303,13 @@ fn what_is_pushed_before_the_log_knows_its_cache_stays() {
     }
     node.start_again();
     let early = Upload::random(&mut seed, "early", 100_000);
-    early.publish(node.address(), "main", &node.token());
+    node.publish("main", &early);
     for _ in 0..2 {
-        eventually("the cluster to know it", Duration::from_secs(60), || {
-            node.status().cluster?;
-            let cluster: ClusterView = node.ask("cluster");
-            (cluster.paths == 1 && cluster.caches.len() == 1).then_some(())
+        until("the cluster to know it", || {
+            let cluster = node.view();
+            cluster.paths == 1 && cluster.caches.len() == 1
         });
-        let served = node.read(&early.path());
-        assert_eq!(served, Served::Whole(early.nar.clone()));
-        node.kill();
-        node.start_again();
+        assert_serves(&node, &early);
+        node.crash_and_restart();
     }
 }

@@ -4,7 +4,6 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use attic_store::hash::{FileHash, NarHash};
@@ -12,9 +11,9 @@ use rusqlite::{Connection, params};
 use serde_json::json;
 use tempfile::TempDir;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{KeyPair, NixClient, dump};
 use testnet::s3::S3Access;
-use testnet::served::hash_part;
+use testnet::sys::{base_name, files_below, hash_part, temp_dir};
 
 /// A directory with `server.db` and `storage`.
 pub(super) struct AtticServer {
@@ -34,7 +33,7 @@ pub(super) struct Settings {
 impl AtticServer {
     /// An attic without caches. The database stays open, as in a running atticd.
     pub(super) fn start() -> AtticServer {
-        let dir = TempDir::new().expect("make a directory");
+        let dir = temp_dir();
         fs::create_dir(dir.path().join("storage")).expect("make the storage");
         fs::write(dir.path().join("storage/VERSION"), "1").expect("write the version");
         let database = Connection::open(dir.path().join("server.db")).expect("make a database");
@@ -96,10 +95,8 @@ impl AtticServer {
 
     /// Maps a path in a cache to this NAR.
     pub(super) fn add_object(&self, cache: i64, path: &str, nar: i64) {
-        let references = NixClient::host().run("nix-store", &["--query", "--references", path]);
-        let references = references.succeeds();
-        let base_name = |path: &str| path.rsplit('/').next().expect("it has a name").to_owned();
-        let mut references: Vec<String> = references.lines().map(base_name).collect();
+        let references = NixClient::host().query("--references", &[path]);
+        let mut references: Vec<&str> = references.iter().map(|path| base_name(path)).collect();
         references.sort();
         let insert = "INSERT INTO object (cache_id, nar_id, store_path_hash, store_path, \
                       \"references\", sigs, created_at, created_by) \
@@ -119,13 +116,9 @@ impl AtticServer {
 
     /// Moves all chunk files to a bucket, except `lost`, which is deleted.
     pub(super) fn move_to_bucket(&self, bucket: &S3Access, lost: &Path) {
-        let address = bucket.endpoint.trim_start_matches("http://");
-        let address: SocketAddr = address.parse().expect("it is at an address");
+        let address = bucket.address();
         for (file, bytes) in contents(&self.dir.path().join("storage")) {
-            let name = file
-                .file_name()
-                .and_then(|name| name.to_str())
-                .expect("a name");
+            let name = base_name(file.to_str().expect("UTF-8"));
             if file != lost {
                 let put = Request::put(&format!("/{}/{name}", bucket.bucket), bytes).send(address);
                 assert_eq!(put.expect("the bucket answers").status, 200);
@@ -181,12 +174,7 @@ impl AtticServer {
             number * 0x0123_4567
         );
         let bytes = compress(plain, compression);
-        let file = self
-            .dir
-            .path()
-            .join("storage")
-            .join(&name[..1])
-            .join(&name[..2]);
+        let file = Path::new(&self.storage()).join(&name[..1]).join(&name[..2]);
         fs::create_dir_all(&file).expect("make a directory");
         let file = file.join(&name);
         fs::write(&file, &bytes).expect("write a chunk");
@@ -208,29 +196,10 @@ impl AtticServer {
     }
 }
 
-/// The NAR of a path of the machine's store.
-pub(super) fn dump(path: &str) -> Vec<u8> {
-    let mut command = NixClient::host().command("nix-store", &["--dump", path]);
-    let dumped = command.output().expect("run nix-store");
-    assert!(dumped.status.success(), "{dumped:?}");
-    dumped.stdout
-}
-
-/// All files below `dir` with what is in them.
+/// All files below `dir` with their contents.
 pub(super) fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut files = Vec::new();
-    let mut open = vec![dir.to_owned()];
-    while let Some(dir) = open.pop() {
-        for entry in fs::read_dir(dir).expect("list a directory") {
-            let path = entry.expect("list a directory").path();
-            match path.is_dir() {
-                true => open.push(path),
-                false => files.push((path.clone(), fs::read(path).expect("read a file"))),
-            }
-        }
-    }
-    files.sort();
-    files
+    let read = |file: PathBuf| (file.clone(), fs::read(file).expect("read a file"));
+    files_below(dir).into_iter().map(read).collect()
 }
 
 fn compress(plain: &[u8], compression: &str) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! From a fresh machine to a working cache, and back.
 
-use testnet::program::{self, soon, time_max};
+use testnet::program::{self, until};
 
 use super::{Lab, PROVEN, await_path, build, derivation, printed, shows};
 use crate::docs::example;
@@ -10,55 +10,41 @@ fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
     let mut lab = Lab::new();
     let [mut first, mut second] = [lab.machine(), lab.machine()];
     // A name server that never answers, as when the internet is down.
-    second
-        .root(&format!(
-            "echo nameserver {} > /etc/resolv.conf",
-            lab.network.address(100)
-        ))
-        .succeeds();
-    shows(first.root("attic-node install").succeeds(), PROVEN)
-        .says("+ narinfo-cache-negative-ttl = 0");
+    second.root_ok(&format!(
+        "echo nameserver {} > /etc/resolv.conf",
+        lab.network.address(100)
+    ));
+    shows(first.root_ok("attic-node install"), PROVEN).prints("+ narinfo-cache-negative-ttl = 0");
     let ticket = printed(first.root("attic-node invite"));
     shows(
-        second
-            .root(&format!("attic-node install {ticket}"))
-            .succeeds(),
+        second.root_ok(&format!("attic-node install {ticket}")),
         PROVEN,
     );
-    second
-        .root("attic-node unuse main --system; attic-node use main --system")
-        .succeeds();
+    second.root_ok("attic-node unuse main --system; attic-node use main --system");
     for name in ["before", "after"] {
         if name == "after" {
             first.reboot();
             second.reboot();
         }
         let path = build(&first, name);
-        first
-            .root(&format!("attic-node push main {path}"))
-            .succeeds();
+        first.root_ok(&format!("attic-node push main {path}"));
         await_path(&second, &path);
         let fetched = second
             .user(&format!("nix-store -r {path}"))
             .succeeds()
-            .says("127.0.0.1:7745");
+            .prints("127.0.0.1:7745");
         assert!(!fetched.stderr.contains("cache.nixos.org"), "{fetched}");
     }
-    assert!(
-        second
-            .root("journalctl -q -b -t attic-node")
-            .lines()
-            .count()
-            <= 5
-    );
+    let journal = second.root("journalctl -q -b -t attic-node");
+    assert!(journal.lines().count() <= 5, "{journal}");
 
     first.user("ls /var/lib/attic-node").fails();
     first
         .user("attic-node use main")
         .succeeds()
-        .says("✅ Nix substitutes");
+        .prints("✅ Nix substitutes");
     let push = format!("attic-node push main {}", build(&first, "by-a-user"));
-    first.user(&push).fails().says("token");
+    first.user(&push).fails().prints("token");
     let token =
         printed(first.root("attic-node token create --sub alice --validity 1h --push main"));
     first
@@ -66,9 +52,8 @@ fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
         .succeeds();
 
     second
-        .root("attic-node uninstall")
-        .succeeds()
-        .says("Left cluster");
+        .root_ok("attic-node uninstall")
+        .prints("Left cluster");
 }
 
 #[test]
@@ -76,45 +61,38 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
     let mut lab = Lab::new();
     let machine = lab.bare_machine();
     // As Determinate Nix has it.
-    machine
-        .root("echo '!include nix.custom.conf' >> /etc/nix/nix.conf")
-        .succeeds();
+    machine.root_ok("echo '!include nix.custom.conf' >> /etc/nix/nix.conf");
     let files = || {
         printed(machine.root("find -L /etc/nix /etc/systemd /etc/passwd /etc/attic* /usr/local /var/lib/attic* -type f | sort | xargs cksum"))
     };
     let before = files();
-    machine.user("/mnt/attic-node install").fails().says("sudo");
+    machine
+        .user("/mnt/attic-node install")
+        .fails()
+        .prints("sudo");
     machine
         .root("/mnt/attic-node install attic1broken")
         .fails()
-        .says("ticket");
+        .prints("ticket");
     machine
-        .root("/mnt/attic-node install --dry-run")
-        .succeeds()
-        .says("would edit /etc/nix/nix.custom.conf");
+        .root_ok("/mnt/attic-node install --dry-run")
+        .prints("would edit /etc/nix/nix.custom.conf");
     shows(
-        machine
-            .root("touch /etc/NIXOS; /mnt/attic-node install; rm /etc/NIXOS")
-            .succeeds(),
+        machine.root_ok("touch /etc/NIXOS; /mnt/attic-node install; rm /etc/NIXOS"),
         "services.attic-node",
     );
     assert_eq!(files(), before);
 
     shows(
-        machine
-            .root("umask 077; /mnt/attic-node install")
-            .succeeds(),
+        machine.root_ok("umask 077; /mnt/attic-node install"),
         PROVEN,
     );
-    assert_eq!(machine.root("attic-node install").succeeds().stderr, "");
+    assert_eq!(machine.root_ok("attic-node install").stderr, "");
     machine
-        .root("attic-node uninstall --purge --dry-run")
-        .succeeds()
-        .says("would remove /var/lib/attic-node");
+        .root_ok("attic-node uninstall --purge --dry-run")
+        .prints("would remove /var/lib/attic-node");
     shows(machine.user("attic-node doctor").succeeds(), PROVEN);
-    machine
-        .root("attic-node uninstall --purge --no-confirm")
-        .succeeds();
+    machine.root_ok("attic-node uninstall --purge --no-confirm");
     assert_eq!(files(), before);
 }
 
@@ -123,7 +101,7 @@ fn a_running_build_is_never_killed() {
     let mut lab = Lab::new();
     let machine = lab.machine();
     for (mode, verb) in [("process", "install"), ("control-group", "uninstall")] {
-        machine.root(&format!("sed -i 's/^KillMode=.*/KillMode={mode}/' /lib/systemd/system/nix-daemon.service; systemctl daemon-reload; mkfifo -m 666 /{mode}")).succeeds();
+        machine.root_ok(&format!("sed -i 's/^KillMode=.*/KillMode={mode}/' /lib/systemd/system/nix-daemon.service; systemctl daemon-reload; mkfifo -m 666 /{mode}"));
         let slow = derivation(
             mode,
             &format!("echo begun; read line < /{mode}; echo > $out"),
@@ -131,16 +109,16 @@ fn a_running_build_is_never_killed() {
         let build = program::start(
             &mut machine.command("alice", &format!("nix-build --no-substitute -E '{slow}'")),
         );
-        build.wait_until_it_says("begun", time_max());
+        build.wait_for_stderr("begun");
         let change = program::start(&mut machine.command("root", &format!("attic-node {verb}")));
-        let finish = || machine.root(&format!("echo > /{mode}")).succeeds();
+        let finish = || machine.root_ok(&format!("echo > /{mode}"));
         if mode == "process" {
-            change.wait().succeeds().says("restart nix-daemon");
+            change.wait().succeeds().prints("restart nix-daemon");
             finish();
         } else {
-            change.wait_until_it_says("wait for the running Nix builds", time_max());
+            change.wait_for_stderr("wait for the running Nix builds");
             finish();
-            change.wait().succeeds().says("restart nix-daemon");
+            change.wait().succeeds().prints("restart nix-daemon");
         }
         build.wait().succeeds();
     }
@@ -158,20 +136,20 @@ fn a_stopped_crashed_or_removed_node_fails_no_build() {
             let upgrade = "cp -s /opt/sid/bin/* /usr/local/bin; \
                 sed -i 's|^ExecStart=.*|ExecStart=/opt/sid/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
                 systemctl daemon-reload; systemctl restart nix-daemon";
-            machine.root(upgrade).succeeds();
+            machine.root_ok(upgrade);
         }
         for (name, fault) in [
             ("stopped", "systemctl stop"),
             ("crashed", "systemctl kill -s KILL"),
             ("removed", "dpkg -r"),
         ] {
-            shows(machine.root("attic-node install").succeeds(), PROVEN);
+            shows(machine.root_ok("attic-node install"), PROVEN);
             // Nix then remembers the narinfo, and fails only at the NAR.
             let path = build(&machine, name);
             let delete = format!("nix-store --delete {path}");
-            let fetched = machine.root(&format!("attic-node push main {path}; rm /home/alice/result; {delete}; nix-store -r {path}; {delete}")).succeeds();
+            let fetched = machine.root_ok(&format!("attic-node push main {path}; rm /home/alice/result; {delete}; nix-store -r {path}; {delete}"));
             assert!(!fetched.stderr.contains("cache.nixos.org"), "{fetched}");
-            machine.root(&format!("{fault} attic-node")).succeeds();
+            machine.root_ok(&format!("{fault} attic-node"));
             for script in ["echo > $out", "echo new > $out"] {
                 machine
                     .user(&format!("nix-build -E '{}'", derivation(name, script)))
@@ -185,7 +163,7 @@ fn a_stopped_crashed_or_removed_node_fails_no_build() {
 fn the_recipes_for_ci_services_run_as_written() {
     let mut lab = Lab::new();
     let [office, runner] = [lab.machine(), lab.machine()];
-    office.root("printf '[http]\\nlisten = \"0.0.0.0:7745\"' >> /etc/attic-node/config.toml; attic-node install").succeeds();
+    office.root_ok("printf '[http]\\nlisten = \"0.0.0.0:7745\"' >> /etc/attic-node/config.toml; attic-node install");
     let ticket = printed(office.root("attic-node invite --write main --expires 90d --open"));
     let token = printed(
         office.root("attic-node token create --sub ci --validity 90d --pull main --push main"),
@@ -202,17 +180,11 @@ fn the_recipes_for_ci_services_run_as_written() {
         let recipe = example("build-machines.md", heading);
         let (_, steps) = recipe.split_once(": |\n").unwrap();
         let project = derivation(name, "echo > $out");
-        runner
-            .root(&format!(
-                "sudo() {{ \"$@\"; }}; export {secrets}; echo '{project}' > default.nix\n{steps}"
-            ))
-            .succeeds();
-        soon("the result to arrive", || {
-            office
-                .root("attic-node ls main")
-                .stdout
-                .contains(name)
-                .then_some(())
+        runner.root_ok(&format!(
+            "sudo() {{ \"$@\"; }}; export {secrets}; echo '{project}' > default.nix\n{steps}"
+        ));
+        until("the result to arrive", || {
+            office.root("attic-node ls main").stdout.contains(name)
         });
     }
 }

@@ -4,7 +4,7 @@ use attic_node_core::api::sharing::SharingStatus;
 use testnet::corpus::Closure;
 use testnet::machine::Machine;
 use testnet::nix::{KeyPair, NixClient};
-use testnet::program::soon;
+use testnet::program::until;
 
 use super::{Lab, await_path, build, printed};
 
@@ -25,9 +25,7 @@ fn three_machines_install_a_closure_from_each_other_without_a_push() {
         lab.files.path().display(),
         key.secret_file()
     );
-    NixClient::host()
-        .run("nix", &["copy", "--to", &upstream, root])
-        .succeeds();
+    NixClient::host().copy_to(&upstream, &[root]).succeeds();
     let machines = [(); 3].map(|()| lab.machine());
     let [first, second, third] = &machines;
     let mut ticket = String::new();
@@ -36,17 +34,13 @@ fn three_machines_install_a_closure_from_each_other_without_a_push() {
             "[nix-store]\npublic-keys = [{public:?}]\nshare-local-builds = true\n{}",
             crate::sharing::PATIENT
         );
-        machine.root(&format!("echo '{config}' >> /etc/attic-node/config.toml; echo 'trusted-public-keys = {public}' >> /etc/nix/nix.conf")).succeeds();
-        machine
-            .root(&format!("attic-node install --share-store {ticket}"))
-            .succeeds();
+        machine.root_ok(&format!("echo '{config}' >> /etc/attic-node/config.toml; echo 'trusted-public-keys = {public}' >> /etc/nix/nix.conf"));
+        machine.root_ok(&format!("attic-node install --share-store {ticket}"));
         ticket = printed(first.root("attic-node invite"));
     }
-    first
-        .root(&format!(
-            "nix-store -r {root} --option substituters file:///mnt/upstream"
-        ))
-        .succeeds();
+    first.root_ok(&format!(
+        "nix-store -r {root} --option substituters file:///mnt/upstream"
+    ));
     let sizes = printed(first.user(&format!("nix-store -q --size $(nix-store -qR {root})")));
     let size: u64 = sizes.lines().map(|line| line.parse::<u64>().unwrap()).sum();
     let stored = || printed(first.root("du -sb /var/lib/attic-node/store/packs"));
@@ -60,9 +54,8 @@ fn three_machines_install_a_closure_from_each_other_without_a_push() {
         "{served} of {size}"
     );
 
-    soon("the second store to be offered", || {
-        (status(second).offer.paths == status(first).offer.paths && status(third).sources == 2)
-            .then_some(())
+    until("the second store to be offered", || {
+        status(second).offer.paths == status(first).offer.paths && status(third).sources == 2
     });
     third.user(&format!("nix-store -r {root}")).succeeds();
     let shares = [

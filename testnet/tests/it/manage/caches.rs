@@ -2,54 +2,45 @@
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use testnet::http::Request;
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, is_root};
+use testnet::program::{self, Outcome};
 use testnet::seed::Seed;
-use testnet::served::{self, Served, narinfo_fields};
+use testnet::served::Served;
+use testnet::sys::unix_time;
 use testnet::upload::Upload;
+
+use crate::support::{assert_serves, fresh_path, root_and_leaf};
 
 #[test]
 fn p15_paths_are_listed_measured_and_removed() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("p15");
-    let uploads: Vec<Upload> = (0..5)
-        .map(|n| Upload::random(&mut seed, &format!("listed-{n}"), 50_000))
-        .collect();
-    uploads
-        .iter()
-        .for_each(|upload| upload.publish(node.address(), "main", &node.token()));
+    let uploads = Upload::many(&mut seed, "listed", 5, 50_000);
+    for upload in &uploads {
+        node.publish("main", upload);
+    }
     let cli = node.cli();
-    let listed = cli.run(&["ls", "main"]).succeeds();
-    uploads
-        .iter()
-        .for_each(|upload| assert!(listed.stdout.contains(&upload.path()), "{listed}"));
+    let listed = cli.run_ok(&["ls", "main"]);
+    for upload in &uploads {
+        assert!(listed.stdout.contains(&upload.path()), "{listed}");
+    }
     measured(node, &uploads);
 
     let doomed = uploads[2].path();
-    cli.run(&["rm", "--dry-run", "main", &doomed])
-        .succeeds()
-        .says("listed-2");
-    assert!(
-        matches!(node.read(&doomed), Served::Whole(_)),
-        "a dry run removes nothing"
-    );
-    cli.run(&["rm", "main", &doomed]).succeeds();
+    cli.run_ok(&["rm", "--dry-run", "main", &doomed])
+        .prints("listed-2");
+    // A dry run removes nothing.
+    node.read_whole(&doomed);
+    cli.run_ok(&["rm", "main", &doomed]);
     assert_eq!(node.read(&doomed), Served::Absent, "gone at once");
-    let listed = cli.run(&["ls", "main"]).succeeds();
+    let listed = cli.run_ok(&["ls", "main"]);
     assert!(!listed.stdout.contains(&doomed), "{listed}");
-    assert_eq!(
-        listed
-            .lines()
-            .filter(|line| line.contains("listed-"))
-            .count(),
-        4
-    );
-    cli.run(&["rm", "main", &doomed]).says("listed-2");
+    assert_eq!(listed.stdout.matches("listed-").count(), 4);
+    cli.run(&["rm", "main", &doomed]).prints("listed-2");
 }
 
 #[test]
@@ -57,10 +48,8 @@ fn p15_changes_are_reported_in_json() {
     let node = &TestNode::start();
     let cli = node.cli();
     let made = cli.json(&["cache", "create", "other", "--priority", "30"]);
-    assert_eq!(
-        (&made["name"], &made["priority"]),
-        (&json!("other"), &json!(30))
-    );
+    assert_eq!(made["name"], "other");
+    assert_eq!(made["priority"], 30);
     let set = cli.json(&["cache", "configure", "other", "--priority", "31"]);
     assert_eq!(set["priority"], 31);
     let key = cli.json(&["key", "show", "other"]);
@@ -68,13 +57,10 @@ fn p15_changes_are_reported_in_json() {
     let key = cli.json(&["key", "rotate", "other", "--no-confirm"]);
     assert_eq!(key["old_public_keys"][0], made["public_key"]);
     let upload = Upload::random(&mut Seed::for_test("p15_json"), "pinned", 5_000);
-    upload.publish(node.address(), "main", &node.token());
+    node.publish("main", &upload);
     let pin = cli.json(&["pin", "add", "main", "keep", &upload.path()]);
-    assert!(
-        upload
-            .path()
-            .ends_with(pin["path"].as_str().unwrap_or("none"))
-    );
+    let pinned = pin["path"].as_str().expect("a path");
+    assert!(upload.path().ends_with(pinned));
     let gone = cli.json(&["pin", "rm", "main", "keep"]);
     assert_eq!(gone, json!([pin]));
     let gone = cli.json(&["cache", "destroy", "other", "--no-confirm"]);
@@ -89,7 +75,7 @@ fn p15_changes_are_reported_in_json() {
 #[track_caller]
 fn measured(node: &TestNode, uploads: &[Upload]) {
     let cli = node.cli();
-    let file_bytes: u64 = uploads.iter().map(|upload| file_size(node, upload)).sum();
+    let file_bytes: u64 = uploads.iter().map(|up| node.file_size(&up.hash)).sum();
     let nar_bytes: usize = uploads.iter().map(|upload| upload.nar.len()).sum();
     let usage = cli.json(&["du"]);
     let wanted = json!([{
@@ -103,22 +89,14 @@ fn measured(node: &TestNode, uploads: &[Upload]) {
         "random bytes do not shrink: {usage}"
     );
 
-    cli.run(&["cache", "create", "empty"]).succeeds();
+    cli.run_ok(&["cache", "create", "empty"]);
     let empty = json!({ "name": "empty", "paths": 0, "nar_bytes": 0, "file_bytes": 0 });
     assert_eq!(cli.json(&["du"])["caches"], json!([empty, wanted[0]]));
     assert_eq!(cli.json(&["du", "empty"])["caches"], json!([empty]));
     let row = format!("main       {}", uploads.len());
-    cli.run(&["du", "main"]).succeeds().says(&row);
-    cli.run(&["du", "absent"]).exits_with(1).says("absent");
-    cli.run(&["cache", "destroy", "empty", "--no-confirm"])
-        .succeeds();
-}
-
-fn file_size(node: &TestNode, upload: &Upload) -> u64 {
-    let narinfo = node.get(&upload.narinfo_target("main")).expect("an answer");
-    narinfo_fields(&narinfo.text())["FileSize"]
-        .parse()
-        .expect("a number")
+    cli.run_ok(&["du", "main"]).prints(&row);
+    cli.run(&["du", "absent"]).exits_with(1).prints("absent");
+    cli.run_ok(&["cache", "destroy", "empty", "--no-confirm"]);
 }
 
 /// References: root -> (leaf, shared), other -> shared.
@@ -128,7 +106,7 @@ fn family(node: &TestNode) -> [Upload; 4] {
         let mut upload = Upload::random(&mut seed, name, 10_000);
         upload.references = references.iter().map(|upload| upload.base_name()).collect();
         upload.references.sort();
-        upload.publish(node.address(), "main", &node.token());
+        node.publish("main", &upload);
         upload
     };
     let (leaf, shared) = (make("family-leaf", &[]), make("family-shared", &[]));
@@ -139,15 +117,8 @@ fn family(node: &TestNode) -> [Upload; 4] {
 
 /// Names of the members of [`family`] in what a command listed, sorted.
 fn members(outcome: &Outcome) -> Vec<&str> {
-    let name = |line: &'_ str| {
-        line.rsplit_once("-family-")
-            .map_or("?", |(_, name)| name)
-            .len()
-    };
-    let mut names: Vec<&str> = outcome
-        .lines()
-        .map(|line| &line[line.len() - name(line)..])
-        .collect();
+    let parts = outcome.lines().map(|line| line.rsplit_once("-family-"));
+    let mut names: Vec<&str> = parts.map(|parts| parts.expect("a member").1).collect();
     names.sort_unstable();
     names
 }
@@ -159,30 +130,21 @@ fn p15_rm_takes_the_closure_and_forces_pins() {
     let [root, leaf, shared, other] = family(node);
     let cli = node.cli();
     let closure = ["rm", "main", "--closure", &root.path()];
-    let dry = cli.run(&[&closure[..], &["--dry-run"]].concat()).succeeds();
+    let dry = cli.run_ok(&[&closure[..], &["--dry-run"]].concat());
     assert_eq!(members(&dry), ["leaf", "root"], "{dry}");
     assert_eq!(members(&cli.run(&["ls", "main"])).len(), 4);
 
-    cli.run(&["pin", "add", "main", "keep", &root.path()])
-        .succeeds();
+    cli.run_ok(&["pin", "add", "main", "keep", &root.path()]);
     let kept = cli.run(&closure).exits_with(1);
     assert_eq!(members(&kept), [""; 0], "{kept}");
-    let kept = kept.says(&format!("kept {}: pin keep needs it", root.base_name()));
-    kept.says("error: 1 path kept by a pin; see `pin rm` and --force");
+    let kept = kept.prints(&format!("kept {}: pin keep needs it", root.base_name()));
+    kept.prints("error: 1 path kept by a pin; see `pin rm` and --force");
     let reply = cli.json(&[&closure[..], &["--force"]].concat());
-    let removed: Vec<&str> = reply["removed"]
-        .as_array()
-        .expect("a list")
-        .iter()
-        .map(|path| path.as_str().expect("a path"))
-        .collect();
     let mut wanted = [root.base_name(), leaf.base_name()];
     wanted.sort();
-    assert_eq!(removed, wanted);
-    assert_eq!(
-        (&reply["absent"], &reply["pinned"]),
-        (&json!([]), &json!([]))
-    );
+    assert_eq!(reply["removed"], json!(wanted));
+    assert_eq!(reply["absent"], json!([]));
+    assert_eq!(reply["pinned"], json!([]));
     for (upload, whole) in [
         (&root, false),
         (&leaf, false),
@@ -201,19 +163,17 @@ fn p15_ls_shows_sizes_and_times() {
     let uploads = family(node);
     let cli = node.cli();
     let (root, leaf) = (&uploads[0], &uploads[1]);
-    let listed = cli
-        .run(&["ls", "main", &root.hash, &leaf.base_name()])
-        .succeeds();
+    let listed = cli.run_ok(&["ls", "main", &root.hash, &leaf.base_name()]);
     assert_eq!(members(&listed), ["leaf", "root"], "{listed}");
-    let listed = cli.run(&["ls", "main", "--closure", &root.hash]).succeeds();
+    let listed = cli.run_ok(&["ls", "main", "--closure", &root.hash]);
     assert_eq!(members(&listed), ["leaf", "root", "shared"], "{listed}");
     let absent = format!("{}-absent", "0".repeat(32));
     cli.run(&["ls", "main", &leaf.hash, &absent])
         .exits_with(1)
-        .says(&leaf.path())
-        .says(&absent);
+        .prints(&leaf.path())
+        .prints(&absent);
 
-    let long = cli.run(&["ls", "main", "--long", &root.hash]).succeeds();
+    let long = cli.run_ok(&["ls", "main", "--long", &root.hash]);
     let words: Vec<&str> = long.stdout.split_whitespace().collect();
     let sizes = [words[0], words[1], words[2], words[3]];
     assert_eq!(sizes, ["9.88", "KiB", "9.89", "KiB"], "{long}");
@@ -223,36 +183,27 @@ fn p15_ls_shows_sizes_and_times() {
         "{long}"
     );
 
-    let before = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .expect("after 1970");
-    let lines = cli.run(&["ls", "main", "--json", &root.hash]).succeeds();
+    let before = unix_time();
+    let lines = cli.run_ok(&["ls", "main", "--json", &root.hash]);
     let view: Value = serde_json::from_str(lines.stdout.trim_end()).expect("one line of JSON");
     assert_eq!(view["info"]["path"], root.base_name());
     assert_eq!(view["info"]["nar_size"], root.nar.len());
     let mut references = [uploads[1].base_name(), uploads[2].base_name()];
     references.sort();
     assert_eq!(view["info"]["references"], json!(references));
-    assert_eq!(view["file_size"], file_size(node, root));
+    assert_eq!(view["file_size"], node.file_size(&root.hash));
     let published = view["published_at"].as_u64().expect("a time");
     assert!(before.as_secs().abs_diff(published) < 300, "{view}");
 }
 
 #[test]
 fn p15_ls_follows_references() {
-    if !is_root("p15 closure") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
-    let expression = "let leaf = run \"ls-leaf\" ''echo x > $out''; in \
-                      run \"ls-root\" ''echo ${leaf} > $out''";
-    let root = NixClient::host().build(expression).remove(0);
+    let (root, _) = root_and_leaf("ls");
     let other = NixClient::host().add_file("ls-other", b"x");
     node.push(&[&root, &other]).succeeds();
-    let listed = node
-        .cli()
-        .run(&["ls", "main", "--closure", &root])
-        .succeeds();
+    let listed = node.run_ok(&["ls", "main", "--closure", &root]);
     assert!(
         listed.stdout.contains("ls-leaf") && listed.stdout.contains("ls-root"),
         "{listed}"
@@ -264,49 +215,33 @@ fn p15_ls_follows_references() {
 fn caches_are_created_configured_and_destroyed() {
     let node = &TestNode::start();
     let cli = node.cli();
-    cli.run(&["cache", "create", "second", "--priority", "41"])
-        .succeeds();
+    cli.run_ok(&["cache", "create", "second", "--priority", "41"]);
     cli.run(&["cache", "create", "second"]).fails();
     cli.run(&["cache", "create", "../up"]).exits_with(2);
-    cli.run(&["cache", "list"])
-        .succeeds()
-        .says("main")
-        .says("second");
-    let info = node
-        .get("/second/nix-cache-info")
-        .expect("an answer")
-        .text();
+    cli.run_ok(&["cache", "list"])
+        .prints("main")
+        .prints("second");
+    let info = node.get("/second/nix-cache-info").text();
     assert!(info.contains("Priority: 41\n"), "{info}");
 
-    let upload = Upload::file(&mut Seed::for_test("caches"), "second", b"x".as_slice());
-    upload.publish(node.address(), "second", &node.token());
+    let upload = Upload::file(&mut Seed::for_test("caches"), "second", "x");
+    node.publish("second", &upload);
     assert_eq!(
         node.read(&upload.path()),
         Served::Absent,
         "caches do not share paths"
     );
 
-    cli.run(&["cache", "configure", "second", "--priority", "12"])
-        .succeeds();
-    let info = node
-        .get("/second/nix-cache-info")
-        .expect("an answer")
-        .text();
+    cli.run_ok(&["cache", "configure", "second", "--priority", "12"]);
+    let info = node.get("/second/nix-cache-info").text();
     assert!(info.contains("Priority: 12\n"), "{info}");
-    cli.run(&["cache", "configure", "second", "--private"])
-        .succeeds();
-    assert_ne!(
-        node.get("/second/nix-cache-info")
-            .expect("an answer")
-            .status,
-        200
-    );
-    cli.run(&["cache", "info", "second"]).succeeds().says("12");
+    cli.run_ok(&["cache", "configure", "second", "--private"]);
+    assert_ne!(node.get("/second/nix-cache-info").status, 200);
+    cli.run_ok(&["cache", "info", "second"]).prints("12");
 
     cli.run(&["cache", "destroy", "second"]).fails();
-    cli.run(&["cache", "destroy", "second", "--no-confirm"])
-        .succeeds();
-    let listed = cli.run(&["cache", "list"]).succeeds();
+    cli.run_ok(&["cache", "destroy", "second", "--no-confirm"]);
+    let listed = cli.run_ok(&["cache", "list"]);
     assert!(!listed.stdout.contains("second"), "{listed}");
 }
 
@@ -315,11 +250,9 @@ fn caches_are_created_configured_and_destroyed() {
 fn g16_configuring_one_thing_changes_one_thing() {
     let node = &TestNode::start();
     let cli = node.cli();
-    cli.run(&["cache", "configure", "main", "--priority", "7", "--private"])
-        .succeeds();
+    cli.run_ok(&["cache", "configure", "main", "--priority", "7", "--private"]);
     let before = cli.json(&["cache", "info", "main"]);
-    cli.run(&["cache", "configure", "main", "--public"])
-        .succeeds();
+    cli.run_ok(&["cache", "configure", "main", "--public"]);
     let after = cli.json(&["cache", "info", "main"]);
     let mut wanted = before.clone();
     wanted["public"] = true.into();
@@ -330,52 +263,34 @@ fn g16_configuring_one_thing_changes_one_thing() {
 #[test]
 fn caches_and_keys_outlive_a_crash() {
     let mut node = TestNode::start();
-    node.cli()
-        .run(&["cache", "create", "second", "--priority", "3", "--private"])
-        .succeeds();
-    let before = (
-        node.public_key("main"),
-        node.cli().json(&["cache", "list"]),
-        node.token(),
-    );
-    node.kill();
-    node.start_again();
-    assert_eq!(
-        before,
-        (
-            node.public_key("main"),
-            node.cli().json(&["cache", "list"]),
-            node.token()
-        )
-    );
+    node.run_ok(&["cache", "create", "second", "--priority", "3", "--private"]);
+    let state = |node: &TestNode| {
+        let caches = node.cli().json(&["cache", "list"]);
+        (node.public_key("main"), caches, node.token())
+    };
+    let before = state(&node);
+    node.crash_and_restart();
+    assert_eq!(state(&node), before);
 }
 
 #[test]
 fn keys_are_shown_imported_and_rotated() {
     let node = &TestNode::start();
     let cli = node.cli();
-    cli.run(&["key", "show", "main"])
-        .succeeds()
-        .says(&node.public_key("main"));
+    cli.run_ok(&["key", "show", "main"])
+        .prints(&node.public_key("main"));
     let mut seed = Seed::for_test("keys");
     let mut publish = || {
         let upload = Upload::random(&mut seed, "signed", 1000);
-        upload.publish(node.address(), "main", &node.token());
+        node.publish("main", &upload);
         upload
     };
-    let signatures = |upload: &Upload| {
-        let narinfo = node
-            .get(&upload.narinfo_target("main"))
-            .expect("an answer")
-            .text();
-        narinfo_fields(&narinfo)["Sig"].clone()
-    };
+    let signatures = |upload: &Upload| node.narinfo("main", &upload.hash).fields()["Sig"].clone();
     let first = publish();
     let by_first_key = signatures(&first);
 
     let imported = KeyPair::generate("imported-1");
-    cli.run(&["key", "import", "main", &imported.secret_file()])
-        .succeeds();
+    cli.run_ok(&["key", "import", "main", &imported.secret_file()]);
     assert_eq!(node.public_key("main"), imported.public);
     assert!(
         signatures(&publish()).starts_with("imported-1:"),
@@ -388,79 +303,50 @@ fn keys_are_shown_imported_and_rotated() {
 
     cli.run(&["key", "rotate", "main"])
         .fails()
-        .says("hint: pass --no-confirm");
+        .prints("hint: pass --no-confirm");
     assert_eq!(node.public_key("main"), imported.public, "nobody agreed");
-    cli.run(&["key", "rotate", "main", "--no-confirm"])
-        .succeeds();
+    cli.run_ok(&["key", "rotate", "main", "--no-confirm"]);
     assert_ne!(node.public_key("main"), imported.public);
-    cli.run(&["key", "show", "main"])
-        .succeeds()
-        .says(&imported.public);
+    cli.run_ok(&["key", "show", "main"])
+        .prints(&imported.public);
 }
 
 /// Covers the options of `cache create`.
 #[test]
 fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
-    if !is_root("cache create") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let cli = node.cli();
     let (own, required) = (KeyPair::generate("own-1"), KeyPair::generate("required-1"));
-    let create = [
-        "cache",
-        "create",
-        "strict",
-        "--key-file",
-        &own.secret_file(),
-    ];
-    cli.run(&[&create[..], &["--require-signed-by", &required.public]].concat())
-        .succeeds();
+    let key_file = own.secret_file();
+    let create = ["cache", "create", "strict", "--key-file", &key_file];
+    cli.run_ok(&[&create[..], &["--require-signed-by", &required.public]].concat());
     assert_eq!(node.public_key("strict"), own.public);
     let info = cli.json(&["cache", "info", "strict"]);
     assert_eq!(info["require_signed_by"], json!([required.public]));
 
     let host = NixClient::host();
-    // Unique per run: the store keeps signatures, and those by an earlier key would be invalid.
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .expect("after 1970")
-        .as_nanos();
-    let build = |name: &str| {
-        host.build(&format!("run \"{name}\" ''echo {now} > $out''"))
-            .remove(0)
-    };
-    let (signed, unsigned) = (build("required-signed"), build("required-unsigned"));
-    let sign = [
-        "store",
-        "sign",
-        "--key-file",
-        &required.secret_file(),
-        &signed,
-    ];
-    host.run("nix", &sign).succeeds();
+    let [signed, unsigned] =
+        ["required-signed", "required-unsigned"].map(|name| fresh_path(&host, name));
+    host.sign(&signed, &required);
     cli.run(&["push", "strict", &signed, &unsigned])
         .exits_with(1)
-        .says("error: 1 of 2 paths not pushed")
-        .says("-required-unsigned: ");
+        .prints("error: 1 of 2 paths not pushed")
+        .prints("-required-unsigned: ");
     let nix = NixClient::host().authorised(&node);
     let url = format!("{}?compression=none", node.url("strict"));
-    nix.run("nix", &["copy", "--to", &url, &unsigned]).fails();
-    nix.run("nix", &["copy", "--to", &url, &signed]).succeeds();
+    nix.copy_to(&url, &[&unsigned]).fails();
+    nix.copy_to(&url, &[&signed]).succeeds();
     let fresh = NixClient::fresh(&node, "strict");
-    fresh.run("nix-store", &["--realise", &signed]).succeeds();
-    fresh.run("nix-store", &["--realise", &unsigned]).fails();
+    fresh.realise(&[&signed]).succeeds();
+    fresh.realise(&[&unsigned]).fails();
 
-    cli.run(&["cache", "create", "elsewhere", "--store-dir", "/gnu/store"])
-        .succeeds();
-    let info = node
-        .get("/elsewhere/nix-cache-info")
-        .expect("an answer")
-        .text();
+    cli.run_ok(&["cache", "create", "elsewhere", "--store-dir", "/gnu/store"]);
+    let info = node.get("/elsewhere/nix-cache-info").text();
     assert!(info.contains("StoreDir: /gnu/store\n"), "{info}");
     cli.run(&["push", "elsewhere", &signed])
         .exits_with(1)
-        .says("cache elsewhere is for paths in /gnu/store, not /nix/store");
+        .prints("cache elsewhere is for paths in /gnu/store, not /nix/store");
 
     let bad = node.data_dir().join("bad-key");
     std::fs::write(&bad, "no key").expect("write a file");
@@ -503,8 +389,8 @@ fn secrets_are_readable_by_their_owner_only() {
     let key = std::fs::read_to_string(node.data_dir().join("keys/main.key")).expect("the key");
     let secret = key.trim().split(':').nth(1).expect("name:secret");
     for output in [
-        node.cli().run(&["key", "show", "main"]),
-        node.cli().run(&["cache", "info", "main"]),
+        node.run(&["key", "show", "main"]),
+        node.run(&["cache", "info", "main"]),
     ] {
         assert!(!output.stdout.contains(secret), "{output}");
     }
@@ -542,7 +428,7 @@ fn the_admin_api_needs_the_token() {
             if let Some(token) = token {
                 request = request.token(token);
             }
-            let response = request.send(node.address()).expect("an answer");
+            let response = node.send(request);
             let status = response.status;
             assert!(
                 matches!(status, 401 | 403),
@@ -550,10 +436,7 @@ fn the_admin_api_needs_the_token() {
             );
         }
     }
-    let upload = Upload::file(&mut Seed::for_test("admin"), "admin", b"x".as_slice());
-    upload.publish(node.address(), "main", &node.token());
-    assert!(matches!(
-        served::read(node.address(), "main", &upload.hash),
-        Ok(Served::Whole(_))
-    ));
+    let upload = Upload::file(&mut Seed::for_test("admin"), "admin", "x");
+    node.publish("main", &upload);
+    assert_serves(node, &upload);
 }

@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
 use tempfile::TempDir;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, Running, eventually, is_root};
+use testnet::program::{self, Outcome, Running, until};
+use testnet::sys::temp_dir;
 
 /// A private Nix daemon on the host store that does not trust the test's user.
 struct Daemon {
@@ -16,7 +16,7 @@ struct Daemon {
 
 impl Daemon {
     fn start() -> Daemon {
-        let dir = TempDir::new().expect("make a directory");
+        let dir = temp_dir();
         let conf = "build-users-group =\nsubstituters =\ntrusted-users = nobody\n";
         fs::write(dir.path().join("nix.conf"), conf).expect("write nix.conf");
         let mut daemon = Daemon { dir, process: None };
@@ -35,9 +35,7 @@ impl Daemon {
         // With `NIX_REMOTE` set, the daemon would connect to itself endlessly.
         let command = self.configure(&mut command).env_remove("NIX_REMOTE");
         self.process = Some(program::start(command));
-        eventually("the daemon to listen", Duration::from_secs(10), || {
-            socket.exists().then_some(())
-        });
+        until("the daemon to listen", || socket.exists());
     }
 
     fn configure<'a>(&self, command: &'a mut Command) -> &'a mut Command {
@@ -64,14 +62,12 @@ impl Drop for Daemon {
 /// Following each hint in turn ends with Nix substituting from the cache.
 #[test]
 fn use_reports_whether_the_daemon_applies_the_setting() {
-    if !is_root("a daemon") {
-        return;
-    }
+    require_root!();
     let (node, mut daemon) = (TestNode::start(), Daemon::start());
     let use_main = |daemon: &Daemon| -> Outcome {
         program::run(daemon.reach(&mut node.cli().command(&["use", "main"]))).succeeds()
     };
-    let untrusted = use_main(&daemon).says("its daemon ignores such settings of users");
+    let untrusted = use_main(&daemon).prints("its daemon ignores such settings of users");
     assert!(!untrusted.stderr.contains('✅'), "{untrusted}");
     let mut lines = untrusted.stderr.lines();
     let hint = lines.find_map(|line| line.strip_prefix("hint: set it for all users: "));
@@ -80,8 +76,8 @@ fn use_reports_whether_the_daemon_applies_the_setting() {
     let add = hint.split(" && ").next().unwrap_or(hint);
     let add = add.split("; then ").next().unwrap_or(add);
     program::run(Command::new("sh").args(["-c", add])).succeeds();
-    let outdated = use_main(&daemon).says("its daemon was started before that was set");
-    outdated.says("hint: start it again: ");
+    let outdated = use_main(&daemon).prints("its daemon was started before that was set");
+    outdated.prints("hint: start it again: ");
     daemon.start_again();
-    use_main(&daemon).says("✅ Nix substitutes from \"main\"");
+    use_main(&daemon).prints("✅ Nix substitutes from \"main\"");
 }

@@ -1,9 +1,11 @@
 //! Commands run by a user who has only a node's address and perhaps a token.
 
 use tempfile::TempDir;
+use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, is_root};
+use testnet::program::{self, Outcome};
+use testnet::sys::temp_dir;
 
 /// A user without a data directory.
 struct Guest<'a> {
@@ -15,7 +17,7 @@ struct Guest<'a> {
 impl Guest<'_> {
     #[track_caller]
     fn run(&self, args: &[&str]) -> Outcome {
-        let user = self.node.another_user();
+        let user = self.node.user_with(&[]);
         let mut command = user.command(args);
         command.env("ATTIC_NODE_DATA_DIR", self.nowhere.path()).env(
             "ATTIC_NODE_ENDPOINT",
@@ -34,7 +36,7 @@ fn guest<'a>(node: &'a TestNode, rights: &[&str]) -> Guest<'a> {
     Guest {
         node,
         token: (!rights.is_empty()).then(|| node.issue_token("guest", rights)),
-        nowhere: TempDir::new().expect("make a directory"),
+        nowhere: temp_dir(),
     }
 }
 
@@ -42,23 +44,23 @@ fn guest<'a>(node: &'a TestNode, rights: &[&str]) -> Guest<'a> {
 fn p13_a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
     let node = TestNode::start();
     let private = ["cache", "create", "secret", "--private"];
-    node.cli().run(&private).succeeds();
+    node.run(&private).succeeds();
     let (stranger, reader) = (guest(&node, &[]), guest(&node, &["--pull", "secret"]));
     let url = node.url("main");
     let print = |cache| ["use", cache, "--print"];
-    stranger.run(&print("main")).succeeds().says(&url);
+    stranger.run(&print("main")).succeeds().prints(&url);
     // A private cache looks like a missing one.
     for cache in ["secret", "absent"] {
         let refused = stranger.run(&print(cache)).fails();
         refused
-            .says("this needs a token that allows it")
-            .says("--token-file");
+            .prints("this needs a token that allows it")
+            .prints("--token-file");
     }
     reader.run(&print("secret")).succeeds();
     reader
         .run(&print("absent"))
         .fails()
-        .says("does not allow this");
+        .prints("does not allow this");
     stranger.run(&["status"]).fails();
     stranger.run(&["ls", "secret"]).fails();
 }
@@ -66,9 +68,7 @@ fn p13_a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
 /// Each `token create` option grants only its own operation.
 #[test]
 fn g13_a_guest_does_what_the_token_allows() {
-    if !is_root("g13 guest") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let built = "run \"g13-guest\" ''echo x > $out''";
     let path = NixClient::host().build(built).remove(0);
@@ -106,16 +106,22 @@ fn g13_a_guest_does_what_the_token_allows() {
         if right != "--pull" {
             let others: Vec<&str> = others.flat_map(|other| [other, pattern]).collect();
             let refused = guest(&node, &others).run(verb).fails();
-            refused.says("the token does not allow");
+            refused.prints("the token does not allow");
         }
         guest(&node, &[right, pattern]).run(verb).succeeds();
     }
     // Only the node's admin may set quotas.
     let tenant = guest(&node, &["--configure-cache", "*", "--create-cache", "*"]);
     let quota = ["cache", "configure", "main", "--quota", "1TiB"];
-    tenant.run(&quota).fails().says("the token does not allow");
+    tenant
+        .run(&quota)
+        .fails()
+        .prints("the token does not allow");
     let roomy = ["cache", "create", "roomy", "--quota", "1TiB"];
-    tenant.run(&roomy).fails().says("the token does not allow");
+    tenant
+        .run(&roomy)
+        .fails()
+        .prints("the token does not allow");
 }
 
 /// Row C12: a token issued after its subject was revoked is valid, even within the same second.
@@ -126,12 +132,12 @@ fn c12_a_subject_gets_another_token_at_once() {
     old.run(&["ls", "main"]).succeeds();
     for _ in 0..3 {
         let revoke = ["token", "revoke", "--sub", "guest", "--no-confirm"];
-        node.cli().run(&revoke).succeeds();
+        node.run(&revoke).succeeds();
         let new = guest(&node, &["--pull", "*"]);
         new.run(&["ls", "main"]).succeeds();
         old.run(&["ls", "main"])
             .fails()
-            .says("the token was revoked");
+            .prints("the token was revoked");
     }
 }
 
@@ -139,8 +145,8 @@ fn c12_a_subject_gets_another_token_at_once() {
 fn a_node_accepts_the_host_of_its_public_url() {
     let node = TestNode::with_config("[http]\npublic-url = \"https://cache.example.org\"\n");
     for (host, status) in [("cache.example.org", 200), ("other.example.org", 421)] {
-        let info = testnet::http::Request::get("/main/nix-cache-info").header("host", host);
-        let answer = node.send(info).expect("an answer");
+        let info = Request::get("/main/nix-cache-info").header("host", host);
+        let answer = node.send(info);
         assert_eq!(answer.status, status, "{host}");
     }
 }

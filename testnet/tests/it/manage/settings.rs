@@ -4,33 +4,31 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 
-use serde_json::Value;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, is_root};
 use testnet::seed::Seed;
-use testnet::served::Served;
+use testnet::sys::temp_dir;
 
 #[test]
 fn g16_config_check_reports_errors_by_exit_code() {
     let node = TestNode::start();
-    let dir = tempfile::TempDir::new().expect("make a directory");
+    let dir = temp_dir();
     let file = dir.path().join("config.toml");
     let check = |text: &str| {
         fs::write(&file, text).expect("write a configuration");
-        node.cli()
-            .run(&["config", "check", "--config", &file.display().to_string()])
+        node.run(&["config", "check", "--config", &file.display().to_string()])
     };
     check("").succeeds();
     check("[http]\nlisten = \"127.0.0.1:0\"\n").succeeds();
     check("[http]\nlisen = \"127.0.0.1:0\"\n")
         .exits_with(2)
-        .says("did you mean `http.listen`");
+        .prints("did you mean `http.listen`");
     check("[http]\nlisten = \"nowhere\"\n")
         .exits_with(2)
-        .says("http.listen");
-    check("[http\n").exits_with(2).says("config.toml:1");
-    let defaults = node.cli().run(&["config", "show", "--defaults"]).succeeds();
+        .prints("http.listen");
+    check("[http\n").exits_with(2).prints("config.toml:1");
+    let defaults = node.run_ok(&["config", "show", "--defaults"]);
     check(&defaults.stdout).succeeds();
 }
 
@@ -41,7 +39,7 @@ fn g16_a_node_with_a_wrong_configuration_does_not_start() {
     up.env("ATTIC_NODE_HTTP_LISTN", "127.0.0.1:0");
     program::run(&mut up)
         .exits_with(2)
-        .says("ATTIC_NODE_HTTP_LISTEN");
+        .prints("ATTIC_NODE_HTTP_LISTEN");
 }
 
 /// Two nodes on one data directory would destroy it.
@@ -49,7 +47,7 @@ fn g16_a_node_with_a_wrong_configuration_does_not_start() {
 fn a_second_node_on_the_same_data_directory_does_not_start() {
     let node = TestNode::start();
     program::run(&mut node.up_command()).fails();
-    assert_eq!(node.get("/readyz").expect("an answer").status, 200);
+    assert_eq!(node.get("/readyz").status, 200);
 }
 
 #[test]
@@ -58,10 +56,7 @@ fn g11_status_has_json_and_text_output() {
     let status = node.cli().json(&["status"]);
     assert_eq!(status["ready"], true, "{status}");
     assert_eq!(status["store"]["chunks"], 0, "{status}");
-    node.cli()
-        .run(&["status"])
-        .succeeds()
-        .says(&node.address().to_string());
+    node.run_ok(&["status"]).prints(&node.address().to_string());
 }
 
 /// Over the unix socket the command line reaches the node without its address.
@@ -70,34 +65,32 @@ fn the_command_line_speaks_over_the_unix_socket() {
     let node = TestNode::start();
     let socket = node.data_dir().join("node.sock");
     let endpoint = format!("unix:{}", socket.display());
-    let over = |args: &[&str]| node.cli().run(&[args, &["--endpoint", &endpoint]].concat());
-    let status = over(&["status", "--json"]).succeeds();
-    let status: Value = serde_json::from_str(&status.stdout).expect("JSON");
+    let over = |args: &[&str]| node.run(&[args, &["--endpoint", &endpoint]].concat());
+    let status = over(&["status", "--json"]).succeeds().json();
     assert_eq!(status["ready"], true, "{status}");
     over(&["cache", "create", "second", "--priority", "9"]).succeeds();
     let info = over(&["cache", "info", "second"])
         .succeeds()
-        .says("Priority: 9");
+        .prints("Priority: 9");
     assert!(!info.stdout.contains("URL:"), "{info}");
     over(&["use", "main"])
         .exits_with(2)
-        .says("Nix cannot substitute over unix:");
-    if is_root("push over the unix socket") {
+        .prints("Nix cannot substitute over unix:");
+    if is_root() {
         let contents = Seed::new(71).bytes(20 << 20);
         let path = NixClient::host().add_file("unix-socket", &contents);
         over(&["push", "main", &path])
             .succeeds()
-            .says("on \"local\"");
-        assert!(matches!(node.read(&path), Served::Whole(_)));
+            .prints("on \"local\"");
+        node.read_whole(&path);
     }
     fs::remove_file(&socket).expect("remove the socket");
     over(&["status"])
         .exits_with(1)
-        .says(&format!("connect to {endpoint}"));
-    node.cli()
-        .run(&["status", "--endpoint", "unix:relative"])
+        .prints(&format!("connect to {endpoint}"));
+    node.run(&["status", "--endpoint", "unix:relative"])
         .exits_with(2)
-        .says("not of the form http://host:port or unix:/path");
+        .prints("not of the form http://host:port or unix:/path");
 }
 
 #[test]
@@ -105,11 +98,10 @@ fn commands_without_a_node_hint_how_to_start_one() {
     let mut node = TestNode::start();
     assert!(node.stop().success(), "{}", node.log());
     // Use a privileged port: a real node might be listening on the default one.
-    node.cli()
-        .run(&["status", "--endpoint", "http://127.0.0.1:1"])
+    node.run(&["status", "--endpoint", "http://127.0.0.1:1"])
         .fails()
-        .says("hint:")
-        .says("attic-node up");
+        .prints("hint:")
+        .prints("attic-node up");
 }
 
 /// Another process may have taken over the port.
@@ -122,8 +114,11 @@ fn the_port_of_a_killed_node_is_not_sent_the_token() {
     let no_node = format!("no node runs in {}", node.data_dir().display());
     assert!(node.data_dir().join("address").exists(), "it is stale");
     for args in [&["status"][..], &["cache", "list"], &["gc"]] {
-        let outcome = node.cli().run(args);
-        outcome.exits_with(1).says(&no_node).says("attic-node up");
+        let outcome = node.run(args);
+        outcome
+            .exits_with(1)
+            .prints(&no_node)
+            .prints("attic-node up");
         let accepted = stranger.accept().map_err(|error| error.kind());
         assert_eq!(
             accepted.map(|_| ()),
@@ -132,7 +127,7 @@ fn the_port_of_a_killed_node_is_not_sent_the_token() {
         );
     }
     node.start_again();
-    node.cli().run(&["status"]).succeeds();
+    node.run_ok(&["status"]);
 }
 
 /// A stopping node removes its address file before releasing the port.
@@ -142,14 +137,14 @@ fn a_stopped_node_leaves_no_address() {
     assert!(node.stop().success(), "{}", node.log());
     assert!(!node.data_dir().join("address").exists());
     let no_node = format!("no node runs in {}", node.data_dir().display());
-    node.cli().run(&["status"]).exits_with(1).says(&no_node);
+    node.run(&["status"]).exits_with(1).prints(&no_node);
 }
 
 #[test]
 fn completions_are_for_every_shell() {
     let node = TestNode::start();
     for shell in ["bash", "zsh", "fish"] {
-        let script = node.cli().run(&["completions", shell]).succeeds();
+        let script = node.run_ok(&["completions", shell]);
         assert!(script.stdout.contains("attic-node"), "{shell}");
     }
 }

@@ -4,14 +4,15 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
 
-use rustix::process::{Signal, kill_process};
-use serde_json::{Value, json};
+use serde_json::json;
 use testnet::cli::Cli;
-use testnet::nix::NixClient;
+use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
-use testnet::program::{eventually, is_root};
+use testnet::program::{self, soon};
+use testnet::sys::temp_dir;
+
+use crate::support::fetch_verified;
 
 fn nix_conf(cli: &Cli) -> Option<String> {
     fs::read_to_string(cli.user_config().join("nix/nix.conf")).ok()
@@ -19,15 +20,11 @@ fn nix_conf(cli: &Cli) -> Option<String> {
 
 #[test]
 fn p13_use_makes_nix_substitute_from_the_node() {
-    if !is_root("p13") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
-    let path = NixClient::host()
-        .build("run \"p13\" ''echo x > $out''")
-        .remove(0);
+    let path = built_path("p13", "echo x > $out");
     node.push(&[&path]).succeeds();
-    node.cli().run(&["use", "main"]).succeeds();
+    node.run_ok(&["use", "main"]);
 
     // Substituters and trusted keys come only from the file that `use` wrote.
     let nix = NixClient::empty()
@@ -35,7 +32,7 @@ fn p13_use_makes_nix_substitute_from_the_node() {
         .unset("trusted-public-keys");
     let mut command = nix.command("nix-store", &["--realise", &path]);
     command.env("XDG_CONFIG_HOME", node.cli().user_config());
-    testnet::program::run(&mut command).succeeds();
+    program::run(&mut command).succeeds();
     assert!(nix.has(&path));
 }
 
@@ -47,13 +44,13 @@ fn p13_use_is_idempotent_and_unuse_restores_the_file() {
         Some("# mine\nmax-jobs = 2\n"),
         Some("substituters = https://a.example\n"),
     ] {
-        let cli = node.another_user();
+        let cli = node.user_with(&[]);
         let file = cli.user_config().join("nix/nix.conf");
         if let Some(text) = before {
             fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
             fs::write(&file, text).expect("write nix.conf");
         }
-        cli.run(&["use", "main"]).succeeds();
+        cli.run_ok(&["use", "main"]);
         let once = nix_conf(&cli).expect("use writes nix.conf");
         assert!(once.contains(&node.url("main")), "{once}");
         assert!(once.contains(&node.public_key("main")), "{once}");
@@ -61,20 +58,20 @@ fn p13_use_is_idempotent_and_unuse_restores_the_file() {
             text.lines()
                 .for_each(|line| assert!(once.contains(line), "{line} is lost: {once}"));
         });
-        cli.run(&["use", "main"]).succeeds();
+        cli.run_ok(&["use", "main"]);
         assert_eq!(
             nix_conf(&cli).as_deref(),
             Some(once.as_str()),
             "use is idempotent"
         );
-        cli.run(&["unuse", "main"]).succeeds();
+        cli.run_ok(&["unuse", "main"]);
         let after = nix_conf(&cli).unwrap_or_default();
         assert_eq!(
             after,
             before.unwrap_or_default(),
             "unuse leaves what was there before"
         );
-        cli.run(&["unuse", "main"]).succeeds();
+        cli.run_ok(&["unuse", "main"]);
     }
 }
 
@@ -83,17 +80,17 @@ fn p13_use_is_idempotent_and_unuse_restores_the_file() {
 #[test]
 fn p13_caches_of_one_name_at_two_nodes_are_both_used() {
     let (node, other) = (TestNode::start(), TestNode::start());
-    let cli = node.another_user();
+    let cli = node.user_with(&[]);
     let [here, there] = [&node, &other].map(|node| node.url("main"));
     let endpoint = format!("http://{}", other.address());
-    cli.run(&["use", "main"]).succeeds();
+    cli.run_ok(&["use", "main"]);
     let alone = nix_conf(&cli).expect("use writes nix.conf");
     // The other node's token is in the other's data directory.
-    let at_other = other.another_user();
+    let at_other = other.user_with(&[]);
     let mut second = at_other.command(&["use", "main"]);
     second.env("XDG_CONFIG_HOME", cli.user_config());
-    let second = testnet::program::run(&mut second);
-    second.succeeds().says(&format!("from {here} as well"));
+    let second = program::run(&mut second);
+    second.succeeds().prints(&format!("from {here} as well"));
     let both = nix_conf(&cli).expect("a nix.conf");
     for node in [&node, &other] {
         assert!(both.contains(&node.url("main")), "{both}");
@@ -103,21 +100,20 @@ fn p13_caches_of_one_name_at_two_nodes_are_both_used() {
     let stranger = TestNode::start();
     let nowhere = stranger.data_dir().display().to_string();
     let which = cli.run(&["unuse", "main", "--data-dir", &nowhere]);
-    which.exits_with(2).says(&format!("{here} and {there}"));
+    which.exits_with(2).prints(&format!("{here} and {there}"));
     assert_eq!(nix_conf(&cli).as_ref(), Some(&both));
     let unuse = ["unuse", "main", "--endpoint", &endpoint];
-    cli.run(&unuse).succeeds();
+    cli.run_ok(&unuse);
     assert_eq!(nix_conf(&cli).as_ref(), Some(&alone));
-    cli.run(&unuse).exits_with(2).says(&here);
+    cli.run(&unuse).exits_with(2).prints(&here);
     let mut second = at_other.command(&["use", "main"]);
     second.env("XDG_CONFIG_HOME", cli.user_config());
-    testnet::program::run(&mut second).succeeds();
+    program::run(&mut second).succeeds();
     assert_eq!(nix_conf(&cli).as_ref(), Some(&both));
     let elsewhere = other.data_dir().display().to_string();
-    cli.run(&["unuse", "main", "--data-dir", &elsewhere])
-        .succeeds();
+    cli.run_ok(&["unuse", "main", "--data-dir", &elsewhere]);
     assert_eq!(nix_conf(&cli).as_ref(), Some(&alone));
-    cli.run(&["unuse", "main"]).succeeds();
+    cli.run_ok(&["unuse", "main"]);
     assert_eq!(nix_conf(&cli), None);
 }
 
@@ -125,14 +121,14 @@ fn p13_caches_of_one_name_at_two_nodes_are_both_used() {
 #[test]
 fn p13_the_file_that_nix_reads_is_edited() {
     let node = TestNode::start();
-    let cli = node.another_user();
-    let dir = tempfile::tempdir().expect("make a directory");
+    let cli = node.user_with(&[]);
+    let dir = temp_dir();
     let [first, second] = ["one.conf", "two.conf"].map(|name| dir.path().join(name));
     let files = format!("{}:{}", first.display(), second.display());
     for (command, is_there) in [("use", true), ("unuse", false)] {
         let mut command = cli.command(&[command, "main"]);
         command.env("NIX_USER_CONF_FILES", &files);
-        testnet::program::run(&mut command).succeeds();
+        program::run(&mut command).succeeds();
         let text = std::fs::read_to_string(&first).unwrap_or_default();
         assert_eq!(text.contains(&node.url("main")), is_there, "{text}");
         assert!(!second.exists());
@@ -143,11 +139,11 @@ fn p13_the_file_that_nix_reads_is_edited() {
 #[test]
 fn p13_print_changes_nothing() {
     let node = TestNode::start();
-    let cli = node.another_user();
-    let printed = cli.run(&["use", "main", "--print"]).succeeds();
+    let cli = node.user_with(&[]);
+    let printed = cli.run_ok(&["use", "main", "--print"]);
     let printed = printed
-        .says(&node.url("main"))
-        .says(&node.public_key("main"));
+        .prints(&node.url("main"))
+        .prints(&node.public_key("main"));
     assert!(printed.stdout.contains("substituters"), "{printed}");
     assert_eq!(nix_conf(&cli), None);
 }
@@ -157,7 +153,7 @@ fn p13_print_changes_nothing() {
 fn p13_the_first_start_prints_nix_conf_lines() {
     let node = TestNode::start();
     // The node starts serving just before it logs that.
-    let log = eventually("the node to say that it serves", SAID_MAX, || {
+    let log = soon("the node to log that it serves", || {
         Some(node.log()).filter(|log| log.contains("Serving on"))
     });
     let (url, key) = (node.url("main"), node.public_key("main"));
@@ -172,7 +168,7 @@ fn p13_the_first_start_prints_nix_conf_lines() {
 #[test]
 fn p13_the_first_successful_start_prints_nix_conf_lines() {
     let node = TestNode::start();
-    let cli = node.another_user();
+    let cli = node.user_with(&[]);
     let taken = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     let address = taken.local_addr().expect("an address").to_string();
     let data_dir = cli.home().join("data").display().to_string();
@@ -180,15 +176,14 @@ fn p13_the_first_successful_start_prints_nix_conf_lines() {
     let failed = cli.run(&up).exits_with(1);
     assert!(!failed.stdout.contains("substituters"), "{failed}");
     drop(taken);
-    for is_told in [true, false] {
+    for is_first in [true, false] {
         let up = cli.start(&up);
-        up.wait_until_it_says("Serving on", SAID_MAX);
-        kill_process(up.pid(), Signal::TERM).expect("signal the node");
-        let served = up.wait().succeeds();
+        up.wait_for_stderr("Serving on");
+        let served = up.terminate().succeeds();
         let url = format!("extra-substituters = http://{address}/main\n");
-        assert_eq!(served.stdout.contains(&url), is_told, "{served}");
+        assert_eq!(served.stdout.contains(&url), is_first, "{served}");
         let key = "extra-trusted-public-keys = main-";
-        assert_eq!(served.stdout.contains(key), is_told, "{served}");
+        assert_eq!(served.stdout.contains(key), is_first, "{served}");
     }
 }
 
@@ -196,13 +191,12 @@ fn p13_the_first_successful_start_prints_nix_conf_lines() {
 #[test]
 fn p13_nixos_prints_a_module_and_changes_nothing() {
     let node = TestNode::start();
-    let cli = node.another_user();
-    let printed = cli.run(&["use", "main", "--nixos"]).succeeds();
+    let cli = node.user_with(&[]);
+    let printed = cli.run_ok(&["use", "main", "--nixos"]);
     assert_eq!(nix_conf(&cli), None);
     let nix = NixClient::empty();
     let strict = ["--eval", "--strict", "--json", "--expr", &printed.stdout];
-    let module = nix.run("nix-instantiate", &strict).succeeds();
-    let module: Value = serde_json::from_str(&module.stdout).expect("JSON");
+    let module = nix.run_ok("nix-instantiate", &strict).json();
     let wanted = json!({ "nix": { "settings": {
         "extra-substituters": [node.url("main")],
         "extra-trusted-public-keys": [node.public_key("main")],
@@ -213,52 +207,41 @@ fn p13_nixos_prints_a_module_and_changes_nothing() {
 /// Nix reads a private cache with the node's token in its netrc, and finds nothing there without.
 #[test]
 fn p13_a_private_cache_is_read_with_a_netrc() {
-    if !is_root("p13 private") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
-    node.cli()
-        .run(&["cache", "create", "private", "--private"])
-        .succeeds();
-    let path = NixClient::host()
-        .build("run \"p13-private\" ''echo x > $out''")
-        .remove(0);
-    node.cli().run(&["push", "private", &path]).succeeds();
-    let dir = tempfile::tempdir().expect("make a directory");
+    node.run_ok(&["cache", "create", "private", "--private"]);
+    let path = built_path("p13-private", "echo x > $out");
+    node.run_ok(&["push", "private", &path]);
+    let dir = temp_dir();
     let mut used = node.cli().command(&["use", "private"]);
-    let used = testnet::program::run(used.env("NIX_CONF_DIR", dir.path())).succeeds();
+    let used = program::run(used.env("NIX_CONF_DIR", dir.path())).succeeds();
     let used =
-        used.says("warning: the cache is private: Nix needs the node's token in its netrc-file");
+        used.prints("warning: the cache is private: Nix needs the node's token in its netrc-file");
     let stranger = NixClient::fresh(&node, "private");
-    stranger.run("nix-store", &["--realise", &path]).fails();
+    stranger.realise(&[&path]).fails();
     assert!(!stranger.has(&path));
     let mut lines = used.stderr.lines();
     let hint = lines.find_map(|line| line.strip_prefix("hint: put it there with: "));
     let hint = hint.unwrap_or_else(|| panic!("no hint: {used}"));
-    testnet::program::run(Command::new("sh").args(["-c", hint])).succeeds();
+    program::run(Command::new("sh").args(["-c", hint])).succeeds();
     let netrc = dir.path().join("netrc");
     let mode = fs::metadata(&netrc).expect("a netrc").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let nix = NixClient::fresh(&node, "private").set("netrc-file", &netrc.display().to_string());
-    nix.run("nix-store", &["--realise", &path]).succeeds();
-    nix.verify_store();
-    nix.run(
+    fetch_verified(&nix, &[&path]);
+    nix.run_ok(
         "nix",
         &["path-info", "--store", &node.url("private"), &path],
-    )
-    .succeeds();
+    );
 }
-
-/// Maximum delay between serving and logging it.
-const SAID_MAX: Duration = Duration::from_secs(10);
 
 #[test]
 fn unuse_warns_when_another_setting_names_the_cache() {
     let node = TestNode::start();
-    node.cli().run(&["use", "main"]).succeeds();
+    node.run_ok(&["use", "main"]);
     let mut unuse = node.cli().command(&["unuse", "main"]);
     unuse.env("NIX_CONFIG", format!("substituters = {}", node.url("main")));
-    testnet::program::run(&mut unuse)
+    program::run(&mut unuse)
         .succeeds()
-        .says("Nix still substitutes");
+        .prints("Nix still substitutes");
 }

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
 use testnet::cluster::{Cluster, Family, Network};
-use testnet::program::{eventually, is_root};
+use testnet::nix::random_path;
+use testnet::program::{eventually, soon, until};
 
-use super::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, path, status};
+use super::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, spread};
+use crate::support::narinfo_status;
 
 /// A cluster of three in which nodes 1 and 2 have met only node 0, which is down.
 fn acquaintances(family: Option<Family>, config: &str) -> Cluster {
@@ -38,10 +40,8 @@ fn acquaintances(family: Option<Family>, config: &str) -> Cluster {
 
 /// The address at which `node` is connected to `other`; empty if not connected.
 fn address_of(cluster: &Cluster, node: usize, other: usize) -> String {
-    let id = cluster[other].id();
-    let peers = cluster.peers(node).into_iter();
-    let connected = peers.filter(|peer| peer.state == PeerState::Connected);
-    let other = { connected }.find(|peer| peer.node.to_string() == id);
+    let other = cluster.peer(node, &cluster[other].id());
+    let other = other.filter(|peer| peer.state == PeerState::Connected);
     other.and_then(|peer| peer.address).unwrap_or_default()
 }
 
@@ -56,9 +56,7 @@ fn listens_to_mdns(cluster: &Cluster, node: usize) -> bool {
 
 #[test]
 fn c2_nodes_find_each_other_by_mdns_over_ipv4() {
-    if !is_root("c2 v4") {
-        return;
-    }
+    require_root!();
     let cluster = acquaintances(Some(Family::Six), "");
     cluster.wait_connected(&[1, 2]);
     assert!(listens_to_mdns(&cluster, 1));
@@ -67,9 +65,7 @@ fn c2_nodes_find_each_other_by_mdns_over_ipv4() {
 
 #[test]
 fn c2_nodes_find_each_other_by_mdns_over_ipv6() {
-    if !is_root("c2 v6") {
-        return;
-    }
+    require_root!();
     let cluster = acquaintances(Some(Family::Four), "");
     cluster.wait_connected(&[1, 2]);
     assert!(address_of(&cluster, 1, 2).starts_with("/ip6/"));
@@ -78,39 +74,26 @@ fn c2_nodes_find_each_other_by_mdns_over_ipv6() {
 /// An offline peer keeps its last known name.
 #[test]
 fn c2_peer_names_survive_disconnect_and_restart() {
-    if !is_root("c2 names") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::with_config(2, "[mesh]\nname = \"desk 4\"\n").join_all();
     let id = cluster[1].id();
     let names_file = cluster[0].data_dir().join("cluster/names");
-    eventually(
-        "the name to be written down",
-        Duration::from_secs(5),
-        || {
-            let names = fs::read_to_string(&names_file).unwrap_or_default();
-            names.contains("desk 4").then_some(())
-        },
-    );
-    cluster[1].kill();
-    cluster[0].kill();
-    cluster[0].start_again();
-    let peer = eventually("the other to be listed", SPREAD_MAX, || {
-        let mut peers = cluster.peers(0).into_iter();
-        peers.find(|peer| peer.node.to_string() == id)
+    until("the name to be written down", || {
+        let names = fs::read_to_string(&names_file).unwrap_or_default();
+        names.contains("desk 4")
     });
+    cluster[1].kill();
+    cluster[0].crash_and_restart();
+    let peer = soon("the other to be listed", || cluster.peer(0, &id));
     assert_eq!(peer.state, PeerState::Away { reason: None });
     assert_eq!(peer.name.as_deref(), Some("desk 4"));
-    let shown = cluster[0].cli().run(&["peers"]).succeeds();
-    shown.says("desk 4");
+    cluster[0].run_ok(&["peers"]).prints("desk 4");
 }
 
 /// The node sends no mDNS queries or responses, and finds only peers whose addresses it is given.
 #[test]
 fn c2_mdns_can_be_switched_off() {
-    if !is_root("c2 off") {
-        return;
-    }
+    require_root!();
     let cluster = acquaintances(None, "[mesh]\nmdns = false");
     let alone = |node: usize| cluster.connected(node).is_empty();
     eventually("both to notice that node 0 is gone", NOTICED_MAX, || {
@@ -129,9 +112,7 @@ fn c2_mdns_can_be_switched_off() {
 /// configuration.
 #[test]
 fn c2_static_peers_are_connected_and_remembered() {
-    if !is_root("c2 static") {
-        return;
-    }
+    require_root!();
     let mut cluster = acquaintances(None, "[mesh]\nmdns = false");
     let other = cluster.network().address(2);
     let known = format!("[mesh]\nmdns = false\nbootstrap = [\"/ip4/{other}/tcp/7746\"]");
@@ -140,13 +121,12 @@ fn c2_static_peers_are_connected_and_remembered() {
     cluster[1].start_again();
     cluster.wait_connected(&[1, 2]);
     let file = cluster[1].data_dir().join("cluster/peers");
-    eventually("the address to be remembered", REMEMBERED_MAX, || {
+    soon("the address to be remembered", || {
         let text = fs::read_to_string(&file).ok()?;
         text.contains(&other.to_string()).then_some(())
     });
     cluster[1].configure("[mesh]\nmdns = false");
-    cluster[1].kill();
-    cluster[1].start_again();
+    cluster[1].crash_and_restart();
     cluster.wait_connected(&[1, 2]);
 }
 
@@ -162,25 +142,19 @@ fn c2_members_exchange_addresses() {
     cluster.wait_writable(1, "main");
     cluster[0].kill();
     cluster.wait_connected(&[1, 2, 3]);
-    let pushed = path("c2-told", 20_000);
-    cluster[1].push(&[&pushed]).succeeds();
-    all_answer(&cluster, &[2, 3], &pushed, 200);
+    spread(&cluster, 1, &[2, 3], "c2-exchanged", 20_000);
 }
 
 /// Without mDNS, a ticket works even if its first address is unreachable. The working address is
 /// remembered.
 #[test]
 fn c2_the_addresses_in_a_ticket_are_enough() {
-    if !is_root("c2 tickets") {
-        return;
-    }
+    require_root!();
     let nowhere = "announce = [\"/ip4/10.77.0.250/tcp/7746\"]";
     let mut cluster = Cluster::with_config(2, &format!("[mesh]\nmdns = false\n{nowhere}\n"));
-    let ticket = cluster.invite(0, &["--write", "*"]);
-    cluster.join(1, &ticket).succeeds();
+    cluster.admit(1, &["--write", "*"]);
     cluster.wait_connected(&[0, 1]);
-    cluster[1].kill();
-    cluster[1].start_again();
+    cluster[1].crash_and_restart();
     cluster.wait_connected(&[0, 1]);
 }
 
@@ -188,9 +162,7 @@ fn c2_the_addresses_in_a_ticket_are_enough() {
 /// another protocol gets at most some protocol names.
 #[test]
 fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
-    if !is_root("c2 strangers") {
-        return;
-    }
+    require_root!();
     // Hosts 0 and 1 make one cluster, 2 and 3 the other.
     let mut cluster = Cluster::on_network(Network::new(), 4, "");
     for (founder, member) in [(0, 1), (2, 3)] {
@@ -199,9 +171,7 @@ fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
     }
     cluster.wait_connected(&[0, 1]);
     cluster.wait_connected(&[2, 3]);
-    let secret = path("c2-secret", 20_000);
-    cluster[0].push(&[&secret]).succeeds();
-    all_answer(&cluster, &[1], &secret, 200);
+    let secret = spread(&cluster, 0, &[1], "c2-secret", 20_000);
     let start = Instant::now();
     while start.elapsed() < LASTING {
         for (node, other) in [(0, 1), (1, 0), (2, 3), (3, 2)] {
@@ -211,8 +181,8 @@ fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
                 "node {node}"
             );
         }
-        assert_eq!(status(&cluster[2], &secret), 404);
-        assert_eq!(status(&cluster[3], &secret), 404);
+        assert_eq!(narinfo_status(&cluster[2], &secret), 404);
+        assert_eq!(narinfo_status(&cluster[3], &secret), 404);
     }
     let address = (cluster.network().address(0), 7746).into();
     for words in [
@@ -220,59 +190,48 @@ fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
         b"GET / HTTP/1.1\r\n\r\n",
         b"",
     ] {
-        let heard = cluster[2].place().enter(|| {
+        let received = cluster[2].place().enter(|| {
             let mut stream = TcpStream::connect_timeout(&address, SPREAD_MAX).expect("connect");
             stream.set_read_timeout(Some(SPREAD_MAX)).expect("set");
             stream.write_all(words).expect("write");
-            let mut heard = Vec::new();
+            let mut received = Vec::new();
             // The node hangs up.
-            let _ = stream.read_to_end(&mut heard);
-            heard
+            let _ = stream.read_to_end(&mut received);
+            received
         });
-        assert!(
-            heard.len() <= HANDSHAKE_MAX,
-            "{} bytes: {heard:?}",
-            heard.len()
-        );
+        assert!(received.len() <= HANDSHAKE_MAX, "{received:?}");
     }
 }
 
 /// A node of another cluster dials a member directly.
 #[test]
 fn c2_a_stranger_is_refused_and_given_nothing() {
-    if !is_root("c2 stranger") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(2);
-    let pushed = path("c2-stranger", 1 << 20);
-    cluster[0].push(&[&pushed]).succeeds();
-    all_answer(&cluster, &[0, 1], &pushed, 200);
+    let pushed = spread(&cluster, 0, &[0, 1], "c2-stranger", 1 << 20);
 
     let stranger = cluster.add();
-    let init = ["cluster", "init", "--name", "elsewhere"];
-    cluster[stranger].cli().run(&init).succeeds();
+    cluster[stranger].run_ok(&["cluster", "init", "--name", "elsewhere"]);
     let address = cluster.network().address(0);
     cluster[stranger].stop();
     cluster[stranger].configure(&format!(
         "[mesh]\nbootstrap = [\"/ip4/{address}/tcp/7746\"]\n"
     ));
     cluster[stranger].start_again();
-    eventually("the stranger to be refused", SPREAD_MAX, || {
+    soon("the stranger to be refused", || {
         let refused = cluster[0].metric("attic_node_mesh_inbound_failed");
         refused.filter(|refused| *refused > 0.0)
     });
     all_keep_answering(&cluster, &[stranger], &pushed, 404);
     assert!(cluster.connected(stranger).is_empty());
     cluster.wait_connected(&[0, 1]);
-    assert_eq!(status(&cluster[1], &pushed), 200);
+    assert_eq!(narinfo_status(&cluster[1], &pushed), 200);
 }
 
 /// A node that gets other addresses is found there.
 #[test]
 fn c2_a_node_is_found_at_its_new_address() {
-    if !is_root("c2 moved") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(3);
     cluster.network().move_host(1);
     eventually("the others to see the new address", NOTICED_MAX, || {
@@ -283,28 +242,20 @@ fn c2_a_node_is_found_at_its_new_address() {
         moved.then_some(())
     });
     cluster.wait_connected(&[0, 1, 2]);
-    let pushed = path("c2-moved", 20_000);
-    cluster[1].push(&[&pushed]).succeeds();
-    all_answer(&cluster, &[0, 2], &pushed, 200);
+    spread(&cluster, 1, &[0, 2], "c2-moved", 20_000);
 }
 
 /// Like a suspended laptop: peers drop the node and reconnect when it wakes.
 #[test]
 fn c9_a_node_that_slept_for_long_comes_back_by_itself() {
-    if !is_root("c9 sleep") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::joined(3);
     cluster[2].freeze();
-    eventually(
-        "the others to give up a node that sleeps",
-        NOTICED_MAX,
-        || {
-            let (a, b) = (cluster.connected(0), cluster.connected(1));
-            (a.len() == 1 && b.len() == 1).then_some(())
-        },
-    );
-    let missed = path("c9-missed", 20_000);
+    eventually("the sleeping node to be dropped", NOTICED_MAX, || {
+        let (a, b) = (cluster.connected(0), cluster.connected(1));
+        (a.len() == 1 && b.len() == 1).then_some(())
+    });
+    let missed = random_path("c9-missed", 20_000);
     cluster[0].push(&[&missed]).succeeds();
     cluster[2].thaw();
     cluster.wait_connected(&[0, 1, 2]);
@@ -314,9 +265,7 @@ fn c9_a_node_that_slept_for_long_comes_back_by_itself() {
 /// Dials to a dead node back off, and the node reconnects when it returns.
 #[test]
 fn c9_dials_to_a_dead_node_back_off() {
-    if !is_root("c9 backoff") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(2);
     cluster[1].kill();
     let alone = || cluster.connected(0).is_empty();
@@ -335,8 +284,6 @@ fn c9_dials_to_a_dead_node_back_off() {
 
 /// Minimum sum of the backoff delays (1 to 16 seconds), excluding the first.
 const SIX_ATTEMPTS_MIN: Duration = Duration::from_secs(14);
-/// A node saves its peers' addresses every 15 seconds.
-const REMEMBERED_MAX: Duration = Duration::from_secs(60);
 /// Two pings that are not answered, 20 seconds apart, and a try or two to connect.
 const NOTICED_MAX: Duration = Duration::from_secs(180);
 /// A few names of protocols and an error.

@@ -3,21 +3,19 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
-use rustix::process::{Signal, kill_process};
-
 use testnet::cluster::Cluster;
-use testnet::program::{eventually, is_root};
+use testnet::nix::random_path;
+use testnet::program::{eventually, soon, until};
 
-use super::{SPREAD_MAX, all_answer, path, realise, status};
+use super::{all_answer, realise, spread};
+use crate::support::narinfo_status;
 
 #[test]
 fn c1_a_late_node_serves_what_the_cluster_has() {
-    if !is_root("c1 late") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(3);
     let paths: Vec<String> = (0..20)
-        .map(|number| path(&format!("c1-late-{number}"), 200_000))
+        .map(|number| random_path(&format!("c1-late-{number}"), 200_000))
         .collect();
     cluster[0].push(&paths).succeeds();
     // The node that received the push will be down, so another member admits the late node.
@@ -27,6 +25,8 @@ fn c1_a_late_node_serves_what_the_cluster_has() {
     }
     let all: Vec<&str> = paths.iter().map(String::as_str).collect();
     realise(&cluster, 1, &all);
+    cluster.wait_listed(20);
+    cluster.wait_held(1, 20 * 200_000);
     cluster[0].kill();
     let late = cluster.add();
     let joined = cluster.join(late, &ticket).succeeds();
@@ -38,26 +38,23 @@ fn c1_a_late_node_serves_what_the_cluster_has() {
     cluster.wait_connected(&[1, 2, late]);
 
     // Membership survives a restart without the ticket.
-    cluster[late].kill();
-    cluster[late].start_again();
+    cluster[late].crash_and_restart();
     cluster.wait_connected(&[1, 2, late]);
     // The ticket grants read access only.
-    let own = path("c1-late-own", 1000);
+    let own = random_path("c1-late-own", 1000);
     cluster[late].push(&[&own]).fails();
-    assert_eq!(status(&cluster[1], &own), 404);
+    assert_eq!(narinfo_status(&cluster[1], &own), 404);
 }
 
 /// Nodes killed right after connecting remember the address and reconnect without mDNS.
 #[test]
 fn c1_nodes_that_were_killed_soon_meet_again() {
-    if !is_root("c1 soon") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::with_config(2, "[mesh]\nmdns = false\n");
-    let ticket = cluster.invite(0, &[]);
-    cluster.join(1, &ticket).succeeds();
+    cluster.admit(1, &[]);
     let peers = cluster[1].data_dir().join("cluster/peers");
-    eventually("an address to be on disk", Duration::from_secs(2), || {
+    // Well before the periodic save, which comes after 15 seconds.
+    eventually("an address to be on disk", Duration::from_secs(10), || {
         let text = std::fs::read_to_string(&peers).unwrap_or_default();
         (!text.is_empty()).then_some(())
     });
@@ -73,9 +70,7 @@ fn c1_nodes_that_were_killed_soon_meet_again() {
 /// The node that `join` starts keeps running only if it is admitted.
 #[test]
 fn c1_join_starts_a_node_where_none_runs() {
-    if !is_root("c1 start") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &[]);
     let brief = cluster.invite(0, &["--expires", "1s"]);
@@ -83,21 +78,21 @@ fn c1_join_starts_a_node_where_none_runs() {
     cluster[1].kill();
     // The stale address would be mistaken for the new node's.
     let _ = std::fs::remove_file(cluster[1].data_dir().join("address"));
-    eventually("the ticket to expire", SPREAD_MAX, || {
-        (made.elapsed() > Duration::from_secs(2)).then_some(())
+    until("the ticket to expire", || {
+        made.elapsed() > Duration::from_secs(2)
     });
-    let late = cluster[1].cli().run(&["join", &brief]).exits_with(1);
-    late.says("Serving on").says("hint: ask for a new ticket");
+    let late = cluster[1].run(&["join", &brief]).exits_with(1);
+    late.prints("Serving on")
+        .prints("hint: ask for a new ticket");
     let address = cluster[1].data_dir().join("address");
     assert!(!address.exists(), "the node stopped");
     let join = cluster[1].cli().start(&["join", &ticket]);
-    join.wait_until_it_says("Joined cluster", SPREAD_MAX);
-    eventually("the other node to be connected", SPREAD_MAX, || {
-        (cluster.connected(0).len() == 1).then_some(())
+    join.wait_for_stderr("Joined cluster");
+    until("the other node to be connected", || {
+        cluster.connected(0).len() == 1
     });
-    kill_process(join.pid(), Signal::TERM).expect("signal the node");
-    let ended = join.wait().succeeds();
-    ended.says("Joined cluster").says("Stopping");
+    let ended = join.terminate().succeeds();
+    ended.prints("Joined cluster").prints("Stopping");
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
 }
@@ -105,122 +100,105 @@ fn c1_join_starts_a_node_where_none_runs() {
 /// A cluster cache replaces an empty local cache of the same name. A non-empty one is renamed.
 #[test]
 fn c1_joining_keeps_the_paths_that_a_node_has() {
-    if !is_root("c1 names") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::new(3);
-    let own = path("c1-own", 1000);
+    let own = random_path("c1-own", 1000);
     cluster[2].push(&[&own]).succeeds();
     let (key, own_key) = (cluster[0].public_key("main"), cluster[2].public_key("main"));
     let ticket = cluster.invite(0, &["--uses", "2"]);
-    cluster.join(1, &ticket).succeeds().says("had no paths");
+    cluster.join(1, &ticket).succeeds().prints("had no paths");
     let renamed = cluster.join(2, &ticket).succeeds();
-    renamed.says("your cache \"main\" is \"main-local\" now");
+    renamed.prints("your cache \"main\" is \"main-local\" now");
     for node in 0..3 {
         assert_eq!(cluster[node].public_key("main"), key);
     }
     assert_eq!(cluster[2].public_key("main-local"), own_key);
-    let target = format!("/main-local/{}.narinfo", testnet::served::hash_part(&own));
-    let local = cluster[2].get(&target).expect("the node answers");
-    assert_eq!(local.status, 200);
+    assert_eq!(cluster[2].narinfo("main-local", &own).status, 200);
     assert_eq!(
-        status(&cluster[2], &own),
+        narinfo_status(&cluster[2], &own),
         404,
         "it was in no cache of the cluster"
     );
     let nix = cluster.nix(2, "main-local");
-    nix.run("nix-store", &["--realise", &own]).succeeds();
+    nix.realise(&[&own]).succeeds();
 }
 
 #[test]
 fn c1_a_node_that_leaves_keeps_what_it_has() {
-    if !is_root("c1 leave") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::joined(3);
-    let (had, only_here) = (path("c1-had", 1 << 20), path("c1-only-here", 1 << 20));
+    let had = random_path("c1-had", 1 << 20);
+    let only_here = random_path("c1-only-here", 1 << 20);
     cluster[0].push(&[&had]).succeeds();
     cluster[2].push(&[&only_here]).succeeds();
     all_answer(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
+    cluster.wait_held(2, 2 << 20);
     // A path pushed just before leaving is handed over too.
-    let just_now = path("c1-just-now", 1 << 20);
+    let just_now = random_path("c1-just-now", 1 << 20);
     cluster[2].push(&[&just_now]).succeeds();
     let reply = cluster[2].cli().json(&["leave", "--no-confirm"]);
     assert_eq!(reply["only_here"], 0, "{reply}");
     cluster.wait_connected(&[0, 1]);
-    let left = cluster[2].cli().run(&["cluster", "info"]);
-    left.exits_with(1).says("hint: make one with");
+    let left = cluster[2].run(&["cluster", "info"]);
+    left.exits_with(1).prints("hint: make one with");
     realise(&cluster, 2, &[&had]);
     // Paths held only by node 2 were handed over before it left.
     realise(&cluster, 1, &[&only_here, &just_now]);
-    let after = path("c1-after", 1 << 20);
-    cluster[0].push(&[&after]).succeeds();
-    all_answer(&cluster, &[1], &after, 200);
-    assert_eq!(status(&cluster[2], &after), 404);
+    let after = spread(&cluster, 0, &[1], "c1-after", 1 << 20);
+    assert_eq!(narinfo_status(&cluster[2], &after), 404);
     // The node no longer has the cluster cache's key.
-    let pushed = cluster[2].push(&[&path("c1-without-key", 1000)]);
+    let pushed = cluster[2].push(&[&random_path("c1-without-key", 1000)]);
     let wanted = "this node does not have the key of cache main";
-    pushed.exits_with(1).says(wanted);
+    pushed.exits_with(1).prints(wanted);
 }
 
 /// A node announces that it leaves. It is listed as left until its certificate expires, and counts
 /// as a member again if it rejoins.
 #[test]
 fn c1_a_departed_node_is_listed_as_left_and_not_counted() {
-    if !is_root("c1 left") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(3);
     let id = cluster[2].id();
-    let seen = |cluster: &Cluster, node: usize| {
-        let peers = cluster.peers(node).into_iter();
-        { peers }.find(|peer| peer.node.to_string() == id)
-    };
     let is_left = |cluster: &Cluster, node: usize| {
-        eventually("the node to be listed as left", SPREAD_MAX, || {
-            let peer = seen(cluster, node)?;
+        soon("the node to be listed as left", || {
+            let peer = cluster.peer(node, &id)?;
             matches!(peer.state, PeerState::Left { .. }).then_some(())
         });
-        assert_eq!(cluster.view(node).members, 2);
+        assert_eq!(cluster[node].view().members, 2);
         let status = cluster[node].cli().json(&["status"]);
         assert_eq!(status["cluster"]["members"], 2, "{status}");
         let shown = cluster[node].cli().json(&["peers"]);
         let mut shown = shown.as_array().expect("a list").iter();
         let shown = shown.find(|peer| peer["node"] == *id).expect("listed");
         assert_eq!(shown["state"], "left");
-        cluster[node].cli().run(&["peers"]).succeeds().says("left");
+        cluster[node].run_ok(&["peers"]).prints("left");
     };
-    cluster[2].cli().run(&["leave", "--no-confirm"]).succeeds();
+    cluster[2].run_ok(&["leave", "--no-confirm"]);
     for node in [0, 1] {
         is_left(&cluster, node);
     }
     // An offline member is listed as away.
     cluster[1].kill();
-    eventually("the other to be away", SPREAD_MAX, || {
+    until("the other to be away", || {
         let peers = cluster.peers(0);
         let mut states = peers.iter().map(|peer| &peer.state);
-        states
-            .any(|state| matches!(state, PeerState::Away { .. }))
-            .then_some(())
+        states.any(|state| matches!(state, PeerState::Away { .. }))
     });
-    assert_eq!(cluster.view(0).members, 2);
+    assert_eq!(cluster[0].view().members, 2);
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
     is_left(&cluster, 1);
 
-    let ticket = cluster.invite(0, &["--write", "*"]);
-    cluster.join(2, &ticket).succeeds();
-    assert_eq!(cluster[2].id(), id, "it is who it was");
+    cluster.admit(2, &["--write", "*"]);
+    assert_eq!(cluster[2].id(), id, "its id is unchanged");
     cluster.wait_connected(&[0, 1, 2]);
     for node in 0..3 {
-        eventually("three members", SPREAD_MAX, || {
-            (cluster.view(node).members == 3).then_some(())
-        });
+        until("three members", || cluster[node].view().members == 3);
     }
     cluster[2].kill();
-    eventually("the one that came back to be away", SPREAD_MAX, || {
-        let peer = seen(&cluster, 0)?;
+    soon("the one that came back to be away", || {
+        let peer = cluster.peer(0, &id)?;
         matches!(peer.state, PeerState::Away { .. }).then_some(())
     });
 }
@@ -229,18 +207,16 @@ fn c1_a_departed_node_is_listed_as_left_and_not_counted() {
 /// reported.
 #[test]
 fn c1_the_cluster_key_holder_needs_a_flag_to_leave() {
-    if !is_root("c1 leave with the key") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::joined(2);
-    let alone = path("c1-alone", 1 << 20);
+    let alone = random_path("c1-alone", 1 << 20);
     let founder = cluster[0].cli();
     let refused = founder.run(&["leave", "--no-confirm"]);
-    refused.exits_with(1).says("--delete-cluster-key");
-    founder.run(&["cluster", "info"]).succeeds();
-    cluster[1].cli().run(&["leave", "--no-confirm"]).succeeds();
+    refused.exits_with(1).prints("--delete-cluster-key");
+    founder.run_ok(&["cluster", "info"]);
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
     cluster[0].push(&[&alone]).succeeds();
     let left = founder.run(&["leave", "--no-confirm", "--delete-cluster-key"]);
-    left.succeeds().says("1 NAR on no other node");
+    left.succeeds().prints("1 NAR on no other node");
     realise(&cluster, 0, &[&alone]);
 }

@@ -1,52 +1,47 @@
 //! Clients see no error when holders die, announce data they lack, hang or suffer bit rot.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::thread;
-use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
-
-use testnet::cluster::Cluster;
-use testnet::program::{eventually, is_root};
+use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::nix::random_path;
+use testnet::program::until;
 use testnet::seed::Seed;
 
-use super::{all_answer, moved, path, read_whole, realise, wait_held};
+use super::{all_answer, moved, realise, spread};
+use crate::support::flip_bits;
 
 /// S3: in each round, one of two holders is killed at a random byte. The response completes
 /// correctly from the other.
 #[test]
 fn s3_a_holder_killed_in_the_middle_of_a_response_is_replaced() {
-    if !is_root("s3 killed") {
-        return;
-    }
+    require_root!();
     let mut seed = Seed::for_test("s3_killed");
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let paths: Vec<String> = (0..ROUNDS)
-        .map(|round| path(&format!("s3-killed-{round}"), LEN as usize))
+        .map(|round| random_path(&format!("s3-killed-{round}"), LEN as usize))
         .collect();
     cluster[0].push(&paths).succeeds();
     for path in &paths {
         all_answer(&cluster, &[1, 2], path, 200);
-        read_whole(&cluster, 1, path);
+        cluster[1].read_whole(path);
     }
-    wait_held(&cluster, 1, ROUNDS as u64 * LEN);
+    cluster.wait_held(1, ROUNDS as u64 * LEN);
     (0..2).for_each(|host| cluster.network().limit(host, Some(UPLINK)));
 
     for (round, path) in paths.iter().enumerate() {
         let (victim, at) = (round % 2, seed.below(LEN));
         let start = moved(&cluster, 2).1;
         thread::scope(|scope| {
-            let reading = scope.spawn(|| read_whole(&cluster, 2, path));
-            eventually("the response to get there", PATIENCE, || {
+            let reading = scope.spawn(|| cluster[2].read_whole(path));
+            until("the response to get there", || {
                 let got = moved(&cluster, 2).1 - start;
-                (got >= at || reading.is_finished()).then_some(())
+                got >= at || reading.is_finished()
             });
             kill_process(cluster[victim].pid(), Signal::KILL).expect("kill the node");
             reading.join().expect("a whole response");
         });
-        cluster[victim].kill();
-        cluster[victim].start_again();
+        cluster[victim].crash_and_restart();
         cluster.wait_connected(&[0, 1, 2]);
     }
 }
@@ -55,71 +50,62 @@ fn s3_a_holder_killed_in_the_middle_of_a_response_is_replaced() {
 /// client noticing.
 #[test]
 fn s3_corrupt_local_data_is_fetched_from_a_peer() {
-    if !is_root("s3 decay") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
-    let path = path("s3-decay", LEN as usize);
-    cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1], &path, 200);
-    let whole = read_whole(&cluster, 1, &path);
-    wait_held(&cluster, 1, LEN);
+    let path = spread(&cluster, 0, &[1], "s3-decay", LEN as usize);
+    let whole = cluster[1].read_whole(&path);
+    cluster.wait_held(1, LEN);
     let fetched = moved(&cluster, 1).1;
 
     // Skip the first block, which is checked before the response begins.
     flip(&cluster, 1, 2 << 20, 3 << 20);
-    assert!(read_whole(&cluster, 1, &path) == whole);
+    assert!(cluster[1].read_whole(&path) == whole);
     let mended = moved(&cluster, 1).1 - fetched;
-    assert!(0 < mended && mended < LEN / 2, "{mended} bytes came anew");
+    assert!(
+        0 < mended && mended < LEN / 2,
+        "{mended} bytes were fetched again"
+    );
     let found = cluster[1].metric("attic_node_store_read_errors_total");
     assert!(found > Some(0.0), "no damage was met");
 
     // And in the first block.
     flip(&cluster, 1, 100_000, LEN);
-    assert!(read_whole(&cluster, 1, &path) == whole);
-    wait_held(&cluster, 1, LEN);
+    assert!(cluster[1].read_whole(&path) == whole);
+    cluster.wait_held(1, LEN);
     cluster[0].kill();
-    assert!(read_whole(&cluster, 1, &path) == whole);
+    assert!(cluster[1].read_whole(&path) == whole);
 }
 
 /// C4: a stale holder announcement causes no error if another holder has the data.
 #[test]
 fn c4_a_holder_that_lost_its_data_fails_no_read() {
-    if !is_root("c4 lost") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
-    let path = path("c4-lost", LEN as usize);
-    cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1, 2], &path, 200);
-    read_whole(&cluster, 1, &path);
-    wait_held(&cluster, 1, LEN);
+    let path = spread(&cluster, 0, &[1, 2], "c4-lost", LEN as usize);
+    cluster[1].read_whole(&path);
+    cluster.wait_held(1, LEN);
     cluster[1].kill();
     for pack in cluster[1].packs() {
         std::fs::remove_file(pack).expect("remove a pack");
     }
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1, 2]);
-    read_whole(&cluster, 2, &path);
+    cluster[2].read_whole(&path);
     assert_eq!(moved(&cluster, 1).0, 0, "it has nothing to send");
 }
 
 /// C5: half of the holders are behind a dead switch, their connections open.
 #[test]
 fn c5_holders_behind_a_dead_switch_fail_no_read() {
-    if !is_root("c5 black holes") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined_with_config(5, ONE_COPY);
-    let path = path("c5-black-holes", LEN as usize);
-    cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1, 2, 3, 4], &path, 200);
+    let path = spread(&cluster, 0, &[1, 2, 3, 4], "c5-black-holes", LEN as usize);
     for node in 1..4 {
-        read_whole(&cluster, node, &path);
-        wait_held(&cluster, node, LEN);
+        cluster[node].read_whole(&path);
+        cluster.wait_held(node, LEN);
     }
     cluster.network().partition(&[&[1], &[3]]);
-    read_whole(&cluster, 4, &path);
+    cluster[4].read_whole(&path);
     // Dead peers are detected even when no requests are sent to them.
     cluster.wait_connected(&[0, 2, 4]);
 }
@@ -127,17 +113,15 @@ fn c5_holders_behind_a_dead_switch_fail_no_read() {
 /// Row S3: a NAR that does not fit is streamed through without storing or evicting anything.
 #[test]
 fn s3_a_nar_that_does_not_fit_is_streamed_through() {
-    if !is_root("s3 room") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     cluster[1].configure(&format!("{ONE_COPY}[store]\nsize-cap = \"24 MiB\"\n"));
     cluster[1].stop();
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
-    let large = path("s3-no-room", 40 << 20);
+    let large = random_path("s3-no-room", 40 << 20);
     let fitting: Vec<String> = (0..4)
-        .map(|number| path(&format!("s3-room-{number}"), 8 << 20))
+        .map(|number| random_path(&format!("s3-room-{number}"), 8 << 20))
         .collect();
     let paths: Vec<&str> = fitting.iter().chain([&large]).map(String::as_str).collect();
     cluster[0].push(&paths).succeeds();
@@ -158,18 +142,8 @@ fn flip(cluster: &Cluster, node: usize, from: u64, step: u64) {
     let packs = cluster[node].packs().into_iter();
     let len = |pack: &std::path::PathBuf| pack.metadata().map_or(0, |meta| meta.len());
     let pack = packs.max_by_key(len).expect("a pack");
-    let file = File::options()
-        .read(true)
-        .write(true)
-        .open(&pack)
-        .expect("open a pack");
-    let len = len(&pack);
-    let mut at = from;
-    while at < len {
-        let mut byte = [0];
-        file.read_exact_at(&mut byte, at).expect("read a pack");
-        file.write_all_at(&[!byte[0]], at).expect("write a pack");
-        at += step;
+    for at in (from..len(&pack)).step_by(step as usize) {
+        flip_bits(&pack, at, 0xff);
     }
 }
 
@@ -177,6 +151,3 @@ const LEN: u64 = 12 << 20;
 const ROUNDS: usize = 6;
 /// Bytes a second that a holder sends.
 const UPLINK: u64 = 12_000_000;
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Disables replication, so data moves only on request.
-const ONE_COPY: &str = "[mesh]\nreplicas = 1\n";

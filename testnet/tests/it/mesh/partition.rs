@@ -3,37 +3,33 @@
 use std::time::{Duration, Instant};
 
 use testnet::cluster::Cluster;
-use testnet::nix::NixClient;
-use testnet::program::{eventually, is_root};
+use testnet::nix::{NixClient, random_path};
+use testnet::program::until;
 
-use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status};
+use super::{all_answer, all_keep_answering, realise, spread};
+use crate::support::{assert_within, narinfo_status};
 
 /// Row C9: both sides of a partition read and write; afterwards both have everything.
 #[test]
 fn c9_both_sides_of_a_partition_go_on_and_agree_afterwards() {
-    if !is_root("c9") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(4);
-    let before = path("c9-before", 1 << 20);
-    cluster[0].push(&[&before]).succeeds();
-    all_answer(&cluster, &[0, 1, 2, 3], &before, 200);
+    let before = spread(&cluster, 0, &[0, 1, 2, 3], "c9-before", 1 << 20);
     realise(&cluster, 3, &[&before]);
+    cluster.wait_listed(1);
+    cluster.wait_held(3, 1 << 20);
 
     cluster.network().partition(&[&[2, 3]]);
-    let (left, right) = (path("c9-left", 1 << 20), path("c9-right", 1 << 20));
+    let left = random_path("c9-left", 1 << 20);
+    let right = random_path("c9-right", 1 << 20);
     cluster[0].push(&[&left]).succeeds();
     cluster[2].push(&[&right]).succeeds();
     all_answer(&cluster, &[0, 1], &left, 200);
     all_answer(&cluster, &[2, 3], &right, 200);
     for (node, absent) in [(0, &right), (1, &right), (2, &left), (3, &left)] {
         let asked = Instant::now();
-        assert_eq!(status(&cluster[node], absent), 404, "node {node}");
-        assert!(
-            asked.elapsed() < MISS_MAX,
-            "a miss took {:?}",
-            asked.elapsed()
-        );
+        assert_eq!(narinfo_status(&cluster[node], absent), 404, "node {node}");
+        assert_within(asked, MISS_MAX, "a miss");
     }
     realise(&cluster, 1, &[&left]);
     realise(&cluster, 2, &[&before, &right]);
@@ -45,51 +41,43 @@ fn c9_both_sides_of_a_partition_go_on_and_agree_afterwards() {
     }
     realise(&cluster, 0, &[&right]);
     realise(&cluster, 3, &[&before, &left, &right]);
-    eventually(
-        "all nodes to know the same paths and segments",
-        SPREAD_MAX,
-        || {
-            let known = |node| {
-                let view = cluster.view(node);
-                (view.paths, view.log.segments, view.members)
-            };
-            (1..4).all(|node| known(node) == known(0)).then_some(())
-        },
-    );
+    until("all nodes to know the same paths and segments", || {
+        let known = |node| {
+            let view = cluster[node].view();
+            (view.paths, view.log.segments, view.members)
+        };
+        (1..4).all(|node| known(node) == known(0))
+    });
 }
 
 /// Row P15: a path removed on one side of a partition stays removed, although the other side
 /// re-signed it.
 #[test]
-fn p15_a_new_key_brings_nothing_back_that_was_removed() {
-    if !is_root("p15 key") {
-        return;
-    }
+fn p15_a_new_key_restores_no_removed_path() {
+    require_root!();
     let mut cluster = Cluster::joined(4);
     let [kept, removed, wrong] =
-        ["p15-kept", "p15-removed", "p15-wrong"].map(|name| path(name, 1000));
+        ["p15-kept", "p15-removed", "p15-wrong"].map(|name| random_path(name, 1000));
     cluster[0].push(&[&kept, &removed]).succeeds();
     cluster[3].push(&[&wrong]).succeeds();
     for path in [&kept, &removed, &wrong] {
         all_answer(&cluster, &[0, 1, 2, 3], path, 200);
         realise(&cluster, 0, &[path]);
     }
+    cluster.wait_listed(3);
     cluster.network().partition(&[&[2, 3]]);
-    cluster[2].cli().run(&["rm", "main", &removed]).succeeds();
-    cluster[2]
-        .cli()
-        .run(&["quarantine", "main", &wrong])
-        .succeeds();
+    cluster[2].run_ok(&["rm", "main", &removed]);
+    cluster[2].run_ok(&["quarantine", "main", &wrong]);
     let rotate = ["key", "rotate", "main", "--no-confirm"];
     for _ in 0..2 {
-        cluster[0].cli().run(&rotate).succeeds();
+        cluster[0].run_ok(&rotate);
     }
     let rotated = cluster[0].public_key("main");
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1, 2, 3]);
-    eventually("all to have the new key", SPREAD_MAX, || {
+    until("all to have the new key", || {
         let has_it = |node| cluster[node].public_key("main") == rotated;
-        (0..4).all(has_it).then_some(())
+        (0..4).all(has_it)
     });
     for path in [&removed, &wrong] {
         all_answer(&cluster, &[0, 1, 2, 3], path, 404);
@@ -103,10 +91,8 @@ fn p15_a_new_key_brings_nothing_back_that_was_removed() {
 /// Row P15: a path uploaded by `nix copy` keeps its references, even if they were concurrently
 /// removed across a partition.
 #[test]
-fn p15_what_nix_copies_keeps_its_references() {
-    if !is_root("p15 copy") {
-        return;
-    }
+fn p15_a_path_from_nix_copy_keeps_its_references() {
+    require_root!();
     let mut cluster = Cluster::joined(2);
     let built = NixClient::host().build(
         "let needed = run \"p15-needed\" ''echo needed > $out''; in \
@@ -118,14 +104,15 @@ fn p15_what_nix_copies_keeps_its_references() {
     cluster[0].push(&[needed]).succeeds();
     all_answer(&cluster, &[1], needed, 200);
     realise(&cluster, 1, &[needed]);
+    cluster.wait_listed(1);
+    cluster.wait_held(1, 1);
     cluster.network().cut(1);
     let url = cluster[1].url("main");
     let nix = NixClient::host()
         .authorised(&cluster[1])
         .on_host_of(&cluster[1]);
-    nix.run("nix", &["copy", "--to", &url, needing]).succeeds();
-    let remove = ["rm", "--closure", "main", needed];
-    cluster[0].cli().run(&remove).succeeds();
+    nix.copy_to(&url, &[needing]).succeeds();
+    cluster[0].run_ok(&["rm", "--closure", "main", needed]);
     cluster.network().heal(1);
     cluster.wait_connected(&[0, 1]);
     for path in [needed, needing] {
@@ -137,27 +124,22 @@ fn p15_what_nix_copies_keeps_its_references() {
 /// A laptop whose cable is out works as if it had no peers, and finds them again.
 #[test]
 fn a_node_without_a_link_serves_what_it_has_and_comes_back() {
-    if !is_root("no link") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(3);
-    let (had, lacked) = (path("link-had", 1 << 20), path("link-lacked", 1 << 20));
+    let had = random_path("link-had", 1 << 20);
+    let lacked = random_path("link-lacked", 1 << 20);
     cluster[0].push(&[&had]).succeeds();
     all_answer(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
+    cluster.wait_held(2, 1 << 20);
     cluster.network().cut(2);
     cluster[0].push(&[&lacked]).succeeds();
     realise(&cluster, 2, &[&had]);
     let asked = Instant::now();
-    assert_eq!(status(&cluster[2], &lacked), 404);
-    assert!(
-        asked.elapsed() < MISS_MAX,
-        "a miss took {:?}",
-        asked.elapsed()
-    );
+    assert_eq!(narinfo_status(&cluster[2], &lacked), 404);
+    assert_within(asked, MISS_MAX, "a miss");
     // After a restart, the node must reconnect from saved addresses.
-    cluster[2].kill();
-    cluster[2].start_again();
+    cluster[2].crash_and_restart();
     cluster.network().heal(2);
     cluster.wait_connected(&[0, 1, 2]);
     all_answer(&cluster, &[2], &lacked, 200);

@@ -1,10 +1,11 @@
 //! Row P15: a removed path stays removed on all nodes.
 
-use testnet::cluster::Cluster;
-use testnet::nix::NixClient;
-use testnet::program::{eventually, is_root};
+use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::nix::{NixClient, random_path};
+use testnet::program::until;
 
-use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status, wait_held};
+use super::{all_answer, all_keep_answering, realise};
+use crate::support::narinfo_status;
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 
@@ -15,36 +16,25 @@ fn holding(path: &str) -> Cluster {
     all_answer(&cluster, &ALL, path, 200);
     for node in ALL {
         realise(&cluster, node, &[path]);
+        cluster.wait_held(node, 1 << 20);
     }
-    all_know_of_one_path(&cluster);
+    cluster.wait_listed(1);
     cluster
 }
 
-/// Waits until each node's directory has the pushed path. A node can serve the path earlier through
-/// a peer lookup, but cannot remove it yet.
-#[track_caller]
-fn all_know_of_one_path(cluster: &Cluster) {
-    eventually("all nodes to know of the path", SPREAD_MAX, || {
-        let knows = |node: &usize| cluster.view(*node).paths == 1;
-        ALL.iter().all(knows).then_some(())
-    });
-}
-
 fn remove(cluster: &Cluster, node: usize, path: &str) {
-    let removed = cluster[node].cli().run(&["rm", "main", path]);
-    removed.succeeds().says("1 path removed");
+    let removed = cluster[node].run(&["rm", "main", path]);
+    removed.succeeds().prints("1 path removed");
 }
 
 #[test]
 fn p15_a_removed_path_is_gone_on_all_nodes() {
-    if !is_root("p15 mesh") {
-        return;
-    }
-    let path = path("p15-all", 1 << 20);
+    require_root!();
+    let path = random_path("p15-all", 1 << 20);
     let cluster = holding(&path);
     // Any writer may remove a path, not just the node it was pushed to.
     remove(&cluster, 2, &path);
-    assert_eq!(status(&cluster[2], &path), 404);
+    assert_eq!(narinfo_status(&cluster[2], &path), 404);
     all_answer(&cluster, &ALL, &path, 404);
     all_keep_answering(&cluster, &ALL, &path, 404);
 }
@@ -53,29 +43,24 @@ fn p15_a_removed_path_is_gone_on_all_nodes() {
 /// nodes.
 #[test]
 fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
-    if !is_root("p15 closure") {
-        return;
-    }
+    require_root!();
     let built = "let dep = run \"p15-dep\" ''head -c 1000 /dev/urandom > $out'';
         own = run \"p15-own\" ''head -c 1000 /dev/urandom > $out'';
         in [ dep own (run \"p15-a\" ''echo ${dep} ${own} > $out'') (run \"p15-b\" ''echo ${dep} > $out'') ]";
     let [dep, own, a, b]: [String; 4] = { NixClient::host().build(built) }
         .try_into()
         .expect("four paths");
-    let cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 1\n");
+    let cluster = Cluster::joined_with_config(3, ONE_COPY);
     cluster[0].push(&[&a, &b]).succeeds();
     for path in [&dep, &own, &a, &b] {
         all_answer(&cluster, &[0, 1, 2], path, 200);
     }
-    eventually("all nodes to know of the paths", SPREAD_MAX, || {
-        let knows = |node: &usize| cluster.view(*node).paths == 4;
-        [1, 2].iter().all(knows).then_some(())
-    });
+    cluster.wait_listed(4);
     // Node 1 holds one of the two paths that need `dep`; node 2 holds neither.
     realise(&cluster, 1, &[&a]);
     for (node, root, count, gone) in [(1, &a, 2, vec![&a, &own]), (2, &b, 2, vec![&b, &dep])] {
-        let removed = cluster[node].cli().run(&["rm", "main", "--closure", root]);
-        removed.succeeds().says(&format!("{count} paths removed"));
+        let removed = cluster[node].run(&["rm", "main", "--closure", root]);
+        removed.succeeds().prints(&format!("{count} paths removed"));
         for path in gone {
             all_answer(&cluster, &[0, 1, 2], path, 404);
         }
@@ -87,16 +72,14 @@ fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
 }
 
 #[test]
-fn p15_a_node_that_was_cut_off_does_not_bring_a_removed_path_back() {
-    if !is_root("p15 partition") {
-        return;
-    }
-    let path = path("p15-cut-off", 1 << 20);
+fn p15_a_node_that_was_cut_off_does_not_restore_a_removed_path() {
+    require_root!();
+    let path = random_path("p15-cut-off", 1 << 20);
     let mut cluster = holding(&path);
     cluster.network().partition(&[&[3]]);
     remove(&cluster, 0, &path);
     all_answer(&cluster, &[0, 1, 2], &path, 404);
-    assert_eq!(status(&cluster[3], &path), 200, "nobody told it");
+    assert_eq!(narinfo_status(&cluster[3], &path), 200, "it is cut off");
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
     all_answer(&cluster, &ALL, &path, 404);
@@ -104,11 +87,9 @@ fn p15_a_node_that_was_cut_off_does_not_bring_a_removed_path_back() {
 }
 
 #[test]
-fn p15_a_node_that_was_down_does_not_bring_a_removed_path_back() {
-    if !is_root("p15 down") {
-        return;
-    }
-    let path = path("p15-down", 1 << 20);
+fn p15_a_node_that_was_down_does_not_restore_a_removed_path() {
+    require_root!();
+    let path = random_path("p15-down", 1 << 20);
     let mut cluster = holding(&path);
     cluster[3].kill();
     remove(&cluster, 1, &path);
@@ -126,29 +107,26 @@ fn p15_a_node_that_was_down_does_not_bring_a_removed_path_back() {
 /// Peers would ignore a removal by a non-writer, so the node refuses it up front.
 #[test]
 fn p15_a_reader_cannot_remove_paths() {
-    if !is_root("p15 reader") {
-        return;
-    }
-    let path = path("p15-reader", 1 << 20);
+    require_root!();
+    let path = random_path("p15-reader", 1 << 20);
     let cluster = Cluster::new(2);
-    let ticket = cluster.invite(0, &[]);
-    cluster.join(1, &ticket).succeeds();
+    cluster.admit(1, &[]);
     cluster.wait_connected(&[0, 1]);
     cluster[0].push(&[&path]).succeeds();
     all_answer(&cluster, &[1], &path, 200);
-    let removed = cluster[1].cli().run(&["rm", "main", &path]);
-    removed.exits_with(1).says("may not write main");
+    let removed = cluster[1].run(&["rm", "main", &path]);
+    removed.exits_with(1).prints("may not write main");
     all_keep_answering(&cluster, &[0, 1], &path, 200);
 }
 
 #[track_caller]
 fn both_know_the_same(cluster: &Cluster) {
-    eventually("both to know the same", SPREAD_MAX, || {
+    until("both to know the same", || {
         let known = |node| {
-            let view = cluster.view(node);
+            let view = cluster[node].view();
             (view.paths, view.log.segments)
         };
-        (known(0) == known(1)).then_some(())
+        known(0) == known(1)
     });
 }
 
@@ -156,33 +134,30 @@ fn both_know_the_same(cluster: &Cluster) {
 /// concurrent removal across a partition does not remove the path.
 #[test]
 fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
-    if !is_root("p15 crossing") {
-        return;
-    }
-    let path = path("p15-crossing", 1 << 20);
+    require_root!();
+    let path = random_path("p15-crossing", 1 << 20);
     let mut cluster = Cluster::joined(2);
     cluster[0].push(&[&path]).succeeds();
     all_answer(&cluster, &[0, 1], &path, 200);
     realise(&cluster, 1, &[&path]);
-    wait_held(&cluster, 1, 1 << 20);
+    cluster.wait_held(1, 1 << 20);
     // On the original publisher, then on the other node.
     for pusher in [0, 1] {
         let remover = 1 - pusher;
         both_know_the_same(&cluster);
         cluster.network().partition(&[&[1]]);
         remove(&cluster, remover, &path);
-        assert_eq!(status(&cluster[remover], &path), 404);
+        assert_eq!(narinfo_status(&cluster[remover], &path), 404);
         let again = cluster[pusher].push(&[&path]);
-        again.succeeds().says("1 already cached");
+        again.succeeds().prints("1 already cached");
         // An acknowledged push survives a crash before it is announced.
-        cluster[pusher].kill();
-        cluster[pusher].start_again();
+        cluster[pusher].crash_and_restart();
         cluster.network().heal_all();
         cluster.wait_connected(&[0, 1]);
         all_answer(&cluster, &[0, 1], &path, 200);
         all_keep_answering(&cluster, &[0, 1], &path, 200);
         realise(&cluster, remover, &[&path]);
-        wait_held(&cluster, remover, 1 << 20);
+        cluster.wait_held(remover, 1 << 20);
     }
     // A removal made after receiving the pushes takes effect.
     both_know_the_same(&cluster);
@@ -194,22 +169,20 @@ fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
 /// This includes a push on a node that has not received the removal yet.
 #[test]
 fn p15_a_removed_path_can_be_pushed_again() {
-    if !is_root("p15 again") {
-        return;
-    }
-    let path = path("p15-again", 1 << 20);
+    require_root!();
+    let path = random_path("p15-again", 1 << 20);
     let mut cluster = holding(&path);
     remove(&cluster, 0, &path);
     all_answer(&cluster, &ALL, &path, 404);
     cluster[2].push(&[&path]).succeeds();
     all_answer(&cluster, &ALL, &path, 200);
 
-    all_know_of_one_path(&cluster);
+    cluster.wait_listed(1);
 
     // A push survives a concurrent removal across a partition.
     cluster.network().partition(&[&[2, 3]]);
     remove(&cluster, 0, &path);
-    cluster[3].cli().run(&["rm", "main", &path]).succeeds();
+    cluster[3].run_ok(&["rm", "main", &path]);
     cluster[3].push(&[&path]).succeeds();
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);

@@ -2,41 +2,42 @@
 
 use std::time::{Duration, Instant};
 
-use testnet::cluster::Cluster;
-use testnet::nix::NixClient;
-use testnet::program::{eventually, is_root};
+use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::nix::{NixClient, random_path};
+use testnet::program::until;
 use testnet::seed::Seed;
 use testnet::upload::Upload;
 
-use super::{SPREAD_MAX, all_answer, all_keep_answering, path, realise, status, wait_held};
+use super::{all_answer, all_keep_answering, realise};
+use crate::support::narinfo_status;
 
 const ALL: [usize; 3] = [0, 1, 2];
-const PERIOD: Duration = Duration::from_secs(4);
-const TIME_MAX: Duration = Duration::from_secs(60);
+/// Long enough for several commands after a read, on a busy machine.
+const PERIOD: Duration = Duration::from_secs(10);
 
 /// Three nodes that each list `count` paths after `paths` are pushed to node 0.
 fn knowing(paths: &[&str], count: u64) -> Cluster {
-    let cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 1\n");
+    let cluster = Cluster::joined_with_config(3, ONE_COPY);
     cluster[0].push(paths).succeeds();
     for path in paths {
         all_answer(&cluster, &ALL, path, 200);
     }
-    know(&cluster, &ALL, count, SPREAD_MAX);
+    wait_paths(&cluster, &ALL, count);
     cluster
 }
 
 /// Waits until each node lists `count` paths and stores no more than that. Requests no path, which
 /// would count as a read.
 #[track_caller]
-fn know(cluster: &Cluster, nodes: &[usize], count: u64, max: Duration) {
-    eventually("nodes to know of the paths", max, || {
+fn wait_paths(cluster: &Cluster, nodes: &[usize], count: u64) {
+    until("nodes to know of the paths", || {
         let knows = |node: &usize| {
             let caches = cluster[*node].usage().caches.into_iter();
             let own = caches.filter(|cache| cache.name.as_str() == "main");
             let is_behind = own.map(|cache| cache.paths).any(|paths| paths > count);
-            cluster.view(*node).paths == count && !is_behind
+            cluster[*node].view().paths == count && !is_behind
         };
-        nodes.iter().all(knows).then_some(())
+        nodes.iter().all(knows)
     });
 }
 
@@ -44,32 +45,29 @@ fn know(cluster: &Cluster, nodes: &[usize], count: u64, max: Duration) {
 #[track_caller]
 fn age(cluster: &Cluster, node: usize, paths: u64) {
     let period = format!("{}s", PERIOD.as_secs());
-    let period = ["cache", "configure", "main", "--retention-period", &period];
-    cluster[0].cli().run(&period).succeeds();
-    eventually("time to pass", TIME_MAX, || {
+    cluster[0].run_ok(&["cache", "configure", "main", "--retention-period", &period]);
+    until("time to pass", || {
         let would = cluster[node].cli().json(&["gc", "--dry-run"]);
-        (would["expired"][0]["paths"] == paths).then_some(())
+        would["expired"][0]["paths"] == paths
     });
 }
 
 /// Row G3: a read on any node counts, and unread paths expire on all nodes.
 #[test]
 fn g3_a_read_on_any_node_keeps_a_path() {
-    if !is_root("g3 mesh") {
-        return;
-    }
-    let [read, unused] = ["g3-read", "g3-unused"].map(|name| path(name, 100_000));
+    require_root!();
+    let [read, unused] = ["g3-read", "g3-unused"].map(|name| random_path(name, 100_000));
     let cluster = knowing(&[&read, &unused], 2);
     age(&cluster, 2, 2);
     realise(&cluster, 2, &[&read]);
     // GC publishes the node's reads and the expired paths.
-    let told = cluster[2].cli().run(&["gc"]).succeeds();
-    told.says("Expired: 1 path of cache main");
-    know(&cluster, &ALL, 1, SPREAD_MAX);
+    let output = cluster[2].run_ok(&["gc"]);
+    output.prints("Expired: 1 path of cache main");
+    wait_paths(&cluster, &ALL, 1);
     // The other nodes have received the read.
     for node in ALL {
-        let told = cluster[node].cli().json(&["gc"]);
-        assert_eq!(told["expired"], serde_json::json!([]), "{told}");
+        let output = cluster[node].cli().json(&["gc"]);
+        assert_eq!(output["expired"], serde_json::json!([]), "{output}");
     }
     all_keep_answering(&cluster, &ALL, &read, 200);
     all_keep_answering(&cluster, &ALL, &unused, 404);
@@ -78,31 +76,29 @@ fn g3_a_read_on_any_node_keeps_a_path() {
 /// Row G3: a read-only member publishes its reads automatically.
 #[test]
 fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
-    if !is_root("g3 reader") {
-        return;
-    }
-    let [read, unused] = ["g3-reader", "g3-nobody"].map(|name| path(name, 100_000));
-    let cluster = Cluster::with_config(3, "[mesh]\nreplicas = 1\n");
-    let writer = cluster.invite(0, &["--write", "*"]);
-    cluster.join(1, &writer).succeeds();
-    let reader = cluster.invite(0, &["--read", "*"]);
-    cluster.join(2, &reader).succeeds();
+    require_root!();
+    let [read, unused] = ["g3-reader", "g3-nobody"].map(|name| random_path(name, 100_000));
+    let cluster = Cluster::with_config(3, ONE_COPY);
+    cluster.admit(1, &["--write", "*"]);
+    cluster.admit(2, &["--read", "*"]);
     cluster.wait_connected(&ALL);
+    cluster.wait_writable(1, "main");
     cluster[1].push(&[&read, &unused]).succeeds();
-    know(&cluster, &ALL, 2, SPREAD_MAX);
+    wait_paths(&cluster, &ALL, 2);
     age(&cluster, 1, 2);
     realise(&cluster, 2, &[&read]);
-    eventually("the read to be known", TIME_MAX, || {
+    until("the read to be known", || {
         let would = cluster[1].cli().json(&["gc", "--dry-run"]);
-        (would["expired"][0]["paths"] == 1).then_some(())
+        would["expired"][0]["paths"] == 1
     });
-    let told = cluster[2].cli().run(&["gc"]).succeeds();
-    told.says("Nothing expires in cache main now: this node may not write it");
-    let told = cluster[1].cli().run(&["gc"]).succeeds();
+    let output = cluster[2].run_ok(&["gc"]);
+    output.prints("Nothing expires in cache main now: this node may not write it");
+    let output = cluster[1].run_ok(&["gc"]);
     // The space is free at once, not after the next run.
-    told.says("Expired: 1 path of cache main")
-        .says("dropped: 1 NAR");
-    know(&cluster, &ALL, 1, SPREAD_MAX);
+    output
+        .prints("Expired: 1 path of cache main")
+        .prints("dropped: 1 NAR");
+    wait_paths(&cluster, &ALL, 1);
     all_keep_answering(&cluster, &ALL, &read, 200);
     all_keep_answering(&cluster, &ALL, &unused, 404);
 }
@@ -111,47 +107,40 @@ fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
 /// any node removes the pin.
 #[test]
 fn g4_a_pin_holds_on_all_nodes() {
-    if !is_root("g4 mesh") {
-        return;
-    }
+    require_root!();
     let built = "let dep = run \"g4-dep\" ''head -c 1000 /dev/urandom > $out''; in \
                  run \"g4-root\" ''echo ${dep} > $out''";
     let host = NixClient::host();
     let root = host.build(built).remove(0);
-    let closure = host.run("nix-store", &["--query", "--requisites", &root]);
-    let closure = closure.succeeds();
-    let closure: Vec<&str> = closure.lines().collect();
+    let closure = host.query("--requisites", &[&root]);
     assert_eq!(closure.len(), 2);
     let cluster = knowing(&[&root], 2);
-    let pin = ["pin", "add", "main", "release", &root];
-    cluster[1].cli().run(&pin).succeeds();
+    cluster[1].run_ok(&["pin", "add", "main", "release", &root]);
     for node in ALL {
-        eventually("the pin to be known", SPREAD_MAX, || {
-            let pins = cluster[node].cli().run(&["pin", "list", "main"]).succeeds();
-            pins.stdout.contains("release").then_some(())
+        until("the pin to be known", || {
+            let pins = cluster[node].run_ok(&["pin", "list", "main"]);
+            pins.stdout.contains("release")
         });
         for path in &closure {
-            let removed = cluster[node].cli().run(&["rm", "main", path]);
-            removed.fails().says("release");
+            let removed = cluster[node].run(&["rm", "main", path]);
+            removed.fails().prints("release");
         }
     }
-    let unpinned = path("g4-unpinned", 1000);
+    let unpinned = random_path("g4-unpinned", 1000);
     cluster[0].push(&[&unpinned]).succeeds();
     age(&cluster, 0, 1);
-    let told = cluster[0].cli().run(&["gc"]).succeeds();
-    told.says("Expired: 1 path ");
+    cluster[0].run_ok(&["gc"]).prints("Expired: 1 path ");
     for path in &closure {
         all_keep_answering(&cluster, &ALL, path, 200);
     }
-    let unpin = ["pin", "rm", "main", "release"];
-    cluster[2].cli().run(&unpin).succeeds();
-    eventually("the pin to be gone", SPREAD_MAX, || {
-        let pins = cluster[0].cli().run(&["pin", "list", "main"]).succeeds();
-        (!pins.stdout.contains("release")).then_some(())
+    cluster[2].run_ok(&["pin", "rm", "main", "release"]);
+    until("the pin to be gone", || {
+        let pins = cluster[0].run_ok(&["pin", "list", "main"]);
+        !pins.stdout.contains("release")
     });
     // The paths were just requested on every node.
     for path in &closure {
-        cluster[0].cli().run(&["rm", "main", path]).succeeds();
+        cluster[0].run_ok(&["rm", "main", path]);
         all_answer(&cluster, &ALL, path, 404);
     }
 }
@@ -160,32 +149,28 @@ fn g4_a_pin_holds_on_all_nodes() {
 /// expired.
 #[test]
 fn g4_a_path_pinned_during_a_partition_is_restored() {
-    if !is_root("g4 partition") {
-        return;
-    }
-    let [pinned, unused] = ["g4-pinned", "g4-unused"].map(|name| path(name, 100_000));
+    require_root!();
+    let [pinned, unused] = ["g4-pinned", "g4-unused"].map(|name| random_path(name, 100_000));
     let mut cluster = knowing(&[&pinned, &unused], 2);
     realise(&cluster, 2, &[&pinned, &unused]);
-    wait_held(&cluster, 2, 200_000);
+    cluster.wait_held(2, 200_000);
     let read = Instant::now();
     cluster.network().partition(&[&[2]]);
-    let pin = ["pin", "add", "main", "release", &pinned];
-    cluster[2].cli().run(&pin).succeeds();
+    cluster[2].run_ok(&["pin", "add", "main", "release", &pinned]);
     age(&cluster, 0, 2);
-    let told = cluster[0].cli().run(&["gc"]).succeeds();
-    told.says("Expired: 2 paths");
-    know(&cluster, &[0, 1], 0, SPREAD_MAX);
+    cluster[0].run_ok(&["gc"]).prints("Expired: 2 paths");
+    wait_paths(&cluster, &[0, 1], 0);
     for path in [&pinned, &unused] {
         all_keep_answering(&cluster, &[0, 1], path, 404);
     }
-    eventually("what node 2 read to be old", TIME_MAX, || {
-        (read.elapsed() > PERIOD + Duration::from_secs(1)).then_some(())
+    until("the read of node 2 to age", || {
+        read.elapsed() > PERIOD + Duration::from_secs(1)
     });
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
-    know(&cluster, &ALL, 1, SPREAD_MAX);
+    wait_paths(&cluster, &ALL, 1);
     all_keep_answering(&cluster, &ALL, &unused, 404);
-    assert_eq!(status(&cluster[0], &pinned), 200);
+    assert_eq!(narinfo_status(&cluster[0], &pinned), 200);
     realise(&cluster, 0, &[&pinned]);
 }
 
@@ -195,22 +180,19 @@ fn g4_a_path_pinned_during_a_partition_is_restored() {
 fn g4_pins_come_along_when_a_cache_is_shared() {
     let cluster = Cluster::on_loopback(2, "");
     let upload = Upload::random(&mut Seed::for_test("g4-shared"), "early", 9000);
-    upload.publish(cluster[0].address(), "main", &cluster[0].token());
+    cluster[0].publish("main", &upload);
     let cli = cluster[0].cli();
-    cli.run(&["pin", "add", "main", "early", &upload.path()])
-        .succeeds();
-    let ticket = cluster.invite(0, &["--write", "*"]);
-    cluster.join(1, &ticket).succeeds();
+    cli.run_ok(&["pin", "add", "main", "early", &upload.path()]);
+    cluster.admit(1, &["--write", "*"]);
     let lists = |node: usize| {
-        let pins = cluster[node].cli().run(&["pin", "list", "main"]).succeeds();
+        let pins = cluster[node].run_ok(&["pin", "list", "main"]);
         pins.stdout.contains("early")
     };
-    eventually("the pin to be known", SPREAD_MAX, || lists(1).then_some(()));
+    until("the pin to be known", || lists(1));
     assert!(lists(0));
-    let leave = ["leave", "--no-confirm"];
-    cluster[1].cli().run(&leave).succeeds();
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
     assert!(lists(1), "it is still its own");
-    cli.run(&["pin", "rm", "main", "early"]).succeeds();
+    cli.run_ok(&["pin", "rm", "main", "early"]);
     assert!(!lists(0));
     assert!(lists(1));
 }
@@ -218,24 +200,22 @@ fn g4_pins_come_along_when_a_cache_is_shared() {
 /// Row G4: pinning a remote path requires a holder that receives the pin.
 #[test]
 fn g4_a_path_without_a_reachable_holder_cannot_be_pinned() {
-    let mut cluster = Cluster::on_loopback(2, "[mesh]\nreplicas = 1\n").join_all();
+    let mut cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
     let upload = Upload::random(&mut Seed::for_test("g4-reach"), "elsewhere", 9000);
-    upload.publish(cluster[0].address(), "main", &cluster[0].token());
-    know(&cluster, &[0, 1], 1, SPREAD_MAX);
+    cluster[0].publish("main", &upload);
+    wait_paths(&cluster, &[0, 1], 1);
     let path = upload.path();
     let pin = |cluster: &Cluster, name: &str| {
         let args = ["pin", "add", "main", name, &path];
-        cluster[1].cli().run(&args)
+        cluster[1].run(&args)
     };
     pin(&cluster, "in-reach").succeeds();
-    let pins = cluster[0].cli().run(&["pin", "list", "main"]).succeeds();
-    assert!(pins.stdout.contains("in-reach"), "it has heard of it");
+    let pins = cluster[0].run_ok(&["pin", "list", "main"]);
+    assert!(pins.stdout.contains("in-reach"), "the holder has the pin");
     cluster[0].kill();
-    eventually("the other to be missed", TIME_MAX, || {
-        cluster.connected(1).is_empty().then_some(())
-    });
+    until("the other to be missed", || cluster.connected(1).is_empty());
     let refused = pin(&cluster, "out-of-reach").fails();
-    refused.says("is not here, and no node is connected that has it");
-    let pins = cluster[1].cli().run(&["pin", "list", "main"]).succeeds();
+    refused.prints("is not here, and no node is connected that has it");
+    let pins = cluster[1].run_ok(&["pin", "list", "main"]);
     assert!(!pins.stdout.contains("out-of-reach"));
 }

@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 
 use data_encoding::BASE32_NOPAD;
 use testnet::cluster::Cluster;
-use testnet::program::{eventually, is_root};
+use testnet::nix::random_path;
+use testnet::program::{soon, until};
 
-use super::{SPREAD_MAX, path, realise, status};
+use super::realise;
+use crate::support::narinfo_status;
 
 /// A public relay, and a node in each of two sites that can reach only the relay. Replication is
 /// off.
@@ -26,14 +28,10 @@ fn sites(more: &str) -> Cluster {
     let ticket = cluster.invite(0, &["--write", "*"]);
     cluster.join(1, &ticket).succeeds();
     // An open ticket lists the other members and their addresses.
-    let ticket = eventually(
-        "a ticket to say how the first site is reached",
-        CONNECTED_MAX,
-        || {
-            let ticket = cluster.invite(0, &["--open", "--write", "*"]);
-            says(&ticket, "/p2p-circuit").then_some(ticket)
-        },
-    );
+    let ticket = soon("a ticket with a relayed address", || {
+        let ticket = cluster.invite(0, &["--open", "--write", "*"]);
+        mentions(&ticket, "/p2p-circuit").then_some(ticket)
+    });
     cluster.join(2, &ticket).succeeds();
     cluster.wait_connected(&[0, 1, 2]);
     for node in 0..3 {
@@ -43,7 +41,7 @@ fn sites(more: &str) -> Cluster {
 }
 
 /// Whether a ticket has some text in it.
-fn says(ticket: &str, text: &str) -> bool {
+fn mentions(ticket: &str, text: &str) -> bool {
     let digits = ticket
         .strip_prefix("attic1")
         .expect("a ticket has a prefix");
@@ -56,28 +54,24 @@ fn says(ticket: &str, text: &str) -> bool {
 
 /// Whether the second site reaches the first through the relay only.
 fn is_relayed(cluster: &Cluster) -> bool {
-    let first = cluster[1].id();
-    let peers = cluster.peers(2);
-    let peer = peers.iter().find(|peer| peer.node.to_string() == first);
-    let address = peer.and_then(|peer| peer.address.as_ref());
+    let peer = cluster.peer(2, &cluster[1].id());
+    let address = peer.and_then(|peer| peer.address);
     address.is_none_or(|address| address.contains("p2p-circuit"))
 }
 
 #[test]
 fn nat_two_sites_meet_through_a_relay_and_bytes_take_the_way_round() {
-    if !is_root("nat relay") {
-        return;
-    }
+    require_root!();
     let cluster = sites("");
     assert!(is_relayed(&cluster), "{:?}", cluster.peers(2));
-    eventually("the box to count what it carries", CONNECTED_MAX, || {
+    until("the box to count what it carries", || {
         let carried = cluster[0].metric("attic_node_mesh_circuits_carried");
-        (carried >= Some(1.0)).then_some(())
+        carried >= Some(1.0)
     });
-    let pushed = path("nat-relay", 8 << 20);
+    let pushed = random_path("nat-relay", 8 << 20);
     cluster[1].push(&[&pushed]).succeeds();
-    eventually("the other site to know the path", SPREAD_MAX, || {
-        (status(&cluster[2], &pushed) == 200).then_some(())
+    until("the other site to know the path", || {
+        narinfo_status(&cluster[2], &pushed) == 200
     });
     // The circuit carries no bulk: nothing of the path can have come through it.
     let other = || cluster[2].metric("attic_node_mesh_bulk_received_bytes");
@@ -87,22 +81,20 @@ fn nat_two_sites_meet_through_a_relay_and_bytes_take_the_way_round() {
     realise(&cluster, 2, &[&pushed]);
     assert!(other() >= Some(1.0));
     let relayed = is_relayed(&cluster);
-    assert!(relayed, "nobody was told to punch holes");
+    assert!(relayed, "hole punching is off");
 }
 
 /// Whether a hole can be punched depends on the routers. These keep ports where they can, as most do;
 /// the outcome is printed.
 #[test]
 fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
-    if !is_root("nat punch") {
-        return;
-    }
+    require_root!();
     let cluster = sites("hole-punching = true");
-    let pushed = path("nat-punch", 8 << 20);
+    let pushed = random_path("nat-punch", 8 << 20);
     cluster[1].push(&[&pushed]).succeeds();
     let start = Instant::now();
-    eventually("the other site to know the path", SPREAD_MAX, || {
-        (status(&cluster[2], &pushed) == 200).then_some(())
+    until("the other site to know the path", || {
+        narinfo_status(&cluster[2], &pushed) == 200
     });
     while is_relayed(&cluster) && start.elapsed() < PUNCH_MAX {
         std::thread::sleep(Duration::from_millis(100));
@@ -111,8 +103,8 @@ fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
     eprintln!("hole punched: {punched}");
     if punched {
         let counted = |node: usize| cluster[node].metric("attic_node_mesh_holes_punched");
-        eventually("a node to count the hole", CONNECTED_MAX, || {
-            (counted(1) >= Some(1.0) || counted(2) >= Some(1.0)).then_some(())
+        until("a node to count the hole", || {
+            counted(1) >= Some(1.0) || counted(2) >= Some(1.0)
         });
     } else {
         realise(&cluster, 0, &[&pushed]);
@@ -125,9 +117,7 @@ fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
 /// site's node.
 #[test]
 fn nat_a_forwarded_port_is_found_by_asking_others() {
-    if !is_root("nat autonat") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::in_sites(3, "[mesh]\nmdns = false\nautonat = true\n");
     cluster.sites().forward(1);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "2"]);
@@ -136,13 +126,11 @@ fn nat_a_forwarded_port_is_found_by_asking_others() {
         cluster.wait_among(&[0, node]);
     }
     let confirmed = |node: usize| cluster[node].metric("attic_node_mesh_addresses_confirmed");
-    eventually("the address to be tried", CONFIRMED_MAX, || {
-        (confirmed(1) >= Some(1.0)).then_some(())
-    });
+    until("the address to be tried", || confirmed(1) >= Some(1.0));
     // The probing peer remembers the address.
     let outer = format!("/ip4/{}/tcp/7746", cluster.sites().outer_address(1));
     let file = cluster[0].data_dir().join("cluster/peers");
-    eventually("the address to be remembered", REMEMBERED_MAX, || {
+    soon("the address to be remembered", || {
         let text = fs::read_to_string(&file).ok()?;
         text.contains(&outer).then_some(())
     });
@@ -153,8 +141,3 @@ fn nat_a_forwarded_port_is_found_by_asking_others() {
 
 /// Three tries, and what they take on a busy machine.
 const PUNCH_MAX: Duration = Duration::from_secs(30);
-const CONNECTED_MAX: Duration = Duration::from_secs(30);
-/// One address is probed every five seconds, and the right one may not be first.
-const CONFIRMED_MAX: Duration = Duration::from_secs(60);
-/// A node saves its peers' addresses every 15 seconds.
-const REMEMBERED_MAX: Duration = Duration::from_secs(60);

@@ -3,23 +3,22 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, kill_process};
-use testnet::cluster::Cluster;
+use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::corpus::Closure;
-use testnet::program::{eventually, is_root};
-use testnet::served::{hash_part, narinfo_fields};
+use testnet::nix::random_path;
+use testnet::program::until;
 
-use super::{SPREAD_MAX, all_answer, path, realise, status};
+use super::{all_answer, realise, spread};
+use crate::support::{flip_bits, narinfo_status};
 
 /// A closure is pushed to A, and Nix fetches it through B, C and D. After A dies, they also serve a
 /// path that only B had fetched.
 #[test]
 fn s2_peers_serve_a_push_before_and_after_its_node_dies() {
-    if !is_root("s2 peers") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(4);
     let closure = Closure::load("S");
-    let known_to_b = path("s2-known-to-b", 3 << 20);
+    let known_to_b = random_path("s2-known-to-b", 3 << 20);
     cluster[0].push(&[&closure.root, &known_to_b]).succeeds();
     all_answer(&cluster, &[0, 1, 2, 3], &closure.root, 200);
 
@@ -38,19 +37,17 @@ fn s2_peers_serve_a_push_before_and_after_its_node_dies() {
 /// Row S2: an unresponsive peer delays a miss only until the deadline, and a later retry hits.
 #[test]
 fn s2_an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
-    if !is_root("s2 deadline") {
-        return;
-    }
+    require_root!();
     let config = "[mesh]\nreplicas = 1\ndeadline = \"500ms\"\n";
     let mut cluster = Cluster::joined_with_config(2, config);
-    let late = path("s2-late", 1 << 20);
+    let late = random_path("s2-late", 1 << 20);
     // Node 1 misses the announcement, then the only node with the path freezes.
     cluster.network().partition(&[&[1]]);
     cluster[0].push(&[&late]).succeeds();
     cluster[0].freeze();
     cluster.network().heal_all();
     let asked = Instant::now();
-    assert_eq!(status(&cluster[1], &late), 404);
+    assert_eq!(narinfo_status(&cluster[1], &late), 404);
     let took = asked.elapsed();
     assert!(
         took >= Duration::from_millis(500),
@@ -66,19 +63,15 @@ fn s2_an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
 /// A pushed path is replicated to a second holder without being requested.
 #[test]
 fn a_pushed_path_outlives_its_node() {
-    if !is_root("replicas") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(4);
-    let path = path("outlives-its-node", 5 << 20);
+    let path = random_path("outlives-its-node", 5 << 20);
     cluster[0].push(&[&path]).succeeds();
     let holds = |node: usize| {
         let usage = cluster[node].usage();
         usage.caches.iter().any(|cache| cache.file_bytes >= 5 << 20)
     };
-    eventually("another node to hold the path", SPREAD_MAX, || {
-        (1..4).any(holds).then_some(())
-    });
+    until("another node to hold the path", || (1..4).any(holds));
     cluster[0].kill();
     for node in 1..4 {
         realise(&cluster, node, &[&path]);
@@ -88,14 +81,11 @@ fn a_pushed_path_outlives_its_node() {
 /// C5: the peer stops responding but keeps its connections open.
 #[test]
 fn c5_a_frozen_peer_fails_no_build() {
-    if !is_root("c5 frozen") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::joined(4);
-    let path = path("c5-frozen", 20 << 20);
-    cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1, 2, 3], &path, 200);
+    let path = spread(&cluster, 0, &[1, 2, 3], "c5-frozen", 20 << 20);
     realise(&cluster, 1, &[&path]);
+    cluster.wait_held(1, 20 << 20);
     cluster[0].freeze();
     realise(&cluster, 2, &[&path]);
     cluster[0].thaw();
@@ -108,19 +98,13 @@ fn c5_a_frozen_peer_fails_no_build() {
 /// responds again.
 #[test]
 fn s1_a_frozen_sole_holder_is_waited_for_once() {
-    if !is_root("s1 frozen") {
-        return;
-    }
-    let cluster = Cluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
-    let path = path("s1-frozen", 1 << 20);
-    cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1], &path, 200);
-    let narinfo = format!("/main/{}.narinfo", hash_part(&path));
-    let narinfo = cluster[1].get(&narinfo).expect("an answer");
-    let url = format!("/main/{}", narinfo_fields(&narinfo.text())["URL"]);
+    require_root!();
+    let cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let path = spread(&cluster, 0, &[1], "s1-frozen", 1 << 20);
+    let url = cluster[1].nar_target(&path);
     cluster[0].freeze();
-    assert_eq!(cluster[1].get(&url).expect("an answer").status, 404);
-    assert_eq!(status(&cluster[1], &path), 404);
+    assert_eq!(cluster[1].get(&url).status, 404);
+    assert_eq!(narinfo_status(&cluster[1], &path), 404);
     cluster[0].thaw();
     all_answer(&cluster, &[1], &path, 200);
     realise(&cluster, 1, &[&path]);
@@ -129,14 +113,11 @@ fn s1_a_frozen_sole_holder_is_waited_for_once() {
 /// S3: a source that is killed in the middle of a transfer is replaced before the client notices.
 #[test]
 fn s3_a_source_killed_in_mid_transfer_is_replaced() {
-    if !is_root("s3 killed") {
-        return;
-    }
-    let mut cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 1\n");
-    let path = path("s3-killed", 24 << 20);
-    cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1, 2], &path, 200);
+    require_root!();
+    let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
+    let path = spread(&cluster, 0, &[1, 2], "s3-killed", 24 << 20);
     realise(&cluster, 1, &[&path]);
+    cluster.wait_held(1, 24 << 20);
     for source in [0, 1] {
         cluster.network().limit(source, Some(4 << 20));
     }
@@ -144,10 +125,10 @@ fn s3_a_source_killed_in_mid_transfer_is_replaced() {
     let reading = &cluster;
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| realise(reading, 2, &[&path]));
-        eventually("the transfer to be under way", SPREAD_MAX, || {
+        until("the transfer to be under way", || {
             let peers = reading.peers(2);
             let received: u64 = peers.iter().map(|peer| peer.received_bytes).sum();
-            (received > 2 << 20 || reader.is_finished()).then_some(())
+            received > 2 << 20 || reader.is_finished()
         });
         assert!(
             !reader.is_finished(),
@@ -162,24 +143,17 @@ fn s3_a_source_killed_in_mid_transfer_is_replaced() {
 /// from it serve wrong bytes.
 #[test]
 fn c6_damaged_bytes_of_a_peer_reach_no_client() {
-    if !is_root("c6 damage") {
-        return;
-    }
-    let mut cluster = Cluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
-    let path = path("c6-damaged", 4 << 20);
-    cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1], &path, 200);
+    require_root!();
+    let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let path = spread(&cluster, 0, &[1], "c6-damaged", 4 << 20);
     cluster[0].kill();
     for pack in cluster[0].packs() {
-        let mut bytes = std::fs::read(&pack).expect("read a pack");
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        std::fs::write(&pack, bytes).expect("write a pack");
+        flip_bits(&pack, pack.metadata().expect("a pack").len() / 2, 1);
     }
     cluster[0].start_again();
     cluster.wait_connected(&[0, 1]);
     let nix = cluster.nix(1, "main");
-    nix.run("nix-store", &["--realise", &path]).fails();
+    nix.realise(&[&path]).fails();
     assert!(!nix.has(&path));
     // `read` panics on wrong bytes; any other outcome is fine.
     let _ = cluster[1].read(&path);

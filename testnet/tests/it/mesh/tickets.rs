@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use testnet::cluster::Cluster;
-use testnet::program::{eventually, is_root};
+use testnet::program::until;
 
 /// Asserts that node 1 cannot join with this ticket. Returns the error line.
 #[track_caller]
 fn refused(cluster: &Cluster, ticket: &str, hint: &str) -> String {
-    let joined = cluster.join(1, ticket).exits_with(1).says(hint);
+    let joined = cluster.join(1, ticket).exits_with(1).prints(hint);
     assert_eq!(joined.stdout, "");
-    let info = cluster[1].cli().run(&["cluster", "info"]).exits_with(1);
-    info.says("attic-node join");
+    let info = cluster[1].run(&["cluster", "info"]).exits_with(1);
+    info.prints("attic-node join");
     assert!(cluster.peers(1).is_empty());
     let first = joined.stderr.lines().next().unwrap_or_default();
     assert!(first.starts_with("error: "), "{joined}");
@@ -21,72 +21,69 @@ fn refused(cluster: &Cluster, ticket: &str, hint: &str) -> String {
 
 #[test]
 fn c1_each_kind_of_bad_ticket_has_its_own_message() {
-    if !is_root("c1 tickets") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::new(4);
     let good = cluster.invite(0, &[]);
-    let mut said = BTreeSet::new();
+    let mut messages = BTreeSet::new();
     let copy = "hint: copy the whole ticket";
     let new = "hint: ask for a new ticket";
 
-    said.insert(refused(&cluster, "hello", copy));
+    messages.insert(refused(&cluster, "hello", copy));
     let damaged = &good[..good.len() - 1];
-    said.insert(refused(&cluster, damaged, copy));
+    messages.insert(refused(&cluster, damaged, copy));
 
     let brief = cluster.invite(0, &["--expires", "1s"]);
     let made = Instant::now();
-    eventually("the ticket to expire", Duration::from_secs(5), || {
-        (made.elapsed() > Duration::from_secs(2)).then_some(())
+    until("the ticket to expire", || {
+        made.elapsed() > Duration::from_secs(2)
     });
-    said.insert(refused(&cluster, &brief, new));
+    messages.insert(refused(&cluster, &brief, new));
 
     cluster.join(2, &good).succeeds();
-    said.insert(refused(&cluster, &good, new));
+    messages.insert(refused(&cluster, &good, new));
 
     // A ticket whose issuer has moved to another cluster.
-    cluster[3].cli().run(&["cluster", "init"]).succeeds();
+    cluster[3].run_ok(&["cluster", "init"]);
     let foreign = cluster.invite(3, &[]);
-    let leave = ["leave", "--no-confirm", "--delete-cluster-key"];
-    cluster[3].cli().run(&leave).succeeds();
-    cluster[3].cli().run(&["cluster", "init"]).succeeds();
-    said.insert(refused(&cluster, &foreign, new));
+    cluster[3].run_ok(&["leave", "--no-confirm", "--delete-cluster-key"]);
+    cluster[3].run_ok(&["cluster", "init"]);
+    messages.insert(refused(&cluster, &foreign, new));
 
     let fresh = cluster.invite(0, &[]);
     cluster[0].kill();
     let reach = "hint: check that a node of the cluster is up";
-    said.insert(refused(&cluster, &fresh, reach));
-    assert_eq!(said.len(), 6, "one message for two reasons: {said:#?}");
+    messages.insert(refused(&cluster, &fresh, reach));
+    assert_eq!(
+        messages.len(),
+        6,
+        "one message for two reasons: {messages:#?}"
+    );
 
     // A valid ticket still works after these failures.
     cluster[0].start_again();
     cluster.join(1, &fresh).succeeds();
-    cluster.join(1, &fresh).succeeds().says("already");
+    cluster.join(1, &fresh).succeeds().prints("already");
 }
 
 /// A node may reuse its ticket, because the first response may have been lost.
 #[test]
 fn c1_a_ticket_is_not_used_up_by_the_same_node_twice() {
-    if !is_root("c1 twice") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &["--uses", "1"]);
     cluster.join(1, &ticket).succeeds();
-    cluster[1].cli().run(&["leave", "--no-confirm"]).succeeds();
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
     cluster.join(1, &ticket).succeeds();
     cluster.wait_connected(&[0, 1]);
 }
 
 #[test]
 fn c1_open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
-    if !is_root("c1 open") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(2);
     let (counted, open) = (cluster.invite(0, &[]), cluster.invite(0, &["--open"]));
-    let refused = cluster[1].cli().run(&["invite"]).exits_with(1);
-    refused.says("hint: only the node that made the cluster can");
+    let refused = cluster[1].run(&["invite"]).exits_with(1);
+    refused.prints("hint: only the node that made the cluster can");
     let (late, later) = (cluster.add(), cluster.add());
     cluster[0].kill();
     cluster.join(late, &counted).exits_with(1);

@@ -6,19 +6,20 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::{PeerState, PeerView};
-use testnet::cluster::Cluster;
+use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::nix::random_path;
 use testnet::office::Office;
-use testnet::program::{self, Running, eventually, is_root};
+use testnet::program::{self, Running, eventually, soon, until};
 use testnet::proxy::FaultProxy;
 use testnet::seed::Seed;
 use testnet::static_cache::StaticCache;
 use testnet::villain::{self, Mode};
 
+use super::{SPREAD_MAX, realise, spread};
+use crate::sharing::PATIENT;
+use crate::support::narinfo_status;
 use crate::upstream;
 use crate::upstream::shared::ranked;
-
-use super::{SPREAD_MAX, all_answer, path, realise, status};
-use crate::sharing::{PATIENT, whole};
 
 /// A member that misbehaves, on a host of its own. Killed when dropped.
 struct Villain {
@@ -68,15 +69,14 @@ impl Villain {
             .collect();
         for villain in &villains {
             let met = format!("{:?} to be let in", villain.mode);
-            eventually(&met, SPREAD_MAX, || villain.seen_by(cluster, 0));
+            soon(&met, || villain.seen_by(cluster, 0));
         }
         villains
     }
 
     /// A node's view of this villain.
     fn seen_by(&self, cluster: &Cluster, node: usize) -> Option<PeerView> {
-        let peers = cluster.peers(node).into_iter();
-        { peers }.find(|peer| peer.node.to_string() == self.id)
+        cluster.peer(node, &self.id)
     }
 
     /// The reason for which a node banned this villain, if it did.
@@ -93,7 +93,7 @@ impl Villain {
         let seen = self.seen_by(cluster, node).expect("seen");
         assert!(seen.strikes >= 1, "{:?}", self.mode);
         let cli = cluster[node].cli();
-        cli.run(&["peers"]).succeeds().says(&reason);
+        cli.run_ok(&["peers"]).prints(&reason);
         let shown = cli.json(&["peers"]);
         let shown = shown.as_array().expect("a list").iter();
         let shown = { shown }.find(|peer| peer["node"] == *self.id);
@@ -115,12 +115,6 @@ impl Drop for Villain {
     }
 }
 
-fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
-    let name = format!("attic_node_mesh_{name}");
-    let value = cluster[node].metric(&name);
-    value.unwrap_or_else(|| panic!("no metric {name}"))
-}
-
 #[test]
 fn a_lying_nix_store_harms_no_download() {
     for mode in [Mode::WrongStore, Mode::EmptyStore] {
@@ -128,12 +122,12 @@ fn a_lying_nix_store_harms_no_download() {
         let _villain = Villain::unleash(&mut office.nodes, mode);
         let mut number = 0;
         // The order of sources differs from path to path.
-        program::soon("the liar to be used", || {
+        until("the liar to be used", || {
             number += 1;
             let path = office.install(&[0], "tool", &Seed::new(number).bytes(2 << 20));
             office.await_offer(1, 2, &path);
-            whole(&office, 1, &path);
-            (mode == Mode::EmptyStore || office.status(1).sources == 1).then_some(())
+            office.nodes[1].read_whole(&path);
+            mode == Mode::EmptyStore || office.status(1).sources == 1
         });
         assert_eq!(
             office.nodes[1].log().contains("sent a wrong NAR"),
@@ -146,30 +140,26 @@ fn a_lying_nix_store_harms_no_download() {
 /// client does, and fetches from the upstream itself.
 #[test]
 fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
-    if !is_root("c6 upstream") {
-        return;
-    }
+    require_root!();
     let upstream = StaticCache::serve("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
     let config = upstream::config(&[(&proxy, &*upstream.key.public)]);
     let cluster = Cluster::on_loopback(2, &config).join_all();
     let villain = Villain::beside(&cluster, Mode::WrongPulls);
-    eventually("the liar to be met", SPREAD_MAX, || {
-        villain.seen_by(&cluster, 1)
-    });
+    soon("the liar to be met", || villain.seen_by(&cluster, 1));
     // Find a path for which the villain ranks first.
     let nodes = [cluster[0].id(), cluster[1].id(), villain.id.clone()];
-    let mut paths = (0..).map(|number| path(&format!("c6-upstream-{number}"), 3 << 20));
+    let mut paths = (0..).map(|number| random_path(&format!("c6-upstream-{number}"), 3 << 20));
     let is_asked = |path: &String| ranked(&nodes, path)[0] == 2;
     let path = paths.find(is_asked).expect("there are many");
     upstream.add(&[&path], "xz");
     let nix = upstream::nix(&cluster[1], &[&upstream]);
     let url = cluster[1].url("main");
-    let log = nix.run("nix", &["copy", "--from", &url, &path]).succeeds();
+    let log = nix.copy_from(&url, &[&path]).succeeds();
     // No client had to ask again.
     assert!(!log.stderr.contains("retrying"), "{log}");
     nix.verify_store();
-    assert_eq!(upstream::asked(&proxy, "/nar/").len(), 1);
+    assert_eq!(proxy.requests("/nar/").len(), 1);
     // No ban: the member may have received wrong bytes itself.
     assert_eq!(villain.banned_by(&cluster, 1), None);
 }
@@ -178,10 +168,8 @@ fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
 /// lengths, an endless chunk, garbage frames, a fake manifest, "not found", or nothing.
 #[test]
 fn c6_bytes_of_lying_members_reach_no_client() {
-    if !is_root("c6 liars") {
-        return;
-    }
-    let mut cluster = Cluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
+    require_root!();
+    let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let liars = [
         Mode::WrongBytes,
         Mode::WrongLengths,
@@ -193,16 +181,14 @@ fn c6_bytes_of_lying_members_reach_no_client() {
     let villains = Villain::unleash_all(&mut cluster, &[&liars[..], &useless].concat());
     for villain in &villains {
         let met = format!("{:?} to be met", villain.mode);
-        eventually(&met, SPREAD_MAX, || villain.seen_by(&cluster, 1));
+        soon(&met, || villain.seen_by(&cluster, 1));
     }
     let mut rounds = 0;
     let mut caught = BTreeMap::new();
     while caught.len() < liars.len() {
         rounds += 1;
         assert!(rounds <= ROUNDS_MAX, "caught only {caught:#?}");
-        let path = path(&format!("c6-liars-{rounds}"), 12 << 20);
-        cluster[0].push(&[&path]).succeeds();
-        all_answer(&cluster, &[1], &path, 200);
+        let path = spread(&cluster, 0, &[1], &format!("c6-liars-{rounds}"), 12 << 20);
         realise(&cluster, 1, &[&path]);
         for villain in villains.iter().filter(|v| liars.contains(&v.mode)) {
             if let Some(reason) = villain.banned_by(&cluster, 1) {
@@ -218,12 +204,11 @@ fn c6_bytes_of_lying_members_reach_no_client() {
             false => assert_eq!(villain.banned_by(&cluster, 1), None, "{:?}", villain.mode),
         }
     }
-    assert!(metric(&cluster, 1, "bans_wrong_bytes") >= 3.0);
-    assert!(metric(&cluster, 1, "bans_protocol") >= 1.0);
-    assert!(metric(&cluster, 1, "banned") >= 5.0);
-    assert_eq!(metric(&cluster, 1, "flights_failed"), 0.0);
-    let status = cluster[1].cli().run(&["status"]).succeeds();
-    status.says("kept out");
+    assert!(cluster[1].mesh_metric("bans_wrong_bytes") >= 3.0);
+    assert!(cluster[1].mesh_metric("bans_protocol") >= 1.0);
+    assert!(cluster[1].mesh_metric("banned") >= 5.0);
+    assert_eq!(cluster[1].mesh_metric("flights_failed"), 0.0);
+    cluster[1].run_ok(&["status"]).prints("kept out");
     cluster.wait_among(&[0, 1]);
 }
 
@@ -231,13 +216,9 @@ fn c6_bytes_of_lying_members_reach_no_client() {
 /// no visible effect. Forgers are banned.
 #[test]
 fn c6_forged_records_change_nothing_and_are_seen() {
-    if !is_root("c6 forgers") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(2);
-    let before = path("c6-forgers-before", 2 << 20);
-    cluster[0].push(&[&before]).succeeds();
-    all_answer(&cluster, &[0, 1], &before, 200);
+    let before = spread(&cluster, 0, &[0, 1], "c6-forgers-before", 2 << 20);
     let forgers = [
         Mode::GarbageGossip,
         Mode::ForgedGossip,
@@ -252,7 +233,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
         let mode = villain.mode;
         if forgers.contains(&mode) {
             // The first receiver bans the villain; the other node may receive nothing more from it.
-            eventually(&format!("{mode:?} to be kept out"), SPREAD_MAX, || {
+            soon(&format!("{mode:?} to be kept out"), || {
                 let by = |node| villain.banned_by(&cluster, node);
                 by(0).or_else(|| by(1))
             });
@@ -267,24 +248,21 @@ fn c6_forged_records_change_nothing_and_are_seen() {
                         .seen_by(&cluster, node)
                         .filter(|peer| peer.quarantined)
                 });
-                let shown = cluster[node].cli().run(&["peers"]).succeeds();
-                shown.says("in quarantine");
+                cluster[node].run_ok(&["peers"]).prints("in quarantine");
             }
         }
     }
     let bans: f64 = (0..2)
-        .map(|node| metric(&cluster, node, "bans_records"))
+        .map(|node| cluster[node].mesh_metric("bans_records"))
         .sum();
     assert!(bans >= forgers.len() as f64, "{bans}");
     let rejected: f64 = (0..2)
-        .map(|node| metric(&cluster, node, "gossip_rejected"))
+        .map(|node| cluster[node].mesh_metric("gossip_rejected"))
         .sum();
     assert!(rejected >= 3.0, "{rejected}");
 
     // The cluster still works normally.
-    let after = path("c6-forgers-after", 2 << 20);
-    cluster[1].push(&[&after]).succeeds();
-    all_answer(&cluster, &[0, 1], &after, 200);
+    let after = spread(&cluster, 1, &[0, 1], "c6-forgers-after", 2 << 20);
     for node in 0..2 {
         realise(&cluster, node, &[&before, &after]);
     }
@@ -294,45 +272,37 @@ fn c6_forged_records_change_nothing_and_are_seen() {
 /// Floods of gossip, requests, streams and partial frames only slow clients down a little.
 #[test]
 fn c6_floods_are_cut_off_and_localhost_is_served() {
-    if !is_root("c6 floods") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined(2);
-    let known = path("c6-floods-known", 2 << 20);
-    cluster[0].push(&[&known]).succeeds();
-    all_answer(&cluster, &[0, 1], &known, 200);
+    let known = spread(&cluster, 0, &[0, 1], "c6-floods-known", 2 << 20);
     let quiet = latencies(&cluster, &known);
     // Start this flood first: on a small machine the others would starve it of CPU.
     let _gossiper = Villain::unleash_all(&mut cluster, &[Mode::FloodGossip]);
-    eventually("a flood of gossip", SPREAD_MAX, || {
+    until("a flood of gossip", || {
         // A node that cannot keep up drops most messages.
         let counts = ["gossip_received", "gossip_limited", "gossip_dropped"];
-        let arrived: f64 = counts.iter().map(|name| metric(&cluster, 0, name)).sum();
-        (arrived > FLOOD_MIN).then_some(())
+        let arrived: f64 = counts.iter().map(|name| cluster[0].mesh_metric(name)).sum();
+        arrived > FLOOD_MIN
     });
     let modes = [Mode::FloodRequests, Mode::Streams, Mode::SlowLoris];
     let villains = Villain::unleash_all(&mut cluster, &modes);
     let streams = { &villains }.iter().find(|v| v.mode == Mode::Streams);
     let streams = streams.expect("unleashed");
-    eventually(
-        "the one with the streams to be kept out",
-        SPREAD_MAX,
-        || streams.banned_by(&cluster, 0),
-    );
+    soon("the one with the streams to be kept out", || {
+        streams.banned_by(&cluster, 0)
+    });
     streams.is_shown_as_banned(&cluster, 0);
-    assert!(metric(&cluster, 0, "bans_flood") >= 1.0);
-    assert!(metric(&cluster, 0, "streams_dropped") >= 1.0);
+    assert!(cluster[0].mesh_metric("bans_flood") >= 1.0);
+    assert!(cluster[0].mesh_metric("streams_dropped") >= 1.0);
 
     let flooded = latencies(&cluster, &known);
     let counts = ["gossip_limited", "requests_limited", "streams_dropped"];
-    let counts = counts.map(|name| (name, metric(&cluster, 0, name)));
+    let counts = counts.map(|name| (name, cluster[0].mesh_metric(name)));
     println!("=> narinfo p50, p99 in ms: quiet {quiet:?}, flooded {flooded:?}; {counts:?}");
     // Honest peers still receive records and data.
-    let fresh = path("c6-floods-fresh", 6 << 20);
-    cluster[0].push(&[&fresh]).succeeds();
-    all_answer(&cluster, &[1], &fresh, 200);
+    let fresh = spread(&cluster, 0, &[1], "c6-floods-fresh", 6 << 20);
     realise(&cluster, 1, &[&known, &fresh]);
-    assert_eq!(metric(&cluster, 0, "network_restarts"), 0.0);
+    assert_eq!(cluster[0].mesh_metric("network_restarts"), 0.0);
     for villain in villains.iter().filter(|v| v.mode == Mode::SlowLoris) {
         assert_eq!(villain.banned_by(&cluster, 0), None, "slow is no crime");
     }
@@ -343,9 +313,7 @@ fn c6_floods_are_cut_off_and_localhost_is_served() {
 /// others.
 #[test]
 fn c6_a_member_that_publishes_endlessly_fills_no_disk() {
-    if !is_root("c6 chatter") {
-        return;
-    }
+    require_root!();
     let mut cluster = Cluster::joined_with_config(2, "[mesh]\nlog-max = \"2 MiB\"\n");
     let villains = Villain::unleash_all(&mut cluster, &[Mode::Chatter]);
     for node in [0, 1] {
@@ -353,17 +321,15 @@ fn c6_a_member_that_publishes_endlessly_fills_no_disk() {
             let seen = villains[0].seen_by(&cluster, node)?;
             seen.log_too_long.then_some(())
         });
-        assert_eq!(metric(&cluster, node, "logs_too_long"), 1.0);
-        let kept = metric(&cluster, node, "log_size_bytes");
+        assert_eq!(cluster[node].mesh_metric("logs_too_long"), 1.0);
+        let kept = cluster[node].mesh_metric("log_size_bytes");
         assert!(kept < f64::from(9 << 18), "{kept} bytes");
-        let peers = cluster[node].cli().run(&["peers"]);
-        peers.succeeds().says("more than is kept");
+        let peers = cluster[node].run(&["peers"]);
+        peers.succeeds().prints("more than is kept");
     }
-    let fresh = path("c6-chatter", 2 << 20);
-    cluster[0].push(&[&fresh]).succeeds();
-    all_answer(&cluster, &[1], &fresh, 200);
+    let fresh = spread(&cluster, 0, &[1], "c6-chatter", 2 << 20);
     realise(&cluster, 1, &[&fresh]);
-    let kept = metric(&cluster, 0, "log_size_bytes");
+    let kept = cluster[0].mesh_metric("log_size_bytes");
     assert!(kept < f64::from(9 << 18), "{kept} bytes");
 }
 
@@ -372,7 +338,7 @@ fn latencies(cluster: &Cluster, path: &str) -> (f64, f64) {
     let mut taken: Vec<f64> = (0..400)
         .map(|_| {
             let asked = Instant::now();
-            assert_eq!(status(&cluster[0], path), 200);
+            assert_eq!(narinfo_status(&cluster[0], path), 200);
             asked.elapsed().as_secs_f64() * 1000.0
         })
         .collect();

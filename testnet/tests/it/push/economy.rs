@@ -1,12 +1,10 @@
 //! Rows P2 to P4: nothing is sent twice, in one piece, or uncompressed.
 
-use std::time::Duration;
-
 use attic_node_cli::push::{BATCH_UNANSWERED_LEN_MAX, UNANSWERED_LEN_MAX};
 use testnet::corpus::Closure;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, eventually, is_root};
+use testnet::program::{self, until};
 use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
 use testnet::seed::Seed;
 use testnet::served::Served;
@@ -18,9 +16,7 @@ const PROXY_LIMIT: u64 = 32 << 20;
 
 #[test]
 fn p2_pushing_a_closure_again_is_one_plan_request() {
-    if !is_root("p2 closure") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let closure = Closure::load("S");
     let proxy = FaultProxy::clean(node.address());
@@ -40,23 +36,19 @@ fn p2_pushing_a_closure_again_is_one_plan_request() {
         "{log:#?}"
     );
     let count = closure.all().count();
-    again.says(&format!("{count} already cached"));
+    again.prints(&format!("{count} already cached"));
 }
 
 #[test]
 fn p2_one_changed_file_sends_two_percent_at_most() {
-    if !is_root("p2 changed file") {
-        return;
-    }
+    require_root!();
     // A file of 1 MiB in 128 MiB is 0.8 %; in 1 GiB, a tenth of that.
     let files = if program::large() { 1024 } else { 128 };
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
     let cli = node.cli_through(&proxy);
-    let (first, second) = (
-        directory("p2-first", files, 1 << 20, false),
-        directory("p2-second", files, 1 << 20, true),
-    );
+    let first = directory("p2-first", files, 1 << 20, false);
+    let second = directory("p2-second", files, 1 << 20, true);
     cli.push(&[&first]).succeeds();
     let sent_first = proxy.request_bytes();
     assert!(
@@ -72,14 +64,12 @@ fn p2_one_changed_file_sends_two_percent_at_most() {
         "{share} of the bytes were sent: {:?}",
         proxy.summary()
     );
-    assert!(matches!(node.read(&second), Served::Whole(_)));
+    node.read_whole(&second);
 }
 
 #[test]
 fn p3_no_request_is_longer_than_what_proxies_let_pass() {
-    if !is_root("p3 limit") {
-        return;
-    }
+    require_root!();
     let path = directory("p3-limit", 48, 1 << 20, false);
     for (config, limit) in [
         ("", PROXY_LIMIT),
@@ -97,7 +87,7 @@ fn p3_no_request_is_longer_than_what_proxies_let_pass() {
             longest.is_some_and(|longest| longest <= limit),
             "{longest:?}"
         );
-        assert!(matches!(node.read(&path), Served::Whole(_)));
+        node.read_whole(&path);
     }
 }
 
@@ -112,12 +102,8 @@ enum Death {
 
 /// Pushes `paths` with a kill at a random moment in each round. Acknowledged data is not resent:
 /// the overhead over a clean push is at most `unanswered` bytes.
-fn dies(test: &str, death: Death, paths: &[String], unanswered: usize) {
-    dies_with("", test, death, paths, unanswered);
-}
-
-/// Like `dies`, with extra node configuration.
-fn dies_with(config: &str, test: &str, death: Death, paths: &[String], unanswered: usize) {
+fn dies(config: &str, death: Death, paths: &[String], unanswered: usize) {
+    let test = &format!("death of the {death:?}");
     let mut seed = Seed::for_test(test);
     let undisturbed = TestNode::with_config(config);
     let proxy = FaultProxy::clean(undisturbed.address());
@@ -133,12 +119,11 @@ fn dies_with(config: &str, test: &str, death: Death, paths: &[String], unanswere
         let cli = node.cli_through(&proxy);
         let running = program::start(&mut cli.push_command(paths));
         let moment = seed.below(once);
-        proxy.wait_for_request_bytes(moment);
+        until("the moment of death", || proxy.request_bytes() >= moment);
         match death {
             Death::Client => drop(running.kill()),
             Death::Server => {
-                node.kill();
-                node.start_again();
+                node.crash_and_restart();
                 proxy.set_upstream(node.address());
                 // The client may survive the restart; otherwise the next push finishes the job.
                 drop(running.wait());
@@ -153,7 +138,7 @@ fn dies_with(config: &str, test: &str, death: Death, paths: &[String], unanswere
             proxy.log()
         );
         for path in paths {
-            assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
+            node.read_whole(path);
         }
     }
 }
@@ -177,66 +162,49 @@ fn large_paths(name: &str, count: u64) -> Vec<String> {
 /// One path: one batch.
 #[test]
 fn p3_a_killed_client_sends_a_batch_of_requests_twice_at_most() {
-    if is_root("p3 client") {
-        let path = directory("p3-client", 48, 1 << 20, false);
-        dies(
-            "p3_client",
-            Death::Client,
-            &[path],
-            BATCH_UNANSWERED_LEN_MAX,
-        );
-    }
+    require_root!();
+    let path = directory("p3-client", 48, 1 << 20, false);
+    dies("", Death::Client, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn p3_a_killed_server_costs_a_batch_of_requests_at_most() {
-    if is_root("p3 server") {
-        let path = directory("p3-server", 48, 1 << 20, false);
-        dies(
-            "p3_server",
-            Death::Server,
-            &[path],
-            BATCH_UNANSWERED_LEN_MAX,
-        );
-    }
+    require_root!();
+    let path = directory("p3-server", 48, 1 << 20, false);
+    dies("", Death::Server, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 /// Many paths: as many batches at once as there are jobs, in the memory that all of them share.
 #[test]
 fn p3_a_killed_client_with_many_paths_sends_little_twice() {
-    if is_root("p3 client, many") {
-        let paths = large_paths("p3-client-many", 8);
-        dies("p3_client_many", Death::Client, &paths, UNANSWERED_LEN_MAX);
-    }
+    require_root!();
+    let paths = large_paths("p3-client-many", 8);
+    dies("", Death::Client, &paths, UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn p3_a_killed_server_with_many_paths_costs_little() {
-    if is_root("p3 server, many") {
-        let paths = large_paths("p3-server-many", 8);
-        dies("p3_server_many", Death::Server, &paths, UNANSWERED_LEN_MAX);
-    }
+    require_root!();
+    let paths = large_paths("p3-server-many", 8);
+    dies("", Death::Server, &paths, UNANSWERED_LEN_MAX);
 }
 
 /// At most one request is resent, however small the body limit.
 #[test]
 fn p3_a_death_costs_one_request_at_most() {
-    if is_root("p3 one request") {
-        const BODY_MAX: usize = 2 << 20;
-        let config = format!("[push]\nbody-max = \"{} MiB\"\n", BODY_MAX >> 20);
-        let paths = large_paths("p3-one-request", 8);
-        for death in [Death::Client, Death::Server] {
-            dies_with(&config, "p3_one_request", death, &paths, BODY_MAX);
-        }
+    require_root!();
+    const BODY_MAX: usize = 2 << 20;
+    let config = format!("[push]\nbody-max = \"{} MiB\"\n", BODY_MAX >> 20);
+    let paths = large_paths("p3-one-request", 8);
+    for death in [Death::Client, Death::Server] {
+        dies(&config, death, &paths, BODY_MAX);
     }
 }
 
 /// With one job, each path is committed before the next begins.
 #[test]
 fn jobs_sets_the_number_of_paths_in_flight() {
-    if !is_root("jobs") {
-        return;
-    }
+    require_root!();
     let paths = large_paths("jobs", 4);
     let is_commit = |head: &Head| head.target.ends_with("/commit");
     let push = |node: &TestNode, proxy: &FaultProxy, jobs: &str| {
@@ -260,30 +228,18 @@ fn jobs_sets_the_number_of_paths_in_flight() {
     );
 
     let node = TestNode::start();
-    let proxy = FaultProxy::new(node.address(), move |head| match is_commit(head) {
-        true => Fault::Hold,
-        false => Fault::None,
+    let proxy = FaultProxy::new(node.address(), move |head| {
+        Fault::Hold.when(is_commit(head))
     });
     let running = push(&node, &proxy, "4");
-    let held = || {
-        proxy
-            .log()
-            .iter()
-            .filter(|e| e.fault == Fault::Hold)
-            .count()
-    };
-    eventually("four commits at once", Duration::from_secs(60), || {
-        (held() == 4).then_some(())
-    });
+    until("four commits at once", || proxy.count(Fault::Hold) == 4);
     proxy.release();
     running.wait().succeeds();
 }
 
 #[test]
 fn p4_compressible_data_is_sent_compressed() {
-    if !is_root("p4") {
-        return;
-    }
+    require_root!();
     let text: Vec<u8> = (0..2_000_000)
         .flat_map(|n: u32| format!("line {n}\n").into_bytes())
         .collect();

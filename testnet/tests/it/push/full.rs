@@ -1,26 +1,29 @@
 //! Row P5: a push that hits a full disk or the size cap keeps the paths already received.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use serde_json::Value;
-use testnet::mount::Tmpfs;
-use testnet::nix::NixClient;
+use testnet::mount::Disk;
+use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
-use testnet::program::{eventually, is_root};
+use testnet::program::{self, until};
 use testnet::seed::Seed;
-use testnet::served::{Served, hash_part};
+use testnet::served::Served;
+
+use crate::support::{json_lines, narinfo_status};
 
 /// Paths of one MiB each that share nothing, the same each time.
 fn paths() -> Vec<String> {
-    let files: Vec<(String, Vec<u8>)> = (0..120)
-        .map(|n| (format!("p5-full-{n}"), Seed::new(5000 + n).bytes(1 << 20)))
-        .collect();
-    let files: Vec<(&str, &[u8])> = files
-        .iter()
-        .map(|(name, contents)| (name.as_str(), contents.as_slice()))
-        .collect();
-    NixClient::host().add_files(&files)
+    let file = |n: u64| (format!("p5-full-{n}"), Seed::new(5000 + n).bytes(1 << 20));
+    NixClient::host().add_files((0..120).map(file))
+}
+
+/// A path of `len` random bytes that refers to `reference`.
+fn referrer(name: &str, reference: &str, len: usize) -> String {
+    let refer = format!("echo ${{builtins.storePath {reference}}} > $out");
+    built_path(
+        name,
+        &format!("{refer}; head -c {len} /dev/urandom >> $out"),
+    )
 }
 
 /// Pushes more than fits: every path is either pushed, or listed with `reason` and absent. Returns
@@ -28,11 +31,8 @@ fn paths() -> Vec<String> {
 fn push_too_much(node: &TestNode, reason: &str) -> (usize, usize) {
     let paths = paths();
     let mut command = node.cli().push_command(&paths);
-    let outcome = testnet::program::run(command.arg("--json")).exits_with(1);
-    let events: Vec<Value> = outcome
-        .lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
-        .collect();
+    let outcome = program::run(command.arg("--json")).exits_with(1);
+    let events = json_lines(&outcome);
     let of_status = |status: &str| -> BTreeSet<&str> {
         let events = events.iter().filter(|event| event["status"] == status);
         events.filter_map(|event| event["path"].as_str()).collect()
@@ -61,27 +61,21 @@ fn push_too_much(node: &TestNode, reason: &str) -> (usize, usize) {
 
 #[test]
 fn p5_a_push_that_meets_the_size_cap_keeps_what_arrived() {
-    if !is_root("p5 size cap") {
-        return;
-    }
+    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
     // Pushed paths are evictable at once, like any unpinned path.
     let (_, kept) = push_too_much(&node, "size cap of 67108864 bytes");
     assert!(kept >= 24, "{kept}");
     let more = NixClient::host().add_file("p5-full-more", &Seed::new(5999).bytes(16 << 20));
     // Recent reads may still hold their data.
-    eventually("room for more", Duration::from_secs(30), || {
-        node.push(&[&more]).status.success().then_some(())
-    });
-    assert!(matches!(node.read(&more), Served::Whole(_)));
+    until("room for more", || node.push(&[&more]).status.success());
+    node.read_whole(&more);
 }
 
 #[test]
 fn p5_a_push_that_meets_a_full_disk_keeps_what_arrived() {
-    if !is_root("p5 full disk") {
-        return;
-    }
-    let disk = Tmpfs::new(96 << 20);
+    require_root!();
+    let disk = Disk::tmpfs(96 << 20);
     let config = "[store]\npack-size = \"8 MiB\"\n";
     let node = TestNode::at(&disk.path().join("data"), config);
     let (pushed, kept) = push_too_much(&node, "the node has no space left");
@@ -91,37 +85,21 @@ fn p5_a_push_that_meets_a_full_disk_keeps_what_arrived() {
 /// A push does not evict the paths it found cached. Other evicted paths stop being served at once.
 #[test]
 fn g7_a_push_does_not_evict_its_cached_paths() {
-    if !is_root("g7 found there") {
-        return;
-    }
+    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\npack-size = \"4 MiB\"\n");
-    let random = |name: &str, mib: u64| {
-        format!(
-            "run \"g7-{name}\" ''head -c {} /dev/urandom > $out''",
-            mib << 20
-        )
-    };
-    let host = NixClient::host();
-    let found = host.build(&random("found", 10)).remove(0);
-    let other = host.build(&random("other", 20)).remove(0);
-    let refers = format!(
-        "run \"g7-refers\" ''echo ${{builtins.storePath {found}}} > $out; \
-         head -c {} /dev/urandom >> $out''",
-        12 << 20
-    );
-    let refers = host.build(&refers).remove(0);
+    let found = random_path("g7-found", 10 << 20);
+    let other = random_path("g7-other", 20 << 20);
+    let refers = referrer("g7-refers", &found, 12 << 20);
     for path in [&found, &other] {
         node.push(&[path]).succeeds();
         // Warm the response cache.
-        assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
+        node.read_whole(path);
     }
-    let pushed = node.push(&[&refers]).succeeds();
-    pushed.says("1 already cached");
+    node.push(&[&refers]).succeeds().prints("1 already cached");
     for path in [&found, &refers] {
-        assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
+        node.read_whole(path);
     }
-    let narinfo = format!("/main/{}.narinfo", hash_part(&other));
-    assert_eq!(node.get(&narinfo).expect("an answer").status, 404);
+    assert_eq!(narinfo_status(&node, &other), 404);
     let evicted = node.metric("attic_node_gc_evicted_paths_total");
     assert_eq!(evicted, Some(1.0));
 }
@@ -130,25 +108,18 @@ fn g7_a_push_does_not_evict_its_cached_paths() {
 /// test: the push held their shared packs, so everything was evicted and no space freed.
 #[test]
 fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
-    if !is_root("g7 in turn") {
-        return;
-    }
+    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"50 MiB\"\n");
     let host = NixClient::host();
     let large = host.add_file("g7-turn-large", &Seed::new(6000).bytes(25 << 20));
     let leaf = host.add_file("g7-turn-leaf", &Seed::new(6001).bytes(10 << 20));
-    let root = format!(
-        "run \"g7-turn-root\" ''echo ${{builtins.storePath {leaf}}} > $out; \
-         head -c {} /dev/urandom >> $out''",
-        15 << 20
-    );
-    let root = host.build(&root).remove(0);
+    let root = referrer("g7-turn-root", &leaf, 15 << 20);
     let closures: [&[&String]; 2] = [&[&large], &[&root, &leaf]];
     for turn in 0..4 {
         let closure = closures[turn % 2];
         node.push(&[closure[0]]).succeeds();
         for path in closure {
-            assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
+            node.read_whole(path);
         }
         // Only the root is evicted for the large path.
         let evicted = node.metric("attic_node_gc_evicted_paths_total");
@@ -159,34 +130,21 @@ fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
 /// Many small paths in packs that they share, below a cap that is smaller than a pack would be.
 #[test]
 fn g7_small_paths_are_pushed_in_turn_below_a_small_cap() {
-    if !is_root("g7 small cap") {
-        return;
-    }
+    require_root!();
     const CAP: u64 = 16 << 20;
     let node = TestNode::with_config("[store]\nsize-cap = \"16 MiB\"\n");
     let host = NixClient::host();
     let sets = [0, 1, 2].map(|set| {
-        let files: Vec<(String, Vec<u8>)> = (0..24)
-            .map(|n| {
-                let contents = Seed::new(6100 + 100 * set + n).bytes(250_000);
-                (format!("g7-small-{set}-{n}"), contents)
-            })
-            .collect();
-        let files: Vec<(&str, &[u8])> = files
-            .iter()
-            .map(|(name, contents)| (name.as_str(), contents.as_slice()))
-            .collect();
-        host.add_files(&files)
+        host.add_files((0..24).map(|n| {
+            let contents = Seed::new(6100 + 100 * set + n).bytes(250_000);
+            (format!("g7-small-{set}-{n}"), contents)
+        }))
     });
     for turn in 0..9 {
         let set = &sets[turn % 3];
-        let paths: Vec<&String> = set.iter().collect();
-        node.push(&paths).succeeds();
+        node.push(set).succeeds();
         for path in set {
-            assert!(
-                matches!(node.read(path), Served::Whole(_)),
-                "{path} in {turn}"
-            );
+            node.read_whole(path);
         }
         let bytes = node.disk_bytes();
         assert!(bytes <= CAP + CAP / 100, "{bytes} bytes in turn {turn}");
@@ -196,13 +154,11 @@ fn g7_small_paths_are_pushed_in_turn_below_a_small_cap() {
 
 #[test]
 fn g7_a_push_beyond_the_quota_sends_nothing() {
-    if !is_root("g7 quota") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let cli = node.cli();
     let configure = |quota: &str| cli.run(&["cache", "configure", "main", "--quota", quota]);
-    configure("3MiB").succeeds().says("Quota: 3.00 MiB");
+    configure("3MiB").succeeds().prints("Quota: 3.00 MiB");
     let host = NixClient::host();
     let [small, large] = [1, 3].map(|mib: u64| {
         let contents = Seed::new(6300 + mib).bytes((mib as usize) << 20);
@@ -210,53 +166,49 @@ fn g7_a_push_beyond_the_quota_sends_nothing() {
     });
     node.push(&[&small, &large])
         .exits_with(1)
-        .says("no space below the quota of cache main on the node: 4.00 MiB are to be pushed")
-        .says("--quota");
+        .prints("no space below the quota of cache main on the node: 4.00 MiB are to be pushed")
+        .prints("--quota");
     assert_eq!(
         node.metric("attic_node_push_received_bytes_total"),
         Some(0.0)
     );
     assert_eq!(node.metric("attic_node_push_sessions"), Some(0.0));
     node.push(&[&small]).succeeds();
-    cli.run(&["du"]).succeeds().says("1.00 MiB of 3.00 MiB");
+    cli.run_ok(&["du"]).prints("1.00 MiB of 3.00 MiB");
     assert_eq!(cli.json(&["cache", "info", "main"])["quota"], 3 << 20);
-    configure("none").succeeds().says("Quota: none");
+    configure("none").succeeds().prints("Quota: none");
     node.push(&[&large]).succeeds();
 }
 
 #[test]
 fn p5_a_path_larger_than_the_cap_fails_alone() {
-    if !is_root("p5 larger than the cap") {
-        return;
-    }
+    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let host = NixClient::host();
     let small = host.add_file("p5-cap-small", b"small");
     let large = host.add_file("p5-cap-large", &Seed::new(5998).bytes(48 << 20));
     let pushed = node.push(&[&small, &large]).exits_with(1);
     pushed
-        .says("-p5-cap-large: NAR of 48.00 MiB; at most ")
-        .says(" fit below the size cap of the node (store.size-cap)")
-        .says("error: 1 of 2 paths not pushed");
-    assert!(matches!(node.read(&small), Served::Whole(_)));
+        .prints("-p5-cap-large: NAR of 48.00 MiB; at most ")
+        .prints(" fit below the size cap of the node (store.size-cap)")
+        .prints("error: 1 of 2 paths not pushed");
+    node.read_whole(&small);
     assert_eq!(node.read(&large), Served::Absent);
-    node.push(&[&large]).exits_with(1).says("size cap");
+    node.push(&[&large]).exits_with(1).prints("size cap");
 }
 
 /// The size cap applies to bytes on disk, not to NAR size.
 #[test]
 fn a_path_fits_below_the_size_cap_if_it_does_once_compressed() {
-    if !is_root("compressible path") {
-        return;
-    }
+    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"24 MiB\"\npack-size = \"4 MiB\"\n");
     let host = NixClient::host();
     // Distinct lines prevent chunk deduplication.
     let text: String = (0..4_000_000).map(|line| format!("{line:015}\n")).collect();
     let path = host.add_file("compressible", text.as_bytes());
     node.push(&[&path]).succeeds();
-    assert!(matches!(node.read(&path), Served::Whole(_)));
+    node.read_whole(&path);
     let random = host.add_file("incompressible", &Seed::new(6100).bytes(48 << 20));
     let refused = node.push(&[&random]).exits_with(1);
-    refused.says("fit below the size cap of the node (store.size-cap)");
+    refused.prints("fit below the size cap of the node (store.size-cap)");
 }

@@ -2,16 +2,17 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use testnet::nix::NixClient;
+use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
-use testnet::program::{self, is_root};
+use testnet::program;
+use testnet::sys::{base_name, temp_dir, unix_time};
+
+use crate::support::chroot_store_with;
 
 /// A freshly built host path and its derivation. The build prints `line`.
 fn built(name: &str, line: &str, compress_log: &str) -> (String, String) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.expect("after 1970").as_nanos();
+    let now = unix_time().as_nanos();
     let host = NixClient::host().set("compress-build-log", compress_log);
     let script = format!("run \"{name}\" ''echo {line}; echo {now} > $out''");
     let derivation = host.instantiate(&script);
@@ -20,40 +21,35 @@ fn built(name: &str, line: &str, compress_log: &str) -> (String, String) {
 
 /// `GET` of the log of a derivation: status and text.
 fn log(node: &TestNode, derivation: &str) -> (u16, String) {
-    let name = derivation.trim_start_matches("/nix/store/");
-    let answer = node.get(&format!("/main/log/{name}")).expect("an answer");
+    let name = base_name(derivation);
+    let answer = node.get(&format!("/main/log/{name}"));
     (answer.status, answer.text())
 }
 
 #[test]
 fn s12_nix_log_shows_the_log_of_a_pushed_path() {
-    if !is_root("s12 logs") {
-        return;
-    }
+    require_root!();
     for (name, compress) in [("s12-bzip2", "true"), ("s12-plain", "false")] {
-        let (path, derivation) = built(name, "the log says so", compress);
+        let (path, derivation) = built(name, "a line of the log", compress);
         let node = TestNode::start();
         node.push(&[&path]).succeeds();
         let nix = NixClient::fresh(&node, "main");
-        nix.run("nix", &["log", "--store", &node.url("main"), &path])
-            .succeeds()
-            .says("the log says so");
-        assert_eq!(log(&node, &derivation), (200, "the log says so\n".into()));
+        nix.run_ok("nix", &["log", "--store", &node.url("main"), &path])
+            .prints("a line of the log");
+        assert_eq!(log(&node, &derivation), (200, "a line of the log\n".into()));
     }
 }
 
 #[test]
 fn s12_logs_are_skipped_when_disabled_or_not_found() {
-    if !is_root("s12 no logs") {
-        return;
-    }
+    require_root!();
     let (path, derivation) = built("s12-quiet", "a secret", "true");
-    let elsewhere = tempfile::TempDir::new().expect("make a directory");
+    let elsewhere = temp_dir();
     let check = |change: &dyn Fn(&mut Command)| {
         let node = TestNode::start();
         let mut push = node.cli().push_command(&[&path]);
         change(&mut push);
-        program::run(&mut push).succeeds().says("All done!");
+        program::run(&mut push).succeeds().prints("All done!");
         assert_eq!(log(&node, &derivation).0, 404);
     };
     check(&|push| {
@@ -67,12 +63,10 @@ fn s12_logs_are_skipped_when_disabled_or_not_found() {
 /// An unreadable log causes a warning, and the path is still pushed.
 #[test]
 fn s12_an_unreadable_log_costs_no_path() {
-    if !is_root("s12 unreadable log") {
-        return;
-    }
+    require_root!();
     let (path, derivation) = built("s12-unreadable", "lost", "true");
-    let base = derivation.trim_start_matches("/nix/store/");
-    let dir = tempfile::TempDir::new().expect("make a directory");
+    let base = base_name(&derivation);
+    let dir = temp_dir();
     let folder = dir.path().join("drvs").join(&base[..2]);
     fs::create_dir_all(&folder).expect("make a directory");
     fs::write(folder.join(format!("{}.bz2", &base[2..])), "no bzip2").expect("write a log");
@@ -81,68 +75,54 @@ fn s12_an_unreadable_log_costs_no_path() {
     push.env("NIX_LOG_DIR", dir.path());
     program::run(&mut push)
         .succeeds()
-        .says(&format!("warning: not pushed: log/{base}: read "))
-        .says("All done!");
+        .prints(&format!("warning: not pushed: log/{base}: read "))
+        .prints("All done!");
     assert_eq!(log(&node, &derivation).0, 404);
 }
 
 /// The logs of a chroot store are its own.
 #[test]
 fn s12_a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
-    if !is_root("s12 chroot") {
-        return;
-    }
-    let (path, derivation) = built("s12-chroot", "said outside", "true");
-    let nix = NixClient::empty();
+    require_root!();
+    let (path, derivation) = built("s12-chroot", "logged outside", "true");
+    let nix = chroot_store_with(&[&path]);
     let root = nix.physical("/");
     let root = root.to_str().expect("UTF-8").trim_end_matches('/');
-    let to = format!("local?root={root}");
-    NixClient::host()
-        .run("nix", &["copy", "--no-check-sigs", "--to", &to, &path])
-        .succeeds();
-    let base = derivation.trim_start_matches("/nix/store/");
+    let base = base_name(&derivation);
     let folder = format!("{root}/nix/var/log/nix/drvs/{}", &base[..2]);
     fs::create_dir_all(&folder).expect("make a directory");
-    fs::write(format!("{folder}/{}", &base[2..]), "said inside\n").expect("write a log");
+    fs::write(format!("{folder}/{}", &base[2..]), "logged inside\n").expect("write a log");
     let only_there = nix.add_file("s12-only-there", b"only there");
 
     let node = TestNode::start();
-    node.cli()
-        .run(&["push", "main", "--store", root, &path, &only_there])
-        .succeeds();
+    node.run_ok(&["push", "main", "--store", root, &path, &only_there]);
     let fresh = NixClient::fresh(&node, "main");
     for path in [&path, &only_there] {
-        fresh.run("nix-store", &["--realise", path]).succeeds();
+        fresh.realise(&[path]).succeeds();
     }
     assert_eq!(fresh.read(&only_there), b"only there");
-    assert_eq!(log(&node, &derivation), (200, "said inside\n".into()));
+    assert_eq!(log(&node, &derivation), (200, "logged inside\n".into()));
 }
 
 /// The lookup that dwarffs uses: build id to NAR and member file.
 #[test]
 fn s12_debug_information_of_a_pushed_path_is_found_by_its_build_id() {
-    if !is_root("s12 debug information") {
-        return;
-    }
+    require_root!();
     let id = "89abcdef0123456789abcdef0123456789abcdef";
     let member = format!("lib/debug/.build-id/{}/{}.debug", &id[..2], &id[2..]);
     let folder = format!("$out/lib/debug/.build-id/{}", &id[..2]);
     let script = format!("mkdir -p {folder}; echo symbols > $out/{member}");
-    let path = NixClient::host()
-        .build(&format!("run \"s12-separate-debug\" ''{script}''"))
-        .remove(0);
+    let path = built_path("s12-separate-debug", &script);
     let node = TestNode::start();
     node.push(&[&path]).succeeds();
     for ending in ["", ".debug"] {
-        let found = node
-            .get(&format!("/main/debuginfo/{id}{ending}"))
-            .expect("an answer");
+        let found = node.get(&format!("/main/debuginfo/{id}{ending}"));
         assert_eq!(found.status, 200, "{}", found.text());
         let found: serde_json::Value = serde_json::from_slice(&found.body).expect("JSON");
         assert_eq!(found["member"], member);
         let archive = found["archive"].as_str().expect("an archive");
         let nar = node.get(&format!("/main/{}", archive.trim_start_matches("../")));
         let magic = b"\x0d\0\0\0\0\0\0\0nix-archive-1";
-        assert!(nar.expect("an answer").body.starts_with(magic), "{archive}");
+        assert!(nar.body.starts_with(magic), "{archive}");
     }
 }

@@ -8,22 +8,19 @@ use attic_node_core::api::{
     CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PushPlan, PushSession,
     SessionGrant,
 };
-use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::hash::ChunkId;
-use attic_store::narinfo::NarInfo;
-use attic_store::store_path::StoreDir;
 use data_encoding::HEXLOWER;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use testnet::http::{Request, Response};
+use testnet::native::{chunks, info};
 use testnet::node::TestNode;
-use testnet::program::{self, is_root};
+use testnet::program;
 use testnet::proxy::FaultProxy;
 use testnet::seed::Seed;
-use testnet::served::{self, Served};
+use testnet::served::Served;
 use testnet::upload::Upload;
 
 use super::directory;
+use crate::support::{assert_serves, undated};
 
 /// A client that speaks the push API by hand.
 struct Pusher<'a> {
@@ -32,23 +29,14 @@ struct Pusher<'a> {
 }
 
 impl Pusher<'_> {
-    fn post(&self, route: &str, body: Vec<u8>) -> Response {
-        let request = Request::post(&format!("/_node/v1/{route}"), body);
-        request
-            .token(&self.token)
-            .send(self.node.address())
-            .expect("an answer")
+    fn admin(node: &TestNode) -> Pusher<'_> {
+        let token = node.token();
+        Pusher { node, token }
     }
 
-    fn json<T: DeserializeOwned>(&self, route: &str, body: &impl Serialize) -> T {
-        let response = self.post(route, serde_json::to_vec(body).expect("JSON"));
-        assert!(
-            response.status < 300,
-            "{route}: {} {}",
-            response.status,
-            response.text()
-        );
-        serde_json::from_slice(&response.body).expect("the answer has its shape")
+    fn post(&self, route: &str, body: Vec<u8>) -> Response {
+        let request = Request::post(&format!("/_node/v1/{route}"), body);
+        self.node.send(request.token(&self.token))
     }
 
     /// Opens a push of `upload` to `cache`.
@@ -60,7 +48,9 @@ impl Pusher<'_> {
             nar_size: None,
         };
         let plan = PushPlan::new(cache.parse().expect("a name"), vec![path]);
-        let session: PushSession = self.json("push", &plan);
+        let response = self.post("push", serde_json::to_vec(&plan).expect("JSON"));
+        response.assert_accepted();
+        let session: PushSession = serde_json::from_slice(&response.body).expect("a session");
         assert_eq!(session.missing, [*info.path.hash()]);
         session.session.expect("something is missing")
     }
@@ -82,21 +72,9 @@ impl Pusher<'_> {
         let body = commit_body(&CommitRequest { paths: vec![path] }, ids).expect("a body");
         let response = self.post(&format!("push/{}/commit", grant.id), body);
         assert_eq!(response.status, 200, "{}", response.text());
-        let reply: CommitReply = serde_json::from_slice(&response.body).expect("a reply");
-        reply
-            .results
-            .into_iter()
-            .next()
-            .expect("one result")
-            .outcome
+        let mut reply: CommitReply = serde_json::from_slice(&response.body).expect("a reply");
+        reply.results.remove(0).outcome
     }
-}
-
-fn info(upload: &Upload) -> attic_store::narinfo::PathInfo {
-    let store_dir = StoreDir::default();
-    NarInfo::parse(upload.narinfo().as_bytes(), &store_dir)
-        .expect("a narinfo")
-        .info
 }
 
 /// A token that allows to push to the cache `main`, and nothing else.
@@ -113,29 +91,22 @@ fn key(grant: &SessionGrant) -> [u8; 32] {
     key.expect("32 bytes")
 }
 
-fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
-    let mut chunks = Vec::new();
-    let mut chunker = Chunker::new(ChunkerParams::CURRENT);
-    let mut emit = |chunk: &[u8]| chunks.push(chunk.to_vec());
-    chunker.push(nar, &mut emit);
-    chunker.finish(&mut emit);
-    chunks
+/// The proof of possession of `chunks` in a session.
+fn prove(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
+    let mut possession = Possession::new(&key(grant));
+    chunks.iter().for_each(|chunk| possession.update(chunk));
+    possession.finish()
 }
 
 /// A client with all hashes of a private path, but not its bytes, cannot add it to another cache.
 #[test]
 fn p12_knowing_every_hash_is_not_possession() {
     let node = &TestNode::start();
-    node.cli()
-        .run(&["cache", "create", "private", "--private"])
-        .succeeds();
-    let pusher = Pusher {
-        node,
-        token: node.token(),
-    };
+    node.run_ok(&["cache", "create", "private", "--private"]);
+    let pusher = Pusher::admin(node);
     let mut seed = Seed::for_test("p12");
     let upload = Upload::random(&mut seed, "secret", 2_000_000);
-    upload.publish(node.address(), "private", &pusher.token);
+    node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
 
@@ -147,24 +118,16 @@ fn p12_knowing_every_hash_is_not_possession() {
         "the chunks are there already"
     );
 
-    let prove = |challenge: &str, chunks: &[Vec<u8>]| {
-        let key = HEXLOWER
-            .decode(challenge.as_bytes())
-            .expect("hexadecimal digits");
-        let mut possession = Possession::new(&key.try_into().expect("32 bytes"));
-        chunks.iter().for_each(|chunk| possession.update(chunk));
-        possession.finish()
-    };
-    let earlier = pusher.plan(&upload, "main").challenge;
+    let earlier = pusher.plan(&upload, "main");
     let rows = [
         ("no proof", None),
         ("an empty proof", Some(String::new())),
         ("a random proof", Some(HEXLOWER.encode(&seed.bytes(32)))),
         (
             "a proof without the last chunk",
-            Some(prove(&grant.challenge, &chunks[1..])),
+            Some(prove(&grant, &chunks[1..])),
         ),
-        ("a proof over nothing", Some(prove(&grant.challenge, &[]))),
+        ("a proof over nothing", Some(prove(&grant, &[]))),
         (
             "a proof for another session",
             Some(prove(&earlier, &chunks)),
@@ -178,13 +141,13 @@ fn p12_knowing_every_hash_is_not_possession() {
         );
         assert_eq!(node.read(&upload.path()), Served::Absent, "{what}");
     }
-    let proof = prove(&grant.challenge, &chunks);
+    let proof = prove(&grant, &chunks);
     let outcome = pusher.commit(&grant, &upload, &ids, Some(proof));
     assert!(
         matches!(outcome, CommitOutcome::Ok { new_bytes: 0, .. }),
         "{outcome:?}"
     );
-    assert_eq!(node.read(&upload.path()), Served::Whole(upload.nar.clone()));
+    assert_serves(node, &upload);
 }
 
 /// A private path's chunks are reported as missing to a client with a token for another cache,
@@ -192,11 +155,9 @@ fn p12_knowing_every_hash_is_not_possession() {
 #[test]
 fn p12_a_token_reveals_no_chunk_that_its_holder_lacks() {
     let node = &TestNode::start();
-    node.cli()
-        .run(&["cache", "create", "private", "--private"])
-        .succeeds();
+    node.run_ok(&["cache", "create", "private", "--private"]);
     let upload = Upload::random(&mut Seed::for_test("p12_token"), "secret", 2_000_000);
-    upload.publish(node.address(), "private", &node.token());
+    node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let all: Vec<u32> = (0..).zip(&ids).map(|(at, _)| at).collect();
@@ -234,26 +195,22 @@ fn p12_a_token_reveals_no_chunk_that_its_holder_lacks() {
     }
     let outcome = pusher.commit(&grant, &upload, &ids, None);
     let as_if_absent = CommitOutcome::MissingChunks { missing: all };
-    assert_eq!(outcome, as_if_absent, "nor does a commit tell");
+    assert_eq!(outcome, as_if_absent, "a commit reveals nothing");
 
     let missing = missing(&challenge, &|at| chunks[at].clone());
     assert!(!missing.contains(&true), "its own chunks: {missing:?}");
-    let mut possession = Possession::new(&challenge);
-    chunks.iter().for_each(|chunk| possession.update(chunk));
-    let outcome = pusher.commit(&grant, &upload, &ids, Some(possession.finish()));
+    let outcome = pusher.commit(&grant, &upload, &ids, Some(prove(&grant, &chunks)));
     assert!(
         matches!(outcome, CommitOutcome::Ok { new_bytes: 0, .. }),
         "{outcome:?}"
     );
-    assert_eq!(node.read(&upload.path()), Served::Whole(upload.nar.clone()));
+    assert_serves(node, &upload);
 }
 
 /// Possession proofs do not defeat deduplication.
 #[test]
 fn p12_a_push_with_a_token_sends_only_what_is_missing() {
-    if !is_root("p12 push with a token") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let before = directory("p12-before", 16, 1 << 20, false);
     let after = directory("p12-after", 16, 1 << 20, true);
@@ -263,30 +220,22 @@ fn p12_a_push_with_a_token_sends_only_what_is_missing() {
     program::run(push.env("ATTIC_NODE_TOKEN", push_token(&node))).succeeds();
     let sent = proxy.request_bytes();
     assert!(sent < 4 << 20, "{sent} bytes: {:?}", proxy.summary());
-    assert!(matches!(node.read(&after), Served::Whole(_)));
+    node.read_whole(&after);
 }
 
 /// The chunks must add up to the announced NAR.
 #[test]
 fn a_commit_that_lies_about_its_nar_is_rejected() {
     let node = &TestNode::start();
-    let pusher = Pusher {
-        node,
-        token: node.token(),
-    };
+    let pusher = Pusher::admin(node);
     let mut seed = Seed::for_test("lying_commit");
     let upload = Upload::random(&mut seed, "announced", 900_000);
     let other = Upload::random(&mut seed, "other", 900_000);
-    other.publish(node.address(), "main", &pusher.token);
+    node.publish("main", &other);
     let chunks = chunks(&other.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let grant = pusher.plan(&upload, "main");
-    let key = HEXLOWER
-        .decode(grant.challenge.as_bytes())
-        .expect("hexadecimal digits");
-    let mut possession = Possession::new(&key.try_into().expect("32 bytes"));
-    chunks.iter().for_each(|chunk| possession.update(chunk));
-    let outcome = pusher.commit(&grant, &upload, &ids, Some(possession.finish()));
+    let outcome = pusher.commit(&grant, &upload, &ids, Some(prove(&grant, &chunks)));
     assert!(
         matches!(outcome, CommitOutcome::Rejected { .. }),
         "{outcome:?}"
@@ -305,17 +254,14 @@ fn a_commit_that_lies_about_its_nar_is_rejected() {
 #[test]
 fn p12_the_push_api_needs_the_token() {
     let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("push_token"), "x", b"x".as_slice());
-    let pusher = Pusher {
-        node,
-        token: node.token(),
-    };
+    let upload = Upload::file(&mut Seed::for_test("push_token"), "x", "x");
+    let pusher = Pusher::admin(node);
     let grant = pusher.plan(&upload, "main");
     for route in ["missing", "commit"] {
         for token in ["", "wrong"] {
             let target = format!("/_node/v1/push/{}/{route}", grant.id);
             let request = Request::post(&target, vec![0; 32]).token(token);
-            let response = request.send(node.address()).expect("an answer");
+            let response = node.send(request);
             let status = response.status;
             assert!(
                 matches!(status, 401 | 403),
@@ -334,17 +280,13 @@ fn p12_the_push_api_needs_the_token() {
 /// A private cache looks the same whether it has what a stranger asks for or not, and the same as
 /// a cache that does not exist.
 #[test]
-fn p12_a_stranger_cannot_tell_present_from_absent() {
+fn p12_a_stranger_cannot_distinguish_present_from_absent() {
     let node = &TestNode::start();
-    node.cli()
-        .run(&["cache", "create", "private", "--private"])
-        .succeeds();
+    node.run_ok(&["cache", "create", "private", "--private"]);
     let mut seed = Seed::for_test("p12_stranger");
-    let (present, absent) = (
-        Upload::random(&mut seed, "present", 90_000),
-        Upload::random(&mut seed, "absent", 90_000),
-    );
-    present.publish(node.address(), "private", &node.token());
+    let present = Upload::random(&mut seed, "present", 90_000);
+    let absent = Upload::random(&mut seed, "absent", 90_000);
+    node.publish("private", &present);
     let targets = |upload: &Upload| {
         let (hash, nar) = (&upload.hash, upload.nar_hash().nix32());
         [
@@ -362,30 +304,21 @@ fn p12_a_stranger_cannot_tell_present_from_absent() {
         if !token.is_empty() {
             request = request.token(token);
         }
-        let mut response = request.send(node.address()).expect("an answer");
-        response.headers.retain(|(name, _)| name != "date");
-        response
+        undated(node.send(request))
     };
     for (one, other) in targets(&present).iter().zip(&targets(&absent)) {
         for method in ["GET", "HEAD", "PUT", "DELETE"] {
             for token in ["", "wrong"] {
                 let wanted = ask(method, "private", one, token);
                 assert!(wanted.status >= 400, "{method} {one}: {}", wanted.status);
-                assert_eq!(
-                    wanted,
-                    ask(method, "private", other, token),
-                    "{method} {one}"
-                );
-                assert_eq!(
-                    wanted,
-                    ask(method, "no-such", other, token),
-                    "{method} {one}"
-                );
+                for cache in ["private", "no-such"] {
+                    assert_eq!(wanted, ask(method, cache, other, token), "{method} {one}");
+                }
             }
         }
     }
     let narinfo = Request::get(&present.narinfo_target("private")).token(&node.token());
-    assert_eq!(narinfo.send(node.address()).expect("an answer").status, 200);
-    let stranger = served::read(node.address(), "main", &present.hash).expect("an answer");
+    assert_eq!(node.send(narinfo).status, 200);
+    let stranger = node.read(&present.hash);
     assert_eq!(stranger, Served::Absent, "another cache does not have it");
 }

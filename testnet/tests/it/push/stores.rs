@@ -4,19 +4,16 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use tempfile::TempDir;
 use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, is_root};
-use testnet::served::Served;
+use testnet::program;
+use testnet::sys::{base_name, temp_dir};
 
 /// A Nix that never saw the output finds it by its realisation: another build of it would give another path.
 #[test]
 fn outputs_of_content_addressed_derivations_are_not_built_again() {
-    if !is_root("realisations") {
-        return;
-    }
+    require_root!();
     let cluster = Cluster::joined_with_config(2, "[mesh]\ndeadline = \"5s\"\n");
     let node = &cluster[0];
     let expression = "derivation { name = \"ca\"; system = builtins.currentSystem; builder = \"/bin/sh\"; \
@@ -41,7 +38,7 @@ fn outputs_of_content_addressed_derivations_are_not_built_again() {
 /// Nix names paths by its store directory, and a cache is made for one such directory.
 #[test]
 fn a_store_outside_nix_store_is_pushed_to_a_cache_of_its_own() {
-    let (node, dir) = (TestNode::start(), TempDir::new().expect("make a directory"));
+    let (node, dir) = (TestNode::start(), temp_dir());
     let dir = dir.path().canonicalize().expect("a directory");
     let [store, state] = ["store", "var/nix"].map(|name| dir.join(name));
     let at_store = |command: &mut Command| {
@@ -61,10 +58,10 @@ fn a_store_outside_nix_store_is_pushed_to_a_cache_of_its_own() {
     let cli = node.cli();
     let refused = at_store(&mut cli.push_command(&[path])).exits_with(1);
     let create = format!("cache create NAME --store-dir {}", store.display());
-    refused.says(&create);
+    refused.prints(&create);
     let create = create.replace("NAME", "elsewhere");
     let create: Vec<&str> = create.split(' ').collect();
-    cli.run(&create).succeeds();
+    cli.run_ok(&create);
     at_store(&mut cli.command(&["push", "elsewhere", path])).succeeds();
 
     let nix = NixClient::host()
@@ -78,10 +75,8 @@ fn a_store_outside_nix_store_is_pushed_to_a_cache_of_its_own() {
 /// `push` takes the same arguments as `nix path-info`.
 #[test]
 fn an_output_of_a_flake_is_pushed_by_its_name() {
-    if !is_root("push a flake's output") {
-        return;
-    }
-    let (node, flake) = (TestNode::start(), TempDir::new().expect("make a directory"));
+    require_root!();
+    let (node, flake) = (TestNode::start(), temp_dir());
     let text = "{ outputs = _: { packages.x86_64-linux.default = derivation { name = \"named\"; \
                 system = \"x86_64-linux\"; builder = \"/bin/sh\"; args = [ \"-c\" \"echo named > $out\" ]; }; }; }";
     fs::write(flake.path().join("flake.nix"), text).expect("write a flake");
@@ -89,25 +84,21 @@ fn an_output_of_a_flake_is_pushed_by_its_name() {
     let built = NixClient::host().run("nix", &["build", "--no-link", &name]);
     built.succeeds();
     node.push(&[&name]).succeeds();
-    let printed = NixClient::host()
-        .run("nix", &["path-info", &name])
-        .succeeds();
+    let printed = NixClient::host().run_ok("nix", &["path-info", &name]);
     let path = printed.stdout.trim();
-    assert!(matches!(node.read(path), Served::Whole(_)), "{path}");
+    node.read_whole(path);
 }
 
 #[test]
 fn a_push_warns_of_a_path_that_newer_versions_of_nix_cannot_fetch() {
-    if !is_root("deep tree") {
-        return;
-    }
-    let (node, dir) = (TestNode::start(), TempDir::new().expect("make a directory"));
+    require_root!();
+    let (node, dir) = (TestNode::start(), temp_dir());
     let [deep, flat] = [70, 5].map(|levels| {
         let root = dir.path().join(format!("{levels}-levels"));
         fs::create_dir_all(root.join(vec!["d"; levels].join("/"))).expect("make a tree");
         NixClient::host().add(&[root]).remove(0)
     });
-    let warning = format!("cannot fetch {}", deep.trim_start_matches("/nix/store/"));
-    let pushed = node.push(&[&deep, &flat]).succeeds().says(&warning);
+    let warning = format!("cannot fetch {}", base_name(&deep));
+    let pushed = node.push(&[&deep, &flat]).succeeds().prints(&warning);
     assert_eq!(pushed.stderr.matches("cannot fetch").count(), 1, "{pushed}");
 }

@@ -3,28 +3,25 @@
 use std::fs::File;
 use std::process::{Command, Stdio};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, is_root};
+use testnet::program;
 use testnet::seed::Seed;
 use testnet::served::Served;
+use testnet::sys::{base_name, temp_dir};
+
+use crate::support::{json_lines, root_and_leaf};
 
 fn two_paths(name: &str) -> Vec<String> {
     let contents = Seed::new(66).bytes(200_000);
     let (one, two) = (format!("{name}-one"), format!("{name}-two"));
-    NixClient::host().add_files(&[(&one, &contents), (&two, b"two")])
-}
-
-fn base_name(path: &str) -> &str {
-    path.trim_start_matches("/nix/store/")
+    NixClient::host().add_files([(one, contents), (two, b"two".to_vec())])
 }
 
 #[test]
 fn p6_without_a_terminal_output_is_plain_and_matches_attic() {
-    if !is_root("p6 words") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-words");
     let first = node.push(&paths).succeeds();
@@ -34,31 +31,23 @@ fn p6_without_a_terminal_output_is_plain_and_matches_attic() {
     );
     assert_eq!(first.stdout, "", "stdout is for data");
     let first = first
-        .says("Pushing 2 paths to \"main\"")
-        .says("0 already cached, 0 in upstream");
-    paths
-        .iter()
-        .for_each(|path| assert!(first.stderr.contains(base_name(path)), "{path}: {first}"));
+        .prints("Pushing 2 paths to \"main\"")
+        .prints("0 already cached, 0 in upstream");
+    for path in &paths {
+        assert!(first.stderr.contains(base_name(path)), "{path}: {first}");
+    }
     node.push(&paths)
         .succeeds()
-        .says("2 already cached, 0 in upstream");
+        .prints("2 already cached, 0 in upstream");
 }
 
 #[test]
 fn p6_json_events_name_every_path() {
-    if !is_root("p6 json") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-json");
-    let outcome = node
-        .cli()
-        .run(&["push", "--json", "main", &paths[0], &paths[1]])
-        .succeeds();
-    let events: Vec<Value> = outcome
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}")))
-        .collect();
+    let outcome = node.run_ok(&["push", "--json", "main", &paths[0], &paths[1]]);
+    let events = json_lines(&outcome);
     let [plan, ends @ .., done] = events.as_slice() else {
         panic!("a plan, and how it ended: {outcome}")
     };
@@ -74,51 +63,35 @@ fn p6_json_events_name_every_path() {
     for (path, size) in paths.iter().zip([200_000, 3]) {
         let end = ends.iter().find(|end| end["path"] == base_name(path));
         let end = end.unwrap_or_else(|| panic!("{path}: {outcome}"));
-        assert_eq!(
-            (&end["event"], &end["status"]),
-            (&json!("path"), &json!("pushed"))
-        );
+        assert_eq!(end["event"], "path");
+        assert_eq!(end["status"], "pushed");
         let nar_size = end["nar_size"].as_u64().expect("a number");
         assert!((size..size + 200).contains(&nar_size), "{end}");
         assert_eq!(end["sent_bytes"], nar_size, "{end}");
         assert!(end["millis"].is_u64(), "{end}");
     }
 
-    let again = node
-        .cli()
-        .run(&["push", "--json", "main", &paths[0], &paths[1]])
-        .succeeds();
-    let events: Vec<Value> = again
-        .lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
-        .collect();
+    let again = node.run_ok(&["push", "--json", "main", &paths[0], &paths[1]]);
+    let events = json_lines(&again);
     let [plan, ends @ .., done] = events.as_slice() else {
         panic!("a plan, and what was there: {again}")
     };
-    assert_eq!(
-        (&plan["event"], &plan["cached"]),
-        (&json!("plan"), &json!(2))
-    );
-    assert_eq!(
-        (&done["event"], &done["cached"]),
-        (&json!("done"), &json!(2))
-    );
+    assert_eq!(plan["event"], "plan");
+    assert_eq!(plan["cached"], 2);
+    assert_eq!(done["event"], "done");
+    assert_eq!(done["cached"], 2);
     assert_eq!(ends.len(), 2, "{again}");
     for path in &paths {
         let end = ends.iter().find(|end| end["path"] == base_name(path));
         let end = end.unwrap_or_else(|| panic!("{path}: {again}"));
-        assert_eq!(
-            (&end["event"], &end["status"]),
-            (&json!("path"), &json!("cached"))
-        );
+        assert_eq!(end["event"], "path");
+        assert_eq!(end["status"], "cached");
     }
 }
 
 #[test]
 fn p6_the_deduplicated_share_is_reported() {
-    if !is_root("p6 share") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let (shared, own) = (Seed::new(67).bytes(6 << 20), Seed::new(68).bytes(2 << 20));
     let host = NixClient::host();
@@ -127,33 +100,20 @@ fn p6_the_deduplicated_share_is_reported() {
     let part = host.add_file("p6-share-part", &[shared.as_slice(), &own].concat());
     node.push(&[&whole]).succeeds();
     let name = base_name(&same[0]);
-    node.cli()
-        .run(&["push", "main", "--no-closure", &same[0]])
-        .succeeds()
-        .says(&format!("✅ {name} (deduplicated)"));
+    node.run_ok(&["push", "main", "--no-closure", &same[0]])
+        .prints(&format!("✅ {name} (deduplicated)"));
     let outcome = node.push(&[&part]).succeeds();
-    let line = outcome
-        .stderr
-        .lines()
-        .find(|line| line.contains("p6-share-part"));
-    let share = line
-        .and_then(|line| {
-            line.strip_suffix("% deduplicated)")?
-                .rsplit(' ')
-                .next()?
-                .parse()
-                .ok()
-        })
-        .unwrap_or_else(|| panic!("{outcome}"));
+    let mut lines = outcome.stderr.lines();
+    let line = lines.find(|line| line.contains("p6-share-part"));
+    let share = line.and_then(|line| line.strip_suffix("% deduplicated)")?.rsplit(' ').next());
+    let share = share.and_then(|share| share.parse().ok()).unwrap_or(0.0);
     assert!((65.0..75.1f64).contains(&share), "{outcome}");
 }
 
 /// On a terminal, progress bars are drawn in addition to the messages.
 #[test]
 fn p6_on_a_terminal_bars_are_drawn() {
-    if !is_root("p6 terminal") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let large = NixClient::host().add_file("p6-terminal", &Seed::new(69).bytes(64 << 20));
     let push = node.cli().push_command(&[&large]);
@@ -186,16 +146,14 @@ fn p6_on_a_terminal_bars_are_drawn() {
     let bar = drawn.find("p6-terminal").expect("the path is named");
     let done = drawn.find(&format!("✅ {}", base_name(&large)));
     assert!(done.is_some_and(|done| bar < done), "no bar: {outcome}");
-    let outcome = outcome.says("All done!");
+    let outcome = outcome.prints("All done!");
     assert!(!outcome.stdout.contains("panicked"), "{outcome}");
 }
 
 /// Every skip has its reason, and the node keeps nothing open for a dry run.
 #[test]
 fn p6_a_dry_run_explains_every_path() {
-    if !is_root("p6 reasons") {
-        return;
-    }
+    require_root!();
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let paths = two_paths("p6-reasons");
     let large = NixClient::host().add_file("p6-reasons-large", &Seed::new(70).bytes(2 << 20));
@@ -203,7 +161,7 @@ fn p6_a_dry_run_explains_every_path() {
     let names = [&paths[0], &paths[1], &large].map(|path| base_name(path));
     let push = ["push", "main", "--dry-run", &paths[0], &paths[1], &large];
     // Same exit code as the real push.
-    let dry = node.cli().run(&push).exits_with(1);
+    let dry = node.run(&push).exits_with(1);
     let mut lines: Vec<&str> = dry.lines().collect();
     lines.sort_unstable();
     let mut wanted = [
@@ -216,17 +174,11 @@ fn p6_a_dry_run_explains_every_path() {
     ];
     wanted.sort_unstable();
     assert_eq!(lines, wanted, "{dry}");
-    let dry = dry.says("1 path to push, 1 to skip; nothing was pushed");
-    dry.says("1 path cannot be pushed");
+    let dry = dry.prints("1 path to push, 1 to skip; nothing was pushed");
+    dry.prints("1 path cannot be pushed");
 
-    let dry = node
-        .cli()
-        .run(&[&push[..], &["--json"]].concat())
-        .exits_with(1);
-    let events: Vec<Value> = dry
-        .lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
-        .collect();
+    let dry = node.run(&[&push[..], &["--json"]].concat()).exits_with(1);
+    let events = json_lines(&dry);
     let wanted = json!({
         "event": "plan", "cache": "main", "send": 1, "cached": 1, "upstream": 0, "too_large": 1,
     });
@@ -249,53 +201,40 @@ fn p6_a_dry_run_explains_every_path() {
 
 #[test]
 fn p6_a_dry_run_sends_nothing() {
-    if !is_root("p6 dry run") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-dry");
-    let dry = node
-        .cli()
-        .run(&["push", "--dry-run", "main", &paths[0], &paths[1]])
-        .succeeds();
-    paths
-        .iter()
-        .for_each(|path| assert!(dry.stdout.contains(base_name(path)), "{path}: {dry}"));
+    let dry = node.run_ok(&["push", "--dry-run", "main", &paths[0], &paths[1]]);
+    for path in &paths {
+        assert!(dry.stdout.contains(base_name(path)), "{path}: {dry}");
+    }
     assert_eq!(node.read(&paths[0]), Served::Absent);
     assert_eq!(node.usage().store.chunks, 0);
 }
 
 #[test]
 fn p6_paths_may_come_on_standard_input() {
-    if !is_root("p6 stdin") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-stdin");
-    let dir = tempfile::TempDir::new().expect("make a directory");
+    let dir = temp_dir();
     let list = dir.path().join("list");
     let lines = format!("  {}\r\n\n{}", paths[0], paths[1]);
     std::fs::write(&list, lines).expect("write a list");
     let mut command = node.cli().command(&["push", "--stdin", "main"]);
     let list = Stdio::from(File::open(list).expect("open the list"));
     program::start_reading(&mut command, list).wait().succeeds();
-    paths
-        .iter()
-        .for_each(|path| assert!(matches!(node.read(path), Served::Whole(_)), "{path}"));
+    for path in &paths {
+        node.read_whole(path);
+    }
 }
 
 #[test]
 fn p6_without_closure_only_what_is_named_is_pushed() {
-    if !is_root("p6 no closure") {
-        return;
-    }
+    require_root!();
     let node = TestNode::start();
-    let expression = "let leaf = run \"p6-leaf\" ''echo x > $out''; in \
-                      run \"p6-root\" ''echo ${leaf} > $out''";
-    let root = NixClient::host().build(expression).remove(0);
-    node.cli()
-        .run(&["push", "--no-closure", "main", &root])
-        .succeeds();
+    let (root, _) = root_and_leaf("p6");
+    node.run_ok(&["push", "--no-closure", "main", &root]);
     assert_eq!(node.usage().caches[0].paths, 1);
     node.push(&[&root]).succeeds();
     assert_eq!(node.usage().caches[0].paths, 2);

@@ -1,11 +1,12 @@
-//! Which paths are offered, to which members, and when.
+//! The choice of the paths to offer, of the members that see them, and of the time.
 
 use std::fs;
 
 use attic_node_core::api::sharing::ShareState;
 use testnet::nix::KeyPair;
 use testnet::office::Office;
-use testnet::program::soon;
+use testnet::program::{soon, until};
+use testnet::sys::temp_dir;
 
 use super::PATIENT;
 
@@ -18,34 +19,25 @@ fn only_paths_with_a_public_signature_are_offered() {
     hidden.extend(
         ["unsigned", "foreign", "forged"].map(|name| office.stores[0].add_file(name, b"x")),
     );
-    office.sign(0, &hidden[4], &KeyPair::generate("employer-1"));
+    office.stores[0].sign(&hidden[4], &KeyPair::generate("employer-1"));
     let path = office.install(&[0], "tool-1.0", b"x");
     for dry_run in [
         ["share", "on", "--dry-run"],
         ["up", "--share-store", "--dry-run"],
     ] {
-        assert_eq!(
-            office.nodes[0].cli().run(&dry_run).succeeds().stdout.trim(),
-            path
-        );
+        assert_eq!(office.nodes[0].run_ok(&dry_run).stdout.trim(), path);
     }
-    office.sign(0, &hidden[5], &KeyPair::generate("public-1"));
+    office.stores[0].sign(&hidden[5], &KeyPair::generate("public-1"));
     office.await_offer(1, 1, &office.install(&[0], "last", b"x"));
     for path in hidden {
         assert_eq!(office.look_up(1, "main", &path), None, "{path}");
     }
 
     let root = office.stores[0].physical("/");
-    office.nodes[1]
-        .cli()
-        .run(&["push", "main", &path, "--store", root.to_str().unwrap()])
-        .succeeds();
-    office.nodes[1]
-        .cli()
-        .run(&["quarantine", "main", &path])
-        .succeeds();
-    soon("the quarantine to cover stores", || {
-        office.look_up(1, "main", &path).is_none().then_some(())
+    office.nodes[1].run_ok(&["push", "main", &path, "--store", root.to_str().unwrap()]);
+    office.nodes[1].run_ok(&["quarantine", "main", &path]);
+    until("the quarantine to cover stores", || {
+        office.look_up(1, "main", &path).is_none()
     });
 }
 
@@ -58,20 +50,11 @@ fn a_path_of_a_private_cache_is_offered_to_its_readers_alone() {
             .join(node, &office.nodes.invite(0, &["--read", readable]))
             .succeeds();
     }
-    office.nodes[0]
-        .cli()
-        .run(&[
-            "cache",
-            "create",
-            "team",
-            "--private",
-            "--key-file",
-            &key.secret_file(),
-        ])
-        .succeeds();
+    let file = key.secret_file();
+    office.nodes[0].run_ok(&["cache", "create", "team", "--private", "--key-file", &file]);
     let private = office.stores[0].add_file("product", b"x");
-    office.sign(0, &private, &key);
-    office.sign(0, &private, &office.key);
+    office.stores[0].sign(&private, &key);
+    office.stores[0].sign(&private, &office.key);
     let public = office.install(&[0], "tool", b"x");
     let url = soon("the reader to find it", || {
         office.look_up(1, "team", &private)
@@ -81,7 +64,6 @@ fn a_path_of_a_private_cache_is_offered_to_its_readers_alone() {
         assert_eq!(
             office.nodes[node]
                 .get(&url.replace("/team/", "/main/"))
-                .unwrap()
                 .status,
             404
         );
@@ -94,7 +76,7 @@ fn a_path_of_a_private_cache_is_offered_to_its_readers_alone() {
 
 #[test]
 fn sharing_pauses_by_hand_and_by_a_hook_and_each_direction_can_be_off() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir();
     let battery = dir.path().join("on-battery");
     let mut office = Office::new(&[
         &format!("take = false\npause-when = 'test -e {battery:?}'\n{PATIENT}"),
@@ -104,20 +86,17 @@ fn sharing_pauses_by_hand_and_by_a_hook_and_each_direction_can_be_off() {
     office.await_status(1, |status| status.offer.paths == 1);
     let url = office.await_offer(1, 1, &path);
     assert_eq!(office.look_up(0, "main", &other), None);
-    office.nodes[1].cli().run(&["share", "off"]).succeeds();
+    office.nodes[1].run_ok(&["share", "off"]);
 
-    office.nodes[0].cli().run(&["share", "pause"]).succeeds();
-    assert_eq!(office.nodes[1].get(&url).unwrap().status, 404);
+    office.nodes[0].run_ok(&["share", "pause"]);
+    assert_eq!(office.nodes[1].get(&url).status, 404);
     office.nodes[0].stop();
     office.nodes[0].start_again();
     assert_eq!(
         office.status(0).offer.state,
         ShareState::Paused { until: None }
     );
-    office.nodes[0]
-        .cli()
-        .run(&["share", "pause", "1s"])
-        .succeeds();
+    office.nodes[0].run_ok(&["share", "pause", "1s"]);
     office.await_offer(1, 1, &path);
 
     fs::write(battery, "").unwrap();

@@ -5,9 +5,10 @@ use std::os::unix::fs::symlink;
 
 use testnet::node::TestNode;
 use testnet::office::Office;
-use testnet::program::{self, soon, user_cache};
+use testnet::program::{self, until, user_cache};
+use testnet::sys::temp_dir;
 
-use super::{PATIENT, whole};
+use super::PATIENT;
 
 #[test]
 fn half_a_million_paths_take_ten_bits_each() {
@@ -23,7 +24,7 @@ fn half_a_million_paths_take_ten_bits_each() {
         (500_000..625_000).contains(&status.filter_bytes)
     });
     assert_eq!(office.status(0).offer.paths, 500_001);
-    whole(&office, 1, &path);
+    office.nodes[1].read_whole(&path);
     assert!(office.nodes[0].rss_peak() < 200 << 20);
 }
 
@@ -36,7 +37,7 @@ fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
     {
         let mut office = Office::new(&[PATIENT; 2]);
         let path = office.install(&[0], "tool", b"x");
-        let (root, store) = (tempfile::tempdir().unwrap(), &office.stores[0]);
+        let (root, store) = (temp_dir(), &office.stores[0]);
         let socket = root.path().join("nix/var/nix/daemon-socket/socket");
         fs::create_dir_all(socket.parent().unwrap()).unwrap();
         symlink(store.physical("/nix/store"), root.path().join("nix/store")).unwrap();
@@ -45,7 +46,7 @@ fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
                 .command(&format!("{bin}nix-daemon"), &[])
                 .env("NIX_DAEMON_SOCKET_PATH", &socket),
         );
-        soon("the daemon to listen", || socket.exists().then_some(()));
+        until("the daemon to listen", || socket.exists());
         office.nodes[0].stop();
         office.nodes[0].configure(&format!(
             "[nix-store]\nroot = {:?}\npublic-keys = [{:?}]",
@@ -55,27 +56,23 @@ fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
         office.nodes[0].start_again();
         office.await_status(0, |status| status.offer.paths == 1);
         office.await_offer(1, 1, &path);
-        whole(&office, 1, &path);
+        office.nodes[1].read_whole(&path);
         store
             .run(&format!("{bin}nix-store"), &["--delete", &path])
             .fails();
         office.nodes[0].stop();
         daemon.kill();
-        store
-            .run(&format!("{bin}nix-store"), &["--delete", &path])
-            .succeeds();
+        store.run_ok(&format!("{bin}nix-store"), &["--delete", &path]);
     }
 }
 
 #[test]
 fn a_missing_store_is_reported() {
     let node = TestNode::with_config("[nix-store]\nroot = \"/nowhere\"");
-    node.cli()
-        .run(&["share", "on"])
-        .says("not readable (read /nowhere/nix/var/nix/db/db.sqlite");
+    node.run(&["share", "on"])
+        .prints("not readable (read /nowhere/nix/var/nix/db/db.sqlite");
     assert!(
-        node.cli()
-            .run(&["doctor"])
+        node.run(&["doctor"])
             .stdout
             .contains("The Nix store cannot be shared")
     );

@@ -3,13 +3,13 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use testnet::http::{Connection, Request};
+use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::office::Office;
-use testnet::program;
+use testnet::program::{self, until};
 use testnet::served::Served;
 
-use super::{PATIENT, noise, whole};
+use super::{PATIENT, noise};
 
 fn damage(office: &Office, owner: usize, path: &str) {
     let file = File::options()
@@ -24,9 +24,9 @@ fn a_url_serves_ranges_outlasts_a_restart_and_takes_no_disk() {
     let path = office.install(&[0], "tool-1.0", &noise(2 << 20));
     let url = office.await_offer(1, 1, &path);
     let packs = [0, 1].map(|node| office.nodes[node].pack_bytes());
-    let nar = whole(&office, 1, &path);
-    assert_eq!(office.status(1).taken_bytes >> 20, 2);
-    assert_eq!(office.status(0).served_bytes, nar.len() as u64);
+    let nar = office.nodes[1].read_whole(&path);
+    office.await_status(1, |status| status.taken_bytes >> 20 == 2);
+    office.await_status(0, |status| status.served_bytes == nar.len() as u64);
     assert_eq!([0, 1].map(|node| office.nodes[node].pack_bytes()), packs);
     assert_eq!(
         office.look_up(0, "main", &path),
@@ -37,15 +37,11 @@ fn a_url_serves_ranges_outlasts_a_restart_and_takes_no_disk() {
     office.nodes[1].stop();
     office.nodes[1].start_again();
     office.nodes.wait_connected(&[0, 1]);
-    let part = office.nodes[1]
-        .send(Request::get(&url).header("Range", "bytes=500000-1199999"))
-        .unwrap();
+    let part = office.nodes[1].send(Request::get(&url).header("Range", "bytes=500000-1199999"));
     assert!(part.status == 206 && part.body == nar[500_000..1_200_000]);
 
-    office.stores[0]
-        .run("nix-store", &["--delete", &path])
-        .succeeds();
-    assert_eq!(office.nodes[1].get(&url).unwrap().status, 404);
+    office.stores[0].run_ok("nix-store", &["--delete", &path]);
+    assert_eq!(office.nodes[1].get(&url).status, 404);
     assert_eq!(office.status(0).offer.damaged, []);
 }
 
@@ -56,19 +52,17 @@ fn damage_is_refused_named_and_repaired_from_another_store() {
     let path = office.install(&[0, 1], "tool-1.0", &contents);
     office.await_offer(2, 2, &path);
     damage(&office, 0, &path);
-    whole(&office, 2, &path);
+    office.nodes[2].read_whole(&path);
     office.await_status(0, |status| status.offer.damaged.len() == 1);
     assert_eq!(office.status(0).served_bytes, 0);
-    let status = office.nodes[0].cli().run(&["status"]).stdout;
+    let status = office.nodes[0].run(&["status"]).stdout;
     assert!(
         status.contains(&path) && status.contains("--repair-path"),
         "{status}"
     );
 
     office.await_offer(0, 1, &path);
-    office.stores[0]
-        .run("nix-store", &["--repair-path", &path])
-        .succeeds();
+    office.stores[0].run_ok("nix-store", &["--repair-path", &path]);
     office.await_status(0, |status| status.offer.damaged.is_empty());
 
     // Node 1 has checked the path by now.
@@ -82,22 +76,14 @@ fn a_large_nar_comes_from_two_stores_and_outlasts_the_sleep_of_one() {
     let office = Office::new(&[PATIENT; 3]);
     let contents = vec![7; 70 << 20];
     let url = office.await_offer(2, 2, &office.install(&[0, 1], "large", &contents));
-    let address = office.nodes[2].address();
-    let mut client = office.nodes[2]
-        .place()
-        .enter(|| Connection::open(address).unwrap());
+    let mut client = office.nodes[2].connect();
     // One owner may still be checking the NAR when the other has sent all of it.
-    program::soon("both stores to send", || {
+    until("both stores to send", || {
         let before = [0, 1].map(|owner| office.status(owner).served_bytes);
-        client.download(&url).unwrap();
-        (0..2)
-            .all(|owner| office.status(owner).served_bytes > before[owner])
-            .then_some(())
+        client.download(&url);
+        (0..2).all(|owner| office.status(owner).served_bytes > before[owner])
     });
-    client
-        .send_raw(format!("GET {url} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())
-        .unwrap();
-    assert_eq!(client.read_head().unwrap().status, 200);
+    client.begin_download(&url);
     office.nodes[0].freeze();
     assert!(client.read_body(contents.len() + 112).unwrap()[96..].starts_with(&contents));
 }
@@ -111,12 +97,11 @@ fn a_copy_is_kept_on_request_and_the_upload_limit_holds() {
     let path = office.install(&[0], "tool-1.0", &noise(2 << 20));
     office.await_offer(1, 1, &path);
     let started = std::time::Instant::now();
-    whole(&office, 1, &path);
+    office.nodes[1].read_whole(&path);
     assert!(started.elapsed().as_secs() >= 1);
-    assert_eq!(
-        office.nodes[1].cli().run(&["ls", "main"]).stdout.trim(),
-        path
-    );
+    until("the copy to be stored", || {
+        office.nodes[1].run(&["ls", "main"]).stdout.trim() == path
+    });
 }
 
 #[test]
@@ -144,23 +129,13 @@ fn a_push_and_a_download_take_chunks_from_an_older_build() {
             .cli()
             .command(&["push", "main", &path, "--endpoint", &endpoint, "--store"]);
     program::run(push.arg(builder.physical("/"))).succeeds();
-    assert!(
-        office.nodes[0]
-            .metric("attic_node_push_received_bytes_total")
-            .unwrap()
-            < 1e6
-    );
+    let received = office.nodes[0].metric("attic_node_push_received_bytes_total");
+    assert!(received.unwrap() < 1e6);
 
     for (node, sources, reuses) in [(1, 1, true), (2, 2, false)] {
         office.await_offer(node, sources, &path);
-        whole(&office, node, &path);
-        let received = office.nodes[node]
-            .metric("attic_node_mesh_bulk_received_bytes")
-            .unwrap();
-        assert_eq!(
-            received < 1e6,
-            reuses,
-            "node {node} received {received} bytes"
-        );
+        office.nodes[node].read_whole(&path);
+        let received = office.nodes[node].mesh_metric("bulk_received_bytes");
+        assert_eq!(received < 1e6, reuses, "node {node}: {received} bytes");
     }
 }
