@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Stdio};
 
 use data_encoding::BASE64;
 use serde_json::{Value, json};
@@ -11,11 +10,12 @@ use tempfile::TempDir;
 
 use crate::http::Request;
 use crate::netns::Place;
-use crate::program::soon;
+use crate::program::{Daemon, soon};
+use crate::sys::temp_dir;
 
 /// One tab. Chromium ends when this is dropped.
 pub struct Browser {
-    driver: Child,
+    _driver: Daemon,
     place: Place,
     address: SocketAddr,
     session: String,
@@ -25,29 +25,14 @@ pub struct Browser {
 impl Browser {
     /// Starts Chromium on a host of a test network, from which it reaches nothing else.
     pub fn start(place: &Place) -> Browser {
-        let home = TempDir::new().expect("make a directory");
+        let home = temp_dir();
         let log = home.path().join("log");
         let mut command = place.command("chromedriver");
-        command
-            .arg("--port=0")
-            .env("HOME", home.path())
-            .env("TMPDIR", home.path());
-        let driver = command
-            .stdin(Stdio::null())
-            .stdout(fs::File::create(&log).expect("create"))
-            .spawn()
-            .expect("run chromedriver");
-        let port = soon("chromedriver to listen", || {
-            let text = fs::read_to_string(&log).ok()?;
-            text.split_once("successfully on port ")?
-                .1
-                .split_once('.')?
-                .0
-                .parse::<u16>()
-                .ok()
-        });
+        command.envs([("HOME", home.path()), ("TMPDIR", home.path())]);
+        let driver = Daemon::start(command.arg("--port=0"), &log);
+        let port: u16 = driver.wait_for_logged("successfully on port ", '.');
         let mut browser = Browser {
-            driver,
+            _driver: driver,
             place: place.clone(),
             address: ([127, 0, 0, 1], port).into(),
             session: "/session".to_owned(),
@@ -59,11 +44,9 @@ impl Browser {
             "--disable-component-update",
             "--hide-scrollbars",
         ];
-        args.extend(
-            rustix::process::geteuid()
-                .is_root()
-                .then_some("--no-sandbox"),
-        );
+        if rustix::process::geteuid().is_root() {
+            args.push("--no-sandbox");
+        }
         let wanted = json!({ "goog:chromeOptions": { "args": args } });
         let session = browser.must("", json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.session = format!("/session/{}", session["sessionId"].as_str().expect("an id"));
@@ -77,10 +60,8 @@ impl Browser {
 
     /// The value of a JavaScript expression.
     pub fn value(&self, expression: &str) -> Value {
-        self.must(
-            "/execute/sync",
-            json!({ "script": format!("return {expression}"), "args": [] }),
-        )
+        let script = json!({ "script": format!("return {expression}"), "args": [] });
+        self.must("/execute/sync", script)
     }
 
     /// Waits until the page shows `text`, and returns all its text.
@@ -95,19 +76,15 @@ impl Browser {
     /// Activates a link or button with the keyboard.
     #[track_caller]
     pub fn press(&self, label: &str) {
-        self.type_into(
-            &format!("//*[self::a or self::button][starts-with(., '{label}')]"),
-            "",
-        );
+        let control = format!("//*[self::a or self::button][starts-with(., '{label}')]");
+        self.type_into(&control, "");
     }
 
     /// Types into a field, and submits its form.
     #[track_caller]
     pub fn submit(&self, label: &str, text: &str) {
-        self.type_into(
-            &format!("//label[starts-with(., '{label}')]/input"),
-            &format!("{SELECT_ALL}{text}"),
-        );
+        let field = format!("//label[starts-with(., '{label}')]/input");
+        self.type_into(&field, &format!("{SELECT_ALL}{text}"));
     }
 
     /// Saves the page as a dark phone and a light desktop show it. Neither may scroll sideways.
@@ -121,23 +98,15 @@ impl Browser {
             let screen =
                 json!({ "width": width, "height": 700, "deviceScaleFactor": 1, "mobile": false });
             devtools("Emulation.setDeviceMetricsOverride", screen);
-            let feature = json!({ "name": "prefers-color-scheme", "value": scheme });
-            devtools(
-                "Emulation.setEmulatedMedia",
-                json!({ "features": [feature] }),
-            );
-            assert_eq!(
-                self.value("document.documentElement.scrollWidth"),
-                width,
-                "{name}"
-            );
-            let shot = devtools(
-                "Page.captureScreenshot",
-                json!({ "captureBeyondViewport": true }),
-            );
-            let png = BASE64
-                .decode(shot["data"].as_str().expect("a picture").as_bytes())
-                .expect("base64");
+            let media =
+                json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+            devtools("Emulation.setEmulatedMedia", media);
+            let page_width = self.value("document.documentElement.scrollWidth");
+            assert_eq!(page_width, width, "{name}");
+            let whole_page = json!({ "captureBeyondViewport": true });
+            let shot = devtools("Page.captureScreenshot", whole_page);
+            let png = shot["data"].as_str().expect("a picture");
+            let png = BASE64.decode(png.as_bytes()).expect("base64");
             fs::write(dir.join(format!("{name}-{scheme}.png")), png).expect("save a picture");
         }
     }
@@ -146,15 +115,11 @@ impl Browser {
     fn type_into(&self, xpath: &str, text: &str) {
         // The element may not be there yet, or be replaced between the two requests.
         soon(xpath, || {
-            let found = self
-                .ask("/element", json!({ "using": "xpath", "value": xpath }))
-                .ok()?;
+            let query = json!({ "using": "xpath", "value": xpath });
+            let found = self.ask("/element", query).ok()?;
             let id = found.as_object()?.values().next()?.as_str()?;
-            self.ask(
-                &format!("/element/{id}/value"),
-                json!({ "text": format!("{text}{ENTER}") }),
-            )
-            .ok()
+            let keys = json!({ "text": format!("{text}{ENTER}") });
+            self.ask(&format!("/element/{id}/value"), keys).ok()
         });
     }
 
@@ -164,11 +129,8 @@ impl Browser {
     }
 
     fn ask(&self, route: &str, body: Value) -> Result<Value, Box<dyn std::error::Error>> {
-        let (request, address) = (
-            Request::post(&format!("{}{route}", self.session), body.to_string()),
-            self.address,
-        );
-        let response = self.place.enter(|| request.send(address))?;
+        let request = Request::post(&format!("{}{route}", self.session), body.to_string());
+        let response = self.place.enter(|| request.send(self.address))?;
         match response.status {
             200 => Ok(serde_json::from_slice::<Value>(&response.body)?["value"].take()),
             _ => Err(response.text().into()),
@@ -184,8 +146,6 @@ impl Drop for Browser {
         }
         let (request, address) = (Request::new("DELETE", &self.session), self.address);
         let _ = self.place.enter(|| request.send(address));
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
     }
 }
 
