@@ -96,10 +96,8 @@ pub enum Mode {
 impl Mode {
     /// Its name on the command line.
     pub fn word(self) -> String {
-        let value = self.to_possible_value();
-        value
-            .map(|value| value.get_name().to_owned())
-            .unwrap_or_default()
+        let value = self.to_possible_value().expect("no mode is skipped");
+        value.get_name().to_owned()
     }
 }
 
@@ -142,8 +140,8 @@ pub async fn run(args: VillainArgs) -> Result<(), Box<dyn Error>> {
     )?;
     match args.mode {
         Mode::Streams | Mode::SlowLoris => {
-            member.until_known().await?;
-            member.network().shutdown().await;
+            member.until_known().await;
+            member.network.shutdown().await;
             raw::run(args.mode, &identity, gate, &addresses).await
         }
         _ => member.run().await,

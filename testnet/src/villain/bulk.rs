@@ -1,7 +1,7 @@
 //! The villain's side of bulk streams.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, BulkStream};
@@ -38,10 +38,8 @@ impl Server {
     /// Answers one stream to its end.
     pub(super) async fn serve(&self, stream: BulkStream) {
         let asker = stream.node();
-        let (sender, receiver) = stream.split();
-        let mut wire = Wire::new(sender, receiver);
         // The requester may have closed the stream.
-        let _ = self.converse(&mut wire, asker).await;
+        let _ = self.converse(&mut Wire::new(stream), asker).await;
     }
 
     async fn converse(&self, wire: &mut Wire, asker: NodeId) -> Result<(), BulkError> {
@@ -57,7 +55,7 @@ impl Server {
                         Mode::WrongManifest => Some(Bytes::from(vec![1; 1000])),
                         _ => self.manifest(object, asker).await,
                     };
-                    self.send_manifest(wire, req, manifest).await?;
+                    wire.send_manifest(req, manifest).await?;
                 }
                 Frame::Get {
                     req,
@@ -67,32 +65,6 @@ impl Server {
                 } => self.send_chunks(wire, req, object, &ranges).await?,
                 _ => {}
             }
-        }
-        Ok(())
-    }
-
-    async fn send_manifest(
-        &self,
-        wire: &mut Wire,
-        req: u32,
-        manifest: Option<Bytes>,
-    ) -> Result<(), BulkError> {
-        let Some(bytes) = manifest else {
-            return wire.send(Frame::NotFound { req, chunk: None }).await;
-        };
-        let total = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        let mut offset = 0;
-        for part in bytes.chunks(MANIFEST_PART_LEN) {
-            let bytes = Bytes::copy_from_slice(part);
-            let len = u32::try_from(part.len()).unwrap_or(u32::MAX);
-            let frame = Frame::Manifest {
-                req,
-                offset,
-                total,
-                bytes,
-            };
-            wire.send(frame).await?;
-            offset += len;
         }
         Ok(())
     }
@@ -107,14 +79,12 @@ impl Server {
         match self.mode {
             Mode::Silent => return Ok(()),
             Mode::NotFound => return wire.send(Frame::NotFound { req, chunk: None }).await,
-            Mode::GarbageFrames => return wire.send_raw(&[0xee; 4096]).await,
+            Mode::GarbageFrames => return wire.sender.send(&[0xee; 4096], &[]).await,
             _ => {}
         }
         let layout = self.layout(&object);
-        let chunks = { ranges }
-            .iter()
-            .flat_map(|range| range.first..range.first + range.count);
-        for chunk in chunks {
+        let chunks = |range: &ChunkRange| range.first..range.first + range.count;
+        for chunk in ranges.iter().flat_map(chunks) {
             let len = layout.as_ref().map_or(1 << 16, |layout| match chunk {
                 chunk if chunk < layout.chunks() => layout.chunk_len(chunk),
                 _ => 1,
@@ -140,28 +110,25 @@ impl Server {
         Ok(())
     }
 
+    fn manifests(&self) -> MutexGuard<'_, BTreeMap<Object, Bytes>> {
+        self.manifests.lock().expect("no panic under this lock")
+    }
+
     fn layout(&self, object: &Object) -> Option<Layout> {
-        let manifests = self.manifests.lock().expect("no panic under this lock");
-        let manifest = Manifest::decode(manifests.get(object)?).ok()?;
-        Layout::of(&manifest).ok()
+        Layout::of(&Manifest::decode(self.manifests().get(object)?).ok()?).ok()
     }
 
     /// Gets an object's manifest from a peer other than `asker`.
     async fn manifest(&self, object: Object, asker: NodeId) -> Option<Bytes> {
-        let known = |object| {
-            let manifests = self.manifests.lock().expect("no panic under this lock");
-            manifests.get(object).cloned()
-        };
-        if let Some(manifest) = known(&object) {
-            return Some(manifest);
+        if let Some(manifest) = self.manifests().get(&object) {
+            return Some(manifest.clone());
         }
         for peer in self.network.peers() {
             let fetched = timeout(FETCH_TIME, self.fetch(peer.node, object));
             if peer.node != asker
                 && let Ok(Some(manifest)) = fetched.await
             {
-                let mut manifests = self.manifests.lock().expect("no panic under this lock");
-                manifests.insert(object, manifest.clone());
+                self.manifests().insert(object, manifest.clone());
                 return Some(manifest);
             }
         }
@@ -169,8 +136,7 @@ impl Server {
     }
 
     async fn fetch(&self, from: NodeId, object: Object) -> Option<Bytes> {
-        let (sender, receiver) = self.network.open_bulk(from).await.ok()?.split();
-        let mut wire = Wire::new(sender, receiver);
+        let mut wire = Wire::new(self.network.open_bulk(from).await.ok()?);
         wire.send(self.greeting()).await.ok()?;
         let req = 1;
         wire.send(Frame::ManifestQuery { req, object }).await.ok()?;
@@ -209,7 +175,8 @@ struct Wire {
 }
 
 impl Wire {
-    fn new(sender: BulkSender, receiver: BulkReceiver) -> Wire {
+    fn new(stream: BulkStream) -> Wire {
+        let (sender, receiver) = stream.split();
         Wire {
             sender,
             receiver,
@@ -237,8 +204,20 @@ impl Wire {
         self.sender.send(&frame.head, &frame.body).await
     }
 
-    async fn send_raw(&mut self, bytes: &[u8]) -> Result<(), BulkError> {
-        self.sender.send(bytes, &[]).await
+    async fn send_manifest(&mut self, req: u32, manifest: Option<Bytes>) -> Result<(), BulkError> {
+        let Some(bytes) = manifest else {
+            return self.send(Frame::NotFound { req, chunk: None }).await;
+        };
+        for (number, part) in bytes.chunks(MANIFEST_PART_LEN).enumerate() {
+            let frame = Frame::Manifest {
+                req,
+                offset: (number * MANIFEST_PART_LEN) as u32,
+                total: bytes.len() as u32,
+                bytes: bytes.slice_ref(part),
+            };
+            self.send(frame).await?;
+        }
+        Ok(())
     }
 }
 

@@ -1,7 +1,6 @@
 //! The villain joins through normal admission.
 
-use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
@@ -14,16 +13,13 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
 use futures::future::{BoxFuture, ready};
-use tokio::sync::Notify;
+use tokio::sync::watch;
+
+use crate::sys::unix_time;
 
 /// Gate state that tracks only the villain's certificate.
 #[derive(Clone)]
-pub(super) struct Door(Arc<Knowledge>);
-
-struct Knowledge {
-    view: Mutex<Arc<GateView>>,
-    news: Notify,
-}
+pub(super) struct Door(watch::Sender<Arc<GateView>>);
 
 impl Door {
     pub(super) fn new(identity: &Identity, ticket: &Ticket) -> Door {
@@ -36,36 +32,28 @@ impl Door {
             issues: false,
             issuers: Vec::new(),
         };
-        Door(Arc::new(Knowledge {
-            view: Mutex::new(Arc::new(view)),
-            news: Notify::new(),
-        }))
+        Door(watch::Sender::new(Arc::new(view)))
     }
 
     /// Its certificate, once it has one.
     pub(super) async fn certificate(&self) -> Signed<Certificate> {
+        let mut views = self.0.subscribe();
         loop {
-            let news = self.0.news.notified();
-            if let Standing::Member(certificate) = &self.now_view().standing {
+            if let Standing::Member(certificate) = &self.view().standing {
                 return certificate.clone();
             }
-            news.await;
+            views.changed().await.expect("`self` is a sender");
         }
-    }
-
-    fn now_view(&self) -> Arc<GateView> {
-        Arc::clone(&self.0.view.lock().expect("no panic under this lock"))
     }
 }
 
 impl GateState for Door {
     fn now(&self) -> UnixTime {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        UnixTime(since.unwrap_or_default().as_secs())
+        UnixTime(unix_time().as_secs())
     }
 
     fn view(&self) -> Arc<GateView> {
-        self.now_view()
+        Arc::clone(&self.0.borrow())
     }
 
     fn redeem(
@@ -84,13 +72,9 @@ impl GateState for Door {
     fn learn(&self, _: Vec<Signed<Revocation>>) {}
 
     fn adopt(&self, certificate: Signed<Certificate>) {
-        let mut view = self.0.view.lock().expect("no panic under this lock");
-        *view = Arc::new(GateView {
-            standing: Standing::Member(certificate),
-            ..GateView::clone(&view)
-        });
-        drop(view);
-        self.0.news.notify_waiters();
+        let standing = Standing::Member(certificate);
+        self.0
+            .send_modify(|view| Arc::make_mut(view).standing = standing);
     }
 
     fn met(&self, _: &Certificate) {}

@@ -35,7 +35,7 @@ impl Forger {
             Mode::GarbageGossip => Some(self.made.to_be_bytes().repeat(40).into()),
             Mode::ForgedGossip => self.in_the_name_of_another(replica),
             Mode::StrangerGossip => self.of_a_stranger(),
-            Mode::Rollback => self.second_log(),
+            Mode::Rollback => Some(self.append(&self.identity, 1)?.bytes().clone()),
             _ => None,
         }
     }
@@ -91,28 +91,17 @@ impl Forger {
         let [low, high, ..] = self.made.to_le_bytes();
         let mut seed = [0x5a; 32];
         seed[..2].copy_from_slice(&[low, high]);
-        let stranger = Identity::from_seed(seed);
-        let segment = self.append(&stranger, 1)?;
-        Some(segment.bytes().clone())
-    }
-
-    fn second_log(&self) -> Option<Bytes> {
-        let segment = self.append(&self.identity, 1)?;
-        Some(segment.bytes().clone())
+        Some(self.append(&Identity::from_seed(seed), 1)?.bytes().clone())
     }
 
     fn append(&self, signer: &Identity, seq: u64) -> Option<Segment> {
-        let place = self.place(seq, SegmentId::before_first(&self.cluster));
-        Segment::append(signer, place, &self.body()).ok()
-    }
-
-    fn place(&self, seq: u64, prev: SegmentId) -> Place {
-        Place {
+        let place = Place {
             cluster: self.cluster,
             seq,
-            prev,
+            prev: SegmentId::before_first(&self.cluster),
             hlc: self.made,
-        }
+        };
+        Segment::append(signer, place, &self.body()).ok()
     }
 
     fn body(&self) -> Vec<u8> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use attic_p2p::directory::{Change, NoKeys};
 use attic_p2p::identity::Identity;
@@ -22,15 +22,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use super::bulk::Server;
 use super::forge::Forger;
-use super::pull;
-use super::sync;
-use super::{Mode, store};
+use super::{Mode, pull, store, sync};
+use crate::sys::unix_time;
 
 pub(super) struct Member {
     mode: Mode,
     identity: Identity,
     certificate: Signed<Certificate>,
-    network: Network,
+    pub(super) network: Network,
     events: mpsc::Receiver<NetworkEvent>,
     topic: Topic,
     replica: Replica<MemoryLog>,
@@ -63,7 +62,7 @@ impl Member {
             log_len_max: u64::MAX,
             seed: 1,
         })?;
-        let member = Member {
+        Ok(Member {
             mode,
             identity: identity.clone(),
             server: Arc::new(Server::new(network.clone(), cluster, mode)),
@@ -78,20 +77,13 @@ impl Member {
             next_id: 0,
             wake: None,
             verdict: None,
-        };
-        Ok(member)
-    }
-
-    pub(super) fn network(&self) -> &Network {
-        &self.network
+        })
     }
 
     /// Behaves normally while its membership propagates.
-    pub(super) async fn until_known(&mut self) -> Result<(), Box<dyn Error>> {
+    pub(super) async fn until_known(&mut self) {
         self.introduce().await;
-        // Whatever comes meanwhile is handled; nothing waits for this to be over.
         let _ = timeout(KNOWN_AFTER, async { while self.step(None).await {} }).await;
-        Ok(())
     }
 
     /// Behaves normally except as its mode dictates.
@@ -188,9 +180,7 @@ impl Member {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             for action in self.replica.handle(now(), event) {
-                if let Some(claim) = self.act(action).await {
-                    events.push(claim);
-                }
+                events.extend(self.act(action).await);
             }
         }
     }
@@ -223,11 +213,8 @@ impl Member {
             let Change::Path { cache, hash } = change else {
                 return None;
             };
-            let found = self
-                .replica
-                .directory()
-                .path(self.replica.log(), *cache, *hash);
-            let (_, record) = found.ok()??;
+            let (directory, log) = (self.replica.directory(), self.replica.log());
+            let (_, record) = directory.path(log, *cache, *hash).ok()??;
             Some(NarTag::of(&record.info.nar_hash))
         });
         let tags: Vec<NarTag> = tags.collect();
@@ -254,10 +241,8 @@ impl Member {
         match self.mode {
             Mode::WrongStore | Mode::EmptyStore => {
                 for peer in others {
-                    let _ = self
-                        .network
-                        .request(peer.node, Bytes::from_static(&store::CHANGED))
-                        .await;
+                    let changed = Bytes::from_static(&store::CHANGED);
+                    let _ = self.network.request(peer.node, changed).await;
                 }
             }
             Mode::FloodGossip => {
@@ -305,8 +290,7 @@ impl Member {
 }
 
 fn now() -> Millis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    Millis(u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX))
+    Millis(unix_time().as_millis() as u64)
 }
 
 const ATTACK_EVERY: Duration = Duration::from_millis(100);

@@ -31,14 +31,10 @@ pub(super) async fn run(
 ) -> Result<(), Box<dyn Error>> {
     let address = addresses.first().ok_or("no address")?;
     // Also hold anonymous half-open connections.
-    let silent = match mode {
-        Mode::SlowLoris => SILENT,
-        _ => 0,
-    };
+    let silent = if mode == Mode::SlowLoris { SILENT } else { 0 };
     let strangers = join_all((0..silent).map(|_| stranger(address.clone())));
-    join(assault(mode, identity, gate, address), strangers)
-        .await
-        .0
+    let (result, _) = join(assault(mode, identity, gate, address), strangers).await;
+    result
 }
 
 async fn assault(
