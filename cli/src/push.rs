@@ -166,7 +166,7 @@ pub enum PushError {
     Chunker(u32),
     /// The push would exceed the cache's quota.
     #[error(
-        "no space below the quota of cache {cache} on the node: {} are to be pushed, {} are left",
+        "no space below the quota of cache {cache} on the node: {} to push, {} are left",
         bytes(*wanted),
         bytes(*left)
     )]

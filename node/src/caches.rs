@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{fs, io};
 
-use attic_p2p::directory::told_apart;
+use attic_p2p::directory::fallback_names;
 use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::signature::KeyError;
 use attic_store::store_path::StorePathError;
@@ -336,7 +336,7 @@ impl Caches {
     }
 
     fn free_name(&self, name: &CacheName, left: Option<CacheId>) -> Result<CacheName, CacheError> {
-        let by_id = left.into_iter().flat_map(|id| told_apart(name, id));
+        let by_id = left.into_iter().flat_map(|id| fallback_names(name, id));
         let numbered = (2..1000).map(|number| format!("{name}-local-{number}"));
         let texts = std::iter::once(format!("{name}-local")).chain(numbered);
         let by_number = texts.filter_map(|text| text.parse::<CacheName>().ok());

@@ -27,7 +27,7 @@ pub use crate::directory::check::Refused;
 pub use crate::directory::digest::{SHARDS, TERMS};
 pub use crate::directory::fold::Folded;
 pub use crate::directory::live::{Live, LiveRecord};
-pub use crate::directory::query::{CacheView, PinView, told_apart};
+pub use crate::directory::query::{CacheView, PinView, fallback_names};
 pub use crate::directory::uses::{Outlived, PathUse};
 
 use crate::directory::author::{Author, Spot};

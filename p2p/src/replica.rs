@@ -145,7 +145,7 @@ pub enum Action {
     /// Gossip this message.
     Publish(Bytes),
     /// Report this verdict on the last [`Event::Gossip`].
-    Judge(Verdict),
+    Report(Verdict),
     /// Send this request.
     Request {
         /// The peer.
@@ -487,7 +487,7 @@ impl<L: Log> Replica<L> {
             Err(refused) if refused.is_misbehaviour() => Verdict::Reject,
             Err(_) => Verdict::Ignore,
         };
-        self.actions.push(Action::Judge(verdict));
+        self.actions.push(Action::Report(verdict));
     }
 
     fn find(&mut self, now: Millis, segments: Vec<Bytes>) {

@@ -38,7 +38,7 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
     };
     let removed = removal.run(context, &pushed.paths).await;
     for node in &pushed.silent {
-        context.ui.note(format_args!("did not tell: {node}"));
+        context.ui.note(format_args!("did not answer: {node}"));
     }
     for node in &pushed.cut {
         context

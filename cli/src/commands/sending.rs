@@ -114,7 +114,7 @@ pub(super) fn left_out(plan: &[Planned]) -> Option<String> {
     let names: BTreeSet<String> = keys.into_iter().collect();
     (!names.is_empty()).then(|| {
         format!(
-            "{paths} not pushed, because Nix can fetch what is signed by {} elsewhere; to push them too, add \
+            "{paths} not pushed, because Nix can fetch paths signed by {} elsewhere; to push them too, add \
              --ignore-upstream-cache-filter",
             Vec::from_iter(names).join(" or ")
         )

@@ -41,7 +41,7 @@ impl Failure {
         }
         Failure {
             cause: Some(Box::new(cause)),
-            ..Failure::new(Kind::Internal, "the node failed; its log says why")
+            ..Failure::new(Kind::Internal, "the node failed; its log has the cause")
         }
     }
 

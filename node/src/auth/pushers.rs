@@ -24,7 +24,7 @@ pub(crate) struct Pushers {
     writing: Mutex<()>,
     /// The last result sent to a peer, with its subject and cache, as peers fetch it in pages.
     /// Locked while serving a peer, because scanning the files is CPU-heavy.
-    pub(crate) told: tokio::sync::Mutex<Option<(String, CacheName, Pushed)>>,
+    pub(crate) last_reply: tokio::sync::Mutex<Option<(String, CacheName, Pushed)>>,
 }
 
 /// The paths a subject pushed to a cache.
@@ -50,7 +50,7 @@ impl Pushers {
         Pushers {
             file,
             writing: Mutex::default(),
-            told: tokio::sync::Mutex::default(),
+            last_reply: tokio::sync::Mutex::default(),
         }
     }
 

@@ -176,7 +176,7 @@ impl Announcer {
     }
 
     /// Number of paths found too long to announce so far.
-    pub(crate) fn untold_paths(&self) -> u64 {
+    pub(crate) fn unannounceable_paths(&self) -> u64 {
         self.oversized.lock().len() as u64
     }
 

@@ -11,7 +11,7 @@ use attic_p2p::membership::Role;
 use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use attic_p2p::membership::gate::{
-    GateState, GateView, RefusedBy, Standing, check_renewal, judge_renewed,
+    GateState, GateView, RefusedBy, Standing, check_renewal, check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::Refusal;
@@ -182,7 +182,7 @@ impl Members {
 
     /// Installs a requested renewal, if it is valid for this node, and tries to persist it.
     pub(crate) fn take_renewed(&self, renewed: Signed<Certificate>) -> Result<(), Refusal> {
-        judge_renewed(&self.view(), now(), &renewed)?;
+        check_renewed(&self.view(), now(), &renewed)?;
         self.save_certificate(&renewed);
         self.set_certificate(renewed);
         Ok(())
@@ -347,7 +347,7 @@ impl GateState for Door {
         Box::pin(std::future::ready(self.0.certify(holder)))
     }
 
-    fn learn(&self, revocations: Vec<Signed<Revocation>>) {
+    fn add_revocations(&self, revocations: Vec<Signed<Revocation>>) {
         for revocation in revocations {
             if self.0.revoke_known(&revocation) {
                 let mut received = self.0.received.lock();
@@ -478,7 +478,7 @@ mod tests {
         assert_eq!(members.shut_out_by(), []);
 
         let own = Revocation::new(members.cluster(), Subject::Node(node(3)), UnixTime(5));
-        door.learn(vec![Signed::new(own.clone(), &key)]);
+        door.add_revocations(vec![Signed::new(own.clone(), &key)]);
         assert_eq!(members.own_revocation(), Some(own));
     }
 

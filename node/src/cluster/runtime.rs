@@ -264,12 +264,12 @@ impl Runtime {
                 Err(PublishError::NoPeers | PublishError::Duplicate) => {}
                 Err(error) => tracing::debug!(%error, "gossip not sent"),
             },
-            Action::Judge(verdict) => {
+            Action::Report(verdict) => {
                 if verdict == Verdict::Reject {
                     self.count(|counters| counters.gossip_rejected += 1);
                 }
                 if let Some(token) = token.take() {
-                    self.network.report(token, verdict.into()).await;
+                    self.network.report(token, verdict).await;
                 }
             }
             Action::Request { to, id, bytes } => self.ask(to, id, bytes),

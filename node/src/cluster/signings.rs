@@ -53,7 +53,7 @@ impl Signings {
     ) {
         let reply = spawn_blocking(work).await;
         // A panic is already logged.
-        let failed = |_| SignReply::Failed("the node failed; its log says why".to_owned());
+        let failed = |_| SignReply::Failed("the node failed; its log has the cause".to_owned());
         status.send_replace(reply.unwrap_or_else(failed));
         self.jobs().remove(&key);
     }

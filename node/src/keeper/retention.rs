@@ -254,7 +254,7 @@ const NOT_COMPARED: &str = "this node has not compared its logs with another nod
 const ALONE: &str = "no other node is connected";
 const READ_ONLY: &str = "this node may not write it";
 const NEW_PERIOD: &str =
-    "its retention period is new, and other nodes may not have told yet what was read there";
+    "its retention period is new, and other nodes may not have announced their reads yet";
 const CLOCK: &str = "this machine's clock is more than an hour ahead of the others'";
 const NO_WITNESS: &str = "no other node is connected that could confirm this machine's clock";
 const LOG: &str = "a log cannot be read, so the references between paths are unknown";

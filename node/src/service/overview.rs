@@ -121,7 +121,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         certificate_expires: mesh.certificate_expires(),
         revoked: revoked(&mesh),
         forked: mesh.view.is_quarantined(mesh.me),
-        untold_paths: mesh.announcer.untold_paths(),
+        untold_paths: mesh.announcer.unannounceable_paths(),
     })
 }
 

@@ -116,7 +116,7 @@ fn why_away(mesh: &Mesh, node: NodeId, certificate_end: UnixTime) -> Option<Stri
     let end = match refusals.find(|(by, _)| *by == node) {
         Some((_, Refusal::Expired { not_after })) => not_after,
         // Revoked peers are not listed, so this refusal is about this node.
-        Some((_, Refusal::Revoked)) => return Some("it says that this node is revoked".into()),
+        Some((_, Refusal::Revoked)) => return Some("it reports that this node is revoked".into()),
         Some((_, refusal)) => return Some(refusal.to_string()),
         None if own_end < now() => own_end,
         None if certificate_end < now() => certificate_end,

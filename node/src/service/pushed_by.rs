@@ -141,7 +141,7 @@ pub(crate) async fn answer_pushed_by(
     let may = mesh.view.may_write(from, cache);
     let cache = services.local.caches.find_shared(&cache).filter(|_| may)?;
     // The requester stops waiting after this deadline.
-    let turn = timeout(REQUEST_DEADLINE, services.pushers.told.lock());
+    let turn = timeout(REQUEST_DEADLINE, services.pushers.last_reply.lock());
     let mut last = turn.await.ok()?;
     let pushed = match last.take() {
         Some((by, of, pushed)) if by == subject && of == cache.name && after.is_some() => pushed,

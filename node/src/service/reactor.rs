@@ -137,7 +137,7 @@ async fn changed(mesh: &Arc<Mesh>, changes: Vec<Change>) {
                     }
                 }
                 Change::Cache(cache) => {
-                    log_failure(announcer.judge(cache));
+                    log_failure(announcer.prune_deferred(cache));
                 }
                 Change::Grant(_)
                 | Change::Member(_)

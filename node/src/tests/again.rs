@@ -277,7 +277,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         let look = move || {
             announcer.announce_noted().unwrap();
             announcer.prune_all().unwrap();
-            (announcer.untold_paths(), announcer.noted())
+            (announcer.unannounceable_paths(), announcer.noted())
         };
         until("the other path is announced", || {
             pair.one.mesh().announcer.noted() == 0
@@ -291,7 +291,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
         let route = format!("/caches/{name}/remove");
         pair.one.post(&route, remove).await;
-        assert_eq!(pair.one.mesh().announcer.untold_paths(), 0);
+        assert_eq!(pair.one.mesh().announcer.unannounceable_paths(), 0);
     }
 }
 

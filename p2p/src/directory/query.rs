@@ -19,7 +19,7 @@ pub struct CacheView<'a> {
     /// The cache's id.
     pub id: CacheId,
     /// Unique among live caches. If several were created with one name, the lowest id gets it and
-    /// the others are [`told_apart`].
+    /// the others are [`fallback_names`].
     pub name: CacheName,
     /// The cache's configuration.
     pub config: &'a CacheConfig,
@@ -44,7 +44,7 @@ impl Directory {
                 continue;
             };
             let founded = &config.genesis.name;
-            let mut names = std::iter::once(founded.clone()).chain(told_apart(founded, id));
+            let mut names = std::iter::once(founded.clone()).chain(fallback_names(founded, id));
             if let Some(name) = names.find(|name| !views.contains_key(name)) {
                 views.insert(name.clone(), CacheView { id, name, config });
             }
@@ -414,7 +414,7 @@ impl Directory {
 
 /// Fallback names for a cache whose `name` is taken: `<name>-<8 hex digits of its id>`, then with
 /// 16 and 32 digits. `name` is truncated to fit. All nodes derive the same names.
-pub fn told_apart(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheName> + use<> {
+pub fn fallback_names(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheName> + use<> {
     let (name, digits) = (name.clone(), id.to_string());
     DIGITS.into_iter().filter_map(move |count| {
         let kept = CacheName::LEN_MAX - count - 1;

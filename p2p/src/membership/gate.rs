@@ -127,7 +127,7 @@ pub fn check_renewal(
 }
 
 /// Checks a renewed certificate before this node adopts it.
-pub fn judge_renewed<'a>(
+pub fn check_renewed<'a>(
     view: &GateView,
     now: UnixTime,
     renewed: &'a Signed<Certificate>,
@@ -246,7 +246,7 @@ pub trait GateState: Send + Sync + 'static {
     fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>>;
 
     /// Stores verified revocations. Never waits: if they are lost, gossip delivers them again.
-    fn learn(&self, revocations: Vec<Signed<Revocation>>);
+    fn add_revocations(&self, revocations: Vec<Signed<Revocation>>);
 
     /// Adopts a verified certificate for this node. Never waits: if it is lost, the issuer sends
     /// another.
@@ -324,7 +324,7 @@ impl<S: GateState> MemberGate<S> {
         let accepted = check_reply(&self.state.view(), self.state.now(), remote, reply)?;
         self.state.met(accepted.certificate.value());
         if !accepted.revocations.is_empty() {
-            self.state.learn(accepted.revocations);
+            self.state.add_revocations(accepted.revocations);
         }
         if let Some(granted) = accepted.granted {
             self.state.adopt(granted);
@@ -385,7 +385,7 @@ impl<S: GateState> Gate for MemberGate<S> {
             if let Some(revocation) = Reply::revocation_in(reply)
                 && revocation.check(&self.state.view().genesis).is_ok()
             {
-                self.state.learn(vec![revocation]);
+                self.state.add_revocations(vec![revocation]);
             }
             self.state.refused(remote, &refusal, by);
             gate::Refusal::new(refusal)

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use attic_p2p::collector::Life;
-use attic_p2p::directory::{Change, Directory, LiveRecord, Outlived, Refused, told_apart};
+use attic_p2p::directory::{Change, Directory, LiveRecord, Outlived, Refused, fallback_names};
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::log::{Log, MemoryLog};
 use attic_p2p::membership::Role;
@@ -158,7 +158,7 @@ fn caches_with_one_name_get_unique_id_suffixes() {
     ]);
     assert_eq!(found, expected);
     let long: CacheName = "x".repeat(CacheName::LEN_MAX).parse().unwrap();
-    let names: Vec<_> = told_apart(&long, same[0].0).collect();
+    let names: Vec<_> = fallback_names(&long, same[0].0).collect();
     let digits = same[0].0.to_string();
     let cut = |count: usize| format!("{}-{}", "x".repeat(49 - count), &digits[..count]);
     let expected: Vec<CacheName> = [8, 16, 32].map(|n| cut(n).parse().unwrap()).into();

@@ -9,7 +9,7 @@ use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use attic_p2p::membership::gate::{
     GateState, GateView, MemberGate, RENEWAL_GRACE, RefusedBy, Standing, check_renewal,
-    judge_renewed,
+    check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
@@ -82,7 +82,7 @@ impl GateState for Handle {
         ready(able.then(|| by_cluster(holder, self.now()))).boxed()
     }
 
-    fn learn(&self, revocations: Vec<Signed<Revocation>>) {
+    fn add_revocations(&self, revocations: Vec<Signed<Revocation>>) {
         let view = &mut self.lock().view;
         for revocation in revocations {
             view.revocations.insert(revocation, &genesis()).unwrap();
@@ -417,7 +417,7 @@ fn a_proof_is_good_for_its_two_ends_alone() {
 fn the_revoked_stay_out_on_both_sides() {
     let member = Handle::member(MEMBER);
     let revoked = Handle::member(NEWCOMER);
-    member.learn(vec![revocation(Subject::Node(node(NEWCOMER)))]);
+    member.add_revocations(vec![revocation(Subject::Node(node(NEWCOMER)))]);
     assert_eq!(meet(&revoked, &member), Err(Refusal::Revoked));
     assert_eq!(meet(&member, &revoked), Err(Refusal::Revoked));
     assert_eq!(revoked.lock().refused_by, [RefusedBy::Listener]);
@@ -429,7 +429,7 @@ fn the_revoked_stay_out_on_both_sides() {
 fn revoked_node_receives_the_proof() {
     let subject = Subject::Node(node(NEWCOMER));
     let member = Handle::member(MEMBER);
-    member.learn(vec![revocation(subject)]);
+    member.add_revocations(vec![revocation(subject)]);
     let revoked = Handle::member(NEWCOMER);
     assert_eq!(meet(&revoked, &member), Err(Refusal::Revoked));
     assert!(revoked.knows(subject));
@@ -454,7 +454,7 @@ fn revoked_node_receives_the_proof() {
 #[test]
 fn a_revoked_node_does_not_come_back_with_a_ticket() {
     let issuer = Handle::issuer(5);
-    issuer.learn(vec![revocation(Subject::Node(node(NEWCOMER)))]);
+    issuer.add_revocations(vec![revocation(Subject::Node(node(NEWCOMER)))]);
     let outcome = meet(&Handle::newcomer(NEWCOMER), &issuer);
     assert_eq!(outcome, Err(Refusal::Revoked));
 }
@@ -463,7 +463,7 @@ fn a_revoked_node_does_not_come_back_with_a_ticket() {
 fn revoked_ticket_blocks_joiners_and_its_members() {
     let revoked = vec![revocation(Subject::Invite(invite_key().id()))];
     let issuer = Handle::issuer(5);
-    issuer.learn(revoked.clone());
+    issuer.add_revocations(revoked.clone());
     let outcome = meet(&Handle::newcomer(NEWCOMER), &issuer);
     assert_eq!(outcome, Err(Refusal::TicketRevoked));
     let outcome = meet(&with_open_ticket(NEWCOMER), &issuer);
@@ -474,7 +474,7 @@ fn revoked_ticket_blocks_joiners_and_its_members() {
 fn revocations_travel_with_the_answer() {
     let member = Handle::member(MEMBER);
     let subject = Subject::Node(node(9));
-    member.learn(vec![revocation(subject)]);
+    member.add_revocations(vec![revocation(subject)]);
     let dialer = Handle::member(NEWCOMER);
     assert_eq!(meet(&dialer, &member), Ok(()));
     assert!(dialer.knows(subject));
@@ -570,13 +570,13 @@ fn a_connected_member_is_renewed_by_the_rules_of_the_gate() {
 fn a_member_adopts_only_a_renewal_of_an_issuer_for_its_own_keys() {
     let view = Handle::member(NEWCOMER).view();
     let good = by_cluster(holder(NEWCOMER), NOW);
-    assert_eq!(judge_renewed(&view, NOW, &good), Ok(good.value()));
+    assert_eq!(check_renewed(&view, NOW, &good), Ok(good.value()));
     for (what, offered) in [
         ("made with an open ticket", by_ticket(NEWCOMER)),
         ("of another node", by_cluster(holder(MEMBER), NOW)),
         ("expired", by_cluster(holder(NEWCOMER), UnixTime(0))),
     ] {
-        assert!(judge_renewed(&view, NOW, &offered).is_err(), "{what}");
+        assert!(check_renewed(&view, NOW, &offered).is_err(), "{what}");
     }
 }
 

@@ -196,7 +196,7 @@ impl World {
             Action::Misbehaved { node, why } => self.misbehaved.push(format!("{node}: {why}")),
             Action::Rejected(records) => self.rejected += records.len(),
             Action::LogFailed(error) => panic!("{error}"),
-            Action::Judge(verdict) => assert_ne!(verdict, Verdict::Reject),
+            Action::Report(verdict) => assert_ne!(verdict, Verdict::Reject),
             Action::Changed(_) => {}
         }
     }
@@ -618,7 +618,7 @@ fn garbage_and_forgeries_are_blamed_on_the_sender() {
         vec![0; 20_000].into(),
     ] {
         let actions = replica.handle(world.now, Event::Gossip { from, bytes });
-        let rejects = |action: &Action| matches!(action, Action::Judge(Verdict::Reject));
+        let rejects = |action: &Action| matches!(action, Action::Report(Verdict::Reject));
         assert!(actions.iter().any(rejects) && actions.iter().any(blames));
     }
     let bytes = Bytes::from_static(b"garbage");

@@ -120,7 +120,7 @@ impl GateState for Keeper {
         Box::pin(ready(None))
     }
 
-    fn learn(&self, revocations: Vec<Signed<Revocation>>) {
+    fn add_revocations(&self, revocations: Vec<Signed<Revocation>>) {
         self.0.revoke(revocations.into_iter());
     }
 

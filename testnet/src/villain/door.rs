@@ -69,7 +69,7 @@ impl GateState for Door {
         Box::pin(ready(None))
     }
 
-    fn learn(&self, _: Vec<Signed<Revocation>>) {}
+    fn add_revocations(&self, _: Vec<Signed<Revocation>>) {}
 
     fn adopt(&self, certificate: Signed<Certificate>) {
         let standing = Standing::Member(certificate);

@@ -201,7 +201,7 @@ impl Member {
                 let left = Duration::from_millis(at.0.saturating_sub(now().0) + 1);
                 self.wake = Some(Instant::now() + left.min(IDLE));
             }
-            Action::Judge(verdict) => self.verdict = Some(verdict.into()),
+            Action::Report(verdict) => self.verdict = Some(verdict),
             Action::Misbehaved { .. } | Action::Rejected(_) | Action::LogFailed(_) => {}
         }
         None

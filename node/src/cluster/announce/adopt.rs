@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use attic_p2p::directory::told_apart;
+use attic_p2p::directory::fallback_names;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, SecretKey};
@@ -22,7 +22,7 @@ type Adopted = (CacheId, Arc<Cache>, Arc<Cache>);
 impl Announcer {
     /// Updates the local caches to match the directory.
     ///
-    /// A cache whose name is taken locally gets a permanent distinct name ([`told_apart`]). A cache
+    /// A cache whose name is taken locally gets a permanent distinct name ([`fallback_names`]). A cache
     /// that was detached when this node left the cluster is reattached.
     ///
     /// **Errors**: [`ShareError`]; earlier changes remain.
@@ -114,7 +114,7 @@ impl Announcer {
         let is_new = self.local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
         let is_settled = self.is_settled.load(Ordering::Relaxed);
-        let others = told_apart(founded, id).take_while(|_| is_settled);
+        let others = fallback_names(founded, id).take_while(|_| is_settled);
         let follow = |here: &CacheName, settings: &mut Settings| {
             follow_config(settings, config);
             settings.founded_as = (here != founded).then(|| founded.clone());

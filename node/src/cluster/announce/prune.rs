@@ -64,7 +64,7 @@ impl Announcer {
     /// Prunes a cache whose paths changed before its configuration was known.
     ///
     /// **Errors**: store errors; earlier changes remain.
-    pub(crate) fn judge(&self, id: CacheId) -> Result<(), StoreError> {
+    pub(crate) fn prune_deferred(&self, id: CacheId) -> Result<(), StoreError> {
         let is_due = self.view.cache(id).is_some() && self.unpruned.lock().remove(&id);
         match self.local.caches.find_shared(&id).filter(|_| is_due) {
             Some(cache) => each_row(&self.local, &cache, |row| {

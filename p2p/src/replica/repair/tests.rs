@@ -165,7 +165,7 @@ impl World {
             Action::Misbehaved { node, .. } => self.misbehaved.push(node),
             Action::Rejected(_) => panic!("rejected"),
             Action::LogFailed(error) => panic!("{error}"),
-            Action::Judge(_) | Action::Changed(_) => {}
+            Action::Report(_) | Action::Changed(_) => {}
         }
     }
 

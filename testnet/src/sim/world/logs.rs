@@ -30,7 +30,7 @@ impl World {
         let mut verdict = None;
         for action in actions {
             match action {
-                Action::Judge(given) => verdict = Some(given),
+                Action::Report(given) => verdict = Some(given),
                 other => self.act(at, other),
             }
         }
@@ -63,7 +63,7 @@ impl World {
                 self.hosts[at].wake = Some(when);
                 self.set_timer(at, when - self.now(), Timer::Replica);
             }
-            Action::LogFailed(_) | Action::Judge(_) => {}
+            Action::LogFailed(_) | Action::Report(_) => {}
         }
     }
 

@@ -115,7 +115,7 @@ fn c12_a_subjects_pushes_are_quarantined_everywhere() {
     let frozen = cluster[1].id();
     cluster[1].freeze();
     let output = cluster[0].run(&quarantine).exits_with(1);
-    output.prints(&format!("did not tell: {frozen}"));
+    output.prints(&format!("did not answer: {frozen}"));
     cluster[1].thaw();
     // So are nodes whose push history was truncated.
     for entry in fs::read_dir(cluster[0].data_dir()).expect("a directory") {

@@ -106,7 +106,7 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     };
     assert_reported(&cluster);
     let peers = cluster[2].run_ok(&["peers"]);
-    peers.prints("it says that this node is revoked");
+    peers.prints("it reports that this node is revoked");
     // The other nodes do not report themselves as revoked.
     for node in [0, 1] {
         let info = cluster[node].cli().json(&["cluster", "info"]);

@@ -166,7 +166,7 @@ fn g7_a_push_beyond_the_quota_sends_nothing() {
     });
     node.push(&[&small, &large])
         .exits_with(1)
-        .prints("no space below the quota of cache main on the node: 4.00 MiB are to be pushed")
+        .prints("no space below the quota of cache main on the node: 4.00 MiB to push")
         .prints("--quota");
     assert_eq!(
         node.metric("attic_node_push_received_bytes_total"),

@@ -33,7 +33,7 @@ fn p7_only_a_valid_signature_counts_as_upstream() {
     let push = node.push(&[&genuine, &forged]).succeeds();
     push.prints("1 in upstream")
         .prints(
-            "hint: 1 path not pushed, because Nix can fetch what is signed by upstream-1 elsewhere",
+            "hint: 1 path not pushed, because Nix can fetch paths signed by upstream-1 elsewhere",
         )
         .prints("--ignore-upstream-cache-filter");
     assert_eq!(node.read(&genuine), Served::Absent);
