@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
-use attic_store::{PathInfo, Store, StoreError, StorePathHash};
+use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::api::GcReply;
@@ -196,10 +196,13 @@ impl Services {
             .or_else(|| self.announced(cache, hash)))
     }
 
-    /// The TCP listen address.
-    fn address(&self) -> &str {
+    /// The URL of a cache for Nix on this machine: loopback, if the node listens on all addresses.
+    fn substituter(&self, cache: &CacheName) -> String {
         let first = self.addresses.get().and_then(|all| all.first());
-        first.map_or("127.0.0.1:7745", String::as_str)
+        let address = first.map_or("127.0.0.1:7745", String::as_str);
+        format!("http://{address}/{cache}")
+            .replace("//0.0.0.0:", "//127.0.0.1:")
+            .replace("//[::]:", "//[::1]:")
     }
 }
 

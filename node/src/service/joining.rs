@@ -178,9 +178,6 @@ fn make_room(
 }
 
 fn joined_caches(services: &Services, mesh: &Mesh) -> Vec<JoinedCache> {
-    // A node that serves on all addresses is reached from here on the loopback one.
-    let address = services.address().replace("0.0.0.0:", "127.0.0.1:");
-    let address = address.replace("[::]:", "[::1]:");
     let known = mesh.view.caches();
     let snapshot = services.local.caches.snapshot();
     let shared = snapshot.values().filter(|cache| {
@@ -195,7 +192,7 @@ fn joined_caches(services: &Services, mesh: &Mesh) -> Vec<JoinedCache> {
             founded_as: cache.settings.founded_as.clone(),
             public_key: view.public_key,
             old_public_keys: view.old_public_keys,
-            substituter: format!("http://{address}/{}", cache.name),
+            substituter: services.substituter(&cache.name),
         }
     });
     joined.collect()

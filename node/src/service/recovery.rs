@@ -172,7 +172,7 @@ fn rebuilt_caches(services: &Services, mesh: &Mesh) -> Vec<RebuiltCache> {
         rebuilt.push(RebuiltCache {
             name: cache.name.clone(),
             public_key: cache.view().public_key,
-            substituter: format!("http://{}/{}", services.address(), cache.name),
+            substituter: services.substituter(&cache.name),
             paths,
             lost,
         });
