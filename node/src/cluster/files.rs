@@ -308,7 +308,7 @@ impl From<FileError> for ClusterFileError {
     fn from(error: FileError) -> ClusterFileError {
         let is_damage = error.is_damage();
         match error {
-            FileError::Io { path, .. } | FileError::Long(path) if is_damage => {
+            FileError::Io { path, .. } | FileError::Long(path, _) if is_damage => {
                 ClusterFileError::Damaged(path)
             }
             error => ClusterFileError::File(error),

@@ -213,8 +213,8 @@ pub enum FileError {
         mode: u32,
     },
     /// Longer than anything this node writes there.
-    #[error("{} is longer than {SMALL_FILE_MAX} bytes", .0.display())]
-    Long(PathBuf),
+    #[error("{} is longer than {} bytes", .0.display(), .1)]
+    Long(PathBuf, u64),
     /// Another process uses the data directory.
     #[error("data directory {} is in use by another process", .0.display())]
     Locked(PathBuf),
@@ -233,7 +233,7 @@ impl FileError {
     pub(crate) fn is_damage(&self) -> bool {
         match self {
             FileError::Io { source, .. } => source.kind() == io::ErrorKind::InvalidData,
-            FileError::Long(_) => true,
+            FileError::Long(..) => true,
             FileError::Mode { .. } | FileError::Locked(_) => false,
         }
     }
@@ -342,7 +342,7 @@ fn is_mounted_read_only(file: &File) -> bool {
 
 fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError> {
     text::read(file, len_max).map_err(|source| match source.kind() {
-        io::ErrorKind::FileTooLarge => FileError::Long(path.to_owned()),
+        io::ErrorKind::FileTooLarge => FileError::Long(path.to_owned(), len_max),
         _ => FileError::new("read", path, source),
     })
 }
@@ -456,7 +456,7 @@ mod tests {
     fn an_endless_file_is_refused() {
         assert!(matches!(
             read_file(Path::new("/dev/zero")),
-            Err(FileError::Long(_))
+            Err(FileError::Long(..))
         ));
     }
 }
