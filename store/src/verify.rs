@@ -206,8 +206,8 @@ impl Inner {
         }
         let is_row = |(_, entry): &(_, FooterEntry)| entry.kind == RecordKind::Row;
         if found.damaged.iter().any(is_row) {
-            let rows = self.index()?.rows_outside(&found.rows)?;
-            self.commit(rows)?;
+            // A path that was removed between the two steps would come back.
+            self.commit_alone(|| self.index()?.rows_outside(&found.rows))?;
         }
         let packs = found.damaged.iter().map(|(pack, _)| pack.id).collect();
         self.rewrite_damaged(&packs)

@@ -43,6 +43,18 @@ impl Inner {
             .expect("the batch was in the queue, and every batch taken is answered")
     }
 
+    /// Commits the changes that `read` takes from the index, with no other commit in between.
+    pub(crate) fn commit_alone(&self, read: impl FnOnce() -> Result<Vec<Change>>) -> Result<()> {
+        let _turn = self.commits.turn.lock();
+        let changes = read()?;
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let (done, outcome) = sync_channel(1);
+        self.commit_together(vec![Batch { changes, done }]);
+        outcome.recv().expect("every batch is answered")
+    }
+
     fn commit_together(&self, batches: Vec<Batch>) {
         // Sync the chunks and manifests before the rows that depend on them.
         let mut appender = Appender::new(self);

@@ -99,7 +99,7 @@ fn a_lease_keeps_chunks_that_no_path_needs() {
 }
 
 #[test]
-fn an_upload_is_collected_after_its_grace() {
+fn an_upload_stays_during_its_grace() {
     let keep = Fixture::with_packs(1 << 20, None);
     let nar = nar_of(&noise(54, 100_000));
     let imported = keep.import(&keep.store().lease(), &nar);
