@@ -218,8 +218,13 @@ impl Course {
             }
             Action::Cancel { request, .. } => {
                 self.requests.remove(&request);
-                while self.asks.len() > self.requests.len() + LATE_ASKS_MAX {
-                    self.asks.pop_first();
+                if self.asks.len() > self.requests.len() + LATE_ASKS_MAX
+                    && let Some((&oldest, _)) = self
+                        .asks
+                        .iter()
+                        .find(|(_, of)| !self.requests.contains_key(of))
+                {
+                    self.asks.remove(&oldest);
                 }
             }
             Action::Ban { node, time, why } => match why {
