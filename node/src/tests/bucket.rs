@@ -346,7 +346,7 @@ async fn c7_a_cluster_is_rebuilt_from_its_bucket_alone() {
 /// A path pushed by a member with partial read access is fetched from the bucket only if a keeper
 /// vouches for it. The keeper's latest records are lost with it, including the private cache's key.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_push_beside_a_private_cache_is_rebuilt_whoever_made_it() {
+async fn c7_a_push_beside_a_private_cache_is_rebuilt_for_any_owner() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     keeper.make_vault().await;
     let pusher = Member::start().await;

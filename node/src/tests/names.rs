@@ -52,7 +52,7 @@ impl Member {
             .is_some()
     }
 
-    fn believes(&self, id: CacheId, hash: &StorePathHash) -> bool {
+    fn sees_path(&self, id: CacheId, hash: &StorePathHash) -> bool {
         self.mesh().view.path(id, hash).is_some()
     }
 
@@ -103,7 +103,7 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
         let (of_one, _) = one.publish(name, 1, noise(name, 10_000)).await;
         let (of_two, _) = two.publish(&here, 2, noise(&here, 10_000)).await;
         until("each knows what the other pushed", || {
-            two.believes(id, &of_one) && one.believes(id, &of_two)
+            two.sees_path(id, &of_one) && one.sees_path(id, &of_two)
         })
         .await;
         assert!(!two.is_here(name, &of_two), "nothing goes to its namesake");
@@ -127,9 +127,9 @@ async fn join_lists_all_readable_caches() {
         one.create(name, json!({ "public": public })).await;
     }
     let reply = one.let_in(&two).await;
-    let told = reply.caches.iter().map(|cache| cache.name.to_string());
-    let told: BTreeSet<String> = told.collect();
-    assert_eq!(told, ["a", "b", "main", "vault"].map(String::from).into());
+    let listed = reply.caches.iter().map(|cache| cache.name.to_string());
+    let listed: BTreeSet<String> = listed.collect();
+    assert_eq!(listed, ["a", "b", "main", "vault"].map(String::from).into());
 }
 
 /// Caches keep their names and contents across repeated rejoins.
@@ -159,7 +159,7 @@ async fn a_rejoining_node_keeps_its_caches() {
             let (stays, _) = two.publish(name, stays, bytes).await;
             let (goes, _) = two.publish(name, goes, other).await;
             until("it is known", || {
-                one.believes(id, &stays) && one.believes(id, &goes)
+                one.sees_path(id, &stays) && one.sees_path(id, &goes)
             })
             .await;
             two.post("/cluster/leave", json!({})).await;
@@ -185,11 +185,11 @@ async fn a_rejoining_node_keeps_its_caches() {
             );
             assert_eq!(reply.caches.len(), 3, "{reply:?}");
             assert_eq!(two.names(), names);
-            until("what was removed is gone", || !two.is_here(name, &goes)).await;
-            assert!(!one.believes(id, &goes));
-            assert!(two.is_here(name, &stays) && one.believes(id, &stays));
-            until("what came meanwhile is known", || {
-                late.is_none_or(|late| one.believes(id, &late))
+            until("the removed path is gone", || !two.is_here(name, &goes)).await;
+            assert!(!one.sees_path(id, &goes));
+            assert!(two.is_here(name, &stays) && one.sees_path(id, &stays));
+            until("the path pushed meanwhile is known", || {
+                late.is_none_or(|late| one.sees_path(id, &late))
             })
             .await;
             let owns = two.mesh().announcer.owns(&id).unwrap();
@@ -236,7 +236,7 @@ async fn c10_a_cache_made_private_before_rejoining_stays_local() {
     two.may_sign(two.id("main")).await;
     let (open, _) = two.publish("main", 2, noise("open", 1000)).await;
     let main = two.id("main");
-    until("it is known", || one.believes(main, &open)).await;
+    until("it is known", || one.sees_path(main, &open)).await;
     assert!(!one.mesh().view.is_announced(id, &secret));
     // A second return changes nothing more.
     let names = two.names();
