@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs cargo for another system, with zig as its C compiler and linker. Installs what that needs.
+# Runs cargo for another system, with zig as its C compiler and linker. Installs missing tools.
 #
 #   cli/packaging/cross.sh check|zigbuild TARGET [arguments for cargo]
 #

@@ -9,11 +9,11 @@
 #                                                                  else built from source, about 25 minutes
 #                                                                  on two processors (not with --no-build)
 #   ${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-moto/bin/moto_server   a second implementation, from PyPI
-# What is there already is kept. Then
+# Installed servers are reused. Then
 #
 #   ATTIC_NODE_TEST_S3=1 testnet/scripts/long-tests.sh s3
 #
-# runs the tests that want them, and fails where one is missing; without the variable they say so.
+# runs the S3 tests, and fails if a server is missing; without the variable they print a notice.
 set -euo pipefail
 export LC_ALL=C
 
@@ -36,7 +36,7 @@ garage_from_package() {
   local manager
   for manager in micromamba mamba conda; do
     command -v "$manager" >/dev/null || continue
-    # A prefix that an interrupted run left half made is no environment, and would be refused.
+    # conda refuses an incomplete prefix left by an interrupted run.
     rm -rf "$1"
     "$manager" create --quiet --yes --prefix "$1" --override-channels --channel conda-forge \
       "garage=$garage_packaged" >&2 && return
@@ -46,11 +46,11 @@ garage_from_package() {
 
 garage_from_source() {
   if [ "$may_build" = false ]; then
-    echo "garage.sh: no package of Garage here, and it is not to be built" >&2
+    echo "garage.sh: install Garage: no package is available, and --no-build is set" >&2
     return 1
   fi
-  # Not from within the checkout, whose toolchain and settings are those of the node. The folder that
-  # it is built in lies beside the result, and goes when that is there.
+  # Build outside the checkout, to avoid its toolchain and settings. The build folder is
+  # deleted on success.
   mkdir -p "$1"
   (cd "$1" && env -u CARGO_TARGET_DIR -u RUSTFLAGS -u RUSTUP_TOOLCHAIN cargo install garage \
     --version "$garage_version" --locked --no-default-features \
@@ -64,10 +64,10 @@ moto() {
     echo "moto: kept"
     return
   fi
-  # Complete or not there. Not made elsewhere and moved: a virtual environment names its own folder.
+  # Installed in place: a virtual environment contains its own path and cannot be moved.
   made=$root
   trap 'rm -rf "${made:?}"' EXIT
-  # Of moto what its server needs for S3 alone; its own extra "server" brings everything of AWS.
+  # Only moto's dependencies for S3: its extra "server" installs those of every AWS service.
   rm -rf "$made" &&
     python3 -m venv "$made" &&
     "$made/bin/pip" install --quiet --disable-pip-version-check \
@@ -89,7 +89,7 @@ for name in "${wanted[@]}"; do
   case $name in
     garage) garage || status=$? ;;
     moto) moto || status=$? ;;
-    *) echo "garage.sh: no such server: $name" >&2; exit 2 ;;
+    *) echo "garage.sh: unknown server: $name" >&2; exit 2 ;;
   esac
 done
 exit "$status"

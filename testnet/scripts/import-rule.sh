@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks that no crate of the workspace imports what it must not:
+# Checks that imports between crates go one way:
 #
 #   cli -> node -> p2p -> store core,  node -> store backends,  nothing -> testnet
 #
@@ -11,7 +11,7 @@ cd "$(dirname "$0")/../.."
 
 failed=0
 
-# refuse <what it is called> <cargo tree arguments> -- <names it must not depend on>
+# refuse <label> <cargo tree arguments> -- <names it must not depend on>
 refuse() {
   local what=$1 tree name
   shift
@@ -32,7 +32,7 @@ refuse "store core" --package attic-store --no-default-features -- "${run_time[@
 refuse "store" --package attic-store --all-features -- libp2p axum clap attic-p2p attic-node-core
 refuse "p2p" --package attic-p2p -- sled axum aws-sdk-s3 clap attic-node-core
 refuse "node" --package attic-node-core -- clap indicatif attic-node testnet
-# What cli names itself; through node it may reach everything.
+# Direct dependencies only: through node, cli may reach everything.
 refuse "cli" --package attic-node --depth 1 -- libp2p sled axum attic-p2p testnet
 
 if [ "$(cargo tree --quiet --workspace --edges normal,build,dev --invert testnet --prefix none | wc -l)" != 1 ]; then

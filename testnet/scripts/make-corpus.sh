@@ -59,7 +59,7 @@ resolve() { # set spec -> pkg=version
   local set=$1 spec=$2 p=${2%%=*} v vs
   vs=$(awk -F' *\\| *' -v p="$p" '/Packages/{sub(/^ +/,"",$1); if($1==p) print $2}' "$CORPUS/tmp/madison" | sort -u)
   if [[ $spec == *=* ]] && grep -qxF -- "${spec#*=}" <<<"$vs"; then echo "$spec"; return; fi
-  [ -n "$vs" ] || { echo "no such package: $p" >&2; return 1; }
+  [ -n "$vs" ] || { echo "unknown package: $p" >&2; return 1; }
   v=$(head -1 <<<"$vs")
   local x; for x in $vs; do
     if [ "$set" = L1 ]; then dpkg --compare-versions "$x" lt "$v" && v=$x
@@ -76,7 +76,7 @@ for set in "${SETS[@]}"; do
     for spec in ${!set}; do resolve "$set" "$spec" >> "$CORPUS/tmp/r"; done
     mv "$CORPUS/tmp/r" "$CORPUS/$set.resolved"
   fi
-  # download what is missing
+  # download missing packages
   want=()
   while read -r pv; do
     p=${pv%%=*}; v=${pv#*=}

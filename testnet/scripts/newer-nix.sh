@@ -8,9 +8,9 @@
 #   <version>/packages                the packages it is made of
 #   <suite>                           a link to its <version>
 # Packages come from the mirror that apt is configured with (else deb.debian.org) and are verified
-# by apt, against Debian's signature; apt's state is a private one. What is there already is kept
-# (remove the suite's link to look for a newer one). Prints the versions. Says "not available", and
-# succeeds, when a suite cannot be had. Needs no root.
+# by apt, against Debian's signature; apt uses a private state. Installed clients are reused
+# (remove the suite's link to look for a newer one). Prints the versions. Prints "not available", and
+# succeeds, when a suite cannot be fetched. Needs no root.
 set -euo pipefail
 export LC_ALL=C
 
@@ -18,7 +18,7 @@ suites=("$@")
 [ ${#suites[@]} -gt 0 ] || suites=(trixie sid)
 for suite in "${suites[@]}"; do
   # It becomes the name of a link, and a word of a sources.list.
-  if ! [[ $suite =~ ^[a-z][a-z-]*$ ]]; then echo "newer-nix: no such suite: $suite" >&2; exit 2; fi
+  if ! [[ $suite =~ ^[a-z][a-z-]*$ ]]; then echo "newer-nix: invalid suite: $suite" >&2; exit 2; fi
 done
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-nix
@@ -35,13 +35,13 @@ for file in /usr/share/keyrings/debian-archive-keyring.{pgp,gpg}; do
   if [ -r "$file" ]; then keyring=$file; break; fi
 done
 
-# apt-get with the state that `configure` made. The machine's settings, a proxy say, still hold; its
+# apt-get with the state that `configure` made. The machine's settings, like a proxy, apply; its
 # hooks do not run.
 apt_get() {
   apt-get -q -c "$state/apt.conf" "$@"
 }
 
-# configure SUITE: an apt that knows this suite alone and believes that nothing is installed.
+# configure SUITE: sets up apt with only this suite and no installed packages.
 configure() {
   state=$work/$1
   mkdir -p "$state"/{lists,archives}/partial
@@ -97,7 +97,7 @@ unpack() {
   rm -rf "${new:?}"/{usr/share,etc,var}
   loaders=("$new"/usr/lib/*/ld-linux*.so.*)
   [ -x "${loaders[0]}" ] && [ -x "$new/usr/bin/nix" ] || return 1
-  # Nix decides by the name it is called by what it is, and calls itself.
+  # Nix selects its command by the program name, and calls itself.
   cat >"$new/bin/nix" <<'WRAPPER'
 #!/bin/sh
 here=$(readlink -f -- "$0") && here=${here%/bin/*} || exit
@@ -116,11 +116,11 @@ WRAPPER
   ! grep -vF -e "$library/" -e linux-vdso <<<"$listed"
 }
 
-# version_of DIRECTORY: as the client there says it. `nix --version` opens no store; `nix-store
+# version_of DIRECTORY: prints that client's version. `nix --version` opens no store; `nix-store
 # --version` would, and a newer Nix adds a table to the machine's database when it opens it.
 version_of() {
-  local said
-  said=$("$1/bin/nix" --version) && [[ $said =~ ^nix\ \(Nix\)\ ([0-9][0-9A-Za-z.+~-]*)$ ]] &&
+  local output
+  output=$("$1/bin/nix" --version) && [[ $output =~ ^nix\ \(Nix\)\ ([0-9][0-9A-Za-z.+~-]*)$ ]] &&
     echo "${BASH_REMATCH[1]}"
 }
 
@@ -129,7 +129,7 @@ not_available() {
   echo "newer-nix: $1: not available: $2"
 }
 
-# attempt COMMAND...: whether it succeeds; what it says is in $state/log.
+# attempt COMMAND...: runs the command with its output in $state/log.
 attempt() {
   "$@" >"$state/log" 2>&1
 }

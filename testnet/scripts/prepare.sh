@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Installs what the end-to-end tests need on a Debian machine, and makes their closure S and machine.
+# Installs the end-to-end tests' Debian packages, and builds corpus S and the machine image.
 #
 #   testnet/scripts/prepare.sh [bench]      "bench" adds wrk, iperf3 and corpus L1
 #
-# Does nothing that is done already, so it costs a second the next time. Needs root (or sudo) for
+# Skips finished steps, so it takes a second the next time. Needs root (or sudo) for
 # the packages and for /nix/store.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -41,7 +41,7 @@ for package in caddy nginx-light prometheus; do
   fi
 done
 
-# Made here, as the user: what root makes below is root's, and so would be ~/.cache of a new account.
+# Created as the user, or root would own ~/.cache of a new account.
 corpus=${ATTIC_NODE_CORPUS:-${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-corpus}
 mkdir -p "$corpus" 2>/dev/null || as_root mkdir -p "$corpus"
 for name in "${corpora[@]}"; do

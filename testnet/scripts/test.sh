@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the tests need, builds them, and runs all but the long scenarios (long-tests.sh).
+# Installs test dependencies, builds the tests, and runs all but the long scenarios (long-tests.sh).
 #
 #   testnet/scripts/test.sh [arguments for cargo nextest run]
 #
@@ -9,9 +9,9 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 testnet/scripts/prepare.sh
-# Tests that need a client or server which cannot be installed say so.
+# Tests print a notice if their client or server could not be installed.
 testnet/scripts/newer-nix.sh
-testnet/scripts/garage.sh --no-build || echo "an S3 server is missing: tests that want it are left out"
+testnet/scripts/garage.sh --no-build || echo "an S3 server is missing: tests that need it are skipped"
 # nextest runs the tests of all crates side by side, each in a process of its own.
 cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-nextest
 

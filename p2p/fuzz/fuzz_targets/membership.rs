@@ -33,7 +33,7 @@ fuzz_target!(|bytes: &[u8]| {
         && let Ok(ticket) = text.parse::<Ticket>()
     {
         let printed = ticket.to_text();
-        let again: Ticket = printed.parse().expect("what is printed is read");
+        let again: Ticket = printed.parse().expect("a printed ticket parses");
         assert_eq!(again.to_text(), printed);
     }
     let (view, stranger) = (view(), Identity::from_seed([9; 32]).node_id());
@@ -66,7 +66,7 @@ fn signed<T: Statement + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
 fn view() -> GateView {
     let identity = Identity::from_seed([1; 32]);
     let key = ClusterKey::from_seed([2; 32]);
-    let genesis = key.found("office".parse().expect("a name"), [3; 16]);
+    let genesis = key.found("office".parse().expect("the name is valid"), [3; 16]);
     let holder = Holder {
         node: identity.node_id(),
         sealing_key: OpeningKey::of(&identity).sealing_key(),

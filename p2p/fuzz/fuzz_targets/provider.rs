@@ -46,7 +46,7 @@ struct Desk {
 
 impl Desk {
     fn new() -> Desk {
-        let layout = Layout::new([CHUNK_LEN; CHUNKS]).expect("a possible layout");
+        let layout = Layout::new([CHUNK_LEN; CHUNKS]).expect("the layout is valid");
         Desk {
             provider: Provider::new(),
             layout: Arc::new(layout),

@@ -64,7 +64,7 @@ struct World {
 impl World {
     fn new() -> World {
         let key = ClusterKey::from_seed([2; 32]);
-        let genesis = key.found("office".parse().expect("a name"), [3; 16]);
+        let genesis = key.found("office".parse().expect("the name is valid"), [3; 16]);
         let cluster = genesis.cluster_id();
         let certificate = |identity: &Identity| {
             let holder = Holder {
@@ -88,7 +88,7 @@ impl World {
             seed: 1,
         });
         let mut world = World {
-            replica: replica.expect("a log in memory is read"),
+            replica: replica.expect("a log in memory is readable"),
             now: Millis(1_800_000_000_000),
             tip: (0, SegmentId::before_first(&cluster)),
             asked: BTreeMap::new(),

@@ -43,7 +43,7 @@ fn rebuilt(root: &Value, nar: &[u8]) -> Vec<u8> {
     let mut again = Vec::new();
     let mut writer = NarWriter::new(|bytes: &[u8]| again.extend_from_slice(bytes));
     write(&mut writer, root, nar).expect("a listing is in order");
-    writer.finish().expect("a listing is whole");
+    writer.finish().expect("a listing is complete");
     again
 }
 
