@@ -127,8 +127,8 @@ pub(crate) struct Mesh {
     /// Notified when a node is reached at a new address.
     pub(crate) address_added: Notify,
     tasks: Mutex<JoinSet<()>>,
-    /// Read-locked by each [`apply`], whose blocking work outlives its cancelled task.
-    applying: Arc<RwLock<()>>,
+    /// Read-locked by each [`Mesh::blocking`], whose work outlives its cancelled task.
+    working: Arc<RwLock<()>>,
 }
 
 impl Mesh {
@@ -156,7 +156,7 @@ impl Mesh {
     /// Stops, and waits until no change of the cluster can reach the local caches any more.
     pub(crate) async fn stop_and_drain(&self) {
         self.stop().await;
-        drop(self.applying.write().await);
+        drop(self.working.write().await);
     }
 
     /// Spawns a task that is cancelled when the mesh stops.
@@ -177,7 +177,12 @@ impl Mesh {
         work: impl FnOnce(&Mesh) -> T + Send + 'static,
     ) -> T {
         let mesh = Arc::clone(self);
-        blocking(move || work(&mesh)).await
+        let working = Arc::clone(&self.working).read_owned().await;
+        let done = blocking(move || {
+            let _working = working;
+            work(&mesh)
+        });
+        done.await
     }
 
     pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {
@@ -216,12 +221,7 @@ pub(crate) async fn apply<F>(mesh: &Arc<Mesh>, work: F)
 where
     F: FnOnce(&Mesh) -> Result<(), ShareError> + Send + 'static,
 {
-    let applying = Arc::clone(&mesh.applying).read_owned().await;
-    let done = mesh.blocking(move |mesh| {
-        let _applying = applying;
-        work(mesh)
-    });
-    log_failure(done.await);
+    log_failure(mesh.blocking(work).await);
 }
 
 pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {

@@ -164,7 +164,7 @@ impl Mesh {
             landing: Mutex::default(),
             addresses: Mutex::default(),
             tasks: Mutex::default(),
-            applying: Arc::default(),
+            working: Arc::default(),
             durable_changed: Notify::new(),
             caches_changed: Notify::new(),
             peer_came: Notify::new(),

@@ -73,7 +73,7 @@ function details(about, cache, path) {
         snippet(`${cache.store_dir}/${report.path}`),
         figures({ Size: bytes(report.nar_size), Closure: count(report.closure_paths, "path"), "Size of the closure": bytes(report.closure_bytes) }),
         h("p", {}, `Stored by: ${holders.join(", ") || "no known machine"}.`),
-        Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push brings it back.", remove)),
+        Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push restores it.", remove)),
       about.admin && pins(cache.name, report, () => region.reload()),
       card("Closure, largest first",
         table(report.closure.map(({ path, nar_size }) => ({ Path: pathLink(cache.name, path), Size: bytes(nar_size) })), ""),
