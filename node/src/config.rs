@@ -64,6 +64,17 @@ impl Config {
 }
 
 impl HttpConfig {
+    /// The public URL, unless it names the node's own plain port while that is open on loopback only.
+    /// Nix on this machine can rely on the loopback address then, but not on the name.
+    pub(crate) fn url_for_nix(&self) -> Option<&Url> {
+        let is_own_port = |url: &Url| {
+            url.scheme() == "http" && url.port_or_known_default() == Some(self.listen.port())
+        };
+        self.public_url
+            .as_ref()
+            .filter(|url| !(self.listen.ip().is_loopback() && is_own_port(url)))
+    }
+
     /// The host names requests may use: the allowed hosts and the public URL's host.
     pub(crate) fn names(&self) -> Vec<String> {
         let own = self.public_url.as_ref().and_then(Url::host_str);

@@ -23,7 +23,7 @@ pub struct About {
     pub version: String,
     /// The node's clock.
     pub now: u64,
-    /// `http.public-url`, which ends in `/`.
+    /// `http.public-url`, which ends in `/`; `None` also if it names a port open on loopback only.
     pub public_url: Option<String>,
     /// Whether the caller has the admin token.
     pub admin: bool,

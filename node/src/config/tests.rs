@@ -423,3 +423,17 @@ fn shown_upstreams_can_be_read_again() {
         load(&text, &[]).unwrap().upstreams
     );
 }
+
+#[test]
+fn nix_gets_the_public_url_unless_its_port_is_open_on_loopback_only() {
+    for (listen, url, is_named) in [
+        ("127.0.0.1:7745", "http://desk:7745", false),
+        ("0.0.0.0:7745", "http://desk:7745", true),
+        ("127.0.0.1:7745", "http://desk", true),
+        ("127.0.0.1:7745", "https://desk:7745", true),
+    ] {
+        let file = format!("[http]\nlisten = '{listen}'\npublic-url = '{url}'");
+        let http = load(&file, &[]).unwrap().http;
+        assert_eq!(http.url_for_nix().is_some(), is_named, "{file}");
+    }
+}

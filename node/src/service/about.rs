@@ -42,7 +42,7 @@ pub(crate) async fn about(
     Ok(About {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         now: unix_now(),
-        public_url: local.config.http.public_url.as_ref().map(Url::to_string),
+        public_url: local.config.http.url_for_nix().map(Url::to_string),
         admin,
         caches: readable.collect(),
         problems,
