@@ -85,9 +85,9 @@ pub(crate) enum Verb {
     ///
     /// Takes the lines out of the system's nix.conf, leaves the cluster and stops the service.
     Uninstall(UninstallArgs),
-    /// Find out why Nix does not use the cache, and how to mend it
+    /// Find out why Nix does not use the cache, and how to fix it
     ///
-    /// Exits with 1 if something needs mending.
+    /// Exits with 1 if something needs fixing.
     Doctor(DoctorArgs),
     /// Make Nix skip the stopped node (run by systemd)
     #[command(hide = true)]

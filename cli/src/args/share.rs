@@ -14,7 +14,7 @@ pub(crate) enum ShareVerb {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Stop offering it; this machine still takes paths from the others
+    /// Stop offering it; this machine still fetches paths from the others
     Off,
     /// Stop offering it for a while, as on battery or a metered network
     Pause {

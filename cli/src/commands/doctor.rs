@@ -15,7 +15,9 @@ use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
+    let waiting = ui.wait("Checking the node and Nix");
     let report = Report::make(&client, args.cache.as_ref(), args.dry_run).await;
+    drop(waiting);
     if args.json {
         ui.json(&report)?;
     } else {

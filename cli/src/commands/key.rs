@@ -64,7 +64,7 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
             "✅ Paths in \"{cache}\" are signed with a new key"
         ));
         ui.note(format_args!(
-            "Let its users trust it: attic-node use {cache}"
+            "Let its users trust it: attic-node use {cache} (for a whole machine: with sudo and --system)"
         ));
     }
     Ok(())

@@ -62,4 +62,4 @@ fn comment(key: &Key) -> String {
 }
 
 const TEMPLATE_NOTE: &str =
-    "There is none unless the file has tables like this one, which variables cannot set:";
+    "Each entry is a table like this one in the file, which variables cannot set:";

@@ -145,7 +145,7 @@ const AT_ONCE: usize = 8;
 /// The paths of a few systems.
 const PREFETCHES_MAX: usize = 16 << 10;
 /// Status line timeout for an upstream NAR. Long, because the requested range may be at its end; a
-/// stalled upstream times out much earlier. Nix gives up after 300 s.
+/// stalled upstream times out much earlier. Nix times out after 300 s.
 pub(crate) const PULL_READY_MAX: Duration = Duration::from_secs(240);
 /// Most attempts at a NAR whose data is wrong from the first chunk.
 const PULLS_MAX: usize = 3;

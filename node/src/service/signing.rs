@@ -123,7 +123,7 @@ pub(crate) struct Asking {
 type Placed = (usize, PathInfo);
 
 impl Asking {
-    /// Signs in a mesh task, so that a client that gives up and retries keeps the progress.
+    /// Signs in a mesh task, so that a client that times out and retries keeps the progress.
     async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
         let (mesh, count) = (Arc::clone(&self.mesh), infos.len());
         let not_now = |why: &str| vec![Err(PublishError::NotNow(why.to_owned())); count];

@@ -200,7 +200,7 @@ impl Exchange {
     pub(super) fn stream_ended(&self, peer: NodeId, outcome: Result<(), LinkError>) {
         match outcome {
             Ok(()) => {}
-            Err(LinkError::Misdeed(why)) => self.ban(peer, BanCause::Protocol, &why.to_string()),
+            Err(LinkError::Violation(why)) => self.ban(peer, BanCause::Protocol, &why.to_string()),
             Err(error) => tracing::debug!(%peer, cause = chain(&error), "stream ended"),
         }
     }

@@ -4,7 +4,7 @@
 //! ends, waiting callers receive [`Answer::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited answers, excess answers
-//! and bytes beyond its credit are [`Misdeed`]s and end the link. Credit is returned when a chunk's
+//! and bytes beyond its credit are [`Violation`]s and end the link. Credit is returned when a chunk's
 //! [`Received`] is dropped, which bounds memory whatever the peer does. A link stops reading when
 //! the memory budget shared by all links is exhausted.
 
@@ -271,12 +271,12 @@ pub(crate) enum LinkError {
     #[error("the peer ended the stream")]
     Ended,
     #[error(transparent)]
-    Misdeed(#[from] Misdeed),
+    Violation(#[from] Violation),
 }
 
 /// A protocol violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(crate) enum Misdeed {
+pub(crate) enum Violation {
     #[error(transparent)]
     Wire(#[from] WireError),
     #[error("no greeting, or a second one")]
@@ -405,7 +405,7 @@ impl Link {
             if let Frame::Data { bytes, .. } = &frame {
                 received += bytes.len() as u64;
                 if received > self.granted.load(Ordering::Relaxed) {
-                    return Err(Misdeed::Overrun.into());
+                    return Err(Violation::Overrun.into());
                 }
                 parts.traffic.received(self.node, bytes.len() as u64);
             }
@@ -471,14 +471,14 @@ impl Routes {
         number: RequestNumber,
         answer: &Answer,
         over: bool,
-    ) -> Result<Option<Caller>, Misdeed> {
+    ) -> Result<Option<Caller>, Violation> {
         self.used = Instant::now();
         let Some(route) = self.open.get_mut(&number) else {
-            self.late = self.late.checked_sub(1).ok_or(Misdeed::Unasked)?;
+            self.late = self.late.checked_sub(1).ok_or(Violation::Unasked)?;
             return Ok(None);
         };
         if !route.question.accepts(answer) || route.left == 0 {
-            return Err(Misdeed::Unasked);
+            return Err(Violation::Unasked);
         }
         route.left -= 1;
         let to = route.caller.clone();
@@ -604,15 +604,15 @@ impl FrameReader {
 
     pub(super) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
         loop {
-            match (self.decoder.next().map_err(Misdeed::Wire)?, self.greeted) {
+            match (self.decoder.next().map_err(Violation::Wire)?, self.greeted) {
                 (Some(Frame::Hello(hello)), false) if hello.protocol >= PROTOCOL => {
                     if hello.cluster != self.cluster {
-                        return Err(Misdeed::Cluster.into());
+                        return Err(Violation::Cluster.into());
                     }
                     self.greeted = true;
                 }
                 (Some(Frame::Hello(_)), _) | (Some(_), false) => {
-                    return Err(Misdeed::Greeting.into());
+                    return Err(Violation::Greeting.into());
                 }
                 (Some(frame), true) => return Ok(Some(frame)),
                 (None, greeted) => {

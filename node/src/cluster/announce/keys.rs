@@ -69,7 +69,7 @@ impl Announcer {
                 epoch,
                 sealed,
             };
-            tracing::info!(%node, cache = %cache.name, "granted a cache's signing key");
+            tracing::info!(%node, cache = %cache.name, is_cluster_key = node == heir, "granted a cache's signing key");
             self.append(vec![Record::Grant(Signed::new(grant, &owner))]);
         }
         Ok(())
