@@ -92,8 +92,8 @@ pub(crate) struct Announcer {
     /// The highest version announced for each owned cache since startup. The directory lags, and if
     /// a version were reused the newer record might not win.
     versions: Mutex<BTreeMap<CacheId, u64>>,
-    /// Notified when the directory has a new version of a cache.
-    version_shown: Condvar,
+    /// Notified when the directory has changed. Waiters hold `versions`.
+    shown: Condvar,
     /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     lifetimes: Mutex<()>,
     unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
@@ -130,7 +130,7 @@ impl Announcer {
             crossed_out: Condvar::new(),
             adopting: Mutex::new(()),
             versions: Mutex::default(),
-            version_shown: Condvar::new(),
+            shown: Condvar::new(),
             lifetimes: Mutex::new(()),
             unused: Mutex::default(),
             evicted: Mutex::default(),
@@ -297,8 +297,8 @@ impl Announcer {
         }))
     }
 
-    /// Announces the removal of paths. First waits for their pending announcements, which would
-    /// otherwise survive the removal.
+    /// Announces the removal of paths, and waits until the log has it: a restart would lose it
+    /// before. First waits for their pending announcements, which would otherwise survive it.
     pub(crate) fn removed(&self, cache: CacheId, hashes: &[StorePathHash], reason: DelReason) {
         let is_noted = |outbox: &mut Outbox| {
             let is_noted = |hash: &&StorePathHash| outbox.noted_at(cache, hash).is_some();
@@ -309,8 +309,34 @@ impl Announcer {
             .wait_while_for(&mut self.outbox.lock(), is_noted, WRITE_PATIENCE);
         // Announcements that are still pending must not be sent later.
         self.cross_out(cache, hashes);
-        let dots = |hash| self.view.to_remove(cache, hash);
-        self.announce_removal(&Vec::from_iter(hashes.iter().flat_map(dots)), reason);
+        let (mut dots, mut last) = (Vec::new(), None);
+        for hash in hashes {
+            let of_path = self.view.to_remove(cache, hash);
+            dots.extend(&of_path);
+            last = (!of_path.is_empty()).then_some((hash, of_path)).or(last);
+        }
+        self.announce_removal(&dots, reason);
+        // Records are written in order, so the last path stands for all.
+        if let Some((hash, removed)) = last {
+            let is_live = |dot: &Dot| removed.contains(dot);
+            self.wait_until(REMOVAL_PATIENCE, &|| {
+                !self.view.dots(cache, hash).iter().any(is_live)
+            });
+        }
+    }
+
+    /// Waits for a change to show in the directory, for at most `patience`.
+    fn wait_until(&self, patience: Duration, is_shown: &dyn Fn() -> bool) {
+        let versions = &mut self.versions.lock();
+        self.shown
+            .wait_while_for(versions, |_| !is_shown(), patience);
+    }
+
+    /// Wakes the callers that wait for a change to show in the directory.
+    pub(crate) fn directory_changed(&self) {
+        // Take the lock so that no waiter misses the notification between its check and its wait.
+        drop(self.versions.lock());
+        self.shown.notify_all();
     }
 
     /// Announces that the bucket has these records.
@@ -516,8 +542,11 @@ pub(crate) enum ShareError {
     Store(#[from] StoreError),
 }
 
-/// How long a removal waits for earlier pushes to reach the log.
+/// How long a change waits for records to reach the log.
 const WRITE_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a removal waits for its own records. After a start without peers, the log takes none
+/// for three seconds.
+const REMOVAL_PATIENCE: Duration = Duration::from_secs(5);
 /// Dots in one record of removals, and in one of durable records.
 const DOTS_MAX: usize = 64;
 const DURABLE_MAX: usize = 256;

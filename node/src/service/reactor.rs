@@ -81,6 +81,7 @@ pub(super) async fn react(
 async fn changed(mesh: &Arc<Mesh>, changes: Vec<Change>) {
     apply(mesh, move |mesh| {
         let announcer = &mesh.announcer;
+        announcer.directory_changed();
         let is_any = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
         let mut everything = is_any(|change| matches!(change, Change::Everything));
         let caches = is_any(|change| matches!(change, Change::Cache(_) | Change::Grant(_)));

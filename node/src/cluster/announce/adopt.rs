@@ -27,9 +27,6 @@ impl Announcer {
     ///
     /// **Errors**: [`ShareError`]; earlier changes remain.
     pub(crate) fn adopt_caches(&self) -> Result<(), ShareError> {
-        // Take the lock so that no waiter misses the notification between its check and its wait.
-        drop(self.versions.lock());
-        self.version_shown.notify_all();
         self.destroy_gone()?;
         let mut changed = Vec::new();
         let adopted = self.adopt_all(&mut changed);

@@ -75,7 +75,9 @@ impl Announcer {
             return Ok(());
         };
         let version = self.announce_settings(id, cache, destroyed)?;
-        self.wait_until(&|| self.view.cache(id).is_none_or(|now| now.version >= version));
+        self.wait_until(WRITE_PATIENCE, &|| {
+            self.view.cache(id).is_none_or(|now| now.version >= version)
+        });
         Ok(())
     }
 
@@ -91,7 +93,7 @@ impl Announcer {
         let revocation = self.members.sign_revocation(Subject::Cache(id));
         let revocation = revocation.map_err(|_| ShareError::Orphaned)?;
         self.append(vec![Record::Revoke(revocation)]);
-        self.wait_until(&|| self.view.is_gone(id));
+        self.wait_until(WRITE_PATIENCE, &|| self.view.is_gone(id));
         Ok(())
     }
 
@@ -123,7 +125,7 @@ impl Announcer {
     ) -> Result<u64, ShareError> {
         let seed = self.files.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
         // The cache may have been announced just now.
-        self.wait_until(&|| self.view.cache(id).is_some());
+        self.wait_until(WRITE_PATIENCE, &|| self.view.cache(id).is_some());
         let current = self.view.cache(id).ok_or(ShareError::Unshown)?;
         let (version, newest) = {
             let mut versions = self.versions.lock();
@@ -137,15 +139,6 @@ impl Announcer {
         next.destroyed = destroyed;
         self.announce_cache(cache, next, &seed)?;
         Ok(version)
-    }
-
-    /// Waits briefly for a change of a cache to show in the directory.
-    fn wait_until(&self, is_shown: &dyn Fn() -> bool) {
-        self.version_shown.wait_while_for(
-            &mut self.versions.lock(),
-            |_| !is_shown(),
-            WRITE_PATIENCE,
-        );
     }
 
     /// A cache's settings in their announced form.

@@ -2,6 +2,7 @@
 
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::{NixClient, random_path};
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 
 use super::{all_answer, all_keep_answering, realise};
@@ -102,6 +103,20 @@ fn p15_a_node_that_was_down_does_not_restore_a_removed_path() {
     cluster[1].start_again();
     cluster.wait_connected(&ALL);
     all_keep_answering(&cluster, &ALL, &path, 404);
+}
+
+/// A removal was once acknowledged before the log had it, and a stop right after it restored the
+/// path.
+#[test]
+fn p15_an_acknowledged_removal_survives_a_crash() {
+    let mut node = TestNode::founding(ISOLATED);
+    let path = random_path("p15-crash", 1000);
+    node.push(&[&path]).succeeds();
+    until("the log to have the path", || node.view().paths == 1);
+    node.run_ok(&["rm", "main", &path]);
+    node.crash_and_restart();
+    assert_eq!(node.view().paths, 0);
+    assert_eq!(narinfo_status(&node, &path), 404);
 }
 
 /// Peers would ignore a removal by a non-writer, so the node refuses it up front.
