@@ -45,10 +45,11 @@ pub(super) fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     if url.is_some_and(|url| is_substituter(&url)) {
         let system = system_conf_dir().join("nix.conf");
         ui.warn(format_args!(
-            "Nix still substitutes from \"{cache}\": a setting that `use` did not write names it"
+            "Nix still substitutes from \"{cache}\": a setting outside {path} names it"
         ));
         ui.hint(format_args!(
-            "remove its lines from {}, and restart nix-daemon",
+            "after `use --system` or `install`: sudo attic-node unuse {cache} --system; else remove its \
+             lines from {}, and restart nix-daemon",
             system.display()
         ));
     } else if removed {

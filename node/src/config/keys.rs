@@ -170,8 +170,8 @@ sections! {
         /// Whether to look for the cluster's other nodes in the local network, by mDNS.
         mdns: bool = Text("true") => one(value::switch);
         /// Whether to relay connections between members that cannot reach each other; for a node
-        /// that all of them reach. At most 64 at a time, of an hour and 4 MiB each: enough for
-        /// metadata, not for NARs.
+        /// that all of them reach. At most 4,096 at a time, of an hour and 1 GiB each. They carry
+        /// metadata, not NARs.
         relay_server: bool = Text("false") => one(value::switch);
         /// Whether to connect to nodes through the relays in their addresses.
         relay_client: bool = Text("false") => one(value::switch);
@@ -220,7 +220,7 @@ sections! {
         /// from an upstream.
         keep_copies: bool = Text("false") => one(value::switch);
         /// Shell command that runs every 10 seconds. Sharing pauses unless it exits with 1.
-        pause_when: Option<String> = Unset("! systemd-ac-power") => optional(value::text);
+        pause_when: Option<String> = Unset("! PATH=$PATH:/lib/systemd systemd-ac-power") => optional(value::text);
         /// Directory that holds nix/store and nix/var, as for `nix --store`.
         root: PathBuf = Text("/") => path();
     } derives local_builds: Option<CacheName>;
