@@ -15,7 +15,7 @@ from pathlib import Path
 Module = tuple[str, ...]
 Graph = dict[Module, set[Module]]
 
-CRATES = ["store", "p2p", "node", "cli", "testnet"]
+CRATES = ["store", "p2p", "node", "cli", "testnet", "testnet/sim"]
 # The top-level modules of node/, from the ground up.
 FLOORS = [
     ["sys"],

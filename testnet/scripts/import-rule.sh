@@ -32,6 +32,7 @@ refuse "store core" --package attic-store --no-default-features -- "${run_time[@
 refuse "store" --package attic-store --all-features -- libp2p axum clap attic-p2p attic-node-core
 refuse "p2p" --package attic-p2p -- sled axum aws-sdk-s3 clap attic-node-core
 refuse "node" --package attic-node-core -- clap indicatif attic-node testnet
+refuse "the simulator" --package testnet-sim -- sled axum aws-sdk-s3 attic-node-core
 # Direct dependencies only: through node, cli may reach everything.
 refuse "cli" --package attic-node --depth 1 -- libp2p sled axum attic-p2p testnet
 

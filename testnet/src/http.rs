@@ -316,7 +316,8 @@ impl Connection {
         let mut left = length;
         loop {
             let take = left.min(self.pending.len());
-            into.extend(self.pending.drain(..take));
+            into.extend_from_slice(&self.pending[..take]);
+            self.pending.drain(..take);
             left -= take;
             if left == 0 {
                 return Ok(());

@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use aho_corasick::{AhoCorasick, Match};
 use attic_store::{NarHash, StorePath};
 use data_encoding::BASE64;
 use rustix::process::Pid;
@@ -18,25 +19,18 @@ use crate::sys::entries_below;
 #[derive(Clone, Debug, Default)]
 pub struct Secrets {
     forms: Vec<(String, Vec<u8>)>,
-    /// Indices into `forms`, keyed by the first two bytes.
-    starts: Vec<Vec<usize>>,
 }
 
 impl Secrets {
     /// An empty set.
     pub fn new() -> Secrets {
-        Secrets {
-            forms: Vec::new(),
-            starts: vec![Vec::new(); 1 << 16],
-        }
+        Secrets::default()
     }
 
     /// With one more form of the secret `name`: at least 8 bytes.
     #[track_caller]
     pub fn with(mut self, name: &str, form: &[u8]) -> Secrets {
         assert!(form.len() >= 8, "{name}: found by chance");
-        let start = usize::from(u16::from_le_bytes([form[0], form[1]]));
-        self.starts[start].push(self.forms.len());
         self.forms.push((name.to_owned(), form.to_owned()));
         self
     }
@@ -72,16 +66,10 @@ impl Secrets {
 
     /// The secrets found in `bytes`.
     pub fn in_bytes(&self, bytes: &[u8]) -> BTreeSet<String> {
-        let mut found = BTreeSet::new();
-        for (at, pair) in bytes.windows(2).enumerate() {
-            let start = usize::from(u16::from_le_bytes([pair[0], pair[1]]));
-            for (name, form) in self.starts[start].iter().map(|form| &self.forms[*form]) {
-                if bytes[at..].starts_with(form) {
-                    found.insert(name.clone());
-                }
-            }
-        }
-        found
+        let searcher = AhoCorasick::new(self.forms.iter().map(|(_, form)| form));
+        let searcher = searcher.expect("secrets are few and short");
+        let name = |found: Match| self.forms[found.pattern().as_usize()].0.clone();
+        searcher.find_overlapping_iter(bytes).map(name).collect()
     }
 
     /// The secrets found in file names or contents below `dir`.

@@ -19,8 +19,6 @@
 //! - an [`Attic`](attic::Attic) is a user of attic's client, whose tokens a
 //!   [`TokenKey`](jwt::TokenKey) signs;
 //! - [`Secrets`](knowledge::Secrets) are values that must not appear in a node's files or memory;
-//! - a [`Scenario`](sim::Scenario) scripts a simulated cluster;
-//! - a [`Setting`](collection::Setting) selects the faults in a simulated bucket collection;
 //! - a [`Closure`](corpus::Closure) is a set of real store paths, made from Debian packages.
 //!
 //! ```no_run
@@ -36,14 +34,15 @@
 //! ```
 //!
 //! Nothing here relies on sleeps, fixed ports or test order. All randomness comes from a printed
-//! [`Seed`](seed::Seed).
+//! [`Seed`](seed::Seed). Simulated clusters are in [`testnet_sim`].
+
+pub use testnet_sim::seed;
 
 pub mod attic;
 pub mod bench;
 pub mod browser;
 pub mod cli;
 pub mod cluster;
-pub mod collection;
 pub mod collector;
 pub mod corpus;
 pub mod garage;
@@ -64,9 +63,7 @@ pub mod office;
 pub mod program;
 pub mod proxy;
 pub mod s3;
-pub mod seed;
 pub mod served;
-pub mod sim;
 pub mod static_cache;
 pub mod sys;
 pub mod upload;

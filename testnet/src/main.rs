@@ -11,9 +11,9 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand, ValueEnum};
 use testnet::bench::{self, Subject, locators};
 use testnet::cluster::Cluster;
-use testnet::collection::{self, Counts, Setting};
-use testnet::sim::{self, Mutant, Options, Scale, Scenario, report};
 use testnet::villain::{self, VillainArgs};
+use testnet_sim::collection::{self, Counts, Setting};
+use testnet_sim::{self as sim, Mutant, Options, Scale, Scenario, report};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
@@ -77,7 +77,7 @@ enum Verb {
 
 #[derive(Debug, Parser)]
 struct SimArgs {
-    /// Name of a file in testnet/scenarios, path of another, or `all`
+    /// Name of a file in testnet/sim/scenarios, path of another, or `all`
     #[arg(long)]
     scenario: String,
     /// Override the scenario's node count

@@ -16,10 +16,10 @@ use attic_p2p::record::Record;
 use attic_p2p::segment::{Place, Segment, SegmentId};
 use attic_store::PackId;
 use attic_store::liveness::{Reach, Uses};
+use testnet_sim::charter::Charter;
 
 use super::{Row, mib, progress};
 use crate::program;
-use crate::sim::charter::Charter;
 
 const PATHS: usize = 1_000_000;
 /// Packs that each record needs.

@@ -177,12 +177,12 @@ fn objects(access: &S3Access, cluster: ClusterId) -> Vec<(Bytes, String)> {
 fn assert_secret(access: &S3Access, cluster: ClusterId, key_file: &str) {
     let (_, text) = key_file.trim().split_once(':').expect("a name and a key");
     let bytes = BASE64.decode(text.as_bytes()).expect("base64");
+    // The first half is the secret; the second is the public key.
+    let secrets = Secrets::new().with("text", &text.as_bytes()[..40]);
+    let secrets = secrets.with("bytes", &bytes[..32]);
     for (object, key) in objects(access, cluster) {
-        // The first half is the secret; the second is the public key.
-        for secret in [&text.as_bytes()[..40], &bytes[..32]] {
-            let is_there = object.windows(secret.len()).any(|part| part == secret);
-            assert!(!is_there, "a key lies open in {key}");
-        }
+        let found = secrets.in_bytes(&object);
+        assert!(found.is_empty(), "a key lies open in {key}, as {found:?}");
     }
 }
 

@@ -2,8 +2,8 @@
 //! garbage. For a longer run, use `testnet collection --seeds 800` (12,800 schedules).
 
 use clap::ValueEnum;
-use testnet::collection::{Counts, Mutant, SETTINGS, Setting, Violation, run, run_seeds};
-use testnet::sim::threads;
+use testnet_sim::collection::{Counts, Mutant, SETTINGS, Setting, Violation, run, run_seeds};
+use testnet_sim::threads;
 
 #[test]
 fn g5_keepers_lose_and_leak_nothing_whatever_goes_wrong() {

@@ -1,6 +1,6 @@
 //! Multi-source download times, relative to the time that link capacity allows.
 
-use testnet::sim::Scenario;
+use testnet_sim::Scenario;
 
 use super::{all_good, altered, most};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::ValueEnum;
-use testnet::sim::{self, Mutant, Options, Scenario};
+use testnet_sim::{self as sim, Mutant, Options, Scenario};
 
 use super::options;
 

@@ -1,6 +1,6 @@
 //! One test per scenario. The expectations are in the scenario files.
 
-use testnet::sim::{self, Scale, Scenario};
+use testnet_sim::{self as sim, Scale, Scenario};
 
 use super::{holds, options};
 

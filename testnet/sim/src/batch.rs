@@ -1,0 +1,56 @@
+//! Runs many seeds in parallel.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::channel;
+use std::thread;
+
+use crate::outcome::{Options, Outcome};
+use crate::run;
+use crate::scenario::Scenario;
+
+/// Runs `scenario` with `seeds` consecutive seeds from `options.seed`, on `threads` threads.
+///
+/// A panic is reported as a violation. **Order**: by seed.
+pub fn run_seeds(
+    scenario: &Scenario,
+    options: &Options,
+    seeds: u64,
+    threads: usize,
+) -> Vec<Outcome> {
+    let one = |seed| run_caught(scenario, &Options { seed, ..*options });
+    in_parallel(options.seed..options.seed + seeds, threads, one)
+}
+
+/// The result of `run` for each seed, in order.
+pub(crate) fn in_parallel<T: Send>(
+    seeds: Range<u64>,
+    threads: usize,
+    run: impl Fn(u64) -> T + Sync,
+) -> Vec<T> {
+    let (threads, (sender, results)) = (threads.max(1), channel());
+    thread::scope(|scope| {
+        for thread in 0..threads {
+            let (own, sender, run) = (seeds.clone().skip(thread), &sender, &run);
+            let report = move |seed| _ = sender.send((seed, run(seed)));
+            scope.spawn(move || own.step_by(threads).for_each(report));
+        }
+    });
+    let by_seed: BTreeMap<u64, T> = results.try_iter().collect();
+    by_seed.into_values().collect()
+}
+
+/// As many threads as the machine has processors.
+pub fn threads() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+fn run_caught(scenario: &Scenario, options: &Options) -> Outcome {
+    let caught = catch_unwind(AssertUnwindSafe(|| run(scenario, options)));
+    caught.unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().cloned();
+        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
+        Outcome::panicked(scenario, options, text.unwrap_or_default())
+    })
+}

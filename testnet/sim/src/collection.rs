@@ -1,0 +1,537 @@
+//! Simulates keepers garbage-collecting a shared bucket under faults, in virtual time.
+//!
+//! A [`Setting`] selects the faults. [`run`] executes the schedule of one seed, stops all faults,
+//! and returns measurements and violations in an [`Outcome`]. Runs are deterministic.
+//!
+//! The directories, signed logs, journals, plans, writers and collectors are the real code of
+//! `attic-p2p`. Their environment is modelled: a bucket that loses responses and applies requests
+//! late, log replication, and the request order of a node's drivers (`writing`, `collecting`).
+//!
+//! `oracle` checks two invariants:
+//!
+//! - at all times, the bucket has all chunks of every live record marked durable, through one of
+//!   the references in its journals;
+//! - soon after faults stop, every pack is referenced by a live record, and every live record whose
+//!   data some member holds is durable.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use attic_p2p::ids::Dot;
+use attic_p2p::journal::JOURNALS;
+use attic_p2p::record::{Del, DelReason, Record};
+
+use crate::agenda::Agenda;
+use crate::batch::in_parallel;
+use crate::charter::{Charter, EPOCH};
+use crate::collection::bucket::{Bucket, Request};
+use crate::collection::member::{Member, State};
+use crate::collection::oracle::Truth;
+use crate::seed::Seed;
+
+pub use crate::collection::oracle::Violation;
+pub use crate::collection::setting::{Mutant, SETTINGS, Setting};
+
+mod bucket;
+mod collecting;
+mod member;
+mod oracle;
+mod setting;
+mod steps;
+mod writing;
+
+/// The result of a run.
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    /// The seed of the schedule.
+    pub seed: u64,
+    /// A hash of all events.
+    pub trace: [u8; 32],
+    /// Event counts.
+    pub counts: Counts,
+    /// Violated invariants.
+    pub violations: Vec<Violation>,
+}
+
+/// Event counts of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Records marked durable.
+    pub durable: u64,
+    /// Packs that were deleted.
+    pub deleted: u64,
+    /// Packs that were condemned and saved.
+    pub saved: u64,
+    /// Requests whose answer was lost.
+    pub lost: u64,
+    /// Keeper crashes.
+    pub crashes: u64,
+    /// Records rewritten out of sparse packs.
+    pub rewritten: u64,
+    /// Keepers restored from the bucket.
+    pub restored: u64,
+}
+
+impl Counts {
+    /// Sums the counts of several runs.
+    pub fn sum(of: impl IntoIterator<Item = Counts>) -> Counts {
+        of.into_iter().fold(Counts::default(), |sum, one| Counts {
+            durable: sum.durable + one.durable,
+            deleted: sum.deleted + one.deleted,
+            saved: sum.saved + one.saved,
+            lost: sum.lost + one.lost,
+            crashes: sum.crashes + one.crashes,
+            rewritten: sum.rewritten + one.rewritten,
+            restored: sum.restored + one.restored,
+        })
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} records made durable, {} rewritten, {} packs deleted, {} saved, ",
+            self.durable, self.rewritten, self.deleted, self.saved
+        )?;
+        write!(
+            f,
+            "{} answers lost, {} crashes, {} keepers restored",
+            self.lost, self.crashes, self.restored
+        )
+    }
+}
+
+/// Runs one schedule.
+pub fn run(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> Outcome {
+    let mut world = World::new(setting, seed, mutant);
+    world.make_trouble();
+    if world.truth.violations.is_empty() {
+        world.settle();
+    }
+    Outcome {
+        seed,
+        trace: *world.trace.finalize().as_bytes(),
+        counts: world.counts,
+        violations: world.truth.violations,
+    }
+}
+
+/// Runs `seeds` schedules in parallel, starting at seed `first`. Outcomes are ordered by seed.
+pub fn run_seeds(
+    setting: &Setting,
+    first: u64,
+    seeds: u64,
+    mutant: Option<Mutant>,
+    threads: usize,
+) -> Vec<Outcome> {
+    let one = |seed| run(setting, seed, mutant);
+    in_parallel(first..first + seeds, threads, one)
+}
+
+/// Index into `World::members`.
+type Index = usize;
+/// Index into `World::things`.
+type ThingIndex = usize;
+/// A chunk, by its number.
+type Chunk = u32;
+
+/// A path and the chunks that its NAR is cut into.
+struct Thing {
+    record: attic_p2p::record::PathRecord,
+    chunks: BTreeSet<Chunk>,
+}
+
+/// The whole simulation state.
+struct World {
+    setting: Setting,
+    mutant: Option<Mutant>,
+    random: Seed,
+    agenda: Agenda<Happening>,
+    charter: Charter,
+    members: Vec<Member>,
+    things: Vec<Thing>,
+    bucket: Bucket,
+    truth: Truth,
+    /// Members on one side of the partition.
+    wall: BTreeSet<Index>,
+    /// Whether fault injection has ended.
+    is_quiet: bool,
+    counts: Counts,
+    trace: blake3::Hasher,
+}
+
+/// A scheduled event.
+#[derive(Debug)]
+enum Happening {
+    /// A member pushes or removes a path.
+    Act,
+    /// Random pairs of members exchange logs.
+    Exchange,
+    /// A fault is injected.
+    Trouble,
+    /// A keeper's next step in making paths durable.
+    Write { who: Index, life: u64 },
+    /// A keeper's next collection step.
+    Collect { who: Index, life: u64 },
+    /// An unacknowledged request takes effect.
+    Land(Request),
+    /// A sleeping or crashed member returns.
+    Back { who: Index },
+    /// The partition heals.
+    Heal,
+}
+
+impl World {
+    fn new(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> World {
+        let charter = Charter::new(seed);
+        let count = setting.keepers + setting.members;
+        let members: Vec<Member> = (0..count)
+            .map(|number| Member::new(&charter, setting, number))
+            .collect();
+        let mut world = World {
+            setting: *setting,
+            mutant,
+            random: Seed::new(seed),
+            agenda: Agenda::default(),
+            truth: Truth::new(&charter),
+            charter,
+            members,
+            things: Vec::new(),
+            bucket: Bucket::default(),
+            wall: BTreeSet::new(),
+            is_quiet: false,
+            counts: Counts::default(),
+            trace: blake3::Hasher::new(),
+        };
+        for who in 0..count {
+            world.introduce(who);
+        }
+        world.publish(0, world.charter.config());
+        // Sync membership before any fault.
+        world.exchange_all();
+        for who in 0..count {
+            world.start(who);
+        }
+        world
+    }
+
+    /// Sets a new member's clock and publishes its certificate.
+    fn introduce(&mut self, who: Index) {
+        let most = self.setting.skew.as_secs();
+        let skew = match most {
+            0 => 0,
+            _ => self.random.below(2 * most + 1) as i64 - most as i64,
+        };
+        self.members[who].skew_seconds = skew;
+        self.publish(who, Record::Member(self.members[who].certificate.clone()));
+    }
+
+    /// Time by the bucket's clock, in seconds since 1970.
+    fn server_time(&self) -> u64 {
+        EPOCH + self.agenda.now().as_secs()
+    }
+
+    /// Time by a member's own clock.
+    fn own_time(&self, who: Index) -> u64 {
+        let skew = self.members[who].skew_seconds;
+        self.server_time().saturating_add_signed(skew)
+    }
+
+    fn is(&self, mutant: Mutant) -> bool {
+        self.mutant == Some(mutant)
+    }
+
+    /// A random duration in `least..=most`.
+    fn between(&mut self, least: Duration, most: Duration) -> Duration {
+        let spread = (most - least).as_millis() as u64 + 1;
+        least + Duration::from_millis(self.random.below(spread))
+    }
+
+    /// Runs the fault phase.
+    fn make_trouble(&mut self) {
+        self.agenda.after(ACT_EVERY, Happening::Act);
+        self.agenda.after(TROUBLE_EVERY, Happening::Trouble);
+        if let Some(every) = self.setting.exchange_every {
+            self.agenda.after(every, Happening::Exchange);
+        }
+        self.happen_until(self.troubled());
+    }
+
+    /// Length of the fault phase, extended so that it continues after an outage.
+    fn troubled(&self) -> Duration {
+        TROUBLED + self.setting.outage
+    }
+
+    fn happen_until(&mut self, end: Duration) {
+        while self.truth.violations.is_empty()
+            && let Some(happening) = self.agenda.next(end)
+        {
+            let now = self.agenda.now().as_nanos() as u64;
+            self.trace.update(&now.to_le_bytes());
+            self.trace.update(format!("{happening:?}").as_bytes());
+            self.happen(happening);
+        }
+    }
+
+    fn happen(&mut self, happening: Happening) {
+        match happening {
+            Happening::Act | Happening::Trouble if self.is_quiet => {}
+            Happening::Act => {
+                self.act();
+                let pause = self.between(ACT_EVERY / 4, ACT_EVERY * 2);
+                self.agenda.after(pause, Happening::Act);
+            }
+            Happening::Exchange => {
+                self.exchange_some();
+                let quiet = self.is_quiet.then_some(EXCHANGE_EVERY);
+                if let Some(every) = quiet.or(self.setting.exchange_every) {
+                    self.agenda.after(every, Happening::Exchange);
+                }
+            }
+            Happening::Trouble => {
+                self.trouble();
+                let pause = self.between(TROUBLE_EVERY / 4, TROUBLE_EVERY * 2);
+                self.agenda.after(pause, Happening::Trouble);
+            }
+            Happening::Write { who, life } | Happening::Collect { who, life }
+                if self.members[who].state != State::Up || self.members[who].life != life => {}
+            Happening::Write { who, .. } => self.go_on_writing(who),
+            Happening::Collect { who, .. } => self.go_on_collecting(who),
+            Happening::Land(request) => self.land(request),
+            Happening::Back { who } => self.come_back(who),
+            Happening::Heal => self.wall.clear(),
+        }
+    }
+
+    /// A random member pushes a new path, pushes a path again, or removes a path.
+    fn act(&mut self) {
+        let who = self.random.below(self.members.len() as u64) as usize;
+        if self.members[who].state != State::Up {
+            return;
+        }
+        if self.members[who].is_liar {
+            return self.lie(who);
+        }
+        let is_removal = self.random.chance(self.setting.removals);
+        let is_again = self.random.chance(self.setting.again);
+        if self.things.is_empty() || !(is_removal || is_again) {
+            let thing = self.make_thing();
+            self.push(who, thing);
+        } else {
+            let thing = self.random.below(self.things.len() as u64) as usize;
+            match is_removal {
+                true => self.remove(who, thing),
+                false => self.push(who, thing),
+            }
+        }
+    }
+
+    /// Creates a path that may share chunks with other paths.
+    fn make_thing(&mut self) -> ThingIndex {
+        let number = self.things.len();
+        let all = self.truth.chunks;
+        let count = 1 + self.random.below(4);
+        let mut chunks = BTreeSet::new();
+        for _ in 0..count {
+            if all > 0 && self.random.chance(self.setting.shared) {
+                chunks.insert(self.random.below(all.into()) as Chunk);
+            } else {
+                chunks.insert(self.truth.chunks);
+                self.truth.chunks += 1;
+            }
+        }
+        let record = self.charter.path(number, 1 << 20);
+        self.things.push(Thing { record, chunks });
+        number
+    }
+
+    fn push(&mut self, who: Index, thing: ThingIndex) {
+        if !self.members[who].pretends {
+            self.members[who].holds.insert(thing);
+        }
+        let dot = self.publish(who, Record::Path(self.things[thing].record.clone()));
+        self.truth.things.insert(dot, thing);
+    }
+
+    fn remove(&mut self, who: Index, thing: ThingIndex) {
+        let record = &self.things[thing].record;
+        let (cache, hash) = (record.cache, *record.info.path.hash());
+        let dots = self.members[who].directory.dots(cache, hash);
+        if !dots.is_empty() {
+            let reason = DelReason::Removed;
+            self.publish(who, Record::Del(Del { dots, reason }));
+        }
+    }
+
+    /// A member without write access removes others' paths and publishes forged paths.
+    fn lie(&mut self, who: Index) {
+        if !self.things.is_empty() {
+            let thing = self.random.below(self.things.len() as u64) as usize;
+            self.remove(who, thing);
+        }
+        let number = self.random.below(1000) as usize;
+        self.publish(who, Record::Path(self.charter.forged_path(number)));
+    }
+
+    /// Appends a record to a member's log and to the oracle.
+    fn publish(&mut self, who: Index, record: Record) -> Dot {
+        let clock = self.own_time(who) * 1000;
+        let segment = self.members[who].write(clock, &record);
+        let taken = self.truth.directory.take(&segment, &mut self.truth.log);
+        taken.expect("all dependencies were published");
+        let entry = segment.entries().next().expect("one record");
+        entry.dot(segment.head().node)
+    }
+
+    fn exchange_some(&mut self) {
+        let count = self.members.len() as u64;
+        for _ in 0..count {
+            let from = self.random.below(count) as usize;
+            let to = self.random.below(count) as usize;
+            self.exchange(from, to);
+        }
+    }
+
+    /// Exchanges logs until all connected members converge.
+    fn exchange_all(&mut self) {
+        let count = self.members.len();
+        for _ in 0..count {
+            for from in 0..count {
+                for to in 0..count {
+                    self.exchange(from, to);
+                }
+            }
+        }
+    }
+
+    /// Replicates the logs of `from` to `to`, if they are connected.
+    fn exchange(&mut self, from: Index, to: Index) {
+        let are_up = [from, to].map(|who| self.members[who].state) == [State::Up; 2];
+        let is_parted = self.wall.contains(&from) != self.wall.contains(&to);
+        let is_withheld = self.members[from].withholds && !self.is_quiet && to != 0;
+        if from == to || !are_up || is_parted || is_withheld {
+            return;
+        }
+        let segments = self.members[from].beyond(|node| self.members[to].directory.seq(node));
+        self.members[to].take(&segments);
+        // A keeper fetches the paths that it may have to make durable.
+        if self.members[to].keeper.is_some() {
+            let holds = self.members[from].holds.clone();
+            self.members[to].holds.extend(holds);
+        }
+    }
+
+    fn trouble(&mut self) {
+        let who = self.random.below(self.members.len() as u64) as usize;
+        let setting = self.setting;
+        if setting.partitions && self.random.chance(0.5) {
+            let count = self.members.len() as u64;
+            let side = 1 + self.random.below(count - 1);
+            self.wall = (0..side)
+                .map(|_| self.random.below(count) as usize)
+                .collect();
+            let span = self.between(Duration::from_secs(10), Duration::from_secs(300));
+            self.agenda.after(span, Happening::Heal);
+        }
+        if setting.sleeps && self.members[who].state == State::Up {
+            self.members[who].state = State::Asleep;
+            let span = self.between(Duration::from_secs(20), 3 * setting.grace + SLEEP_LEAST);
+            self.agenda.after(span, Happening::Back { who });
+        }
+        if setting.crashes > 0.0 && self.members[who].state == State::Up {
+            self.crash(who);
+        }
+        if setting.deaths && who != 0 && self.random.chance(0.05) {
+            self.members[who].state = State::Dead;
+        }
+        let is_keeper = self.members[who].keeper.is_some();
+        if setting.losses && is_keeper && who != 0 && self.random.chance(0.2) {
+            self.members[who].state = State::Dead;
+            self.restore();
+        }
+    }
+
+    /// Adds a keeper restored from the bucket.
+    fn restore(&mut self) {
+        let who = self.members.len();
+        if who == MEMBERS_MAX {
+            return;
+        }
+        let keys = self.bucket.keys(JOURNALS);
+        let entries = keys.iter().filter_map(|key| self.bucket.entry(key));
+        let segments = entries.flat_map(|entry| entry.segments.clone());
+        let member = Member::restored(&self.charter, who, segments);
+        self.members.push(member);
+        self.counts.restored += 1;
+        self.introduce(who);
+        self.start(who);
+    }
+
+    /// Crashes a member, preserving its disk state.
+    fn crash(&mut self, who: Index) {
+        self.counts.crashes += 1;
+        let member = &mut self.members[who];
+        member.state = State::Down;
+        member.life += 1;
+        if let Some(keeper) = &mut member.keeper {
+            keeper.forget();
+        }
+        let span = self.between(Duration::from_millis(100), Duration::from_secs(60));
+        self.agenda.after(span, Happening::Back { who });
+    }
+
+    fn come_back(&mut self, who: Index) {
+        let member = &mut self.members[who];
+        if matches!(member.state, State::Asleep | State::Down) {
+            member.state = State::Up;
+            member.life += u64::from(member.keeper.is_some());
+            self.start(who);
+        }
+    }
+
+    fn start(&mut self, who: Index) {
+        if self.members[who].keeper.is_none() {
+            return;
+        }
+        let life = self.members[who].life;
+        let soon = self.between(Duration::ZERO, Duration::from_secs(2));
+        self.agenda.after(soon, Happening::Write { who, life });
+        let later = self.between(Duration::ZERO, COLLECT_EVERY);
+        self.agenda.after(later, Happening::Collect { who, life });
+    }
+
+    /// Stops all faults and lets keepers finish. Dead members are not revoked: collection must
+    /// succeed regardless.
+    fn settle(&mut self) {
+        self.is_quiet = true;
+        self.wall.clear();
+        for who in 0..self.members.len() {
+            self.members[who].skew_seconds = 0;
+            self.come_back(who);
+        }
+        if self.setting.exchange_every.is_none() {
+            self.agenda.after(Duration::ZERO, Happening::Exchange);
+        }
+        // Long enough for even never-referenced packs to age out.
+        self.happen_until(self.troubled() + SETTLING);
+        if self.truth.violations.is_empty() {
+            self.forget_unreplicated();
+            self.look_for_leaks();
+        }
+    }
+}
+
+const MEMBERS_MAX: usize = 12;
+/// Length of the fault phase, excluding an outage.
+const TROUBLED: Duration = Duration::from_secs(30 * 60);
+/// Upper bound on the time to finish all work.
+const SETTLING: Duration = Duration::from_secs(4 * 24 * 60 * 60);
+/// Log exchange interval after the fault phase.
+const EXCHANGE_EVERY: Duration = Duration::from_secs(10 * 60);
+const ACT_EVERY: Duration = Duration::from_secs(15);
+const TROUBLE_EVERY: Duration = Duration::from_secs(45);
+const SLEEP_LEAST: Duration = Duration::from_secs(120);
+/// Collection interval during the fault phase.
+const COLLECT_EVERY: Duration = Duration::from_secs(40);

@@ -1,0 +1,197 @@
+//! A simulated member: its logs, directory and stored paths.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use attic_p2p::collector::References;
+use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::journal::Restore;
+use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::membership::Role;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::record::Record;
+use attic_p2p::segment::{Place, Segment};
+use attic_p2p::signed::Signed;
+use attic_store::PackId;
+
+use crate::charter::Charter;
+use crate::collection::setting::Setting;
+use crate::collection::steps::{Collecting, Writing};
+use crate::collection::{Chunk, ThingIndex};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Up,
+    /// Suspended, with its pending work intact.
+    Asleep,
+    /// Crashed; only disk state survives.
+    Down,
+    /// Permanently gone.
+    Dead,
+}
+
+pub(super) struct Member {
+    pub(super) identity: Identity,
+    pub(super) node: NodeId,
+    pub(super) certificate: Signed<Certificate>,
+    pub(super) state: State,
+    /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
+    pub(super) life: u64,
+    pub(super) skew_seconds: i64,
+    pub(super) is_liar: bool,
+    pub(super) withholds: bool,
+    /// Whether the member announces paths without holding their data.
+    pub(super) pretends: bool,
+    pub(super) log: MemoryLog,
+    pub(super) directory: Directory,
+    /// Paths whose data the member holds.
+    pub(super) holds: BTreeSet<ThingIndex>,
+    pub(super) keeper: Option<Keeper>,
+}
+
+/// Keeper-specific state.
+#[derive(Default)]
+pub(super) struct Keeper {
+    /// The pack of each chunk; rebuilt from a listing when lost.
+    pub(super) index: BTreeMap<Chunk, PackId>,
+    pub(super) has_listed: bool,
+    /// Contents of the journal entries read so far.
+    pub(super) known: Known,
+    /// The last segment of each log in this keeper's journal.
+    pub(super) carried: BTreeMap<NodeId, u64>,
+    pub(super) entries: u64,
+    /// The time each pack was first seen dead. Survives crashes.
+    pub(super) dead: BTreeMap<PackId, u64>,
+    pub(super) writing: Option<Writing>,
+    pub(super) collecting: Option<Collecting>,
+}
+
+#[derive(Default)]
+pub(super) struct Known {
+    pub(super) references: References,
+    pub(super) read: HashSet<String>,
+    /// Journalled segments that are not folded yet.
+    pub(super) unfolded: Vec<Segment>,
+}
+
+impl Keeper {
+    /// Discards in-memory state.
+    pub(super) fn forget(&mut self) {
+        let dead = std::mem::take(&mut self.dead);
+        *self = Keeper {
+            dead,
+            ..Keeper::default()
+        };
+    }
+}
+
+impl Member {
+    /// Keepers have the lowest numbers and misbehaving members the highest.
+    pub(super) fn new(charter: &Charter, setting: &Setting, number: usize) -> Member {
+        let from_end = setting.keepers + setting.members - 1 - number;
+        let is_liar = setting.has_liar && from_end == 0;
+        let mut member = Member::made(charter, number, number < setting.keepers, is_liar);
+        member.withholds = setting.has_withholder && from_end == 1;
+        member.pretends = setting.has_pretender && from_end == 2;
+        member
+    }
+
+    /// A keeper restored from journalled segments alone.
+    pub(super) fn restored(
+        charter: &Charter,
+        number: usize,
+        segments: impl IntoIterator<Item = Vec<u8>>,
+    ) -> Member {
+        let mut member = Member::made(charter, number, true, false);
+        let mut restore = Restore::new(charter.genesis.cluster_id());
+        for segment in segments {
+            restore.add(segment.into());
+        }
+        let written = restore.write(&mut member.log);
+        written.expect("memory does not fail");
+        member.directory = load(charter, &mut member.log);
+        member
+    }
+
+    fn made(charter: &Charter, number: usize, is_keeper: bool, is_liar: bool) -> Member {
+        let identity = charter.identity(number);
+        let scopes = match is_liar {
+            true => Scopes::read_all(),
+            false => Scopes::all(),
+        };
+        let role = match is_keeper {
+            true => Role::Keeper,
+            false => Role::Member,
+        };
+        Member {
+            node: identity.node_id(),
+            certificate: charter.certificate_as(&identity, scopes, role),
+            identity,
+            state: State::Up,
+            life: 0,
+            skew_seconds: 0,
+            is_liar,
+            withholds: false,
+            pretends: false,
+            log: MemoryLog::default(),
+            directory: Directory::new(charter.genesis.clone(), Arc::new(NoKeys)),
+            holds: BTreeSet::new(),
+            keeper: is_keeper.then(Keeper::default),
+        }
+    }
+
+    /// Appends a record to the member's own log.
+    pub(super) fn write(&mut self, clock: u64, record: &Record) -> Segment {
+        let tip = self.directory.tip(self.node);
+        let place = Place {
+            cluster: self.directory.cluster(),
+            seq: tip.seq + 1,
+            prev: tip.id,
+            hlc: clock.max(self.directory.hlc(self.node) + 1),
+        };
+        let body = record.encode().expect("a short record");
+        let segment = Segment::append(&self.identity, place, &body).expect("a body");
+        let taken = self.directory.take(&segment, &mut self.log);
+        taken.expect("own segments have no missing dependencies");
+        segment
+    }
+
+    /// The folded segments of each log after its `last` number, grouped by log.
+    pub(super) fn beyond(&self, last: impl Fn(NodeId) -> u64) -> Vec<Segment> {
+        let mut segments = Vec::new();
+        for node in self.log.nodes() {
+            for seq in last(node) + 1..=self.directory.seq(node) {
+                let segment = self.log.segment(node, seq).expect("memory does not fail");
+                segments.push(segment.expect("a folded segment is stored"));
+            }
+        }
+        segments
+    }
+
+    /// Applies segments. Segments with missing dependencies are offered again later.
+    pub(super) fn take(&mut self, segments: &[Segment]) {
+        for _ in 0..ROUNDS {
+            for segment in segments {
+                // Already known, or missing a dependency.
+                let _ = self.directory.take(segment, &mut self.log);
+            }
+        }
+    }
+}
+
+pub(super) fn load(charter: &Charter, log: &mut MemoryLog) -> Directory {
+    Directory::load(charter.genesis.clone(), Arc::new(NoKeys), log).expect("memory does not fail")
+}
+
+/// All live records, and whether they are durable.
+pub(super) fn living(directory: &Directory) -> BTreeMap<Dot, bool> {
+    let mut living = BTreeMap::new();
+    directory.each_living(|dot, is_durable| _ = living.insert(dot, is_durable));
+    living
+}
+
+/// Logs depend on each other, so a deferred segment may apply in a later round.
+const ROUNDS: usize = 3;

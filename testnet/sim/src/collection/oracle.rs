@@ -1,0 +1,138 @@
+//! Checks the invariants against every record ever published.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::ids::Dot;
+use attic_p2p::journal::Reference;
+use attic_p2p::log::{Log, MemoryLog};
+use attic_store::PackId;
+use thiserror::Error;
+
+use super::member::{Member, State, living, load};
+use super::{Chunk, ThingIndex, World};
+use crate::charter::Charter;
+
+/// A violated invariant.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Violation {
+    /// The bucket lacks chunks of a live durable record.
+    #[error("lost: {0}")]
+    Lost(String),
+    /// The bucket has unreferenced packs after settling.
+    #[error("leaked: {0}")]
+    Leaked(String),
+    /// A record whose data a member holds is not durable after settling.
+    #[error("not durable: {0}")]
+    NotDurable(String),
+}
+
+/// The oracle's global view, which no member has.
+pub(super) struct Truth {
+    pub(super) directory: Directory,
+    pub(super) log: MemoryLog,
+    pub(super) things: BTreeMap<Dot, ThingIndex>,
+    /// Every reference ever journalled.
+    references: BTreeMap<Dot, BTreeSet<Vec<PackId>>>,
+    /// Number of chunks created.
+    pub(super) chunks: Chunk,
+    pub(super) violations: Vec<Violation>,
+}
+
+impl Truth {
+    pub(super) fn new(charter: &Charter) -> Truth {
+        Truth {
+            directory: Directory::new(charter.genesis.clone(), Arc::new(NoKeys)),
+            log: MemoryLog::default(),
+            things: BTreeMap::new(),
+            references: BTreeMap::new(),
+            chunks: 0,
+            violations: Vec::new(),
+        }
+    }
+
+    pub(super) fn refer(&mut self, references: &[Reference]) {
+        for reference in references {
+            let packs = reference.packs.iter().map(|(pack, _)| *pack).collect();
+            let of_record = self.references.entry(reference.dot).or_default();
+            of_record.insert(packs);
+        }
+    }
+
+    fn references_of(&self, dot: &Dot) -> impl Iterator<Item = &Vec<PackId>> {
+        self.references.get(dot).into_iter().flatten()
+    }
+}
+
+impl World {
+    /// The path that a record announces.
+    pub(super) fn thing_of(&self, dot: &Dot) -> Option<ThingIndex> {
+        self.truth.things.get(dot).copied()
+    }
+
+    /// Drops the segments of dead members that no survivor received, since no keeper can act on
+    /// them.
+    pub(super) fn forget_unreplicated(&mut self) {
+        let is_dead = |member: &&Member| member.state == State::Dead;
+        let (gone, left): (Vec<_>, Vec<_>) = self.members.iter().partition(is_dead);
+        for &Member { node, .. } in gone {
+            let seqs = left.iter().map(|other| other.directory.seq(node));
+            let forgotten = self.truth.log.forget_after(node, seqs.max().unwrap_or(0));
+            forgotten.expect("memory does not fail");
+        }
+        self.truth.directory = load(&self.charter, &mut self.truth.log);
+    }
+
+    /// Checks that the bucket has all chunks of the durable records.
+    pub(super) fn look_for_losses(&mut self, why: &str) {
+        let durable = living(&self.truth.directory).into_iter();
+        let durable = durable.filter(|(_, is_durable)| *is_durable);
+        for (dot, _) in durable {
+            let Some(thing) = self.thing_of(&dot) else {
+                continue;
+            };
+            let chunks = &self.things[thing].chunks;
+            let is_whole = |packs: &Vec<PackId>| {
+                let there = packs.iter().filter_map(|pack| self.bucket.pack(pack));
+                let there: Vec<_> = there.collect();
+                let has = |chunk: &Chunk| there.iter().any(|pack| pack.contains(chunk));
+                there.len() == packs.len() && chunks.iter().all(has)
+            };
+            if !self.truth.references_of(&dot).any(is_whole) {
+                let at = self.agenda.now();
+                let lost = format!("record {dot:?} of path {thing}, when {why} at {at:?}");
+                self.truth.violations.push(Violation::Lost(lost));
+                return;
+            }
+        }
+    }
+
+    /// After settling, checks for unreferenced packs and records that should be durable.
+    pub(super) fn look_for_leaks(&mut self) {
+        self.look_for_losses("all was settled");
+        let living = living(&self.truth.directory);
+        let needed: BTreeSet<PackId> = living
+            .keys()
+            .flat_map(|dot| self.truth.references_of(dot).flatten().copied())
+            .collect();
+        let leaked = { self.bucket.packs() }.filter(|(pack, ..)| !needed.contains(pack));
+        let leaked: Vec<PackId> = leaked.map(|(pack, ..)| pack).collect();
+        if !leaked.is_empty() {
+            let packs = format!("{} packs, {} among them", leaked.len(), leaked[0]);
+            self.truth.violations.push(Violation::Leaked(packs));
+        }
+        let at_hand: BTreeSet<ThingIndex> = { self.members.iter() }
+            .filter(|member| member.state != State::Dead)
+            .flat_map(|member| member.holds.iter().copied())
+            .collect();
+        for (dot, is_durable) in living {
+            let thing = self.thing_of(&dot);
+            if !is_durable && thing.is_some_and(|thing| at_hand.contains(&thing)) {
+                let record = format!("record {dot:?} of path {thing:?}");
+                self.truth.violations.push(Violation::NotDurable(record));
+                return;
+            }
+        }
+    }
+}

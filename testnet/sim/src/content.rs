@@ -1,0 +1,101 @@
+//! Simulated paths and their NARs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use attic_p2p::ids::Dot;
+use attic_p2p::record::{NarTag, PathRecord};
+use attic_p2p::wire::{Layout, Object};
+use attic_store::StorePathHash;
+
+use crate::charter::Charter;
+use crate::seed::Seed;
+
+/// An index into [`Content`].
+pub(crate) type ThingIndex = usize;
+
+/// A path and its NAR's chunk layout.
+#[derive(Clone, Debug)]
+pub(crate) struct Thing {
+    pub(crate) path: PathRecord,
+    pub(crate) object: Object,
+    pub(crate) layout: Arc<Layout>,
+    pub(crate) hash: StorePathHash,
+    pub(crate) tag: NarTag,
+}
+
+/// Every path ever pushed. Only the simulator has this view.
+#[derive(Debug, Default)]
+pub(crate) struct Content {
+    pub(crate) things: Vec<Thing>,
+    by_hash: BTreeMap<StorePathHash, ThingIndex>,
+    by_tag: BTreeMap<NarTag, ThingIndex>,
+}
+
+impl Content {
+    /// Creates a path whose NAR is `len` bytes on the wire.
+    pub(crate) fn make(&mut self, charter: &Charter, random: &mut Seed, len: u64) -> ThingIndex {
+        let index = self.things.len();
+        let path = charter.path(index, len);
+        let layout = Layout::new(chunk_lens(random, len)).expect("chunks are not empty");
+        let object = Object {
+            nar: path.info.nar_hash,
+            manifest: path.manifest,
+            cache: Some(path.cache),
+        };
+        let thing = Thing {
+            hash: *path.info.path.hash(),
+            tag: NarTag::of(&object.nar),
+            path,
+            object,
+            layout: Arc::new(layout),
+        };
+        self.by_hash.insert(thing.hash, index);
+        self.by_tag.insert(thing.tag, index);
+        self.things.push(thing);
+        index
+    }
+
+    pub(crate) fn by_hash(&self, hash: &StorePathHash) -> Option<ThingIndex> {
+        self.by_hash.get(hash).copied()
+    }
+
+    pub(crate) fn by_tag(&self, tag: &NarTag) -> Option<ThingIndex> {
+        self.by_tag.get(tag).copied()
+    }
+
+    pub(crate) fn by_object(&self, object: &Object) -> Option<ThingIndex> {
+        let index = self.by_tag(&NarTag::of(&object.nar))?;
+        (self.things[index].object == *object).then_some(index)
+    }
+}
+
+/// Models chunks of 32 to 512 KiB, which compress to about 80 KiB.
+fn chunk_lens(random: &mut Seed, len: u64) -> Vec<u32> {
+    let mut lens = Vec::new();
+    let mut left = len.max(1);
+    while left > 0 {
+        let chunk = left.min(24_000 + random.below(120_000));
+        lens.push(chunk as u32);
+        left -= chunk;
+    }
+    lens
+}
+
+/// The true identity of bytes on the wire or on disk, regardless of their label.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Truth {
+    /// A thing and a chunk number.
+    Chunk(ThingIndex, u32),
+    /// Not a valid chunk.
+    Junk,
+}
+
+/// The records published by honest nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    /// The records announcing each path.
+    pub(crate) announced: BTreeMap<StorePathHash, Vec<Dot>>,
+    /// The removals of each removed record.
+    pub(crate) removed: BTreeMap<Dot, Vec<Dot>>,
+}

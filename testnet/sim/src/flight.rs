@@ -1,0 +1,27 @@
+//! A download on a simulated host.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use attic_p2p::fetch::Fetch;
+use attic_p2p::wire::Priority;
+
+use crate::index::Index;
+
+/// The download of one NAR.
+pub(crate) struct Flight {
+    pub(crate) fetch: Fetch,
+    /// Chunks that are in the store.
+    pub(crate) chunks: Vec<bool>,
+    /// Index into the host's `slots`.
+    pub(crate) slot: u32,
+    /// The scheduled wake-up.
+    pub(super) wake: Option<Duration>,
+    pub(super) priority: Priority,
+    /// The chunk a sequential reader is waiting for, since when, and its longest wait.
+    pub(super) reader: u32,
+    pub(super) reader_since: Duration,
+    pub(super) reader_wait: Duration,
+    /// Peers that were sent a have query and keep sending updates.
+    pub(crate) watched: BTreeSet<Index>,
+}

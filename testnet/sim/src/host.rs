@@ -1,0 +1,284 @@
+//! A simulated host: the state machines and driver state of a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::NodeId;
+use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::peer_stats::PeerTable;
+use attic_p2p::provider::Provider;
+use attic_p2p::replica::{Replica, Setup};
+use attic_p2p::signed::Signed;
+use attic_p2p::time::Millis;
+use attic_store::StorePathHash;
+
+use crate::charter::{Charter, EPOCH};
+use crate::content::ThingIndex;
+use crate::disk::Disk;
+use crate::door::Door;
+use crate::flight::Flight;
+use crate::gossip::Gossip;
+use crate::index::Index;
+use crate::link::Pipe;
+use crate::message::Envelope;
+use crate::scenario::{Cluster, Manner};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Running,
+    /// Suspended: connections stay open but unread, and the program's clocks stop.
+    Asleep,
+    /// Not started, or stopped. Only disk state survives.
+    Down,
+}
+
+pub(crate) struct Host {
+    pub(crate) node: NodeId,
+    pub(crate) identity: Identity,
+    pub(crate) certificate: Signed<Certificate>,
+    pub(crate) door: Door,
+    pub(crate) manner: Manner,
+    pub(crate) state: State,
+    /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
+    pub(crate) life: u64,
+    pub(crate) clock: Clock,
+    /// Present while running or asleep.
+    pub(crate) replica: Option<Replica<Disk>>,
+    /// Present while `replica` is not.
+    pub(crate) disk: Option<Disk>,
+    /// A copy of the whole disk.
+    image: Option<(MemoryLog, Store)>,
+    pub(crate) store: Store,
+    /// Connected peers and their session ids.
+    pub(crate) links: BTreeMap<Index, u64>,
+    /// Banned peers and the end of each ban.
+    pub(crate) bans: BTreeMap<Index, Duration>,
+    pub(crate) gossip: Gossip,
+    /// Requests awaiting the replica's response: the peer and its request id.
+    pub(crate) asked: BTreeMap<u64, (Index, u64)>,
+    pub(crate) next_asked: u64,
+    /// The replica's most recently requested wake-up.
+    pub(crate) wake: Option<Duration>,
+    pub(crate) was_starting: bool,
+    pub(crate) provider: Provider,
+    pub(crate) sweeping: bool,
+    pub(crate) peers: PeerTable,
+    pub(crate) flights: BTreeMap<ThingIndex, Flight>,
+    /// Things fetched in this incarnation. Request numbers encode an index into this list.
+    pub(crate) slots: Vec<ThingIndex>,
+    /// Peers known to be fetching each thing.
+    pub(crate) fetching: BTreeMap<ThingIndex, BTreeSet<Index>>,
+    /// Things to fetch as soon as their path is known.
+    pub(crate) wants: BTreeSet<ThingIndex>,
+    /// Paths whose narinfo the host would serve.
+    pub(crate) shown: BTreeSet<StorePathHash>,
+    pub(crate) up: Pipe,
+    pub(crate) down: Pipe,
+    pub(crate) traffic: Traffic,
+    /// Messages that the OS buffered while the host slept.
+    pub(crate) inbox: Vec<Envelope>,
+}
+
+/// Persistent state other than the logs.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Store {
+    /// Paths published locally, after a push or a fetch.
+    pub(crate) rows: BTreeSet<ThingIndex>,
+    /// NARs that are complete.
+    pub(crate) held: BTreeSet<ThingIndex>,
+    /// Pushed locally but not yet known to be in the host's own log.
+    pub(crate) unannounced: BTreeSet<ThingIndex>,
+    /// Chunks stored with wrong contents. Empty on honest nodes.
+    pub(crate) wrong: BTreeSet<(ThingIndex, u32)>,
+}
+
+/// Bytes sent, by kind.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) gossip: u64,
+    pub(crate) sync: u64,
+    /// Frames, chunks included.
+    pub(crate) bulk: u64,
+    /// The chunk bytes within `bulk`.
+    pub(crate) chunks: u64,
+}
+
+/// A host's clocks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Clock {
+    /// Wall-clock offset from true time, in milliseconds.
+    pub(crate) skew: i64,
+    /// Offset of the replica's clock: the skew at program start.
+    started_with: i64,
+    /// Time asleep in this incarnation, during which program clocks stop.
+    pub(crate) slept: Duration,
+}
+
+impl Clock {
+    /// The replica's clock.
+    pub(crate) fn millis(&self, now: Duration) -> Millis {
+        let awake = now.saturating_sub(self.slept).as_millis() as i64;
+        let start = EPOCH as i64 * 1_000 + self.started_with;
+        Millis((start + awake).max(0) as u64)
+    }
+
+    /// The virtual time at which the replica's clock reads `at`.
+    pub(crate) fn when(&self, now: Duration, at: Millis) -> Duration {
+        let after = at.0.saturating_sub(self.millis(now).0);
+        now + Duration::from_millis(after.min(WAKE_MAX))
+    }
+
+    /// Seconds since 1970 by the wall clock.
+    pub(crate) fn wall(&self, now: Duration) -> u64 {
+        let millis = (EPOCH as i64 * 1_000 + self.skew).saturating_add(now.as_millis() as i64);
+        millis.max(0) as u64 / 1_000
+    }
+
+    /// The clock used by downloads.
+    pub(crate) fn monotonic(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.slept)
+    }
+}
+
+impl Host {
+    pub(crate) fn new(
+        charter: &Charter,
+        cluster: &Cluster,
+        number: Index,
+        manner: Manner,
+        log: MemoryLog,
+    ) -> Host {
+        let identity = charter.identity(number);
+        let certificate = charter.certificate(&identity, manner.scopes());
+        let bucket_up = cluster.bucket_up.filter(|_| manner == Manner::Bucket);
+        Host {
+            node: identity.node_id(),
+            door: Door::new(&identity, &charter.genesis, &certificate),
+            certificate,
+            manner,
+            state: State::Down,
+            life: 0,
+            clock: Clock::default(),
+            replica: None,
+            disk: Some(Disk::new(identity.node_id(), log)),
+            identity,
+            image: None,
+            store: Store::default(),
+            links: BTreeMap::new(),
+            bans: BTreeMap::new(),
+            gossip: Gossip::default(),
+            asked: BTreeMap::new(),
+            next_asked: 0,
+            wake: None,
+            was_starting: true,
+            provider: Provider::new(),
+            sweeping: false,
+            peers: PeerTable::new(),
+            flights: BTreeMap::new(),
+            slots: Vec::new(),
+            fetching: BTreeMap::new(),
+            wants: BTreeSet::new(),
+            shown: BTreeSet::new(),
+            up: Pipe::new(bucket_up.unwrap_or(cluster.up).0),
+            down: Pipe::new(cluster.down.unwrap_or(cluster.up).0),
+            traffic: Traffic::default(),
+            inbox: Vec::new(),
+        }
+    }
+
+    /// Starts the program on the disk as it is.
+    pub(crate) fn boot(&mut self, charter: &Charter, seed: u64) {
+        let disk = self.disk.take().expect("only a stopped host is started");
+        self.clock = Clock {
+            skew: self.clock.skew,
+            started_with: self.clock.skew,
+            slept: Duration::ZERO,
+        };
+        let replica = Replica::new(Setup {
+            identity: self.identity.clone(),
+            genesis: charter.genesis.clone(),
+            certificate: self.certificate.clone(),
+            unseal: Arc::new(NoKeys),
+            log: disk,
+            log_len_max: LOG_LEN_MAX,
+            seed,
+        });
+        let replica = replica.expect("a simulated log can be read");
+        self.door.take_revocations(replica.directory());
+        self.replica = Some(replica);
+        self.state = State::Running;
+        self.life += 1;
+        self.was_starting = true;
+    }
+
+    /// Stops the program, discarding in-memory state.
+    pub(crate) fn halt(&mut self) {
+        if let Some(replica) = self.replica.take() {
+            self.disk = Some(replica.into_log());
+        }
+        self.state = State::Down;
+        self.links.clear();
+        self.bans.clear();
+        self.gossip = Gossip::default();
+        self.asked.clear();
+        self.wake = None;
+        self.provider = Provider::new();
+        self.sweeping = false;
+        self.peers = PeerTable::new();
+        let interrupted = std::mem::take(&mut self.flights).into_keys();
+        self.wants.extend(interrupted);
+        self.slots.clear();
+        self.fetching.clear();
+        self.shown.clear();
+        self.inbox.clear();
+    }
+
+    /// Keeps a copy of the disk.
+    pub(crate) fn take_image(&mut self) {
+        let disk = self.log().or(self.disk.as_ref());
+        self.image = disk.map(|disk| (disk.log.clone(), self.store.clone()));
+    }
+
+    /// Puts the copy back. The host must be down.
+    pub(crate) fn restore_image(&mut self) {
+        if let Some((log, store)) = self.image.clone() {
+            self.disk = Some(Disk::new(self.node, log));
+            self.store = store;
+        }
+    }
+
+    pub(crate) fn directory(&self) -> Option<&Directory> {
+        self.replica.as_ref().map(Replica::directory)
+    }
+
+    /// The disk of a host that is not down.
+    pub(crate) fn log(&self) -> Option<&Disk> {
+        self.replica.as_ref().map(Replica::log)
+    }
+
+    /// The number of its last segment of `node`, from the disk if it is down.
+    pub(crate) fn last_seq(&self, node: NodeId) -> u64 {
+        match (&self.replica, &self.disk) {
+            (Some(replica), _) => replica.directory().seq(node),
+            (None, Some(disk)) => disk.last_seq(node),
+            (None, None) => 0,
+        }
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.state == State::Running
+    }
+
+    pub(crate) fn disk_is_full(&self) -> bool {
+        self.log().is_some_and(|disk| disk.full.get())
+    }
+}
+
+/// Larger than any scenario's log.
+const LOG_LEN_MAX: u64 = 512 << 20;
+/// Cap on wake-up delays in milliseconds; effectively never.
+const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;

@@ -1,0 +1,218 @@
+//! Simulates a cluster of `attic-p2p` state machines on one thread, in virtual time.
+//!
+//! A [`Scenario`] defines the hosts, network and steps. [`run`] executes it and returns
+//! measurements and violations in an [`Outcome`]. Runs are deterministic: a seed gives the same
+//! [`Outcome::trace`] on every machine.
+//!
+//! The replica, directory, log comparison, membership gate, fetching and serving are the node's
+//! real code, with real keys, certificates and signatures. Connections, gossipsub, disks, clocks
+//! and the local store are modelled. Chunks carry only their length and true identity.
+//!
+//! - `agenda` models time, `link` the network, `disk` storage;
+//! - `host` holds a node's driver state; `connect`, `gossip`, `logs`, `exchange`, `sources` and
+//!   `serving` are the drivers;
+//! - `script` executes a scenario, `byzantine` implements misbehaviour, `mutant` lists deliberate
+//!   bugs;
+//! - `oracle` checks invariants; `tally` measures;
+//! - `batch` runs many seeds, `report` formats the results.
+//!
+//! [`collection`] is a second simulator, of keepers that collect garbage in one bucket.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::record::Record;
+use attic_p2p::segment::{Place, Segment, SegmentId};
+
+use crate::agenda::{Agenda, Trace};
+use crate::charter::{Charter, EPOCH};
+use crate::content::{Content, Ledger};
+use crate::host::Host;
+use crate::index::Index;
+use crate::link::Links;
+use crate::scenario::{Expect, Manner};
+use crate::seed::Seed;
+use crate::tally::{Sums, Tally};
+use crate::world::World;
+use crate::world::oracle::Oracle;
+use crate::world::script::Script;
+
+pub use crate::batch::{run_seeds, threads};
+pub use crate::mutant::Mutant;
+pub use crate::outcome::{Options, Outcome, Samples};
+pub use crate::scenario::{Scale, Scenario};
+pub use crate::world::oracle::Violation;
+
+mod agenda;
+mod batch;
+pub mod charter;
+pub mod collection;
+mod content;
+mod disk;
+mod door;
+mod flight;
+mod gossip;
+mod host;
+mod index;
+mod link;
+mod message;
+mod mutant;
+mod outcome;
+pub mod report;
+pub mod scenario;
+pub mod seed;
+mod tally;
+mod world;
+
+/// Runs a scenario.
+pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
+    let mut world = found(scenario, options);
+    world.plan(scenario);
+    world.run();
+    conclude(scenario, options, world)
+}
+
+/// The initial world: all present hosts have just started and know each other.
+fn found(scenario: &Scenario, options: &Options) -> World {
+    let count = options.nodes.unwrap_or(scenario.nodes(options.scale));
+    let mut random = Seed::new(options.seed ^ SALT);
+    let charter = Charter::new(options.seed);
+    let absent = scenario.cluster.absent.among(count, &mut random);
+    let mut manners = vec![Manner::Honest; count];
+    for (hosts, manner) in &scenario.cluster.manners {
+        for at in hosts.among(count, &mut random) {
+            manners[at] = *manner;
+        }
+    }
+    let log = first_logs(&charter, count, &absent, &manners);
+    let hosts = manners.iter().enumerate().map(|(at, manner)| {
+        let log = match absent.contains(&at) {
+            true => MemoryLog::default(),
+            false => log.clone(),
+        };
+        Host::new(&charter, &scenario.cluster, at, *manner, log)
+    });
+    let hosts: Vec<Host> = hosts.collect();
+    let by_node = hosts.iter().enumerate().map(|(at, host)| (host.node, at));
+    let by_node: BTreeMap<_, _> = by_node.collect();
+    let script = Script {
+        scale: options.scale,
+        last_act: Duration::ZERO,
+        patience: scenario.expect.settled.at(options.scale).0,
+        linger: scenario.expect.linger.0,
+    };
+    let mut world = World {
+        agenda: Agenda::default(),
+        random,
+        links: Links::new(count, scenario.network),
+        hosts,
+        by_node,
+        content: Content::default(),
+        ledger: Ledger::default(),
+        script,
+        oracle: Oracle::default(),
+        tally: Tally::new(count),
+        trace: Trace::default(),
+        mutant: options.mutant,
+        seeking: BTreeSet::new(),
+        next_session: 0,
+        parted_until: Duration::ZERO,
+        cluster: scenario.cluster.clone(),
+        charter,
+    };
+    for at in (0..count).filter(|at| !absent.contains(at)) {
+        world.start(at);
+    }
+    world
+}
+
+/// The initial logs: a certificate in each, and the cache configuration in the first.
+fn first_logs(charter: &Charter, count: usize, absent: &[Index], manners: &[Manner]) -> MemoryLog {
+    let mut log = MemoryLog::default();
+    let cluster = charter.genesis.cluster_id();
+    for at in (0..count).filter(|at| !absent.contains(at)) {
+        let identity = charter.identity(at);
+        let certificate = charter.certificate(&identity, manners[at].scopes());
+        let mut records = vec![Record::Member(certificate)];
+        if at == 0 {
+            records.push(charter.config());
+        }
+        let encode = |record: &Record| record.encode().expect("short records");
+        let body: Vec<u8> = records.iter().flat_map(encode).collect();
+        let place = Place {
+            cluster,
+            seq: 1,
+            prev: SegmentId::before_first(&cluster),
+            hlc: EPOCH * 1_000,
+        };
+        let segment = Segment::append(&identity, place, &body).expect("a short body");
+        let appended = log.append(identity.node_id(), 1, segment.bytes().clone());
+        appended.expect("memory does not fail");
+    }
+    log
+}
+
+fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome {
+    let traffic: Vec<_> = world.hosts.iter().map(|host| host.traffic).collect();
+    let links = world.hosts.iter().map(|host| host.links.len()).sum();
+    let lens = world
+        .content
+        .things
+        .iter()
+        .map(|thing| thing.layout.bytes());
+    let down = scenario.cluster.down.unwrap_or(scenario.cluster.up);
+    let sums = Sums {
+        now: world.now(),
+        traffic: &traffic,
+        links,
+        lens: lens.collect(),
+        rate: down.0,
+    };
+    let figures = world.tally.figures(&sums);
+    let samples = Samples {
+        completion: world.tally.completions(&sums),
+        visible_ms: thinned(world.tally.visible_millis()),
+        sent: traffic
+            .iter()
+            .map(|traffic| [traffic.gossip, traffic.sync, traffic.bulk])
+            .collect(),
+    };
+    // An unmeasured figure violates its bound.
+    let Expect {
+        at_most, at_least, ..
+    } = &scenario.expect;
+    for (bounds, sign, word) in [(at_most, 1.0, "more"), (at_least, -1.0, "less")] {
+        for (name, bound) in bounds {
+            let value = figures.get(name).copied().unwrap_or(sign * f64::INFINITY);
+            let bound = bound.at(options.scale);
+            let holds = sign * value <= sign * bound;
+            if !holds {
+                let what = format!("{name} is {value:.3}, {word} than {bound}");
+                world.violated("figure", None, what);
+            }
+        }
+    }
+    Outcome {
+        scenario: scenario.name.clone(),
+        seed: options.seed,
+        scale: options.scale,
+        nodes: world.hosts.len(),
+        mutant: options.mutant,
+        trace: world.trace.hash(),
+        events: world.trace.notes,
+        seconds: world.now().as_secs_f64(),
+        figures,
+        violations: std::mem::take(&mut world.oracle.violations),
+        samples,
+    }
+}
+
+/// Downsamples evenly to at most a thousand values.
+fn thinned(samples: Vec<f64>) -> Vec<f64> {
+    let step = samples.len().div_ceil(1_000).max(1);
+    samples.into_iter().step_by(step).collect()
+}
+
+/// Separates the world's randomness from key derivation.
+const SALT: u64 = 0x5eed_0f17_4e11_a3c5;

@@ -1,0 +1,202 @@
+//! The network model: latency, rates, loss and partitions (walls).
+//!
+//! A *stream* (requests, frames) is reliable and ordered; packet loss delays it, as in TCP. A
+//! *gossiped* message may be lost, duplicated or reordered.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use crate::index::Index;
+use crate::scenario::units::Span;
+use crate::seed::Seed;
+
+/// Network conditions. Fractions range from 0 to 1.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct Weather {
+    /// One way.
+    pub(crate) latency: Span,
+    /// Latency variation, as a fraction of the latency.
+    pub(crate) jitter: f64,
+    /// Packet loss, which delays streams and drops gossip.
+    pub(crate) loss: f64,
+    /// Additional loss of gossip messages.
+    pub(crate) gossip_loss: f64,
+    /// Fraction of gossip messages that are duplicated.
+    pub(crate) twice: f64,
+}
+
+impl Default for Weather {
+    /// An office LAN.
+    fn default() -> Weather {
+        Weather {
+            latency: Span(Duration::from_micros(200)),
+            jitter: 0.5,
+            loss: 0.0,
+            gossip_loss: 0.0,
+            twice: 0.0,
+        }
+    }
+}
+
+/// One direction of a host's link: a rate-limited queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pipe {
+    rate: u64,
+    free_at: Duration,
+}
+
+impl Pipe {
+    /// `rate` in bytes per second.
+    pub(crate) fn new(rate: u64) -> Pipe {
+        Pipe {
+            rate,
+            free_at: Duration::ZERO,
+        }
+    }
+
+    /// Queues `bytes` at `now` and returns the time they finish.
+    pub(crate) fn pass(&mut self, now: Duration, bytes: u64) -> Duration {
+        let time = Duration::from_nanos(bytes * 1_000_000_000 / self.rate);
+        self.free_at = self.free_at.max(now) + time;
+        self.free_at
+    }
+}
+
+/// The network between all hosts.
+#[derive(Debug)]
+pub(crate) struct Links {
+    pub(crate) weather: Weather,
+    hosts: usize,
+    /// Whether traffic is blocked, by sender and receiver.
+    walls: Vec<bool>,
+    /// Arrival time of each stream's last small frame, to preserve order.
+    last: BTreeMap<(Index, Index), Duration>,
+}
+
+impl Links {
+    pub(crate) fn new(hosts: usize, weather: Weather) -> Links {
+        Links {
+            weather,
+            hosts,
+            walls: vec![false; hosts * hosts],
+            last: BTreeMap::new(),
+        }
+    }
+
+    /// Whether traffic from `from` can reach `to`.
+    pub(crate) fn reaches(&self, from: Index, to: Index) -> bool {
+        !self.walls[from * self.hosts + to]
+    }
+
+    /// Whether two hosts can have a connection.
+    pub(crate) fn connects(&self, one: Index, other: Index) -> bool {
+        self.reaches(one, other) && self.reaches(other, one)
+    }
+
+    pub(crate) fn set_wall(&mut self, from: Index, to: Index, stands: bool) {
+        self.walls[from * self.hosts + to] = stands;
+    }
+
+    pub(crate) fn tear_down_walls(&mut self) {
+        self.walls.fill(false);
+    }
+
+    /// Transit time of a large stream message, excluding queueing.
+    pub(crate) fn transit(&self, random: &mut Seed) -> Duration {
+        let mut transit = self.latency(random);
+        let mut wait = RETRANSMIT;
+        while self.weather.loss > 0.0 && wait < RETRANSMIT_MAX && random.chance(self.weather.loss) {
+            transit += wait;
+            wait *= 2;
+        }
+        transit
+    }
+
+    /// Arrival time of a small stream message sent `now`, preserving order.
+    pub(crate) fn arrival(
+        &mut self,
+        now: Duration,
+        (from, to): (Index, Index),
+        random: &mut Seed,
+    ) -> Duration {
+        let at = now + self.transit(random);
+        let last = self.last.entry((from, to)).or_default();
+        *last = at.max(*last);
+        *last
+    }
+
+    /// The delay of each copy of a gossip message; empty if it is lost.
+    pub(crate) fn gossip(&self, random: &mut Seed) -> Vec<Duration> {
+        let weather = &self.weather;
+        let lost = |random: &mut Seed, share: f64| share > 0.0 && random.chance(share);
+        if lost(random, weather.loss) || lost(random, weather.gossip_loss) {
+            return Vec::new();
+        }
+        let copies = 1 + usize::from(lost(random, weather.twice));
+        (0..copies).map(|_| self.latency(random)).collect()
+    }
+
+    fn latency(&self, random: &mut Seed) -> Duration {
+        let Span(latency) = self.weather.latency;
+        let spread = latency.mul_f64(self.weather.jitter).as_nanos() as u64;
+        latency + Duration::from_nanos(random.below(spread + 1))
+    }
+}
+
+/// TCP's initial retransmission timeout, doubled on each loss.
+const RETRANSMIT: Duration = Duration::from_millis(200);
+const RETRANSMIT_MAX: Duration = Duration::from_secs(6);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn links(loss: f64) -> Links {
+        let weather = Weather {
+            latency: Span(Duration::from_millis(1)),
+            jitter: 0.5,
+            loss,
+            gossip_loss: 0.0,
+            twice: 0.1,
+        };
+        Links::new(3, weather)
+    }
+
+    #[test]
+    fn a_stream_stays_in_order_and_gossip_does_not() {
+        let (mut links, mut random) = (links(0.2), Seed::new(1));
+        let mut last = Duration::ZERO;
+        let mut gossiped = Vec::new();
+        for sent in 0..1000 {
+            let now = Duration::from_micros(100 * sent);
+            let at = links.arrival(now, (0, 1), &mut random);
+            assert!(at >= last);
+            last = at;
+            gossiped.extend(links.gossip(&mut random).iter().map(|after| now + *after));
+        }
+        assert!(!gossiped.is_sorted());
+        assert!((750..1_000).contains(&gossiped.len()), "{}", gossiped.len());
+    }
+
+    #[test]
+    fn partition_may_be_one_way() {
+        let mut links = links(0.0);
+        links.set_wall(0, 1, true);
+        assert!(!links.reaches(0, 1) && links.reaches(1, 0));
+        assert!(!links.connects(0, 1) && links.connects(0, 2));
+        links.tear_down_walls();
+        assert!(links.connects(1, 0));
+    }
+
+    #[test]
+    fn pipe_serialises_transfers() {
+        let mut pipe = Pipe::new(1_000);
+        let second = Duration::from_secs(1);
+        assert_eq!(pipe.pass(second, 500), second * 3 / 2);
+        assert_eq!(pipe.pass(second, 500), second * 2);
+        assert_eq!(pipe.pass(second * 9, 500), second * 19 / 2);
+    }
+}

@@ -1,0 +1,300 @@
+//! Scenarios: timed steps applied to a cluster, and the expected results.
+//!
+//! Each is a TOML file in `testnet/sim/scenarios`. Unknown keys are errors. A number may be given per
+//! scale, `{ small = 8, full = 32, long = 128 }`: for tests, published figures and overnight runs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use attic_p2p::membership::scopes::Scopes;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use crate::link::Weather;
+use crate::scenario::units::Hosts;
+
+pub use crate::scenario::units::{Rate, Size, Span};
+
+pub(crate) use crate::scenario::step::{Step, Verb};
+
+mod step;
+pub(crate) mod units;
+
+/// How large a run is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Scale {
+    /// For tests: fifty seeds run in seconds.
+    Small,
+    /// For published figures.
+    Full,
+    /// For overnight runs.
+    Long,
+}
+
+impl Scale {
+    /// As on the command line.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Scale::Small => "small",
+            Scale::Full => "full",
+            Scale::Long => "long",
+        }
+    }
+}
+
+/// A value, or one for each [`Scale`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(untagged)]
+pub enum Scaled<T> {
+    /// The same for all.
+    One(T),
+    /// An omitted scale uses the next smaller scale's value.
+    Each(Scales<T>),
+}
+
+/// One value for each [`Scale`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Scales<T> {
+    small: T,
+    full: Option<T>,
+    long: Option<T>,
+}
+
+impl Default for Scaled<Span> {
+    fn default() -> Self {
+        Scaled::One(Span::default())
+    }
+}
+
+impl<T: Copy> Scaled<T> {
+    /// The value at `scale`.
+    pub fn at(&self, scale: Scale) -> T {
+        match self {
+            Scaled::One(value) => *value,
+            Scaled::Each(each) => match scale {
+                Scale::Small => each.small,
+                Scale::Full => each.full.unwrap_or(each.small),
+                Scale::Long => each.long.or(each.full).unwrap_or(each.small),
+            },
+        }
+    }
+}
+
+/// A parsed scenario file.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Scenario {
+    /// The file name without `.toml`.
+    #[serde(skip)]
+    pub name: String,
+    /// A one-sentence description.
+    pub about: String,
+    /// Rows and figures of the design that it shows.
+    #[serde(default)]
+    pub shows: Vec<String>,
+    pub(crate) cluster: Cluster,
+    #[serde(default)]
+    pub(crate) network: Weather,
+    #[serde(rename = "step")]
+    pub(crate) steps: Vec<Step>,
+    #[serde(default)]
+    pub(crate) expect: Expect,
+}
+
+/// The hosts of a scenario.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Cluster {
+    pub(crate) nodes: Scaled<usize>,
+    /// Not started until a step starts them.
+    #[serde(default)]
+    pub(crate) absent: Hosts,
+    /// Hosts with non-default behaviour.
+    #[serde(default)]
+    pub(crate) manners: BTreeMap<Hosts, Manner>,
+    /// Bytes per second each host can send; and receive, if `down` is not given.
+    #[serde(default = "gigabit")]
+    pub(crate) up: Rate,
+    pub(crate) down: Option<Rate>,
+    /// The rate at which the bucket sends, if it differs from `up`.
+    pub(crate) bucket_up: Option<Rate>,
+    /// Concurrent downloads per host; defaults to Nix's substitution jobs.
+    #[serde(default = "sixteen")]
+    pub(crate) jobs: usize,
+    /// Bytes fetched ahead of a reading client; everything goes to disk if it is not given.
+    pub(crate) read_ahead: Option<Size>,
+    /// Replicas of each pushed path.
+    #[serde(default = "one")]
+    pub(crate) copies: usize,
+}
+
+/// How a host behaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Manner {
+    Honest,
+    /// An honest host that models the bucket: the source for data that no node has.
+    Bucket,
+    /// Sends bytes that are not the chunk.
+    Lies,
+    /// Announces every NAR but holds none.
+    Boasts,
+    /// Sends forged, altered, replayed, oversized and malformed records, and unauthorised paths and
+    /// removals.
+    Forges,
+    /// Sends conflicting segments to different peers.
+    Equivocates,
+    /// Saturates its links with bad messages.
+    Floods,
+}
+
+impl Manner {
+    pub(crate) fn is_honest(self) -> bool {
+        matches!(self, Manner::Honest | Manner::Bucket)
+    }
+
+    /// Forgers get no write access; with it they would not need to forge.
+    pub(crate) fn scopes(self) -> Scopes {
+        match self {
+            Manner::Forges | Manner::Floods => Scopes::read_all(),
+            _ => Scopes::all(),
+        }
+    }
+}
+
+/// Expected results.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct Expect {
+    /// Time allowed to settle after the last step.
+    pub(crate) settled: Scaled<Span>,
+    /// Time the cluster must then stay settled.
+    pub(crate) linger: Span,
+    /// Figures with a bound, in virtual time.
+    pub(crate) at_most: BTreeMap<String, Scaled<f64>>,
+    pub(crate) at_least: BTreeMap<String, Scaled<f64>>,
+}
+
+impl Default for Expect {
+    fn default() -> Expect {
+        Expect {
+            settled: Scaled::One(Span(Duration::from_secs(30))),
+            linger: Span(Duration::from_secs(2)),
+            at_most: BTreeMap::new(),
+            at_least: BTreeMap::new(),
+        }
+    }
+}
+
+impl Scenario {
+    /// The scenario of this name in `testnet/sim/scenarios`, or in the file of this name.
+    pub fn load(name: &str) -> Result<Scenario, String> {
+        let file = match name.ends_with(".toml") {
+            true => PathBuf::from(name),
+            false => Scenario::dir().join(format!("{name}.toml")),
+        };
+        let text = fs::read_to_string(&file).map_err(|error| {
+            let (file, dir) = (file.display(), Scenario::dir());
+            let dir = dir.display();
+            format!("read {file}: {error}\nhint: scenarios are in {dir}")
+        })?;
+        let stem = file.file_stem().unwrap_or_default().to_string_lossy();
+        Scenario::parse(&stem, &text).map_err(|error| format!("{}: {error}", file.display()))
+    }
+
+    /// All scenarios in `testnet/sim/scenarios`, by name.
+    pub fn all() -> Result<Vec<Scenario>, String> {
+        let dir = Scenario::dir();
+        let entries = fs::read_dir(&dir);
+        let entries = entries.map_err(|error| format!("read {}: {error}", dir.display()))?;
+        let files = entries.flatten().map(|entry| entry.path());
+        let mut files: Vec<PathBuf> = files.collect();
+        files.sort();
+        let names = files.iter().filter_map(|file| file.to_str());
+        let names = names.filter(|name| name.ends_with(".toml"));
+        names.map(Scenario::load).collect()
+    }
+
+    /// Reads a scenario.
+    ///
+    /// **Errors**: a message with the problem and its location in `text`.
+    pub fn parse(name: &str, text: &str) -> Result<Scenario, String> {
+        let mut scenario: Scenario = toml::from_str(text).map_err(|error| error.to_string())?;
+        name.clone_into(&mut scenario.name);
+        let expect = &scenario.expect;
+        for figure in expect.at_most.keys().chain(expect.at_least.keys()) {
+            if !FIGURES.contains(&figure.as_str()) {
+                return Err(format!("there is no figure {figure}"));
+            }
+        }
+        Ok(scenario)
+    }
+
+    fn dir() -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")
+    }
+
+    /// The number of nodes at `scale`.
+    pub fn nodes(&self, scale: Scale) -> usize {
+        self.cluster.nodes.at(scale)
+    }
+}
+
+fn gigabit() -> Rate {
+    Rate(125_000_000)
+}
+
+fn sixteen() -> usize {
+    16
+}
+
+fn one() -> usize {
+    1
+}
+
+/// Names of all figures. Times are virtual.
+pub(crate) const FIGURES: [&str; 20] = [
+    // Each host's fetch time, divided by the time at its full link rate.
+    "completion_p50",
+    "completion_p99",
+    "completion_max",
+    // Chunk bytes sent by host 0, divided by total bytes pushed.
+    "first_holder_sent",
+    // From the push of a path until a host shows it, milliseconds, over all pairs.
+    "visible_p50_ms",
+    "visible_p99_ms",
+    "visible_max_ms",
+    // From the removal of a path until a host stops serving it, milliseconds.
+    "hidden_p99_ms",
+    // Gossip bytes sent per host and pushed path.
+    "gossip_bytes_per_path",
+    // Gossip and log comparison that a host sends, with the pings of its connections.
+    "control_bytes_per_second",
+    // From the last step until settled.
+    "settled_seconds",
+    // From the end of a partition until settled.
+    "heal_seconds",
+    // Bytes sent since the end of a partition, divided by the bytes hosts lacked.
+    "heal_bytes",
+    // Bytes sent since the end of a partition beyond twice the bytes lacked, KiB per host.
+    "heal_excess_kib",
+    // Bytes requested twice, divided by bytes received.
+    "hedged_share",
+    // The longest wait of a client that reads in order, milliseconds.
+    "reader_wait_p99_ms",
+    // Downloads that were given up.
+    "failed_fetches",
+    // Bans issued.
+    "bans",
+    // Duplicate gossip messages per new message received.
+    "gossip_duplicates",
+    // Chunk bytes sent, divided by useful bytes received.
+    "sent_by_needed",
+];
+
+#[cfg(test)]
+mod tests;

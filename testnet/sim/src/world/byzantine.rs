@@ -1,0 +1,217 @@
+//! Misbehaving hosts. Each runs an honest replica underneath.
+
+use std::time::Duration;
+
+use attic_p2p::ids::Dot;
+use attic_p2p::log::Log;
+use attic_p2p::record::{Del, DelReason, NarTag, Record};
+use attic_p2p::replica::Event;
+use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::wire::{Frame, Object};
+use bytes::Bytes;
+
+use crate::content::Truth;
+use crate::index::Index;
+use crate::message::Message;
+use crate::scenario::Manner;
+use crate::world::gossip::message_id;
+use crate::world::{Timer, World};
+
+impl World {
+    /// Performs the host's misbehaviour and schedules the next.
+    pub(crate) fn mischief(&mut self, at: Index) {
+        let again = match self.hosts[at].manner {
+            Manner::Honest | Manner::Bucket => return,
+            Manner::Lies | Manner::Boasts => {
+                self.claim_everything(at);
+                Duration::from_secs(1)
+            }
+            Manner::Forges => {
+                self.forge(at);
+                Duration::from_millis(100)
+            }
+            Manner::Equivocates => match self.equivocate(at) {
+                true => return,
+                false => Duration::from_secs(1),
+            },
+            Manner::Floods => {
+                self.flood(at);
+                Duration::from_millis(100)
+            }
+        };
+        self.set_timer(at, again, Timer::Mischief);
+    }
+
+    /// Announces that the host holds every NAR. A liar also has (wrong) bytes to send.
+    fn claim_everything(&mut self, at: Index) {
+        let claimed = self.hosts[at].directory().map(|directory| {
+            let announced = directory.held_by(self.hosts[at].node);
+            let all = self.content.things.iter().map(|thing| thing.tag);
+            all.filter(|tag| announced.binary_search(tag).is_err())
+                .collect()
+        });
+        let claimed: Vec<NarTag> = claimed.unwrap_or_default();
+        if self.hosts[at].manner == Manner::Lies {
+            self.hosts[at]
+                .store
+                .held
+                .extend(0..self.content.things.len());
+        }
+        if !claimed.is_empty() {
+            let records = claimed.chunks(512).map(|tags| Record::Hold(tags.to_vec()));
+            self.drive_replica(at, Event::Local(records.collect()));
+        }
+    }
+
+    fn forge(&mut self, at: Index) {
+        let number = self.random.below(1_000) as usize;
+        match self.random.below(10) {
+            // A forged path from a member without write access.
+            0..=2 => {
+                let path = Record::Path(self.charter.forged_path(number));
+                self.drive_replica(at, Event::Local(vec![path]));
+            }
+            // An unauthorised removal.
+            3..=4 => {
+                let dots = self.some_dots(at);
+                let reason = DelReason::Quarantine;
+                if !dots.is_empty() {
+                    let del = Record::Del(Del { dots, reason });
+                    self.drive_replica(at, Event::Local(vec![del]));
+                }
+            }
+            5..=6 => {
+                let segment = self.some_segment(at);
+                self.gossip_to_one(at, segment);
+            }
+            7 => {
+                let mut altered = self.some_segment(at).to_vec();
+                if !altered.is_empty() {
+                    let place = self.random.below(altered.len() as u64) as usize;
+                    altered[place] ^= 1 << self.random.below(8);
+                }
+                self.gossip_to_one(at, altered.into());
+            }
+            8 => {
+                let len = self.random.below(20_000) as usize;
+                let garbage = self.random.bytes(len);
+                self.gossip_to_one(at, garbage.into());
+            }
+            _ => {
+                let garbage = self.random.bytes(64);
+                if let Some(to) = self.some_peer(at) {
+                    let (id, bytes) = (1 << 40, garbage.into());
+                    self.send(at, to, Message::Ask { id, bytes });
+                }
+            }
+        }
+    }
+
+    /// Sends two peers different segments with the same sequence number. Returns whether they were
+    /// sent.
+    fn equivocate(&mut self, at: Index) -> bool {
+        let Some(directory) = self.hosts[at].directory() else {
+            return false;
+        };
+        let tip = directory.tip(self.hosts[at].node);
+        let mut peers = self.hosts[at].links.keys().copied();
+        let (Some(one), Some(other)) = (peers.next(), peers.next_back()) else {
+            return false;
+        };
+        if tip.seq == 0 {
+            return false;
+        }
+        for (to, tag) in [(one, 1), (other, 2)] {
+            let segment = self.segment(at, (tip.seq + 1, tip.id), tag);
+            let bytes = segment.bytes().clone();
+            let id = message_id(&bytes);
+            self.send_gossip(at, to, Message::Gossip { id, bytes });
+        }
+        true
+    }
+
+    fn segment(&self, at: Index, (seq, prev): (u64, SegmentId), tag: u8) -> Segment {
+        let place = Place {
+            cluster: self.charter.genesis.cluster_id(),
+            seq,
+            prev,
+            hlc: self.hosts[at].clock.millis(self.now()).0,
+        };
+        let hold = Record::Hold(vec![NarTag::from_bytes([tag; 8])]);
+        let body = hold.encode().expect("a short record");
+        Segment::append(&self.hosts[at].identity, place, &body).expect("a short body")
+    }
+
+    /// Appends to a restored host's own log before it has recovered its lost segments.
+    pub(crate) fn write_too_early(&mut self, at: Index) {
+        let node = self.hosts[at].node;
+        let last = self.hosts[at].last_seq(node);
+        let disk = self.hosts[at].disk.as_ref();
+        let Some(segment) = disk.and_then(|disk| disk.segment(node, last).ok()?) else {
+            return;
+        };
+        let next = self.segment(at, (last + 1, segment.id()), 9);
+        if let Some(disk) = self.hosts[at].disk.as_mut() {
+            let appended = disk.append(node, last + 1, next.bytes().clone());
+            appended.expect("memory does not fail");
+        }
+    }
+
+    fn flood(&mut self, at: Index) {
+        for to in self.hosts[at].links.keys().copied().collect::<Vec<_>>() {
+            for _ in 0..FLOOD {
+                let old = self.some_segment(at);
+                let id = message_id(&self.random.bytes(16));
+                self.send_gossip(at, to, Message::Gossip { id, bytes: old });
+                let object = Object {
+                    nar: attic_store::NarHash::of(&self.random.bytes(8)),
+                    manifest: attic_p2p::ids::ManifestId::of(&[]),
+                    cache: Some(self.charter.cache()),
+                };
+                let req = self.random.bits() as u32;
+                self.send_frame(at, to, Frame::HaveQuery { req, object }, Truth::Junk);
+                let bytes = attic_p2p::reconcile::Ask::Tips { buckets: u64::MAX }.encode();
+                self.send(at, to, Message::Ask { id: 1 << 41, bytes });
+            }
+        }
+    }
+
+    fn gossip_to_one(&mut self, at: Index, bytes: Bytes) {
+        if let Some(to) = self.some_peer(at) {
+            let id = message_id(&bytes);
+            self.send_gossip(at, to, Message::Gossip { id, bytes });
+        }
+    }
+
+    fn some_peer(&mut self, at: Index) -> Option<Index> {
+        let peers = self.hosts[at].links.len() as u64;
+        let chosen = self.random.bits().checked_rem(peers)?;
+        self.hosts[at].links.keys().nth(chosen as usize).copied()
+    }
+
+    /// A random segment from any of the host's logs.
+    fn some_segment(&mut self, at: Index) -> Bytes {
+        let author = self.random.below(self.hosts.len() as u64) as usize;
+        let node = self.hosts[author].node;
+        let Some(log) = self.hosts[at].log() else {
+            return Bytes::new();
+        };
+        let (first, last) = log.range(node).unwrap_or((0, 0));
+        let seq = first + self.random.bits() % (last - first + 1);
+        log.read(node, seq).ok().flatten().unwrap_or_default()
+    }
+
+    /// The records of a random pushed path.
+    fn some_dots(&mut self, at: Index) -> Vec<Dot> {
+        if self.content.things.is_empty() {
+            return Vec::new();
+        }
+        let thing = self.random.below(self.content.things.len() as u64) as usize;
+        let (cache, hash) = (self.charter.cache(), self.content.things[thing].hash);
+        let directory = self.hosts[at].directory();
+        directory.map_or(Vec::new(), |directory| directory.dots(cache, hash))
+    }
+}
+
+/// Messages of each kind to each peer, ten times a second.
+const FLOOD: usize = 8;

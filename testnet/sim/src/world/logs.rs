@@ -1,0 +1,334 @@
+//! Drives the replica of each host: events in, actions out.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use attic_p2p::directory::Change;
+use attic_p2p::ids::NodeId;
+use attic_p2p::log::Log;
+use attic_p2p::record::{Del, DelReason, NarTag, Record};
+use attic_p2p::replica::{Action, Event, Verdict};
+use attic_p2p::segment::Segment;
+use attic_store::StorePathHash;
+use bytes::Bytes;
+
+use crate::agenda::Note;
+use crate::content::{Thing, ThingIndex};
+use crate::index::Index;
+use crate::message::Message;
+use crate::mutant::Mutant;
+use crate::world::{Timer, World};
+
+impl World {
+    /// Passes an event to a running host's replica. Returns its gossip verdict, if any.
+    pub(crate) fn drive_replica(&mut self, at: Index, event: Event) -> Option<Verdict> {
+        let now = self.now();
+        let host = &mut self.hosts[at];
+        let replica = host.replica.as_mut()?;
+        let actions = replica.handle(host.clock.millis(now), event);
+        let is_starting = replica.is_starting();
+        let mut verdict = None;
+        for action in actions {
+            match action {
+                Action::Report(given) => verdict = Some(given),
+                other => self.act(at, other),
+            }
+        }
+        if self.hosts[at].was_starting && !is_starting && self.hosts[at].replica.is_some() {
+            self.hosts[at].was_starting = false;
+            self.writable(at);
+        }
+        verdict
+    }
+
+    fn act(&mut self, at: Index, action: Action) {
+        match action {
+            Action::Publish(bytes) => self.written(at, bytes),
+            Action::Request { to, id, bytes } => self.ask(at, to, id, bytes),
+            Action::Respond { id, bytes } => {
+                if let Some((asker, id)) = self.hosts[at].asked.remove(&id) {
+                    self.send(at, asker, Message::Answer { id, bytes });
+                }
+            }
+            Action::Changed(changes) => self.changed(at, &changes),
+            Action::Misbehaved { node, why } => {
+                if let Some(other) = self.index(node) {
+                    self.oracle_blamed(at, other, &why);
+                    self.ban(at, other, BANNED_FOR);
+                }
+            }
+            Action::Rejected(records) => self.oracle_rejected(at, records.len()),
+            Action::Wake(when) => {
+                let when = self.hosts[at].clock.when(self.now(), when);
+                self.hosts[at].wake = Some(when);
+                self.set_timer(at, when - self.now(), Timer::Replica);
+            }
+            Action::LogFailed(_) | Action::Report(_) => {}
+        }
+    }
+
+    /// Records and publishes a segment that the host appended to its own log.
+    fn written(&mut self, at: Index, bytes: Bytes) {
+        self.note(Note::Written, [at as u64, bytes.len() as u64, 0]);
+        if let Ok(segment) = Segment::decode(bytes.clone()) {
+            self.enter(at, &segment);
+        }
+        self.publish(at, bytes);
+    }
+
+    /// Adds an honest node's records to the ledger.
+    pub(crate) fn enter(&mut self, at: Index, segment: &Segment) {
+        if !self.hosts[at].manner.is_honest() {
+            return;
+        }
+        let author = segment.head().node;
+        for entry in segment.entries() {
+            let dot = entry.dot(author);
+            match entry.record.read() {
+                Record::Path(path) => {
+                    let hash = *path.info.path.hash();
+                    self.ledger.announced.entry(hash).or_default().push(dot);
+                    if let Some(thing) = self.content.by_hash(&hash) {
+                        self.hosts[at].store.unannounced.remove(&thing);
+                    }
+                }
+                Record::Del(del) => {
+                    for removed in del.dots {
+                        self.ledger.removed.entry(removed).or_default().push(dot);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn ask(&mut self, at: Index, to: NodeId, id: u64, bytes: Bytes) {
+        if !self.is(Mutant::NeverCompares)
+            && let Some(to) = self.index(to)
+            && self.hosts[at].links.contains_key(&to)
+        {
+            self.send(at, to, Message::Ask { id, bytes });
+            self.set_timer(at, REQUEST_DEADLINE, Timer::Unanswered { to, id });
+        }
+    }
+
+    pub(crate) fn asked(&mut self, from: Index, at: Index, their_id: u64, bytes: Bytes) {
+        let host = &mut self.hosts[at];
+        host.next_asked += 1;
+        let id = host.next_asked;
+        if host.asked.len() >= ASKED_MAX {
+            host.asked.pop_first();
+        }
+        host.asked.insert(id, (from, their_id));
+        let from = self.hosts[from].node;
+        self.drive_replica(at, Event::Request { from, id, bytes });
+    }
+
+    pub(crate) fn answered(&mut self, from: Index, at: Index, id: u64, bytes: Option<Bytes>) {
+        let from = self.hosts[from].node;
+        self.drive_replica(at, Event::Response { from, id, bytes });
+    }
+
+    pub(crate) fn replica_wake(&mut self, at: Index) {
+        if self.hosts[at].wake == Some(self.now()) {
+            self.hosts[at].wake = None;
+            self.drive_replica(at, Event::Tick);
+        }
+    }
+
+    /// Applies directory changes to the host's served paths, downloads and gate.
+    fn changed(&mut self, at: Index, changes: &[Change]) {
+        self.oracle_view(at);
+        let mut everything = false;
+        let mut members = false;
+        for change in changes {
+            match change {
+                Change::Path { hash, .. } => self.look_again(at, *hash),
+                Change::Holders(tag) => self.holders_changed(at, *tag),
+                Change::Member(_) => members = true,
+                Change::Cache(_) | Change::Everything => everything = true,
+                Change::Grant(_) | Change::Pins(_) | Change::Durable(_) => {}
+            }
+        }
+        if members || everything {
+            self.members_changed(at);
+        }
+        if everything {
+            self.look_at_everything(at);
+        }
+    }
+
+    /// Updates the gate and bans revoked peers.
+    fn members_changed(&mut self, at: Index) {
+        let host = &self.hosts[at];
+        if let Some(directory) = host.directory() {
+            host.door.take_revocations(directory);
+        }
+        if self.is(Mutant::AdmitsAnybody) {
+            return;
+        }
+        let linked = host.links.keys().copied();
+        let out = linked.filter(|other| host.door.is_revoked(self.hosts[*other].node));
+        for other in out.collect::<Vec<_>>() {
+            self.ban(at, other, REVOKED_FOR);
+        }
+    }
+
+    pub(crate) fn look_at_everything(&mut self, at: Index) {
+        let cache = self.charter.cache();
+        let Some(directory) = self.hosts[at].directory() else {
+            return;
+        };
+        let mut hashes = self.hosts[at].shown.clone();
+        hashes.extend(directory.paths(cache, None, usize::MAX));
+        let rows = self.hosts[at].store.rows.iter();
+        hashes.extend(rows.map(|thing| self.content.things[*thing].hash));
+        for hash in hashes {
+            self.look_again(at, hash);
+        }
+    }
+
+    /// Recomputes whether the host serves a path.
+    pub(crate) fn look_again(&mut self, at: Index, hash: StorePathHash) {
+        let thing = self.content.by_hash(&hash);
+        let announced = self.has_valid_record(at, hash);
+        if !announced && let Some(thing) = thing {
+            self.prune(at, thing);
+        }
+        let host = &mut self.hosts[at];
+        let row = thing.is_some_and(|thing| host.store.rows.contains(&thing));
+        let shows = announced || row;
+        let changed = match shows {
+            true => host.shown.insert(hash),
+            false => host.shown.remove(&hash),
+        };
+        if changed {
+            let note = if shows { Note::Shown } else { Note::Hidden };
+            self.note(note, [at as u64, thing.unwrap_or(usize::MAX) as u64, 0]);
+            if let Some(thing) = thing {
+                self.tally.shown(self.agenda.now(), at, thing, shows);
+            }
+        }
+        if shows {
+            self.oracle_shown(at, hash);
+            if let Some(thing) = thing {
+                self.may_begin(at, thing);
+            }
+        }
+    }
+
+    /// Whether the directory has a valid record of the path.
+    fn has_valid_record(&self, at: Index, hash: StorePathHash) -> bool {
+        let Some(replica) = &self.hosts[at].replica else {
+            return false;
+        };
+        let (directory, cache) = (replica.directory(), self.charter.cache());
+        if self.is(Mutant::BelievesAnyRecord) {
+            return has_any_record(replica.log(), hash);
+        }
+        let found = directory.path(replica.log(), cache, hash);
+        found.expect("a simulated log can be read").is_some()
+    }
+
+    /// Removes a local row once the path has no records left.
+    fn prune(&mut self, at: Index, thing: ThingIndex) {
+        if self.is(Mutant::ForgetsRemovals) && self.hosts[at].life > 1 {
+            return;
+        }
+        let hash = self.content.things[thing].hash;
+        let cache = self.charter.cache();
+        let host = &mut self.hosts[at];
+        let dots = host.directory().map(|view| view.dots(cache, hash));
+        if dots.unwrap_or_default().is_empty() && !host.store.unannounced.contains(&thing) {
+            host.store.rows.remove(&thing);
+        }
+    }
+
+    /// Publishes pending paths and held NARs once the log is writable.
+    fn writable(&mut self, at: Index) {
+        let Some(directory) = self.hosts[at].directory() else {
+            return;
+        };
+        let me = self.hosts[at].node;
+        let (store, things) = (&self.hosts[at].store, &self.content.things);
+        let announced = BTreeSet::from_iter(directory.held_by(me));
+        let held: BTreeSet<NarTag> = store.held.iter().map(|thing| things[*thing].tag).collect();
+        let paths = store.unannounced.iter().map(|thing| &things[*thing].path);
+        let mut records: Vec<Record> = paths.cloned().map(Record::Path).collect();
+        let new = Vec::from_iter(&held - &announced);
+        records.extend(new.chunks(TAGS_MAX).map(Vec::from).map(Record::Hold));
+        if self.hosts[at].manner.is_honest() {
+            let gone = Vec::from_iter(&announced - &held);
+            records.extend(gone.chunks(TAGS_MAX).map(Vec::from).map(Record::Release));
+        }
+        if directory.member(me).is_none() {
+            records.push(Record::Member(self.hosts[at].certificate.clone()));
+        }
+        if !records.is_empty() {
+            self.drive_replica(at, Event::Local(records));
+        }
+    }
+
+    /// A path is pushed at a host: it is published there at once, and announced.
+    pub(crate) fn push(&mut self, at: Index, thing: ThingIndex) {
+        let store = &mut self.hosts[at].store;
+        store.held.insert(thing);
+        store.rows.insert(thing);
+        store.unannounced.insert(thing);
+        let Thing { hash, tag, .. } = self.content.things[thing];
+        self.tally.pushed(self.now(), thing);
+        self.look_again(at, hash);
+        let path = self.content.things[thing].path.clone();
+        let records = vec![Record::Path(path), Record::Hold(vec![tag])];
+        self.drive_replica(at, Event::Local(records));
+    }
+
+    /// Removes all records of a path that the host knows.
+    pub(crate) fn remove(&mut self, at: Index, thing: ThingIndex) {
+        let hash = self.content.things[thing].hash;
+        let Some(directory) = self.hosts[at].directory() else {
+            return;
+        };
+        let dots = directory.dots(self.charter.cache(), hash);
+        if dots.is_empty() || !self.hosts[at].shown.contains(&hash) {
+            return;
+        }
+        let now = self.now();
+        self.tally.removed(now, thing);
+        let store = &mut self.hosts[at].store;
+        store.rows.remove(&thing);
+        store.unannounced.remove(&thing);
+        let reason = DelReason::Removed;
+        let del = Record::Del(Del { dots, reason });
+        self.drive_replica(at, Event::Local(vec![del]));
+    }
+
+    /// Publishes a revocation of `who`, signed with the cluster key, from host `at`.
+    pub(crate) fn revoke(&mut self, at: Index, who: Index) {
+        let node = self.hosts[who].node;
+        let upto = self.hosts[at].last_seq(node);
+        let revocation = self.charter.revocation(node, upto);
+        self.oracle.revoked.insert(who, upto);
+        self.drive_replica(at, Event::Local(vec![Record::Revoke(revocation)]));
+    }
+}
+
+/// Whether any log has a record of the path, valid or not.
+fn has_any_record(log: &dyn Log, hash: StorePathHash) -> bool {
+    let is_it = |record| matches!(record, Record::Path(path) if *path.info.path.hash() == hash);
+    log.nodes().into_iter().any(|node| {
+        let mut segments =
+            (1..=log.last_seq(node)).filter_map(|seq| log.segment(node, seq).ok()?);
+        segments.any(|segment| segment.entries().any(|entry| is_it(entry.record.read())))
+    })
+}
+
+/// A real node's ban times for misbehaving and revoked members.
+const BANNED_FOR: Duration = Duration::from_secs(600);
+const REVOKED_FOR: Duration = Duration::from_secs(3600);
+/// Matches the node's control protocol.
+const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
+/// Limit on peer requests awaiting the replica, which answers each immediately.
+pub(crate) const ASKED_MAX: usize = 64;
+/// Tags in one record.
+const TAGS_MAX: usize = 1024;

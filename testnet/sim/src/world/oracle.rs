@@ -1,0 +1,295 @@
+//! Invariant checks. If possible, a check runs in the step that could violate it. Sizes and member
+//! status are checked every second, full states every ten seconds and at the end.
+//!
+//! | claim | |
+//! |---|---|
+//! | I3 | a path is served only with a signature of its cache |
+//! | I4 | no chunk is accepted with wrong contents |
+//! | I5 | removed paths do not reappear; no view of a log regresses |
+//! | L2 | hosts with the same logs have the same state |
+//! | revoked | no messages go to or from a node known to be revoked, and its later records are ignored |
+//! | honest | no honest node is blamed, quarantined or has its own records rejected |
+//! | bounds | everything that peers can fill has a bound |
+//! | settled | connected hosts converge, finish their fetches, and serve exactly the paths pushed and not removed |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use attic_p2p::directory::{Directory, LogTip};
+use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::peer_stats::PEERS_MAX;
+use attic_p2p::provider::{REQUESTS_MAX, SLOTS_MAX};
+use attic_p2p::replica::Backlog;
+use attic_store::StorePathHash;
+use serde::Serialize;
+
+use crate::content::ThingIndex;
+use crate::gossip::SEEN_FOR;
+use crate::host::Host;
+use crate::index::Index;
+use crate::mutant::Mutant;
+use crate::world::logs::ASKED_MAX;
+use crate::world::sources::FETCHING_MAX;
+use crate::world::{Happening, World};
+
+mod settled;
+
+/// A violated invariant.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Violation {
+    /// Which claim does not hold.
+    pub claim: &'static str,
+    /// Virtual seconds since the start.
+    pub at: f64,
+    /// The affected host; `None` if there are several.
+    pub host: Option<usize>,
+    /// Description of the violation.
+    pub what: String,
+}
+
+/// The oracle's observations so far.
+#[derive(Debug, Default)]
+pub(crate) struct Oracle {
+    pub(crate) violations: Vec<Violation>,
+    /// Revoked hosts and their last valid segment.
+    pub(crate) revoked: BTreeMap<Index, u64>,
+    /// Each host's last observed position in each log. Forgotten when the host loses data.
+    pub(crate) floors: BTreeMap<Index, BTreeMap<NodeId, u64>>,
+    /// The time since which the cluster has been settled.
+    pub(crate) settled_at: Option<Duration>,
+    whole_at: Duration,
+}
+
+impl World {
+    pub(crate) fn violated(&mut self, claim: &'static str, host: Option<Index>, what: String) {
+        if self.oracle.violations.len() < VIOLATIONS_MAX {
+            self.oracle.violations.push(Violation {
+                claim,
+                at: self.now().as_secs_f64(),
+                host,
+                what,
+            });
+        }
+    }
+
+    pub(crate) fn is_honest(&self, at: Index) -> bool {
+        self.hosts[at].manner.is_honest() && !self.oracle.revoked.contains_key(&at)
+    }
+
+    /// I5: a host's logs never become shorter.
+    pub(crate) fn oracle_view(&mut self, at: Index) {
+        let host = &self.hosts[at];
+        let Some(directory) = host.directory() else {
+            return;
+        };
+        let floors = self.oracle.floors.entry(at).or_default();
+        let mut shorter = Vec::new();
+        for other in &self.hosts {
+            let floor = floors.entry(other.node).or_default();
+            let seq = directory.seq(other.node);
+            let excused = directory.is_quarantined(other.node) || directory.is_revoked(other.node);
+            if seq < *floor && !excused {
+                shorter.push(format!("log of {} went from {floor} to {seq}", other.node));
+            }
+            *floor = seq;
+        }
+        for what in shorter {
+            self.violated("I5", Some(at), what);
+        }
+    }
+
+    /// I3 and I5: a host serves only authentic paths that it does not know to be removed.
+    pub(crate) fn oracle_shown(&mut self, at: Index, hash: StorePathHash) {
+        if !self.hosts[at].manner.is_honest() {
+            return;
+        }
+        let Some(thing) = self.content.by_hash(&hash) else {
+            return self.violated("I3", Some(at), format!("shows {hash}, which nobody pushed"));
+        };
+        if self.is_gone_for(at, thing) {
+            let what = format!("shows thing {thing}, which it knows removed");
+            self.violated("I5", Some(at), what);
+        }
+        let Some(replica) = &self.hosts[at].replica else {
+            return;
+        };
+        let found = replica
+            .directory()
+            .path(replica.log(), self.charter.cache(), hash);
+        if let Ok(Some((_, path))) = found
+            && path != self.content.things[thing].path
+        {
+            let what = format!("shows thing {thing} with another content than was pushed");
+            self.violated("I3", Some(at), what);
+        }
+    }
+
+    /// Whether all records of a thing that a host knows are removed by records that it knows.
+    pub(crate) fn is_gone_for(&self, at: Index, thing: ThingIndex) -> bool {
+        let host = &self.hosts[at];
+        let Some(directory) = host.directory() else {
+            return false;
+        };
+        if host.store.unannounced.contains(&thing) {
+            return false;
+        }
+        let hash = self.content.things[thing].hash;
+        let announced = self.ledger.announced.get(&hash).into_iter().flatten();
+        let mut newest = BTreeMap::<NodeId, Dot>::new();
+        for dot in announced.filter(|dot| counts(directory, dot)) {
+            let kept = newest.entry(dot.node).or_insert(*dot);
+            *kept = (*kept).max(*dot);
+        }
+        let is_removed = |dot: &Dot| {
+            let mut removals = self.ledger.removed.get(dot).into_iter().flatten();
+            removals.any(|removal| counts(directory, removal))
+        };
+        !newest.is_empty() && newest.values().all(is_removed)
+    }
+
+    /// Nothing is sent to or accepted from a peer known to be revoked.
+    pub(crate) fn oracle_contact(&mut self, at: Index, verb: &str, peer: Index) {
+        let host = &self.hosts[at];
+        if host.manner.is_honest() && host.door.is_revoked(self.hosts[peer].node) {
+            self.violated("revoked", Some(at), format!("{verb} revoked host {peer}"));
+        }
+    }
+
+    /// No honest node is blamed by another.
+    pub(crate) fn oracle_blamed(&mut self, by: Index, whom: Index, why: &str) {
+        if self.is_honest(by) && self.is_honest(whom) {
+            self.violated("honest", Some(by), format!("blames {whom}: {why}"));
+        }
+    }
+
+    pub(crate) fn oracle_rejected(&mut self, at: Index, count: usize) {
+        if self.is_honest(at) {
+            let what = format!("{count} own records are not taken");
+            self.violated("honest", Some(at), what);
+        }
+    }
+
+    /// Runs the periodic checks and schedules the next run.
+    pub(crate) fn inspect(&mut self) {
+        for at in 0..self.hosts.len() {
+            if self.hosts[at].replica.is_some() {
+                self.inspect_bounds(at);
+                self.inspect_standing(at);
+            }
+        }
+        let now = self.now();
+        if now >= self.oracle.whole_at + WHOLE_EVERY {
+            self.oracle.whole_at = now;
+            self.inspect_all();
+            for disk in self.hosts.iter().filter_map(Host::log) {
+                disk.flush();
+            }
+        }
+        let ends = now >= self.script.last_act;
+        if ends {
+            self.look_whether_settled();
+        }
+        let next = if ends { LOOK_EVERY } else { INSPECT_EVERY };
+        self.agenda.after(next, Happening::Inspect);
+    }
+
+    fn inspect_bounds(&mut self, at: Index) {
+        let now = self.now();
+        let host = &self.hosts[at];
+        let stats = host.provider.stats();
+        let backlog = host.replica.as_ref().map(|replica| replica.backlog());
+        let backlog = backlog.unwrap_or_default();
+        let gossip = host.gossip.memory().as_secs() as usize;
+        let sizes = [
+            ("slots", stats.slots, SLOTS_MAX),
+            ("requests", stats.requests, SLOTS_MAX * REQUESTS_MAX),
+            ("peers", host.peers.summaries(now).count(), PEERS_MAX),
+            ("asked", host.asked.len(), ASKED_MAX),
+            ("fetching", host.fetching.len(), FETCHING_MAX),
+            ("outbox", backlog.outbox_bytes, Backlog::OUTBOX_BYTES_MAX),
+            ("waiting", backlog.waiting_bytes, Backlog::WAITING_BYTES_MAX),
+            ("sessions", backlog.sessions, Backlog::SESSIONS_MAX),
+            ("seconds of gossip", gossip, GOSSIP_SECONDS_MAX),
+        ];
+        for (what, size, max) in sizes {
+            if size > max {
+                self.violated("bounds", Some(at), format!("{size} {what}, not {max}"));
+            }
+        }
+    }
+
+    /// Checks that no honest host is quarantined and no segment past a revocation is applied.
+    fn inspect_standing(&mut self, at: Index) {
+        let Some(directory) = self.hosts[at].directory() else {
+            return;
+        };
+        let mut found = Vec::new();
+        for (other, host) in self.hosts.iter().enumerate() {
+            if host.manner.is_honest() && directory.is_quarantined(host.node) {
+                found.push(("honest", format!("has {other} in quarantine")));
+            }
+        }
+        for (other, upto) in &self.oracle.revoked {
+            let node = self.hosts[*other].node;
+            let seq = directory.seq(node);
+            if directory.is_revoked(node) && seq > *upto {
+                let what = format!("counts segment {seq} of revoked host {other}");
+                found.push(("revoked", what));
+            }
+        }
+        for (claim, what) in found {
+            self.violated(claim, Some(at), what);
+        }
+    }
+
+    /// The expensive checks: each host's served paths, and that equal logs give equal states.
+    pub(crate) fn inspect_all(&mut self) {
+        for at in 0..self.hosts.len() {
+            for hash in self.hosts[at].shown.clone() {
+                if let Some(thing) = self.content.by_hash(&hash)
+                    && self.hosts[at].manner.is_honest()
+                    && self.is_gone_for(at, thing)
+                {
+                    let what = format!("still shows thing {thing}, which it knows removed");
+                    self.violated("I5", Some(at), what);
+                }
+            }
+        }
+        let mut states = Vec::<(Vec<LogTip>, [u8; 32], Index)>::new();
+        let mut differing = Vec::new();
+        for (at, host) in self.hosts.iter().enumerate() {
+            let Some(directory) = host.directory() else {
+                continue;
+            };
+            let (tips, digest) = (directory.tips(), self.digest(host, directory));
+            match states.iter().find(|(known, ..)| *known == tips) {
+                Some((_, known, other)) if *known != digest => differing.push((at, *other)),
+                Some(_) => {}
+                None => states.push((tips, digest, at)),
+            }
+        }
+        for (at, other) in differing {
+            let what = format!("has the logs of {other} and another state");
+            self.violated("L2", Some(at), what);
+        }
+    }
+
+    fn digest(&self, host: &Host, directory: &Directory) -> [u8; 32] {
+        match self.is(Mutant::FoldsByArrival) {
+            true => *blake3::hash(&host.traffic.gossip.to_le_bytes()).as_bytes(),
+            false => directory.digest(),
+        }
+    }
+}
+
+/// Whether a record is among those that a directory has folded.
+pub(crate) fn counts(directory: &Directory, dot: &Dot) -> bool {
+    directory.seq(dot.node) >= dot.seq && !directory.is_quarantined(dot.node)
+}
+
+const INSPECT_EVERY: Duration = Duration::from_secs(1);
+/// Inspection interval after the last step.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+const WHOLE_EVERY: Duration = Duration::from_secs(10);
+const VIOLATIONS_MAX: usize = 10;
+const GOSSIP_SECONDS_MAX: usize = SEEN_FOR.as_secs() as usize + 1;

@@ -1,0 +1,110 @@
+//! Drives the provider of each host, which looks up, reads and sends requested chunks.
+
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::provider::{self, Holding, JobId};
+use attic_p2p::wire::{Frame, Have, Object};
+use bytes::Bytes;
+
+use crate::content::Truth;
+use crate::index::Index;
+use crate::mutant::Mutant;
+use crate::scenario::Manner;
+use crate::world::exchange::slot;
+use crate::world::{Timer, World};
+
+impl World {
+    pub(crate) fn drive_provider(&mut self, at: Index, event: provider::Event) {
+        let now = self.now();
+        let host = &mut self.hosts[at];
+        let actions = host.provider.handle(host.clock.monotonic(now), event);
+        for action in actions {
+            match action {
+                provider::Action::LookUp { job, peer, object } => {
+                    let event = self.look_up(at, job, peer, object);
+                    self.set_timer(at, Duration::ZERO, Timer::Provider(event));
+                }
+                provider::Action::Read { job, object, chunk } => {
+                    let event = self.read(at, job, object, chunk);
+                    self.set_timer(at, READ_TIME, Timer::Provider(event));
+                }
+                provider::Action::Send { peer, frame } => {
+                    if let Some(to) = self.index(peer) {
+                        let truth = self.truth(at, to, &frame);
+                        self.send_frame(at, to, frame, truth);
+                    }
+                }
+            }
+        }
+    }
+
+    fn look_up(&self, at: Index, job: JobId, peer: NodeId, object: Object) -> provider::Event {
+        let host = &self.hosts[at];
+        let thing = self.content.by_object(&object);
+        let may = self.is(Mutant::AdmitsAnybody) || !host.door.is_revoked(peer);
+        let Some(thing) = thing.filter(|_| may) else {
+            return provider::Event::Absent { job };
+        };
+        let whole = host.store.held.contains(&thing) || host.manner == Manner::Boasts;
+        let have = match host.flights.get(&thing) {
+            _ if whole => Have::Complete,
+            Some(flight) => Have::Partial(flight.fetch.held().clone()),
+            None => return provider::Event::Absent { job },
+        };
+        let holding = Holding {
+            layout: self.content.things[thing].layout.clone(),
+            have,
+            manifest: Bytes::new(),
+        };
+        provider::Event::Found { job, holding }
+    }
+
+    fn read(&self, at: Index, job: JobId, object: Object, chunk: u32) -> provider::Event {
+        let host = &self.hosts[at];
+        let bytes = self.content.by_object(&object).and_then(|thing| {
+            let flight = host.flights.get(&thing);
+            let landed = flight.is_some_and(|flight| flight.chunks[chunk as usize]);
+            let held = host.store.held.contains(&thing) || landed;
+            let len = self.content.things[thing].layout.chunk_len(chunk);
+            held.then(|| zeros(len))
+        });
+        provider::Event::Read { job, bytes }
+    }
+
+    /// The true identity of the bytes in an outgoing frame.
+    fn truth(&self, at: Index, to: Index, frame: &Frame) -> Truth {
+        let host = &self.hosts[at];
+        if let Frame::Data { req, chunk, .. } = *frame
+            && let Some(&thing) = self.hosts[to].slots.get(slot(req))
+            && host.manner != Manner::Lies
+            && !host.store.wrong.contains(&(thing, chunk))
+        {
+            return Truth::Chunk(thing, chunk);
+        }
+        Truth::Junk
+    }
+
+    /// Schedules the provider's expiry sweep, which runs every second while it is busy.
+    pub(crate) fn sweep_soon(&mut self, at: Index) {
+        if !std::mem::replace(&mut self.hosts[at].sweeping, true) {
+            self.set_timer(at, SWEEP_EVERY, Timer::Sweep);
+        }
+    }
+
+    pub(crate) fn sweep(&mut self, at: Index) {
+        self.hosts[at].sweeping = false;
+        self.drive_provider(at, provider::Event::Tick);
+        if self.hosts[at].provider.stats().requests > 0 {
+            self.sweep_soon(at);
+        }
+    }
+}
+
+fn zeros(len: u64) -> Bytes {
+    static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+    Bytes::from_static(&ZEROS[..len as usize])
+}
+
+const READ_TIME: Duration = Duration::from_micros(100);
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
