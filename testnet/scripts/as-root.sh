@@ -14,5 +14,5 @@ for name in $(compgen -e); do
     ATTIC_NODE_* | RUST_* | TMPDIR | XDG_CACHE_HOME) keep+=("$name=${!name}") ;;
   esac
 done
-# Passed on through `env`, since sudoers may forbid `sudo -E`.
-exec sudo -- env "${keep[@]}" "$@"
+# Passed on through `env`, since sudoers may forbid `sudo -E`. SUDO_USER goes as in test.sh.
+exec sudo -- env -u SUDO_USER "${keep[@]}" "$@"

@@ -21,6 +21,9 @@ export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
 # A test without an access key must not ask the cloud that it runs in for one.
 export AWS_EC2_METADATA_DISABLED=true
 
+# With this set, the program takes root for that user, and refuses to use root's own files.
+unset SUDO_USER
+
 # In memory, no test waits for the fsync of another. Large runs need the disk.
 shm_fits() {
   findmnt --noheadings --raw --bytes --output AVAIL,OPTIONS /dev/shm |
