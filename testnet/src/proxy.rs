@@ -23,13 +23,11 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::program::until;
 use crate::seed::Seed;
-
-/// How long a cut connection stays open after its last byte.
-const LINGER: Duration = Duration::from_millis(100);
 
 /// The request data available for choosing a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -315,6 +313,7 @@ async fn handle(
         is_cut: false,
         pause: None,
         rest: Bytes::new(),
+        unsent: watch::Sender::new(()),
     };
     let upstream = *lock(&shared.upstream);
     let request = request.map(|body| metered(Direction::Request, body));
@@ -375,10 +374,24 @@ struct Metered {
     record: Record,
     shared: Arc<Shared>,
     is_cut: bool,
-    /// Throttles, or delays the error after a cut so that hyper flushes its buffer first.
-    pause: Option<Pin<Box<Sleep>>>,
+    /// Throttles, or delays the error after a cut: hyper discards its buffer on an error.
+    pause: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     /// Received but not yet forwarded.
     rest: Bytes,
+    /// Closed while hyper holds no [`Piece`] of this body.
+    unsent: watch::Sender<()>,
+}
+
+/// Forwarded bytes. Hyper drops them once they are written to the socket.
+struct Piece {
+    bytes: Bytes,
+    _unsent: watch::Receiver<()>,
+}
+
+impl AsRef<[u8]> for Piece {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -403,7 +416,12 @@ impl Metered {
                 if *passed + len > at =>
             {
                 (len, self.is_cut) = (at - *passed, true);
-                self.pause = Some(Box::pin(sleep(LINGER)));
+                let unsent = self.unsent.clone();
+                self.pause = Some(Box::pin(async move {
+                    // Lets hyper write the head, even if no byte of the body follows.
+                    yield_now().await;
+                    unsent.closed().await;
+                }));
             }
             (Direction::Answer, Fault::Slow(per_second)) if !*self.shared.released.borrow() => {
                 // Ten pieces per second.
@@ -425,7 +443,10 @@ impl Metered {
             }
             _ => {}
         }
-        Ok(self.rest.split_to(len as usize))
+        Ok(Bytes::from_owner(Piece {
+            bytes: self.rest.split_to(len as usize),
+            _unsent: self.unsent.subscribe(),
+        }))
     }
 }
 
@@ -439,6 +460,7 @@ impl Body for Metered {
     ) -> Poll<Option<Result<Frame<Bytes>, AnyError>>> {
         if let Some(pause) = self.pause.as_mut() {
             ready!(pause.as_mut().poll(context));
+            self.pause = None;
         }
         if self.is_cut {
             return Poll::Ready(Some(Err("cut on purpose".into())));
