@@ -75,6 +75,10 @@ pub(crate) fn restart(changes: &Changes) -> Result<()> {
             quiet = if is_building() { 0 } else { quiet + 1 };
         }
     }
+    // Past its limit of starts, systemd would stop the daemon and not start it again.
+    if Manager::find() == Some(Manager::Systemd) {
+        changes.run("systemctl reset-failed nix-daemon")?;
+    }
     changes.run(command)
 }
 

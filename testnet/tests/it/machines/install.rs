@@ -97,6 +97,22 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
 }
 
 #[test]
+fn the_daemon_is_restarted_past_the_start_limit_of_systemd() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok(
+        "sed -i 's/^.Unit.$/&\\nStartLimitIntervalSec=1h\\nStartLimitBurst=1/' /lib/systemd/system/nix-daemon.service; \
+         systemctl daemon-reload; systemctl reset-failed nix-daemon; systemctl restart nix-daemon",
+    );
+    for verb in ["install", "uninstall"] {
+        machine
+            .root_ok(&format!("attic-node {verb}"))
+            .prints("restart nix-daemon");
+    }
+    machine.root_ok("systemctl is-active nix-daemon");
+}
+
+#[test]
 fn a_running_build_is_never_killed() {
     let mut lab = Lab::new();
     let machine = lab.machine();
