@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use aho_corasick::{AhoCorasick, Match};
 use attic_store::{NarHash, StorePath};
@@ -19,6 +20,7 @@ use crate::sys::entries_below;
 #[derive(Clone, Debug, Default)]
 pub struct Secrets {
     forms: Vec<(String, Vec<u8>)>,
+    searcher: OnceLock<AhoCorasick>,
 }
 
 impl Secrets {
@@ -32,6 +34,7 @@ impl Secrets {
     pub fn with(mut self, name: &str, form: &[u8]) -> Secrets {
         assert!(form.len() >= 8, "{name}: found by chance");
         self.forms.push((name.to_owned(), form.to_owned()));
+        self.searcher.take();
         self
     }
 
@@ -66,8 +69,10 @@ impl Secrets {
 
     /// The secrets found in `bytes`.
     pub fn in_bytes(&self, bytes: &[u8]) -> BTreeSet<String> {
-        let searcher = AhoCorasick::new(self.forms.iter().map(|(_, form)| form));
-        let searcher = searcher.expect("secrets are few and short");
+        let searcher = self.searcher.get_or_init(|| {
+            let forms = self.forms.iter().map(|(_, form)| form);
+            AhoCorasick::new(forms).expect("secrets are few and short")
+        });
         let name = |found: Match| self.forms[found.pattern().as_usize()].0.clone();
         searcher.find_overlapping_iter(bytes).map(name).collect()
     }

@@ -13,7 +13,7 @@ use testnet::bench::{self, Subject, locators};
 use testnet::cluster::Cluster;
 use testnet::villain::{self, VillainArgs};
 use testnet_sim::collection::{self, Counts, Setting};
-use testnet_sim::{self as sim, Mutant, Options, Scale, Scenario, report};
+use testnet_sim::{Mutant, Options, Scale, Scenario, report};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
@@ -193,15 +193,15 @@ fn simulate(args: &SimArgs) -> Result<bool, String> {
         nodes: args.nodes.map(usize::from),
         mutant: args.mutant,
     };
-    let threads = args.threads.unwrap_or_else(sim::threads);
+    let threads = args.threads.unwrap_or_else(testnet_sim::threads);
     let mut good = true;
     for scenario in &scenarios {
-        let outcomes = sim::run_seeds(scenario, &options, args.seeds, threads);
+        let outcomes = testnet_sim::run_seeds(scenario, &options, args.seeds, threads);
         print(report::table(scenario, &outcomes));
         eprint!("{}", report::failures(&outcomes));
         let written = report::write(&args.out, scenario, &outcomes);
         written.map_err(|error| format!("write {}: {error}", args.out.display()))?;
-        good &= outcomes.iter().all(sim::Outcome::is_good);
+        good &= outcomes.iter().all(testnet_sim::Outcome::is_good);
     }
     Ok(good)
 }
@@ -216,7 +216,7 @@ fn collect(args: &CollectionArgs) -> Result<bool, String> {
             vec![named.ok_or_else(|| format!("there is no setting {name}, but {names}"))?]
         }
     };
-    let threads = args.threads.unwrap_or_else(sim::threads);
+    let threads = args.threads.unwrap_or_else(testnet_sim::threads);
     let mut good = true;
     for setting in &settings {
         let (name, first) = (setting.name, args.seed);

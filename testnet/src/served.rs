@@ -34,7 +34,10 @@ pub(crate) fn read(path: &str, send: impl Fn(Request) -> Response) -> Served {
         assert_eq!(file.len().to_string(), fields["FileSize"], "{path}");
         let nar = match fields["Compression"].as_str() {
             "none" => file,
-            "zstd" => zstd::decode_all(file.as_slice()).expect("a complete body is whole zstd"),
+            "zstd" => {
+                let size = fields["NarSize"].parse().expect("NarSize is a number");
+                zstd::bulk::decompress(&file, size).expect("a complete body is whole zstd")
+            }
             other => panic!("{path}: unexpected compression {other}"),
         };
         assert_eq!(NarHash::of(&nar).to_string(), fields["NarHash"], "{path}");

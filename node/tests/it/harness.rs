@@ -213,7 +213,7 @@ impl TestNode {
     /// Downloads a stored path, checks its NAR, and returns the compressed file.
     pub(crate) async fn assert_serves(&self, sample: &Sample) -> Bytes {
         let file = self.download(sample).await;
-        let nar = zstd::decode_all(&file[..]).unwrap();
+        let nar = zstd::bulk::decompress(&file, sample.nar.len()).unwrap();
         assert!(nar == sample.nar, "wrong NAR for {}", sample.path);
         file
     }

@@ -1,7 +1,7 @@
 //! Randomness that can be repeated.
 
 use std::env;
-use std::time::UNIX_EPOCH;
+use std::hash::{BuildHasher, RandomState};
 
 /// A stream of random numbers which its starting value fixes (SplitMix64).
 ///
@@ -18,10 +18,9 @@ impl Seed {
     /// A stream for the test `name`: from `ATTIC_NODE_TEST_SEED` when that is set, else new at each
     /// run. Prints how to repeat it; the test runner shows that when the test fails.
     pub fn for_test(name: &str) -> Seed {
-        let now = UNIX_EPOCH.elapsed().expect("the clock is after 1970");
         let value = match env::var("ATTIC_NODE_TEST_SEED") {
             Ok(text) => text.parse().expect("ATTIC_NODE_TEST_SEED is a number"),
-            Err(_) => now.subsec_nanos().into(),
+            Err(_) => RandomState::new().hash_one(name),
         };
         println!("{name}: repeat with ATTIC_NODE_TEST_SEED={value}");
         Seed(value)

@@ -8,7 +8,7 @@ mod scenarios;
 
 use std::path::Path;
 
-use testnet_sim::{self as sim, Options, Outcome, Scale, Scenario, report};
+use testnet_sim::{Options, Outcome, Scale, Scenario, report};
 
 /// Seeds of each scenario.
 const SEEDS: u64 = 50;
@@ -32,7 +32,7 @@ fn holds(name: &str) -> Vec<Outcome> {
 
 #[track_caller]
 fn all_good(scenario: &Scenario, seeds: u64) -> Vec<Outcome> {
-    let outcomes = sim::run_seeds(scenario, &options(1), seeds, 1);
+    let outcomes = testnet_sim::run_seeds(scenario, &options(1), seeds, 1);
     println!("{}", report::table(scenario, &outcomes));
     let failures = report::failures(&outcomes);
     assert!(failures.is_empty(), "{failures}");

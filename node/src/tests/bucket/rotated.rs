@@ -78,9 +78,5 @@ async fn g5_nothing_is_deleted_while_paths_are_signed_again() {
     keeper.check_nothing_lost_or_leaked(&paths);
     // A path that was signed again during the merge keeps its own pack.
     let packs = keeper.packs().len();
-    println!(
-        "=> {packs} packs; the first run merged {}",
-        collected["rewritten"]
-    );
-    assert!(packs < paths.len(), "nothing was merged");
+    assert!(packs < paths.len(), "{packs} packs are left; {collected}");
 }

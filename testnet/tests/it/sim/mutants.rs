@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::ValueEnum;
-use testnet_sim::{self as sim, Mutant, Options, Scenario};
+use testnet_sim::{Mutant, Options, Scenario};
 
 use super::options;
 
@@ -17,7 +17,7 @@ fn is_caught(mutant: Mutant, scenario: &str, claims: &[&str]) {
             mutant: Some(mutant),
             ..options(seed)
         };
-        let outcome = sim::run(&scenario, &options);
+        let outcome = testnet_sim::run(&scenario, &options);
         let violated = outcome.violations.iter().map(|violation| violation.claim);
         let violated: BTreeSet<&str> = violated.collect();
         let caught = claims.iter().any(|claim| violated.contains(claim));

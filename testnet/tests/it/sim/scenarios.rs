@@ -1,6 +1,6 @@
 //! One test per scenario. The expectations are in the scenario files.
 
-use testnet_sim::{self as sim, Scale, Scenario};
+use testnet_sim::{Scale, Scenario};
 
 use super::{holds, options};
 
@@ -113,7 +113,7 @@ fn g13_an_idle_office_is_quiet() {
 #[test]
 fn c13_one_seed_is_one_run_to_the_last_message() {
     for scenario in Scenario::all().expect("all scenarios can be read") {
-        let run = |seed| sim::run(&scenario, &options(seed));
+        let run = |seed| testnet_sim::run(&scenario, &options(seed));
         let first = run(7);
         assert_eq!(first, run(7), "{}", scenario.name);
         assert_ne!(first.trace, run(8).trace, "{}", scenario.name);
@@ -124,12 +124,12 @@ fn c13_one_seed_is_one_run_to_the_last_message() {
 #[test]
 fn c13_p11_sixty_four_nodes_show_what_is_pushed_within_two_seconds() {
     let scenario = Scenario::load("convergence").expect("the scenario can be read");
-    let options = sim::Options {
+    let options = testnet_sim::Options {
         nodes: Some(64),
         scale: Scale::Small,
         ..options(1)
     };
-    let outcome = sim::run(&scenario, &options);
+    let outcome = testnet_sim::run(&scenario, &options);
     assert!(outcome.is_good(), "{:?}", outcome.violations);
     assert_eq!(outcome.nodes, 64);
     assert!(outcome.figures["visible_max_ms"] <= 2_000.0);
