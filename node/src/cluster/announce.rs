@@ -92,8 +92,9 @@ pub(crate) struct Announcer {
     /// The highest version announced for each owned cache since startup. The directory lags, and if
     /// a version were reused the newer record might not win.
     versions: Mutex<BTreeMap<CacheId, u64>>,
-    /// Notified when the directory has changed. Waiters hold `versions`.
+    /// Notified when the directory has changed. Waiters hold `waiting`.
     shown: Condvar,
+    waiting: Mutex<()>,
     /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     lifetimes: Mutex<()>,
     unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
@@ -131,6 +132,7 @@ impl Announcer {
             adopting: Mutex::new(()),
             versions: Mutex::default(),
             shown: Condvar::new(),
+            waiting: Mutex::new(()),
             lifetimes: Mutex::new(()),
             unused: Mutex::default(),
             evicted: Mutex::default(),
@@ -327,15 +329,14 @@ impl Announcer {
 
     /// Waits for a change to show in the directory, for at most `patience`.
     fn wait_until(&self, patience: Duration, is_shown: &dyn Fn() -> bool) {
-        let versions = &mut self.versions.lock();
         self.shown
-            .wait_while_for(versions, |_| !is_shown(), patience);
+            .wait_while_for(&mut self.waiting.lock(), |()| !is_shown(), patience);
     }
 
     /// Wakes the callers that wait for a change to show in the directory.
     pub(crate) fn directory_changed(&self) {
         // Take the lock so that no waiter misses the notification between its check and its wait.
-        drop(self.versions.lock());
+        drop(self.waiting.lock());
         self.shown.notify_all();
     }
 
