@@ -8,10 +8,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
-use sha2::{Digest, Sha256};
 
 use crate::base64;
 use crate::nixbase32;
+use crate::sha256::Sha256;
 use crate::text_form::{byte_accessors, debug_as_display, serde_as_text_or_bytes};
 
 /// Defines a SHA-256 newtype.
@@ -28,7 +28,7 @@ macro_rules! sha256_newtype {
         impl $name {
             /// Hash of `data`.
             pub fn of(data: &[u8]) -> Self {
-                Self(Sha256::digest(data).into())
+                Self(Sha256::of(data))
             }
 
             /// 52 characters of Nix base 32, without `sha256:`: the form in file names.

@@ -15,8 +15,6 @@ use std::io::Read;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
-use sha2::{Digest, Sha256};
-
 use crate::chunker::{Chunker, ChunkerParams};
 use crate::error::{ImportError, Result};
 use crate::frame::{self, FrameEncoder};
@@ -26,6 +24,7 @@ use crate::locator::Location;
 use crate::manifest::{CHUNKS_MAX, Manifest, ManifestEntry, ManifestError};
 use crate::nar::{NarLimits, NarParser};
 use crate::pool::Scratch;
+use crate::sha256::Sha256;
 use crate::store::{Appender, COPIES_MAX, Cap, Inner, Store, Stored};
 
 /// A NAR that is in the store.
@@ -201,8 +200,8 @@ impl Whole {
         Whole {
             nar_size_max,
             nar_size: 0,
-            nar_hash: Sha256::new(),
-            file_hash: Sha256::new(),
+            nar_hash: Sha256::default(),
+            file_hash: Sha256::default(),
             parser: NarParser::new(NarLimits::default()),
             entries: Vec::new(),
             new_raw_bytes: 0,
@@ -241,8 +240,8 @@ impl Whole {
             Some(json) => store.store_small(lease, json.as_bytes(), Cap::Ignored)?,
             None => Vec::new(),
         };
-        let nar_hash = NarHash::from_bytes(self.nar_hash.finalize().into());
-        let file_hash = FileHash::from_bytes(self.file_hash.finalize().into());
+        let nar_hash = NarHash::from_bytes(self.nar_hash.finish());
+        let file_hash = FileHash::from_bytes(self.file_hash.finish());
         let manifest = Manifest::new(nar_hash, file_hash, self.entries, listing)?;
         lease.hold(nar_hash);
         Appender::new(store).manifest(&manifest)?;

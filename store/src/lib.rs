@@ -70,6 +70,7 @@ pub mod nixbase32;
 pub mod pack_id;
 pub mod record;
 pub mod references;
+mod sha256;
 pub mod signature;
 pub mod store_path;
 
@@ -111,6 +112,7 @@ pub use cache_name::CacheName;
 pub use hash::{ChunkId, FileHash, NarHash};
 pub use narinfo::{NarInfo, PathInfo};
 pub use pack_id::PackId;
+pub use sha256::Sha256;
 pub use signature::{Fingerprint, PublicKey, SecretKey, Signature, TrustedKeys};
 pub use store_path::{StoreDir, StorePath, StorePathHash};
 pub use text_form::ParseError;

@@ -7,14 +7,13 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
-
 use crate::error::{Result, StoreError};
 use crate::frame::FrameDecoder;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
 use crate::pack::{FooterEntry, PackFile, read_contents};
 use crate::record::{ImportedManifest, PathRow, RecordKind, Row};
+use crate::sha256::Sha256;
 use crate::store::{Inner, Store, footer_entry};
 
 /// How to verify.
@@ -220,7 +219,7 @@ impl Inner {
         };
         let lease = self.lease();
         let mut decoder = FrameDecoder::new();
-        let mut digest = Sha256::new();
+        let mut digest = Sha256::default();
         let mut chunk = Vec::new();
         for entry in manifest.chunks() {
             let Some(at) = self.lookup(&entry.id)? else {
@@ -240,7 +239,7 @@ impl Inner {
             }
             digest.update(&chunk);
         }
-        Ok(NarHash::from_bytes(digest.finalize().into()) == *hash)
+        Ok(NarHash::from_bytes(digest.finish()) == *hash)
     }
 
     fn name_damage(&self, bad: &BTreeSet<NarHash>) -> Result<Vec<DamagedNar>> {

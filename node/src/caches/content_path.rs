@@ -5,9 +5,8 @@
 //!
 //! **Source**: `makeFixedOutputPathFromCA` in `src/libstore/store-dir-config.cc` of Nix.
 
-use attic_store::{PathInfo, StoreDir, StorePathHash, nixbase32};
+use attic_store::{PathInfo, Sha256, StoreDir, StorePathHash, nixbase32};
 use data_encoding::HEXLOWER;
-use sha2::{Digest, Sha256};
 
 /// Whether the content address of `info`, if any, matches its path and, if checkable, its NAR.
 pub(crate) fn is_consistent(info: &PathInfo, store_dir: &StoreDir) -> bool {
@@ -60,7 +59,7 @@ impl Address<'_> {
             }
             method => {
                 let prefix = method.strip_prefix("fixed:")?;
-                let inner = Sha256::digest(format!("fixed:out:{prefix}{digest}:"));
+                let inner = Sha256::of(format!("fixed:out:{prefix}{digest}:").as_bytes());
                 let digest = format!("sha256:{}", HEXLOWER.encode(&inner));
                 info.references
                     .is_empty()
@@ -97,7 +96,7 @@ pub(super) fn store_path_hash(
     store_dir: &StoreDir,
     name: &str,
 ) -> StorePathHash {
-    let whole = Sha256::digest(format!("{kind}:{digest}:{store_dir}:{name}"));
+    let whole = Sha256::of(format!("{kind}:{digest}:{store_dir}:{name}").as_bytes());
     let mut folded = [0; 20];
     for (index, byte) in whole.iter().enumerate() {
         folded[index % 20] ^= byte;

@@ -7,9 +7,8 @@ use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use attic_store::NarHash;
 use attic_store::frame::check;
-use sha2::{Digest, Sha256};
+use attic_store::{NarHash, Sha256};
 
 use crate::nix_store::dump::{DumpError, dump_files};
 
@@ -40,7 +39,7 @@ impl Archive {
     /// Reads all files below `root`, and returns the hash of their NAR.
     pub(super) fn scan(root: &Path) -> Result<(Archive, NarHash), DumpError> {
         let archive = RefCell::new(Archive::default());
-        let (mut hasher, mut piece) = (Sha256::new(), Vec::new());
+        let (mut hasher, mut piece) = (Sha256::default(), Vec::new());
         let sink = |bytes: &[u8]| {
             hasher.update(bytes);
             archive.borrow_mut().append(bytes, &mut piece);
@@ -53,7 +52,7 @@ impl Archive {
         })?;
         let mut archive = archive.into_inner();
         archive.checks.push(check(&piece));
-        Ok((archive, NarHash::from_bytes(hasher.finalize().into())))
+        Ok((archive, NarHash::from_bytes(hasher.finish())))
     }
 
     fn append(&mut self, mut bytes: &[u8], piece: &mut Vec<u8>) {

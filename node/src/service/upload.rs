@@ -5,8 +5,7 @@ use std::io::Read;
 use std::time::Instant;
 
 use attic_store::record::UploadName;
-use attic_store::{FileHash, ImportError, StorePathHash};
-use sha2::{Digest, Sha256};
+use attic_store::{FileHash, ImportError, Sha256, StorePathHash};
 
 use crate::api::failure::{Failure, Kind};
 use crate::caches::Cache;
@@ -68,7 +67,7 @@ pub(crate) fn store_nar(
 ) -> Result<(), Failure> {
     let mut body = Hashing {
         inner: body,
-        hasher: Sha256::new(),
+        hasher: Sha256::default(),
         len: 0,
     };
     let mut start = Vec::new();
@@ -90,7 +89,7 @@ pub(crate) fn store_nar(
     };
     // Brotli stops at the end of its stream; the hash must cover trailing bytes too.
     std::io::copy(&mut body, &mut std::io::sink()).map_err(ImportError::Source)?;
-    let body_hash = FileHash::from_bytes(body.hasher.finalize().into());
+    let body_hash = FileHash::from_bytes(body.hasher.finish());
     if *body_hash.as_bytes() != file.hash {
         let message = "the file's hash is not that of its name";
         return Err(Failure::bad_request(message));

@@ -8,12 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_store::{NarHash, PathInfo};
+use attic_store::{NarHash, PathInfo, Sha256};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
@@ -67,7 +66,7 @@ impl Pieces {
             job: Arc::new(job),
             unasked: 0..info.nar_size.div_ceil(PIECE_LEN),
             coming: VecDeque::new(),
-            hasher: Sha256::new(),
+            hasher: Sha256::default(),
             senders: BTreeMap::new(),
         }
     }
@@ -92,9 +91,9 @@ impl Pieces {
         Ok(Some(piece))
     }
 
-    fn verify(&mut self) -> Result<(), PiecesError> {
+    fn verify(&self) -> Result<(), PiecesError> {
         let nar = self.job.info.nar_hash;
-        if NarHash::from_bytes(self.hasher.finalize_reset().into()) == nar {
+        if NarHash::from_bytes(self.hasher.finish()) == nar {
             return Ok(());
         }
         for sender in self.senders.values() {

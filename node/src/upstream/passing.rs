@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_store::Sha256;
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::DropGuard;
@@ -74,7 +74,7 @@ fn read(
     range: Range<u64>,
     pieces: &mpsc::Sender<Result<Bytes, PullError>>,
 ) -> Result<(), PullError> {
-    let (size, mut digest, mut at) = (found.info.nar_size, Sha256::new(), 0);
+    let (size, mut digest, mut at) = (found.info.nar_size, Sha256::default(), 0);
     while at < range.end {
         let mut piece = vec![0; PIECE_LEN];
         let len = source.read(&mut piece);
@@ -83,7 +83,7 @@ fn read(
         digest.update(&piece);
         let begin = at;
         at += len as u64;
-        if at == size && digest.clone().finalize().as_slice() != found.info.nar_hash.as_bytes() {
+        if at == size && digest.finish() != *found.info.nar_hash.as_bytes() {
             source.disown();
             return Err(PullError::WrongNar);
         }

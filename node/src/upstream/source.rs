@@ -12,9 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use attic_store::{FileHash, PathInfo};
+use attic_store::{FileHash, PathInfo, Sha256};
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -166,7 +165,7 @@ impl NarSource {
         if let Some(download) = &self.current
             && let Origin::Upstream(found) = &download.origin
             && let Some(expected) = found.file_hash
-            && expected != FileHash::from_bytes(download.hash.lock().clone().finalize().into())
+            && expected != FileHash::from_bytes(download.hash.lock().finish())
         {
             let fault = "a file's hash does not match its narinfo, but its NAR is right";
             self.inner.upstreams[found.upstream].odd(fault);

@@ -21,7 +21,6 @@ use attic_store::{
     Assembled, CacheName, ChunkId, CollectOptions, CollectReport, Imported, Lease, NarHash,
     NarReader, Options, PathInfo, Store, StorePath, StorePathHash, VerifyOptions, VerifyReport,
 };
-use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
 const FULL: CollectOptions = CollectOptions {
@@ -128,7 +127,7 @@ impl Fixture {
         let (frames, plain) = self.read(&hash_of(nar)).expect("NAR is here");
         assert!(plain == nar, "NAR differs");
         assert!(
-            zstd::decode_all(&frames[..]).expect("zstd") == nar,
+            zstd::bulk::decompress(&frames, nar.len()).expect("zstd") == nar,
             "frames differ"
         );
     }
@@ -229,7 +228,7 @@ fn path(index: u8) -> StorePath {
 }
 
 fn hash_of(nar: &[u8]) -> NarHash {
-    NarHash::from_bytes(Sha256::digest(nar).into())
+    NarHash::of(nar)
 }
 
 fn path_row(index: u8, nar: &Imported, references: &[u8], published_at: u64) -> PathRow {

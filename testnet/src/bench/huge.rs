@@ -5,8 +5,7 @@
 
 use std::io::Result;
 
-use attic_store::NarHash;
-use sha2::{Digest, Sha256};
+use attic_store::{NarHash, Sha256};
 
 use super::{Row, mib, progress};
 use crate::http::Request;
@@ -43,14 +42,14 @@ pub(super) fn huge() -> Vec<Row> {
 /// Uploads the NAR of one `len`-byte file and its narinfo. Returns the store path.
 fn upload(node: &TestNode, len: u64) -> Result<String> {
     // The URL contains the NAR's hash, so the NAR is generated twice.
-    let mut hasher = Sha256::new();
+    let mut hasher = Sha256::default();
     let mut nar_size = 0;
     make(len, |bytes| {
         hasher.update(bytes);
         nar_size += bytes.len();
         Ok(())
     })?;
-    let nar_hash = NarHash::from_bytes(hasher.finalize().into());
+    let nar_hash = NarHash::from_bytes(hasher.finish());
     let file = format!("nar/{}.nar", nar_hash.nix32());
     let (mut connection, token) = (node.connect(), node.token());
     let put = Request::new("PUT", &format!("/main/{file}")).token(&token);

@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 
 use attic_p2p::fetch::Event;
 use attic_store::frame::FrameDecoder;
-use attic_store::{ChunkId, Imported, NarHash};
+use attic_store::{ChunkId, Imported, NarHash, Sha256};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::transfer::flight::FlightError;
@@ -32,7 +31,7 @@ impl Window {
     pub(super) fn new(turn: OwnedSemaphorePermit) -> Window {
         Window {
             frames: Mutex::default(),
-            digest: Mutex::new(Some((0, Sha256::new()))),
+            digest: Mutex::new(Some((0, Sha256::default()))),
             _turn: turn,
         }
     }
@@ -75,7 +74,7 @@ impl Window {
             *state = Some((chunk + 1, digest));
             return Ok(());
         }
-        let is_it = digest.finalize().as_slice() == nar.as_bytes();
+        let is_it = digest.finish() == *nar.as_bytes();
         is_it.then_some(()).ok_or(FlightError::WrongNar)
     }
 }
@@ -122,7 +121,7 @@ mod tests {
         };
         let chunks = [&b"one"[..], b"three"];
         let entries = chunks.iter().map(entry).collect();
-        let right = NarHash::from_bytes(Sha256::digest(chunks.concat()).into());
+        let right = NarHash::of(&chunks.concat());
         let manifest = Manifest::new(right, FileHash::from_bytes([0; 32]), entries, Vec::new());
         let manifest = manifest.unwrap();
         let layout = Layout::of(&manifest).unwrap();
