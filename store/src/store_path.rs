@@ -20,7 +20,11 @@ pub struct StorePathHash([u8; 20]);
 impl Ord for StorePathHash {
     /// The text encodes a little-endian number, so the last byte is the most significant.
     fn cmp(&self, other: &Self) -> Ordering {
-        self.0.iter().rev().cmp(other.0.iter().rev())
+        let number = |hash: &Self| {
+            let [a, b, c, d, high @ ..] = hash.0;
+            (u128::from_le_bytes(high), u32::from_le_bytes([a, b, c, d]))
+        };
+        number(self).cmp(&number(other))
     }
 }
 

@@ -119,6 +119,21 @@ fn paths_are_text_in_every_format_and_hash_parts_are_bytes_in_postcard() {
     assert!(serde_json::from_str::<StorePath>("\"../../etc/passwd\"").is_err());
 }
 
+/// Random hashes would nearly always be told apart by their first character.
+#[test]
+fn every_bit_of_a_hash_orders_as_in_its_text() {
+    let with_bit = |bit: usize| {
+        let mut bytes = [0; 20];
+        bytes[bit / 8] = 1 << (bit % 8);
+        StorePathHash::from_bytes(bytes)
+    };
+    for bit in 1..160 {
+        let (lower, higher) = (with_bit(bit - 1), with_bit(bit));
+        assert!(lower.to_string() < higher.to_string(), "bit {bit}");
+        assert!(lower < higher, "bit {bit}");
+    }
+}
+
 proptest! {
     #[test]
     fn order_is_that_of_the_text(a in any::<[u8; 20]>(), b in any::<[u8; 20]>(), m in "[a-c-]{1,3}", n in "[a-c-]{1,3}") {
