@@ -314,6 +314,14 @@ pub fn random_path(name: &str, len: usize) -> String {
     built_path(name, &format!("head -c {len} /dev/urandom > $out"))
 }
 
+/// The settings of a store URL for this compression. Nix's own level of xz would take most of a test's time.
+pub fn quick_compression(method: &str) -> String {
+    match method {
+        "xz" => "compression=xz&compression-level=0".to_owned(),
+        _ => format!("compression={method}"),
+    }
+}
+
 /// The NAR of a file or directory.
 pub fn dump(path: &str) -> Vec<u8> {
     let mut command = NixClient::host().command("nix-store", &["--dump", path]);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use crate::http::serve_http;
-use crate::nix::{KeyPair, NixClient};
+use crate::nix::{KeyPair, NixClient, quick_compression};
 use crate::sys::{hash_part, temp_dir};
 
 /// A cache in a directory of its own. Its server ends with the process.
@@ -50,7 +50,8 @@ impl StaticCache {
     #[track_caller]
     pub fn add(&self, paths: &[&str], compression: &str) {
         let (dir, key) = (self.dir.path().display(), self.key.secret_file());
-        let url = format!("file://{dir}?compression={compression}&secret-key={key}");
+        let compression = quick_compression(compression);
+        let url = format!("file://{dir}?{compression}&secret-key={key}");
         NixClient::host().copy_to(&url, paths).succeeds();
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use testnet::corpus::Closure;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient, built_path};
+use testnet::nix::{KeyPair, NixClient, built_path, quick_compression};
 use testnet::node::TestNode;
 use testnet::odd_paths;
 use testnet::program::Outcome;
@@ -29,7 +29,7 @@ fn filled(fill: Fill, roots: &[&str]) -> TestNode {
         Fill::Push => drop(node.push(roots).succeeds()),
         Fill::Copy(compression) => {
             let nix = NixClient::host().authorised(&node);
-            let url = format!("{}?compression={compression}", node.url("main"));
+            let url = format!("{}?{}", node.url("main"), quick_compression(compression));
             nix.copy_to(&url, roots).succeeds();
         }
     }

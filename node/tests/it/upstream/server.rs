@@ -250,7 +250,7 @@ pub(crate) fn compress(plain: &[u8], compression: Compression) -> Vec<u8> {
     let mut encoder: Box<dyn Read> = match compression {
         Compression::None => return plain.to_vec(),
         Compression::Zstd => return zstd::encode_all(plain, 3).unwrap(),
-        Compression::Xz => Box::new(liblzma::read::XzEncoder::new(plain, 6)),
+        Compression::Xz => Box::new(liblzma::read::XzEncoder::new(plain, 0)),
         Compression::Bzip2 => Box::new(bzip2::read::BzEncoder::new(plain, Default::default())),
         Compression::Gzip => Box::new(flate2::read::GzEncoder::new(plain, Default::default())),
         Compression::Br => Box::new(brotli::CompressorReader::new(plain, 4096, 5, 22)),

@@ -1,5 +1,6 @@
 //! `PUT`: uploads from plain `nix copy`, and rejection of invalid ones.
 
+use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
 use testnet::http::{Connection, Request, Response};
@@ -166,7 +167,6 @@ fn invalid_compression_is_refused_and_leaves_nothing() {
         file,
         ..honest.clone()
     };
-    let bomb = Upload::file(&mut seed, "bomb", vec![0; 1 << 30]).zstd();
     let mut flipped = compress(&honest.nar, CParameter::ChecksumFlag(true));
     let middle = flipped.len() / 2;
     flipped[middle] ^= 0x55;
@@ -179,7 +179,7 @@ fn invalid_compression_is_refused_and_leaves_nothing() {
         ("flipped", with_file(flipped), 400..500),
         ("garbage behind", with_file(extended), 400..500),
         ("a window of 2 GiB", with_file(wide), 400..500),
-        ("a bomb", bomb, 413..414),
+        ("a bomb", with_file(compressed_zeros(1 << 30)), 413..414),
     ];
     for (what, upload, statuses) in rows {
         let started = Instant::now();
@@ -444,8 +444,20 @@ fn deep(depth: usize) -> Vec<u8> {
 fn compress(bytes: &[u8], parameter: CParameter) -> Vec<u8> {
     let mut encoder = zstd::Encoder::new(Vec::new(), 1).expect("an encoder");
     encoder.set_parameter(parameter).expect("a valid parameter");
-    std::io::copy(&mut &*bytes, &mut encoder).expect("compress");
+    io::copy(&mut &*bytes, &mut encoder).expect("compress");
     encoder.finish().expect("finish")
+}
+
+/// The `.nar.zst` of a file of `len` zeros, a multiple of 8. The NAR is never in memory.
+fn compressed_zeros(len: u64) -> Vec<u8> {
+    let mut start = tokens("nix-archive-1 ( type regular contents");
+    start.extend(len.to_le_bytes());
+    let end = tokens(")");
+    let nar = start
+        .as_slice()
+        .chain(io::repeat(0).take(len))
+        .chain(&end[..]);
+    zstd::encode_all(nar, 1).expect("compression in memory works")
 }
 
 fn base64(bytes: &[u8]) -> String {
