@@ -8,6 +8,7 @@ use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
+use testnet::program::until;
 use testnet::sys::hash_part;
 
 pub(crate) fn picture(browser: &Browser, name: &str) {
@@ -98,7 +99,14 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     browser.shows("revoked");
 
     press(["Sign out", "Sign in"]);
+    // A health check from before the sign-in is answered after it.
+    browser.value(HOLD_ANSWERS_WITHOUT_TOKEN);
+    until("a health check", || {
+        browser.value("'release' in window") == true
+    });
     browser.submit("Token", &node.issue_token("reader", &["--pull", "main"]));
+    browser.shows("libtext");
+    browser.value("release()");
     browser.press("libtext");
     let text = browser.shows("Stored by");
     assert!(
@@ -151,3 +159,12 @@ fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
     assert_eq!(by_file["paths"].as_array().unwrap().len(), 1);
     assert_eq!(node.get("/main").text(), "not found\n");
 }
+
+/// The answer is read beforehand, so the page has handled it when `release()` returns to the driver.
+const HOLD_ANSWERS_WITHOUT_TOKEN: &str = "((send) => window.fetch = async (url, options) => {
+    const response = await send(url, options);
+    if (options.headers.Authorization) return response;
+    const text = await response.text();
+    await new Promise((resolve) => window.release = resolve);
+    return { ok: true, text: async () => text };
+})(fetch) && null";

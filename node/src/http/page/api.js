@@ -11,7 +11,8 @@ export class Refusal extends Error {
   }
 }
 
-export const isSignedIn = () => sessionStorage.getItem(KEY) !== null;
+export const currentToken = () => sessionStorage.getItem(KEY);
+export const isSignedIn = () => currentToken() !== null;
 export const signOut = () => sessionStorage.removeItem(KEY);
 
 /** @param {string} pasted */
@@ -28,7 +29,7 @@ export async function signIn(pasted) {
  * @param {object} [body]
  * @returns {Promise<Answers[Route]>}
  */
-export async function call(route, parts = [], body, token = sessionStorage.getItem(KEY)) {
+export async function call(route, parts = [], body, token = currentToken()) {
   let next = 0;
   const [method, path] = route.replace(/\*/g, () => encodeURIComponent(parts[next++])).split(" ");
   const response = await fetch(`_node/v1/${path}`, {

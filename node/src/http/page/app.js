@@ -1,6 +1,6 @@
 // The frame of the page: navigation, signing in, and the node's health.
 
-import { Refusal, call, isSignedIn, signIn, signOut } from "./api.js";
+import { Refusal, call, currentToken, isSignedIn, signIn, signOut } from "./api.js";
 import { announce, banner, button, byId, card, field, form, h, note, prose, snippet, title, update } from "./dom.js";
 import { machines } from "./machines.js";
 import { overview } from "./overview.js";
@@ -70,12 +70,17 @@ function showHealth(problems) {
 
 /** @returns {Promise<void>} */
 async function checkHealth() {
+  const token = currentToken();
   try {
+    const answer = await call("GET about");
+    // After a sign-in, a late answer would bring the earlier rights back.
+    if (token !== currentToken()) return;
     const isFirst = !about;
-    about = await call("GET about");
+    about = answer;
     showHealth(about.problems);
     if (isFirst) render();
   } catch (error) {
+    if (token !== currentToken()) return;
     if (error instanceof Refusal && error.status === 403 && isSignedIn()) {
       signOut();
       announce(`You were signed out: ${error.message}.`, "error");
