@@ -275,7 +275,8 @@ const SPACE_HINT: &str = "make room with: attic-node gc; if gc has no working sp
      disk";
 const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data directory with --data-dir; \
                           elsewhere pass a token with --token-file or ATTIC_NODE_TOKEN";
-const TICKET_HINT: &str = "ask for a new ticket: attic-node invite, on a node of the cluster";
+const TICKET_HINT: &str =
+    "ask for a new ticket: attic-node invite, on the node that made the cluster";
 const REACH_HINT: &str =
     "check that a node of the cluster is up and its mesh port reachable from here";
 const BUCKET_HINT: &str =
