@@ -31,12 +31,19 @@ pub(super) struct Resigner {
 }
 
 /// Progress of a scan over one cache.
-pub(super) struct Walk {
+pub(crate) struct Walk {
     /// The key being applied.
     key: PublicKey,
     after: Option<StorePathHash>,
     /// Whether another pass is needed: a path may have been pushed here, but is not in the log yet.
     again: bool,
+}
+
+impl Walk {
+    pub(crate) fn new(key: PublicKey) -> Walk {
+        let (after, again) = (None, false);
+        Walk { key, after, again }
+    }
 }
 
 impl Worker for Resigner {
@@ -53,9 +60,9 @@ impl Worker for Resigner {
         };
         for (id, cache) in mesh.announcer.shared() {
             let Some(key) = due_key(&cache) else { continue };
-            let (name, after, again) = (cache.name.clone(), None, false);
+            let name = cache.name.clone();
             let known = walks.remove(&name).filter(|walk| walk.key == key);
-            let mut walk = known.unwrap_or(Walk { key, after, again });
+            let mut walk = known.unwrap_or(Walk::new(key));
             let next = mesh.blocking(move |mesh| -> Result<_, ResignError> {
                 sign_page(mesh, id, &cache, &mut walk)?;
                 if walk.after.is_none() && !walk.again {
@@ -98,16 +105,18 @@ pub(crate) enum ResignError {
 /// with one of the `held` keys. That signature is then dropped, as the cluster no longer trusts
 /// it. Paths that others pushed with a retired key are left alone: they may be why it was
 /// retired. Retrying after an error is safe.
-fn sign_page(mesh: &Mesh, id: CacheId, cache: &Cache, walk: &mut Walk) -> Result<(), PublishError> {
+pub(crate) fn sign_page(
+    mesh: &Mesh,
+    id: CacheId,
+    cache: &Cache,
+    walk: &mut Walk,
+) -> Result<(), PublishError> {
     let signing = cache.settings.signing.iter();
     let held = &TrustedKeys::new(signing.flat_map(|signing| signing.held_keys.clone()));
     let rows = mesh.local.store.paths(&cache.name, walk.after, SIGN_PAGE)?;
     walk.after = rows.last().map(|row| *row.info.path.hash());
     let (store_dir, publisher) = (&cache.settings.store_dir, &mesh.local.publisher);
     let current = TrustedKeys::new([walk.key.clone()]);
-    let in_force = cache.own_keys.keys();
-    let retired = held.keys().iter().filter(|key| !in_force.contains(key));
-    let retired: Vec<PublicKey> = retired.cloned().collect();
     let is_by = |keys: &TrustedKeys, info: &PathInfo| {
         let fingerprint = info.fingerprint(store_dir);
         keys.verify(&fingerprint, &info.signatures).is_some()
@@ -132,15 +141,20 @@ fn sign_page(mesh: &Mesh, id: CacheId, cache: &Cache, walk: &mut Walk) -> Result
             own.insert(hash, announced);
         }
     }
+    // Read under each path's lock: a key that was retired since the scan began must not sign.
+    let latest = || mesh.local.caches.find_shared(&id);
     let sign_other = |info: &mut PathInfo| {
-        if is_signed(cache, info) {
-            sign(cache, info);
+        if let Some(cache) = latest().filter(|cache| is_signed(cache, info)) {
+            sign(&cache, info);
         }
     };
     let sign_own = |info: &mut PathInfo| {
+        let Some(cache) = &latest() else { return };
         let fingerprint = info.fingerprint(store_dir);
         let is_announced = own.get(info.path.hash()) == Some(&fingerprint);
         if is_signed(cache, info) || (is_announced && is_by(held, info)) {
+            let mut retired = held.keys().to_vec();
+            retired.retain(|key| !cache.own_keys.keys().contains(key));
             *info = without_signatures(cache, info, &retired);
             sign(cache, info);
         }

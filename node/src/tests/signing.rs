@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::{CacheName, StorePathHash};
+use attic_store::{CacheName, SecretKey, StorePathHash};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::caches::publish::Arrival;
+use crate::keeper::resign::{Walk, sign_page};
 use crate::service::caches::replace_key;
 use crate::service::signing::Publication;
 use crate::tests::private::Member;
@@ -115,4 +116,29 @@ async fn c11_pushes_after_rotation_get_both_signatures() {
         keys.iter().all(|key| signers.contains(&key.name())),
         "{signers:?}"
     );
+}
+
+/// Regression: the scan signed with all keys of its start, and nothing dropped that signature again.
+#[tokio::test(flavor = "multi_thread")]
+async fn c11_a_key_that_is_retired_during_a_scan_does_not_sign() {
+    let (signer, _reader, _) = cluster().await;
+    let (hash, wanted) = signer.publish("main", 1, noise("c11", 1000)).await;
+    signer.until_known(wanted.cache, &hash).await;
+    let mesh = signer.mesh();
+    let scan = mesh.blocking(move |mesh| {
+        let (caches, main) = (&mesh.local.caches, "main".parse().unwrap());
+        let rotate = |name: &str, seed, old_until| {
+            let secret = SecretKey::generate(name, [seed; 32]).unwrap();
+            caches.replace_key(&main, Some(secret), old_until).unwrap()
+        };
+        rotate("retired", 2, None);
+        let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
+        caches.retire_keys(&main, u64::MAX).unwrap();
+        let mut walk = Walk::new(at_start.public_key().unwrap());
+        sign_page(mesh, wanted.cache, &at_start, &mut walk)
+    });
+    scan.await.unwrap();
+    let info = signer.row("main", &hash).unwrap().info;
+    let signers: Vec<_> = info.signatures.iter().map(|it| it.key_name()).collect();
+    assert_eq!(signers[1..], ["newest"], "{signers:?}");
 }
