@@ -236,11 +236,9 @@ impl Batch {
             let message = format!("record of chunk {} is too long", header.id);
             return Err(Failure::bad_request(message));
         }
-        let mut frame = body.take(header.frame_len.into());
-        frame.read_to_end(&mut self.bytes).map_err(broken)?;
-        if frame.limit() > 0 {
-            return Err(broken(io::ErrorKind::UnexpectedEof.into()));
-        }
+        let start = self.bytes.len();
+        self.bytes.resize(start + header.frame_len as usize, 0);
+        body.read_exact(&mut self.bytes[start..]).map_err(broken)?;
         self.headers.push(header);
         Ok(())
     }
