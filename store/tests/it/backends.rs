@@ -21,6 +21,7 @@ use attic_store::{
     Assembled, CacheName, ChunkId, CollectOptions, CollectReport, Imported, Lease, NarHash,
     NarReader, Options, PathInfo, Store, StorePath, StorePathHash, VerifyOptions, VerifyReport,
 };
+use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
 const FULL: CollectOptions = CollectOptions {
@@ -228,7 +229,7 @@ fn path(index: u8) -> StorePath {
 }
 
 fn hash_of(nar: &[u8]) -> NarHash {
-    NarHash::of(nar)
+    NarHash::from_bytes(Sha256::digest(nar).into())
 }
 
 fn path_row(index: u8, nar: &Imported, references: &[u8], published_at: u64) -> PathRow {
