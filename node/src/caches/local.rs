@@ -27,7 +27,7 @@ pub(crate) struct Local {
     pub(crate) data: DataDir,
     identity: RwLock<Identity>,
     pub(crate) store: Store,
-    pub(crate) caches: Caches,
+    pub(crate) caches: Arc<Caches>,
     pub(crate) nix_store: NixStore,
     pub(crate) narinfos: Arc<NarinfoMemory>,
     pub(crate) publisher: Publisher,
@@ -47,8 +47,10 @@ impl Local {
         metrics: Metrics,
     ) -> Local {
         let narinfos = Arc::new(NarinfoMemory::new(config.http.narinfo_memory));
+        let caches = Arc::new(caches);
         let publisher = Publisher {
             store: store.clone(),
+            caches: Arc::clone(&caches),
             narinfos: Arc::clone(&narinfos),
             cluster: AnnounceSlot::default(),
         };

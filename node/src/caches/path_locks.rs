@@ -22,6 +22,11 @@ impl PathLocks {
         let lock = |stripe: usize| self.0[stripe].lock();
         stripes.into_iter().map(lock).collect()
     }
+
+    /// Returns once every lock that is held now has been released.
+    pub(crate) fn wait_for_holders(&self) {
+        self.0.iter().for_each(|stripe| drop(stripe.lock()));
+    }
 }
 
 const STRIPES: usize = 64;

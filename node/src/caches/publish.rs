@@ -17,13 +17,14 @@ use crate::caches::narinfo_memory::NarinfoMemory;
 use crate::caches::publish_error::PublishError;
 use crate::caches::quota::Room;
 use crate::caches::signatures::{check_signatures, is_signed, sign, sorted, without_signatures};
-use crate::caches::{Cache, content_path};
+use crate::caches::{Cache, Caches, content_path};
 use crate::sys::clock::unix_now;
 
 /// Publishes into caches.
 #[derive(Clone)]
 pub(crate) struct Publisher {
     pub(crate) store: Store,
+    pub(crate) caches: Arc<Caches>,
     pub(crate) narinfos: Arc<NarinfoMemory>,
     pub(crate) cluster: AnnounceSlot,
 }
@@ -136,7 +137,7 @@ impl Publisher {
             let noted = noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
             for group in noted.chunks(GROUP) {
                 if cache.secret.is_some() {
-                    let vouch = |info: &mut PathInfo| {
+                    let vouch = |cache: &Cache, info: &mut PathInfo| {
                         if !is_signed(cache, info) {
                             sign(cache, info);
                         }
@@ -174,7 +175,7 @@ impl Publisher {
     pub(crate) fn follow(&self, cache: &Cache, announced: &PathInfo) -> Result<(), StoreError> {
         let store_dir = &cache.settings.store_dir;
         let fingerprint = announced.fingerprint(store_dir);
-        let follow = |info: &mut PathInfo| {
+        let follow = |cache: &Cache, info: &mut PathInfo| {
             let mut followed = info.clone();
             followed.signatures = announced.signatures.clone();
             sign(cache, &mut followed);
@@ -196,11 +197,17 @@ impl Publisher {
         if cache.secret.is_none() {
             return Ok(0);
         }
-        self.change_all(cache, &|info| sign(cache, info))
+        self.change_all(cache, &sign)
     }
 
     /// Applies `change` to all paths of a cache, a page at a time.
-    fn change_all(&self, cache: &Cache, change: &dyn Fn(&mut PathInfo)) -> Result<u64, StoreError> {
+    fn change_all(
+        &self,
+        cache: &Cache,
+        change: &dyn Fn(&Cache, &mut PathInfo),
+    ) -> Result<u64, StoreError> {
+        // A path that is being signed with earlier keys must be stored before the pages are read.
+        cache.life.paths.wait_for_holders();
         let (mut changed, mut after) = (0, None);
         loop {
             let page = self.store.paths(&cache.name, after, SIGN_PAGE)?;
@@ -223,7 +230,7 @@ impl Publisher {
         cache: &Cache,
         old: &[PublicKey],
     ) -> Result<u64, StoreError> {
-        self.change_all(cache, &|info| {
+        self.change_all(cache, &|cache, info| {
             let rest = without_signatures(cache, info, old);
             if is_signed(cache, &rest) {
                 *info = rest;
@@ -231,14 +238,18 @@ impl Publisher {
         })
     }
 
-    /// Applies `change` to paths of a cache with one commit; returns how many it changed.
+    /// Applies `change` to paths of a cache with one commit; returns how many it changed. `change` gets
+    /// the [latest](Self::latest) version of the cache.
     pub(crate) fn change_page(
         &self,
         cache: &Cache,
         hashes: &[StorePathHash],
-        change: impl Fn(&mut PathInfo),
+        change: impl Fn(&Cache, &mut PathInfo),
     ) -> Result<u64, StoreError> {
         let _locks = cache.life.paths.lock(hashes);
+        let Some(cache) = &self.latest(cache) else {
+            return Ok(0);
+        };
         let mut rows = Vec::new();
         for hash in hashes {
             // Read again under the lock: it may have changed or gone since the page was read.
@@ -246,7 +257,7 @@ impl Publisher {
                 continue;
             };
             let before = row.info.clone();
-            change(&mut row.info);
+            change(cache, &mut row.info);
             if row.info != before {
                 rows.push(row);
             }
@@ -259,12 +270,21 @@ impl Publisher {
         Ok(count)
     }
 
+    /// The cache with the keys that it has now. Read it while the paths are locked: the scan that follows
+    /// a change of keys then comes after the write, or the write uses the new keys.
+    fn latest(&self, cache: &Cache) -> Option<Arc<Cache>> {
+        let found = self.caches.find(cache.name.as_str());
+        found.filter(|latest| latest.id == cache.id)
+    }
+
+    /// Checks and signs a path. The caller holds its lock.
     fn checked_row(
         &self,
         cache: &Cache,
         info: PathInfo,
         arrival: Arrival,
     ) -> Result<Checked, PublishError> {
+        let cache = &self.latest(cache).ok_or(PublishError::CacheGone)?;
         let nar = self.store.nar(&info.nar_hash)?;
         if nar.ok_or(PublishError::NarAbsent)?.nar_size != info.nar_size {
             return Err(PublishError::Mismatch("NarSize"));

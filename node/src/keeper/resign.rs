@@ -141,15 +141,12 @@ pub(crate) fn sign_page(
             own.insert(hash, announced);
         }
     }
-    // Read under each path's lock: a key that was retired since the scan began must not sign.
-    let latest = || mesh.local.caches.find_shared(&id);
-    let sign_other = |info: &mut PathInfo| {
-        if let Some(cache) = latest().filter(|cache| is_signed(cache, info)) {
-            sign(&cache, info);
+    let sign_other = |cache: &Cache, info: &mut PathInfo| {
+        if is_signed(cache, info) {
+            sign(cache, info);
         }
     };
-    let sign_own = |info: &mut PathInfo| {
-        let Some(cache) = &latest() else { return };
+    let sign_own = |cache: &Cache, info: &mut PathInfo| {
         let fingerprint = info.fingerprint(store_dir);
         let is_announced = own.get(info.path.hash()) == Some(&fingerprint);
         if is_signed(cache, info) || (is_announced && is_by(held, info)) {

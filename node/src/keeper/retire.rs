@@ -43,13 +43,18 @@ fn retire_due(upkeep: &Upkeep) -> Result<(), ShareError> {
     Ok(())
 }
 
-/// Drops signatures first, so after an interruption the keys are still known and due.
 fn retire(upkeep: &Upkeep, cache: &Cache, due: &[PublicKey], now: u64) -> Result<(), ShareError> {
-    let dropped = upkeep.local.publisher.drop_signatures(cache, due);
-    dropped.map_err(CacheError::Store)?;
-    let (cache, gone) = upkeep.local.caches.retire_keys(&cache.name, now)?;
-    if let Some(mesh) = upkeep.mesh.get() {
+    let (local, mesh) = (&upkeep.local, upkeep.mesh.get());
+    let drop_signatures = || local.publisher.drop_signatures(cache, due);
+    // First, so that after an interruption the keys are still known and due.
+    drop_signatures().map_err(CacheError::Store)?;
+    let (cache, gone) = local.caches.retire_keys(&cache.name, now)?;
+    if let Some(mesh) = &mesh {
         mesh.announcer.reconfigure(&cache, false)?;
+    }
+    // The keys went on signing new paths during the first scan.
+    drop_signatures().map_err(CacheError::Store)?;
+    if let Some(mesh) = &mesh {
         mesh.announcer.announce_again(&cache)?;
     }
     for key in gone {

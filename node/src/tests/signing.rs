@@ -142,3 +142,31 @@ async fn c11_a_key_that_is_retired_during_a_scan_does_not_sign() {
     let signers: Vec<_> = info.signatures.iter().map(|it| it.key_name()).collect();
     assert_eq!(signers[1..], ["newest"], "{signers:?}");
 }
+
+/// Regression: a push and the update of a replica signed with the keys that the cache had when they began.
+#[tokio::test(flavor = "multi_thread")]
+async fn c11_a_key_that_is_retired_during_a_push_does_not_sign() {
+    let member = Member::start().await;
+    let push = member.publish_by("main", 1, noise("c11", 1000), |services, at_start, info| {
+        let (local, hash) = (&services.local, *info.path.hash());
+        let newest = SecretKey::generate("newest", [3; 32]).unwrap();
+        let rotated = local
+            .caches
+            .replace_key(&at_start.name, Some(newest), Some(0));
+        rotated.unwrap();
+        local.caches.retire_keys(&at_start.name, 0).unwrap();
+        let assert_newest_alone = |after: &str| {
+            let row = local.store.path(&at_start.name, &hash).unwrap().unwrap();
+            let signers = Vec::from_iter(row.info.signatures.iter().map(|it| it.key_name()));
+            assert_eq!(signers, ["newest"], "after {after}");
+        };
+        let mut outcomes = local
+            .publisher
+            .publish(at_start, vec![info.clone()], Arrival::Pushed);
+        outcomes.remove(0).unwrap();
+        assert_newest_alone("the push");
+        local.publisher.follow(at_start, &info).unwrap();
+        assert_newest_alone("the update");
+    });
+    push.await;
+}
