@@ -1,5 +1,9 @@
 //! NARs made by hand: an encoder that shares no code with what it tests.
 
+use std::io::Result;
+
+use attic_store::{NarHash, Sha256};
+
 /// Something a NAR can hold.
 #[derive(Clone, Debug)]
 pub enum Node {
@@ -60,6 +64,30 @@ impl Node {
         }
         string(out, b")");
     }
+}
+
+/// Hands the NAR of one file to `take`, a MiB at a time, and returns its hash and size. `fill` makes each
+/// MiB from the one before it, starting with zeros.
+pub fn stream_file(
+    mib: u64,
+    mut fill: impl FnMut(&mut [u8]),
+    mut take: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<(NarHash, u64)> {
+    let (mut hasher, mut size) = (Sha256::default(), 0);
+    let mut write = |bytes: &[u8]| {
+        hasher.update(bytes);
+        size += bytes.len() as u64;
+        take(bytes)
+    };
+    write(&tokens("nix-archive-1 ( type regular contents"))?;
+    write(&(mib << 20).to_le_bytes())?;
+    let mut block = vec![0; 1 << 20];
+    for _ in 0..mib {
+        fill(&mut block);
+        write(&block)?;
+    }
+    write(&tokens(")"))?;
+    Ok((NarHash::from_bytes(hasher.finish()), size))
 }
 
 /// Encodes each of the space-separated `words` as a string of a NAR.

@@ -5,11 +5,11 @@
 
 use std::io::Result;
 
-use attic_store::{NarHash, Sha256};
+use attic_store::NarHash;
 
 use super::{Row, mib, progress};
 use crate::http::Request;
-use crate::nar::tokens;
+use crate::nar::stream_file;
 use crate::node::TestNode;
 use crate::seed::Seed;
 use crate::sys::env_number;
@@ -19,7 +19,7 @@ pub(super) fn huge() -> Vec<Row> {
     let gib = env_number("ATTIC_NODE_BENCH_GIB", 100);
     let node = TestNode::start();
     progress(&format!("upload a NAR of {gib} GiB"));
-    let path = upload(&node, gib << 30).expect("an upload");
+    let path = upload(&node, gib << 10).expect("an upload");
     let taken = node.rss_peak();
     let chunks = node.metric("attic_node_store_chunks");
     progress("download it");
@@ -39,22 +39,15 @@ pub(super) fn huge() -> Vec<Row> {
     ]
 }
 
-/// Uploads the NAR of one `len`-byte file and its narinfo. Returns the store path.
-fn upload(node: &TestNode, len: u64) -> Result<String> {
+/// Uploads the NAR of one file and its narinfo. Returns the store path.
+fn upload(node: &TestNode, mib: u64) -> Result<String> {
     // The URL contains the NAR's hash, so the NAR is generated twice.
-    let mut hasher = Sha256::default();
-    let mut nar_size = 0;
-    make(len, |bytes| {
-        hasher.update(bytes);
-        nar_size += bytes.len();
-        Ok(())
-    })?;
-    let nar_hash = NarHash::from_bytes(hasher.finish());
+    let (nar_hash, nar_size) = make(mib, |_| Ok(()))?;
     let file = format!("nar/{}.nar", nar_hash.nix32());
     let (mut connection, token) = (node.connect(), node.token());
     let put = Request::new("PUT", &format!("/main/{file}")).token(&token);
     connection.begin(&put.header("Content-Length", &nar_size.to_string()))?;
-    make(len, |bytes| connection.send_raw(bytes))?;
+    make(mib, |bytes| connection.send_raw(bytes))?;
     connection.read_response(false)?.assert_accepted();
     let path = format!("/nix/store/{HASH}-huge");
     let narinfo = format!(
@@ -66,17 +59,10 @@ fn upload(node: &TestNode, len: u64) -> Result<String> {
     Ok(path)
 }
 
-/// Streams a deterministic NAR of one `len`-byte file. `len` must be a multiple of [`BLOCK`].
-fn make(len: u64, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-    take(&tokens("nix-archive-1 ( type regular contents"))?;
-    take(&len.to_le_bytes())?;
-    let mut seed = Seed::new(len);
-    let mut block = vec![0; BLOCK];
-    for _ in 0..len / BLOCK as u64 {
-        fill(&mut block, &mut seed);
-        take(&block)?;
-    }
-    take(&tokens(")"))
+/// Streams the same NAR of one file each time.
+fn make(mib: u64, take: impl FnMut(&[u8]) -> Result<()>) -> Result<(NarHash, u64)> {
+    let mut seed = Seed::new(mib);
+    stream_file(mib, |block| fill(block, &mut seed), take)
 }
 
 /// A random bit in each byte.
@@ -91,4 +77,3 @@ fn fill(block: &mut [u8], seed: &mut Seed) {
 }
 
 const HASH: &str = "00000000000000000000000000000000";
-const BLOCK: usize = 1 << 20;

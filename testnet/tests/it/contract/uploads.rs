@@ -1,10 +1,10 @@
 //! `PUT`: uploads from plain `nix copy`, and rejection of invalid ones.
 
-use std::io::{self, Read};
+use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use testnet::http::{Connection, Request, Response};
-use testnet::nar::{Node, tokens};
+use testnet::nar::{Node, stream_file, tokens};
 use testnet::node::TestNode;
 use testnet::seed::Seed;
 use testnet::served::Served;
@@ -157,10 +157,31 @@ fn invalid_nars_are_refused_and_leave_nothing() {
     leaves_nothing(node);
 }
 
-/// Malformed compression and decompression bombs are refused.
+#[test]
+fn a_decompression_bomb_is_refused_and_leaves_nothing() {
+    let node = &TestNode::with_config("[store]\nnar-size-max = \"64 MiB\"\n");
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+    let zeros = stream_file(1024, |_| {}, |bytes| encoder.write_all(bytes));
+    let (nar_hash, nar_size) = zeros.unwrap();
+    let mut bomb = Upload::file(&mut Seed::for_test("bomb"), "bomb", "").zstd();
+    bomb.file = encoder.finish().unwrap();
+
+    let started = Instant::now();
+    assert_eq!(put_nar(node, &bomb).status, 413);
+    assert_within(started, Duration::from_secs(30), "a bomb");
+    let truthful = bomb.narinfo_with("NarSize", &nar_size.to_string());
+    let truthful = truthful.replace(&bomb.nar_hash().to_string(), &nar_hash.to_string());
+    put_narinfo(node, &bomb, &truthful).assert_refused("its narinfo");
+    assert_eq!(narinfo_status(node, &bomb.hash), 404);
+    let nar = format!("/main/nar/{}.nar.zst", nar_hash.nix32());
+    assert_eq!(node.get(&nar).status, 404);
+    assert_memory_below(node, 256 << 20);
+    leaves_nothing(node);
+}
+
 #[test]
 fn invalid_compression_is_refused_and_leaves_nothing() {
-    let node = &TestNode::with_config("[store]\nnar-size-max = \"64 MiB\"\n");
+    let node = &TestNode::start();
     let mut seed = Seed::for_test("lying_compression");
     let honest = Upload::random(&mut seed, "lie", 300_000).zstd();
     let with_file = |file: Vec<u8>| Upload {
@@ -174,17 +195,15 @@ fn invalid_compression_is_refused_and_leaves_nothing() {
     let extended = [honest.file.as_slice(), b"garbage"].concat();
     let wide = compress(&honest.nar, CParameter::WindowLog(31));
     let rows = [
-        ("not compressed", with_file(honest.nar.clone()), 400..500),
-        ("truncated", with_file(truncated), 400..500),
-        ("flipped", with_file(flipped), 400..500),
-        ("garbage behind", with_file(extended), 400..500),
-        ("a window of 2 GiB", with_file(wide), 400..500),
-        ("a bomb", with_file(compressed_zeros(1 << 30)), 413..414),
+        ("not compressed", with_file(honest.nar.clone())),
+        ("truncated", with_file(truncated)),
+        ("flipped", with_file(flipped)),
+        ("garbage behind", with_file(extended)),
+        ("a window of 2 GiB", with_file(wide)),
     ];
-    for (what, upload, statuses) in rows {
+    for (what, upload) in rows {
         let started = Instant::now();
-        let status = put_nar(node, &upload).status;
-        assert!(statuses.contains(&status), "{what}: {status}");
+        put_nar(node, &upload).assert_refused(what);
         assert_within(started, Duration::from_secs(30), what);
         assert_unpublishable(node, &upload, what);
     }
@@ -446,18 +465,6 @@ fn compress(bytes: &[u8], parameter: CParameter) -> Vec<u8> {
     encoder.set_parameter(parameter).expect("a valid parameter");
     io::copy(&mut &*bytes, &mut encoder).expect("compress");
     encoder.finish().expect("finish")
-}
-
-/// The `.nar.zst` of a file of `len` zeros, a multiple of 8. The NAR is never in memory.
-fn compressed_zeros(len: u64) -> Vec<u8> {
-    let mut start = tokens("nix-archive-1 ( type regular contents");
-    start.extend(len.to_le_bytes());
-    let end = tokens(")");
-    let nar = start
-        .as_slice()
-        .chain(io::repeat(0).take(len))
-        .chain(&end[..]);
-    zstd::encode_all(nar, 1).expect("compression in memory works")
 }
 
 fn base64(bytes: &[u8]) -> String {
