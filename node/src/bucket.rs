@@ -27,7 +27,7 @@ use crate::bucket::damage::Damage;
 use crate::bucket::outage::Outage;
 use crate::sys::log::chain;
 use crate::sys::recent::{Bounds, Recent};
-use crate::sys::task::{blocking, joined};
+use crate::sys::task::{blocking, joined, spawn};
 
 pub(crate) mod backlog;
 pub(crate) mod clock;
@@ -293,7 +293,7 @@ pub(crate) fn at_once<T: Clone + Send + 'static, F: Future<Output: Send> + Send 
 ) -> BoxStream<'_, (T, F::Output)> {
     let tasks = stream::iter(Vec::from_iter(items)).map(move |item| {
         let request = request(Arc::clone(shared), item.clone());
-        AbortOnDropHandle::new(tokio::spawn(async { (item, request.await) }))
+        AbortOnDropHandle::new(spawn(async { (item, request.await) }))
     });
     tasks.buffer_unordered(REQUESTS_MAX).map(joined).boxed()
 }

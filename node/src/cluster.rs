@@ -16,6 +16,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::{Network, StartError};
 use bytes::Bytes;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, OnceCell, RwLock, Semaphore, mpsc, oneshot, watch};
@@ -39,7 +40,7 @@ use crate::cluster::signings::Signings;
 use crate::cluster::substitute::Finder;
 use crate::cluster::view::DirectoryView;
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
+use crate::sys::task::{blocking, spawn};
 use crate::transfer::exchange::Exchange;
 use crate::transfer::flight::Flights;
 use crate::transfer::offer::{Offer, Pace};
@@ -163,7 +164,7 @@ impl Mesh {
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(work);
+        tasks.spawn(work.boxed());
     }
 
     /// Aborts all tasks without waiting.
@@ -206,7 +207,7 @@ impl Mesh {
         for peer in self.network.peers() {
             if self.view.is_revoked(peer.node) {
                 let network = self.network.clone();
-                tokio::spawn(async move { network.ban(peer.node, REVOKED_BAN, "revoked").await });
+                spawn(async move { network.ban(peer.node, REVOKED_BAN, "revoked").await });
             }
         }
         for (member, _) in self.view.members_left() {

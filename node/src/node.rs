@@ -11,6 +11,7 @@ use std::{fs, io};
 use attic_p2p::identity::{Identity, IdentityError, keeps_modes};
 use attic_store::{CacheName, Options, Store, StoreError};
 use axum::serve::{Listener, ListenerExt};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
@@ -212,7 +213,7 @@ impl Node {
 
     fn serve(&mut self, listener: impl Listener, endpoint: Endpoint, connections_max: usize) {
         let server = serve(listener, endpoint, connections_max, self.stop.subscribe());
-        self.servers.spawn(server);
+        self.servers.spawn(server.boxed());
     }
 
     /// Marks the data directory as having served.

@@ -43,7 +43,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::http_client::{Client, FetchError, Trouble};
 use crate::sys::log::{TRACED, chain};
 use crate::sys::recent::{Bounds, Recent};
-use crate::sys::task::blocking;
+use crate::sys::task::{blocking, spawn};
 use crate::upstream::flight::{Flights, publish};
 use crate::upstream::health::Health;
 
@@ -194,7 +194,7 @@ impl Upstreams {
     pub(crate) fn start(&self) {
         if self.inner.upstreams.iter().any(Upstream::needs_priority) {
             let fetch = fetch_priorities(Arc::clone(&self.inner));
-            tokio::spawn(self.inner.stop.clone().run_until_cancelled_owned(fetch));
+            spawn(self.inner.stop.clone().run_until_cancelled_owned(fetch));
         }
     }
 
@@ -395,7 +395,7 @@ impl Inner {
             store_dir: cache.settings.store_dir.clone(),
             asked,
         });
-        tokio::spawn(async move {
+        spawn(async move {
             let look = inner.look(&cache, question, done);
             inner.stop.run_until_cancelled(look).await;
             drop(permit);

@@ -28,6 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
 use crate::bucket::s3::S3Error;
+use crate::sys::task::spawn;
 
 /// A bucket that is only read. Cheap to clone.
 #[derive(Clone)]
@@ -83,7 +84,7 @@ impl Objects {
     ///
     /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn read(&self, key: &str) -> ObjectReader {
-        let begun = tokio::spawn(begin(Arc::clone(&self.0), key.to_owned()));
+        let begun = spawn(begin(Arc::clone(&self.0), key.to_owned()));
         ObjectReader {
             bucket: Arc::clone(&self.0),
             key: key.to_owned(),

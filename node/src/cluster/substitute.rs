@@ -28,7 +28,7 @@ use crate::cluster::meeting::Meeting;
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::view::{DirectoryView, key_of};
 use crate::sys::log::TRACED;
-use crate::sys::task::blocking;
+use crate::sys::task::{blocking, spawn};
 
 /// Looks paths up in the cluster.
 pub(crate) struct Finder {
@@ -240,7 +240,7 @@ impl Finder {
         let peers = peers.into_iter().map(|peer| peer.node).collect();
         let (view, network) = (self.view.clone(), self.network.clone());
         let (state, audience) = (Arc::clone(&self.state), self.audience.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let peers = blocking(move || audience.of(key, peers)).await;
             let found = ask_all(&network, &view, peers, key).await;
             let mut state = state.lock();

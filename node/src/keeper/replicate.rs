@@ -19,7 +19,7 @@ use crate::cluster::Mesh;
 use crate::cluster::query::{HASHES_MAX, Query};
 use crate::keeper::hand_on::{Questions, hand_bonds_over};
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
+use crate::sys::task::{blocking, spawn};
 
 /// Replicates queued paths until the mesh stops.
 pub(crate) async fn replicate(mesh: Arc<Mesh>) {
@@ -135,7 +135,7 @@ pub(crate) async fn fetch_copies(mesh: &Arc<Mesh>, id: CacheId, hashes: &[StoreP
             };
             accepted += 1;
             // Ends with the flight. Background flights are bounded.
-            tokio::spawn(async move {
+            spawn(async move {
                 if let Err(error) = flight.landed().await {
                     tracing::debug!(%error, "a copy was not made");
                 }

@@ -17,6 +17,7 @@ use tracing::instrument;
 use crate::caches::Cache;
 use crate::service::Services;
 use crate::sys::log::{TRACED, chain};
+use crate::sys::task::spawn;
 use crate::transfer::flight::FlightError;
 use crate::upstream::{Follower as Pull, Found, PullError};
 
@@ -91,7 +92,7 @@ pub(crate) fn prefetch(services: &Arc<Services>, cache: &Arc<Cache>, found: Arc<
     }
     drop(open);
     let (services, cache) = (Arc::clone(services), Arc::clone(cache));
-    tokio::spawn(async move {
+    spawn(async move {
         let _turn = services.prefetches.turns.acquire().await;
         let pulled = pull_whole(&services, &cache, &found, &services.local.store.lease()).await;
         if pulled.is_none() {

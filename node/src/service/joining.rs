@@ -17,7 +17,7 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::join::{JoinError, ask_in};
 use crate::service::Services;
 use crate::service::membership::start;
-use crate::sys::task::joined;
+use crate::sys::task::{joined, spawn};
 
 /// Joins the ticket's cluster, and waits for its caches.
 pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinReply, Failure> {
@@ -54,7 +54,7 @@ pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinR
     let mesh = start(services, admitted.charter, Some(admitted.addresses)).await?;
     let services = Arc::clone(services);
     // Spawned, so it finishes even if the client disconnects.
-    let settling = tokio::spawn(async move {
+    let settling = spawn(async move {
         let caught_up = catch_up(&mesh).await;
         let (renamed, dropped) = settle(&services, &mesh, before).await?;
         Ok(JoinReply {

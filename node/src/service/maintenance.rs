@@ -14,7 +14,7 @@ use crate::keeper::bucket_run::{collect_bucket, does_collect_bucket, foresee_buc
 use crate::keeper::collect;
 use crate::service::Services;
 use crate::service::repair::fetch_all;
-use crate::sys::task::joined;
+use crate::sys::task::{joined, spawn};
 
 /// Collects the store, and on a keeper the bucket.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
@@ -45,7 +45,7 @@ pub(crate) async fn foresee(services: &Arc<Services>) -> Result<GcReply, Failure
         return Ok(reply.clone());
     }
     let upkeep = Arc::clone(&services.upkeep);
-    let run = tokio::spawn(async move {
+    let run = spawn(async move {
         let (dry_run, full) = (true, false);
         let (reply, _) = collect::run(&upkeep, CollectOptions { dry_run, full }, false).await?;
         // A slow run is reused, so that watchers take at most a thirtieth of a processor.

@@ -13,6 +13,7 @@ use crate::cluster::{Mesh, apply, log_failure};
 use crate::keeper::write_behind::want_durable;
 use crate::service::Services;
 use crate::service::answers::answer;
+use crate::sys::task::spawn;
 
 /// Handles runtime events until the channel closes.
 pub(super) async fn react(
@@ -43,7 +44,7 @@ pub(super) async fn react(
             News::Asked { from, query, reply } => {
                 let (services, mesh) = (Arc::clone(&services), Arc::clone(&mesh));
                 // Bounded by the limit on peers' requests in flight.
-                tokio::spawn(async move {
+                spawn(async move {
                     let answer = answer(&services, mesh, from, query).await?;
                     // The requester may be gone.
                     reply.send(answer.encode()).ok()

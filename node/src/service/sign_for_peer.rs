@@ -23,6 +23,7 @@ use crate::service::Services;
 use crate::service::signing::{AT_ONCE, TOO_LONG};
 use crate::sys::decode::{Decoder, Encoding};
 use crate::sys::pipe::BodyReader;
+use crate::sys::task::spawn;
 
 /// Signs and publishes a peer's path, if the forwarded token allows it on this node.
 pub(crate) async fn sign_for(
@@ -140,7 +141,7 @@ fn take_nar(
         from: 0,
     };
     let (mesh, nar_size) = (Arc::clone(mesh), info.nar_size);
-    tokio::spawn(async move {
+    spawn(async move {
         let transfer = Transfer {
             node: from,
             pull,

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::Mesh;
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::sys::task::spawn;
 use crate::transfer::exchange::Exchange;
 
 pub(super) struct Link {
@@ -73,7 +74,7 @@ impl Link {
         turn: Option<OwnedSemaphorePermit>,
     ) -> Option<StoreReply> {
         let request = Arc::clone(self).exchange(query, turn);
-        tokio::spawn(request).await.ok()?
+        spawn(request).await.ok()?
     }
 
     async fn exchange(

@@ -21,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
 use crate::sharing::peer::Peer;
+use crate::sys::task::spawn;
 
 /// Pieces that are fetched ahead of the reader.
 pub(super) const AHEAD: usize = 32;
@@ -74,7 +75,7 @@ impl Pieces {
     /// `None` after the last piece, which is returned only if the hash of all matches.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, PiecesError> {
         for number in self.unasked.by_ref().take(AHEAD - self.coming.len()) {
-            let task = tokio::spawn(Arc::clone(&self.job).fetch(number));
+            let task = spawn(Arc::clone(&self.job).fetch(number));
             self.coming.push_back(AbortOnDropHandle::new(task));
         }
         let Some(next) = self.coming.pop_front() else {

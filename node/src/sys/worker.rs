@@ -6,6 +6,7 @@
 use std::error::Error;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -43,7 +44,7 @@ impl Workers {
     }
 
     pub(crate) fn spawn<W: Worker>(&mut self, worker: W) {
-        self.tasks.spawn(run(worker, self.stop.clone()));
+        self.tasks.spawn(run(worker, self.stop.clone()).boxed());
     }
 
     /// Waits up to `patience` for running steps.

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::bucket::{ReadError, SharedBucket, recent};
 use crate::sys::log::chain;
 use crate::sys::recent::Recent;
-use crate::sys::task::joined;
+use crate::sys::task::{joined, spawn};
 use crate::transfer::link::{
     Answer, Asked, Caller, Listener, MEMORY_UNIT, Question, Received, is_pinned,
 };
@@ -69,7 +69,7 @@ impl BucketSource {
     pub(crate) fn ask(self: &Arc<Self>, question: Question, listener: &Listener) -> Asked {
         let (source, caller) = (Arc::clone(self), Caller::new(BUCKET, listener));
         let ask = caller.ask;
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             if let Err(error) = source.answer(question, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
                 source.shared.news.notify_one();

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::peer_stats::PeerTable;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -209,7 +210,7 @@ impl Exchange {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.0.tasks.lock();
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(task);
+        tasks.spawn(task.boxed());
     }
 }
 

@@ -25,6 +25,7 @@ use attic_p2p::record::PathRecord;
 use attic_p2p::wire::{Object, Priority};
 use attic_store::manifest::Manifest;
 use attic_store::{ChunkId, FileHash, ImportError, Imported, Lease, NarHash, Store, StoreError};
+use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
@@ -270,7 +271,9 @@ impl Flights {
         let flight = Arc::new(Shared::new(wanted, &self.0.store, window, met));
         let follower = Follower::new(Arc::clone(&flight), who);
         while table.tasks.try_join_next().is_some() {}
-        table.tasks.spawn(run::run(self.0.clone(), flight, asking));
+        table
+            .tasks
+            .spawn(run::run(self.0.clone(), flight, asking).boxed());
         table.totals.started += 1;
         follower
     }

@@ -17,12 +17,13 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::provider::{Action, Event, JobId, Provider, ProviderStats};
 use attic_p2p::wire::{Frame, Object};
 use attic_store::Store;
+use futures::FutureExt;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::sys::task::{blocking, joined};
+use crate::sys::task::{blocking, joined, spawn};
 use crate::transfer::exchange::Exchange;
 use crate::transfer::flight::Flights;
 use crate::transfer::offer::serving::{Ahead, Done, Served, look_up};
@@ -90,7 +91,7 @@ impl Offer {
             ahead: Ahead::default(),
         };
         let mut task = JoinSet::new();
-        task.spawn(desk.run(incoming));
+        task.spawn(desk.run(incoming).boxed());
         Offer { inbox, stats, task }
     }
 
@@ -192,7 +193,7 @@ impl Desk {
             pace: Arc::clone(&self.parts.pace),
             inbox: self.inbox.clone(),
         };
-        let _task = AbortOnDropHandle::new(tokio::spawn(parts.serve(stream, frames)));
+        let _task = AbortOnDropHandle::new(spawn(parts.serve(stream, frames)));
         self.askers.insert(peer, Asker { id, queue, _task });
     }
 

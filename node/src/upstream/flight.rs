@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use attic_store::{ChunkId, ImportError, Lease, NarHash, PathInfo, StoreError};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::runtime::Handle;
@@ -147,7 +148,9 @@ impl Upstreams {
         table.flights.insert(flight.nar, Arc::clone(&flight));
         while table.tasks.try_join_next().is_some() {}
         let wanted = (Arc::clone(cache), found);
-        table.tasks.spawn(run(Arc::clone(inner), flight, wanted));
+        table
+            .tasks
+            .spawn(run(Arc::clone(inner), flight, wanted).boxed());
         Some(follower)
     }
 
@@ -172,7 +175,7 @@ impl Flights {
         let mut table = self.table.lock();
         if !table.closed {
             while table.tasks.try_join_next().is_some() {}
-            table.tasks.spawn(task);
+            table.tasks.spawn(task.boxed());
         }
         !table.closed
     }

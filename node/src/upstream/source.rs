@@ -24,6 +24,7 @@ use crate::sys::decode::{Decoder, Encoding};
 use crate::sys::http_client::{FetchError, Resume};
 use crate::sys::log::chain;
 use crate::sys::pipe::{BodyReader, Piece};
+use crate::sys::task::spawn;
 use crate::upstream::health::Health;
 use crate::upstream::peer::Delegate;
 use crate::upstream::{Found, Inner};
@@ -256,8 +257,8 @@ impl NarSource {
             broken: Arc::clone(&broken),
         };
         match origin {
-            Origin::Upstream(_) => tokio::spawn(pump.read_upstream()),
-            Origin::Peer(peer) => tokio::spawn(pump.read_peer(peer)),
+            Origin::Upstream(_) => spawn(pump.read_upstream()),
+            Origin::Peer(peer) => spawn(pump.read_peer(peer)),
         };
         let file = Hashed {
             input: body,
