@@ -93,12 +93,14 @@ pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
     let mut left = sole.clone();
     let started = Instant::now();
     while !left.is_empty() && started.elapsed() < HAND_OVER_MAX {
+        // Read before the directory: a path that is announced in between leaves the outbox.
+        let is_all_announced = mesh.announcer.noted() == 0;
         let view = mesh.view.clone();
         let is_announced = move |(cache, hash): &Key| view.path(*cache, hash).is_some();
         let (announced, unannounced) = blocking(|| left.into_iter().partition(is_announced)).await;
         // Two holders: this one, which leaves, and another.
         left = request_copies(mesh, announced, 2).await;
-        let nothing_moves = left.is_empty() && mesh.announcer.noted() == 0;
+        let nothing_moves = left.is_empty() && is_all_announced;
         left.extend(unannounced);
         if nothing_moves || mesh.network.peers().is_empty() {
             break;

@@ -78,7 +78,8 @@ fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
         .current_dir(flake.path())
         .env("PATH", format!("{programs}:{path}"))
         .env("TICKET", cluster.invite(0, &invite));
-    program::run(&mut shell).succeeds();
+    let job = program::run(&mut shell).succeeds();
+    assert!(!job.stderr.contains("on no other node"), "{job}");
 
     let result = fs::read_link(flake.path().join("result")).expect("it was built");
     let result = result.display().to_string();
