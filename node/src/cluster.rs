@@ -16,11 +16,9 @@ use attic_p2p::Multiaddr;
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::{Network, StartError};
 use bytes::Bytes;
-use futures::FutureExt;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, OnceCell, RwLock, Semaphore, mpsc, oneshot, watch};
-use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::backlog::Backlog;
@@ -40,7 +38,7 @@ use crate::cluster::signings::Signings;
 use crate::cluster::substitute::Finder;
 use crate::cluster::view::DirectoryView;
 use crate::sys::log::chain;
-use crate::sys::task::{blocking, spawn};
+use crate::sys::task::{Tasks, blocking, spawn};
 use crate::transfer::exchange::Exchange;
 use crate::transfer::flight::Flights;
 use crate::transfer::offer::{Offer, Pace};
@@ -127,7 +125,7 @@ pub(crate) struct Mesh {
     addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
     /// Notified when a node is reached at a new address.
     pub(crate) address_added: Notify,
-    tasks: Mutex<JoinSet<()>>,
+    tasks: Mutex<Tasks>,
     /// Read-locked by each [`Mesh::blocking`], whose work outlives its cancelled task.
     working: Arc<RwLock<()>>,
 }
@@ -150,7 +148,7 @@ impl Mesh {
         }
         self.exchange.shutdown().await;
         self.network.shutdown().await;
-        let mut tasks = std::mem::take(&mut *self.tasks.lock());
+        let tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
     }
 
@@ -162,14 +160,12 @@ impl Mesh {
 
     /// Spawns a task that is cancelled when the mesh stops.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks.lock();
-        while tasks.try_join_next().is_some() {}
-        tasks.spawn(work.boxed());
+        self.tasks.lock().spawn(work);
     }
 
     /// Aborts all tasks without waiting.
     pub(crate) fn abort(&self) {
-        self.tasks.lock().abort_all();
+        self.tasks.lock().abort();
     }
 
     /// Runs `work` on the blocking pool.

@@ -11,13 +11,11 @@ use std::{fs, io};
 use attic_p2p::identity::{Identity, IdentityError, keeps_modes};
 use attic_store::{CacheName, Options, Store, StoreError};
 use axum::serve::{Listener, ListenerExt};
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
 use crate::api::CachePatch;
@@ -40,7 +38,7 @@ use crate::sys::data_dir::{
     DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
 };
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
+use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::Workers;
 
 /// A running node. Dropping it closes all connections at once; [`Node::shutdown`] is graceful.
@@ -52,7 +50,7 @@ pub struct Node {
     unix: Option<PathBuf>,
     first_start: Option<FirstStart>,
     stop: watch::Sender<bool>,
-    servers: JoinSet<()>,
+    servers: Tasks,
     workers: Workers,
     _mesh: MeshGuard,
     _lock: Lock,
@@ -115,7 +113,7 @@ impl Node {
             unix: unix.as_ref().map(|(path, _)| path.clone()),
             first_start,
             stop,
-            servers: JoinSet::new(),
+            servers: Tasks::default(),
             workers: Workers::new(stopped),
             _mesh: MeshGuard(Arc::clone(&services)),
             _lock: lock,
@@ -189,11 +187,7 @@ impl Node {
         self.services.upstreams.close();
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
-        while let Some(done) = self.servers.join_next().await {
-            if let Err(error) = done {
-                tracing::error!(cause = chain(&error), "server ended");
-            }
-        }
+        self.servers.wait().await;
         if let Some(mesh) = self.services.mesh.set(None) {
             if mesh.is_writing_behind() {
                 mesh.backlog.finish().await;
@@ -213,7 +207,7 @@ impl Node {
 
     fn serve(&mut self, listener: impl Listener, endpoint: Endpoint, connections_max: usize) {
         let server = serve(listener, endpoint, connections_max, self.stop.subscribe());
-        self.servers.spawn(server.boxed());
+        self.servers.spawn(server);
     }
 
     /// Marks the data directory as having served.

@@ -6,7 +6,9 @@ use std::any::Any;
 use std::panic::resume_unwind;
 
 use futures::FutureExt;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::{JoinError, JoinHandle, JoinSet, spawn_blocking};
+
+use crate::sys::log::chain;
 
 /// Like `tokio::spawn`.
 pub(crate) fn spawn<T: Send + 'static>(
@@ -26,8 +28,66 @@ pub(crate) fn blocking<T: Send + 'static>(
 }
 
 /// Unwraps a task's result. Propagates its panic, and unwinds silently if the runtime cancelled it.
-pub(crate) fn joined<T>(outcome: Result<T, tokio::task::JoinError>) -> T {
+pub(crate) fn joined<T>(outcome: Result<T, JoinError>) -> T {
     outcome.unwrap_or_else(|error| {
         resume_unwind(error.try_into_panic().unwrap_or_else(|it| Box::new(it)))
     })
+}
+
+/// Tasks without results, which are cancelled when the set is dropped.
+#[derive(Default)]
+pub(crate) struct Tasks(JoinSet<()>);
+
+impl Tasks {
+    /// Starts `work`. Finished tasks are removed first, so the set does not grow with time.
+    pub(crate) fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        while let Some(outcome) = self.0.try_join_next() {
+            log_panic(outcome);
+        }
+        self.0.spawn(work.boxed());
+    }
+
+    /// Waits until all tasks have ended.
+    pub(crate) async fn wait(&mut self) {
+        while let Some(outcome) = self.0.join_next().await {
+            log_panic(outcome);
+        }
+    }
+
+    /// Cancels all tasks without waiting.
+    pub(crate) fn abort(&mut self) {
+        self.0.abort_all();
+    }
+
+    /// Cancels all tasks and waits for them.
+    pub(crate) async fn shutdown(mut self) {
+        self.abort();
+        self.wait().await;
+    }
+}
+
+fn log_panic(outcome: Result<(), JoinError>) {
+    if let Err(error) = outcome
+        && error.is_panic()
+    {
+        tracing::error!(cause = chain(&error), "a task panicked");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn finished_tasks_do_not_pile_up() {
+        let mut tasks = Tasks::default();
+        for _ in 0..100 {
+            let (done, is_done) = oneshot::channel();
+            tasks.spawn(async { done.send(()).unwrap() });
+            is_done.await.unwrap();
+        }
+        assert_eq!(tasks.0.len(), 1);
+    }
 }

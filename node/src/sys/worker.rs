@@ -6,12 +6,11 @@
 use std::error::Error;
 use std::time::Duration;
 
-use futures::FutureExt;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::sys::log::chain;
+use crate::sys::task::Tasks;
 
 /// A recurring background task.
 pub(crate) trait Worker: Send + 'static {
@@ -30,7 +29,7 @@ pub(crate) trait Worker: Send + 'static {
 
 /// The workers of a node.
 pub(crate) struct Workers {
-    tasks: JoinSet<()>,
+    tasks: Tasks,
     stop: watch::Receiver<bool>,
 }
 
@@ -38,25 +37,18 @@ impl Workers {
     /// An empty set whose workers run until `stop` turns true.
     pub(crate) fn new(stop: watch::Receiver<bool>) -> Workers {
         Workers {
-            tasks: JoinSet::new(),
+            tasks: Tasks::default(),
             stop,
         }
     }
 
     pub(crate) fn spawn<W: Worker>(&mut self, worker: W) {
-        self.tasks.spawn(run(worker, self.stop.clone()).boxed());
+        self.tasks.spawn(run(worker, self.stop.clone()));
     }
 
     /// Waits up to `patience` for running steps.
     pub(crate) async fn finish(mut self, patience: Duration) {
-        let all = async {
-            while let Some(done) = self.tasks.join_next().await {
-                if let Err(error) = done {
-                    tracing::error!(cause = chain(&error), "worker ended");
-                }
-            }
-        };
-        if timeout(patience, all).await.is_err() {
+        if timeout(patience, self.tasks.wait()).await.is_err() {
             tracing::warn!("background work did not finish in time");
         }
         self.tasks.shutdown().await;

@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::peer_stats::PeerTable;
-use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
 use crate::sys::log::chain;
+use crate::sys::task::Tasks;
 use crate::transfer::bucket_source::{BUCKET, BucketSource};
 use crate::transfer::link::{
     Asked, Link, LinkError, LinkParts, Listener, MEMORY_UNIT, Question, Traffic,
@@ -37,7 +36,7 @@ struct Inner {
     peers: Mutex<PeerTable>,
     links: Mutex<BTreeMap<NodeId, Way>>,
     bans: [AtomicU64; BanCause::ALL.len()],
-    tasks: Mutex<JoinSet<()>>,
+    tasks: Mutex<Tasks>,
     /// Answers for [`BUCKET`].
     bucket: OnceLock<Arc<BucketSource>>,
 }
@@ -164,7 +163,7 @@ impl Exchange {
     /// Closes all streams and waits for them. Later requests fail.
     pub(crate) async fn shutdown(&self) {
         self.0.parts.memory.close();
-        let mut tasks = std::mem::take(&mut *self.0.tasks.lock());
+        let tasks = std::mem::take(&mut *self.0.tasks.lock());
         tasks.shutdown().await;
         self.0.links.lock().clear();
     }
@@ -208,9 +207,7 @@ impl Exchange {
 
     /// Spawns a task that is cancelled on shutdown. Bounded by the number of peers.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.0.tasks.lock();
-        while tasks.try_join_next().is_some() {}
-        tasks.spawn(task.boxed());
+        self.0.tasks.lock().spawn(task);
     }
 }
 

@@ -25,13 +25,12 @@ use attic_p2p::record::PathRecord;
 use attic_p2p::wire::{Object, Priority};
 use attic_store::manifest::Manifest;
 use attic_store::{ChunkId, FileHash, ImportError, Imported, Lease, NarHash, Store, StoreError};
-use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::sys::task::Tasks;
 use crate::transfer::exchange::Exchange;
 use crate::transfer::flight::state::{Shared, Stage};
 use crate::transfer::flight::window::Window;
@@ -144,7 +143,7 @@ struct Inner {
 #[derive(Default)]
 struct Table {
     flights: BTreeMap<Object, Arc<Shared>>,
-    tasks: JoinSet<()>,
+    tasks: Tasks,
     closed: bool,
     totals: FlightStats,
 }
@@ -270,10 +269,7 @@ impl Flights {
         let (met, asking) = mpsc::channel(MET_MAX);
         let flight = Arc::new(Shared::new(wanted, &self.0.store, window, met));
         let follower = Follower::new(Arc::clone(&flight), who);
-        while table.tasks.try_join_next().is_some() {}
-        table
-            .tasks
-            .spawn(run::run(self.0.clone(), flight, asking).boxed());
+        table.tasks.spawn(run::run(self.0.clone(), flight, asking));
         table.totals.started += 1;
         follower
     }
@@ -320,7 +316,7 @@ impl Flights {
     /// Ends all flights. Followers get [`FlightError::Ended`].
     pub(crate) async fn shutdown(&self) {
         self.0.table.lock().closed = true;
-        let mut tasks = std::mem::take(&mut self.0.table.lock().tasks);
+        let tasks = std::mem::take(&mut self.0.table.lock().tasks);
         tasks.shutdown().await;
     }
 }

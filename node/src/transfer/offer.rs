@@ -17,13 +17,12 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::provider::{Action, Event, JobId, Provider, ProviderStats};
 use attic_p2p::wire::{Frame, Object};
 use attic_store::Store;
-use futures::FutureExt;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::sys::task::{blocking, joined, spawn};
+use crate::sys::task::{Tasks, blocking, joined, spawn};
 use crate::transfer::exchange::Exchange;
 use crate::transfer::flight::Flights;
 use crate::transfer::offer::serving::{Ahead, Done, Served, look_up};
@@ -68,7 +67,7 @@ pub(crate) struct OfferParts {
 pub(crate) struct Offer {
     inbox: mpsc::Sender<Incoming>,
     stats: watch::Receiver<ProviderStats>,
-    task: JoinSet<()>,
+    task: Tasks,
 }
 
 impl Offer {
@@ -90,8 +89,8 @@ impl Offer {
             ready: VecDeque::new(),
             ahead: Ahead::default(),
         };
-        let mut task = JoinSet::new();
-        task.spawn(desk.run(incoming).boxed());
+        let mut task = Tasks::default();
+        task.spawn(desk.run(incoming));
         Offer { inbox, stats, task }
     }
 
@@ -106,7 +105,7 @@ impl Offer {
     }
 
     /// Closes all streams and waits for the task.
-    pub(crate) async fn shutdown(mut self) {
+    pub(crate) async fn shutdown(self) {
         self.task.shutdown().await;
     }
 }

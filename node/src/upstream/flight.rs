@@ -15,19 +15,17 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use attic_store::{ChunkId, ImportError, Lease, NarHash, PathInfo, StoreError};
-use futures::FutureExt;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
+use crate::sys::task::{Tasks, blocking};
 use crate::upstream::source::{NarSource, Progress};
 use crate::upstream::{Found, Inner, Upstreams};
 
@@ -51,7 +49,7 @@ pub(super) struct Flights {
 #[derive(Default)]
 struct Table {
     flights: BTreeMap<NarHash, Arc<Shared>>,
-    tasks: JoinSet<()>,
+    tasks: Tasks,
     closed: bool,
 }
 
@@ -146,11 +144,8 @@ impl Upstreams {
         flight.wish(cache, &found.info);
         let follower = Follower::new(Arc::clone(&flight));
         table.flights.insert(flight.nar, Arc::clone(&flight));
-        while table.tasks.try_join_next().is_some() {}
         let wanted = (Arc::clone(cache), found);
-        table
-            .tasks
-            .spawn(run(Arc::clone(inner), flight, wanted).boxed());
+        table.tasks.spawn(run(Arc::clone(inner), flight, wanted));
         Some(follower)
     }
 
@@ -174,8 +169,7 @@ impl Flights {
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         let mut table = self.table.lock();
         if !table.closed {
-            while table.tasks.try_join_next().is_some() {}
-            table.tasks.spawn(task.boxed());
+            table.tasks.spawn(task);
         }
         !table.closed
     }
@@ -187,7 +181,7 @@ impl Flights {
             table.closed = true;
             std::mem::take(&mut table.tasks)
         };
-        while tasks.join_next().await.is_some() {}
+        tasks.wait().await;
     }
 
     /// Removes a flight if it has no followers. Returns whether it did.
