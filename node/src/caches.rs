@@ -151,6 +151,8 @@ impl Cache {
         let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
         let settings = &self.settings;
         let old_keys = settings.old_public_keys.iter().rev();
+        let retiring = settings.retiring.iter();
+        let retiring = retiring.filter(|old| settings.old_public_keys.contains(&old.key));
         CacheView {
             name: self.name.clone(),
             public: settings.public,
@@ -170,7 +172,7 @@ impl Cache {
             retention_period: settings
                 .retention_period
                 .map_or(RetentionPeriod::Global, RetentionPeriod::Period),
-            retiring_keys: settings.retiring.iter().map(retiring_view).collect(),
+            retiring_keys: retiring.map(retiring_view).collect(),
             keep_references: settings.keep_references,
             quota: settings.quota,
         }
@@ -283,8 +285,8 @@ impl Caches {
         self.switch_key(&old, settings, &secret)
     }
 
-    /// Drops and returns the old keys that have expired at `now`. Changes nothing if there are
-    /// none.
+    /// Drops and returns the old keys that have expired at `now`. They stay due until
+    /// [`Caches::forget_retired`], so that an interrupted retirement is repeated.
     ///
     /// **Errors**: file errors; the keys are then retained.
     pub(crate) fn retire_keys(
@@ -293,8 +295,7 @@ impl Caches {
         now: u64,
     ) -> Result<(Arc<Cache>, Vec<PublicKey>), CacheError> {
         let (_writer, old, mut settings) = self.begin(name)?;
-        let due = settings.retiring.extract_if(.., |old| old.until <= now);
-        let gone: Vec<PublicKey> = due.map(|old| old.key).collect();
+        let gone = settings.keys_due(now);
         if gone.is_empty() {
             return Ok((old, gone));
         }
@@ -303,6 +304,19 @@ impl Caches {
         let next = successor(&old, settings, old.secret.clone());
         self.write_old_secrets(&old.old_secrets, &next)?;
         Ok((self.insert(next), gone))
+    }
+
+    /// Records that the signatures of the retired `keys` have been dropped.
+    pub(crate) fn forget_retired(
+        &self,
+        name: &CacheName,
+        keys: &[PublicKey],
+    ) -> Result<(), CacheError> {
+        let (_writer, old, mut settings) = self.begin(name)?;
+        let is_done = |key| keys.contains(key) && !old.settings.old_public_keys.contains(key);
+        let left = old.settings.retiring.iter().filter(|it| !is_done(&it.key));
+        settings.retiring = left.cloned().collect();
+        self.save(&old, settings).map(drop)
     }
 
     /// Moves a cache, with its paths, pins and objects, to a free name: `<name>-local`, numbered if
@@ -696,8 +710,12 @@ mod tests {
         assert_eq!(after.settings.old_public_keys, [second_key]);
         assert!(!after.own_keys.keys().contains(&first_key));
         assert_eq!(fixture.caches().find("main").unwrap().view(), after.view());
-        // A key that is back in use is not retired.
+        assert!(after.view().retiring_keys.is_empty());
+        // After a restart the key is due again, until its signatures have been dropped.
         let back = fixture.caches();
+        assert_eq!(back.retire_keys(&main(), 100).unwrap().1, gone);
+        back.forget_retired(&main(), &gone).unwrap();
+        // A key that is back in use is not retired.
         back.replace_key(&main(), None, Some(200)).unwrap();
         back.replace_key(&main(), third.secret.clone(), None)
             .unwrap();

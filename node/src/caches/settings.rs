@@ -46,7 +46,7 @@ pub(crate) struct Settings {
     pub(crate) quota: Option<u64>,
     /// When this node first saw the shared cache's retention period.
     pub(crate) period_seen: Option<PeriodSeen>,
-    /// The old keys that expire.
+    /// The old keys that expire, and expired ones whose signatures may still be stored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) retiring: Vec<Retiring>,
     /// Present until re-signing with the most recently received key has finished.
@@ -141,6 +141,12 @@ const RETENTION_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 pub(super) const KEYS_MAX: usize = 64;
 
 impl Settings {
+    /// The old keys that have expired at `now`.
+    pub(crate) fn keys_due(&self, now: u64) -> Vec<PublicKey> {
+        let due = self.retiring.iter().filter(|old| old.until <= now);
+        due.map(|old| old.key.clone()).collect()
+    }
+
     /// Makes the cache local when the node leaves `cluster`.
     pub(super) fn leave(&mut self, cluster: ClusterId) {
         let cache = self.shared_as.take();

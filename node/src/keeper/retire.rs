@@ -33,9 +33,7 @@ fn retire_due(upkeep: &Upkeep) -> Result<(), ShareError> {
     }
     let now = unix_now();
     for cache in upkeep.local.caches.snapshot().values() {
-        let retiring = cache.settings.retiring.iter();
-        let due = retiring.filter(|old| old.until <= now);
-        let due: Vec<PublicKey> = due.map(|old| old.key.clone()).collect();
+        let due = cache.settings.keys_due(now);
         if !due.is_empty() {
             retire(upkeep, cache, &due, now)?;
         }
@@ -46,7 +44,7 @@ fn retire_due(upkeep: &Upkeep) -> Result<(), ShareError> {
 fn retire(upkeep: &Upkeep, cache: &Cache, due: &[PublicKey], now: u64) -> Result<(), ShareError> {
     let (local, mesh) = (&upkeep.local, upkeep.mesh.get());
     let drop_signatures = || local.publisher.drop_signatures(cache, due);
-    // First, so that after an interruption the keys are still known and due.
+    // First, so that old paths lose these signatures before clients see that the keys are gone.
     drop_signatures().map_err(CacheError::Store)?;
     let (cache, gone) = local.caches.retire_keys(&cache.name, now)?;
     if let Some(mesh) = &mesh {
@@ -57,6 +55,7 @@ fn retire(upkeep: &Upkeep, cache: &Cache, due: &[PublicKey], now: u64) -> Result
     if let Some(mesh) = &mesh {
         mesh.announcer.announce_again(&cache)?;
     }
+    local.caches.forget_retired(&cache.name, due)?;
     for key in gone {
         tracing::info!(cache = %cache.name, key = key.name(), "an old key was retired");
     }
