@@ -1,4 +1,4 @@
-//! NARs made by hand: an encoder that shares no code with what it tests.
+//! NARs made by hand: an encoder that shares no code with the store's reader and writer.
 
 use std::io::Result;
 

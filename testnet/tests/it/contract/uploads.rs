@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
+use attic_store::NarHash;
 use testnet::http::{Connection, Request, Response};
 use testnet::nar::{Node, stream_file, tokens};
 use testnet::node::TestNode;
@@ -39,9 +40,21 @@ fn begin_put(node: &TestNode, upload: &Upload, headers: &str) -> Connection {
 /// Checks that the narinfo of a refused NAR is refused too, and that neither can be seen.
 #[track_caller]
 fn assert_unpublishable(node: &TestNode, upload: &Upload, what: &str) {
-    put_narinfo(node, upload, &upload.narinfo()).assert_refused(what);
+    assert_unpublishable_as(node, upload, &upload.narinfo(), upload.nar_hash(), what);
+}
+
+/// The same for an upload whose NAR is too large to be held in it.
+#[track_caller]
+fn assert_unpublishable_as(
+    node: &TestNode,
+    upload: &Upload,
+    narinfo: &str,
+    nar_hash: NarHash,
+    what: &str,
+) {
+    put_narinfo(node, upload, narinfo).assert_refused(what);
     assert_eq!(narinfo_status(node, &upload.hash), 404, "narinfo of {what}");
-    let nar = format!("/main/nar/{}.nar.zst", upload.nar_hash().nix32());
+    let nar = format!("/main/nar/{}.nar.zst", nar_hash.nix32());
     assert_eq!(node.get(&nar).status, 404, "NAR of {what}");
 }
 
@@ -171,10 +184,7 @@ fn a_decompression_bomb_is_refused_and_leaves_nothing() {
     assert_within(started, Duration::from_secs(30), "a bomb");
     let truthful = bomb.narinfo_with("NarSize", &nar_size.to_string());
     let truthful = truthful.replace(&bomb.nar_hash().to_string(), &nar_hash.to_string());
-    put_narinfo(node, &bomb, &truthful).assert_refused("its narinfo");
-    assert_eq!(narinfo_status(node, &bomb.hash), 404);
-    let nar = format!("/main/nar/{}.nar.zst", nar_hash.nix32());
-    assert_eq!(node.get(&nar).status, 404);
+    assert_unpublishable_as(node, &bomb, &truthful, nar_hash, "a bomb");
     assert_memory_below(node, 256 << 20);
     leaves_nothing(node);
 }
