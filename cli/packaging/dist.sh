@@ -13,8 +13,8 @@ mkdir -p $dist
 
 for cpu in x86_64 aarch64; do
   # RHEL 8 and Debian 10, both of 2019, have glibc 2.28.
-  cli/packaging/cross.sh zigbuild $cpu-unknown-linux-gnu.2.28 --release
-  cp "${CARGO_TARGET_DIR:-target}/cross/$cpu-unknown-linux-gnu/release/attic-node" $dist/attic-node-$cpu-linux
+  cli/packaging/cross.sh zigbuild $cpu-unknown-linux-gnu.2.28 --profile dist
+  cp "${CARGO_TARGET_DIR:-target}/cross/$cpu-unknown-linux-gnu/dist/attic-node" $dist/attic-node-$cpu-linux
 done
 
 for names in x86_64:amd64 aarch64:arm64; do
