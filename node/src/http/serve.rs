@@ -19,6 +19,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::http::connection::{Activity, Timeouts, Verdict, Watched};
 use crate::http::{ConnectionService, Endpoint};
 use crate::sys::log::chain;
+use crate::sys::task::log_panic;
 
 /// Serves until `stop` turns true, then drains accepted connections.
 ///
@@ -128,11 +129,7 @@ impl Connections {
 
     fn forget(&mut self, done: Result<(Id, ()), JoinError>) {
         let id = done.as_ref().map_or_else(JoinError::id, |(id, ())| *id);
-        if let Err(error) = done
-            && error.is_panic()
-        {
-            tracing::error!(cause = chain(&error), "a connection's task panicked");
-        }
+        log_panic(done.map(drop));
         if self.table.remove(&id).is_some() {
             self.endpoint.server.local.metrics.connections.dec();
         }

@@ -66,7 +66,8 @@ impl Tasks {
     }
 }
 
-fn log_panic(outcome: Result<(), JoinError>) {
+/// Logs a task's panic. Cancellation is no fault.
+pub(crate) fn log_panic(outcome: Result<(), JoinError>) {
     if let Err(error) = outcome
         && error.is_panic()
     {
