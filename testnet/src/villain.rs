@@ -91,6 +91,8 @@ pub enum Mode {
     WrongStore,
     /// Publishes a filter of paths that it does not have.
     EmptyStore,
+    /// Advertises every NAR, then sends no manifest
+    NoManifest,
 }
 
 impl Mode {

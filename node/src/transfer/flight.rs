@@ -38,6 +38,7 @@ use crate::transfer::flight::window::Window;
 mod arrival;
 pub(crate) mod body;
 mod course;
+mod informants;
 mod intake;
 mod manifest;
 mod plan;

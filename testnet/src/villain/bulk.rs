@@ -53,6 +53,7 @@ impl Server {
                 Frame::ManifestQuery { req, object } => {
                     let manifest = match self.mode {
                         Mode::WrongManifest => Some(Bytes::from(vec![1; 1000])),
+                        Mode::NoManifest => continue,
                         _ => self.manifest(object, asker).await,
                     };
                     wire.send_manifest(req, manifest).await?;

@@ -18,6 +18,7 @@ use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};
 use crate::transfer::exchange::BanCause;
 use crate::transfer::flight::course::Course;
+use crate::transfer::flight::informants::{Informants, NEXT_INFORMANT_AFTER};
 use crate::transfer::flight::intake::{BATCH_MAX, take_in};
 use crate::transfer::flight::manifest::{Joined, Parts, plan};
 use crate::transfer::flight::plan::Plan;
@@ -122,9 +123,6 @@ struct Peer {
     have: Option<Have>,
 }
 
-/// The peers that are asked for the manifest, and the parts that each has sent.
-type Informants = BTreeMap<NodeId, (Asked, Parts)>;
-
 impl Run {
     async fn fly(&mut self) -> Result<Imported, FlightError> {
         let (sources, flight) = (Arc::clone(&self.flights.sources), Arc::clone(&self.flight));
@@ -158,42 +156,31 @@ impl Run {
         }
     }
 
-    /// Requests the manifest from one peer, and from a second if the first is slow.
+    /// Requests the manifest from one peer, and from more while those are slow.
     async fn find_manifest(&mut self) -> Result<Plan, FlightError> {
-        let mut asked = Informants::new();
-        let mut refused: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        let mut informants = Informants::default();
         let mut progressed = Instant::now();
-        let mut next_ask = progressed;
         self.find_peers();
         loop {
-            if asked.len() < INFORMANTS_MAX && (asked.is_empty() || Instant::now() >= next_ask) {
-                refused.retain(|_, until| *until > Instant::now());
-                let is_free = |node: &_| !asked.contains_key(node) && !refused.contains_key(node);
-                if let Some((node, request)) = self.ask_manifest(is_free) {
-                    asked.insert(node, (request, Parts::default()));
-                }
-                next_ask = Instant::now() + SECOND_INFORMANT_AFTER;
+            if informants.need_another() {
+                self.ask_manifest(&mut informants);
             }
             tokio::select! {
                 Some(response) = self.inbox.recv() => {
                     let (node, wanted) = (response.node, &self.flight.wanted);
-                    let informant = asked.get_mut(&node);
-                    let Some((_, parts)) = informant.filter(|(of, _)| of.id == response.ask) else {
+                    let Some(parts) = informants.hear(&response) else {
                         self.note(response, None);
                         continue;
                     };
                     match self.part(parts, response) {
                         Ok(Some(whole)) => return plan(wanted, whole).ok_or(FlightError::Announced),
                         Ok(None) => progressed = Instant::now(),
-                        Err(retry) => {
-                            asked.remove(&node);
-                            refused.insert(node, Instant::now() + retry);
-                        }
+                        Err(retry) => informants.refuse(node, retry),
                     }
                 }
                 Ok(()) = self.changes.changed() => self.find_peers(),
                 Some(node) = self.asking.recv() => self.meet([node]),
-                () = sleep(SECOND_INFORMANT_AFTER) => self.find_peers(),
+                () = sleep(NEXT_INFORMANT_AFTER) => self.find_peers(),
             }
             if progressed.elapsed() >= NO_SOURCE_AFTER {
                 return Err(FetchError::NoSource.into());
@@ -202,12 +189,15 @@ impl Run {
     }
 
     /// Requests the manifest from one more peer, preferring near peers that report chunks.
-    fn ask_manifest(&self, is_free: impl Fn(&NodeId) -> bool) -> Option<(NodeId, Asked)> {
-        let known = self.peers.iter().filter(|(node, _)| is_free(node));
+    fn ask_manifest(&self, informants: &mut Informants) {
         let silent = |peer: &Peer| !matches!(peer.have, Some(Have::Complete | Have::Partial(_)));
-        let node = *known.min_by_key(|(_, peer)| (silent(peer), peer.tier))?.0;
+        let ranked = (self.peers.iter()).map(|(node, peer)| (*node, (silent(peer), peer.tier)));
         let question = Question::Manifest(self.flight.wanted.object());
-        Some(node).zip(self.flights.exchange.ask(node, question, &self.listener))
+        if let Some(node) = informants.choose(ranked)
+            && let Some(request) = self.flights.exchange.ask(node, question, &self.listener)
+        {
+            informants.add(node, request);
+        }
     }
 
     /// Handles an answer to a manifest request, and returns the manifest once it is whole. The error
@@ -456,9 +446,6 @@ impl From<StoreError> for FlightError {
 const INBOX_MAX: usize = 256;
 /// Maximum peers queried per NAR.
 const PEERS_MAX: usize = SOURCES_MAX;
-/// Peers that are asked for a manifest at a time.
-const INFORMANTS_MAX: usize = 2;
-const SECOND_INFORMANT_AFTER: Duration = Duration::from_millis(150);
 const RETRY_AFTER_NOTHING: Duration = Duration::from_millis(500);
 /// Maximum interval between searches for sources, which also retry failed links.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);

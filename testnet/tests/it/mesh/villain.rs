@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::{PeerState, PeerView};
+use serde_json::Value;
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::random_path;
 use testnet::office::Office;
@@ -13,6 +14,7 @@ use testnet::program::{self, Running, eventually, soon, until};
 use testnet::proxy::FaultProxy;
 use testnet::seed::Seed;
 use testnet::static_cache::StaticCache;
+use testnet::sys::hash_part;
 use testnet::villain::{self, Mode};
 
 use super::{SPREAD_MAX, realise, spread};
@@ -35,12 +37,16 @@ impl Villain {
 
     /// Starts a villain on a new host, invited by node 0.
     fn unleash(cluster: &mut Cluster, mode: Mode) -> Villain {
+        Villain::with_seed(cluster, mode, Villain::seed(mode))
+    }
+
+    fn with_seed(cluster: &mut Cluster, mode: Mode, seed: u8) -> Villain {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let network = cluster.network();
         let host = network.add_host();
         let mut command = network.place(host).command(env!("CARGO_BIN_EXE_testnet"));
         command.arg("villain");
-        Villain::start(command, mode, &ticket)
+        Villain::start(command, mode, seed, &ticket)
     }
 
     /// Starts a villain on loopback.
@@ -48,11 +54,10 @@ impl Villain {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let mut command = Command::new(env!("CARGO_BIN_EXE_testnet"));
         command.args(["villain", "--listen", "/ip4/127.0.0.1/tcp/0"]);
-        Villain::start(command, mode, &ticket)
+        Villain::start(command, mode, Villain::seed(mode), &ticket)
     }
 
-    fn start(mut command: Command, mode: Mode, ticket: &str) -> Villain {
-        let seed = Villain::seed(mode);
+    fn start(mut command: Command, mode: Mode, seed: u8, ticket: &str) -> Villain {
         command.args([&*mode.word(), "--ticket", ticket]);
         command.args(["--seed", &seed.to_string()]);
         Villain {
@@ -210,6 +215,29 @@ fn c6_bytes_of_lying_members_reach_no_client() {
     assert_eq!(cluster[1].mesh_metric("flights_failed"), 0.0);
     cluster[1].run_ok(&["status"]).prints("kept out");
     cluster.wait_among(&[0, 1]);
+}
+
+/// Two members claim a NAR, are asked for its manifest before the real holder, and never answer.
+#[test]
+fn c6_members_that_withhold_a_manifest_hide_no_holder() {
+    require_root!();
+    let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
+    // The lowest ids are asked first.
+    let mut seeds: Vec<u8> = (0..=u8::MAX).collect();
+    seeds.sort_by_cached_key(|seed| villain::identity(*seed).node_id());
+    let villains = [0, 1].map(|at| Villain::with_seed(&mut cluster, Mode::NoManifest, seeds[at]));
+    for villain in &villains {
+        soon("a villain to be met", || villain.seen_by(&cluster, 1));
+    }
+    let path = spread(&cluster, 0, &[1], "c6-no-manifest", 1 << 20);
+    let report = format!("caches/main/paths/{}", hash_part(&path));
+    until("all three to claim the NAR", || {
+        // A 404 until the path's record arrives.
+        let report = serde_json::from_str::<Value>(&cluster[1].api(&report, None).text());
+        report.expect("JSON")["holders"][2].is_string()
+    });
+    cluster[1].read_whole(&path);
+    assert_eq!(cluster[1].mesh_metric("flights_failed"), 0.0);
 }
 
 /// Forged, foreign, replayed, rolled-back and oversized segments, in gossip and in responses, have
